@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    fs,
     net::SocketAddr,
     sync::Arc,
 };
@@ -10,10 +11,12 @@ use hyper::Method;
 use parking_lot::Mutex;
 use serde_json::json;
 use tidegate_tests::{
-    SOON,
+    SOON, binary,
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::Attributes,
+    redis_server::RedisServer,
+    site::{LONG_TIMEOUT, Site, TestNode},
 };
 use tokio::{net::UdpSocket, task::JoinSet};
 
@@ -261,4 +264,93 @@ async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
     wait_for_states(&cluster, ["missing", "indirect"]).await;
     assert_counts(&cluster, "killed", &["eu-1", "us-1"]).await;
     cluster.stop().await;
+}
+
+/// The files of `tidegate setup`, with only ports and paths changed. No node has a name, or knows a sibling.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
+    let site = Site::new(POLICIES);
+    let (out, policies) = (site.home().join("out"), site.home().join("policies.toml"));
+    let mut regions = BTreeMap::new();
+    for region in ["ap", "eu", "sa", "us"] {
+        let specs = [0, 1].map(|number| site.spec(region, &format!("{region}-{number}")));
+        let sockets = specs.each_ref().map(|spec| SocketAddr::from(([127, 0, 0, 1], spec.cluster)));
+        let redis = RedisServer::start().await.expect("redis-server starts");
+        regions.insert(region, (specs, Balancer::start(&sockets, |_| true).await, redis));
+    }
+    let run = |line: String| {
+        let output = binary::run(line.split(' '));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    };
+    let setup = |names: &[&str]| {
+        let named: Vec<_> =
+            names.iter().map(|name| format!("{name}={}", regions[name].1.address)).collect();
+        let (out, policies, named) = (out.display(), policies.display(), named.join(" "));
+        run(format!("setup --out {out} --policies {policies} --redis redis://{{region}} {named}"));
+    };
+    let start = async |region: &str| {
+        let ((specs, balancer, redis), folder) = (&regions[region], out.join(region));
+        assert_eq!(
+            fs::read_to_string(folder.join("redis-url")).unwrap(),
+            format!("redis://{region}")
+        );
+        fs::write(folder.join("redis-url"), redis.url()).unwrap();
+        let mut config = fs::read_to_string(folder.join("node.toml")).unwrap();
+        for file in fs::read_dir(&folder).unwrap().flatten() {
+            config = config.replace(
+                &format!("\"{}\"", file.file_name().display()),
+                &format!("'{}'", file.path().display()),
+            );
+        }
+        let config =
+            config.replace("[store]", &format!("deadline = '10s'\n[store]\n{LONG_TIMEOUT}"));
+        let nodes = specs.each_ref().map(|spec| {
+            let ports =
+                [(8080, spec.http), (9090, spec.admin), (balancer.address.port(), spec.cluster)];
+            let with_port = |text: String, (usual, own)| {
+                text.replace(&format!("0.0.0.0:{usual}"), &format!("127.0.0.1:{own}"))
+            };
+            site.serve(spec, &ports.into_iter().fold(config.clone(), with_port))
+        });
+        eventually(SOON, "the nodes of a region meet", async || {
+            let view = nodes[0].node.cluster().await?;
+            ensure(view["nodes"][0]["state"] == "connected", || view.to_string())
+        })
+        .await;
+        nodes
+    };
+    let assert_sums = async |nodes: &[[TestNode; 2]], route: &str, key: &str| {
+        let caller = [("api_key", key), ("route", route)];
+        for served in nodes.iter().flatten() {
+            served.node.admits(&caller, SOON).await;
+        }
+        for served in nodes.iter().flatten() {
+            eventually(SOON, "each node has the sum", async || {
+                let used = served.node.used(&caller).await?;
+                ensure(used == 2 * nodes.len() as u64, || used.to_string())
+            })
+            .await;
+        }
+    };
+
+    setup(&REGIONS);
+    // `eu` is alone at first, so its nodes can meet only through their Redis.
+    let mut nodes = vec![start("eu").await, start("us").await, start("ap").await];
+    assert_sums(&nodes, "/eventual", "three").await;
+    assert_sums(&nodes, "/strict", "three").await;
+
+    setup(&["sa"]);
+    // One address is enough: gossip brings the others.
+    let file = out.join("sa/node.toml");
+    let config = fs::read_to_string(&file).unwrap();
+    let seeds = config.lines().find(|line| line.starts_with("seeds")).unwrap();
+    fs::write(&file, config.replace(seeds, &format!("seeds = ['{}']", regions["us"].1.address)))
+        .unwrap();
+    nodes.push(start("sa").await);
+    assert_sums(&nodes, "/eventual", "four").await;
+    let (url, token) = (&nodes[0][0].node.admin, out.join("admin-token"));
+    let add =
+        format!("cluster regions --add sa --url http://{url} --token-file {}", token.display());
+    run(add);
+    assert_sums(&nodes, "/strict", "four").await;
 }

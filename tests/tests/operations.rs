@@ -64,15 +64,6 @@ impl Lab {
         admitted
     }
 
-    /// Waits until a region admits one large request.
-    async fn admits_at_once(&self, at: usize, caller: &str, cost: u64) {
-        eventually(SOON, &format!("{caller} gets {cost} units"), async || {
-            let check = self.check(at, caller, cost).await;
-            ensure(check.allowed, || format!("{check:?}"))
-        })
-        .await;
-    }
-
     /// Checks that all regions together admit exactly this many more requests of the caller `k`.
     async fn assert_left(&self, left: u64) {
         assert_eq!(self.0.spend_all(&[("api_key", "k")], left).await, left);
@@ -176,106 +167,6 @@ async fn nodes_are_restarted_one_after_the_other_and_then_the_stores_forget() {
 }
 
 #[tokio::test]
-async fn regions_change_twice_and_one_is_lost() {
-    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
-    lab.0.set_regions("regions = { eu = 1, us = 1 }");
-    lab.0.start_regions(&["eu", "us"]).await;
-    let mut sum = lab.admits(0, "k").await + lab.admits(1, "k").await;
-    // A third region joins. In the running window it has what the others transfer to it.
-    lab.0.set_regions(
-        "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\n\
-                   regions = { eu = 1, us = 1, ap = 1 }",
-    );
-    for (at, node) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        lab.0.restart(&name(at, node)).await;
-    }
-    lab.0.start_regions(&["ap"]).await;
-    for at in 0..3 {
-        lab.admits(at, "new").await;
-        sum += lab.admits(at, "k").await;
-    }
-    let agreed = async |lab: &Lab, at: usize| {
-        let node = lab.nodes(at).next().expect("runs");
-        eventually(SOON, "the change is agreed", async || {
-            let agreed = node.metric("tidegate_config_agreed").await?;
-            ensure(agreed == 1.0, || "not yet".into())
-        })
-        .await;
-    };
-    agreed(&lab, 0).await;
-    // Another region is lost, and configured as gone.
-    lab.0.kill_region("us").await;
-    lab.0.set_regions(
-        "config_epoch = 2\nregions_before = { eu = 1, us = 1, ap = 1 }\n\
-                   regions = { eu = 1, ap = 1 }\nregions_gone = [\"us\"]",
-    );
-    for (at, node) in [(0, 0), (0, 1), (2, 0), (2, 1)] {
-        lab.0.restart(&name(at, node)).await;
-    }
-    for at in [0, 2] {
-        lab.admits(at, "newer").await;
-        sum += lab.admits(at, "k").await;
-    }
-    sum += lab.0.spend_all(&[("api_key", "k")], 0).await;
-    assert!(sum <= QUANTITY, "{sum}");
-    // Two regions shared the quantity when the window began: the share of `us` is lost.
-    let newest = 4 + lab.0.spend_all(&[("api_key", "newest")], QUANTITY / 2 - 4).await;
-    assert!((QUANTITY / 2..=QUANTITY).contains(&newest), "{newest}");
-}
-
-/// The settings that remove `ap`.
-const WITHOUT_AP: &str =
-    "config_epoch = 1\nregions_before = { eu = 1, us = 1, ap = 1 }\nregions = { eu = 1, us = 1 }";
-
-#[tokio::test]
-async fn a_removed_region_gives_and_receives_units_until_the_window_ends() {
-    let mut lab = Lab::open(&policies(QUANTITY, "400d", "strict")).await;
-    lab.0.set_regions(WITHOUT_AP);
-    for n in 0..6 {
-        lab.0.restart(&name(n / 2, n % 2)).await;
-    }
-    for at in 0..3 {
-        lab.admits(at, "warm").await;
-    }
-    lab.admits_at_once(0, "in-eu", QUANTITY - 1).await;
-    lab.admits_at_once(2, "in-ap", QUANTITY - 1).await;
-}
-
-#[tokio::test]
-async fn a_removal_stays_agreed_when_the_region_has_stopped() {
-    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
-    lab.0.set_regions(WITHOUT_AP);
-    lab.0.start_regions(&REGIONS).await;
-    for at in 0..2 {
-        lab.admits(at, "warm").await;
-    }
-    lab.0.kill_region("ap").await;
-    for node in 0..2 {
-        lab.0.restart(&name(0, node)).await;
-    }
-    for node in lab.nodes(0) {
-        eventually(SOON, "the change is still agreed", async || {
-            ensure(node.metric("tidegate_config_agreed").await? == 1.0, || "no".into())
-        })
-        .await;
-    }
-    // One node names the region as gone, and the others do not yet.
-    lab.0.set_regions(&format!("{WITHOUT_AP}\nregions_gone = [\"ap\"]"));
-    lab.0.restart("us-0").await;
-    for at in 0..2 {
-        lab.admits(at, "k").await;
-    }
-    // That node stops spending if the region returns.
-    lab.0.set_regions(WITHOUT_AP);
-    lab.0.spawn("ap-0");
-    let node = lab.nodes(1).next().expect("a node runs");
-    eventually(SOON, "rights are suspended", async || {
-        ensure(node.metric("tidegate_rights_suspended").await? == 1.0, || "no".into())
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_node_stops_reporting_closed_limits_when_their_window_ends() {
     let mut lab = Lab::open(&policies(QUANTITY, "2s", "strict")).await;
     lab.0.kill_region("eu").await;
@@ -289,58 +180,6 @@ async fn a_node_stops_reporting_closed_limits_when_their_window_ends() {
         ensure(!body.to_string().contains("closed"), || body.to_string())
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_new_region_receives_units_of_a_running_sliding_window() {
-    let sliding = policies(QUANTITY, "400d", "strict") + "algorithm = \"sliding-window\"\n";
-    let mut lab = Lab::new(&sliding).await;
-    lab.0.set_regions("regions = { eu = 1, us = 1 }");
-    lab.0.start_regions(&["eu", "us"]).await;
-    for at in 0..2 {
-        lab.admits(at, "warm").await;
-    }
-    lab.0.set_regions(
-        "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\n\
-                   regions = { eu = 1, us = 1, ap = 1 }",
-    );
-    // The new region starts first, as the documents say.
-    lab.0.start_regions(&["ap"]).await;
-    for n in 0..4 {
-        lab.0.restart(&name(n / 2, n % 2)).await;
-    }
-    lab.admits(2, "k").await;
-}
-
-#[tokio::test]
-async fn a_new_region_states_that_it_waits_for_the_restart_of_the_others() {
-    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
-    lab.0.set_regions("regions = { eu = 1, us = 1 }");
-    (0..2).for_each(|at| lab.0.spawn(&name(at, 0)));
-    // In the year 2100.
-    lab.0.set_regions(
-        "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\n\
-                   regions = { eu = 1, us = 1, ap = 1 }\nconfig_effective = 4102444800000",
-    );
-    lab.0.spawn("ap-0");
-    lab.0.wait_ready().await;
-    eventually(SOON, "the new region says what it waits for", async || {
-        let (_, ready) = lab.nodes(2).next().expect("runs").readyz().await?;
-        let reasons = ready["reasons"].to_string();
-        ensure(reasons.contains("restart the other regions' nodes"), || reasons.clone())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn stores_that_all_start_empty_do_not_wait_for_a_pending_change() {
-    let mut lab = Lab::new(&policies(QUANTITY, "400d", "strict")).await;
-    // In the year 2100.
-    lab.0.set_regions(&format!("{WITHOUT_AP}\nconfig_effective = 4102444800000"));
-    lab.0.start_regions(&REGIONS).await;
-    let sum = lab.admits(0, "k").await + lab.admits(1, "k").await;
-    lab.assert_left(QUANTITY - sum).await;
-    lab.admits_at_once(0, "in-eu", QUANTITY - 1).await;
 }
 
 #[tokio::test]

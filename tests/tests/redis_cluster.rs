@@ -184,32 +184,6 @@ async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
     cluster.stop().await;
 }
 
-/// Limits that a cluster cannot serve are refused by name, at the start and on reload.
-#[tokio::test]
-async fn limits_under_rights_are_refused_where_regions_have_changed() {
-    let cluster = RedisCluster::start(1, 0).await;
-    let strict = POLICIES.replacen("scope = \"region\"", "consistency = \"strict\"", 1);
-    let site = Site::new(&strict);
-    let spec = site.spec("eu", "eu-0");
-    let store = store_with_long_timeout(&cluster.url());
-    let regions = "regions = { eu = 1 }\nregions_before = { eu = 1, us = 1 }\nconfig_epoch = 1\n";
-    let config = site.config_with(&spec, &[], &store) + regions;
-    let (code, log) = site.refused(&spec, &config).await;
-    let refusal = "policy \"all\", limit \"quota\", field \"consistency\": strict is not supported if `store.url`";
-    assert!(code == Some(2) && log.contains(refusal), "{code:?} {log}");
-
-    site.write("policies.toml", POLICIES);
-    let served = site.serve_ready(&spec, &config).await;
-    assert_eq!(served.node.spend(&[("api_key", "k")], 7).await, 7);
-    site.write("policies.toml", &strict);
-    eventually(SOON, "the reload is refused", async || {
-        ensure(served.process.log().contains(refusal), || served.process.log())
-    })
-    .await;
-    assert_eq!(served.node.spend(&[("api_key", "k")], QUANTITY).await, QUANTITY - 7);
-    served.stop().await;
-}
-
 /// One dead server of three: the node stays ready, reports which it is, and serves the callers of the others.
 #[tokio::test]
 async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {

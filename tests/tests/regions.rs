@@ -1,153 +1,234 @@
-//! Regions and weights of a `strict` limit are changed while it is in use, on real processes.
+//! `tidegate cluster regions` changes regions and weights while a `strict` limit is in use, on real processes.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{collections::BTreeMap, time::Duration};
 
+use serde_json::json;
 use tidegate_tests::{
-    SOON,
-    cluster::wait_connected,
+    SOON, binary, child,
+    cluster::{Cluster, ClusterBuilder, wait_connected},
     ensure, eventually,
+    load::CheckLoad,
     node::NodeClient,
-    site::{Site, TestNode, TestNodeSpec},
+    redis_cluster::RedisCluster,
+    site::{LONG_TIMEOUT, Site, TestNodeSpec, redis_store},
 };
-use tokio::{net::UdpSocket, time};
+use tokio::{net::UdpSocket, task, time};
 
-const QUANTITY: u64 = 100;
-const POLICIES: &str = r#"
-[[policy]]
-name = "api"
-key = ["api_key"]
-[[policy.limit]]
-name = "quota"
-quantity = 100
-window = "2s"
-scope = "global"
-consistency = "strict"
-"#;
+const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+const QUANTITY: u64 = 120;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
-const FIRST: &str = "regions = { eu = 1, us = 0 }";
-const SECOND: &str =
-    "config_epoch = 1\nregions_before = { eu = 1, us = 0 }\nregions = { eu = 0, us = 1 }";
+/// A short fence, so that new weights hold soon.
+const FENCE: &str = "fence = '2s'";
 
-const THIRD: &str =
-    "config_epoch = 2\nregions_before = { eu = 0, us = 1 }\nregions = { eu = 1, us = 0 }";
-
-fn serve(site: &Site, specs: &[TestNodeSpec; 2], at: usize, regions: &str) -> TestNode {
-    let config = site.config(&specs[at], &[&specs[1 - at]]);
-    let config = config.replace("[cluster]\n", &format!("[cluster]\n{regions}\n"));
-    site.serve(&specs[at], &config)
+fn policies(window: &str) -> String {
+    format!(
+        "[[policy]]\nname = 'api'\nkey = ['api_key']\n[[policy.limit]]\nname = 'quota'\n\
+         quantity = {QUANTITY}\nwindow = '{window}'\nconsistency = 'strict'\n"
+    )
 }
 
-/// Waits until a node spends all of a window by itself.
-async fn spends_all(node: &NodeClient) {
-    eventually(SOON, &format!("{} spends a whole window", node.name), async || {
-        let mut by_label = std::collections::BTreeMap::<u64, u64>::new();
-        for _ in 0..2 * QUANTITY {
-            let check = node.check(&KEY, 1).await;
-            *by_label.entry(check.limits[0].label).or_default() += u64::from(check.allowed);
-        }
-        let most = by_label.values().copied().max().unwrap_or_default();
-        assert!(most <= QUANTITY, "{by_label:?}");
-        ensure(most == QUANTITY, || format!("{by_label:?}"))
+/// Starts these regions, and waits until each spends. The others of [`REGIONS`] are not in their `cluster.regions`.
+async fn found(builder: ClusterBuilder, regions: &[&str]) -> Cluster {
+    let mut cluster = builder.prepare().await;
+    let weights: Vec<_> = regions.iter().map(|region| format!("{region} = 1")).collect();
+    cluster.set_regions(&format!("regions = {{ {} }}", weights.join(", ")));
+    cluster.start_regions(regions).await;
+    all_admit(&cluster, "warm").await;
+    cluster
+}
+
+fn on_redis(policies: &str) -> ClusterBuilder {
+    ClusterBuilder::new(&REGIONS, policies)
+        .redis(2)
+        .redis_settings(&format!("{LONG_TIMEOUT}\n{FENCE}"))
+}
+
+/// Waits until every running node admits a request of a caller. Returns the number of admissions.
+async fn all_admit(cluster: &Cluster, caller: &str) -> u64 {
+    for node in cluster.nodes() {
+        node.admits(&[("api_key", caller)], SOON).await;
+    }
+    cluster.nodes().count() as u64
+}
+
+/// Runs the command through a node. Returns its exit code, and all that it prints.
+async fn command(node: &NodeClient, options: &str) -> (i32, String) {
+    let line = format!("cluster regions --url http://{} {options}", node.admin);
+    let output =
+        task::spawn_blocking(move || binary::run(line.split_whitespace())).await.expect("it ends");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code().expect("no signal"), text)
+}
+
+/// Runs the command, which must succeed. Returns its table, with single spaces.
+async fn change(node: &NodeClient, options: &str) -> Vec<String> {
+    let (code, text) = command(node, options).await;
+    assert_eq!(code, 0, "{text}");
+    let rows = text.lines().skip(1).take_while(|line| !line.is_empty());
+    rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+}
+
+async fn wait_for_reason(node: &NodeClient, reason: &str) {
+    eventually(SOON, &format!("{} reports: {reason}", node.name), async || {
+        let (_, body) = node.readyz().await?;
+        ensure(body["reasons"].to_string().contains(reason), || body.to_string())
     })
     .await;
 }
 
-async fn wait_for_metric(node: &NodeClient, metric: &str, value: f64) {
-    eventually(SOON, &format!("{} reports {metric} {value}", node.name), async || {
-        let current = node.metric(metric).await?;
-        ensure(current == value, || format!("{current}"))
+/// Waits until a node admits this cost in one request of a new caller, which needs no transfer then.
+async fn holds(node: &NodeClient, cost: u64) {
+    let mut number = 0;
+    eventually(SOON, &format!("{} holds {cost} units", node.name), async || {
+        number += 1;
+        let check = node.check(&[("api_key", &format!("{cost}-{number}"))], cost).await;
+        ensure(check.allowed, || format!("{check:?}"))
     })
     .await;
 }
 
 #[tokio::test]
-async fn all_of_a_limit_goes_to_another_region_and_nothing_is_spent_while_nodes_disagree() {
-    let site = Site::new(POLICIES);
-    let specs = ["eu", "us"].map(|region| site.spec(region, &format!("{region}-0")));
-    let mut nodes = [0, 1].map(|at| serve(&site, &specs, at, FIRST));
-    for served in &nodes {
-        served.node.ready(SOON).await;
-    }
-    wait_connected(nodes.iter().map(|served| &served.node)).await;
-    spends_all(&nodes[0].node).await;
+async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded() {
+    // The store of `eu` adopts a change bucket by bucket.
+    let spread = RedisCluster::start(1, 0).await;
+    let store = redis_store(&spread.url(), &format!("{LONG_TIMEOUT}\n{FENCE}"));
+    let mut cluster = found(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
+    cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
+    cluster.start_regions(&["ap"]).await;
+    wait_for_reason(cluster.node("ap-0"), "run `tidegate cluster regions --add ap`").await;
+    assert!(!cluster.node("ap-0").check(&KEY, 1).await.allowed);
+    // A newcomer's other list of regions closes nothing.
+    holds(cluster.node("us-0"), QUANTITY / 2).await;
 
-    // Only one of the two has the new weights: it waits for the other.
-    let [eu, us] = nodes;
-    eu.stop().await;
-    nodes = [serve(&site, &specs, 0, SECOND), us];
-    nodes[0].node.ready(SOON).await;
-    wait_connected(nodes.iter().map(|served| &served.node)).await;
-    nodes[0].node.check(&KEY, 1).await;
-    wait_for_metric(&nodes[0].node, "tidegate_config_adopted", 1.0).await;
-    wait_for_metric(&nodes[0].node, "tidegate_config_agreed", 0.0).await;
-
-    let [eu, us] = nodes;
-    us.stop().await;
-    nodes = [eu, serve(&site, &specs, 1, SECOND)];
-    nodes[1].node.ready(SOON).await;
-    for served in &nodes {
-        wait_for_metric(&served.node, "tidegate_config_adopted", 1.0).await;
-        wait_for_metric(&served.node, "tidegate_config_agreed", 1.0).await;
+    let mut admitted = BTreeMap::<u64, u64>::new();
+    let load = async {
+        for node in cluster.nodes().collect::<Vec<_>>().into_iter().cycle() {
+            let check = node.check(&KEY, 5).await;
+            *admitted.entry(check.limits[0].label).or_default() += 5 * u64::from(check.allowed);
+        }
+    };
+    let changes = async {
+        let table = change(cluster.node("ap-1"), "--add ap").await;
+        assert_eq!(table, ["ap 1 33 % ready", "eu 1 33 % ready", "us 1 33 % ready"]);
+        holds(cluster.node("ap-0"), QUANTITY / 3).await;
+        change(cluster.node("us-1"), "--weight eu=10").await;
+        holds(cluster.node("eu-0"), 100).await;
+        change(cluster.node("eu-1"), "--weight eu=0 --weight us=0").await;
+        holds(cluster.node("ap-1"), QUANTITY).await;
+    };
+    tokio::select! {
+        () = load => {}
+        () = changes => {}
     }
-    // From now on `us` spends all of it, also without the other region.
-    let [eu, us] = nodes;
-    eventually(SOON, "the log has a line about the agreement", async || {
-        let log = eu.process.log();
-        ensure(log.contains("all regions have adopted the same regions and weights"), || log)
-    })
-    .await;
-    eu.stop().await;
-    spends_all(&us.node).await;
+    assert_eq!(admitted.values().max(), Some(&QUANTITY), "{admitted:?}");
+    cluster.stop().await;
+}
 
-    // Then back, at a future time. No node or store has the agreement on the first change any more: the stores are the
-    // nodes' own memory.
-    us.stop().await;
-    #[expect(clippy::disallowed_methods, reason = "the setting is a time of day")]
-    let effective = SystemTime::now() + Duration::from_secs(4);
-    let effective = effective.duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
-    let third = format!("{THIRD}\nconfig_effective = {effective}");
-    nodes = [0, 1].map(|at| serve(&site, &specs, at, &third));
-    for served in &nodes {
-        served.node.ready(SOON).await;
-    }
-    wait_connected(nodes.iter().map(|served| &served.node)).await;
-    for served in &nodes {
-        served.node.check(&KEY, 1).await;
-        wait_for_metric(&served.node, "tidegate_config_adopted", 2.0).await;
-        wait_for_metric(&served.node, "tidegate_config_agreed", 1.0).await;
-    }
-    spends_all(&nodes[0].node).await;
-    let [eu, us] = nodes;
-    let log = eu.process.log();
-    assert!(!log.contains("older than its store's"), "{log}");
-    eu.stop().await;
+#[tokio::test]
+async fn a_change_outlasts_restarts_with_old_settings_and_the_loss_of_a_store() {
+    let mut cluster = found(on_redis(&policies("2s")), &REGIONS).await;
+    change(cluster.node("eu-0"), "--weight us=10").await;
+    cluster.stop_all().await;
+    cluster.redis("us").wipe().await;
+    cluster.set_regions("regions = { eu = 5, us = 1, ap = 1 }");
+    cluster.start_all().await;
+    holds(cluster.node("us-0"), 100).await;
+    let table = change(cluster.node("us-1"), "--weight us=10").await;
+    assert_eq!(table, ["ap 1 8 % ready", "eu 1 8 % ready", "us 10 83 % ready"]);
+    assert_eq!(cluster.node("us-0").metric("tidegate_config_epoch").await, Ok(1.0));
+    assert!(cluster.logs().contains("`cluster.regions` differs"));
+}
 
-    // A peer with other weights under the same number stops both.
-    let wrong = third.replace("regions = { eu = 1, us = 0 }", "regions = { eu = 2, us = 0 }");
-    let eu = serve(&site, &specs, 0, &wrong);
-    eu.node.ready(SOON).await;
-    for node in [&eu.node, &us.node] {
-        wait_for_metric(node, "tidegate_rights_suspended", 1.0).await;
+#[tokio::test]
+async fn two_operators_at_once_both_get_their_change() {
+    let cluster = found(on_redis(&policies("400d")), &REGIONS).await;
+    let load = CheckLoad::closed(cluster.nodes(), &[("/", "k")]);
+    tokio::join!(
+        change(cluster.node("us-0"), "--weight us=2"),
+        change(cluster.node("ap-1"), "--weight ap=5")
+    );
+    let table = change(cluster.node("eu-0"), "--weight eu=1").await;
+    assert_eq!(table, ["ap 5 62 % ready", "eu 1 12 % ready", "us 2 25 % ready"]);
+    drop(load.stop().await);
+    assert!(!cluster.logs().contains("other regions or weights"));
+}
+
+#[tokio::test]
+async fn a_running_window_is_spent_exactly_by_a_region_that_joins_and_one_that_leaves() {
+    for algorithm in ["fixed-window", "sliding-window"] {
+        let policies = format!("{}algorithm = '{algorithm}'\n", policies("400d"));
+        let mut cluster = found(on_redis(&policies), &["eu", "us"]).await;
+        let mut sum = all_admit(&cluster, "k").await;
+        cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
+        cluster.start_regions(&["ap"]).await;
+        let table = change(cluster.node("eu-0"), "--add ap --remove us").await;
+        assert_eq!(table, ["ap 1 50 % ready", "eu 1 50 % ready", "us - - removed"]);
+        wait_for_reason(cluster.node("us-0"), "was removed").await;
+        sum += all_admit(&cluster, "k").await;
+        if algorithm == "fixed-window" {
+            assert_eq!(sum + cluster.spend_all(&KEY, QUANTITY - sum).await, QUANTITY);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
+    let mut cluster = found(on_redis(&policies("2s")), &REGIONS).await;
+    for (options, error) in
+        [("--gone ap", "ap still runs"), ("--remove pa", "there is no region pa")]
+    {
+        let (code, text) = command(cluster.node("us-0"), options).await;
+        assert!(code == 2 && text.contains(error), "{text}");
+    }
+    cluster.kill_region("eu").await;
+    let (code, text) = command(cluster.node("us-0"), "--weight us=2 --wait 1s").await;
+    assert!(code == 1 && text.contains("eu does not answer. The weights are unchanged"), "{text}");
+    let table = change(cluster.node("us-0"), "--gone eu").await;
+    assert_eq!(table, ["ap 1 50 % ready", "eu - - gone", "us 1 50 % ready"]);
+    holds(cluster.node("ap-1"), QUANTITY / 2).await;
+
+    // If it returns all the same, it closes, and the others go on.
+    cluster.start_regions(&["eu"]).await;
+    wait_for_reason(cluster.node("eu-0"), "--add eu").await;
+    assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
+    holds(cluster.node("us-0"), QUANTITY / 2).await;
+    change(cluster.node("us-0"), "--add eu").await;
+    holds(cluster.node("eu-1"), QUANTITY / 3).await;
+}
+
+#[tokio::test]
+async fn a_region_that_begins_anew_by_outdated_settings_gives_up_its_part_when_it_meets_the_others()
+{
+    let mut cluster = found(ClusterBuilder::new(&["eu", "us"], &policies("400d")), &["eu"]).await;
+    cluster.set_regions("regions = { eu = 1, us = 1 }");
+    cluster.start_regions(&["us"]).await;
+    change(cluster.node("us-0"), "--add us").await;
+    all_admit(&cluster, "warm").await;
+    // It has a memory store, and cannot know of `us` at its start.
+    cluster.kill("eu-0").await;
+    child::pause(cluster.process("us-0").pid());
+    cluster.set_regions("regions = { eu = 1 }");
+    cluster.start_regions(&["eu"]).await;
+    holds(cluster.node("eu-0"), QUANTITY).await;
+    child::resume(cluster.process("us-0").pid());
+    change(cluster.node("eu-0"), "--weight us=1").await;
+    assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
+}
+
+#[tokio::test]
+async fn a_cluster_does_not_begin_while_its_settings_differ() {
+    let mut cluster =
+        ClusterBuilder::new(&["eu", "us"], &policies("400d")).redis(1).prepare().await;
+    cluster.start_regions(&["eu"]).await;
+    cluster.set_regions("regions = { eu = 1, us = 9 }");
+    cluster.start_all().await;
+    for node in cluster.nodes() {
+        wait_for_reason(node, "give both the same `cluster.regions`").await;
         assert!(!node.check(&KEY, 1).await.allowed);
     }
-    eu.stop().await;
-    wait_for_metric(&us.node, "tidegate_rights_suspended", 0.0).await;
-    us.stop().await;
-}
-
-#[tokio::test]
-async fn a_removed_region_that_still_runs_gives_the_reason_it_refuses() {
-    let site = Site::new(POLICIES);
-    let specs = ["eu", "us"].map(|region| site.spec(region, &format!("{region}-0")));
-    let removed = "config_epoch = 1\nregions_before = { eu = 1, us = 1 }\nregions = { eu = 1 }";
-    let [eu, us] = [0, 1].map(|at| serve(&site, &specs, at, removed));
-    let is_reported = async |served: &TestNode| {
-        let (_, body) = served.node.readyz().await?;
-        ensure(body["reasons"].to_string().contains("was removed"), || body.to_string())
-    };
-    eventually(SOON, "the removed region says so", async || is_reported(&us).await).await;
-    eu.node.ready(SOON).await;
-    assert!(is_reported(&eu).await.is_err());
+    cluster.set_regions("regions = { eu = 1, us = 1 }");
+    cluster.restart("us-0").await;
+    assert_eq!(cluster.spend_all(&KEY, QUANTITY).await, QUANTITY);
 }
 
 /// Whether any node dials this port within 3 s. Nodes dial a missing peer several times a second.
@@ -158,33 +239,28 @@ async fn is_dialled(port: u16) -> bool {
 
 #[tokio::test]
 async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_not() {
-    let site = Site::new(POLICIES);
-    let [eu, us, ap] = ["eu", "us", "ap"].map(|region| site.spec(region, &format!("{region}-0")));
-    let config = |spec: &TestNodeSpec, seeds: &[&TestNodeSpec], regions: &str| {
-        site.config(spec, seeds).replace("[cluster]\n", &format!("[cluster]\n{regions}\n"))
+    let site = Site::new(&policies("2s"));
+    let [eu, us, ap] = REGIONS.map(|region| site.spec(region, &format!("{region}-0")));
+    let serve = |spec: &TestNodeSpec, seeds: &[&TestNodeSpec]| {
+        site.serve(spec, &(site.config(spec, seeds) + "regions = { eu = 1, us = 1, ap = 1 }"))
     };
-    let before = "regions = { eu = 1, us = 1, ap = 1 }";
-    let after = "config_epoch = 1\nregions_before = { eu = 1, us = 1, ap = 1 }\n\
-                 regions = { eu = 1, us = 1 }\nregions_gone = [\"ap\"]";
     // Nodes of `eu` find the others only by gossip.
-    let eu_node = site.serve(&eu, &config(&eu, &[], after));
-    let others = [
-        site.serve(&us, &config(&us, &[&eu], after)),
-        site.serve(&ap, &config(&ap, &[&eu], before)),
-    ];
-    wait_connected([&eu_node.node, &others[0].node, &others[1].node]).await;
+    let (eu_node, others) = (serve(&eu, &[]), [serve(&us, &[&eu]), serve(&ap, &[&eu])]);
+    let node = &eu_node.node;
+    wait_connected([node, &others[0].node, &others[1].node]).await;
+    node.admits(&KEY, SOON).await;
+    change(node, "--remove ap").await;
     for other in others {
         other.stop().await;
     }
     assert!(is_dialled(ap.cluster).await, "it may return");
 
-    let node = &eu_node.node;
     let (_, body) = node.readyz().await.unwrap();
     let reasons = body["reasons"].to_string();
     assert!(reasons.contains("region us") && !reasons.contains("region ap"), "{body}");
     eventually(Duration::from_secs(60), "only the removed region is forgotten", async || {
         let (_, body) = node.readyz().await?;
-        ensure(body["peers"] == serde_json::json!({ "us": "missing" }), || body.to_string())
+        ensure(body["peers"] == json!({ "us": "missing" }), || body.to_string())
     })
     .await;
     eventually(Duration::from_secs(10), "its outbox is dropped", async || {

@@ -200,7 +200,11 @@ fn join(
         advertise,
         seeds: cluster.seeds.iter().map(NodeAddress::to_string).collect(),
         regions: cluster.regions.clone(),
-        facts: NodeFacts { policy_hash: policies.hash.to_string(), ..NodeFacts::default() },
+        facts: NodeFacts {
+            policy_hash: policies.hash.to_string(),
+            region_address: cluster.region_address.iter().map(NodeAddress::to_string).collect(),
+            ..NodeFacts::default()
+        },
     };
     let membership = Membership::start(gossip, &transport)?;
     Ok((ClusterNetwork(Some((transport, membership))), events))

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     background::{
         advertise, clocks, departed, directory, heal, invariants, mismatch, policy_drift, regions,
-        replication::ReplicationDriver, resets, rights, round_trip::LateMeasurement, start,
-        store_calls, until,
+        replication::ReplicationDriver, resets, rights, round_trip::LateMeasurement, siblings,
+        start, store_calls, until,
     },
     control::LimiterControl,
     error::LimiterError,
@@ -144,7 +144,7 @@ async fn upkeep(
             clocks::watch(limiter),
             heal::watch(limiter),
             invariants::watch(limiter),
-            regions::watch(limiter, config.region_names()),
+            regions::watch(limiter, config, network),
             queries.keep_reviewing(),
             queries.send_resets(),
             rights::suspend_if_unsafe(limiter, config),
@@ -156,7 +156,13 @@ async fn upkeep(
         let (Some(cluster), Some((transport, membership))) = (&config.cluster, &network.0) else {
             return;
         };
+        let siblings = async {
+            if cluster.region_address.is_some() {
+                siblings::keep_meeting(limiter, membership, transport.advertised()).await;
+            }
+        };
         tokio::join!(
+            siblings,
             advertise::watch(cluster, transport.advertised()),
             control.certificate.keep_reloading(cluster),
             departed::forget(limiter, network),

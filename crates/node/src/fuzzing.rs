@@ -116,8 +116,9 @@ pub fn gossip(bytes: &[u8]) {
 /// A certificate, DER.
 pub fn certificate(bytes: &[u8]) {
     let _ = certs::validity(bytes);
-    if let Ok(id) = certs::identity(bytes) {
-        assert!(NodeId::new(id.region.as_str(), id.node.as_str()).is_ok());
+    if let Ok(subject) = certs::identity(bytes) {
+        let node = subject.node.as_ref().map_or("any", |node| node.as_str());
+        assert!(NodeId::new(subject.region.as_str(), node).is_ok_and(|id| subject.covers(&id)));
     }
 }
 

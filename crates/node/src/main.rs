@@ -7,7 +7,7 @@
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use tidegate_core::ids::NodeId;
+use tidegate_core::ids::{NodeId, RegionName};
 
 use cli::{
     arguments::{
@@ -22,6 +22,7 @@ use cli::{
 mod bench;
 mod cli;
 mod dev;
+mod setup;
 
 /// A multi-region, active-active rate limiter.
 #[derive(Debug, Parser)]
@@ -41,6 +42,8 @@ enum Command {
     Webhook(Serve),
     /// Run a complete local cluster, for experiments and tests.
     Dev(Dev),
+    /// Make the certificates, secrets and settings of a cluster, for machines or for Kubernetes.
+    Setup(setup::Setup),
     /// Check with a node whether a request is allowed.
     Check(Check),
     /// Ask a node whether it is ready. If it is not, print the reasons.
@@ -125,6 +128,10 @@ fn run(command: Command) -> Result<Exit, CliError> {
             commands::start_logs(commands::LogFormat::Text)?;
             dev::run(&arguments)
         }
+        Command::Setup(arguments) => setup::run(&arguments),
+        Command::Cluster(ClusterCommand::Regions(arguments)) => {
+            runtime()?.block_on(cli::regions::run(&arguments))
+        }
         Command::Check(arguments) => runtime()?.block_on(commands::check(&arguments)),
         Command::Ready(arguments) => runtime()?.block_on(cli::ready::ready(&arguments)),
         Command::Usage(arguments) => runtime()?.block_on(caller::usage(&arguments)),
@@ -176,6 +183,10 @@ fn run(command: Command) -> Result<Exit, CliError> {
 fn certs(arguments: &Certs) -> Result<Exit, CliError> {
     match arguments {
         Certs::Ca { out, valid } => cli::certs::write_ca(out, *valid)?,
+        Certs::Region { ca, region, out, valid } => {
+            let name = RegionName::new(region).map_err(CliError::usage)?;
+            cli::certs::write_node(ca, &name, out.as_deref().unwrap_or(Path::new(region)), *valid)?;
+        }
         Certs::Node { ca, region, node, out, valid } => {
             let id = NodeId::new(region, node).map_err(CliError::usage)?;
             cli::certs::write_node(ca, &id, out, *valid)?;

@@ -111,13 +111,12 @@ impl SimNode {
         let session = Session { id: self.id.clone(), boot: Boot(clocks.wall.0 / 1_000) };
         let Scenario { gossip, reclaim_after, store, topology, .. } = scenario;
         let callers: u64 = scenario.loads.iter().map(|load| load.callers.count()).sum();
-        let regions = scenario.faults.regions(now).cloned();
         let settings = EngineSettings {
             gossip: *gossip,
             reclaim_after: *reclaim_after,
             call_max: Some(store.timeout),
             shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(SHARDS_MAX) as usize,
-            regions: regions.unwrap_or_else(|| Regions::first(topology.split())),
+            regions: Regions::first(topology.split()),
             fence: store.fence,
             cached_max: scenario.node.cached_max,
             outbox_max: scenario.node.outbox_max,

@@ -1,5 +1,7 @@
 //! The calls of a [directory](crate::directory), for a store of any kind.
 
+use std::net::SocketAddr;
+
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
     store::Record,
@@ -40,6 +42,18 @@ impl Directory<'_> {
         match self {
             Self::Memory(memory) => Ok(memory.read_slice(limit, slice).await),
             Self::Redis(redis) => redis.read_slice(limit, slice).await,
+        }
+    }
+
+    /// Lists a node's address for as long as it `lasts`. Returns the addresses of the nodes that use this store.
+    pub async fn announce_node(
+        self,
+        address: SocketAddr,
+        lasts: Micros,
+    ) -> Result<Vec<SocketAddr>, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(vec![address]),
+            Self::Redis(redis) => redis.announce_node(address, lasts).await,
         }
     }
 

@@ -2,7 +2,7 @@
 //! rights. Beside a snapshot it means that no records are missing.
 //!
 //! ```text
-//! 2 HISTORY EPOCH OPENS WHOLE CONFIG FROM MEMBERS |KNOWS_ALL CANDIDATES UNREAD AWAITED SETTLED|FOUNDED SHARES
+//! 2 HISTORY EPOCH OPENS WHOLE CONFIG FROM MEMBERS |KNOWS_ALL CANDIDATES UNREAD AWAITED SETTLED|FOUNDED SHARES [REGIONS]
 //! ```
 //!
 //! `redis/step/epoch.lua` reads the part before the first `|`. When an epoch begins, it keeps the part behind the
@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use tidegate_core::{
     ids::{ConfigEpoch, RegionNumber, SessionNumber, StoreEpoch},
-    rights::{RegionFacts, RegionShare, RegionShares, Roster, SessionSet},
+    rights::{RegionFacts, RegionShare, RegionShares, Regions, Roster, SessionSet},
     time::ClusterTime,
 };
 
@@ -54,6 +54,9 @@ impl Marker {
         };
         let shares = facts.shares.all().iter().map(share);
         let _ = write!(text, "|{} {}", joined(founded), joined(shares));
+        if let Some(regions) = &facts.regions {
+            let _ = write!(text, " {}", regions.to_text());
+        }
         text
     }
 
@@ -76,7 +79,8 @@ impl Marker {
         let mut lists = lists.split(' ').map(|list| split(list).map(session).collect());
         let mut next = || -> Option<SessionSet> { lists.next()? };
         let (candidates, unread, awaited, settled) = (next()?, next()?, next()?, next()?);
-        let (founded, shares) = outlives.split_once(' ')?;
+        let mut outlives = outlives.split(' ');
+        let (founded, shares) = (outlives.next()?, outlives.next()?);
         let founded = split(founded).map(|pair| {
             let (region, epoch) = pair.split_once(':')?;
             Some((RegionNumber(region.parse().ok()?), StoreEpoch(epoch.parse().ok()?)))
@@ -95,6 +99,10 @@ impl Marker {
         let facts = RegionFacts {
             founded: founded.collect::<Option<BTreeMap<_, _>>>()?,
             shares: RegionShares::from_sorted(shares.collect::<Option<Vec<_>>>()?),
+            regions: match outlives.next() {
+                Some(text) => Some(Regions::from_text(text)?.into()),
+                None => None,
+            },
         };
         let opens = opens.checked_sub(1).map(ClusterTime);
         let knows_all = knows_all == "1";
@@ -143,10 +151,12 @@ mod tests {
             facts: RegionFacts {
                 founded: [(RegionNumber(8), StoreEpoch(1))].into(),
                 shares: RegionShares::from_sorted(vec![share(10, false), share(20, true)]),
+                regions: Regions::from_text("2:9,8::3:1:,9::7::,5:::1:gone").map(Into::into),
             },
         };
         let text = marker.to_text();
         assert!(text.starts_with("2 ab12 7 10 1 2 10 1 22 |1 3 4,5 - 6|"), "{text}");
+        assert!(text.ends_with(":gone"), "{text}");
         assert_eq!(Marker::read(&text), Some(marker));
         for other in
             ["", "1 ab12 7", "2 ab12 x 0 0 0 0 |0 - - - -|- -", "2 ab12 7 0 0 0 0 |0 - -|- -"]

@@ -1,9 +1,17 @@
-//! Certificates of the cluster: making them, and reading a node's identity from one.
+//! Certificates of the cluster: making them, and reading from one whom it is for.
 //!
 //! A cluster has one certificate authority. Each node's certificate has two names: a DNS name that is the same on all
-//! nodes, so that TLS has a server name to check, and the URI `tidegate://region/node`, the node's identity.
+//! nodes, so that TLS has a server name to check, and the URI `tidegate://region/node`, the node's identity. With
+//! `tidegate://region`, any node of that region may use it.
 
-use std::{fmt::Display, fs, io, ops::RangeInclusive, path::Path, sync::Arc, time::Duration};
+use std::{
+    fmt::{self, Display},
+    fs, io,
+    ops::RangeInclusive,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -13,7 +21,7 @@ use rustls::{
     crypto::CryptoProvider,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
-use tidegate_core::ids::NodeId;
+use tidegate_core::ids::{NodeId, NodeName, RegionName};
 use time::{Duration as SignedDuration, OffsetDateTime};
 use x509_parser::{extensions::GeneralName, parse_x509_certificate, time::ASN1Time};
 
@@ -56,6 +64,43 @@ pub struct Validity {
     pub not_before: Duration,
     /// Its last second.
     pub not_after: Duration,
+}
+
+/// Whom a certificate is for: one node, or all nodes of a region.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Subject {
+    /// The region.
+    pub region: RegionName,
+    /// The node; `None` for all of them.
+    pub node: Option<NodeName>,
+}
+
+impl Subject {
+    /// Whether this node may use the certificate.
+    pub fn covers(&self, id: &NodeId) -> bool {
+        self.region == id.region && self.node.as_ref().is_none_or(|node| *node == id.node)
+    }
+}
+
+impl From<&NodeId> for Subject {
+    fn from(id: &NodeId) -> Self {
+        Self { region: id.region.clone(), node: Some(id.node.clone()) }
+    }
+}
+
+impl From<&RegionName> for Subject {
+    fn from(region: &RegionName) -> Self {
+        Self { region: region.clone(), node: None }
+    }
+}
+
+impl Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.node {
+            Some(node) => write!(f, "{}/{node}", self.region),
+            None => self.region.fmt(f),
+        }
+    }
 }
 
 /// Why a certificate could not be made or read, as a sentence for operators.
@@ -117,9 +162,9 @@ impl Authority {
         &self.cert_pem
     }
 
-    /// Signs a certificate for the node `id`, valid for a year.
-    pub fn sign(&self, id: &NodeId) -> Result<NodeCert, CertsError> {
-        self.sign_for(id, signed(NODE_LIFETIME))
+    /// Signs a certificate for a node or a region, valid for a year.
+    pub fn sign(&self, subject: impl Into<Subject>) -> Result<NodeCert, CertsError> {
+        self.sign_for(subject, signed(NODE_LIFETIME))
     }
 
     /// How long this authority is still valid.
@@ -128,12 +173,16 @@ impl Authority {
         Ok(validity(&der)?.not_after.saturating_sub(crate::clock::unix_time()))
     }
 
-    /// Signs a certificate for the node `id`, valid for `lifetime`.
-    pub fn sign_for(&self, id: &NodeId, lifetime: SignedDuration) -> Result<NodeCert, CertsError> {
-        let key = KeyPair::generate()?;
+    /// Signs a certificate for a node or a region, valid for `lifetime`.
+    pub fn sign_for(
+        &self,
+        subject: impl Into<Subject>,
+        lifetime: SignedDuration,
+    ) -> Result<NodeCert, CertsError> {
+        let (subject, key) = (subject.into(), KeyPair::generate()?);
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
-        params.distinguished_name.push(DnType::CommonName, id.to_string());
-        params.subject_alt_names.push(SanType::URI(format!("{SCHEME}{id}").try_into()?));
+        params.distinguished_name.push(DnType::CommonName, subject.to_string());
+        params.subject_alt_names.push(SanType::URI(format!("{SCHEME}{subject}").try_into()?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
@@ -164,7 +213,7 @@ pub fn make_ca(dir: &Path, valid: Option<Duration>) -> Result<(), CertsError> {
     replace(&cert_path, authority.cert_pem(), PUBLIC)
 }
 
-/// `tidegate certs node`: writes `node.pem` and `node.key` for `id` to `out`, signed by the
+/// `tidegate certs node` and `region`: writes `node.pem` and `node.key` to `out`, signed by the
 /// authority in `ca_dir`. The certificate is valid for a year, or for `valid`, but never longer than its authority.
 /// Returns how long it is valid.
 ///
@@ -172,7 +221,7 @@ pub fn make_ca(dir: &Path, valid: Option<Duration>) -> Result<(), CertsError> {
 /// node that reads them meanwhile sees at worst a pair that does not fit, and reads again.
 pub fn make_node(
     ca_dir: &Path,
-    id: &NodeId,
+    subject: impl Into<Subject>,
     out: &Path,
     valid: Option<Duration>,
 ) -> Result<Duration, CertsError> {
@@ -187,7 +236,7 @@ pub fn make_node(
         )));
     }
     let lifetime = lifetime.min(left);
-    let made = authority.sign_for(id, signed(lifetime))?;
+    let made = authority.sign_for(subject, signed(lifetime))?;
     create_dir(out)?;
     replace(&out.join(NODE_KEY_FILE), &made.key_pem, PRIVATE)?;
     replace(&out.join(NODE_CERT_FILE), &made.cert_pem, PUBLIC)?;
@@ -212,8 +261,8 @@ fn signed(lifetime: Duration) -> SignedDuration {
     SignedDuration::try_from(lifetime).expect("it is at most a hundred years")
 }
 
-/// Reads a node's identity from a certificate (DER). Does not verify who signed it.
-pub fn identity(der: &[u8]) -> Result<NodeId, CertsError> {
+/// Reads whom a certificate (DER) is for. Does not verify who signed it.
+pub fn identity(der: &[u8]) -> Result<Subject, CertsError> {
     let (_, cert) = parse_x509_certificate(der).map_err(malformed)?;
     let names = cert.subject_alternative_name().map_err(malformed)?;
     let mut uris =
@@ -223,10 +272,10 @@ pub fn identity(der: &[u8]) -> Result<NodeId, CertsError> {
         });
     match (uris.next(), uris.next()) {
         (None, _) => Err(CertsError(format!(
-            "the certificate has no name `{SCHEME}region/node`: make node certificates with `tidegate certs node`"
+            "the certificate has no name `{SCHEME}region` or `{SCHEME}region/node`: make one with `tidegate certs region`"
         ))),
         (Some(_), Some(_)) => Err(CertsError(format!(
-            "the certificate has more than one name `{SCHEME}region/node`: a certificate is for one node only"
+            "the certificate has more than one name `{SCHEME}…`: a certificate is for one region or node only"
         ))),
         (Some(uri), None) => parse_uri(uri),
     }
@@ -256,14 +305,17 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
     }
 }
 
-fn parse_uri(uri: &str) -> Result<NodeId, CertsError> {
-    let bad = |why: String| {
-        CertsError(format!("the certificate's name `{uri}` is not `{SCHEME}region/node`: {why}"))
-    };
+fn parse_uri(uri: &str) -> Result<Subject, CertsError> {
     let names = uri.strip_prefix(SCHEME).unwrap_or_default();
-    let (region, node) =
-        names.split_once('/').ok_or_else(|| bad("there is no `/` after the region".into()))?;
-    NodeId::new(region, node).map_err(|e| bad(e.to_string()))
+    let subject = match names.split_once('/') {
+        Some((region, node)) => NodeId::new(region, node).map(|id| Subject::from(&id)),
+        None => RegionName::new(names).map(|region| Subject::from(&region)),
+    };
+    subject.map_err(|why| {
+        CertsError(format!(
+            "the certificate's name `{uri}` is not `{SCHEME}region` or `{SCHEME}region/node`: {why}"
+        ))
+    })
 }
 
 fn set_validity(params: &mut CertificateParams, lifetime: SignedDuration) {
@@ -337,7 +389,7 @@ mod tests {
         make_node(&ca, &id, &out, None).unwrap(); // renewal
 
         let pem = fs::read_to_string(out.join(NODE_CERT_FILE)).unwrap();
-        assert_eq!(identity(&der(&pem)), Ok(id));
+        assert_eq!(identity(&der(&pem)), Ok(Subject::from(&id)));
         for key in [ca.join(CA_KEY_FILE), out.join(NODE_KEY_FILE)] {
             assert_eq!(fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
         }
@@ -392,11 +444,21 @@ mod tests {
     }
 
     #[test]
+    fn a_certificate_for_a_region_covers_its_nodes_only() {
+        let [a, b, far] =
+            [("eu", "a"), ("eu", "b"), ("us", "a")].map(|(r, node)| NodeId::new(r, node).unwrap());
+        let made = Authority::generate().unwrap().sign(&a.region).unwrap();
+        let region = identity(&der(&made.cert_pem)).unwrap();
+        assert_eq!([&a, &b, &far].map(|id| region.covers(id)), [true, true, false]);
+        assert_eq!([&a, &b, &far].map(|id| Subject::from(&a).covers(id)), [true, false, false]);
+    }
+
+    #[test]
     fn a_certificate_names_exactly_one_node() {
         let error = |uris: &[&str]| identity(&with_uris(uris)).unwrap_err().to_string();
         assert!(error(&["https://example.org/"]).contains("has no name"));
         assert!(error(&["tidegate://eu/a", "tidegate://eu/b"]).contains("more than one name"));
-        for bad in ["tidegate://eu", "tidegate://eu/a/b", "tidegate:///a", "tidegate://e u/a"] {
+        for bad in ["tidegate://eu/", "tidegate://eu/a/b", "tidegate:///a", "tidegate://e u/a"] {
             assert!(error(&[bad]).contains(&format!("name `{bad}` is not")), "{bad}");
         }
         assert!(identity(b"not DER").unwrap_err().to_string().contains("cannot be parsed"));

@@ -25,7 +25,7 @@ fn regions(epoch: u64) -> Regions {
     let split = |own| RegionWeights::new(&[(own_region(), own), (THERE, 1)]).expect("a split");
     match epoch {
         0 => Regions::first(split(1)),
-        _ => Regions::next(ConfigEpoch(epoch), split(1), split(3), &[], ClusterTime(0)),
+        _ => regions(0).next(split(3), ClusterTime(0)),
     }
 }
 
@@ -36,6 +36,7 @@ pub(super) fn begin(founds: Option<StoreEpoch>, opens: u64) -> RosterChange {
         stopped: vec![],
         founds: founds.map(|epoch| (own_region(), epoch)),
         shares: RegionShares::begin(&regions(0), own_region(), ClusterTime(0)),
+        regions: regions(0).into(),
         opens: ClusterTime(opens),
     }
 }
@@ -228,8 +229,11 @@ async fn contract_of_rights(s: &StoreFixture) {
     apply(s.merge(24, &[own(EpochTag::ALL, 101, 10, 1)])).await;
     assert_eq!(s.used(24, 101).await, 9);
     // Requests must have the configuration that the store has adopted.
-    let adopt =
-        RosterChange::Adopt { regions: regions(1), own: own_region(), from: ClusterTime(1_020) };
+    let adopt = RosterChange::Adopt {
+        regions: regions(1).into(),
+        own: own_region(),
+        from: Some(ClusterTime(1_020)),
+    };
     assert!(s.change(&adopt).await.0);
     assert_eq!(
         state(&apply(spend(101, 1)).await).access,
@@ -345,7 +349,9 @@ pub(super) fn random_change(random: &mut Xoshiro256PlusPlus, base: u64) -> Roste
         4 => RosterChange::Cover { by: FIRST, sessions: vec![SECOND] },
         5 => RosterChange::Found(THERE, StoreEpoch(random.random_range(1..9))),
         6 => RosterChange::Agree(ConfigEpoch(1), from),
-        _ => RosterChange::Adopt { regions: regions(1), own: own_region(), from },
+        _ => {
+            RosterChange::Adopt { regions: regions(1).into(), own: own_region(), from: Some(from) }
+        }
     }
 }
 

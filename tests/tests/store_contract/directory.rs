@@ -35,6 +35,24 @@ pub(super) async fn contract(subject: &StoreFixture) {
     rankings_keep_the_highest(directory).await;
     events_are_queued_once_and_leased(directory).await;
     slices_have_each_record(subject).await;
+    nodes_are_listed_until_they_expire(directory).await;
+}
+
+async fn nodes_are_listed_until_they_expire(directory: Directory<'_>) {
+    let [brief, other, own] = [1, 2, 3].map(|port| ([10, 0, 0, 1], port).into());
+    assert_eq!(
+        directory.announce_node(brief, Micros::from_millis(1)).await.expect("it answers"),
+        [brief]
+    );
+    directory.announce_node(other, HOUR).await.expect("it answers");
+    // Only one node uses a memory store.
+    let expected =
+        if matches!(directory, Directory::Memory(_)) { vec![own] } else { vec![other, own] };
+    eventually(tidegate_tests::SOON, "the brief entry expires", async || {
+        let listed = directory.announce_node(own, HOUR.times(2)).await.expect("it answers");
+        ensure(listed == expected, || format!("{listed:?}"))
+    })
+    .await;
 }
 
 async fn notes_are_found_and_expire(directory: Directory<'_>) {

@@ -9,7 +9,7 @@ use chitchat::{Chitchat, ChitchatId, NodeState, VersionedValue};
 
 use super::{GAPS, RUNS_MAX};
 
-/// How many keys a run may have; this release has nine.
+/// How many keys a run may have; this release has seven.
 const KEYS_MAX: usize = 32;
 /// How many bytes a run's name, keys and values may have together. This release has some 2,000 at most.
 const TEXT_MAX: usize = 4 * 1024;
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
     use crate::membership::{
-        KEY_ADDRESS, KEY_CANARY, KEY_NODE, KEY_POLICY_HASH, KEY_REGION, KEY_RESETS, KEY_STORE,
+        KEY_ADDRESS, KEY_CANARY, KEY_POLICY_HASH, KEY_REGION_ADDRESS, KEY_RESETS, KEY_STORE,
         KEY_VERSION, MEMBERS_MAX,
     };
 
@@ -120,8 +120,7 @@ mod tests {
     fn as_many_runs_of_ours_as_there_may_be_are_kept() {
         let name = "n".repeat(NAME_BYTES_MAX);
         let facts = [
-            (KEY_REGION, name.clone()),
-            (KEY_NODE, name.clone()),
+            (KEY_REGION_ADDRESS, name.repeat(4)),
             (KEY_ADDRESS, "[1111:2222:3333:4444:5555:6666:7777:8888]:65535".into()),
             (KEY_VERSION, "1000.1000.1000-rc.1000".into()),
             (KEY_POLICY_HASH, "0123456789abcdef".into()),

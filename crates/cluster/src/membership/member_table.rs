@@ -3,7 +3,7 @@
 //! Gossip forgets every member that has been silent for [`FORGOTTEN_AFTER`]. That is right for a node that left a live
 //! region. It is wrong for a whole unreachable region, which must be dialled until it is back.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use tidegate_core::{
     ids::{NodeId, RegionName, RegionNumber},
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{FORGOTTEN_AFTER, MEMBERS_MAX, Member, cut};
 
-/// How long a silent region is kept that is not in `cluster.regions`. A rolling restart of its nodes takes less.
+/// How long a silent region is kept that does not share limits. A rolling restart of its nodes takes less.
 const REMOVED_AFTER: Duration = Duration::from_secs(20);
 /// How long a silent region is kept without `cluster.regions`.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
@@ -22,8 +22,8 @@ const REMEMBERED_MAX: usize = MEMBERS_MAX;
 
 /// All nodes that gossip knows, and those of silent regions that it has forgotten.
 pub(super) struct MemberTable {
-    /// `cluster.regions`.
-    regions: Option<Regions>,
+    /// The regions that share limits, if any are named.
+    pub(super) regions: Option<Regions>,
     known: BTreeMap<NodeId, MemberEntry>,
 }
 
@@ -88,11 +88,6 @@ impl MemberTable {
         let members = members.map(|known| known.member.clone()).collect();
         self.forget_surplus();
         cut(members, MEMBERS_MAX)
-    }
-
-    /// The addresses of the nodes that gossip has forgotten.
-    pub(super) fn not_in_gossip(&self) -> impl Iterator<Item = SocketAddr> {
-        self.known.values().filter(|known| !known.in_gossip).map(|known| known.member.address)
     }
 
     fn forget_surplus(&mut self) {

@@ -4,8 +4,9 @@
 //! with a certificate can gossip. It carries no counts.
 //!
 //! All known members are kept dialled, dead ones too until they are forgotten. So a healed cut is detected at once,
-//! without waiting for gossip to find a way around it.
+//! without waiting for gossip to find a way around it. A region with one address for all its nodes is dialled only there.
 
+mod aliases;
 mod gossip_size;
 mod member_table;
 mod message;
@@ -31,6 +32,7 @@ use chitchat::{
     spawn_chitchat,
 };
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
 use tidegate_core::{
     ids::{Boot, NodeId},
@@ -42,6 +44,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::transport::Transport;
 
+use aliases::alias_of;
 use gossip_size::{GossipOverflow, GossipSize};
 use member_table::MemberTable;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -85,9 +88,8 @@ const MEMBERS_MAX: usize = 1024;
 /// own, so with more runs it is restarted empty. The same happens with too many bytes, see `membership/gossip_size.rs`.
 const RUNS_MAX: usize = 4 * MEMBERS_MAX;
 
-const KEY_REGION: &str = "region";
-const KEY_NODE: &str = "node";
 const KEY_ADDRESS: &str = "address";
+const KEY_REGION_ADDRESS: &str = "region_address";
 const KEY_VERSION: &str = "version";
 const KEY_POLICY_HASH: &str = "policy_hash";
 const KEY_STORE: &str = "store";
@@ -126,16 +128,19 @@ pub struct NodeFacts {
     pub resets: String,
     /// The progress and the counts of its canary.
     pub canary: String,
+    /// `host:port` at which other regions reach any node of its region. Empty if they dial each node.
+    pub region_address: String,
 }
 
 impl NodeFacts {
-    fn keys(&self) -> [(&'static str, &str); 4] {
-        let Self { policy_hash, store, resets, canary } = self;
+    fn keys(&self) -> [(&'static str, &str); 5] {
+        let Self { policy_hash, store, resets, canary, region_address } = self;
         [
             (KEY_POLICY_HASH, policy_hash),
             (KEY_STORE, store),
             (KEY_RESETS, resets),
             (KEY_CANARY, canary),
+            (KEY_REGION_ADDRESS, region_address),
         ]
     }
 }
@@ -158,7 +163,7 @@ pub struct Member {
     pub id: NodeId,
     /// The boot number of the run.
     pub boot: Boot,
-    /// Where it can be dialled.
+    /// Where it can be dialled. With a `region_address`, only from its own region.
     pub address: SocketAddr,
     /// Whether it has shown a sign of life lately.
     pub live: bool,
@@ -172,8 +177,18 @@ pub struct Member {
 pub struct Membership {
     members: watch::Receiver<Vec<Member>>,
     facts: watch::Sender<NodeFacts>,
+    hints: Arc<Mutex<Hints>>,
     bytes: Arc<AtomicU64>,
     task: AbortOnDropHandle<()>,
+}
+
+/// What the node learns from its store while it runs.
+#[derive(Debug, Default)]
+struct Hints {
+    /// The regions that share limits, if they have changed since gossip last looked.
+    regions: Option<Regions>,
+    /// The addresses of the nodes that use the same store.
+    siblings: Vec<SocketAddr>,
 }
 
 impl Membership {
@@ -186,11 +201,12 @@ impl Membership {
         let seeds = GossipSeeds::new(&config.seeds)?;
         let (members_sender, members) = watch::channel(Vec::new());
         let (facts_sender, facts) = watch::channel(config.facts.clone());
-        let bytes = Arc::<AtomicU64>::default();
+        let (bytes, hints) = (Arc::<AtomicU64>::default(), Arc::<Mutex<Hints>>::default());
         let gossip = Gossip {
             seeds,
             roster: MemberTable::new(config.regions.clone()),
             connected: Vec::new(),
+            hints: Arc::clone(&hints),
             config,
             network: GossipTransport::new(transport.clone()),
             facts,
@@ -198,7 +214,7 @@ impl Membership {
             bytes: Arc::clone(&bytes),
         };
         let task = AbortOnDropHandle::new(tokio::spawn(gossip.supervise()));
-        Ok(Self { members, facts: facts_sender, bytes, task })
+        Ok(Self { members, facts: facts_sender, hints, bytes, task })
     }
 
     /// The current members, this node included, by name. Empty in the first moments.
@@ -225,6 +241,16 @@ impl Membership {
         });
     }
 
+    /// Replaces the regions that share limits. Other regions are soon forgotten when they are silent.
+    pub fn set_regions(&self, regions: Regions) {
+        self.hints.lock().regions = Some(regions);
+    }
+
+    /// Keeps these nodes of the own region dialled, in place of an earlier list.
+    pub fn set_siblings(&self, addresses: Vec<SocketAddr>) {
+        self.hints.lock().siblings = addresses;
+    }
+
     /// Ends gossip. Call it before the runtime shuts down: chitchat reports a cancelled task as a panic.
     pub fn stop(&self) {
         self.task.abort();
@@ -237,8 +263,9 @@ struct Gossip {
     network: GossipTransport,
     seeds: GossipSeeds,
     roster: MemberTable,
-    /// The seeds and members that were connected at the last review.
-    connected: Vec<SocketAddr>,
+    /// The nodes that were connected at the last review.
+    connected: Vec<NodeId>,
+    hints: Arc<Mutex<Hints>>,
     facts: watch::Receiver<NodeFacts>,
     members: watch::Sender<Vec<Member>>,
     /// The memory that chitchat uses, in bytes.
@@ -287,11 +314,12 @@ impl Gossip {
     async fn spawn(&self, generation: u64) -> anyhow::Result<ChitchatHandle> {
         let MembershipConfig { identity, advertise, .. } = &self.config;
         let config = ChitchatConfig {
-            chitchat_id: ChitchatId::new(identity.to_string(), generation, *advertise),
+            chitchat_id: ChitchatId::new(identity.to_string(), generation, alias_of(identity)),
             cluster_id: CLUSTER.into(),
             gossip_interval: GOSSIP,
             listen_addr: *advertise,
-            seed_nodes: self.seeds.addresses().iter().map(ToString::to_string).collect(),
+            // The transport dials the seeds, and `follow` gossips with whichever node answers.
+            seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig::new(
                 SILENT_GAPS,
                 GAPS,
@@ -305,8 +333,6 @@ impl Gossip {
         };
         let announced = self.facts.borrow().clone();
         let identity = [
-            (KEY_REGION, identity.region.to_string()),
-            (KEY_NODE, identity.node.to_string()),
             (KEY_ADDRESS, advertise.to_string()),
             (KEY_VERSION, env!("CARGO_PKG_VERSION").to_owned()),
         ];
@@ -344,21 +370,16 @@ impl Gossip {
                         Err(what) => return GossipEnd::Full(what),
                     };
                     if self.publish(members) {
-                        self.spread_change(handle);
+                        self.gossip_with_some(handle, &self.connected);
                     }
                 }
                 _ = look_up.tick() => self.seeds.look_up(),
                 _ = gossip_more.tick() => {
-                    // chitchat could resolve names itself, but would start only after all were answered.
-                    let mut more = self.seeds.found();
-                    // After a cut of more than `FORGOTTEN_AFTER` neither side's chitchat has the other.
-                    let transport = &self.network.transport;
-                    let is_connected = |address: &SocketAddr| transport.peer_at(*address).is_some();
-                    more.extend(self.roster.not_in_gossip().filter(is_connected));
-                    for address in more {
-                        // Fails only when chitchat has ended, which is seen above.
-                        let _ = handle.0.gossip(address);
-                    }
+                    // Such a node is a seed that has just answered, or was cut off until chitchat forgot it.
+                    let members = self.members.borrow().clone();
+                    let is_live = |id: &NodeId| members.iter().any(|member| member.live && member.id == *id);
+                    let unknown = self.connected.iter().filter(|id| !is_live(id));
+                    self.gossip_with_some(handle, &unknown.cloned().collect::<Vec<_>>());
                 }
                 Ok(()) = facts.changed() => {
                     let facts = facts.borrow_and_update().clone();
@@ -373,31 +394,46 @@ impl Gossip {
         }
     }
 
-    /// Gossips with some connected peers now. Each of them does the same if it receives a change.
-    fn spread_change(&self, handle: &ChitchatTask) {
-        for address in self.connected.sample(&mut rand::rng(), FANOUT) {
+    /// Gossips with some of these peers now. Each of them does the same if it receives a change.
+    fn gossip_with_some(&self, handle: &ChitchatTask, peers: &[NodeId]) {
+        for peer in peers.sample(&mut rand::rng(), FANOUT) {
             // Fails only when chitchat has ended, which `follow` notices.
-            let _ = handle.0.gossip(*address);
+            let _ = handle.0.gossip(alias_of(peer));
         }
+    }
+
+    /// Keeps the seeds and the members dialled.
+    fn dial(&mut self, members: &[Member]) {
+        let MembershipConfig { identity, facts, .. } = &self.config;
+        let others = members.iter().filter(|member| member.id != *identity);
+        let (siblings, far): (Vec<_>, Vec<_>) =
+            others.partition(|member| member.id.region == identity.region);
+        self.seeds.learn(far.iter().map(|member| &member.facts.region_address));
+        let far = far.into_iter().filter(|member| member.facts.region_address.is_empty());
+        // Behind one address, nodes come and go with each deployment. The store lists those that still run.
+        let is_listed = !facts.region_address.is_empty();
+        let siblings = siblings.into_iter().filter(|member| member.live || !is_listed);
+        let dialled: Vec<_> = siblings.chain(far).collect();
+
+        let transport = &self.network.transport;
+        transport.set_regions(dialled.iter().map(|member| (member.address, &member.id.region)));
+        let mut wanted = self.seeds.addresses();
+        wanted.extend(dialled.iter().map(|member| member.address));
+        wanted.extend(&self.hints.lock().siblings);
+        transport.keep_dialled(wanted);
     }
 
     /// Publishes the members, and keeps them dialled. Returns whether they or their connections have changed.
     fn publish(&mut self, in_gossip: Vec<Member>) -> bool {
-        let transport = &self.network.transport;
-        let is_connected = |member: &Member| {
-            transport.peer_at(member.address).is_some_and(|session| session.id == member.id)
-        };
+        let connections = self.network.transport.connections();
+        let connected: Vec<_> = connections.into_iter().map(|one| one.session.id).collect();
+        self.roster.regions = self.hints.lock().regions.take().or(self.roster.regions.take());
+        let is_connected = |member: &Member| connected.contains(&member.id);
         let members = self.roster.update(Instant::now(), in_gossip, is_connected);
-        let mut wanted = self.seeds.found();
-        wanted.extend(self.seeds.addresses());
-        let others = members.iter().filter(|member| member.id != self.config.identity);
-        wanted.extend(others.clone().map(|member| member.address));
-        transport.set_regions(others.map(|member| (member.address, &member.id.region)));
-        let connected = wanted.iter().filter(|address| transport.peer_at(**address).is_some());
-        let connected: Vec<_> = connected.copied().collect();
+        self.dial(&members);
+        self.network.aliases.replace(members.iter().map(|member| &member.id).chain(&connected));
         let has_new_peer = connected.iter().any(|peer| !self.connected.contains(peer));
         self.connected = connected;
-        transport.keep_dialled(wanted);
         let has_changed = self.members.send_if_modified(|known| {
             let differs = *known != members;
             *known = members;
@@ -466,14 +502,14 @@ fn cut(mut members: Vec<Member>, max: usize) -> Vec<Member> {
     members
 }
 
-/// A member, if its name is one.
+/// A member, if its name is one, and its address is known.
 fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member> {
     let (region, node) = id.node_id.split_once('/')?;
     let text = |key| state.get(key).unwrap_or_default().to_owned();
     Some(Member {
         id: NodeId::new(region, node).ok()?,
         boot: Boot(id.generation_id >> RESTART_BITS),
-        address: id.gossip_advertise_addr,
+        address: state.get(KEY_ADDRESS)?.parse().ok()?,
         live,
         version: text(KEY_VERSION),
         facts: NodeFacts {
@@ -481,6 +517,7 @@ fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member>
             store: text(KEY_STORE),
             resets: text(KEY_RESETS),
             canary: text(KEY_CANARY),
+            region_address: text(KEY_REGION_ADDRESS),
         },
     })
 }

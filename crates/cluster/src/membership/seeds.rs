@@ -8,6 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tidegate_core::rights::REGIONS_MAX;
 
 use super::MembershipError;
 
@@ -16,10 +17,13 @@ pub(super) const LOOK_UP: Duration = Duration::from_secs(10);
 /// How many addresses one name may have.
 const ADDRESSES_PER_NAME_MAX: usize = 64;
 
-/// The seeds of the configuration.
+/// How many addresses of regions are taken from gossip. A region has two while its address changes.
+const LEARNED_MAX: usize = 2 * REGIONS_MAX;
+
+/// The seeds of the configuration, and the addresses that other regions announce. Each is `host:port`.
 pub(super) struct GossipSeeds {
-    addresses: BTreeSet<SocketAddr>,
-    names: Vec<String>,
+    configured: BTreeSet<String>,
+    learned: BTreeSet<String>,
     found: Arc<Mutex<ResolvedSeeds>>,
 }
 
@@ -29,34 +33,40 @@ type ResolvedSeeds = BTreeMap<String, BTreeSet<SocketAddr>>;
 impl GossipSeeds {
     /// Takes `host:port` texts; an IPv6 address stands in brackets.
     pub(super) fn new(seeds: &[String]) -> Result<Self, MembershipError> {
-        let (mut addresses, mut names) = (BTreeSet::new(), Vec::new());
-        for seed in seeds {
-            if let Ok(address) = seed.parse() {
-                addresses.insert(address);
-            } else if is_name_with_port(seed) {
-                names.push(seed.clone());
-            } else {
-                return Err(MembershipError::Seed(seed.clone()));
-            }
+        if let Some(seed) = seeds.iter().find(|seed| !has_port(seed)) {
+            return Err(MembershipError::Seed(seed.clone()));
         }
-        Ok(Self { addresses, names, found: Arc::default() })
+        let configured = seeds.iter().cloned().collect();
+        Ok(Self { configured, learned: BTreeSet::new(), found: Arc::default() })
+    }
+
+    /// Replaces the addresses of other regions. New names are resolved at once.
+    pub(super) fn learn<'a>(&mut self, announced: impl Iterator<Item = &'a String>) {
+        let new: BTreeSet<_> = announced.filter(|seed| has_port(seed)).collect();
+        let new = new.into_iter().filter(|seed| !self.configured.contains(*seed));
+        let new: BTreeSet<_> = new.take(LEARNED_MAX).cloned().collect();
+        self.look_up_names(new.difference(&self.learned));
+        self.learned = new;
+        self.found
+            .lock()
+            .retain(|name, _| self.configured.contains(name) || self.learned.contains(name));
     }
 
     /// Resolves the names in the background. One that cannot be resolved keeps its last addresses.
     pub(super) fn look_up(&self) {
-        for name in &self.names {
+        self.look_up_names(self.configured.union(&self.learned));
+    }
+
+    fn look_up_names<'a>(&self, seeds: impl Iterator<Item = &'a String>) {
+        for name in seeds.filter(|seed| seed.parse::<SocketAddr>().is_err()) {
             tokio::spawn(look_up(name.clone(), self.found.clone()));
         }
     }
 
-    /// The seeds that were given as addresses.
-    pub(super) fn addresses(&self) -> &BTreeSet<SocketAddr> {
-        &self.addresses
-    }
-
-    /// The addresses of the seeds that were given as names.
-    pub(super) fn found(&self) -> BTreeSet<SocketAddr> {
-        self.found.lock().values().flatten().copied().collect()
+    /// The addresses of all seeds, as far as they are known.
+    pub(super) fn addresses(&self) -> BTreeSet<SocketAddr> {
+        let given = self.configured.union(&self.learned).filter_map(|seed| seed.parse().ok());
+        given.chain(self.found.lock().values().flatten().copied()).collect()
     }
 }
 
@@ -69,7 +79,7 @@ async fn look_up(name: String, found: Arc<Mutex<ResolvedSeeds>>) {
     found.lock().insert(name, addresses);
 }
 
-fn is_name_with_port(seed: &str) -> bool {
+fn has_port(seed: &str) -> bool {
     seed.rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }

@@ -16,6 +16,7 @@ use tidegate_system::sanitize::sanitize;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
+    aliases::Aliases,
     message::{self, GossipMessageError, UNPACKED_MAX},
     witness::Witness,
 };
@@ -73,6 +74,7 @@ pub(super) struct GossipTransport {
     pub(super) in_hand: CurrentSender,
     pub(super) taken: UnpackedBudget,
     pub(super) witness: Witness,
+    pub(super) aliases: Aliases,
 }
 
 /// chitchat's socket. Neither method ever fails: an error would end the gossip.
@@ -83,8 +85,8 @@ struct Socket {
 
 impl GossipTransport {
     pub(super) fn new(transport: Transport) -> Self {
-        let (in_hand, taken, witness) = Default::default();
-        Self { transport, in_hand, taken, witness }
+        let (in_hand, taken, witness, aliases) = Default::default();
+        Self { transport, in_hand, taken, witness, aliases }
     }
 }
 
@@ -105,6 +107,7 @@ impl chitchat::transport::Socket for Socket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // chitchat answers, so it has survived the last message.
         self.network.in_hand.set(None);
+        let Some(to) = self.network.aliases.node(to) else { return Ok(()) };
         let bytes = message.serialize_to_vec();
         let bytes = self.network.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
         // A node that received too much must not be accused for passing it on.
@@ -112,7 +115,7 @@ impl chitchat::transport::Socket for Socket {
             tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {UNPACKED_MAX} bytes");
             return Ok(());
         }
-        let _ = self.network.transport.send_membership(to, bytes.into());
+        let _ = self.network.transport.send_membership(&to, bytes.into());
         Ok(())
     }
 
@@ -122,7 +125,7 @@ impl chitchat::transport::Socket for Socket {
         self.network.in_hand.set(None);
         loop {
             self.network.taken.until_there_is_room().await;
-            let Some(GossipMessage { from, address, bytes }) = self.messages.recv().await else {
+            let Some(GossipMessage { from, bytes }) = self.messages.recv().await else {
                 // Another socket was opened instead of this one.
                 anyhow::bail!("the socket was replaced");
             };
@@ -131,12 +134,13 @@ impl chitchat::transport::Socket for Socket {
             match skipped.and_then(|bytes| message::read(&bytes)) {
                 Ok((message, unpacked)) => {
                     self.network.taken.add(bytes.len() + unpacked);
+                    let alias = self.network.aliases.add(&from.id);
                     self.network.in_hand.set(Some(from));
-                    return Ok((address, message));
+                    return Ok((alias, message));
                 }
                 Err(error) => {
                     let error = sanitize(&error.to_string());
-                    tracing::warn!(from = %address, %error, "a gossip message cannot be read");
+                    tracing::warn!(%from, %error, "a gossip message cannot be read");
                     self.network.transport.report_unreadable(from).await;
                 }
             }

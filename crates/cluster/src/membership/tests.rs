@@ -86,6 +86,27 @@ async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
 }
 
 #[tokio::test]
+async fn regions_with_the_same_private_addresses_meet_at_their_announced_ones() {
+    let authority = Authority::generate().unwrap();
+    let private = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let start = |region, seeds: &[SocketAddr]| {
+        let settings = config(&authority, region, 1);
+        let (public, advertise) = (settings.advertise, private.local_addr().unwrap());
+        let settings = crate::transport::TransportSettings { advertise, ..settings };
+        let mut gossip = gossip_config(&settings, seeds);
+        gossip.facts.region_address = format!("localhost:{}", public.port());
+        let node = TransportNode::start(settings);
+        (Gossiper { membership: Membership::start(gossip, &node.transport).unwrap(), node }, public)
+    };
+    let (eu, seed) = start("eu", &[]);
+    let ((mut us, _), (ap, _)) = (start("us", &[seed]), start("ap", &[seed]));
+    for gossiper in [&eu, &us, &ap] {
+        gossiper.until(|members| live(members).len() == 3).await;
+    }
+    while us.node.next().await != TransportEvent::Connected(ap.node.session()) {}
+}
+
+#[tokio::test]
 async fn a_member_that_leaves_is_dead_and_its_next_run_is_seen() {
     leave_and_return(1, 2).await;
 }
@@ -314,7 +335,7 @@ async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
     let network = over(&eu, &in_hand);
     let mut socket = network.open(eu.address()).await.unwrap();
 
-    us.transport.send_membership(eu.address(), bad.into()).unwrap();
+    us.transport.send_membership(&id("eu"), bad.into()).unwrap();
     let message = ChitchatMessage::BadCluster.serialize_to_vec();
     let taken = async {
         loop {
@@ -322,18 +343,18 @@ async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
                 taken = socket.recv() => return taken.unwrap(),
                 // Datagrams may overtake each other, and be lost.
                 () = tokio::time::sleep(Duration::from_millis(20)) => {
-                    us.transport.send_membership(eu.address(), message.clone().into()).unwrap();
+                    us.transport.send_membership(&id("eu"), message.clone().into()).unwrap();
                 }
             }
         }
     };
     let (from, _) = tokio::time::timeout(TIMEOUT, taken).await.unwrap();
-    assert_eq!(from, us.address());
+    assert_eq!(from, alias_of(&id("us")));
     // If chitchat had died of it, this would be the sender: it has requested no other message.
     assert_eq!(in_hand.take(), Some(us.session()));
     assert_eq!(eu.next().await, TransportEvent::Unreadable(us.session()));
     // A request for the next message shows that chitchat has survived the one before.
-    us.transport.send_membership(eu.address(), message.into()).unwrap();
+    us.transport.send_membership(&id("eu"), message.into()).unwrap();
     let taken = tokio::time::timeout(TIMEOUT, socket.recv()).await;
     assert!(taken.is_ok());
     let next = tokio::time::timeout(Duration::ZERO, socket.recv()).await;
@@ -351,6 +372,7 @@ fn gossip_of(
         seeds: GossipSeeds::new(&config.seeds).unwrap(),
         roster,
         connected: Vec::new(),
+        hints: Arc::default(),
         facts: watch::channel(config.facts.clone()).1,
         config,
         network: GossipTransport::new(node.transport.clone()),
@@ -421,7 +443,7 @@ async fn no_more_is_taken_than_is_looked_at() {
     let mut socket = network.open(eu.address()).await.unwrap();
     network.taken.add(socket::TAKEN_MAX);
     let message = ChitchatMessage::BadCluster.serialize_to_vec();
-    let send = || us.transport.send_membership(eu.address(), message.clone().into()).unwrap();
+    let send = || us.transport.send_membership(&id("eu"), message.clone().into()).unwrap();
     let waits = async {
         for _ in 0..10 {
             send();

@@ -3,11 +3,11 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quinn::{Connection, Incoming};
-use tidegate_core::{
-    Hello,
-    ids::{NodeId, Session},
+use tidegate_core::{Hello, ids::Session};
+use tidegate_system::{
+    certs::{self, Subject},
+    sanitize::sanitize,
 };
-use tidegate_system::{certs, sanitize::sanitize};
 
 use super::{
     TransportInner,
@@ -143,7 +143,7 @@ fn proven_identity(
     inner: &TransportInner,
     connection: &Connection,
     dialled: &[SocketAddr],
-) -> Result<NodeId, ConnectError> {
+) -> Result<Subject, ConnectError> {
     let chain = credentials::shown(connection);
     let Some(certificate) = chain.first() else {
         return Err(ConnectError::refused(Refusal::NoCertificate, "it showed no certificate"));
@@ -159,10 +159,10 @@ fn proven_identity(
     Ok(proven)
 }
 
-/// Checks that the peer is the node in its certificate, belongs to this cluster, and is not this node itself.
-fn check(inner: &TransportInner, proven: &NodeId, theirs: &Hello) -> Result<(), ConnectError> {
+/// Checks that the peer may use its certificate, belongs to this cluster, and is not this node itself.
+fn check(inner: &TransportInner, proven: &Subject, theirs: &Hello) -> Result<(), ConnectError> {
     let Session { id, boot } = &theirs.session;
-    if id != proven {
+    if !proven.covers(id) {
         let detail = format!("it identifies itself as {id}, but its certificate is for {proven}");
         return Err(ConnectError::refused(Refusal::IdentityMismatch, detail));
     }

@@ -148,8 +148,6 @@ pub enum TransportEvent {
 pub struct GossipMessage {
     /// Its sender.
     pub from: Session,
-    /// The address that it advertises.
-    pub address: SocketAddr,
     /// The message.
     pub bytes: Bytes,
 }
@@ -395,10 +393,13 @@ impl Transport {
         counters.snapshot(registry.queued_bytes(), received.bytes() as u64)
     }
 
-    /// Sends a membership message to the peer at an address; never waits. If that is an unconnected node of another
+    /// Sends a membership message to a node; never waits. If that is an unconnected node of another
     /// region, any connected node of its region gets the message, since gossip spreads from node to node.
-    pub fn send_membership(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
-        let link = self.inner.registry.of_address(to).or_else(|| self.inner.link_to_region_of(to));
+    pub fn send_membership(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
+        let TransportInner { registry, session, .. } = &*self.inner;
+        let is_far = to.region != session.id.region;
+        let link =
+            registry.of_node(to).or_else(|| registry.of_region(&to.region).filter(|_| is_far));
         let result =
             link.ok_or(SendError::NotConnected).and_then(|link| link.send_membership(message));
         if result.is_err() {
@@ -464,9 +465,9 @@ impl TransportInner {
     fn deliver_membership(&self, link: &PeerConnection, message: &[u8]) {
         let taken = self.membership.lock().as_ref().is_some_and(|sender| {
             self.received.membership(message.len()).is_some_and(|held| {
-                let (from, address) = (link.session.clone(), link.advertise);
+                let from = link.session.clone();
                 let bytes = Bytes::copy_from_slice(message);
-                sender.try_send(GossipMessage { from, address, bytes }, Some(held))
+                sender.try_send(GossipMessage { from, bytes }, Some(held))
             })
         });
         if !taken {

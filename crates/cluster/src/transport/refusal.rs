@@ -92,19 +92,18 @@ impl Refusal {
     fn remedy(self) -> &'static str {
         match self {
             Self::NoCertificate => {
-                "every node needs a certificate: `tidegate certs node`, then `cluster.cert` and `cluster.key`"
+                "every node needs a certificate: `tidegate certs region`, then `cluster.cert` and `cluster.key`"
             }
             Self::ForeignCertificate => {
                 "both nodes need valid certificates of the same authority: compare `cluster.ca`, and replace \
-                 expired certificates with `tidegate certs node`"
+                 expired certificates with `tidegate certs`"
             }
             Self::IdentityMismatch => {
-                "a node's `region` and `node` must match its certificate: make one with `tidegate certs node \
-                 --region R --node N`"
+                "a node's `region` and `node` must match its certificate: make one with `tidegate certs region`"
             }
             Self::Version => "run the same release of tidegate on both nodes",
             Self::DuplicateName => {
-                "two processes use one name: give each its own `node` and certificate, or stop one (a node that \
+                "two processes use one name: give each its own `node`, or stop one (a node that \
                  moved is accepted after its previous session has been silent for a second or two)"
             }
             Self::Own => "a node's own address in its `cluster.seeds` is harmless",

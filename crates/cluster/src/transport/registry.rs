@@ -33,7 +33,7 @@ pub(super) struct Registry {
 #[derive(Default)]
 struct PeerTable {
     by_id: BTreeMap<NodeId, PeerEntry>,
-    /// The node at an address: as dialled, as advertised, and as seen.
+    /// The node at an address: as dialled, as seen, and as a sibling advertises it.
     by_address: HashMap<SocketAddr, NodeId>,
 }
 
@@ -93,7 +93,9 @@ impl Registry {
         may()?;
         let table = &mut *guard;
         let id = &link.session.id;
-        let addresses = [link.advertise, link.remote].into_iter().chain(dialled);
+        // Private networks of regions may overlap, so another region's node may advertise a sibling's address.
+        let advertised = (id.region == self.own.region).then_some(link.advertise);
+        let addresses = [link.remote].into_iter().chain(advertised).chain(dialled);
         let mut addresses: BTreeSet<SocketAddr> = addresses.map(canonical).collect();
 
         let full = table.by_id.len() >= PEERS_MAX;

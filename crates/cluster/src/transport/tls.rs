@@ -11,7 +11,7 @@ use rustls::{
 };
 use tidegate_core::ids::NodeId;
 use tidegate_system::{
-    certs::{self, Validity, certificates},
+    certs::{self, Subject, Validity, certificates},
     clock,
 };
 
@@ -32,20 +32,20 @@ pub enum TransportError {
     Key(String),
     /// Certificate and key do not belong together.
     #[error(
-        "`cluster.key` is not the key of the certificate in `cluster.cert`: take `node.pem` and `node.key` of one `tidegate certs node`"
+        "`cluster.key` is not the key of the certificate in `cluster.cert`: take `node.pem` and `node.key` of one `tidegate certs` command"
     )]
     KeyMismatch,
     /// Our certificate was not signed by the authority, or is not valid now.
     #[error(
         "the certificate in `cluster.cert` is not valid under the authority in `cluster.ca` ({0}): make one with \
-         `tidegate certs node --ca D`"
+         `tidegate certs region --ca D`"
     )]
     NotSigned(String),
-    /// Our certificate names another node.
+    /// Our certificate is for another node or region.
     #[error("the certificate in `cluster.cert` is that of {certificate}, but the configuration says `region = \"{}\"`, `node = \"{}\"`", configured.region, configured.node)]
     WrongNode {
-        /// The node in the certificate.
-        certificate: NodeId,
+        /// Whom the certificate is for.
+        certificate: Subject,
         /// The node in the configuration.
         configured: NodeId,
     },
@@ -100,7 +100,7 @@ pub(super) fn build(
 
     let certificate =
         certs::identity(&chain[0]).map_err(|e| TransportError::Cert(e.to_string()))?;
-    if certificate != *configured {
+    if !certificate.covers(configured) {
         return Err(TransportError::WrongNode { certificate, configured: configured.clone() });
     }
 

@@ -48,6 +48,7 @@ mod check;
 #[cfg(test)]
 mod clock_tests;
 mod credit;
+mod current_regions;
 mod gossip_pacing;
 mod heal;
 mod node;
@@ -105,7 +106,7 @@ pub(crate) struct StepTime {
 ///
 /// All methods take `&self`: each part has its own lock (see [`GuardFamily`]), held for a short, bounded time. Code that
 /// holds one lock may take only those behind it in this order: work on the store (healing, rosters, transfers,
-/// reservations, resets, merges), replication, its view for the request path, one shard, the links, the clock. The simulator fails if
+/// reservations, resets, merges), replication, its view for the request path, one shard, the links, the clock, the regions. The simulator fails if
 /// two parts are ever locked in both orders.
 pub struct Engine<G: GuardFamily> {
     node: Arc<NodeState<G>>,

@@ -3,7 +3,7 @@
 use alloc::{boxed::Box, collections::BTreeMap};
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::EngineSettings;
+use super::{EngineSettings, current_regions::CurrentRegions};
 use crate::{
     check::plan::{PlannedLimit, WindowValidity},
     clock::{HybridClock, StoreClockOffset},
@@ -13,7 +13,6 @@ use crate::{
     invariants::Invariant,
     partition,
     policy::{Limit, LimitShape},
-    rights::Regions,
     store::{Basis, CallerBucket, HoldId, Idempotency, Operation, RequestId, Work},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
@@ -32,7 +31,7 @@ pub(crate) struct BucketEpoch {
 /// The state that all parts of an engine share. A subject with state of its own is a part, and no field of this.
 pub(crate) struct NodeState<G: GuardFamily> {
     pub(crate) settings: EngineSettings,
-    pub(crate) regions: Regions,
+    pub(crate) regions: CurrentRegions<G>,
     pub(crate) own_region: RegionNumber,
     /// When this run began.
     pub(crate) began: MonoTime,
@@ -56,7 +55,7 @@ impl<G: GuardFamily> NodeState<G> {
         let cached = settings.cached_max.div_ceil(settings.shards);
         let accounts = settings.accounts_max.div_ceil(settings.shards).max(16);
         Self {
-            regions: settings.regions.clone(),
+            regions: CurrentRegions::new(settings.regions.clone()),
             own_region: RegionNumber::of(&settings.session.id.region),
             began: now,
             shards: (0..settings.shards)

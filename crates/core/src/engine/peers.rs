@@ -86,13 +86,14 @@ pub(crate) struct Peers<G: GuardFamily> {
     pub(crate) pacing: GossipPacing,
     /// Whether a peer was ever connected.
     pub(crate) has_any: AtomicBool,
-    /// Whether a peer has a different configuration of regions under the same number.
+    /// Whether a peer contradicts the configuration of regions, or this region is not in it.
     pub(crate) is_misconfigured: AtomicBool,
 }
 
 impl<G: GuardFamily> Peers<G> {
     pub(crate) fn new(node: Arc<NodeState<G>>, random: Box<dyn Rng + Send>) -> Self {
-        let EngineSettings { session, gossip, outbox_max, regions, .. } = node.settings.clone();
+        let EngineSettings { session, gossip, outbox_max, .. } = node.settings.clone();
+        let regions = node.regions.get();
         let view = ReplicationView {
             regions: Vec::new(),
             unmet: regions.iter().count().saturating_sub(1),
@@ -152,8 +153,8 @@ impl<G: GuardFamily> Peers<G> {
     }
 
     pub(crate) fn refresh_view(&self, now: MonoTime, replication: &Replication) {
-        let otherwise = replication.misconfigured_peers().next().is_some();
-        self.is_misconfigured.store(otherwise, Ordering::Relaxed);
+        self.is_misconfigured.store(replication.is_misconfigured(), Ordering::Relaxed);
+        self.node.regions.set(replication.configuration());
         self.view.with(|view| {
             view.regions = replication.views(now);
             view.unmet = replication.unmet_regions();

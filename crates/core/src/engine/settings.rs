@@ -38,7 +38,7 @@ pub struct EngineSettings {
     /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.
     pub expects_peers: bool,
     /// The regions that share limits under rights, with their weights; only the own one, if there is no
-    /// cluster.
+    /// cluster. The configuration in the own store, or in that of any other region, replaces it.
     pub regions: Regions,
     /// Whether running windows reopen in the end if the region has lost its store together with sessions that had
     /// spent. What these had spent can then be spent again.

@@ -82,7 +82,7 @@ impl<G: GuardFamily> Engine<G> {
     pub fn status(&self, now: MonoTime) -> EngineStatus {
         EngineStatus {
             clock: self.node.clock.with(|clock| clock.status(now)),
-            config: self.membership.config_status(now),
+            config: self.membership.config_status(),
             heal: self.healing.status(),
             roster: self.membership.status(),
             reservations: self.reservations.stats(),

@@ -82,6 +82,7 @@ impl Replication {
                 Section::Region(reading) => {
                     self.handle_announcement(&from.id, region, reading, clock);
                 }
+                Section::Regions(theirs) => self.receive_regions(region, &theirs, clock.cluster),
                 Section::Node(report) => self.handle_report(now, &from.id, report),
                 Section::Clock(reading) => {
                     if let Some(peer) = self.peers.get_mut(&from.id) {
@@ -226,6 +227,8 @@ impl Replication {
         let report = self.node_report(now, peer.region == self.own_number);
         let mut sections = Vec::from([Section::Clock(clock), Section::Node(report)]);
         if self.regions.share_limits() {
+            // In this order: a node that starts must have the configuration before it acts on the report.
+            sections.extend(self.regions_for(peer));
             sections.push(Section::Region(self.announcement_for(peer.region)));
         }
         sections
@@ -236,7 +239,7 @@ impl Replication {
         let own = &self.own_region;
         let founded = |region| own.founded.get(&region).map_or(0, |epoch| epoch.0);
         RegionAnnouncement {
-            configured: self.regions.fingerprints(),
+            configured: self.config_summary(),
             member: own.member,
             adopted: own.adopted.map(|a| (a.epoch.0, a.from.0, a.agreed.map(|at| at.0))),
             epoch: own.epoch.min(COUNT_MAX),

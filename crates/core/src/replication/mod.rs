@@ -7,7 +7,7 @@
 //! A change crosses to each other region once, however many nodes either has. All peers also exchange their clocks and
 //! reports, once a second.
 
-use alloc::{boxed::Box, collections::BTreeMap, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 
 use rand::Rng;
 
@@ -39,6 +39,7 @@ mod frames;
 mod outbox;
 mod peer;
 mod quarantine;
+mod regions;
 mod rights;
 mod routes;
 mod sweep;
@@ -117,7 +118,9 @@ pub(crate) struct OwnRegion {
 /// Replication with all peers of one node.
 pub(crate) struct Replication {
     /// The regions that share limits under rights. Reports of other regions about them are ignored.
-    regions: Regions,
+    regions: Arc<Regions>,
+    /// Whether they have come from a store, and not from this node's settings.
+    are_regions_stored: bool,
     /// The configuration of regions that each region's store has adopted.
     configs: RegionConfigs,
     own: Session,
@@ -161,11 +164,12 @@ impl Replication {
         own: Session,
         gossip: Micros,
         outbox_max: usize,
-        regions: Regions,
+        regions: Arc<Regions>,
         random: Box<dyn Rng + Send>,
     ) -> Self {
         Self {
             regions,
+            are_regions_stored: false,
             configs: RegionConfigs::default(),
             own_number: RegionNumber::of(&own.id.region),
             own,
@@ -290,18 +294,6 @@ impl Replication {
         let siblings = self.readings().filter(move |(session, _)| session.id.region == *own);
         // A node has the number 0 until it has looked at its roster.
         siblings.map(|(_, reading)| SessionNumber(reading.member)).filter(|member| member.0 > 0)
-    }
-
-    /// Connected nodes with a different configuration of regions under the same number, or of a region that is named as
-    /// gone.
-    pub(crate) fn misconfigured_peers(&self) -> impl Iterator<Item = &Session> {
-        let ours = self.regions.fingerprints();
-        let shares = self.regions.share_limits();
-        let differs = move |peer: &&ReplicationPeer| {
-            let contradicts = peer.reading.is_some_and(|of| ours.contradicts(&of.configured));
-            peer.connected && shares && (contradicts || self.regions.is_gone(peer.region))
-        };
-        self.peers.values().filter(differs).map(|peer| &peer.session)
     }
 
     /// Whether every other configured region has a connected node that has sent a frame.

@@ -44,8 +44,8 @@ impl Replication {
             return Err(FrameError::Unsound);
         }
         let Some((shape, window_id)) = request.limit.read()? else { return Ok(None) };
-        let agreed_from = self.regions.agreed_from(self.own_region.adopted);
-        let split = self.regions.window_split(shape.window.start(window_id), agreed_from);
+        let start = shape.window.start(window_id);
+        let split = self.regions.clone().window_split(start, self.own_region.adopted);
         let key = Key { caller: Caller::from_bytes(caller), limit: shape.limit };
         let request =
             TransferRequest { from, key, shape, window_id, total, unit: unit.max(1), refused };

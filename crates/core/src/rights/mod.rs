@@ -16,8 +16,8 @@
 //! All of it is integers, since the model checkers use these very types.
 
 pub use account::RightsAccount;
-pub(crate) use regions::WindowSplit;
-pub use regions::{ConfigFingerprints, Regions};
+pub use regions::Regions;
+pub(crate) use regions::{ConfigSummary, WindowSplit};
 pub use roster::{MemberList, RegionFacts, Roster, RosterChange, SessionSet};
 pub use row::RegionTotals;
 pub use shares::{RegionConfigs, RegionShare, RegionShares, ShareWeights, StoreConfig};

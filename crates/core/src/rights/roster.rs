@@ -8,6 +8,7 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     vec::Vec,
 };
 
@@ -31,6 +32,8 @@ pub struct RegionFacts {
     pub founded: BTreeMap<RegionNumber, StoreEpoch>,
     /// The region's parts of the quantity.
     pub shares: RegionShares,
+    /// The newest configuration in `shares`; `None` while that is empty.
+    pub regions: Option<Arc<Regions>>,
 }
 
 impl RegionFacts {
@@ -38,6 +41,14 @@ impl RegionFacts {
     pub(crate) fn merge(&mut self, other: &Self) {
         other.founded.iter().for_each(|(region, epoch)| self.found(*region, *epoch));
         self.shares.merge(&other.shares);
+        other.regions.iter().for_each(|regions| _ = self.merge_regions(regions));
+    }
+
+    /// Returns whether anything changed.
+    fn merge_regions(&mut self, other: &Regions) -> bool {
+        let known = self.regions.as_ref();
+        let merged = known.map_or_else(|| Some(other.clone()), |known| known.merged(other));
+        merged.map(|merged| self.regions = Some(merged.into())).is_some()
     }
 
     /// The earliest of several epochs was the first.
@@ -120,6 +131,8 @@ pub enum RosterChange {
         founds: Option<(RegionNumber, StoreEpoch)>,
         /// The region's parts of the quantity, if the store knows none.
         shares: RegionShares,
+        /// The configuration of these parts.
+        regions: Arc<Regions>,
         /// Windows that begin then or later are still unused.
         opens: ClusterTime,
     },
@@ -127,14 +140,14 @@ pub enum RosterChange {
     Open,
     /// Another region has reported its first store epoch.
     Found(RegionNumber, StoreEpoch),
-    /// A node has another configuration of regions. Windows that begin at `from` or later are still unused.
+    /// A later configuration of regions, or further regions that are gone. The first one with a number wins.
     Adopt {
         /// The configuration.
-        regions: Regions,
+        regions: Arc<Regions>,
         /// The own region.
         own: RegionNumber,
-        /// The beginning of the first such window.
-        from: ClusterTime,
+        /// Windows that begin then or later are still unused. `None`: the region has no part of earlier ones either.
+        from: Option<ClusterTime>,
     },
     /// All regions have adopted this configuration for windows that begin then or later.
     Agree(ConfigEpoch, ClusterTime),
@@ -197,7 +210,7 @@ impl Roster {
                 return false;
             }
             RosterChange::Report { by, list, opens } => self.report(*by, list, *opens),
-            RosterChange::Begin { by, stopped, founds, shares, opens } => {
+            RosterChange::Begin { by, stopped, founds, shares, regions, opens } => {
                 // If two sessions begin at once, the second finds the first here. It then has to request admission.
                 if !self.members.iter().all(|member| stopped.contains(member)) {
                     return false;
@@ -209,6 +222,7 @@ impl Roster {
                 founds.iter().for_each(|(region, epoch)| self.facts.found(*region, *epoch));
                 if self.facts.shares.all().is_empty() {
                     self.facts.shares.clone_from(shares);
+                    self.facts.regions = Some(regions.clone());
                 }
                 self.opens.get_or_insert(*opens);
             }
@@ -219,7 +233,8 @@ impl Roster {
             }
             RosterChange::Found(region, epoch) => self.facts.found(*region, *epoch),
             RosterChange::Adopt { regions, own, from } => {
-                return self.facts.shares.adopt(regions, *own, *from);
+                self.facts.shares.adopt(regions, *own, *from);
+                return self.facts.merge_regions(regions);
             }
             RosterChange::Agree(epoch, from) => return self.facts.shares.agree(*epoch, *from),
         }

@@ -339,7 +339,15 @@ impl Model for RosterModel {
                 let roster = &mut next.servers[server].roster;
                 let (by, founds, shares, opens) =
                     (number(node), None, RegionShares::default(), LATER);
-                if !roster.apply(&RosterChange::Begin { by, stopped, founds, shares, opens }) {
+                let regions = Regions::alone(crate::ids::RegionNumber(0)).into();
+                if !roster.apply(&RosterChange::Begin {
+                    by,
+                    stopped,
+                    founds,
+                    shares,
+                    regions,
+                    opens,
+                }) {
                     return None;
                 }
                 let roster = roster.clone();

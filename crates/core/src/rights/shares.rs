@@ -14,7 +14,7 @@ use crate::{
     time::ClusterTime,
 };
 
-/// Most parts that a store keeps: two for each configuration that changes while a window lasts.
+/// Most parts that a store keeps. Each change adds up to two.
 const SHARES_MAX: usize = 16;
 
 /// A region's part of the quantity, in windows that begin at `from` or later.
@@ -45,7 +45,6 @@ impl RegionShares {
     /// The parts of a store that begins without any, for windows that begin at `from` or later. Unless the regions have
     /// never changed, the region has no part until it is agreed.
     pub fn begin(regions: &Regions, own: RegionNumber, from: ClusterTime) -> Self {
-        // The region may have adopted it before, also if it is not in force yet.
         let epoch = regions.epoch();
         let (weight, total) = regions.split(epoch).map_or((0, 1), |split| split.fraction(own));
         // All regions begin with the first configuration.
@@ -73,18 +72,28 @@ impl RegionShares {
         config >= newest.epoch || (start < newest.from && config.next() >= newest.epoch)
     }
 
-    /// Adopts the configuration of a node for windows that begin at `from` or later, once the one before is agreed.
-    /// Returns whether anything changed.
-    pub fn adopt(&mut self, regions: &Regions, own: RegionNumber, from: ClusterTime) -> bool {
-        let (epoch, newest) = (regions.epoch(), self.newest());
-        if epoch <= newest.epoch || newest.agreed.is_none_or(|agreed| from < agreed) {
+    /// Adopts a later configuration for windows that begin at `from` or later. Without `from`, the region gives up its
+    /// parts of all earlier windows too. Returns whether anything changed.
+    pub fn adopt(
+        &mut self,
+        regions: &Regions,
+        own: RegionNumber,
+        from: Option<ClusterTime>,
+    ) -> bool {
+        let (epoch, newest) = (regions.epoch(), self.newest().epoch);
+        if epoch <= newest {
             return false;
         }
-        let share = |epoch, from, agreed| {
-            let (weight, total) = regions.split(epoch)?.fraction(own);
-            Some(RegionShare { from, epoch, agreed, weight, total })
+        // Other regions have not waited for a region that was gone, so they may have shared its parts long ago.
+        let was_awaited = regions.takes_part(own) && epoch == newest.next();
+        let Some(from) = from.filter(|_| was_awaited) else {
+            *self = Self::begin(regions, own, ClusterTime(0));
+            return true;
         };
-        self.0.extend(share(epoch, from, false));
+        // This store may not have noted yet that the configuration before is agreed. Earlier windows keep its old part.
+        let last = self.0.last().map(|last| last.from).unwrap_or_default();
+        let from = from.max(regions.before_since()).max(last);
+        self.0.extend(Self::begin(regions, own, from).0);
         self.trim();
         true
     }
@@ -106,9 +115,30 @@ impl RegionShares {
         true
     }
 
+    /// Makes room by joining two old parts into the smaller one. It chooses the pair that held for the shortest time,
+    /// since a window of a month has seldom begun then.
     fn trim(&mut self) {
-        let over = self.0.len().saturating_sub(SHARES_MAX);
-        self.0.drain(..over);
+        if self.0.len() <= SHARES_MAX {
+            return;
+        }
+        // The last four belong to the two configurations whose exact splits nodes know.
+        let length = |at: &usize| self.0[at + 2].from.since(self.0[*at].from);
+        let Some(at) = (0..self.0.len() - 5).min_by_key(length) else { return };
+        let fraction = |share: &RegionShare| (share.weight, share.total);
+        // A part that was not agreed is bounded by the one before it.
+        let before = self.before(at).map_or((0, 1), fraction);
+        let before = (!self.0[at].agreed).then_some(before);
+        let smallest = self.0[at..=at + 1].iter().map(fraction).chain(before).min_by(|a, b| {
+            (u128::from(a.0) * u128::from(b.1)).cmp(&(u128::from(b.0) * u128::from(a.1)))
+        });
+        let ((weight, total), from) = (smallest.unwrap_or((0, 1)), self.0.remove(at).from);
+        self.0[at] = RegionShare { from, agreed: true, weight, total, ..self.0[at] };
+    }
+
+    /// The part before the one with this index. `None` if the store has skipped a configuration, or has lost its parts.
+    fn before(&self, at: usize) -> Option<&RegionShare> {
+        let before = &self.0[at.checked_sub(1)?];
+        (before.epoch.next() >= self.0[at].epoch).then_some(before)
     }
 
     /// Takes the later of two states of one store.
@@ -135,7 +165,7 @@ impl RegionShares {
             None => part(ShareWeights::Fraction(share.weight, share.total)),
         };
         let Some(at) = self.0.iter().rposition(|share| share.from <= start) else {
-            // What the region had in a window that began before the oldest part may have been trimmed.
+            // The store has lost the split of this window. After so many changes, the node does not know it either.
             if self.0.len() == SHARES_MAX {
                 return 0;
             }
@@ -149,9 +179,7 @@ impl RegionShares {
         }
         // Other regions may still split by the configuration before this one. A store that has skipped that one, or has
         // lost its parts, does not know which: it has none until all regions have adopted the new one.
-        let before = at.checked_sub(1).map(|before| &self.0[before]);
-        let before = before.filter(|before| before.epoch.next() >= share.epoch);
-        before.map_or(0, |before| of(share).min(of(before)))
+        self.before(at).map_or(0, |before| of(share).min(of(before)))
     }
 }
 
@@ -249,6 +277,8 @@ impl RegionConfigs {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
     use crate::rights::RegionWeights;
 
@@ -257,7 +287,7 @@ mod tests {
         let [eu, us, ap] = [1, 2, 3].map(RegionNumber);
         let split = |regions: &[RegionNumber]| RegionWeights::even(regions).expect("a split");
         let (epoch, from) = (ConfigEpoch(1), ClusterTime(7));
-        let regions = Regions::next(epoch, split(&[eu, us, ap]), split(&[eu, us]), &[], from);
+        let regions = Regions::first(split(&[eu, us, ap])).next(split(&[eu, us]), from);
         let mut configs = RegionConfigs::default();
         configs.note(us, &StoreConfig { epoch, from, agreed: Some(ClusterTime(9)) });
         assert_eq!(configs.agreed(&regions, epoch), None, "eu has not reported");
@@ -265,5 +295,60 @@ mod tests {
         assert_eq!(configs.agreed(&regions, epoch), Some(ClusterTime(9)));
         configs.note(ap, &StoreConfig::first());
         assert_eq!(configs.agreed(&regions, epoch), None, "ap runs with the old configuration");
+    }
+
+    fn changed(shares: &mut RegionShares, regions: &Regions, own: u32, at: u64) -> Regions {
+        let split = RegionWeights::new(&[(RegionNumber(1), own), (RegionNumber(2), 10 - own)]);
+        let next = regions.next(split.expect("a split"), ClusterTime(0));
+        assert!(shares.adopt(&next, RegionNumber(1), Some(ClusterTime(at))));
+        assert!(shares.agree(next.epoch(), ClusterTime(at + 1)));
+        next
+    }
+
+    fn base(shares: &RegionShares, regions: &Regions, start: u64) -> u64 {
+        shares.part(regions, ClusterTime(start), |weights| weights.base(100, RegionNumber(1)))
+    }
+
+    fn halves() -> (RegionShares, Regions) {
+        let regions = Regions::first(RegionWeights::even(&[1, 2].map(RegionNumber)).expect("two"));
+        (RegionShares::begin(&regions, RegionNumber(1), ClusterTime(0)), regions)
+    }
+
+    proptest! {
+        #[test]
+        fn many_changes_raise_no_part_and_a_long_window_keeps_its_own(
+            changes in prop::collection::vec((0..=10_u32, 2..20_u64), 30),
+        ) {
+            let ((mut shares, mut regions), mut at) = (halves(), 10_000);
+            // The most that the region may have in windows from a time on.
+            let mut most = Vec::from([(0, 50)]);
+            for (own, pause) in changes {
+                at += pause;
+                regions = changed(&mut shares, &regions, own, at);
+                let (old, new) = (most[most.len() - 1].1, u64::from(own) * 10);
+                most.extend([(at, old.min(new)), (at + 1, new)]);
+            }
+            prop_assert_eq!(shares.all().len(), SHARES_MAX);
+            for (start, most) in &most {
+                prop_assert!(base(&shares, &regions, *start) <= *most);
+            }
+            prop_assert_eq!(base(&shares, &regions, 5_000), 50);
+            prop_assert_eq!(base(&shares, &regions, at + 1), most[most.len() - 1].1);
+        }
+    }
+
+    #[test]
+    fn a_region_that_was_gone_has_no_part_of_earlier_windows() {
+        let ((shares, first), own) = (halves(), RegionNumber(1));
+        let alone = RegionWeights::even(&[RegionNumber(2)]).expect("one");
+        let without = first.clone().without([own]).next(alone, ClusterTime(0));
+        let again = without.next(first.weights().clone(), ClusterTime(10));
+        for seen in [&[&without, &again][..], &[&again]] {
+            let mut shares = shares.clone();
+            seen.iter()
+                .for_each(|regions| assert!(shares.adopt(regions, own, Some(ClusterTime(100)))));
+            shares.agree(again.epoch(), ClusterTime(100));
+            assert_eq!([50, 100].map(|start| base(&shares, &again, start)), [0, 50]);
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Two regions whose configuration changes while windows begin and are used, explored to the end by a model checker.
 //!
-//! The model uses the types of stores and nodes. One window begins at each instant. Regions are reconfigured one after
-//! the other. Their reports arrive late or never, and nodes may spend by an old reading of their store. A region may
+//! The model uses the types of stores and nodes. One window begins at each instant. Any region may make the next
+//! configuration once it has noted the last one as agreed. Regions receive it one after the other.
+//! Their reports arrive late or never, and nodes may spend by an old reading of their store. A region may
 //! lose its store and its nodes.
 
 use alloc::{vec, vec::Vec};
@@ -41,6 +42,8 @@ struct ModelRegion {
 struct World {
     now: u64,
     has_lost: bool,
+    /// For each configuration after the first: from when on the one before is agreed.
+    changes: Vec<ClusterTime>,
     regions: [ModelRegion; 2],
 }
 
@@ -84,17 +87,17 @@ fn number(region: usize) -> RegionNumber {
 }
 
 impl SharesModel {
-    fn regions(&self, epoch: u64) -> Regions {
-        let split = |epoch: u64| {
-            let weights = self.weights[epoch as usize];
-            RegionWeights::new(&[(number(0), weights[0]), (number(1), weights[1])])
-                .expect("weights")
+    fn split(&self, epoch: usize) -> RegionWeights {
+        let weights = self.weights[epoch];
+        RegionWeights::new(&[(number(0), weights[0]), (number(1), weights[1])]).expect("weights")
+    }
+
+    fn regions(&self, world: &World, epoch: u64) -> Regions {
+        let changes = world.changes[..epoch as usize].iter().enumerate();
+        let next = |before: Regions, (at, agreed): (usize, &ClusterTime)| {
+            before.next(self.split(at + 1), *agreed)
         };
-        if epoch == 0 {
-            return Regions::first(split(0));
-        }
-        let (before, now) = (split(epoch - 1), split(epoch));
-        Regions::next(ConfigEpoch(epoch), before, now, &[], ClusterTime(0))
+        changes.fold(Regions::first(self.split(0)), next)
     }
 
     fn unused(&self, now: u64) -> ClusterTime {
@@ -108,7 +111,8 @@ impl Model for SharesModel {
 
     fn init_states(&self) -> Vec<World> {
         let region = |at| {
-            let shares = RegionShares::begin(&self.regions(0), number(at), ClusterTime(0));
+            let shares =
+                RegionShares::begin(&Regions::first(self.split(0)), number(at), ClusterTime(0));
             ModelRegion {
                 configured: 0,
                 read: shares.clone(),
@@ -118,7 +122,12 @@ impl Model for SharesModel {
                 opens: 0,
             }
         };
-        vec![World { now: 0, has_lost: false, regions: [region(0), region(1)] }]
+        vec![World {
+            now: 0,
+            has_lost: false,
+            changes: Vec::new(),
+            regions: [region(0), region(1)],
+        }]
     }
 
     fn actions(&self, world: &World, events: &mut Vec<SharesEvent>) {
@@ -148,16 +157,20 @@ impl Model for SharesModel {
             SharesEvent::Tick => next.now += 1,
             SharesEvent::Configure(at) => {
                 let region = &mut next.regions[at];
-                // An operator may write the next configuration before regions have agreed on this one.
                 if region.configured + 1 >= self.weights.len() as u64 {
                     return None;
+                }
+                if region.configured == world.changes.len() as u64 {
+                    let newest = region.shares.newest();
+                    next.changes
+                        .push(newest.agreed.filter(|_| newest.epoch.0 == region.configured)?);
                 }
                 region.configured += 1;
             }
             SharesEvent::Adopt(at) => {
                 let region = &mut next.regions[at];
-                let regions = self.regions(region.configured);
-                if !region.shares.adopt(&regions, number(at), unused) {
+                let regions = self.regions(world, region.configured);
+                if !region.shares.adopt(&regions, number(at), Some(unused)) {
                     return None;
                 }
                 region.received[at] = Some(region.shares.newest());
@@ -171,7 +184,7 @@ impl Model for SharesModel {
                         configs.note(number(of), adopted);
                     });
                 }
-                let agreed = configs.agreed(&self.regions(region.configured), epoch);
+                let agreed = configs.agreed(&self.regions(world, region.configured), epoch);
                 let agreed = match self.mistake {
                     ModelFault::NoSessionIsAwaited => Some(region.shares.newest().from),
                     _ => agreed,
@@ -199,7 +212,7 @@ impl Model for SharesModel {
                 if !is_served || start.0 < region.opens {
                     return None;
                 }
-                let regions = self.regions(region.configured);
+                let regions = self.regions(world, region.configured);
                 let part =
                     region.read.part(&regions, start, |whose| whose.base(QUANTITY, number(at)));
                 region.used[window] = region.used[window].max(part);
@@ -207,7 +220,7 @@ impl Model for SharesModel {
             SharesEvent::Lose(at) => {
                 next.has_lost = true;
                 let region = &mut next.regions[at];
-                let regions = self.regions(region.configured);
+                let regions = self.regions(world, region.configured);
                 region.opens = world.now + FENCE;
                 let opens = ClusterTime(region.opens);
                 region.shares = RegionShares::begin(&regions, number(at), opens);
@@ -230,7 +243,7 @@ impl Model for SharesModel {
             Property::sometimes(
                 "a window is split by the newest",
                 |model: &Self, world: &World| {
-                    let regions = model.regions(model.weights.len() as u64 - 1);
+                    let regions = Regions::first(model.split(model.weights.len() - 1));
                     let is_new = |(at, region): (usize, &ModelRegion)| {
                         region.used[model.windows - 1] == regions.base(QUANTITY, number(at))
                     };

@@ -76,11 +76,6 @@ impl RegionWeights {
         (self.weight(region), self.total)
     }
 
-    /// The part of a region in the whole, 0 to 1; 0 for one that is not configured.
-    pub fn share(&self, region: RegionNumber) -> f64 {
-        f64::from(self.weight(region)) / self.total as f64
-    }
-
     /// All numbers that it is made of.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> {
         self.weights.iter().map(|(region, weight)| u64::from(region.0) << 32 | u64::from(*weight))

@@ -234,7 +234,14 @@ fn what_is_held_and_undone_takes_nothing_from_what_was_reported_to_a_new_epoch()
     let (regions, opens) = (Regions::alone(region), ClusterTime(0));
     let shares = RegionShares::begin(&regions, region, opens);
     let founds = Some((region, StoreEpoch(1)));
-    let begin = RosterChange::Begin { by: session, stopped: vec![], founds, shares, opens };
+    let begin = RosterChange::Begin {
+        by: session,
+        stopped: vec![],
+        founds,
+        shares,
+        regions: regions.into(),
+        opens,
+    };
     // The store holds 30 for a two-phase commit; an old state of it has that hold.
     let mut store = RecordTable::new(10, StoreEpoch(1));
     store.answer_roster(&RosterCall::Change(StoreEpoch(1), begin));

@@ -103,10 +103,18 @@ struct RenewalModel {
 impl RenewalModel {
     fn new(rule: fn(Micros) -> Renewal, bases: &[u64], given_max: u64) -> Self {
         let (region, opens) = (RegionNumber(0), ClusterTime(0));
-        let shares = RegionShares::begin(&Regions::alone(region), region, opens);
+        let regions = Regions::alone(region);
+        let shares = RegionShares::begin(&regions, region, opens);
         let mut roster = Roster::default();
         let founds = Some((region, EPOCH));
-        roster.apply(&RosterChange::Begin { by: SESSION, stopped: vec![], founds, shares, opens });
+        roster.apply(&RosterChange::Begin {
+            by: SESSION,
+            stopped: vec![],
+            founds,
+            shares,
+            regions: regions.into(),
+            opens,
+        });
         Self { rule: rule(Micros(PERIOD)), bases: bases.to_vec(), given_max, roster, mistake: None }
     }
 

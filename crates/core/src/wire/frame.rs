@@ -12,12 +12,12 @@ use crate::{
     amount::COUNT_MAX,
     clock::ClockSnapshot,
     ids::ConfigEpoch,
-    rights::{ConfigFingerprints, StoreConfig},
+    rights::{ConfigSummary, Regions, StoreConfig},
     time::{ClusterTime, Micros, MonoTime},
 };
 
 /// The version of this format.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// Sections per frame, so that a frame of empty sections is refused.
 const SECTIONS_MAX: usize = 4_096;
@@ -28,6 +28,7 @@ const KIND_CLOCK: u8 = 3;
 const KIND_NODE: u8 = 4;
 const KIND_REGION: u8 = 5;
 const KIND_TRANSFER_REQUEST: u8 = 6;
+const KIND_REGIONS: u8 = 7;
 
 /// The unit of stamps.
 const STAMP_UNIT: Micros = Micros::new(100);
@@ -121,7 +122,7 @@ pub(crate) struct LinkReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct RegionAnnouncement {
     /// The sender's configuration of regions.
-    pub(crate) configured: ConfigFingerprints,
+    pub(crate) configured: ConfigSummary,
     /// The sender's number in its store's roster.
     pub(crate) member: u64,
     /// Number of the configuration that its store has adopted, for windows that begin at which time, and from when on
@@ -140,7 +141,7 @@ pub(crate) struct RegionAnnouncement {
 
 /// The furthest ahead that a region reports how windows are split: a fence of an hour at most, by a clock that is an
 /// hour ahead at most.
-const SPLIT_AHEAD_MAX: Micros = Micros::from_secs(2 * 3_600);
+pub(crate) const SPLIT_AHEAD_MAX: Micros = Micros::from_secs(2 * 3_600);
 
 impl RegionAnnouncement {
     /// The configuration that the store has adopted, if it is possible at cluster time `cluster`. Stores would keep a
@@ -165,6 +166,8 @@ pub(crate) enum Section {
     Node(NodeReport),
     Region(RegionAnnouncement),
     TransferRequest(WireRequest),
+    /// The configuration that a store has, for a peer that reports another one.
+    Regions(Regions),
 }
 
 /// A decoded frame.
@@ -253,6 +256,7 @@ impl Section {
             Self::Node(report) => (KIND_NODE, codec::encode(report, to)),
             Self::Region(reading) => (KIND_REGION, codec::encode(reading, to)),
             Self::TransferRequest(request) => (KIND_TRANSFER_REQUEST, codec::encode(request, to)),
+            Self::Regions(regions) => (KIND_REGIONS, codec::encode(&regions.to_text(), to)),
         };
         kind
     }
@@ -266,6 +270,10 @@ impl Section {
             KIND_NODE => Self::Node(codec::decode_all(payload)?),
             KIND_REGION => Self::Region(codec::decode_all(payload)?),
             KIND_TRANSFER_REQUEST => Self::TransferRequest(codec::decode_all(payload)?),
+            KIND_REGIONS => {
+                let text: String = codec::decode_all(payload)?;
+                Self::Regions(Regions::from_text(&text).ok_or(FrameError::Malformed)?)
+            }
             _ => return Ok(None),
         }))
     }

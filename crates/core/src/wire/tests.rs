@@ -5,7 +5,7 @@ use alloc::{vec, vec::Vec};
 use proptest::prelude::*;
 
 use super::{codec, *};
-use crate::{clock::ClockSnapshot, ids::ConfigEpoch, rights::ConfigFingerprints, time::StoreTime};
+use crate::{clock::ClockSnapshot, ids::ConfigEpoch, rights::ConfigSummary, time::StoreTime};
 use crate::{
     counts::{Change, ChangeKind},
     ids::{Caller, LimitId, RegionNumber},
@@ -132,14 +132,14 @@ fn section() -> impl Strategy<Value = Section> {
                 Section::TransferRequest(WireRequest { caller, limit, total, unit, refused })
             }
         ),
-        any::<([u64; 3], [u64; 7], Option<(u64, u64, Option<u64>)>)>().prop_map(
+        any::<((bool, u64, u64), [u64; 7], Option<(u64, u64, Option<u64>)>)>().prop_map(
             |(
-                [now, before, rest],
+                (is_stored, splits, gone),
                 [number, member, epoch, your_epoch, closed_before, founded, yours],
                 adopted,
             )| {
                 let configured =
-                    ConfigFingerprints { epoch: ConfigEpoch(number), now, before, rest };
+                    ConfigSummary { epoch: ConfigEpoch(number), is_stored, splits, gone };
                 Section::Region(RegionAnnouncement {
                     configured,
                     member,
@@ -332,8 +332,8 @@ fn clocks_and_fingerprints_are_sent_as_plain_numbers() {
     let mut bytes = Vec::new();
     codec::encode(&ClockSnapshot { cluster: ClusterTime(9), settled: true, store }, &mut bytes);
     codec::encode(
-        &ConfigFingerprints { epoch: ConfigEpoch(4), now: 5, before: 6, rest: 7 },
+        &ConfigSummary { epoch: ConfigEpoch(4), is_stored: true, splits: 6, gone: 7 },
         &mut bytes,
     );
-    assert_eq!(bytes, [9, 1, 1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(bytes, [9, 1, 1, 2, 3, 4, 1, 6, 7]);
 }

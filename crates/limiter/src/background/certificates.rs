@@ -19,7 +19,7 @@ const REMIND_EVERY: Duration = Duration::from_secs(3600);
 const PARTS: u32 = 10;
 const EXPIRED: &str =
     "the certificate in `cluster.cert` has expired, and peers refuse its new connections";
-const REMEDY: &str = "make another with `tidegate certs node`; no restart is needed";
+const REMEDY: &str = "make another with `tidegate certs region` or `node`; no restart is needed";
 
 /// Keeps the certificate for other nodes up to date.
 pub(crate) struct PeerCertificate {

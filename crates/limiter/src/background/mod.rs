@@ -14,6 +14,7 @@ pub(crate) mod replication;
 pub(crate) mod resets;
 pub(crate) mod rights;
 pub(crate) mod round_trip;
+pub(crate) mod siblings;
 pub(crate) mod snapshots;
 pub(crate) mod start;
 pub(crate) mod store_calls;

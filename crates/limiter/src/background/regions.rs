@@ -1,66 +1,74 @@
-//! Monitors changes of the regions: logs how far this region and the others have adopted a configuration.
+//! Follows changes of the regions: logs how far they have come, and passes them on to gossip.
 
 use std::time::Duration;
 
 use tidegate_core::{
     engine::ConfigStatus,
-    ids::{ConfigEpoch, RegionName, RegionNumber},
+    ids::{ConfigEpoch, RegionNumber},
+    rights::Regions,
 };
 use tracing::{info, warn};
 
-use crate::service::Limiter;
+use crate::{config::LimiterConfig, network::ClusterNetwork, service::Limiter};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Never returns.
-pub(crate) async fn watch(limiter: &Limiter, regions: &[RegionName]) {
-    let mut known = None;
+pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig, network: &ClusterNetwork) {
+    let (Some(in_settings), Some(membership)) = (config.regions(), network.membership()) else {
+        return;
+    };
+    let mut known = limiter.engine().membership().config_status();
     let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
+    let mut logged = in_settings.weights().clone();
     loop {
         every.tick().await;
-        let status = limiter.status().config;
-        if known.as_ref() != Some(&status) {
-            log_change(regions, &status, known.as_ref());
-            known = Some(status);
+        let status = limiter.engine().membership().config_status();
+        if *status.regions.weights() != logged {
+            logged = status.regions.weights().clone();
+            log_regions(&status.regions, in_settings);
         }
+        membership.set_regions(Regions::clone(&status.regions));
+        log_progress(&status, &known);
+        known = status;
     }
 }
 
-/// Logs the changes that matter to operators.
-fn log_change(regions: &[RegionName], now: &ConfigStatus, before: Option<&ConfigStatus>) {
-    let acting = now.acting.0;
-    let adopted = now.own.map_or(ConfigEpoch(0), |own| own.epoch);
-    for node in &now.otherwise {
-        if before.is_none_or(|before| !before.otherwise.contains(node)) {
-            warn!(
-                %node,
-                config_epoch = acting,
-                "a node has different regions or weights, or another cluster.config_effective, with the same \
-                 cluster.config_epoch, or its region is in cluster.regions_gone: `strict` and `bounded` limits are \
-                 closed until the settings of both nodes agree"
-            );
-        }
-    }
-    if adopted > now.configured {
+/// The present regions, as `cluster.regions` is written.
+pub(crate) fn as_setting(regions: &Regions) -> String {
+    let entry = |name| format!("\"{name}\" = {}", regions.weight(RegionNumber::of(name)));
+    format!("{{ {} }}", regions.present_names().map(entry).collect::<Vec<_>>().join(", "))
+}
+
+fn log_regions(now: &Regions, in_settings: &Regions) {
+    let regions = as_setting(now);
+    if now.weights() == in_settings.weights() {
+        info!("the regions are {regions}");
+    } else {
         warn!(
-            config_epoch = now.configured.0,
-            adopted = adopted.0,
-            "the regions in this node's configuration are older than its store's, so `strict` and `bounded` limits \
-             are closed on this node: give it the configuration of the other nodes"
+            "the regions are {regions}, as the stores have them. `cluster.regions` differs: correct it, since regions \
+             that lose all their stores begin anew by it. Only `tidegate cluster regions` changes the regions"
         );
     }
-    if now.acting == ConfigEpoch(0) {
+}
+
+fn log_progress(now: &ConfigStatus, before: &ConfigStatus) {
+    for node in now.otherwise.iter().filter(|node| !before.otherwise.contains(node)) {
+        warn!(%node, "a node has other regions or weights than this one: see `tidegate ready`");
+    }
+    let epoch = now.regions.epoch();
+    let is_news = (epoch, &now.missing) != (before.regions.epoch(), &before.missing);
+    if epoch == ConfigEpoch(0) || !is_news {
         return;
     }
     if now.agreed {
-        if before.is_none_or(|before| !before.agreed || before.acting != now.acting) {
-            info!(config_epoch = acting, "all regions have adopted the same regions and weights");
-        }
+        info!(config_epoch = epoch.0, "all regions have adopted the same regions and weights");
     } else {
-        let missing = regions.iter().filter(|name| now.missing.contains(&RegionNumber::of(name)));
-        let missing = missing.map(RegionName::as_str).collect::<Vec<_>>().join(", ");
+        let missing =
+            now.regions.names().filter(|name| now.missing.contains(&RegionNumber::of(name)));
+        let missing = missing.map(ToString::to_string).collect::<Vec<_>>().join(", ");
         info!(
-            config_epoch = acting,
+            config_epoch = epoch.0,
             missing, "some regions have not adopted the new regions and weights yet"
         );
     }

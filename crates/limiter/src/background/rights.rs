@@ -3,11 +3,15 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidegate_core::engine::{EngineStatus, RosterStatus};
+use tidegate_core::{
+    engine::{EngineStatus, RosterStatus},
+    ids::RegionNumber,
+};
 use tidegate_store::{Store, UnsafeForRights};
 use tokio::time;
 use tracing::{info, warn};
 
+use super::regions::as_setting;
 use crate::{config::LimiterConfig, service::Limiter};
 
 /// The remedy for a server whose settings cannot be changed or verified.
@@ -35,6 +39,25 @@ pub(crate) fn reason(
     if !has_rights || !limiter.store().is_reachable() {
         return None;
     }
+    let (region, regions) = (&engine.session().id.region, &status.config.regions);
+    if !regions.takes_part(RegionNumber::of(region)) {
+        return Some(format!(
+            "{LIMITS}, because region {region} is not among the regions that share them, {}: run `tidegate cluster \
+             regions --add {region}`",
+            as_setting(regions)
+        ));
+    }
+    if let Some(node) = status.config.otherwise.first() {
+        let remedy = if status.config.is_stored {
+            "their stores began apart. Stop the region that is wrong, and start it again with an empty store"
+        } else {
+            "give both the same `cluster.regions`"
+        };
+        return Some(format!(
+            "{LIMITS}, because {node} has other regions or weights than this node's {}: {remedy}",
+            as_setting(regions)
+        ));
+    }
     if status.rights_suspended {
         let unsafe_for_rights =
             limiter.store().unsafe_for_rights().filter(|_| !config.store.is_trust_assumed());
@@ -48,35 +71,24 @@ pub(crate) fn reason(
         };
         return Some(format!("{LIMITS}: {why}"));
     }
-    let region = &engine.session().id.region;
-    let present = config.present_regions();
-    let is_left_out = !present.is_empty() && !present.contains(&region);
-    if is_left_out && status.config.acting == status.config.configured {
+    if !regions.has_now(RegionNumber::of(region)) {
         return Some(format!(
-            "{LIMITS} in new windows, because region {region} was removed from `cluster.regions`: send its requests \
-             to other regions"
+            "{LIMITS} in new windows, because region {region} was removed: send its requests to other regions"
         ));
     }
-    let is_changing = status.config.configured > status.config.acting || !status.config.agreed;
     let status = &status.roster;
     if status.waits_for_regions {
         let peers = engine.peers(limiter.clock().now());
         let answered =
             peers.iter().filter(|peer| peer.answered).map(|peer| &peer.session.id.region);
         let answered: BTreeSet<_> = answered.chain([region]).collect();
-        let missing = config.region_names().iter().filter(|region| !answered.contains(region));
+        let missing = regions.present_names().filter(|region| !answered.contains(region));
         let missing: Vec<_> = missing.map(ToString::to_string).collect();
         if !missing.is_empty() {
             return Some(format!(
                 "{LIMITS} until each region of `cluster.regions` has answered once, or a running node of this \
                  region has admitted this one, which takes a second; missing: {}",
                 missing.join(", ")
-            ));
-        }
-        if is_changing {
-            return Some(format!(
-                "{LIMITS} until the region's store has admitted this node. If you are adding region {region}, go on: \
-                 restart the other regions' nodes with it in `cluster.regions`"
             ));
         }
     }

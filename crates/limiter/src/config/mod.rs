@@ -9,19 +9,20 @@ use std::{
     io::{self, Read as _},
     net::SocketAddr,
     path::{Path, PathBuf},
+    str::FromStr,
     time::Duration,
 };
 
 use rustls::pki_types::ServerName;
 use tidegate_core::{
     breaker,
-    ids::{NodeId, RegionName, RegionNumber, Secret},
+    ids::{NodeId, Secret},
     rights::Regions,
 };
 use tidegate_store::RedisUrl;
 
 pub use problem::{ConfigError, ConfigProblem};
-pub use resolve::Resolver;
+pub use resolve::{CLUSTER_PORT, Resolver};
 pub use timeouts::{DefaultTimeouts, ROUND_TRIP_MAX, Timeouts};
 pub use variables::Variables;
 
@@ -131,6 +132,8 @@ pub struct ClusterConfig {
     pub listen: SocketAddr,
     /// The address that peers dial. A name is looked up at the start.
     pub advertise: NodeAddress,
+    /// Where other regions reach any node of this region; `None`: they dial each node.
+    pub region_address: Option<NodeAddress>,
     /// Peers to begin with; its own address among them is harmless.
     pub seeds: Vec<NodeAddress>,
     /// The certificate of the authority that signs all nodes, PEM.
@@ -147,10 +150,9 @@ pub struct ClusterConfig {
     pub clock_error: Duration,
     /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
     pub reclaim_after: Duration,
-    /// All regions that share limits under rights, with their weights; without them there are no such limits.
+    /// The regions that share limits under rights, with their weights, until a store has them. Without them there are no
+    /// such limits.
     pub regions: Option<Regions>,
-    /// The names of these regions, and of those that they have replaced.
-    pub region_names: Vec<RegionName>,
     /// Whether running windows are opened after a region has lost its store together with all nodes that had spent
     /// rights.
     pub opens_unproven: bool,
@@ -163,6 +165,35 @@ pub enum NodeAddress {
     Address(SocketAddr),
     /// `name:port`; a name may have several addresses, and others later.
     Name(String),
+}
+
+impl FromStr for NodeAddress {
+    type Err = String;
+
+    /// Reads an address or a name that peers can dial, with a port.
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Ok(address) = text.parse::<SocketAddr>() {
+            if address.ip().is_unspecified() || address.port() == 0 {
+                return Err(format!("{address} cannot be dialled: write one address and a port"));
+            }
+            return Ok(Self::Address(address));
+        }
+        let is_name = |host: &str| {
+            let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            // Without a letter it is a mistyped IP address.
+            host.chars().all(plain) && host.chars().any(|c| c.is_ascii_alphabetic())
+        };
+        match text.rsplit_once(':') {
+            Some((host, port)) if is_name(host) && port.parse::<u16>().is_ok_and(|p| p > 0) => {
+                Ok(Self::Name(text.into()))
+            }
+            _ => Err(
+                "must be an IP address or a host name, and a port, such as \"127.0.0.1:7946\" or \
+                      \"eu.example.com:7946\""
+                    .into(),
+            ),
+        }
+    }
 }
 
 impl fmt::Display for NodeAddress {
@@ -194,17 +225,9 @@ impl LimiterConfig {
         config.map_err(|error| variables.hide(error))
     }
 
-    /// The configured regions, and those that they have replaced.
-    pub(crate) fn region_names(&self) -> &[RegionName] {
-        self.cluster.as_ref().map_or(&[], |cluster| &cluster.region_names)
-    }
-
-    /// The regions in `cluster.regions`.
-    pub(crate) fn present_regions(&self) -> Vec<&RegionName> {
-        let regions = self.cluster.as_ref().and_then(|cluster| cluster.regions.as_ref());
-        let is_present =
-            |name: &&RegionName| regions.is_some_and(|all| all.has_now(RegionNumber::of(name)));
-        self.region_names().iter().filter(is_present).collect()
+    /// `cluster.regions`.
+    pub(crate) fn regions(&self) -> Option<&Regions> {
+        self.cluster.as_ref()?.regions.as_ref()
     }
 }
 

@@ -71,10 +71,11 @@ impl ClusterConfig {
             .map(|(field, path)| fs::read(path).map_err(LimiterError::of_file(field, path)))
     }
 
-    /// Removes this node itself from its seeds, as far as it is visible there.
+    /// Removes this node and the address of its region from its seeds, as far as it is visible there.
     pub(crate) fn remove_own_seeds(&mut self, advertise: SocketAddr) {
         let [listen, advertise] = [self.listen, advertise].map(NodeAddress::Address);
         let ours = [listen, advertise, self.advertise.clone()];
-        self.seeds.retain(|seed| !ours.contains(seed));
+        self.seeds
+            .retain(|seed| !ours.contains(seed) && Some(seed) != self.region_address.as_ref());
     }
 }

@@ -2,10 +2,10 @@
 
 use std::{fmt::Display, fs, path::Path};
 
-use tidegate_core::{ids::ConfigEpoch, policy::PolicySet};
+use tidegate_core::policy::PolicySet;
 use tracing::warn;
 
-use super::{LimiterConfig, StoreBackend};
+use super::LimiterConfig;
 use crate::error::LimiterError;
 
 impl LimiterConfig {
@@ -55,16 +55,8 @@ impl LimiterConfig {
 
     /// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
     pub fn rights_obstacle(&self) -> Option<&'static str> {
-        let Some(regions) = &self.cluster.as_ref()?.regions else {
-            return Some(
-                "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
-            );
-        };
-        let is_spread = matches!(&self.store, StoreBackend::Redis(redis) if redis.url.is_spread());
-        // Its servers would adopt a configuration bucket by bucket, and the region would be only as far as the last.
-        (is_spread && regions.epoch() > ConfigEpoch(0)).then_some(
-            "is not supported if `store.url` is a Redis Cluster or redis-proxy:// and `cluster.config_epoch` is above 0: \
-             write consistency = \"eventual\", or give the region a standalone Redis or one with sentinels",
+        self.cluster.as_ref()?.regions.is_none().then_some(
+            "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
         )
     }
 }

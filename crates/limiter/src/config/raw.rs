@@ -86,6 +86,7 @@ pub struct BreakerTable {
 pub struct ClusterTable {
     pub listen: Option<SpannedText>,
     pub advertise: Option<SpannedText>,
+    pub region_address: Option<SpannedText>,
     #[serde(default)]
     pub seeds: Vec<SpannedText>,
     pub ca: Option<SpannedText>,
@@ -96,10 +97,6 @@ pub struct ClusterTable {
     pub clock_error: Option<SpannedText>,
     pub reclaim_after: Option<SpannedText>,
     pub regions: Option<Spanned<BTreeMap<String, u32>>>,
-    pub config_epoch: Option<Spanned<u64>>,
-    pub config_effective: Option<Spanned<u64>>,
-    pub regions_before: Option<Spanned<BTreeMap<String, u32>>>,
-    pub regions_gone: Option<Spanned<Vec<String>>>,
     pub unproven: Option<SpannedText>,
 }
 

@@ -52,6 +52,11 @@ impl RemoteNode {
 }
 
 impl LimiterControl {
+    /// The regions that share `strict` and `bounded` limits now; none without `cluster.regions`.
+    pub(crate) fn present_regions(&self) -> Vec<ids::RegionName> {
+        self.limiter.engine().membership().regions().present_names().cloned().collect()
+    }
+
     /// Whether each other region is connected to this node, or to a sibling that relays its changes.
     pub fn region_states(&self) -> BTreeMap<String, ConnectionState> {
         let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
@@ -80,7 +85,7 @@ impl LimiterControl {
             let entry = known.entry(id.clone());
             entry.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
         }
-        let configured = self.config.present_regions();
+        let configured = self.present_regions();
         let mut regions: BTreeMap<_, _> =
             configured.iter().map(|region| (region.to_string(), Vec::new())).collect();
         for node in known.into_values().filter(|node| node.id != *own) {

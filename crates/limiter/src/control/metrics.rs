@@ -328,7 +328,7 @@ fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
     out.gauge(
         "tidegate_config_epoch",
         "Epoch of the configuration of regions that this node uses",
-        status.config.acting.0,
+        status.config.regions.epoch().0,
     );
     out.gauge(
         "tidegate_config_adopted",

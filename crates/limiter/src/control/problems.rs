@@ -72,7 +72,7 @@ impl LimiterControl {
             let name = &self.limiter.engine().session().id;
             let why = format!(
                 "{peer} refuses this node, because another process runs as {name} (the log has its address): give \
-                 each its own `node` and certificate, or stop one"
+                 each its own `node`, or stop one"
             );
             add(ProblemKind::DuplicateName, why);
         }
@@ -107,7 +107,7 @@ impl LimiterControl {
         let peers = self.region_states();
         let silent = peers.iter().filter(|(_, state)| **state != ConnectionState::Connected);
         // Gossip still lists removed regions when a node starts.
-        let present = self.config.present_regions();
+        let present = self.present_regions();
         let is_expected =
             |region: &str| present.is_empty() || present.iter().any(|name| name.as_str() == region);
         for (region, _) in silent.filter(|(region, _)| is_expected(region)) {

@@ -336,7 +336,7 @@ impl ExportJob {
 
     /// The regions with counts that gossip has not named. With `cluster.regions`, these were removed.
     fn unmet_regions(&self, responses: &[(String, SliceResponse)]) -> Vec<(String, String)> {
-        if !self.queries.control.config().present_regions().is_empty() {
+        if !self.queries.control.present_regions().is_empty() {
             return Vec::new();
         }
         let names = self.region_names();

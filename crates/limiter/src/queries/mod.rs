@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, Semaphore};
 
 pub use caller::{CallerLimit, CallerUse, RegionShare};
 pub use export::{Export, ExportRow, ExportWindow};
+pub use reconfigure::{RegionChange, RegionReport, RegionsReport};
 pub use search::{FoundCaller, SearchResult};
 pub use top::{TOP_MAX, TopCaller, TopCallers};
 pub use traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic};
@@ -21,6 +22,7 @@ use crate::{control::LimiterControl, service::Limiter};
 
 mod caller;
 mod export;
+mod reconfigure;
 mod regions;
 mod resets;
 mod review;

@@ -10,7 +10,7 @@ use tidegate_core::ids::Session;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{ClusterQueries, QueryError, export::SliceQuery, resets::WireReset};
-use crate::{callers::RankBy, codec};
+use crate::{callers::RankBy, codec, control::ConnectionState};
 
 /// The most queries of other nodes that this node answers at a time.
 const ANSWERING_MAX: usize = 64;
@@ -34,6 +34,10 @@ pub(super) enum RegionQuery {
     NodeTraffic,
     /// Resets of services, to be carried out.
     Resets(Vec<WireReset>),
+    /// How far it has come with the configuration of regions.
+    ConfigProgress,
+    /// The regions and weights that are to follow the configuration with this number.
+    ProposeRegions { after: u64, weights: Vec<(String, u32)> },
 }
 
 /// The responses of regions, by their names.
@@ -67,13 +71,15 @@ impl ClusterQueries {
         self.control.config().id.region.as_str()
     }
 
-    /// The regions of the cluster: the configured ones, or else those that gossip has named.
+    /// The regions of the cluster: the configured ones and those that are connected. If none are configured, all that
+    /// gossip has named.
     pub(super) fn regions(&self) -> Vec<String> {
         let mut regions: Vec<_> =
-            self.control.config().present_regions().iter().map(ToString::to_string).collect();
-        if regions.is_empty() {
-            regions.extend(self.control.region_states().into_keys());
-        }
+            self.control.present_regions().iter().map(ToString::to_string).collect();
+        let is_open = regions.is_empty();
+        let met = self.control.region_states().into_iter();
+        let met = met.filter(|(_, state)| is_open || *state == ConnectionState::Connected);
+        regions.extend(met.map(|(region, _)| region));
         regions.push(self.own_region().to_owned());
         regions.sort_unstable();
         regions.dedup();
@@ -163,6 +169,10 @@ impl ClusterQueries {
             RegionQuery::Resets(resets) => {
                 self.own_resets(resets).await;
                 Vec::new()
+            }
+            RegionQuery::ConfigProgress => codec::encode(&self.own_progress()),
+            RegionQuery::ProposeRegions { after, weights } => {
+                codec::encode(&self.own_proposal(*after, weights)?)
             }
             RegionQuery::Traffic => codec::encode(&self.own_traffic().await),
             RegionQuery::NodeTraffic => codec::encode(&self.node_traffic()),

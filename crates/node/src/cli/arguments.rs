@@ -327,6 +327,21 @@ pub(crate) enum Certs {
         #[arg(long, value_name = "TIME")]
         valid: Option<Micros>,
     },
+    /// Make the certificate that all nodes of a region share: node.pem and node.key.
+    Region {
+        /// The directory with ca.pem and ca.key.
+        #[arg(long, value_name = "DIR")]
+        ca: PathBuf,
+        /// The region.
+        #[arg(long)]
+        region: String,
+        /// The directory to write to. Default: one with the region's name.
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+        /// How long it is valid, such as 90d. Default: 365d. It never outlives its authority.
+        #[arg(long, value_name = "TIME")]
+        valid: Option<Micros>,
+    },
     /// Make the certificate of one node: node.pem and node.key.
     Node {
         /// The directory with ca.pem and ca.key.
@@ -350,6 +365,8 @@ pub(crate) enum Certs {
 /// `tidegate cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
+    /// Show or change the regions that share `strict` and `bounded` limits. A change needs no restart.
+    Regions(Box<super::regions::Regions>),
     /// Open the current windows of `strict` and `bounded` limits in a region that has lost its store's counts and the
     /// nodes that could restore them. These limits may then be exceeded.
     Open {
@@ -508,7 +525,7 @@ fn attribute(text: &str) -> Result<(String, String), String> {
 }
 
 /// Reads a length of time: a whole number and `ms`, `s`, `m` or `h`.
-fn duration(text: &str) -> Result<std::time::Duration, String> {
+pub(super) fn duration(text: &str) -> Result<std::time::Duration, String> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit_ms = match &text[digits.len()..] {
         "ms" => Some(1),

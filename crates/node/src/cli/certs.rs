@@ -1,8 +1,8 @@
-//! `tidegate certs`: makes a certificate authority, and certificates of nodes.
+//! `tidegate certs`: makes a certificate authority, and certificates of nodes and regions.
 
 use std::{path::Path, time::Duration};
 
-use tidegate_core::{ids::NodeId, time::Micros};
+use tidegate_core::time::Micros;
 use tidegate_system::{certs, clock};
 
 use super::{exit::CliError, print_error};
@@ -15,16 +15,16 @@ pub(crate) fn write_ca(out: &Path, valid: Option<Micros>) -> Result<(), CliError
     certs::make_ca(out, valid.map(clock::duration)).map_err(CliError::usage)
 }
 
-/// Writes `node.pem` and `node.key` for one node, signed by the authority in `ca`, to `out`. Warns if the authority
+/// Writes `node.pem` and `node.key` for a node or a region, signed by the authority in `ca`, to `out`. Warns if the authority
 /// expires earlier than the certificate would.
 pub(crate) fn write_node(
     ca: &Path,
-    id: &NodeId,
+    subject: impl Into<certs::Subject>,
     out: &Path,
     valid: Option<Micros>,
 ) -> Result<(), CliError> {
     let made =
-        certs::make_node(ca, id, out, valid.map(clock::duration)).map_err(CliError::usage)?;
+        certs::make_node(ca, subject, out, valid.map(clock::duration)).map_err(CliError::usage)?;
     let wanted = valid.map_or(certs::NODE_LIFETIME, clock::duration);
     if made + HOUR < wanted {
         let hours = made.as_secs() / 3_600;

@@ -20,6 +20,7 @@ pub(crate) mod policy;
 #[cfg(feature = "envoy")]
 pub(crate) mod ratelimit;
 pub(crate) mod ready;
+pub(crate) mod regions;
 pub(crate) mod request;
 pub(crate) mod schema;
 pub(crate) mod store;

@@ -128,14 +128,14 @@ mod tests {
     fn offered(kind: FileKind, path: &str) -> BTreeSet<String> {
         let mut file = file(kind);
         let before = mistakes(kind, &file);
-        let mut place = &mut file;
+        let mut location = &mut file;
         for step in path.split('/').skip(1) {
-            if step == "0" && place.is_null() {
-                *place = json!([null]);
+            if step == "0" && location.is_null() {
+                *location = json!([null]);
             }
-            place = if step == "0" { &mut place[0] } else { &mut place[step] };
+            location = if step == "0" { &mut location[0] } else { &mut location[step] };
         }
-        *place = json!(UNKNOWN);
+        *location = json!(UNKNOWN);
         let mut new = mistakes(kind, &file);
         new.retain(|mistake| !before.contains(mistake));
         assert_eq!(new.len(), 1, "{path}: {new:?}");

@@ -5,9 +5,8 @@ use std::fs;
 use tempfile::TempDir;
 use tidegate_core::{
     breaker,
-    ids::{ConfigEpoch, NodeId, RegionName, RegionNumber, Secret},
+    ids::{NodeId, RegionName, RegionNumber, Secret},
     rights::{RegionWeights, Regions},
-    time::ClusterTime,
 };
 use tidegate_limiter::config::{
     ClusterConfig, ConfigProblem, DefaultTimeouts, FILE_BYTES_MAX, MemoryStoreConfig, NodeAddress,
@@ -75,70 +74,73 @@ fn the_example_states_what_it_shows() {
     fs::write(path("node.toml"), EXAMPLE).expect("written");
     let config = NodeConfig::load(Some(&path("node.toml"))).expect("the example is right");
     let cluster = config.limiter.cluster.clone().expect("the example has a cluster");
-    let expected = NodeConfig {
-        limiter: LimiterConfig {
-            id: NodeId::new("eu", "eu-0").expect("names"),
-            counts_max: 4_000_000,
-            default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
-            store: StoreBackend::Redis(Box::new(RedisConfig {
-                url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
+    let expected =
+        NodeConfig {
+            limiter: LimiterConfig {
+                id: NodeId::new("eu", "eu-0").expect("names"),
+                counts_max: 4_000_000,
+                default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
+                store: StoreBackend::Redis(Box::new(RedisConfig {
+                    url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
+                    tls: None,
+                    timeout: Duration::from_millis(30),
+                    namespace: "tidegate".into(),
+                    calls_max: 8_192,
+                    fence: Duration::from_secs(10),
+                    breaker: breaker::BreakerSettings::default(),
+                    is_trust_assumed: false,
+                })),
+                remember: Duration::from_secs(3_600),
+                cluster: Some(ClusterConfig {
+                    listen: address("127.0.0.1:7946"),
+                    advertise: NodeAddress::Address(address("127.0.0.1:7946")),
+                    seeds: vec![NodeAddress::Address(address("127.0.0.1:7956"))],
+                    ca: path("ca.pem"),
+                    cert: path("node.pem"),
+                    key: path("node.key"),
+                    secret: cluster.secret,
+                    gossip: Duration::from_millis(50),
+                    clock_error: Duration::from_millis(500),
+                    reclaim_after: Duration::from_secs(30),
+                    regions: Some(
+                        Regions::first(
+                            RegionWeights::even(&["eu", "us", "ap"].map(|name| {
+                                RegionNumber::of(&RegionName::new(name).expect("a name"))
+                            }))
+                            .expect("three regions"),
+                        )
+                        .with_names(
+                            ["ap", "eu", "us"].map(|name| RegionName::new(name).expect("a name")),
+                        ),
+                    ),
+                    region_address: None,
+                    opens_unproven: false,
+                }),
+                deadline: Duration::from_millis(100),
+            },
+            envoy: EnvoyConfig::default(),
+            webhook: None,
+            notify: None,
+            policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
+            listen: ListenConfig {
+                http: address("127.0.0.1:8080").into(),
+                grpc: None,
+                grpc_connection_age: Duration::from_secs(300),
+                admin: address("127.0.0.1:9090"),
+                connections_max: 10_000,
+                health: false,
+                drain: Duration::from_secs(5),
                 tls: None,
-                timeout: Duration::from_millis(30),
-                namespace: "tidegate".into(),
-                calls_max: 8_192,
-                fence: Duration::from_secs(10),
-                breaker: breaker::BreakerSettings::default(),
-                is_trust_assumed: false,
-            })),
-            remember: Duration::from_secs(3_600),
-            cluster: Some(ClusterConfig {
-                listen: address("127.0.0.1:7946"),
-                advertise: NodeAddress::Address(address("127.0.0.1:7946")),
-                seeds: vec![NodeAddress::Address(address("127.0.0.1:7956"))],
-                ca: path("ca.pem"),
-                cert: path("node.pem"),
-                key: path("node.key"),
-                secret: cluster.secret,
-                gossip: Duration::from_millis(50),
-                clock_error: Duration::from_millis(500),
-                reclaim_after: Duration::from_secs(30),
-                regions: Some(Regions::first(
-                    RegionWeights::even(
-                        &["eu", "us", "ap"]
-                            .map(|name| RegionNumber::of(&RegionName::new(name).expect("a name"))),
-                    )
-                    .expect("three regions"),
-                )),
-                region_names: ["ap", "eu", "us"]
-                    .map(|name| RegionName::new(name).expect("a name"))
+                admin_token: None,
+                token: None,
+            },
+            identity: IdentityConfig {
+                trusted_proxies: ["127.0.0.0/8", "::1/128"]
+                    .map(|text| text.parse().expect(text))
                     .into(),
-                opens_unproven: false,
-            }),
-            deadline: Duration::from_millis(100),
-        },
-        envoy: EnvoyConfig::default(),
-        webhook: None,
-        notify: None,
-        policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
-        listen: ListenConfig {
-            http: address("127.0.0.1:8080").into(),
-            grpc: None,
-            grpc_connection_age: Duration::from_secs(300),
-            admin: address("127.0.0.1:9090"),
-            connections_max: 10_000,
-            health: false,
-            drain: Duration::from_secs(5),
-            tls: None,
-            admin_token: None,
-            token: None,
-        },
-        identity: IdentityConfig {
-            trusted_proxies: ["127.0.0.0/8", "::1/128"]
-                .map(|text| text.parse().expect(text))
-                .into(),
-            ..IdentityConfig::default()
-        },
-    };
+                ..IdentityConfig::default()
+            },
+        };
     assert_eq!(config, expected);
     assert_ne!(cluster.secret, Secret([0; 16]));
 }
@@ -231,69 +233,25 @@ fn a_region_names_its_node() {
     assert!(problem("region = \"e u\"").starts_with("1: field \"region\": `e u` is not a name"));
     assert!(problem("\nnode = \"\"").starts_with("2: field \"node\": `` is not a name"));
     let long = format!("region = \"{}\"", "x".repeat(63));
-    assert!(problem(&long).contains("-0\" is too long: write node"));
+    assert!(problem(&long).contains("too long for a name: write node"));
 }
 
 #[test]
-fn regions_that_change_say_what_they_take_the_place_of() {
-    let with = |lines: &str| cluster("gossip", lines);
-    let number = |name: &str| RegionNumber::of(&RegionName::new(name).expect("a name"));
-    let split = |weights: &[(&str, u32)]| {
-        RegionWeights::new(
-            &weights.iter().map(|(name, weight)| (number(name), *weight)).collect::<Vec<_>>(),
-        )
-        .expect("a split")
-    };
-    let change = "config_epoch = 2\nregions = { eu = 3, us = 1 }\nregions_before = { eu = 1, ap = 1 }\nregions_gone = [\"ap\"]\nconfig_effective = 1798761600000";
-    let config = parse(&with(change)).expect("right");
-    let expected = Regions::next(
-        ConfigEpoch(2),
-        split(&[("eu", 1), ("ap", 1)]),
-        split(&[("eu", 3), ("us", 1)]),
-        &[number("ap")],
-        ClusterTime(1_798_761_600_000_000),
-    );
-    assert_eq!(config.limiter.cluster.expect("a cluster").regions, Some(expected));
-    // A region that leaves is no longer among those that are.
-    let leaves = change.replace("regions = { eu = 3, us = 1 }", "regions = { us = 1 }");
-    assert!(parse(&with(&leaves)).is_ok());
+fn all_nodes_of_a_region_can_have_the_same_file() {
+    let text = cluster("listen", "listen = '0.0.0.0:7000'\nseeds = ['127.0.0.1:1']");
+    let config = parse(&text.replace("node = \"eu-0\"\n", "")).expect("right").limiter;
+    assert_eq!(config.id.to_string(), "eu/127.0.0.1-7000");
+    let advertise = config.cluster.expect("a cluster").advertise;
+    assert_eq!(advertise, NodeAddress::Address(address("127.0.0.1:7000")));
+}
 
-    for (lines, wrong) in [
-        ("config_epoch = 1", "cluster.config_epoch\": is the number of a configuration of regions"),
-        ("config_epoch = 1\nregions = { eu = 1 }", "cluster.config_epoch\": needs the regions"),
-        ("regions = { eu = 1 }\nregions_before = { eu = 2 }", "cluster.regions_before\": is only"),
-        (
-            "regions = { eu = 1 }\nregions_gone = [\"ap\"]",
-            "cluster.regions_gone\": is only for a change of regions",
-        ),
-        (
-            "regions = { eu = 1 }\nconfig_effective = 1798761600000",
-            "cluster.config_effective\": is only for a change of regions",
-        ),
-        (
-            &*change.replace("1798761600000", "1798761600"),
-            "cluster.config_effective\": must be a time in milliseconds",
-        ),
-        (
-            &*change.replace("[\"ap\"]", "[\"us\"]"),
-            "cluster.regions_gone\": names \"us\", which is still in cluster.regions",
-        ),
-        (
-            &*change.replace("[\"ap\"]", "[\"asia\"]"),
-            "cluster.regions_gone\": names \"asia\", which is not in cluster.regions_before",
-        ),
-        (&*change.replace("[\"ap\"]", "[\"eu\"]"), "names the node's own region, \"eu\""),
-        (
-            &*change.replace("{ eu = 1, ap = 1 }", "{ ap = 0 }"),
-            "cluster.regions_before\": the weight",
-        ),
-        (
-            &*change.replace("eu = 3, ", "").replace("eu = 1, ", ""),
-            "cluster.regions\": does not name the node's own region",
-        ),
+#[test]
+fn the_regions_name_the_own_one_and_have_a_weight() {
+    for (line, wrong) in [
+        ("regions = { us = 1 }", "cluster.regions\": does not name the node's own region"),
+        ("regions = { eu = 0 }", "cluster.regions\": the weight"),
     ] {
-        let message = problem(&with(lines));
-        assert!(message.contains(wrong), "{lines}: {message}");
+        assert!(problem(&cluster("gossip", line)).contains(wrong), "{line}");
     }
 }
 
@@ -353,7 +311,7 @@ timeout = "6s"
 namespace = "a b"
 [cluster]
 listen = "0.0.0.0:7946"
-seeds = ["127.0.0.1:0", "x"]
+seeds = ["127.0.0.1:0", "x", "127.0.0.1:1"]
 gossip = "5"
 [identity]
 trusted_proxies = ["10.0.0.1/8", "10.0.0.1"]
@@ -366,8 +324,6 @@ trusted_proxies = ["10.0.0.1/8", "10.0.0.1"]
         "7: field \"store.url\": is missing",
         "8: field \"store.timeout\": \"6s\" is not within 1ms to 5s",
         "9: field \"store.namespace\"",
-        "10: field \"node\": is missing: a cluster needs it",
-        "10: field \"cluster.advertise\": is missing: 0.0.0.0:7946",
         "10: field \"cluster.ca\": is missing",
         "10: field \"cluster.cert\": is missing",
         "10: field \"cluster.key\": is missing",

@@ -8,7 +8,7 @@ use std::{
 use super::layout::RegionLayout;
 
 /// The limit is small, so that a few requests by hand reach it.
-pub(super) const EXAMPLE_POLICIES: &str = r#"# Each API key may send 5 requests a minute, to all regions together.
+pub(crate) const EXAMPLE_POLICIES: &str = r#"# Each API key may send 5 requests a minute, to all regions together.
 
 [[policy]]
 name = "example"

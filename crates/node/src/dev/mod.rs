@@ -36,6 +36,8 @@ mod ready;
 mod supervisor;
 mod wan;
 
+pub(crate) use greeting::EXAMPLE_POLICIES;
+
 const REDIS: &str = "redis-server";
 
 /// Runs the cluster until a signal stops it, or until it fails.

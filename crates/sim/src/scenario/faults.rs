@@ -1,7 +1,7 @@
 //! The faults of a scenario, and when they end.
 
 use serde::Deserialize;
-use tidegate_core::{rights::Regions, time::Micros};
+use tidegate_core::{ids::RegionNumber, rights::RegionWeights, time::Micros};
 
 use crate::{queue::SimTime, topology::Topology};
 
@@ -158,8 +158,19 @@ pub struct ScenarioFaults {
     pub store_losses: Vec<StoreLoss>,
     /// Clocks that are wrong.
     pub clocks: Vec<ClockFault>,
-    /// Later configurations, in order: nodes that start from an instant on have them.
-    pub configs: Vec<(SimTime, Regions)>,
+    /// Changes of the regions, in order.
+    pub configs: Vec<RegionChange>,
+}
+
+/// An operator's change of the regions and their weights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegionChange {
+    /// When the operator begins.
+    pub at: SimTime,
+    /// The new regions and weights.
+    pub weights: RegionWeights,
+    /// Regions that are gone for good.
+    pub gone: Vec<RegionNumber>,
 }
 
 impl Restart {
@@ -170,12 +181,6 @@ impl Restart {
 }
 
 impl ScenarioFaults {
-    /// The configuration of a node that starts now, if it is not the first.
-    pub fn regions(&self, now: SimTime) -> Option<&Regions> {
-        let known = self.configs.iter().rev().find(|(at, _)| *at <= now);
-        known.map(|(_, regions)| regions)
-    }
-
     /// Whether a node is dead and will not come back.
     pub fn is_gone(&self, node: usize, now: SimTime) -> bool {
         self.restarts.iter().any(|r| r.node == node && r.down.is_none() && r.at <= now)

@@ -43,7 +43,7 @@ pub(super) struct LinkFaultTable {
     pub(super) delay: Option<DurationText>,
 }
 
-/// Regions and weights of nodes that start from an instant on.
+/// An operator's change of the regions and their weights.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RegionChangeTable {
@@ -53,8 +53,6 @@ pub(super) struct RegionChangeTable {
     /// Regions that were removed.
     #[serde(default)]
     pub(super) gone: Vec<String>,
-    /// Until then the configuration before it is in force.
-    pub(super) effective: Option<DurationText>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -13,8 +13,8 @@ use tidegate_core::{
 };
 
 pub use faults::{
-    Claims, ClockFault, Lie, NodePause, Restart, ScenarioFaults, StoreFate, StoreFault, StoreLoss,
-    drifted,
+    Claims, ClockFault, Lie, NodePause, RegionChange, Restart, ScenarioFaults, StoreFate,
+    StoreFault, StoreLoss, drifted,
 };
 
 pub use advice_input::AdviceInput;

@@ -46,6 +46,7 @@ mod links;
 mod recording;
 mod records;
 mod refunds;
+mod regions;
 mod report;
 mod requests;
 mod reservations;
@@ -77,6 +78,7 @@ enum SimEvent {
     Deadline { call: usize },
     Refund { refund: usize },
     Credit { credit: usize },
+    ChangeRegions { change: usize },
     Settle { settlement: usize },
     HoldExpires { id: HoldId },
     Stream { stream: usize },
@@ -360,6 +362,9 @@ impl<'a> Simulation<'a> {
             self.queue.push(facts.at, SimEvent::Credit { credit });
         }
         let faults = &self.scenario.faults;
+        for (change, facts) in faults.configs.iter().enumerate() {
+            self.queue.push(facts.at, SimEvent::ChangeRegions { change });
+        }
         for (restart, facts) in faults.restarts.iter().enumerate() {
             self.queue.push(facts.at, SimEvent::Stop { restart });
         }
@@ -425,6 +430,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Deadline { call } => self.time_out(now, call),
             SimEvent::Refund { refund } => self.refund(now, refund),
             SimEvent::Credit { credit } => self.add_credit(now, credit),
+            SimEvent::ChangeRegions { change } => self.change_regions(now, change),
             SimEvent::Settle { settlement } => self.settle(now, settlement),
             SimEvent::HoldExpires { id } => self.expire_hold(now, id),
             SimEvent::Stream { stream } => self.update_stream(now, stream),
@@ -566,8 +572,8 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
 fn weights_of(scenario: &Scenario) -> Vec<Vec<u32>> {
     let regions = &scenario.topology.regions;
     let first = regions.iter().map(|region| region.weight).collect();
-    let later = scenario.faults.configs.iter().map(|(_, config)| {
-        regions.iter().map(|region| config.weight(RegionNumber::of(&region.name))).collect()
+    let later = scenario.faults.configs.iter().map(|change| {
+        regions.iter().map(|region| change.weights.weight(RegionNumber::of(&region.name))).collect()
     });
     std::iter::once(first).chain(later).collect()
 }

@@ -272,8 +272,7 @@ impl<'a> FaultWriter<'a> {
         self.restart(&node, at, end, store, more);
     }
 
-    /// Changes the weights; most nodes restart one after the other to load them. The second change is later than the
-    /// first.
+    /// Changes the weights; some nodes restart meanwhile. The second change is later than the first.
     fn reconfigure(&mut self, round: u64) {
         let half = self.safety / 2;
         let at = 1 + round * half + self.pick(half / 2);
@@ -286,16 +285,11 @@ impl<'a> FaultWriter<'a> {
             weights.iter().map(|(r, weight)| format!("{r:?} = {weight}")).collect();
         let weights = weights.join(", ");
         self.line(format_args!("[[config]]\nat = \"{at}ms\"\nweights = {{ {weights} }}"));
-        if self.pick(2) == 0 {
-            let effective = at + self.pick(self.safety - at);
-            self.line(format_args!("effective = \"{effective}ms\""));
-        }
         for region in regions {
             for k in 0..self.nodes {
                 let start = at + self.pick((self.safety - at).min(3_000));
                 let end = start + 50 + self.pick(500);
-                // Some nodes keep the old configuration, so a region may never receive the new one.
-                if self.pick(10) > 0 && end < self.safety {
+                if self.pick(2) > 0 && end < self.safety {
                     self.restart(&format!("{region}-{k}"), start, end, "kept", "");
                 }
             }

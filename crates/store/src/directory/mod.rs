@@ -1,7 +1,7 @@
 //! The directory of a region: what its store keeps beside the counts, so that operators can list callers.
 //!
-//! It has **notes** (bytes under a key, such as a caller's name), **rankings** (the callers with the highest scores), and
-//! a queue of **events**. No check waits for any of them. [`Directory`](crate::Directory) has the calls.
+//! It has **notes** (bytes under a key, such as a caller's name), **rankings** (the callers with the highest scores),
+//! a queue of **events**, and the addresses of its **nodes**. No check waits for any of them. [`Directory`](crate::Directory) has the calls.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
--- The directory of a region: notes, rankings and the queue of events. ../directory/mod.rs describes each operation.
+-- The directory of a region: notes, rankings, events and nodes. ../directory/mod.rs describes each operation.
 -- ARGV[1] names the operation, and KEYS[1] is the bucket's marker. Times in arguments are milliseconds.
 --
 -- A note lies in a hash like a record, and is deleted like one: its kind and its expiry in seconds, then its bytes.
@@ -108,6 +108,16 @@ end
 function operations.finish_event(event, retry)
   if retry then return redis.call('ZADD', KEYS[2], 'XX', whole(now_ms + retry), event) end
   return redis.call('ZREM', KEYS[2], event)
+end
+
+-- The list of nodes is a sorted set of addresses, by the time at which each entry expires.
+function operations.announce_node(address, lasts, count)
+  local nodes = KEYS[2]
+  local expired = redis.call('ZRANGEBYSCORE', nodes, '-inf', whole(now_ms), 'LIMIT', 0, count)
+  if expired[1] then redis.call('ZREM', nodes, unpack(expired)) end
+  redis.call('ZADD', nodes, whole(now_ms + lasts), address)
+  redis.call('EXPIRE', nodes, whole(ceil(lasts / 1000)))
+  return redis.call('ZRANGEBYSCORE', nodes, whole(now_ms), '+inf', 'LIMIT', 0, count)
 end
 
 return operations[ARGV[1]](unpack(ARGV, 2))

@@ -1,5 +1,7 @@
 //! The directory in Redis: calls of `directory.lua`. Each is about as short as a batch of checks, which wait meanwhile.
 
+use std::net::SocketAddr;
+
 use futures_util::future::try_join_all;
 use redis::{FromRedisValue, ToRedisArgs};
 use tidegate_core::{
@@ -15,6 +17,9 @@ use crate::directory::{CallerSlice, LeasedEvent, MARKS, NewEvent, Note, Scoring}
 
 /// The most notes of one call.
 const NOTES_MAX: usize = 128;
+
+/// The most addresses of nodes that a call reads. Gossip brings the others.
+const NODES_MAX: usize = 256;
 
 /// A field of a hash of notes, and its bytes.
 type NoteField = (Vec<u8>, Vec<u8>);
@@ -150,6 +155,17 @@ impl RedisStore {
         let found = try_join_all(self.by_bucket(keys.iter()).into_iter().map(read)).await?;
         found.into_iter().flatten().for_each(|(index, note)| notes[index] = note);
         Ok(notes)
+    }
+
+    pub(crate) async fn announce_node(
+        &self,
+        address: SocketAddr,
+        lasts: Micros,
+    ) -> Result<Vec<SocketAddr>, StoreError> {
+        let arguments = ("announce_node", address.to_string(), lasts.as_millis_ceil(), NODES_MAX);
+        let keys = [self.buckets[0].names.nodes()];
+        let nodes: Vec<String> = self.in_directory(CallerBucket::ALL, &keys, arguments).await?;
+        Ok(nodes.iter().filter_map(|node| node.parse().ok()).collect())
     }
 
     pub(crate) async fn rank(

@@ -84,6 +84,11 @@ impl KeyNames {
         (self.prefix.clone() + "events").into_bytes()
     }
 
+    /// The addresses of the region's nodes.
+    pub(super) fn nodes(&self) -> Vec<u8> {
+        (self.prefix.clone() + "nodes").into_bytes()
+    }
+
     /// A key that never exists, for trying permissions.
     pub(super) fn absent(&self) -> String {
         self.prefix.clone() + "absent"

@@ -32,7 +32,7 @@ async fn two_nodes_send_each_other_frames() {
 }
 
 #[tokio::test]
-async fn a_peer_is_known_by_every_address_that_leads_to_it() {
+async fn a_peer_of_another_region_is_not_known_by_the_address_that_it_advertises() {
     let authority = Authority::generate().unwrap();
     let mut eu = TransportNode::start(config(&authority, "eu", 1));
     // As behind a NAT: dialled at one address, advertised at another.
@@ -44,9 +44,8 @@ async fn a_peer_is_known_by_every_address_that_leads_to_it() {
     eu.keep(&[&us]);
     assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
     assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
-    for address in [us.address(), elsewhere] {
-        assert_eq!(eu.transport.peer_at(address), Some(us.session()));
-    }
+    assert_eq!(eu.transport.peer_at(us.address()), Some(us.session()));
+    assert_eq!(eu.transport.peer_at(elsewhere), None, "a sibling may have that address");
     assert_eq!(eu.transport.peer_at(eu.address()), None);
     assert_eq!(eu.transport.connections().len(), 1);
 }
@@ -58,11 +57,10 @@ async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
     let mut us = TransportNode::start(config(&authority, "us", 1));
     connect(&mut eu, &mut us).await;
     let mut messages = us.transport.membership_messages();
-    let [in_us, in_ap] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    eu.transport.set_regions([(in_us, &id("us").region), (in_ap, &id("ap").region)]);
+    let [in_us, in_ap] = ["us", "ap"].map(|region| NodeId::new(region, "other").unwrap());
 
-    assert_eq!(eu.transport.send_membership(in_ap, "ap".into()), Err(SendError::NotConnected));
-    eu.transport.send_membership(in_us, "us".into()).unwrap();
+    assert_eq!(eu.transport.send_membership(&in_ap, "ap".into()), Err(SendError::NotConnected));
+    eu.transport.send_membership(&in_us, "us".into()).unwrap();
     let message = tokio::time::timeout(TIMEOUT, messages.recv()).await.unwrap().unwrap();
     assert_eq!((message.from, message.bytes), (eu.session(), "us".into()));
 }

@@ -85,20 +85,20 @@ impl<G: GuardFamily> Engine<G> {
     ) -> u64 {
         // Without the record, what the store has of these regions would count twice. Its reply brings the record.
         let Some(record) = shard.cache.get(&plan.key) else { return 0 };
-        let limit = plan.limit();
+        let (limit, regions) = (plan.limit(), self.node.regions.get());
         let kept = |region: RegionNumber| {
             let used = |window_id| record.entries.net_of(region, window_id);
             let slides = limit.algorithm == Algorithm::SlidingWindow;
             let before = if slides { used(plan.window_id.previous()) } else { 0 };
             let before = still_counts(before, limit.window.usual_length(), now);
-            let base = self.node.regions.base(limit.quantity, region);
+            let base = regions.base(limit.quantity, region);
             base.saturating_sub(used(plan.window_id)).saturating_sub(before)
         };
         self.peers.links.with(|links| {
             let is_met = |region| {
                 region == self.node.own_region || links.iter().any(|link| link.region == region)
             };
-            self.node.regions.iter().filter(|region| !is_met(*region)).map(kept).sum()
+            regions.iter().filter(|region| !is_met(*region)).map(kept).sum()
         })
     }
 

@@ -84,7 +84,7 @@ impl<G: GuardFamily> Engine<G> {
         if !limit.has_rights() {
             return exposure;
         }
-        self.node.regions.overdrafts(limit.capacity(), limit.consistency.overdraft())
+        self.node.regions.get().overdrafts(limit.capacity(), limit.consistency.overdraft())
     }
 }
 

@@ -128,7 +128,7 @@ impl<G: GuardFamily> Records<G> {
             let elapsed = seen.time.cluster.since(shape.window.start(window_id));
             let is_busy = STALENESS_MAX.times(used) >= elapsed;
             let may_run_out =
-                3 * self.node.regions.iter().count() as u64 * (reply.counts.net() + 1) >= capacity;
+                3 * self.node.regions.count() as u64 * (reply.counts.net() + 1) >= capacity;
             has_transfers
                 || used >= HOT_USED_MIN.min(capacity / 4).max(1) && (is_busy || may_run_out)
         } else {

@@ -118,8 +118,8 @@ impl<G: GuardFamily> Rights<G> {
         window_id: WindowId,
         of: impl Fn(ShareWeights<'_>) -> u64,
     ) -> u64 {
-        let part_in =
-            |window_id| shares.part(&self.node.regions, limit.term().start(window_id), &of);
+        let regions = self.node.regions.get();
+        let part_in = |window_id| shares.part(&regions, limit.term().start(window_id), &of);
         if limit.renews {
             part_in(window_id).min(part_in(window_id.previous()))
         } else {
@@ -197,7 +197,7 @@ impl<G: GuardFamily> Rights<G> {
             let got =
                 third.map(|entry| entry.given).fold(account.given.of(from), u64::saturating_add);
             let to_third = shard.rights_entry(key, from, window_id).given.saturating_sub(amount);
-            let base = self.node.regions.largest_base(limit.capacity(), from);
+            let base = self.node.regions.get().largest_base(limit.capacity(), from);
             base.saturating_add(got).saturating_sub(to_third)
         };
         let received =
@@ -364,7 +364,8 @@ impl<G: GuardFamily> Rights<G> {
     fn stranded(&self, of: RightsContext<'_>) -> u64 {
         let is_reached =
             |region| of.open_link(region).is_some_and(|link| link.is_reachable(of.peers.now));
-        let others = self.node.regions.iter().filter(|region| *region != self.node.own_region);
+        let regions = self.node.regions.get();
+        let others = regions.iter().filter(|region| *region != self.node.own_region);
         others.filter(|region| !is_reached(*region)).map(|region| self.left_in(of, region)).sum()
     }
 
@@ -382,8 +383,8 @@ impl<G: GuardFamily> Rights<G> {
     }
 
     /// Whether spending rights is suspended: the store's clock differs from the other regions' by more than
-    /// [`EngineSettings::clock_error`](crate::engine::EngineSettings::clock_error), a peer has a different configuration of
-    /// regions under the same number, or [`suspend`](Self::suspend) has suspended it.
+    /// [`EngineSettings::clock_error`](crate::engine::EngineSettings::clock_error), a peer contradicts the configuration of
+    /// regions, this region is not in it, or [`suspend`](Self::suspend) has suspended it.
     pub(super) fn are_suspended(&self, now: MonoTime) -> bool {
         self.suspended.load(Ordering::Relaxed)
             || self.peers.is_misconfigured.load(Ordering::Relaxed)

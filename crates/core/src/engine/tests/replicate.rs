@@ -451,7 +451,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
         RegionWeights::even(&(0..count).map(region_number).collect::<Vec<_>>()).expect("a split")
     };
     let epoch = ConfigEpoch(1);
-    let regions = Regions::next(epoch, split(3), split(2), &[], ClusterTime(0));
+    let regions = Regions::first(split(3)).next(split(2), ClusterTime(0));
     let mut world =
         World::tuned(POLICIES, &[EU, US, AP], |settings| settings.regions = regions.clone());
     let unmet_without_ap = |world: &mut World| {
@@ -466,7 +466,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
     assert_eq!(unmet_without_ap(&mut world), 1, "`ap` may still run");
     world.connect(0, 2);
     let reading = RegionAnnouncement {
-        configured: regions.fingerprints(),
+        configured: regions.summary(false),
         member: 1,
         adopted: Some((epoch.0, 0, None)),
         epoch: 1,

@@ -19,8 +19,11 @@ use super::{
 };
 
 mod cluster;
+mod identity;
 mod store;
 mod values;
+
+pub use identity::CLUSTER_PORT;
 
 const REGION: &str = "local";
 const COUNTS: usize = 4_000_000;
@@ -76,7 +79,7 @@ impl Resolver<'_> {
 
     /// The settings of a limiter.
     pub fn limiter(&mut self, raw: &LimiterTables<'_>) -> Option<LimiterConfig> {
-        let id = self.id(raw);
+        let region = self.region(raw);
         let counts_max = self.number("counts_max", raw.counts_max.as_ref(), COUNTS, COUNTS_RANGE);
         let written = raw.deadline.as_ref();
         let deadline = self.span("listen.deadline", written, millis(100), millis(1)..=secs(10));
@@ -84,8 +87,9 @@ impl Resolver<'_> {
         let written = raw.store.remember.as_ref();
         let remember = self.span("store.remember", written, secs(3_600), secs(1)..=secs(86_400));
         let is_trust_assumed = store.as_ref().is_some_and(StoreBackend::is_trust_assumed);
-        let region = id.as_ref().map(|id| &id.region);
-        let cluster = optional(raw.cluster, |table| self.cluster(table, region, is_trust_assumed));
+        let cluster =
+            optional(raw.cluster, |table| self.cluster(table, region.as_ref(), is_trust_assumed));
+        let node = self.node(raw, region.as_ref(), cluster.as_ref().and_then(Option::as_ref));
         if let (Some(StoreBackend::Redis(redis)), Some(Some(cluster))) = (&store, &cluster) {
             self.fence(raw, redis, cluster);
         }
@@ -93,7 +97,7 @@ impl Resolver<'_> {
             self.store_within_deadline(raw, redis, deadline);
         }
         Some(LimiterConfig {
-            id: id?,
+            id: NodeId { region: region?, node: node? },
             deadline: deadline?,
             counts_max: counts_max?,
             store: store?,
@@ -143,30 +147,39 @@ impl Resolver<'_> {
         self.refuse::<()>("store.fence", written, message);
     }
 
-    /// The node's region and name. A node without peers needs no names.
-    fn id(&mut self, raw: &LimiterTables<'_>) -> Option<NodeId> {
-        for (field, text, example) in
-            [("region", raw.region, "\"eu\""), ("node", raw.node, "\"eu-0\"")]
-        {
-            if let (None, Some(cluster)) = (text, raw.cluster) {
-                let message = format_args!("a cluster needs it, such as {field} = {example}");
-                self.missing::<()>(field, cluster.span(), message);
-            }
+    /// The node's region. A node without peers needs none.
+    fn region(&mut self, raw: &LimiterTables<'_>) -> Option<RegionName> {
+        match (raw.region, raw.cluster) {
+            (Some(text), _) => self.taken("region", text, RegionName::new(text.get_ref())),
+            (None, Some(cluster)) => self.missing(
+                "region",
+                cluster.span(),
+                "a cluster needs it, such as region = \"eu\"",
+            ),
+            (None, None) => RegionName::new(REGION).ok(),
         }
-        let region = match raw.region {
-            Some(text) => self.taken("region", text, RegionName::new(text.get_ref())),
-            None => RegionName::new(REGION).ok(),
+    }
+
+    /// The node's name. `region` and `cluster` are `None` if they have mistakes, or if there is no cluster.
+    fn node(
+        &mut self,
+        raw: &LimiterTables<'_>,
+        region: Option<&RegionName>,
+        cluster: Option<&ClusterConfig>,
+    ) -> Option<NodeName> {
+        if let Some(text) = raw.node {
+            return self.taken("node", text, NodeName::new(text.get_ref()));
+        }
+        let (name, origin) = match raw.cluster {
+            Some(table) => (identity::own_name(cluster?), table.span()),
+            None => (
+                NodeName::new(&format!("{}-0", region?)).ok(),
+                raw.region.as_ref().map_or(0..0, Spanned::span),
+            ),
         };
-        let node = match (raw.node, raw.region) {
-            (Some(text), _) => self.taken("node", text, NodeName::new(text.get_ref())),
-            (None, None) => NodeName::new(&format!("{REGION}-0")).ok(),
-            (None, Some(text)) => {
-                let name = format!("{}-0", region.as_ref()?);
-                let message = format_args!("and \"{name}\" is too long: write node = \"…\"");
-                NodeName::new(&name).ok().or_else(|| self.missing("node", text.span(), message))
-            }
-        };
-        Some(NodeId { region: region?, node: node? })
+        name.or_else(|| {
+            self.missing("node", origin, "its default is too long for a name: write node = \"…\"")
+        })
     }
 }
 

@@ -1,4 +1,5 @@
 //! The endpoints about the callers of all regions: `/v1/top`, `/v1/export`, `/v1/callers`, `/v1/credit` and `/v1/traffic`.
+//! `/v1/cluster/regions` queries all regions too.
 
 use std::{io, time::Duration};
 
@@ -17,7 +18,9 @@ use serde_json::json;
 use tidegate_core::policy::SHOWN_BYTES_MAX;
 use tidegate_limiter::{
     RankBy,
-    queries::{ClusterQueries, Export, ExportWindow, LimitChoice, QueryError, TOP_MAX},
+    queries::{
+        ClusterQueries, Export, ExportWindow, LimitChoice, QueryError, RegionChange, TOP_MAX,
+    },
 };
 use tidegate_listener::{
     body::{self, BODY_BYTES_MAX},
@@ -67,7 +70,20 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
         .route("/v1/callers/{policy}/{id}", get(caller))
         .route("/v1/traffic", get(traffic))
         .route("/v1/credit", post(credit))
+        .route("/v1/cluster/regions", get(regions).post(change_regions))
         .with_state(queries)
+}
+
+async fn regions(State(queries): State<ClusterQueries>) -> Result<Response, HttpProblem> {
+    answer(queries.change_regions(None).await)
+}
+
+async fn change_regions(
+    State(queries): State<ClusterQueries>,
+    body: Body,
+) -> Result<Response, HttpProblem> {
+    let change: RegionChange = parse_body(&body::read(body, BODY_BYTES_MAX).await?)?;
+    answer(queries.change_regions(Some(&change)).await)
 }
 
 fn read<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, HttpProblem> {

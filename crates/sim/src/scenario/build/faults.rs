@@ -1,17 +1,14 @@
 //! Validates the faults of a scenario: nodes and regions exist, times lie within the load, shares are between 0 and 1.
 
-use tidegate_core::{
-    ids::{ConfigEpoch, RegionNumber},
-    rights::{RegionWeights, Regions},
-    time::Micros,
-};
+use tidegate_core::{ids::RegionNumber, rights::RegionWeights, time::Micros};
 
 use super::ScenarioMistakes;
 use crate::{
     duration::DurationText,
     queue::SimTime,
     scenario::{
-        ClockFault, Lie, NodePause, Restart, RunSchedule, ScenarioFaults, StoreFault, StoreLoss,
+        ClockFault, Lie, NodePause, RegionChange, Restart, RunSchedule, ScenarioFaults, StoreFault,
+        StoreLoss,
         file::ScenarioFile,
         file_faults::{
             ClockFaultTable, CutTable, LieTable, LinkFaultTable, PauseTable, RegionChangeTable,
@@ -237,20 +234,14 @@ impl FaultBuilder<'_> {
     }
 
     /// Validates the later configurations: each replaces the one before.
-    fn configs(&mut self, files: &[RegionChangeTable]) -> Vec<(SimTime, Regions)> {
-        if files.is_empty() {
-            return Vec::new();
-        }
-        let mut before = self.topology.split();
-        let mut configs: Vec<(SimTime, Regions)> = Vec::new();
+    fn configs(&mut self, files: &[RegionChangeTable]) -> Vec<RegionChange> {
+        let mut configs: Vec<RegionChange> = Vec::new();
         for (n, config) in files.iter().enumerate() {
             let location = format!("config {}", n + 1);
             let at = self.moment(&location, "at", config.at.0);
-            if configs.last().is_some_and(|(earlier, _)| *earlier >= at) {
+            if configs.last().is_some_and(|earlier| earlier.at >= at) {
                 self.notes.add(&location, "`at` must be later than in the previous entry");
             }
-            let effective = config.effective.unwrap_or_default();
-            let effective = self.moment(&location, "effective", effective.0);
             let region = |builder: &mut Self, name: &String| {
                 let at = builder.region(&location, name)?;
                 Some(RegionNumber::of(&builder.topology.regions[at].name))
@@ -260,13 +251,7 @@ impl FaultBuilder<'_> {
             let split = RegionWeights::new(&weights.collect::<Vec<_>>());
             let gone: Vec<_> = config.gone.iter().filter_map(|name| region(self, name)).collect();
             match split {
-                Ok(now) => {
-                    let epoch = ConfigEpoch(n as u64 + 1);
-                    let effective = self.schedule.cluster_time(effective);
-                    let regions = Regions::next(epoch, before, now.clone(), &gone, effective);
-                    configs.push((at, regions));
-                    before = now;
-                }
+                Ok(weights) => configs.push(RegionChange { at, weights, gone }),
                 Err(error) => {
                     self.notes.add(&format!("{location}, weights"), error);
                     return Vec::new();

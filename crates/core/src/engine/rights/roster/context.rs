@@ -2,6 +2,7 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     vec::Vec,
 };
 use core::mem;
@@ -15,7 +16,7 @@ use crate::{
     ids::{ConfigEpoch, RegionNumber, SessionNumber, StoreEpoch},
     policy::PolicySet,
     replication::Replication,
-    rights::RegionConfigs,
+    rights::{RegionConfigs, Regions},
     store::CallerBucket,
     time::{ClusterTime, Micros, MonoTime, Window},
 };
@@ -34,9 +35,13 @@ pub(super) struct RosterContext {
     pub(super) wait: Micros,
     /// Windows that begin then or later are still unused; `None`: not known yet.
     pub(super) unused: Option<ClusterTime>,
-    /// The configuration of regions that is in force.
-    pub(super) acting: ConfigEpoch,
+    /// The newest configuration of regions that this node knows.
+    pub(super) regions: Arc<Regions>,
+    /// The next one, if an operator has proposed it to this node.
+    pub(super) proposal: Option<Arc<Regions>>,
     pub(super) founding: Founding,
+    /// Whether the region has lost everything, and has begun anew by outdated settings: its parts were not its own.
+    pub(super) has_begun_anew: bool,
     pub(super) peers: PeerReports,
     terms: Terms,
 }
@@ -65,6 +70,8 @@ pub(super) struct PeerReports {
     pub(super) siblings: BTreeSet<SessionNumber>,
     /// The newest epoch of the own store that any of them reports.
     pub(super) own_epoch: StoreEpoch,
+    /// The first epoch of the own store that another region knows.
+    own_founding: Option<StoreEpoch>,
     /// The first store epoch of each other region that has spent rights.
     pub(super) founded: BTreeMap<RegionNumber, StoreEpoch>,
     /// The configuration that each region's store has adopted.
@@ -98,12 +105,16 @@ impl RosterContext {
 
 impl<G: GuardFamily> Membership<G> {
     pub(super) fn roster_context(&self, policies: &PolicySet, now: MonoTime) -> RosterContext {
-        let (cluster, acting) = (self.node.cluster_time(now), self.config_in_force(now));
+        let cluster = self.node.cluster_time(now);
         let first = self.node.epoch_of(CallerBucket::ALL);
-        let (peers, founding) = self.peers.replication.with(|replication| {
+        let (peers, founding, regions) = self.peers.replication.with(|replication| {
             let founding =
                 first.map_or(Founding::Unknown, |first| self.founding(replication, first));
-            (self.peer_reports(replication, cluster), founding)
+            (
+                self.peer_reports(replication, cluster),
+                founding,
+                Arc::clone(replication.configuration()),
+            )
         });
         let is_trusted =
             self.node.regions.is_one() || self.node.clock.with(|clock| clock.is_trusted(now));
@@ -112,7 +123,15 @@ impl<G: GuardFamily> Membership<G> {
             rosters.note_siblings(now, &peers, self.node.settings.reclaim_after);
             let founding = rosters.founding(self.node.own_region, founding);
             let may_answer = now.since(rosters.met_at) < MEETING && rosters.buckets.len() == 1;
+            rosters.proposal.take_if(|it| it.until <= now || it.regions.epoch() <= regions.epoch());
+            let founded = rosters.buckets[0]
+                .roster()
+                .and_then(|it| it.facts.founded.get(&self.node.own_region));
             RosterContext {
+                has_begun_anew: peers
+                    .own_founding
+                    .zip(founded)
+                    .is_some_and(|(first, own)| first < *own),
                 now,
                 cluster,
                 me: rosters.number,
@@ -121,7 +140,8 @@ impl<G: GuardFamily> Membership<G> {
                 wait: if may_answer { WAIT } else { WAIT_LONG },
                 // By a clock that may be wrong, a window that was used could seem to lie ahead.
                 unused: self.unused_from(now, CallerBucket::ALL).filter(|_| is_trusted),
-                acting,
+                regions,
+                proposal: rosters.proposal.as_ref().map(|it| Arc::clone(&it.regions)),
                 founding,
                 peers,
                 terms: Terms::of(policies),
@@ -137,7 +157,7 @@ impl<G: GuardFamily> Membership<G> {
             if region == own {
                 let newest = reading.adopted(cluster).map(|a| (a.epoch, a.agreed.is_some()));
                 adopted = adopted.max(newest);
-            } else if reading.founded > 0 && self.node.regions.has(region) {
+            } else if reading.founded > 0 && replication.configuration().has(region) {
                 founded.insert(region, StoreEpoch(reading.founded));
             }
         }
@@ -145,6 +165,12 @@ impl<G: GuardFamily> Membership<G> {
             is_empty: replication.readings().next().is_none(),
             siblings: replication.siblings().collect(),
             own_epoch: replication.own_epoch(),
+            own_founding: replication
+                .readings()
+                .map(|(_, reading)| reading.yours)
+                .filter(|epoch| *epoch > 0)
+                .min()
+                .map(StoreEpoch),
             founded,
             configs: replication.region_configs().clone(),
             adopted,
@@ -165,7 +191,11 @@ impl<G: GuardFamily> Membership<G> {
             Some(_) => return Founding::Forgotten,
             None => {}
         }
-        let mut others = self.node.regions.iter().filter(|region| *region != own);
+        // A store keeps the configuration that it begins with, so it must be that of all regions.
+        if replication.is_misconfigured() {
+            return Founding::Unknown;
+        }
+        let mut others = replication.configuration().iter().filter(|region| *region != own);
         let all_know = others.all(|region| known.contains(&(region, first)));
         if all_know { Founding::New(first) } else { Founding::Unknown }
     }

@@ -14,6 +14,7 @@ use alloc::{
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use self::{
+    config::Proposal,
     context::{Founding, Terms},
     step::{RosterBucket, RosterStep},
 };
@@ -144,6 +145,8 @@ struct Rosters {
     in_use: bool,
     /// The sum of the buckets' epochs when this session found all of them unused. It may found the region in these only.
     founds_in: Option<u64>,
+    /// An operator's change of the regions, for the first bucket.
+    proposal: Option<Proposal>,
 }
 
 impl Rosters {
@@ -166,6 +169,7 @@ impl Rosters {
             waits_for_regions: false,
             in_use: false,
             founds_in: None,
+            proposal: None,
         }
     }
 
@@ -232,8 +236,6 @@ pub struct Membership<G: GuardFamily> {
     is_member: Box<[AtomicBool]>,
     /// The region's parts of the quantity.
     shares: G::GuardOf<Arc<RegionShares>>,
-    /// The cluster time from which all regions split windows by the present configuration.
-    agreed_from: AtomicU64,
 }
 
 impl<G: GuardFamily> Membership<G> {
@@ -244,7 +246,6 @@ impl<G: GuardFamily> Membership<G> {
             member: AtomicU64::new(member.0),
             is_member: (0..buckets).map(|_| AtomicBool::new(false)).collect(),
             shares: Guard::new(Arc::default()),
-            agreed_from: AtomicU64::new(node.regions.agreed_from(None).0),
             node,
             peers,
         }
@@ -300,6 +301,9 @@ impl<G: GuardFamily> Membership<G> {
                 if membership.is_busy || now < membership.not_before {
                     continue;
                 }
+                // Another member may carry out a change of regions.
+                let every =
+                    if membership.is_behind(context.regions.epoch()) { WAIT_LONG } else { every };
                 membership.is_stale |= now.since(membership.read_at) >= every;
                 let next = if opens {
                     RosterStep::Call(RosterCall::Change(epoch, RosterChange::Open))
@@ -312,7 +316,7 @@ impl<G: GuardFamily> Membership<G> {
                     RosterStep::Call(call) => call,
                     RosterStep::Nothing => continue,
                     RosterStep::SettleClock => {
-                        let others = self.node.regions.iter().count() - 1;
+                        let others = self.node.regions.count() - 1;
                         self.node.clock.with(|clock| clock.settle_by_store(now, others));
                         continue;
                     }
@@ -345,6 +349,12 @@ impl<G: GuardFamily> Membership<G> {
     ) {
         let RosterTicket { bucket, epoch } = *ticket;
         let answered = reply.as_ref().map(RosterReply::epoch);
+        // Before this session counts as a member: it must never spend by the weights in its settings.
+        if let Some(RosterReply::Roster { roster, .. }) = &reply
+            && let Some(stored) = &roster.facts.regions
+        {
+            self.change_regions(now, |replication| replication.follow_store(stored));
+        }
         let pages = match &reply {
             Some(RosterReply::Accounts { accounts, .. }) if answered == Some(epoch) => {
                 self.note_accounts(policies, bucket, epoch, accounts)
@@ -411,16 +421,10 @@ impl<G: GuardFamily> Membership<G> {
     /// Reports the region's state to peers, as the store's roster has it.
     fn report_own_region(&self, now: MonoTime) {
         let epoch = self.node.epoch_of(CallerBucket::ALL).unwrap_or(StoreEpoch(0));
-        let (member, closed_before, facts) = self.rosters.with(|rosters| {
-            let membership = &rosters.buckets[0];
-            // This session's copy fills in what the store has lost.
-            let mut facts = membership.list.facts().clone();
-            membership.roster.iter().for_each(|(_, roster)| facts.merge(&roster.facts));
-            (rosters.number, rosters.closed_before(), facts)
+        let (member, closed_before, facts, adopted) = self.rosters.with(|rosters| {
+            (rosters.number, rosters.closed_before(), rosters.buckets[0].facts(), rosters.adopted())
         });
-        let RegionFacts { mut founded, shares } = facts;
-        let adopted = Some(shares.newest());
-        self.note_adopted(adopted);
+        let RegionFacts { mut founded, shares, .. } = facts;
         self.shares.with(|known| {
             if **known != shares {
                 *known = shares.into();

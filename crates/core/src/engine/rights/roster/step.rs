@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     guard::GuardFamily,
-    ids::{ConfigEpoch, RegionNumber, StoreEpoch},
+    ids::{RegionNumber, StoreEpoch},
     rights::{RegionShares, Roster, RosterChange},
     store::{CallerBucket, RosterCall},
     time::MonoTime,
@@ -36,6 +36,11 @@ pub(super) struct RosterBucket {
 impl RosterBucket {
     fn change(&self, change: RosterChange) -> RosterStep {
         RosterStep::Call(RosterCall::Change(self.epoch, change))
+    }
+
+    /// A change of regions holds for unused windows, so it waits until the clock shows which these are.
+    fn change_regions(&self, change: RosterChange, context: &RosterContext) -> RosterStep {
+        if context.unused.is_some() { self.change(change) } else { RosterStep::SettleClock }
     }
 }
 
@@ -137,6 +142,10 @@ impl<G: GuardFamily> Membership<G> {
             return membership.wait(context);
         }
         let Some(opens) = context.unused else { return RosterStep::SettleClock };
+        // First, since a store that was set back has parts that no longer hold in the windows that open now.
+        if let Some(change) = self.adoption(&roster.facts, &context.regions, context) {
+            return bucket.change(change);
+        }
         let is_unused = !roster.knows_all
             && roster.members.is_empty()
             && !roster.facts.founded.contains_key(&self.node.own_region);
@@ -147,9 +156,10 @@ impl<G: GuardFamily> Membership<G> {
         };
         // A new region may spend in running windows. Any other may have used them before its store lost that.
         let from = if founds.is_some() { Default::default() } else { opens };
-        let shares = RegionShares::begin(&self.node.regions, self.node.own_region, from);
+        let regions = context.regions.clone();
+        let shares = RegionShares::begin(&regions, self.node.own_region, from);
         let stopped = roster.members.iter().copied().collect();
-        bucket.change(RosterChange::Begin { by: me, stopped, founds, shares, opens })
+        bucket.change(RosterChange::Begin { by: me, stopped, founds, shares, regions, opens })
     }
 
     /// What a member does next for the others.
@@ -163,6 +173,12 @@ impl<G: GuardFamily> Membership<G> {
         let me = context.me;
         if context.stops {
             return bucket.change(RosterChange::Remove { by: me, session: me });
+        }
+        if let Some(proposal) =
+            context.proposal.as_ref().filter(|_| bucket.bucket == CallerBucket::ALL)
+            && let Some(change) = self.adoption(&roster.facts, proposal, context)
+        {
+            return bucket.change_regions(change, context);
         }
         let mut present = roster.members.iter().filter(|member| context.has(**member));
         let rank = present.position(|member| *member == me);
@@ -219,31 +235,12 @@ impl<G: GuardFamily> Membership<G> {
             membership.list.note(newcomer);
             return Some(bucket.change(RosterChange::Admit { by: me, newcomer }));
         }
-        if let Some(change) = self.next_config(&roster.facts.shares, context) {
-            let is_known = context.unused.is_some();
-            return Some(if is_known { bucket.change(change) } else { RosterStep::SettleClock });
+        if let Some(change) = self.next_config(&roster.facts, context) {
+            return Some(bucket.change_regions(change, context));
         }
         // A sibling that is no member yet will request admission.
         let is_expected = !siblings.is_subset(&roster.members);
         let is_idle = membership.reading.is_none() && roster.unread.is_empty();
         (is_expected && is_idle).then(|| membership.wait(context))
-    }
-
-    /// The next change that brings the node's configuration of regions to the store.
-    fn next_config(&self, shares: &RegionShares, context: &RosterContext) -> Option<RosterChange> {
-        let (acting, newest): (ConfigEpoch, _) = (context.acting, shares.newest());
-        if acting == self.node.regions.epoch() && acting > newest.epoch && newest.agreed.is_some() {
-            let from = context.unused.unwrap_or_default().max(newest.agreed.unwrap_or_default());
-            let regions = self.node.regions.clone();
-            return Some(RosterChange::Adopt { regions, own: self.node.own_region, from });
-        }
-        // An empty store begins with the configuration of its node, even if that is not in force yet. If all stores
-        // did, no region has a part by the old one, and waiting would only refuse requests.
-        let is_known = newest.epoch == acting || newest.epoch == self.node.regions.epoch();
-        if !is_known || newest.agreed.is_some() {
-            return None;
-        }
-        let agreed = context.peers.configs.agreed(&self.node.regions, newest.epoch)?;
-        Some(RosterChange::Agree(newest.epoch, agreed))
     }
 }

@@ -74,7 +74,7 @@ impl<G: GuardFamily> Transfers<G> {
         let units = change.given.of(self.node.own_region);
         if units == 0
             || !shape.has_rights()
-            || !self.node.regions.has(from)
+            || !self.node.regions.get().has(from)
             || window_id < shape.window.id_at(self.node.cluster_time(now))
         {
             return None;

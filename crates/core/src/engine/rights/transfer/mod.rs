@@ -225,7 +225,8 @@ impl<G: GuardFamily> Transfers<G> {
             let entry = of.entry(region);
             entry.received.max(own.given.of(region)) as i64 - entry.given as i64
         };
-        let others = self.node.regions.iter().filter(|region| *region != self.node.own_region);
+        let regions = self.node.regions.get();
+        let others = regions.iter().filter(|region| *region != self.node.own_region);
         let sum = others.map(balance).fold(own.balance(), i64::saturating_add);
         sum.min(0).unsigned_abs()
     }

@@ -1,0 +1,41 @@
+//! The addresses under which chitchat knows the nodes.
+//!
+//! chitchat sends to addresses, and needs a different one for each node. Nodes of two regions may have the same private
+//! one. So each node gets an alias, a made-up address that follows from its name. No datagram is ever sent there.
+
+use std::{
+    collections::HashMap,
+    net::{Ipv6Addr, SocketAddr},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use tidegate_core::ids::{CallerHasher, NodeId, Secret};
+
+/// The alias of a node. It is the same on all nodes.
+pub(super) fn alias_of(id: &NodeId) -> SocketAddr {
+    let hash = CallerHasher::new(&Secret([0; 16])).part(&id.to_string()).finish();
+    SocketAddr::from((Ipv6Addr::from(hash.to_bytes()), 1))
+}
+
+/// The node of each alias that chitchat may send to. Clones share the table.
+#[derive(Clone, Default)]
+pub(super) struct Aliases(Arc<Mutex<HashMap<SocketAddr, NodeId>>>);
+
+impl Aliases {
+    /// Adds a node, and returns its alias.
+    pub(super) fn add(&self, id: &NodeId) -> SocketAddr {
+        let alias = alias_of(id);
+        self.0.lock().insert(alias, id.clone());
+        alias
+    }
+
+    /// Replaces the table by these nodes.
+    pub(super) fn replace<'a>(&self, nodes: impl Iterator<Item = &'a NodeId>) {
+        *self.0.lock() = nodes.map(|id| (alias_of(id), id.clone())).collect();
+    }
+
+    pub(super) fn node(&self, alias: SocketAddr) -> Option<NodeId> {
+        self.0.lock().get(&alias).cloned()
+    }
+}

@@ -1,0 +1,51 @@
+//! The configuration of regions for the request path. Replication owns it, and publishes each change here.
+
+use alloc::sync::Arc;
+use core::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::{
+    guard::{Guard, GuardFamily},
+    rights::Regions,
+};
+
+/// The newest configuration of regions that a node knows. Its lock is the last in the order of locks.
+pub(crate) struct CurrentRegions<G: GuardFamily> {
+    regions: G::GuardOf<Arc<Regions>>,
+    /// How many regions take part. Every check reads it, so it needs no lock.
+    count: AtomicUsize,
+    share_limits: bool,
+}
+
+impl<G: GuardFamily> CurrentRegions<G> {
+    pub(super) fn new(regions: Regions) -> Self {
+        Self {
+            count: AtomicUsize::new(regions.iter().count()),
+            share_limits: regions.share_limits(),
+            regions: Guard::new(Arc::new(regions)),
+        }
+    }
+
+    pub(crate) fn get(&self) -> Arc<Regions> {
+        self.regions.with(|regions| Arc::clone(regions))
+    }
+
+    pub(super) fn set(&self, new: &Arc<Regions>) {
+        self.regions.with(|regions| regions.clone_from(new));
+        self.count.store(new.iter().count(), Ordering::Relaxed);
+    }
+
+    /// How many regions take part: 1 or more.
+    pub(crate) fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Whether there is no other region.
+    pub(crate) fn is_one(&self) -> bool {
+        self.count() == 1
+    }
+
+    /// Whether the node's settings name regions that share limits under rights. That never changes while it runs.
+    pub(crate) const fn share_limits(&self) -> bool {
+        self.share_limits
+    }
+}

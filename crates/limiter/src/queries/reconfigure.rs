@@ -1,0 +1,317 @@
+//! Changes the regions that share `strict` and `bounded` limits, for an operator.
+//!
+//! A call takes the next step that is safe, and reports what is still awaited. So an operator repeats it until nothing
+//! is, through any node. No node remembers a change that has not begun.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use tidegate_core::{
+    ids::{ConfigEpoch, RegionName, RegionNumber},
+    rights::{RegionWeights, Regions},
+};
+
+use super::{
+    ClusterQueries, QueryError,
+    regions::{RegionQuery, RegionResponses},
+};
+
+/// How long a region may take to answer.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// A change of the regions. Repeating it changes nothing more.
+#[derive(Debug, Clone, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RegionChange {
+    /// New regions. Each has the weight 1, unless `weights` has another.
+    pub add: BTreeSet<String>,
+    /// New weights.
+    pub weights: BTreeMap<String, u32>,
+    /// Regions that still run, and get no part of later windows.
+    pub remove: BTreeSet<String>,
+    /// Regions that have stopped for good. No region waits for them any more.
+    pub gone: BTreeSet<String>,
+}
+
+/// The regions that share `strict` and `bounded` limits, and how far a change has come.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RegionsReport {
+    /// The number of the configuration; 0 until the first change.
+    pub number: u64,
+    /// The present regions, and those that the last change has removed.
+    pub regions: Vec<RegionReport>,
+    /// Whether this configuration has the requested regions and weights.
+    pub has_begun: bool,
+    /// What is still awaited, as sentences for operators. Empty when the change is complete.
+    pub waiting_for: Vec<String>,
+    /// Milliseconds until windows begin that all regions split by these weights; `None` while that is not agreed.
+    pub new_windows_in_ms: Option<u64>,
+}
+
+/// One region in a [`RegionsReport`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RegionReport {
+    /// Its name.
+    pub region: String,
+    /// Its weight; `None` if it was removed.
+    pub weight: Option<u32>,
+    /// `ready`, `changing`, `no answer`, `removed` or `gone`.
+    pub state: String,
+}
+
+/// How far a region has come, as one of its nodes sees it.
+#[derive(Debug, Encode, Decode)]
+pub(super) struct ConfigProgress {
+    /// Its configuration; `None` while it has only that of its settings.
+    fingerprint: Option<u64>,
+    /// From when on its store splits windows by it, in µs since 1970; `None` while that is not agreed.
+    agreed: Option<u64>,
+    /// Whether it has limits under rights. Without them, its store keeps no configuration.
+    has_rights: bool,
+}
+
+type Weights = BTreeMap<RegionName, u32>;
+
+impl RegionChange {
+    /// The regions and weights after this change.
+    fn apply_to(&self, regions: &Regions) -> Result<Weights, String> {
+        let name = |text: &String| RegionName::new(text).map_err(|error| error.to_string());
+        let weighted = |name: &RegionName| (name.clone(), regions.weight(RegionNumber::of(name)));
+        let mut weights: Weights = regions.present_names().map(weighted).collect();
+        let stays =
+            |region: &&String| self.add.contains(*region) || self.weights.contains_key(*region);
+        if let Some(region) = self.remove.union(&self.gone).find(stays) {
+            return Err(format!("region {region} cannot both stay and leave"));
+        }
+        for region in &self.add {
+            weights.entry(name(region)?).or_insert(1);
+        }
+        let unknown = |region: &String| {
+            let known: Vec<_> = regions.present_names().map(RegionName::as_str).collect();
+            format!("there is no region {region}: the regions are {}", known.join(", "))
+        };
+        for (region, weight) in &self.weights {
+            *weights.get_mut(&name(region)?).ok_or_else(|| unknown(region))? = *weight;
+        }
+        for region in self.remove.union(&self.gone) {
+            // A region that this very change has removed is still known.
+            if !regions.has(RegionNumber::of(&name(region)?)) {
+                return Err(unknown(region));
+            }
+            weights.remove(&name(region)?);
+        }
+        Ok(weights)
+    }
+}
+
+fn split_of(weights: &Weights) -> Result<RegionWeights, String> {
+    let numbered: Vec<_> =
+        weights.iter().map(|(name, weight)| (RegionNumber::of(name), *weight)).collect();
+    RegionWeights::new(&numbered)
+        .map_err(|error| format!("the new regions are not possible: {error}"))
+}
+
+impl RegionResponses<ConfigProgress> {
+    fn of(&self, region: &str) -> Option<&ConfigProgress> {
+        self.answered.iter().find(|(name, _)| name == region).map(|(_, progress)| progress)
+    }
+
+    /// Why a region is not ready for the next change, if it is not.
+    fn obstacle(&self, region: &RegionName, regions: &Regions) -> Option<String> {
+        let Some(progress) = self.of(region.as_str()) else {
+            return Some(format!("region {region} does not answer"));
+        };
+        let why = if !progress.has_rights {
+            "has no `strict` or `bounded` limit: give it the same policies"
+        } else if progress.fingerprint.is_none() {
+            "has not received the regions yet"
+        } else if progress.fingerprint != Some(regions.fingerprint()) {
+            "has other regions than this node. If that lasts, it has run on its own: start it with an empty store"
+        } else if progress.agreed.is_none() && regions.present_names().any(|name| name == region) {
+            "has not finished the change"
+        } else {
+            return None;
+        };
+        Some(format!("region {region} {why}"))
+    }
+}
+
+impl ClusterQueries {
+    /// Takes the next step of a change, if there is one, and reports the regions.
+    ///
+    /// # Errors
+    ///
+    /// [`QueryError::Unsupported`] if the change is not possible. Nothing was changed then.
+    pub async fn change_regions(
+        &self,
+        change: Option<&RegionChange>,
+    ) -> Result<RegionsReport, QueryError> {
+        self.advance(change).await.map_err(QueryError::Unsupported)
+    }
+
+    async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, String> {
+        let (limiter, own) = (self.limiter(), self.own_progress());
+        if self.control.config().regions().is_none() || !own.has_rights {
+            return Err("no `strict` or `bounded` limit is shared with other regions, so there is nothing to change: \
+                        a region joins when it starts, and leaves when it stops".into());
+        }
+        if own.fingerprint.is_none() {
+            return Err("no store has the regions yet, so `cluster.regions` still decides: `tidegate ready` says what \
+                        this node waits for".into());
+        }
+        let membership = limiter.engine().membership();
+        let regions = membership.regions();
+        let weights = change.cloned().unwrap_or_default().apply_to(&regions)?;
+        let split = split_of(&weights)?;
+        let names: BTreeSet<_> =
+            regions.names().chain(weights.keys()).map(ToString::to_string).collect();
+        let names: Vec<_> = names.into_iter().collect();
+        let progress = self.gather(&names, &RegionQuery::ConfigProgress, ANSWER_MAX).await;
+
+        let gone: Vec<_> = change.iter().flat_map(|change| &change.gone).collect();
+        if let Some(region) = gone.iter().find(|region| progress.of(region).is_some()) {
+            return Err(format!(
+                "region {region} still runs, so it is not gone: remove it, and stop it later"
+            ));
+        }
+        let is_gone = |name: &&RegionName| gone.iter().any(|gone| *gone == name.as_str());
+        let needed = regions.present_names().filter(|name| !is_gone(name)).chain(weights.keys());
+        let needed: BTreeSet<_> = needed.collect();
+        // If a further region is silent, this node may be the one that is cut off.
+        if needed.iter().all(|name| progress.of(name.as_str()).is_some()) {
+            let gone: Vec<_> = regions.names().filter(is_gone).map(RegionNumber::of).collect();
+            membership.declare_gone(limiter.clock().now(), &gone);
+        }
+
+        let regions = membership.regions();
+        let mut waiting_for: Vec<_> =
+            needed.iter().filter_map(|name| progress.obstacle(name, &regions)).collect();
+        let missing = membership.config_status().missing;
+        let left = regions
+            .names()
+            .filter(|name| !needed.contains(name) && missing.contains(&RegionNumber::of(name)));
+        waiting_for.extend(left.map(|name| format!("region {name} has not adopted its removal")));
+        let has_begun = split == *regions.weights() && regions.present_names().eq(weights.keys());
+        if change.is_some() && !has_begun && waiting_for.is_empty() {
+            waiting_for.push(self.propose(&regions, &weights).await);
+        }
+        let agreed = progress.answered.iter().filter_map(|(_, progress)| progress.agreed).max();
+        let ahead = |agreed: u64| agreed.saturating_sub(limiter.cluster_time().0).div_ceil(1_000);
+        Ok(RegionsReport {
+            number: regions.epoch().0,
+            regions: regions.names().map(|name| report(name, &regions, &progress)).collect(),
+            has_begun,
+            new_windows_in_ms: agreed.filter(|_| waiting_for.is_empty()).map(ahead),
+            waiting_for,
+        })
+    }
+
+    /// Sends the next configuration to the coordinator. Returns what is awaited now.
+    async fn propose(&self, regions: &Regions, weights: &Weights) -> String {
+        let is_coordinator =
+            |name: &&RegionName| Some(RegionNumber::of(name)) == regions.coordinator();
+        let coordinator: Vec<_> =
+            regions.names().filter(is_coordinator).map(ToString::to_string).collect();
+        let weights = weights.iter().map(|(name, weight)| (name.to_string(), *weight)).collect();
+        let proposal = RegionQuery::ProposeRegions { after: regions.epoch().0, weights };
+        // Whatever the answer, the next call sees whether the store has taken it.
+        self.gather::<bool>(&coordinator, &proposal, ANSWER_MAX).await;
+        format!("the store of region {} has not recorded the change yet", coordinator.concat())
+    }
+
+    pub(super) fn own_progress(&self) -> ConfigProgress {
+        let status = self.limiter().engine().membership().config_status();
+        let own = status.own.filter(|own| own.epoch == status.regions.epoch());
+        let policies = self.limiter().policies();
+        let mut limits = policies.with_domains().flat_map(|policy| &policy.limits);
+        ConfigProgress {
+            fingerprint: status.is_stored.then(|| status.regions.fingerprint()),
+            agreed: own.and_then(|own| own.agreed).map(|agreed| agreed.0),
+            has_rights: limits.any(tidegate_core::policy::Limit::has_rights),
+        }
+    }
+
+    /// Returns whether this node has taken the proposal.
+    pub(super) fn own_proposal(
+        &self,
+        after: u64,
+        weights: &[(String, u32)],
+    ) -> Result<bool, String> {
+        let named =
+            |(name, weight): &(String, u32)| RegionName::new(name).map(|name| (name, *weight));
+        let weights: Weights = weights
+            .iter()
+            .map(named)
+            .collect::<Result<_, _>>()
+            .map_err(|error| error.to_string())?;
+        let (limiter, split) = (self.limiter(), split_of(&weights)?);
+        let (now, names) = (limiter.clock().now(), weights.into_keys().collect());
+        Ok(limiter.engine().membership().propose_regions(now, ConfigEpoch(after), split, names))
+    }
+}
+
+fn report(
+    name: &RegionName,
+    regions: &Regions,
+    progress: &RegionResponses<ConfigProgress>,
+) -> RegionReport {
+    let number = RegionNumber::of(name);
+    let state = if regions.is_gone(number) {
+        "gone"
+    } else if !regions.has_now(number) {
+        "removed"
+    } else if progress.of(name.as_str()).is_none() {
+        "no answer"
+    } else if progress.obstacle(name, regions).is_some() {
+        "changing"
+    } else {
+        "ready"
+    };
+    let weight = regions.has_now(number).then(|| regions.weight(number));
+    RegionReport { region: name.to_string(), weight, state: state.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn applied(change: &RegionChange) -> Result<String, String> {
+        let names = ["eu", "us"].map(|name| RegionName::new(name).unwrap());
+        let split = RegionWeights::even(&names.each_ref().map(RegionNumber::of)).unwrap();
+        let weights = change.apply_to(&Regions::first(split).with_names(names))?;
+        split_of(&weights).map(|_| format!("{weights:?}"))
+    }
+
+    #[test]
+    fn a_change_adds_weighs_and_removes_regions_or_is_refused_with_the_reason() {
+        let one = |name: &str, weight| BTreeMap::from([(name.to_owned(), weight)]);
+        let set = |names: &[&str]| names.iter().map(ToString::to_string).collect();
+        let none = RegionChange::default;
+        let all = RegionChange {
+            add: set(&["sa", "eu"]),
+            weights: one("eu", 3),
+            gone: set(&["us"]),
+            ..none()
+        };
+        assert_eq!(applied(&all).as_deref(), Ok("{eu: 3, sa: 1}"));
+        for (change, error) in [
+            (
+                RegionChange { weights: one("ue", 3), ..none() },
+                "no region ue: the regions are eu, us",
+            ),
+            (RegionChange { remove: set(&["su"]), ..none() }, "no region su"),
+            (RegionChange { remove: set(&["eu", "us"]), ..none() }, "names 0 regions"),
+            (
+                RegionChange { add: set(&["us"]), gone: set(&["us"]), ..none() },
+                "both stay and leave",
+            ),
+            (RegionChange { add: set(&["s a"]), ..none() }, "s a"),
+        ] {
+            assert!(applied(&change).is_err_and(|text| text.contains(error)), "{change:?}");
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! `tidegate cluster regions`: shows or changes the regions that share `strict` and `bounded` limits.
+
+use std::time::Duration;
+
+use clap::Args;
+use hyper::Method;
+use tidegate_limiter::queries::{RegionChange, RegionsReport};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    arguments::{AnyNode, duration},
+    exit::{CliError, Exit},
+    output, print_error,
+    request::NodeListener,
+};
+
+const PATH: &str = "/v1/cluster/regions";
+/// The pause between two steps.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Shorter waits are not worth a line.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Args)]
+pub(crate) struct Regions {
+    /// Add a region whose nodes run already. Its weight is 1, unless you give one.
+    #[arg(long, value_name = "NAME[=WEIGHT]", value_parser = perhaps_weighted)]
+    add: Vec<(String, Option<u32>)>,
+    /// Change a region's weight. Its part of each limit is its weight, divided by the sum of all.
+    #[arg(long, value_name = "NAME=WEIGHT", value_parser = weighted)]
+    weight: Vec<(String, u32)>,
+    /// Remove a region that still runs.
+    #[arg(long, value_name = "NAME")]
+    remove: Vec<String>,
+    /// Remove a region that has stopped for good. If it is only cut off, limits can be exceeded.
+    #[arg(long, value_name = "NAME")]
+    gone: Vec<String>,
+    /// How long to wait for the regions.
+    #[arg(long, default_value = "2m", value_name = "TIME", value_parser = duration)]
+    wait: Duration,
+    #[command(flatten)]
+    node: AnyNode,
+}
+
+fn weighted(text: &str) -> Result<(String, u32), &'static str> {
+    let parts =
+        text.split_once('=').and_then(|(name, weight)| Some((name.into(), weight.parse().ok()?)));
+    parts.ok_or("write a region and a whole number, such as eu=2")
+}
+
+fn perhaps_weighted(text: &str) -> Result<(String, Option<u32>), &'static str> {
+    if !text.contains('=') {
+        return Ok((text.into(), None));
+    }
+    weighted(text).map(|(name, weight)| (name, Some(weight)))
+}
+
+pub(crate) async fn run(args: &Regions) -> Result<Exit, CliError> {
+    let node = NodeListener::admin(&args.node.url, &args.node.access);
+    if args.add.len() + args.weight.len() + args.remove.len() + args.gone.len() == 0 {
+        let report = report(&node, Method::GET, None).await?;
+        print_regions(&report);
+        report.waiting_for.iter().for_each(|why| output::line(&format!("- {why}")));
+        return Ok(Exit::Done);
+    }
+    let added = args.add.iter().filter_map(|(region, weight)| Some((region.clone(), (*weight)?)));
+    let change = RegionChange {
+        add: args.add.iter().map(|(region, _)| region.clone()).collect(),
+        weights: added.chain(args.weight.iter().cloned()).collect(),
+        remove: args.remove.iter().cloned().collect(),
+        gone: args.gone.iter().cloned().collect(),
+    };
+    let (began, mut reported) = (Instant::now(), Vec::new());
+    loop {
+        let report = report(&node, Method::POST, serde_json::to_value(&change).ok()).await?;
+        if report.waiting_for.is_empty() {
+            print_regions(&report);
+            print_advice(&report, &change);
+            return Ok(Exit::Done);
+        }
+        if began.elapsed() >= args.wait {
+            let state = if report.has_begun {
+                "The change has begun, and ends by itself. Until then, each region has the smaller of its old and new part"
+            } else {
+                "The weights are unchanged"
+            };
+            return Err(CliError::broken(format_args!(
+                "{}. {state}. Repeat this command to go on. If a region has stopped for good, name it by --gone",
+                report.waiting_for.join("; ")
+            )));
+        }
+        if began.elapsed() >= REPORT_AFTER && report.waiting_for != reported {
+            print_error(&format_args!("waiting: {}", report.waiting_for.join("; ")));
+            reported = report.waiting_for;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn report(
+    node: &NodeListener<'_>,
+    method: Method,
+    body: Option<serde_json::Value>,
+) -> Result<RegionsReport, CliError> {
+    serde_json::from_value(node.send(method, PATH, body).await?).map_err(|error| {
+        CliError::broken(format_args!("the node's answer cannot be read: {error}"))
+    })
+}
+
+fn print_regions(report: &RegionsReport) {
+    let total: u32 = report.regions.iter().filter_map(|region| region.weight).sum();
+    let width = report.regions.iter().map(|one| one.region.len()).fold("region".len(), usize::max);
+    output::line(&format!("{:width$}  weight   part  state", "region"));
+    for one in &report.regions {
+        let part = |weight| format!("{:.0} %", 100.0 * f64::from(weight) / f64::from(total));
+        let weight = one.weight.map_or_else(|| "-".into(), |weight| weight.to_string());
+        let part = one.weight.map_or_else(|| "-".into(), part);
+        output::line(&format!("{:width$}  {weight:>6}  {part:>5}  {}", one.region, one.state));
+    }
+}
+
+/// Prints what is left for the operator to do.
+fn print_advice(report: &RegionsReport, change: &RegionChange) {
+    let when = match report.new_windows_in_ms.unwrap_or(0).div_ceil(1_000) {
+        0 => "from now on".into(),
+        seconds => format!("in {seconds} s or later"),
+    };
+    output::line(&format!("\nThese parts hold for windows that begin {when}."));
+    for region in &change.add {
+        output::line(&format!(
+            "In earlier windows, {region} fetches its units from the other regions."
+        ));
+    }
+    for region in &change.remove {
+        output::line(&format!(
+            "Send no more requests to {region}. Stop it when the earlier windows have ended, or its units in them are \
+             lost. Then run `tidegate cluster regions --gone {region}`."
+        ));
+    }
+    let weights = report
+        .regions
+        .iter()
+        .filter_map(|one| Some(format!("\"{}\" = {}", one.region, one.weight?)));
+    output::line(&format!(
+        "Write regions = {{ {} }} into the settings of all nodes, for their next start. Regions that lose all their \
+         stores at once begin anew by that line.",
+        weights.collect::<Vec<_>>().join(", ")
+    ));
+}

@@ -1,0 +1,34 @@
+//! An operator who changes the regions, as `tidegate cluster regions` does.
+
+use tidegate_core::time::Micros;
+
+use super::{SimEvent, Simulation};
+use crate::queue::SimTime;
+
+/// How often the operator tries, and for how long.
+const RETRY: Micros = Micros::from_millis(250);
+const TIMEOUT: Micros = Micros::from_secs(5);
+
+impl Simulation<'_> {
+    /// Proposes a change to every running node that lacks it. Unlike the command, this does not wait for all regions to
+    /// answer. Two changes may overlap, as those of two operators would.
+    pub(super) fn change_regions(&mut self, now: SimTime, index: usize) {
+        let change = &self.scenario.faults.configs[index];
+        let mut is_made = false;
+        for life in self.nodes.iter().filter_map(|node| node.life.as_ref()) {
+            let (membership, at) = (life.engine.membership(), life.mono(now));
+            if now < life.paused_until {
+                continue;
+            }
+            membership.declare_gone(at, &change.gone);
+            let regions = membership.regions();
+            is_made |= *regions.weights() == change.weights && regions.epoch().0 > 0;
+            if !is_made {
+                membership.propose_regions(at, regions.epoch(), change.weights.clone(), Vec::new());
+            }
+        }
+        if !is_made && now.since(change.at) < TIMEOUT {
+            self.queue.push(now + RETRY, SimEvent::ChangeRegions { change: index });
+        }
+    }
+}
