@@ -306,7 +306,7 @@ fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused()
 #[test]
 fn a_length_that_claims_too_much_claims_no_memory() {
     // The version, the header, and a section with 2^60 acknowledgements.
-    let bytes = [3, 0, 0, 0, 2, 9, 253, 0, 0, 0, 0, 0, 0, 0, 16];
+    let bytes = [4, 0, 0, 0, 2, 9, 253, 0, 0, 0, 0, 0, 0, 0, 16];
     assert_eq!(Frame::decode(&bytes), Err(FrameError::Malformed));
 }
 

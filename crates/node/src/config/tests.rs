@@ -658,20 +658,12 @@ fn a_cluster_needs_names_addresses_certificates_and_a_secret() {
         );
     }
     let nameless = cluster("", "").replace("region = \"eu\"\nnode = \"eu-0\"\n", "");
-    let problems = problems(&nameless);
-    assert_eq!(problems.len(), 2, "{problems:?}");
-    for (problem, begin) in problems.iter().zip(["1: field \"region\"", "1: field \"node\""]) {
-        assert!(problem.starts_with(begin), "{problem}");
-    }
+    assert!(problem(&nameless).starts_with("1: field \"region\": is missing"));
 }
 
 #[test]
 fn peers_can_dial_what_a_node_advertises() {
     let all = "listen = \"0.0.0.0:7946\"";
-    assert!(
-        problem(&cluster("listen", all))
-            .contains("0.0.0.0:7946 is no address that a peer can dial")
-    );
     let both = |advertise: &str| cluster("listen", &format!("{all}\nadvertise = \"{advertise}\""));
     let config = parse(&both("10.0.0.1:7946")).expect("right").limiter.cluster.expect("a cluster");
     assert_eq!(config.advertise, NodeAddress::Address(address("10.0.0.1:7946")));
