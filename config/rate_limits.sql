@@ -1,4 +1,4 @@
--- The table that `[policies] source = "postgres://…"` reads, for PostgreSQL 13 or later. See docs/policies.md.
+-- The table that `[policies] source = "postgres://…"` reads, for PostgreSQL 13 or later. See docs/reference/policy-sources.md.
 CREATE TABLE rate_limits (
     policy     text NOT NULL CHECK (policy <> ''),  -- the name of a policy
     client     text NOT NULL,  -- the value of the first attribute in its `key`

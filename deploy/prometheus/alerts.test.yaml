@@ -374,7 +374,7 @@ tests:
                 what the limit is for, or the limit is too low for paying customers. See who is refused on the first
                 page of any node's console, or with `tidegate top --by refused --policy public-api --limit hourly`.
                 Both need `show` in the policy. If the policies were changed, change them back.
-              runbook_url: docs/runbook.md#tidegatemanyrefusals
+              runbook_url: docs/reference/runbook.md#tidegatemanyrefusals
 
   - name: a new limit refuses half of all requests
     interval: 30s

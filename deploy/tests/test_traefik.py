@@ -1,4 +1,4 @@
-"""`docs/gateways/traefik.md`: the real Traefik runs with the very files that the page shows."""
+"""`docs/recipes/gateways/traefik.md`: the real Traefik runs with the very files that the page shows."""
 
 import http.client
 import json
@@ -11,7 +11,7 @@ import unittest
 from image import DEPLOY, PROGRAM
 from processes import WithProcesses, free_ports
 
-PAGE = (DEPLOY / "../docs/gateways/traefik.md").read_text()
+PAGE = (DEPLOY / "../docs/recipes/gateways/traefik.md").read_text()
 REFUSED = [200, 200, 200, 429]
 # A service that admits every request.
 SERVICE = """

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An AI gateway that keeps each customer's budget with Tidegate. docs/budgets.md explains it.
+"""An AI gateway that keeps each customer's budget with Tidegate. docs/recipes/token-budget.md explains it.
 
     POST /  {"customer": "acme", "max_tokens": 4000}
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Customers spend their budgets in three regions, through a cut, a killed gateway and a restart of Redis.
 
-Exit code 0 means that no customer received more than docs/budgets.md states, and that most of each budget was usable.
+Exit code 0 means that no customer received more than docs/recipes/token-budget.md states, and that most of each budget was usable.
 """
 
 import argparse

@@ -1,4 +1,4 @@
--- Stands in for Kong: the functions that the plugin in docs/gateways/kong.md calls, in nginx's Lua module.
+-- Stands in for Kong: the functions that the plugin in docs/recipes/gateways/kong.md calls, in nginx's Lua module.
 -- Each has the behaviour that Kong documents for it.
 
 return {

@@ -1,4 +1,4 @@
-//! Gateways in front of a node, run with the files of their pages in `docs/gateways/`.
+//! Gateways in front of a node, run with the files of their pages in `docs/recipes/gateways/`.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -116,7 +116,7 @@ fn nginx_modules() -> PathBuf {
 ///
 /// If there is no such page.
 pub fn files_of(page: &str) -> HashMap<String, String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/gateways/{page}.md"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/recipes/gateways/{page}.md"));
     let text = fs::read_to_string(path).expect("the page is there");
     let mut files = HashMap::new();
     let mut paragraphs = text.split("\n\n```").peekable();

@@ -30,7 +30,7 @@ pub struct Alert {
 }
 
 impl Prometheus {
-    /// Starts a server with a new directory in `home`, which scrapes these nodes as `docs/production.md` describes.
+    /// Starts a server with a new directory in `home`, which scrapes these nodes as `docs/recipes/three-regions.md` describes.
     ///
     /// # Panics
     ///

@@ -152,7 +152,7 @@ fn secret_proof(region: &str, node: &str) -> [u8; 8] {
     proof.part(&format!("{region}/{node}")).part("1").finish().0[0].to_le_bytes()
 }
 
-/// The hello of a node, written by hand as specified in `docs/wire.md`.
+/// The hello of a node, written by hand as specified in `docs/how-it-works/wire.md`.
 pub fn hello(region: &str, node: &str) -> Vec<u8> {
     let text = |text: &str| {
         let length = u8::try_from(text.len()).expect("names are short");

@@ -17,7 +17,7 @@ const FRAME: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 const NEITHER: u8 = 0;
 
-/// A frame with changes for a region that does not exist, written by hand as specified in `docs/wire.md`.
+/// A frame with changes for a region that does not exist, written by hand as specified in `docs/how-it-works/wire.md`.
 fn misdirected_frame() -> Vec<u8> {
     let (version, number, sent, no_echo, changes) = (3, 1, 0, 0, 1);
     let (region, time, caller) = (7, 0, [0; 17]);

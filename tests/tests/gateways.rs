@@ -1,4 +1,4 @@
-//! The pages in `docs/gateways/`: each gateway is run with the very files that its page shows.
+//! The pages in `docs/recipes/gateways/`: each gateway is run with the very files that its page shows.
 
 use std::time::Duration;
 

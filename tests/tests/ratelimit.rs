@@ -441,7 +441,7 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
     assert_eq!(replica.process.wait_for_exit(SOON).await.code(), Some(0));
 }
 
-/// The recipe of `docs/gateways/envoy-gateway.md`: no file names a pod, or its address.
+/// The recipe of `docs/recipes/gateways/envoy-gateway.md`: no file names a pod, or its address.
 #[tokio::test]
 async fn the_pods_of_envoy_gateway_share_a_limit_between_regions() {
     const QUANTITY: u32 = 1_000;

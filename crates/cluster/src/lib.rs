@@ -1,6 +1,6 @@
 //! How Tidegate's nodes find and reach each other: QUIC connections, gossip about members, and injected faults.
 //!
-//! It carries frames, and does not read them. `docs/wire.md` describes the protocol.
+//! It carries frames, and does not read them. `docs/how-it-works/wire.md` describes the protocol.
 
 use std::net::SocketAddr;
 

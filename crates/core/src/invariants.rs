@@ -5,7 +5,7 @@
 
 use core::fmt;
 
-/// An invariant; see `docs/proofs.md` for the reasons.
+/// An invariant; see `docs/how-it-works/proofs.md` for the reasons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
     /// INV-1: the cost of an admitted check enters exactly one entry, exactly once.

@@ -54,7 +54,7 @@
 //! none, and sleeps until [`engine::Engine::next_deadline`]. How the parts of an engine are guarded is a type
 //! parameter: see [`guard`].
 //!
-//! [`invariants`] lists what must always hold; reasons and proofs are in `docs/proofs.md`.
+//! [`invariants`] lists what must always hold; reasons and proofs are in `docs/how-it-works/proofs.md`.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! An axum service with the limiter inside. `docs/embedding.md` explains it.
+//! An axum service with the limiter inside. `docs/reference/embedding.md` explains it.
 //!
 //! Its arguments are the address to listen on, the limiter's configuration, and the policy file.
 

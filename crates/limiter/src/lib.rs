@@ -17,7 +17,7 @@
 //! # }
 //! ```
 //!
-//! [`RateLimiter`] has the calls of a [`Limiter`], and [`LimiterControl`] has its status. `docs/embedding.md` is the
+//! [`RateLimiter`] has the calls of a [`Limiter`], and [`LimiterControl`] has its status. `docs/reference/embedding.md` is the
 //! guide. The feature `traces` adds spans for OpenTelemetry.
 
 pub use tidegate_core::{

@@ -4,7 +4,7 @@
 //! To run a whole node in a process of your own, read a [`config::NodeConfig`], [`server::Server::bind`] it, and
 //! [`run`](server::Server::run) it with a future that ends when the node is to stop.
 //!
-//! Every setting and metric is described in `docs/configuration.md`, and every endpoint in `docs/http-api.md`.
+//! Every setting and metric is described in `docs/reference/configuration.md`, and every endpoint in `docs/reference/http-api.md`.
 
 pub mod api;
 pub mod config;

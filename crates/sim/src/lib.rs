@@ -8,7 +8,7 @@
 //! itself, `checker` the properties that must hold. [`advise`] chooses a consistency for each limit, and [`page`]
 //! shows results with charts.
 //!
-//! How to write a scenario and read a report is described in `docs/simulator.md`.
+//! How to write a scenario and read a report is described in `docs/reference/simulator.md`.
 
 pub mod advise;
 mod central;

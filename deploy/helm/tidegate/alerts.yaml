@@ -1,4 +1,4 @@
-# Alerts for Tidegate, for Prometheus 2.42 and later. docs/runbook.md has a section for each.
+# Alerts for Tidegate, for Prometheus 2.42 and later. docs/reference/runbook.md has a section for each.
 #
 # Prometheus scrapes `listen.admin` of each node in a job `tidegate`, and gives each target two labels:
 # `tidegate_region` and `tidegate_node`.
@@ -59,7 +59,7 @@ groups:
             Requests in region {{ $labels.tidegate_region }} are not limited, or all refused: that depends on its
             gateways. Send its traffic to another region first. Then read /readyz on a node, which has the reason. If it
             does not answer, read the node's log.
-          runbook_url: docs/runbook.md#tidegateregiondown
+          runbook_url: docs/reference/runbook.md#tidegateregiondown
 
       - alert: TidegateNodeDown
         # As above, a node that does not reach Redis is left to TidegateStoreDown.
@@ -73,7 +73,7 @@ groups:
             The other nodes of region {{ $labels.tidegate_region }} do its work, and customers notice nothing. But one
             more failure may take the region down. `curl {{ $labels.instance }}/readyz` has the reason. If it does not
             answer, read the node's log.
-          runbook_url: docs/runbook.md#tidegatenodedown
+          runbook_url: docs/reference/runbook.md#tidegatenodedown
 
       - alert: TidegateNotScraped
         expr: absent(up{job="tidegate"})
@@ -85,7 +85,7 @@ groups:
           description: >-
             No other alert of Tidegate can fire. Check that Prometheus has a job `tidegate`, and that its service
             discovery finds nodes.
-          runbook_url: docs/runbook.md#tidegatenotscraped
+          runbook_url: docs/reference/runbook.md#tidegatenotscraped
 
       - alert: TidegateChecksSlow
         expr: |
@@ -99,7 +99,7 @@ groups:
             One check in a hundred takes longer than {{ $value | humanizeDuration }}, and each request of a customer
             waits for its check. Compare it with the time of the store on the dashboard: usually Redis is slow or far
             away, or the nodes need more CPU.
-          runbook_url: docs/runbook.md#tidegatechecksslow
+          runbook_url: docs/reference/runbook.md#tidegatechecksslow
 
       - alert: TidegateClientsTurnedAway
         expr: |
@@ -113,7 +113,7 @@ groups:
           description: >-
             {{ $value | humanize }} connections or requests got a 503 in 5 minutes, and no decision. The nodes have as
             many connections or request bodies as they accept. Add nodes, or raise `listen.connections_max`.
-          runbook_url: docs/runbook.md#tidegateclientsturnedaway
+          runbook_url: docs/reference/runbook.md#tidegateclientsturnedaway
 
       - alert: TidegateTableFull
         expr: |
@@ -127,7 +127,7 @@ groups:
           description: >-
             `on_store_failure` answers for new callers, and their counts from other regions are missing. Known callers
             are limited as usual. Look for a policy that counts callers by a value that clients can make up.
-          runbook_url: docs/runbook.md#tidegatetablefull
+          runbook_url: docs/reference/runbook.md#tidegatetablefull
 
       - alert: TidegateBrokenInvariant
         expr: sum by (invariant) (increase(tidegate_broken_invariants_total[1h])) > 0
@@ -138,7 +138,7 @@ groups:
           description: >-
             A node found a state that cannot be, and decided {{ $value | humanize }} checks without the store. Please
             report it, with the log line `an invariant was broken`.
-          runbook_url: docs/runbook.md#tidegatebrokeninvariant
+          runbook_url: docs/reference/runbook.md#tidegatebrokeninvariant
 
   - name: tidegate-store
     rules:
@@ -153,7 +153,7 @@ groups:
           description: >-
             `strict` and `bounded` limits refuse everything. All others follow `on_store_failure`, and may admit too
             much. Check that Redis runs and is not overloaded. /readyz on a node has the error.
-          runbook_url: docs/runbook.md#tidegatestoredown
+          runbook_url: docs/reference/runbook.md#tidegatestoredown
 
       - alert: TidegateStoreFilling
         expr: tidegate:store_fill:ratio > 0.8
@@ -166,7 +166,7 @@ groups:
             A full Redis fails for all callers, and a full memory store for new ones. Every region's store holds the
             callers of all regions. Raise `maxmemory` or `store.records_max`. If it has grown suddenly, look for a
             policy that counts callers by a value that clients can make up.
-          runbook_url: docs/runbook.md#tidegatestorefilling
+          runbook_url: docs/reference/runbook.md#tidegatestorefilling
 
       - alert: TidegateStoreFilling
         # Nearly full, or full within half an hour at the pace of the last ten minutes.
@@ -189,7 +189,7 @@ groups:
             When its memory is full, customers can use more than their limits, and nothing shows it. `strict` and
             `bounded` limits refuse everything, unless `store.trust` is `assumed`. Set `maxmemory-policy noeviction` in
             Redis.
-          runbook_url: docs/runbook.md#tidegatestoremayevict
+          runbook_url: docs/reference/runbook.md#tidegatestoremayevict
 
       - alert: TidegateWrongStore
         expr: max by (tidegate_region) (tidegate_store_shared + tidegate_store_split) > 0
@@ -202,7 +202,7 @@ groups:
             Either another region counts in the same Redis, or this region counts in two. So limits are counted
             wrongly, and customers are refused too early or too late. /readyz names the nodes. Correct their
             `store.url` or `store.namespace`.
-          runbook_url: docs/runbook.md#tidegatewrongstore
+          runbook_url: docs/reference/runbook.md#tidegatewrongstore
 
       - alert: TidegateSnapshotFailed
         expr: increase(tidegate_store_snapshots_total{result="failed"}[15m]) > 0
@@ -213,7 +213,7 @@ groups:
           description: >-
             If it restarts now, customers can use their limits again. Check that the folder of `store.snapshot` exists,
             that the node may write there, and that the disk has room. The node's log has the error.
-          runbook_url: docs/runbook.md#tidegatesnapshotfailed
+          runbook_url: docs/reference/runbook.md#tidegatesnapshotfailed
 
   - name: tidegate-limits
     rules:
@@ -237,7 +237,7 @@ groups:
             refused on the first page of any node's console, or with
             `tidegate top --by refused --policy {{ $labels.policy }} --limit {{ $labels.limit }}`. Both need `show` in
             the policy. If the policies were changed, change them back.
-          runbook_url: docs/runbook.md#tidegatemanyrefusals
+          runbook_url: docs/reference/runbook.md#tidegatemanyrefusals
 
       - alert: TidegateStrictLimitsClosed
         expr: |
@@ -252,7 +252,7 @@ groups:
             Customers are refused although they have units left, since the region cannot be sure what was used. After a
             lost store, each limit opens when its window ends.
             /readyz on a node has the reason, and says what opens these limits.
-          runbook_url: docs/runbook.md#tidegatestrictlimitsclosed
+          runbook_url: docs/reference/runbook.md#tidegatestrictlimitsclosed
 
       - alert: TidegateStrictLimitExceeded
         # A `strict` limit has no overdraft. A `bounded` one may be exceeded by its own.
@@ -267,7 +267,7 @@ groups:
             All regions together admitted {{ $value | humanize }} units more than the limit allows, and it promises
             none. Did someone run `tidegate cluster open`, or delete keys in Redis? If not, it may go on: check that
             Redis evicts nothing, and that its clocks are right.
-          runbook_url: docs/runbook.md#tidegatestrictlimitexceeded
+          runbook_url: docs/reference/runbook.md#tidegatestrictlimitexceeded
 
       - alert: TidegateLimitExceeded
         # Several nodes may measure the same excess. So the largest value counts, not the sum.
@@ -284,7 +284,7 @@ groups:
             In the last day, {{ $value | humanizePercentage }} of what it admitted was above the limit. Normal is less
             than 1 % for `eventual`, and at most the overdraft for `bounded`. Were regions cut off from each other? If
             the limit is `plain`, use `eventual`.
-          runbook_url: docs/runbook.md#tidegatelimitexceeded
+          runbook_url: docs/reference/runbook.md#tidegatelimitexceeded
 
   - name: tidegate-regions
     rules:
@@ -298,7 +298,7 @@ groups:
           description: >-
             Customers who use both regions can use up their limits in each of them, and `strict` limits may refuse too
             early. Check that region {{ $labels.region }} runs, and that UDP between the regions gets through.
-          runbook_url: docs/runbook.md#tidegateregioncutoff
+          runbook_url: docs/reference/runbook.md#tidegateregioncutoff
 
       - alert: TidegateSecretsDiffer
         expr: min(tidegate_secrets_agree) == 0
@@ -310,7 +310,7 @@ groups:
           description: >-
             They refuse each other's connections. So a customer can use up a global limit once with each secret.
             The log names the nodes. Give all of them the same `cluster.secret_file`, and restart them.
-          runbook_url: docs/runbook.md#tidegatesecretsdiffer
+          runbook_url: docs/reference/runbook.md#tidegatesecretsdiffer
 
       - alert: TidegatePoliciesDiffer
         expr: min(tidegate_policies_agree) == 0
@@ -322,7 +322,7 @@ groups:
           description: >-
             The same customer has different limits, depending on the node. /readyz names the nodes. Usually a new
             policy file has not reached all of them.
-          runbook_url: docs/runbook.md#tidegatepoliciesdiffer
+          runbook_url: docs/reference/runbook.md#tidegatepoliciesdiffer
 
       - alert: TidegatePeerQuarantined
         # The first quarantine lasts for 30 seconds only.
@@ -334,7 +334,7 @@ groups:
           description: >-
             Either it runs another release, or an attacker has its certificate. Other nodes ignore it for a while. If
             the node is not yours, or was not upgraded just now, revoke its certificate.
-          runbook_url: docs/runbook.md#tidegatepeerquarantined
+          runbook_url: docs/reference/runbook.md#tidegatepeerquarantined
 
       - alert: TidegateClockWrong
         expr: max by (tidegate_region) (tidegate_clock_alarm) == 1
@@ -348,7 +348,7 @@ groups:
             {{ . | first | value | humanizeDuration }} ahead of the other regions. {{ end }}In a cluster,
             the region refuses all requests under `strict` and `bounded` limits until that is mended. Synchronize the
             clock of the machine that Redis runs on (NTP).
-          runbook_url: docs/runbook.md#tidegateclockwrong
+          runbook_url: docs/reference/runbook.md#tidegateclockwrong
 
   - name: tidegate-files
     rules:
@@ -366,7 +366,7 @@ groups:
             The old ones stay in force, so the last change has no effect. But no node can start with the new ones:
             restart none before the file is correct. `curl {{ $labels.instance }}/readyz` has the file, the line and the
             mistake.
-          runbook_url: docs/runbook.md#tidegatefilerejected
+          runbook_url: docs/reference/runbook.md#tidegatefilerejected
 
       - alert: TidegatePolicySourceDown
         expr: min by (tidegate_region, source) (tidegate_policy_source_up) == 0
@@ -378,7 +378,7 @@ groups:
           description: >-
             The last good policies stay in force, so changes have no effect there. A node can only start if it has its
             `policies.cache`. /readyz has the error.
-          runbook_url: docs/runbook.md#tidegatepolicysourcedown
+          runbook_url: docs/reference/runbook.md#tidegatepolicysourcedown
 
       - alert: TidegatePolicyRowsIgnored
         expr: max(tidegate_policy_rows_ignored) > 0
@@ -390,7 +390,7 @@ groups:
           description: >-
             Their clients have the usual quantities, also those that a row should block. /readyz names the first rows
             and their mistakes.
-          runbook_url: docs/runbook.md#tidegatepolicyrowsignored
+          runbook_url: docs/reference/runbook.md#tidegatepolicyrowsignored
 
       - alert: TidegateCanaryRolledBack
         expr: max(tidegate_canary_rolled_back) == 1
@@ -401,7 +401,7 @@ groups:
           description: >-
             The old policies are in force, but the source still has the new ones. Correct it, before a node starts
             without its cache. `tidegate policy canary status` has the reason.
-          runbook_url: docs/runbook.md#tidegatecanaryrolledback
+          runbook_url: docs/reference/runbook.md#tidegatecanaryrolledback
 
       - alert: TidegateCertificateExpires
         expr: tidegate:certificate_left:seconds < 14 * 86400
@@ -414,7 +414,7 @@ groups:
             After that, {{ if eq $labels.certificate "cluster.cert" }}other nodes refuse this one, and its region may be
             cut off{{ else }}clients refuse its connections, and get no decision{{ end }}. Replace the file of
             `{{ $labels.certificate }}`. The node loads it without a restart.
-          runbook_url: docs/runbook.md#tidegatecertificateexpires
+          runbook_url: docs/reference/runbook.md#tidegatecertificateexpires
 
       - alert: TidegateCertificateExpires
         expr: tidegate:certificate_left:seconds < 86400
@@ -441,7 +441,7 @@ groups:
           description: >-
             The receiver at `notify.url` is down or rejects them, so callers reach their thresholds without a warning.
             The console of a node there shows the last error. Events are dropped after three days.
-          runbook_url: docs/runbook.md#tidegateeventsnotdelivered
+          runbook_url: docs/reference/runbook.md#tidegateeventsnotdelivered
 
       - alert: TidegateWebhooksLate
         expr: max by (tidegate_region, sender) (tidegate_webhook_oldest_seconds) > 900
@@ -453,7 +453,7 @@ groups:
           description: >-
             The receiver is down, or deliveries come faster than their policy allows. They fail after
             `webhook.age_max`, and a full queue refuses new ones.
-          runbook_url: docs/runbook.md#tidegatewebhookslate
+          runbook_url: docs/reference/runbook.md#tidegatewebhookslate
 
       - alert: TidegateWebhooksFailed
         expr: max by (tidegate_region, sender) (tidegate_webhook_failed) > 0
@@ -463,4 +463,4 @@ groups:
           summary: "{{ $value }} webhooks of {{ $labels.sender }} have failed"
           description: >-
             The receiver has rejected them, or they have waited too long. They are kept until you retry or discard them.
-          runbook_url: docs/runbook.md#tidegatewebhooksfailed
+          runbook_url: docs/reference/runbook.md#tidegatewebhooksfailed

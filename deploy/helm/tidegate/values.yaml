@@ -92,7 +92,7 @@ cluster:
     # For how many seconds an upgrade waits after each new pod, so that the balancer finds it before the old ones stop.
     readySeconds: 30
 
-# Any other settings of the node file, by table, as docs/configuration.md lists them. They replace those of the chart.
+# Any other settings of the node file, by table, as docs/reference/configuration.md lists them. They replace those of the chart.
 config: {}
 #  listen:
 #    deadline: 50ms
@@ -115,7 +115,7 @@ grpc:
   enabled: false
   port: 8081
 
-# Secrets with tokens, as docs/security.md describes them.
+# Secrets with tokens, as docs/reference/security.md describes them.
 tokens:
   # For resets, credits and lists of callers. Without it, these work only by `kubectl exec` and `kubectl port-forward`.
   operators:
@@ -135,7 +135,7 @@ networkPolicy:
   # For port 9090, which Prometheus needs too.
   operators: []
 
-# docs/production.md helps to choose them. A limit of CPU would delay checks.
+# docs/recipes/three-regions.md helps to choose them. A limit of CPU would delay checks.
 resources:
   requests:
     cpu: 250m

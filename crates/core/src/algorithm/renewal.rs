@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The store counts what is renewed like a refund. So a record's net use is the region's level, and spending,
-//! transfers and healing are those of fixed windows. `docs/proofs.md` has the proof.
+//! transfers and healing are those of fixed windows. `docs/how-it-works/proofs.md` has the proof.
 
 use super::{WindowBounds, sliding_window};
 use crate::time::{ClusterTime, Micros, StoreTime};

@@ -9,7 +9,7 @@
 //! The fraction has at most 2^20 steps, so that its products stay below 2^53; it is rounded up. The formula is that of
 //! Cloudflare's counter (*How we built rate limiting capable of scaling to millions of domains*, 2017). It is off where
 //! usage was uneven: a burst at the end of a window leaves its successor less, and never more than one window's
-//! quantity in the next whole window; see `docs/algorithm.md`.
+//! quantity in the next whole window; see `docs/how-it-works/algorithm.md`.
 
 use super::WindowBounds;
 use crate::time::{Micros, StoreTime};

@@ -47,7 +47,7 @@ fn tables_of(report: &str) -> String {
 
 #[test]
 fn the_guide_to_a_cut_shows_what_is_printed() {
-    let guide = include_str!("../../../../docs/simulator.md");
+    let guide = include_str!("../../../../docs/reference/simulator.md");
     let [_, scenario, _] = split(guide, ["`cut.toml`:**\n\n```toml\n", "```"]);
     let variants = Variants::parse(scenario, "cut.toml", &folder()).expect("a good scenario");
     let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");

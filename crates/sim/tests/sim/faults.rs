@@ -13,7 +13,7 @@ use tidegate_sim::{
 
 use crate::documents::assert_documented;
 
-/// The head of the table in docs/simulator.md.
+/// The head of the table in docs/reference/simulator.md.
 const HEAD: &str = "\
 | scenario | requests | without store | of which shed | breakers opened | unanswered | wrong admits | lost | lost though known | time to normal |
 |---|---:|---:|---:|---:|---:|---:|---:|---:|---:|
@@ -32,7 +32,7 @@ fn opened(report: &RunReport, cause: &str) -> u64 {
     report.breaker_opened.get(cause).copied().unwrap_or_default()
 }
 
-/// A line of the table in docs/simulator.md.
+/// A line of the table in docs/reference/simulator.md.
 fn line(name: &str, report: &RunReport) -> String {
     let all = |of: fn(&RegionReport) -> u64| report.regions.values().map(of).sum::<u64>();
     let normal = report.normal_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0} ms"));

@@ -95,7 +95,7 @@ fn counts_of(entries: &Entries, region: RegionNumber, window_id: WindowId) -> Co
 }
 
 /// The most that a region may have admitted beyond its entries: its rate times the age of its counts, at most what is
-/// left to it. An unreachable region counts with all that is left to it. `docs/proofs.md` has the formula.
+/// left to it. An unreachable region counts with all that is left to it. `docs/how-it-works/proofs.md` has the formula.
 fn exposure(
     limit: &Limit,
     entries: &Entries,

@@ -1,4 +1,4 @@
-//! Every counter exists from the start, with the labels that `docs/configuration.md` lists, and no other.
+//! Every counter exists from the start, with the labels that `docs/reference/configuration.md` lists, and no other.
 
 use std::{collections::BTreeSet, fs};
 
@@ -7,7 +7,7 @@ use tidegate_core::policy::PolicySet;
 use super::{config, start};
 use crate::api::admin::Admin as _;
 
-const DOCUMENT: &str = include_str!("../../../../../docs/configuration.md");
+const DOCUMENT: &str = include_str!("../../../../../docs/reference/configuration.md");
 
 fn policies(name: &str) -> String {
     format!(
@@ -95,7 +95,7 @@ async fn every_gauge_and_histogram_is_documented() {
         assert!(names_of(&scrape, kind).count() > 0, "there is a {kind}");
         for name in names_of(&scrape, kind) {
             let row = |line: &str| line.contains(&format!("`{name}`")) && line.contains(kind);
-            assert!(DOCUMENT.lines().any(row), "docs/configuration.md lacks the {kind} `{name}`");
+            assert!(DOCUMENT.lines().any(row), "docs/reference/configuration.md lacks the {kind} `{name}`");
         }
     }
 }

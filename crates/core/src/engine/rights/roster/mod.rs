@@ -3,7 +3,7 @@
 //!
 //! A session that starts waits until a member admits it, or begins alone if no member runs any more. After its store
 //! has lost its memory, it writes its own records back, and then reports. See "Who may spend" in
-//! `docs/algorithm.md`.
+//! `docs/how-it-works/algorithm.md`.
 
 use alloc::{
     boxed::Box,
