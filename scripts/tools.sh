@@ -42,7 +42,7 @@ provide() {
         [[ -e /usr/lib/nginx/modules/ngx_http_lua_module.so || -x "$tools/bin/nginx" ]] || from_debian nginx \
             "nginx libnginx-mod-http-ndk libnginx-mod-http-lua lua-resty-core lua-resty-lrucache" nginx
         ;;
-    caddy | haproxy | nutcracker | wrk | curl) found "$1" || from_debian "$1" "$1" "$1" ;;
+    caddy | haproxy | nutcracker | wrk | curl | jq) found "$1" || from_debian "$1" "$1" "$1" ;;
     ip) found ip || from_debian ip iproute2 ip ;;
     protoc) found protoc || from_debian protoc protobuf-compiler protoc ;;
     systemd-analyze) found systemd-analyze || from_debian systemd systemd systemd-analyze ;;
@@ -71,6 +71,11 @@ provide() {
         found go gofmt || { from_conda go go-nocgo && ln -sf ../go/bin/go ../go/bin/gofmt "$tools/bin"; }
         ;;
     actionlint) found actionlint || { from_conda actionlint actionlint=1.7.12 && ln -sf ../actionlint/bin/actionlint "$tools/bin"; } ;;
+    mdbook)
+        # The theme depends on the version, so a program of the system does not count.
+        missing="install micromamba, which fetches mdBook"
+        from_conda mdbook mdbook=0.5.2 && ln -sf ../mdbook/bin/mdbook "$tools/bin"
+        ;;
     crane) found crane || { from_conda crane crane=0.21.6 && ln -sf ../crane/bin/crane "$tools/bin"; } ;;
     cargo-deny)
         found cargo-deny || { from_conda cargo-deny cargo-deny=0.19.0 && ln -sf ../cargo-deny/bin/cargo-deny "$tools/bin"; } ||

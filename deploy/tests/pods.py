@@ -14,6 +14,7 @@ from containers import run
 from image import COMMAND, DEPLOY, PROGRAM
 
 CHART = DEPLOY / "helm/tidegate"
+RECIPE = DEPLOY.parent / "docs/recipes/kubernetes.md"
 
 # cert-manager's names for the uses of a key, and those of OpenSSL.
 USAGES = {"digital signature": "digitalSignature"}
@@ -22,11 +23,11 @@ EXTENDED_USAGES = {"server auth": "serverAuth", "client auth": "clientAuth"}
 
 @functools.cache
 def run_setup():
-    """Runs each `tidegate setup` of the chart's README, in a folder that lasts until the tests end."""
+    """Runs each `tidegate setup` of the recipe, in a folder that lasts until the tests end."""
     directory = tempfile.TemporaryDirectory()
     shutil.copy(DEPLOY.parent / "config/quickstart.toml", Path(directory.name, "policies.toml"))
-    readme = (CHART / "README.md").read_text().replace("\\\n", "")
-    for arguments in re.findall(r"^tidegate (setup .*)", readme, re.MULTILINE):
+    recipe = RECIPE.read_text().replace("\\\n", "")
+    for arguments in re.findall(r"^tidegate (setup .*)", recipe, re.MULTILINE):
         run(PROGRAM, *shlex.split(arguments), cwd=directory.name)
     return directory
 

@@ -73,14 +73,15 @@ def from_setup(region):
 
 
 def examples():
-    """Values that the chart must accept: none, all, those of `tidegate setup`, and what the README adds to them."""
+    """Values that the chart must accept: none, all, those of `tidegate setup`, and what the documents add to them."""
     yield "no values", {}
     yield "all values", ALL_VALUES
     yield "persistence", {**CLUSTER, "region": "eu", "persistence": {"enabled": True, "storageClass": "fast"}}
     yield "tidegate setup", from_setup("eu")
-    blocks = re.findall(r"```yaml\n(.*?)```", (CHART / "README.md").read_text(), re.DOTALL)
-    for number, block in enumerate(blocks, 1):
-        yield f"example {number} in README.md", merged(from_setup("eu"), yaml.safe_load(block))
+    for page in (pods.RECIPE, CHART / "README.md"):
+        blocks = re.findall(r"```yaml\n(.*?)```", page.read_text(), re.DOTALL)
+        for number, block in enumerate(blocks, 1):
+            yield f"example {number} in {page.name}", merged(from_setup("eu"), yaml.safe_load(block))
 
 
 def settings(objects):

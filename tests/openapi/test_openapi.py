@@ -1,17 +1,12 @@
 """Sends requests that schemathesis makes from /openapi.json to a node, and compares the answers with the document."""
 
-import os
-import re
-import subprocess
+import json
 
 import pytest
 import requests
-import schemathesis
+from conftest import CHECKS, DOCUMENT, TOKEN
 from hypothesis import HealthCheck, given, settings
-from schemathesis.checks import not_a_server_error
-from schemathesis.specs.openapi import checks
 
-TOKEN = "0123456789abcdef0123456789abcdef"
 GATEWAY = {"Authorization": f"Bearer {TOKEN}"}
 CONFIG = """
 policies = "policies.toml"
@@ -33,44 +28,25 @@ shadow = true
 key = ["api_key"]
 limit = [{ name = "hourly", quantity = 2, window = "1h", algorithm = "sliding-log" }]
 """
-CHECKS = [
-    not_a_server_error,
-    checks.status_code_conformance,
-    checks.content_type_conformance,
-    checks.response_headers_conformance,
-    checks.response_schema_conformance,
-]
 
 
-@pytest.fixture(scope="session")
-def url(tmp_path_factory):
+@pytest.fixture(scope="module")
+def url(tmp_path_factory, start_node):
     home = tmp_path_factory.mktemp("node")
     for name, text in [("node.toml", CONFIG), ("policies.toml", POLICIES), ("token", TOKEN)]:
         (home / name).write_text(text)
-    command = [os.environ["TIDEGATE"], "serve", "--config", home / "node.toml"]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as node:
-        try:
-            lines = (re.search(r"checks are accepted http=(\S+)", line) for line in node.stderr)
-            yield "http://" + next(filter(None, lines))[1]
-        finally:
-            node.kill()
+    return start_node("serve", "--config", home / "node.toml")["http"]
 
 
-@pytest.fixture(scope="session")
-def api(url):
-    document = requests.get(f"{url}/openapi.json").json()
-    # Clients must accept new fields. Here a field that the document lacks is a mistake.
-    for schema in document["components"]["schemas"].values():
-        if "properties" in schema:
-            schema["additionalProperties"] = False
-    api = schemathesis.openapi.from_dict(document)
-    api.config.base_url = url
-    return api
+def test_a_node_serves_the_document(url):
+    served = requests.get(f"{url}/openapi.json").json()
+    assert served == json.loads(DOCUMENT.read_text().replace("$VERSION", served["info"]["version"]))
 
 
 def test_generated_requests_get_documented_answers(api, url):
     operations = [result.ok() for result in api.get_all_operations()]
-    assert len(operations) == 10
+    operations = [operation for operation in operations if "operators" not in operation.tags]
+    assert len(operations) == 11
     for operation in operations:
 
         @given(operation.as_strategy())

@@ -116,7 +116,11 @@ fn nginx_modules() -> PathBuf {
 ///
 /// If there is no such page.
 pub fn files_of(page: &str) -> HashMap<String, String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/recipes/gateways/{page}.md"));
+    let folder = match page {
+        "envoy-grpc" | "envoy-descriptors" => "reference",
+        _ => "recipes/gateways",
+    };
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/{folder}/{page}.md"));
     let text = fs::read_to_string(path).expect("the page is there");
     let mut files = HashMap::new();
     let mut paragraphs = text.split("\n\n```").peekable();

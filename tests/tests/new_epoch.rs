@@ -57,16 +57,13 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
     assert_eq!(served.node.metric("tidegate_store_epochs_total").await.unwrap(), 1.0);
     eventually(SOON, "the log has a line about the recovery", async || {
         ensure(
-            served
-                .process
-                .log()
-                .contains("this node has restored its counts in the store's new epoch"),
+            served.process.log().contains("this node has restored its counts in the store"),
             || served.process.log(),
         )
     })
     .await;
     let log = served.process.log();
-    assert!(log.contains("the store has a new epoch and may have lost counts"), "{log}");
+    assert!(log.contains("the store may have lost counts: this node restores"), "{log}");
 
     let new_node = site.serve_ready(&other, &site.config_with(&other, &[], &store)).await;
     for n in 0..KEYS {

@@ -177,7 +177,7 @@ async fn a_node_stops_reporting_closed_limits_when_their_window_ends() {
     node.admits(&[("api_key", "k")], SOON).await;
     eventually(SOON, "the node gives no reason", async || {
         let (_, body) = node.readyz().await?;
-        ensure(!body.to_string().contains("closed"), || body.to_string())
+        ensure(!body.to_string().contains("refuse all requests"), || body.to_string())
     })
     .await;
 }

@@ -25,6 +25,20 @@ def wait_until(condition):
 
 
 @contextmanager
+def base_port():
+    """Claims a range of ports as tests/src/ports.rs does, since `tidegate dev` needs many."""
+    for base in range(23_000, 32_600, 400):
+        try:
+            claim = socket.create_server(("127.0.0.1", base + 9))
+        except OSError:
+            continue
+        with claim:
+            yield base
+        return
+    raise AssertionError("no range of ports is free")
+
+
+@contextmanager
 def real_node(folder, policies="", http="127.0.0.1:0", listen=""):
     """Yields the address and the process of a node."""
     (folder / "policies.toml").write_text(policies)

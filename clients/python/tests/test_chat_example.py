@@ -14,7 +14,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from servers import PATIENCE, PROGRAM, wait_until
+from servers import PATIENCE, PROGRAM, base_port, wait_until
 
 from tidegate import Client
 
@@ -22,20 +22,6 @@ EXAMPLE = Path(__file__).parents[3] / "examples/chat"
 BUDGET, ANSWER_TOKENS = 10_000, 700
 
 pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="install redis-server")
-
-
-@contextmanager
-def base_port():
-    """Claims a range of ports as tests/src/ports.rs does, since `tidegate dev` needs many."""
-    for base in range(23_000, 32_600, 400):
-        try:
-            claim = socket.create_server(("127.0.0.1", base + 9))
-        except OSError:
-            continue
-        with claim:
-            yield base
-        return
-    pytest.fail("no range of ports is free")
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,6 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::response::{HeaderLines, RawResponse};
 
@@ -15,7 +14,7 @@ use super::response::{HeaderLines, RawResponse};
 pub const MISTAKES_MAX: usize = 32;
 
 /// One thing wrong in a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FieldError {
     /// Where: `cost`, `attributes.api_key`, `checks[3].cost`, `body`, or a header's name.
     pub field: String,
@@ -74,9 +73,8 @@ pub struct HttpProblem {
 }
 
 /// An error (RFC 9457).
-#[derive(Serialize, ToSchema)]
-#[schema(as = Problem)]
-pub struct ProblemJson<'a> {
+#[derive(Serialize)]
+struct ProblemJson<'a> {
     /// Always `about:blank`.
     r#type: &'static str,
     /// The name of the status.

@@ -4,7 +4,7 @@
 //! To run a whole node in a process of your own, read a [`config::NodeConfig`], [`server::Server::bind`] it, and
 //! [`run`](server::Server::run) it with a future that ends when the node is to stop.
 //!
-//! Every setting and metric is described in `docs/reference/configuration.md`, and every endpoint in `docs/reference/http-api.md`.
+//! `docs/reference/` describes every setting, metric and endpoint.
 
 pub mod api;
 pub mod config;

@@ -208,7 +208,7 @@ impl StoreGuard {
             // At the first connection, nothing has failed before.
             Some(BreakerTransition::Closed) if !self.has_opened.swap(false, Relaxed) => {}
             Some(BreakerTransition::Closed) => {
-                info!(server, "the store's breaker is closed: checks use the store again");
+                info!(server, "the store has recovered: checks use the store again");
             }
             Some(BreakerTransition::Opened { cause: TripReason::Slow, wait }) => warn!(
                 server,

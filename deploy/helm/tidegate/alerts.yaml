@@ -247,7 +247,7 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Region {{ $labels.tidegate_region }} has closed `strict` and `bounded` limits
+          summary: Region {{ $labels.tidegate_region }} refuses all requests under `strict` and `bounded` limits
           description: >-
             Customers are refused although they have units left, since the region cannot be sure what was used. After a
             lost store, each limit opens when its window ends.

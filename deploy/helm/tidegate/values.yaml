@@ -1,5 +1,5 @@
 # One release is one region. Without any value, it is one node that counts in memory and admits every request.
-# `tidegate setup --helm` writes the values for several regions, as README.md shows.
+# `tidegate setup --helm` writes the values for several regions, as docs/recipes/kubernetes.md shows.
 
 # The region's name. Its certificate is for tidegate://<region>.
 region: local
@@ -92,7 +92,7 @@ cluster:
     # For how many seconds an upgrade waits after each new pod, so that the balancer finds it before the old ones stop.
     readySeconds: 30
 
-# Any other settings of the node file, by table, as docs/reference/configuration.md lists them. They replace those of the chart.
+# Any other settings of the node file, by table, as docs/reference/settings.md lists them. They replace those of the chart.
 config: {}
 #  listen:
 #    deadline: 50ms

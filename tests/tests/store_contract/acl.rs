@@ -3,7 +3,7 @@
 use super::*;
 
 const SEEN: Duration = Duration::from_secs(10);
-/// The permissions that `docs/reference/configuration.md` lists as necessary.
+/// The permissions that `docs/reference/redis.md` lists as necessary.
 pub(super) const PERMISSIONS: &str = "~test:* +eval +evalsha +get +set +del +exists +expire +pttl +hget \
                                       +hgetall +hscan +hset +hdel +zadd +zrangebyscore +zrem";
 

@@ -33,10 +33,10 @@ pub(super) struct GossipSize {
 /// What chitchat holds too much of.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum GossipOverflow {
-    #[error("it received {0} sessions of nodes, more than {RUNS_MAX}")]
+    #[error("it received {0} runs of nodes, more than {RUNS_MAX}")]
     Runs(usize),
     #[error(
-        "it received {keys} keys with {text} bytes for a session of {name:?}, more than {KEYS_MAX} keys or \
+        "it received {keys} keys with {text} bytes for a run of {name:?}, more than {KEYS_MAX} keys or \
          {TEXT_MAX} bytes"
     )]
     Run { name: String, keys: usize, text: usize },
@@ -147,7 +147,7 @@ mod tests {
         let found = |name: &str, contains: &[(String, String)]| held(name, contains, 1).too_much();
         let keys = found("eu/eu-0", &contains(KEYS_MAX + 1, 0)).unwrap();
         assert!(
-            keys.to_string().contains("33 keys with 139 bytes for a session of \"eu/eu-0\""),
+            keys.to_string().contains("33 keys with 139 bytes for a run of \"eu/eu-0\""),
             "{keys}"
         );
         assert!(found("eu/eu-0", &contains(1, TEXT_MAX)).is_some());

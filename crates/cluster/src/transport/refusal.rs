@@ -104,7 +104,7 @@ impl Refusal {
             Self::Version => "run the same release of tidegate on both nodes",
             Self::DuplicateName => {
                 "two processes use one name: give each its own `node`, or stop one (a node that \
-                 moved is accepted after its previous session has been silent for a second or two)"
+                 moved is accepted after its previous process has been silent for a second or two)"
             }
             Self::Own => "a node's own address in its `cluster.seeds` is harmless",
             Self::Timeout => {

@@ -190,7 +190,7 @@ pub enum FrameError {
     #[error("this node does not support the frame's version: upgrade the older of the two nodes")]
     Version,
     /// The sender is not connected, or this is not the session that is.
-    #[error("the frame comes from a session that is not connected")]
+    #[error("the frame comes from a process that is not connected")]
     UnknownSender,
     /// Changes for a third region from a node of another one, or changes for this region from a sibling.
     #[error("the frame has changes that its sender may not send here")]

@@ -45,24 +45,24 @@ impl HealLog {
             self.begun = before;
             warn!(
                 %epoch, parts = status.epochs - before.epochs,
-                "the store has a new epoch and may have lost counts: this node restores those that it has"
+                "the store may have lost counts: this node restores those that it has"
             );
         } else if before.epoch.is_none() {
-            info!(%epoch, "the store's epoch is known");
+            info!(%epoch, "this node has identified the store's data");
         }
         let is_late = self.began_at.is_none_or(|at| at.elapsed() > UNDER_WAY);
         if status.old_answers > before.old_answers && is_late && !self.has_logged_old {
             self.has_logged_old = true;
             warn!(
                 newest = %epoch,
-                "the store answered with an older epoch: a server that was replaced still receives calls"
+                "the store answered with outdated data: a server that was replaced still receives calls"
             );
         }
         // A small cache is written back between two readings of the status.
         if (before.running || status.epochs > before.epochs) && !status.running {
             let healed = status.healed - self.begun.healed;
             let left_out = status.left_out - self.begun.left_out;
-            info!(%epoch, healed, left_out, "this node has restored its counts in the store's new epoch");
+            info!(%epoch, healed, left_out, "this node has restored its counts in the store");
         }
     }
 }

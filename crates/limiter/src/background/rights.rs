@@ -32,7 +32,7 @@ pub(crate) fn reason(
     config: &LimiterConfig,
     status: &EngineStatus,
 ) -> Option<String> {
-    const LIMITS: &str = "`strict` and `bounded` limits are closed";
+    const LIMITS: &str = "`strict` and `bounded` limits refuse all requests";
     let engine = limiter.engine();
     let policies = limiter.policies();
     let has_rights = policies.with_domains().flat_map(|p| &p.limits).any(|l| l.has_rights());
@@ -137,7 +137,7 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig) {
         if reason != logged {
             match &reason {
                 Some(reason) => warn!("{reason}"),
-                None => info!("`strict` and `bounded` limits are open"),
+                None => info!("`strict` and `bounded` limits admit requests again"),
             }
             logged = reason;
         }

@@ -1,7 +1,7 @@
 //! A limiter's configuration: the file as written, and the settings that it runs with ([`LimiterConfig`]). It is
 //! checked as a whole, so that all mistakes are reported at once.
 //!
-//! A node's file has these settings and more. `docs/reference/configuration.md` describes them.
+//! A node's file has these settings and more. `docs/reference/settings.md` describes them.
 
 use std::{
     env, fmt,

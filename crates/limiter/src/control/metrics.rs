@@ -103,7 +103,7 @@ impl LimiterControl {
         let over = |limit: &Limit| stats.over_admitted.get(&limit.id).copied().unwrap_or_default();
         out.counters(
             "tidegate_over_admitted",
-            "Units admitted in all regions above a global limit, measured by this node after each window",
+            "Units admitted above a global limit in all regions, in past windows. Take the maximum over nodes, not the sum",
             limits.iter().map(|(labels, limit)| (*labels, over(limit).admitted)),
         );
         limits.retain(|_, limit| limit.has_rights());
@@ -286,12 +286,12 @@ fn add_network(
     ];
     out.counters(
         "tidegate_frames_dropped",
-        "Frames received and rejected",
+        "Frames that were rejected, or could not be sent",
         dropped.chain(by_transport).map(|(reason, times)| ([("reason", reason)], times)),
     );
     out.counters(
         "tidegate_peer_refused",
-        "Connections refused",
+        "Connections of peers that were refused",
         transport.refused.iter().map(|(reason, times)| ([("reason", *reason)], *times)),
     );
     out.gauges(

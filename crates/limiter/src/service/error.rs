@@ -90,7 +90,7 @@ pub enum ReliefError {
     #[error("too many resets wait for other regions: try again in a moment")]
     Full,
     /// The store has not confirmed the reset; a retry is safe.
-    #[error("the region's store does not answer, or has closed this limit: try again in a moment")]
+    #[error("the region's store does not answer, or may have lost counts: try again in a moment")]
     NotReset,
 }
 

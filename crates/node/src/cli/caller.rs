@@ -157,7 +157,7 @@ fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
         Some(format!("the count of {region} is {} old: it may have used more", duration_text(age)))
     });
     let stranded = limit["rights"]["stranded"].as_u64().filter(|units| *units > 0);
-    let note = |units| format!("{units} units are with regions that are unreachable or closed");
+    let note = |units| format!("{units} units are with regions that cannot transfer them now");
     old.chain(stranded.map(note))
 }
 
@@ -206,7 +206,7 @@ mod tests {
         });
         let expected = [
             "the count of ap is 3 m 29 s old: it may have used more",
-            "332 units are with regions that are unreachable or closed",
+            "332 units are with regions that cannot transfer them now",
         ];
         assert_eq!(missing_units(&limit).collect::<Vec<_>>(), expected);
     }

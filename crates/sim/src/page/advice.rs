@@ -32,7 +32,7 @@ impl Page {
                     "each limit alone, for {MEASURED} s after a warm-up, with the same requests for all consistencies"
                 ),
             ),
-            ("Cut", format!("{} reaches no other region for {cut_s} s", advice.cut_region)),
+            ("Cut off", format!("{} reaches no other region for {cut_s} s", advice.cut_region)),
             (
                 "Store lost",
                 format!(
@@ -140,7 +140,7 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         all.filter_map(|each| Some((each.name(), of(each.when(Cut)).as_ref()?))).collect::<Vec<_>>()
     };
     let usage = charts::usage(
-        "What the greedy customer got around the cut",
+        "What the greedy customer got while a region was cut off",
         &limit.limit,
         &timelines(|run| &run.greedy_timeline),
     );
@@ -268,7 +268,7 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
         }
         if let Some(part) = chosen.when(Cut).honest_refused_pct {
             text += &format!(
-                " In {MEASURED} s with a cut of {cut_s} s, customers within their limit lose {}.",
+                " In {MEASURED} s with that region cut off for {cut_s} s, customers within their limit lose {}.",
                 percent(part)
             );
         }
@@ -276,19 +276,19 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     }
     let bounded = limit.candidate("bounded")?;
     let text = format!(
-        "When {} is cut off for {cut_s} s, that customer gets up to {} above the limit. A faster one, or a longer cut, may get more. `bounded` allows {} whatever fails, but a region refuses every request while its store is down.",
+        "When {} is cut off for {cut_s} s, that customer gets up to {} above the limit. It may get more if it is faster, or if the region stays cut off for longer. `bounded` allows {} whatever fails, but a region refuses every request while its store is down.",
         advice.cut_region,
         worst_over(limit, chosen.when(Cut)),
         percent(bounded.overdraft_pct?),
     );
-    Some(Caution { title: "Unless a long cut must not cost you".into(), text, is_failure: false })
+    Some(Caution { title: "If a region is cut off for long".into(), text, is_failure: false })
 }
 
 /// A region without a whole unit of its own may admit nothing during a cut.
 fn small_share(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let region = &advice.cut_region;
     let text = format!(
-        "The share of {region} is less than one unit. So during a cut, a customer who calls only {region} may get nothing at all. To prevent that, give the regions more equal weights."
+        "The share of {region} is less than one unit. So while that region is cut off, a customer who calls only {region} may get nothing at all. To prevent that, give the regions more equal weights."
     );
     let matters = matches!(limit.take, "bounded" | "strict") && limit.cut_share == 0;
     matters.then_some(Caution { title: "Customers of one region".into(), text, is_failure: false })

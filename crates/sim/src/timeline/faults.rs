@@ -43,7 +43,7 @@ pub(super) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
         let what = match target.filter(|_| same.len() >= 2 * (regions.len() - 1)) {
             Some(NodeSelector::Region(at)) => format!("{} cut off", regions[at]),
             Some(NodeSelector::Node(at)) => format!("{} cut off", node(at)),
-            None => "links cut".into(),
+            None => "links down".into(),
         };
         all.push((start, end, what));
     }

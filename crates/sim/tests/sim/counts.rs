@@ -94,5 +94,9 @@ fn more_nodes_add_few_bytes_and_the_table_shows_what_is_printed() {
         table +=
             &format!("| {variant} | {} | {:.1} |\n", report.offered, report.bytes_per_admitted);
     }
-    assert_documented("simulator.md", ["<!-- bytes -->\n", "<!-- bytes end -->"], &table);
+    assert_documented(
+        "config/scenarios/README.md",
+        ["<!-- bytes -->\n", "<!-- bytes end -->"],
+        &table,
+    );
 }

@@ -12,8 +12,9 @@ use std::{
 
 use tidegate_sim::{compare::compare, scenario::Variants};
 
-fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs")
+/// The root of the repository.
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Splits a text around the part between two marks.
@@ -25,7 +26,7 @@ fn split<'a>(text: &'a str, [start, end]: [&str; 2]) -> [&'a str; 3] {
 
 /// Asserts that a document has a text between two marks, or writes it there.
 pub(crate) fn assert_documented(document: &str, marks: [&str; 2], printed: &str) {
-    let path = folder().join(document);
+    let path = root().join(document);
     // Several tests write to one document.
     let file = File::open(&path).expect("it is shipped");
     file.lock().expect("a lock");
@@ -49,9 +50,9 @@ fn tables_of(report: &str) -> String {
 fn the_guide_to_a_cut_shows_what_is_printed() {
     let guide = include_str!("../../../../docs/reference/simulator.md");
     let [_, scenario, _] = split(guide, ["`cut.toml`:**\n\n```toml\n", "```"]);
-    let variants = Variants::parse(scenario, "cut.toml", &folder()).expect("a good scenario");
+    let variants = Variants::parse(scenario, "cut.toml", &root()).expect("a good scenario");
     let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");
     assert!(comparison.holds(), "{comparison}");
     let marks = ["compare cut.toml\n```\n\n```text\n", "```"];
-    assert_documented("simulator.md", marks, &tables_of(&comparison.to_string()));
+    assert_documented("docs/reference/simulator.md", marks, &tables_of(&comparison.to_string()));
 }

@@ -13,7 +13,7 @@ use tidegate_sim::{
 
 use crate::documents::assert_documented;
 
-/// The head of the table in docs/reference/simulator.md.
+/// The head of the table in config/scenarios/README.md.
 const HEAD: &str = "\
 | scenario | requests | without store | of which shed | breakers opened | unanswered | wrong admits | lost | lost though known | time to normal |
 |---|---:|---:|---:|---:|---:|---:|---:|---:|---:|
@@ -32,12 +32,12 @@ fn opened(report: &RunReport, cause: &str) -> u64 {
     report.breaker_opened.get(cause).copied().unwrap_or_default()
 }
 
-/// A line of the table in docs/reference/simulator.md.
+/// A line of the table in config/scenarios/README.md.
 fn line(name: &str, report: &RunReport) -> String {
     let all = |of: fn(&RegionReport) -> u64| report.regions.values().map(of).sum::<u64>();
     let normal = report.normal_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.0} ms"));
     format!(
-        "| [`{name}`](../config/scenarios/faults/{name}.toml) | {} | {} | {} | {} | {} | {} | {} | {} | {normal} |\n",
+        "| [`{name}`](faults/{name}.toml) | {} | {} | {} | {} | {} | {} | {} | {} | {normal} |\n",
         report.offered,
         all(|r| r.without_store),
         all(|r| r.shed),
@@ -198,7 +198,11 @@ fn every_fault_by_itself_holds_and_is_felt() {
         }
     }
     assert!(unexpected.is_empty(), "{unexpected}");
-    assert_documented("simulator.md", ["<!-- faults -->\n", "<!-- faults end -->"], &table);
+    assert_documented(
+        "config/scenarios/README.md",
+        ["<!-- faults -->\n", "<!-- faults end -->"],
+        &table,
+    );
 }
 
 #[test]

@@ -13,8 +13,6 @@ use tidegate_sim::{
     source::ScenarioSource,
 };
 
-use crate::documents::assert_documented;
-
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios")
 }
@@ -187,7 +185,7 @@ fn every_shipped_scenario_is_good() {
             let variants = Variants::load(&path).unwrap_or_else(|error| panic!("{error}"));
             assert!(variants.all.len() >= 2);
             names.push(name);
-        } else if path.is_file() {
+        } else if path.extension().is_some_and(|extension| extension == "toml") {
             let source = ScenarioSource::load(&path).unwrap_or_else(|error| panic!("{error}"));
             let scenario = source.scenario(1).unwrap_or_else(|error| panic!("{error}"));
             assert!(!scenario.name.is_empty());
@@ -324,13 +322,6 @@ fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
         assert!(us_east.shed > 5_000, "{report}");
         assert!(us_east.offered - us_east.without_store > 8_000, "the store works: {report}");
     }
-}
-
-#[test]
-fn the_guide_shows_what_is_printed() {
-    let report = result(&shipped("three-regions.toml", &[]), 1).to_string();
-    let command = "tidegate-sim run config/scenarios/three-regions.toml\n";
-    assert_documented("getting-started.md", [command, "```"], &report);
 }
 
 /// Two regions that are cut off from each other each admit the whole of a monthly quota, in a run of 10 s.

@@ -43,7 +43,7 @@ pub(super) async fn open(State(node): AdminState, body: Body) -> Result<Response
     let until = Instant::now() + WAIT_MAX;
     while !node.rights_are_open() {
         if Instant::now() >= until {
-            let detail = "the store is still closed: `/readyz` says why";
+            let detail = "the limits still refuse all requests: `/readyz` says why";
             return Err(HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
         }
         time::sleep(LOOK_EVERY).await;

@@ -20,7 +20,6 @@ use tidegate_listener::{
     problem::HttpProblem,
     response::{self, RawResponse},
 };
-use utoipa::ToSchema;
 
 use super::{
     Api, answer,
@@ -28,7 +27,6 @@ use super::{
     check::key_and_body,
     errors::to_problem,
     json::{self, CheckBody, ExtraField, ExtraValues, UnitCosts},
-    openapi,
 };
 
 /// How long a charge may be reserved.
@@ -52,17 +50,14 @@ const LABEL: ExtraField = ExtraField {
 };
 
 /// The body that settles a reservation.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schema(as = Settlement)]
-pub(super) struct SettleBody {
+struct SettleBody {
     /// The text from the answer to the reservation.
     reservation: String,
     /// All use so far, for the limits without a unit. With `costs` it may be left out, and the reserved `cost` stays.
-    #[schema(required = false, value_type = u64, maximum = 9_007_199_254_740_991_u64)]
     actual: Option<Value>,
     /// All use so far in each unit. A unit that the final settlement leaves out stays as it was reserved.
-    #[schema(required = false, value_type = openapi::Costs)]
     costs: Option<UnitCosts>,
     /// With `false`, the reservation stays open, and its time begins anew.
     #[serde(rename = "final")]
@@ -70,19 +65,16 @@ pub(super) struct SettleBody {
 }
 
 /// The body that cancels a reservation.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schema(as = Cancellation)]
-pub(super) struct CancelBody {
+struct CancelBody {
     /// The text from the answer to the reservation.
     reservation: String,
 }
 
 /// The answer to the refund of a check.
-#[derive(Serialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(as = CheckRefundAnswer)]
-pub(super) struct ChargedBody {
+#[derive(Serialize)]
+struct ChargedBody {
     /// Always `true`.
     settled: bool,
     /// The part of the cost that was not refunded.

@@ -14,16 +14,14 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
-use utoipa::ToSchema;
 
 use super::{Api, errors::to_problem, parse_body};
 use crate::api::choice::choose_one;
 
 /// One limit of one caller.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schema(as = Reset)]
-pub(super) struct ResetBody {
+struct ResetBody {
     /// The attributes of the caller's checks.
     attributes: BTreeMap<String, String>,
     /// The name of the policy. It is needed if several have the limit, or if other callers share the count.
@@ -33,8 +31,8 @@ pub(super) struct ResetBody {
 }
 
 /// The limit under which the caller starts anew.
-#[derive(Serialize, ToSchema)]
-pub(super) struct ResetAnswer {
+#[derive(Serialize)]
+struct ResetAnswer {
     /// The name of its policy.
     policy: String,
     /// The name of the limit.

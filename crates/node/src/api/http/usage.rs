@@ -16,15 +16,14 @@ use tidegate_core::{
 };
 use tidegate_limiter::{RateLimiter, RecentCheck};
 use tidegate_listener::{problem::HttpProblem, response};
-use utoipa::ToSchema;
 
-use super::{Api, answer, attributes::borrowed, errors::to_problem, openapi, query};
+use super::{Api, answer, attributes::borrowed, errors::to_problem, query};
 
 /// The most recent checks in one answer, for each policy.
 const RECENT_MAX: usize = 10;
 
 /// The use of a caller under each policy that applies.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 pub(in crate::api) struct Usage<'a> {
     /// The region of the node that answers.
     region: &'a str,
@@ -48,11 +47,10 @@ impl<'a> Usage<'a> {
     }
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 struct PolicyUsage<'a> {
     policy: &'a str,
     /// The attributes that name the caller.
-    #[schema(value_type = BTreeMap<String, String>)]
     #[serde(serialize_with = "as_object")]
     key: Vec<(&'a str, &'a str)>,
     limits: Vec<LimitUsage<'a>>,
@@ -60,13 +58,12 @@ struct PolicyUsage<'a> {
 }
 
 /// Recent checks of the caller with the same result, as this node remembers them.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 struct RecentUse<'a> {
     limit: &'a str,
     allowed: bool,
     /// Whether this limit is in shadow mode, and would have refused them.
     shadow: bool,
-    #[schema(value_type = Option<openapi::Reason>)]
     reason: Option<&'static str>,
     /// When the last one was decided, in milliseconds since 1970.
     at_ms: u64,
@@ -74,7 +71,7 @@ struct RecentUse<'a> {
     times: u32,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 struct LimitUsage<'a> {
     name: &'a str,
     quantity: u64,
@@ -83,11 +80,8 @@ struct LimitUsage<'a> {
     unit: Option<&'a str>,
     window_ms: u64,
     label: u64,
-    #[schema(value_type = openapi::Algorithm)]
     algorithm: &'static str,
-    #[schema(value_type = openapi::Scope)]
     scope: &'static str,
-    #[schema(value_type = Option<openapi::Consistency>)]
     consistency: Option<&'static str>,
     used: u64,
     remaining: u64,
@@ -99,7 +93,6 @@ struct LimitUsage<'a> {
     banned_for_ms: Option<u64>,
     reset_after_ms: u64,
     /// The use in each region.
-    #[schema(value_type = BTreeMap<String, RegionUsage>)]
     #[serde(serialize_with = "as_object")]
     regions: Vec<(&'a str, RegionUsage)>,
     staleness_ms: Option<u64>,
@@ -109,14 +102,14 @@ struct LimitUsage<'a> {
 }
 
 /// The region's rights to a `strict` or `bounded` limit.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 struct RegionRights {
     held: u64,
     granted: u64,
     stranded: u64,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 struct RegionUsage {
     used: u64,
     refunded: u64,

@@ -1,6 +1,6 @@
 //! The settings of the process that is started as `ratelimit`: the environment variables of envoyproxy/ratelimit.
 //!
-//! `docs/recipes/replace-ratelimit.md` describes each variable.
+//! `docs/reference/ratelimit-variables.md` describes each variable.
 
 use std::{
     collections::BTreeMap,

@@ -21,7 +21,6 @@ use tokio::{net::TcpStream, sync::mpsc, task};
 use super::{Options, ReservedAddress, Server, ServerError};
 use crate::{api::admin::Admin as _, config::NodeConfig};
 
-mod documented_counters;
 mod stops;
 
 /// A node `eu-0` of a cluster, with its files in this directory.

@@ -303,7 +303,7 @@ fn build_schedule(
     let window_id = window.id_at(from);
     let first = if window.start(window_id) == from { window_id } else { window_id.next() };
     if begin >= term.length_of(first) {
-        notes.add("begin", "must be shorter than a window, or than a term where rights renew: it is how far into one the load begins");
+        notes.add("begin", "must be shorter than a window, or than a term (the time for which regions divide a bucket or sliding window): it is how far into one the load begins");
         return None;
     }
     let load_start = SimTime(0) + LEAD_IN;

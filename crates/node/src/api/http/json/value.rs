@@ -7,29 +7,21 @@ use serde::{
     de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use tidegate_core::policy::RequestLimit;
-use utoipa::ToSchema;
-
-use crate::api::http::openapi;
 
 /// A limit that comes with a request.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `name` and `quantity`")]
-#[schema(as = RequestLimit)]
 pub(crate) struct LimitObject {
     /// The name of one of the policy's limits, or a new name.
     name: String,
     /// How much may be used in one window. 0 blocks the caller.
     quantity: u64,
     /// Such as `1m` or `month`. Required with a new name.
-    #[schema(required = false, value_type = String)]
     window: Option<String>,
-    #[schema(required = false, value_type = openapi::Algorithm)]
     algorithm: Option<String>,
     /// The size of a bucket.
-    #[schema(required = false, value_type = u64)]
     burst: Option<u64>,
     /// The policy's name, if several could be meant.
-    #[schema(required = false, value_type = String)]
     policy: Option<String>,
 }
 

@@ -116,7 +116,7 @@ byId("free").onclick = async () => {
       "div",
       html("p", "This sets the usage of the ticked limits back to 0, in every region:"),
       html("ul.rows", choices.map(resetRow)),
-      cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the cut heals.`),
+      cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the connection is back.`),
       html("p", "The limits themselves do not change. You cannot undo this."),
     ),
   );

@@ -32,7 +32,7 @@ const PROBLEMS = {
   limits_closed: {
     state: "bad",
     title: "Strict and bounded limits refuse requests as a precaution",
-    effect: "They are closed: this node cannot be sure how much is left, so it refuses even callers within their limit",
+    effect: "This node cannot be sure how much is left, so it refuses even callers within their limit",
     action: "wait, or fix the cause",
   },
   quarantine: {

@@ -1,0 +1,69 @@
+"""The OpenAPI document, and real nodes to hold it to."""
+
+import json
+import os
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import schemathesis
+from schemathesis.checks import not_a_server_error
+from schemathesis.specs.openapi import checks
+
+DOCUMENT = Path(__file__).resolve().parents[2] / "crates/node/schemas/openapi.json"
+TOKEN = "0123456789abcdef0123456789abcdef"
+CHECKS = [
+    not_a_server_error,
+    checks.status_code_conformance,
+    checks.content_type_conformance,
+    checks.response_headers_conformance,
+    checks.response_schema_conformance,
+]
+
+
+@pytest.fixture(scope="session")
+def document():
+    document = json.loads(DOCUMENT.read_text())
+    # Clients must accept new fields. Here a field that the document lacks is a mistake.
+    for schema in document["components"]["schemas"].values():
+        if "properties" in schema:
+            schema["additionalProperties"] = False
+    return document
+
+
+@pytest.fixture(scope="session")
+def api(document):
+    return schemathesis.openapi.from_dict(document)
+
+
+@pytest.fixture(scope="module")
+def spawn():
+    """Starts a process, which is killed after the module's tests."""
+    with ExitStack() as stack:
+
+        def spawn(*command, **options):
+            process = stack.enter_context(subprocess.Popen(command, text=True, **options))
+            stack.callback(process.kill)
+            return process
+
+        yield spawn
+
+
+@pytest.fixture(scope="module")
+def start_node(spawn):
+    """Starts a node, and returns the URLs of its listeners when it accepts checks."""
+
+    def start(*arguments):
+        node = spawn(os.environ["TIDEGATE"], *arguments, "--log-format", "json", stderr=subprocess.PIPE)
+        log, urls = [], {}
+        for line in node.stderr:
+            log.append(line)
+            fields = json.loads(line) if line.startswith("{") else {}
+            fields = fields.get("fields", fields)
+            urls |= {name: f"http://{fields[name]}" for name in ("http", "admin", "webhook") if name in fields}
+            if fields.get("message") == "checks are accepted":
+                return urls
+        pytest.fail("".join(log))
+
+    return start

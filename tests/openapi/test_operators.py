@@ -1,0 +1,152 @@
+"""Calls each endpoint for operators on real nodes, and compares the answers with the document."""
+
+import hmac
+import json
+import os
+import socket
+import subprocess
+import time
+
+import jsonschema_rs
+import pytest
+import requests
+from conftest import CHECKS, TOKEN
+
+POLICIES = """
+[[policy]]
+name = "plan"
+key = ["api_key"]
+show = ["customer"]
+limit = [{ name = "monthly", quantity = 10, window = "month", scope = "global", consistency = "strict" }]
+"""
+NODE = """
+region = "{region}"
+node = "{region}-0"
+listen = {{ http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token" }}
+policies = {{ source = "file:policies.toml", canary = {{ start = "manual" }} }}
+
+[cluster]
+listen = "127.0.0.1:{port}"
+seeds = ["127.0.0.1:{seed}"]
+ca = "ca/ca.pem"
+cert = "{region}/node.pem"
+key = "{region}/node.key"
+secret_file = "token"
+regions = {{ eu = 1, us = 1 }}
+"""
+# The receiver rejects each delivery, so it fails at once.
+WEBHOOKS = """
+listen = {{ http = "127.0.0.1:0", admin = "127.0.0.1:0", admin_token_file = "token" }}
+store = {{ kind = "redis", url = "redis://127.0.0.1:{redis}" }}
+
+[webhook]
+listen = "127.0.0.1:{port}"
+attempts_max = 1
+sender.github = {{ signature = "github", secrets_file = "token", deliver_to = "{receiver}/v1/check" }}
+"""
+CALLER = {"attributes": {"api_key": "k", "customer": "acme"}}
+
+
+def free_port(kind):
+    with socket.socket(type=kind) as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def eventually(read):
+    """The first result that is true."""
+    deadline = time.monotonic() + 30
+    while not (result := read()):
+        assert time.monotonic() < deadline, "it did not happen within 30 s"
+        time.sleep(0.05)
+    return result
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    home = tmp_path_factory.mktemp("cluster")
+    (home / "policies.toml").write_text(POLICIES)
+    (home / "token").write_text(TOKEN)
+    return home
+
+
+@pytest.fixture(scope="module")
+def eu(home, start_node):
+    """The URLs of one of two regions."""
+
+    def certs(arguments):
+        subprocess.run([os.environ["TIDEGATE"], "certs", *arguments.split()], cwd=home, check=True, capture_output=True)
+
+    certs("ca --out ca")
+    ports = [free_port(socket.SOCK_DGRAM) for _ in range(2)]
+    for region, port, seed in zip(["us", "eu"], ports, reversed(ports)):
+        certs(f"region --ca ca --region {region} --out {region}")
+        (home / f"{region}.toml").write_text(NODE.format(region=region, port=port, seed=seed))
+        urls = start_node("serve", "--config", home / f"{region}.toml", "--enable-faults")
+    return urls
+
+
+@pytest.fixture(scope="module")
+def hooks(home, eu, spawn, start_node):
+    """The URLs of a `tidegate webhook`."""
+    redis, port = free_port(socket.SOCK_STREAM), free_port(socket.SOCK_STREAM)
+    server = spawn("redis-server", "--port", str(redis), "--save", "", cwd=home, stdout=subprocess.PIPE)
+    assert any("Ready to accept" in line for line in server.stdout)
+    (home / "hooks.toml").write_text(WEBHOOKS.format(redis=redis, port=port, receiver=eu["http"]))
+    return start_node("webhook", "--config", home / "hooks.toml") | {"webhook": f"http://127.0.0.1:{port}"}
+
+
+def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
+    operations = {result.ok().label: result.ok() for result in api.get_all_operations()}
+    called = set()
+
+    def send(label, status=200, node=eu, **parts):
+        called.add(label)
+        operation = operations[label]
+        url = document["paths"][operation.path]["servers"][0]["url"].replace("http://localhost:9090", node["admin"])
+        case = operation.Case(**parts)
+        response = case.call_and_validate(base_url=url, headers={"Authorization": f"Bearer {TOKEN}"}, checks=CHECKS)
+        assert response.status_code == status, response.text
+        # The document says which requests need the token.
+        needs_token = "security" in document["paths"][operation.path][operation.method]
+        assert (case.call(base_url=url).status_code == 401) == needs_token, label
+        return response
+
+    send("GET /healthz")
+    send("GET /metrics")
+    eventually(lambda: send("GET /readyz").json()["peers"] == {"us": "connected"})
+    assert send("GET /v1/cluster").json()["regions"][0]["nodes"]
+    send("POST /v1/cluster/open", 409, body={"region": "us"})
+    eventually(lambda: requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 3}).ok)
+    send("POST /v1/cluster/open", body={"region": "eu"})
+    assert send("GET /v1/cluster/regions").json()["regions"]
+    send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "gone": []})
+
+    # A refusal is always among the recent checks, which a plan reads.
+    assert requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 9}).status_code == 429
+    query = {"policy": "plan", "limit": "monthly"}
+    (top,) = eventually(lambda: send("GET /v1/top", query=query | {"by": "share", "count": 5}).json()["callers"])
+    assert send("GET /v1/callers/{policy}/{id}", path_parameters={"policy": "plan", "id": top["id"]}).json()["limits"]
+    assert send("POST /v1/callers/search", body={"name": "acme"}).json()["callers"]
+    (row,) = send("GET /v1/export", query=query | {"window": "current", "allow_missing": "true"}).text.splitlines()
+    jsonschema_rs.validate(document["components"]["schemas"]["ExportRow"], json.loads(row))
+
+    wider = POLICIES.replace("10", "100")
+    assert send("POST /v1/policies/plan", body={"files": [["new.toml", wider]]}).json()["newly_admitted"]
+    send("POST /v1/credit", body=CALLER | query | {"amount": 5})
+    assert send("POST /reset", body=CALLER | query | {"dry_run": False}).json()["limits"]
+    (home / "policies.toml").write_text(wider)
+    eventually(lambda: send("GET /v1/policies").json()["canary"])
+    send("POST /v1/policies/canary/{command}", path_parameters={"command": "start"})
+
+    send("PUT /v1/faults", body={"to": "us", "cut": False, "delay_ms": 1, "jitter_ms": 1, "loss": 0.01})
+    assert send("GET /v1/faults").json()["faults"]
+    send("DELETE /v1/faults")
+
+    signature = hmac.new(TOKEN.encode(), b"{}", "sha256").hexdigest()
+    headers = {"X-GitHub-Delivery": "1", "X-Hub-Signature-256": f"sha256={signature}"}
+    eventually(lambda: requests.post(f"{hooks['webhook']}/webhooks/github", b"{}", headers=headers).ok)
+    eventually(lambda: (send("GET /v1/webhooks", node=hooks).json()[0]["queue"] or {}).get("failures"))
+    send("POST /v1/webhooks/{sender}/{command}", node=hooks, path_parameters={"sender": "github", "command": "discard"})
+
+    assert called == {label for label, operation in operations.items() if "operators" in operation.tags}
