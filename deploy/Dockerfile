@@ -4,9 +4,10 @@
 #   docker build -f deploy/Dockerfile -t tidegate .
 #   docker build -f deploy/Dockerfile -t tidegate-ratelimit --target ratelimit .
 
-# Name a digest to repeat a build. The base needs Rust, Python 3 and Debian's libraries.
+# Name a digest to repeat a build. The base needs Rust and Debian's libraries.
 ARG BASE=rust:1-bookworm
 FROM ${BASE} AS build
+RUN cargo install --locked --features cli cargo-about@0.9.3
 WORKDIR /src
 COPY . .
 # The metric tidegate_build_info shows it: --build-arg TIDEGATE_COMMIT=$(git rev-parse HEAD)
@@ -14,7 +15,8 @@ ARG TIDEGATE_COMMIT=""
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --locked --profile dist -p tidegate-node --bin tidegate \
     && deploy/image/rootfs target/dist/tidegate /rootfs \
-    && scripts/parts licenses >/rootfs/usr/share/doc/tidegate/THIRD-PARTY-LICENSES.txt
+    && cargo about generate --locked --fail --target "$(rustc --print host-tuple)" --manifest-path crates/node/Cargo.toml \
+        --output-file /rootfs/usr/share/doc/tidegate/THIRD-PARTY-LICENSES.txt about.hbs
 
 FROM scratch AS runtime
 ARG TIDEGATE_COMMIT=""

@@ -81,6 +81,8 @@ provide() {
         found cargo-deny || { from_conda cargo-deny cargo-deny=0.19.0 && ln -sf ../cargo-deny/bin/cargo-deny "$tools/bin"; } ||
             cargo install --locked --root "$tools" cargo-deny@0.19.0
         ;;
+    cargo-about) found cargo-about || cargo install --locked --root "$tools" --features cli cargo-about@0.9.3 ;;
+    cargo-cyclonedx) found cargo-cyclonedx || cargo install --locked --root "$tools" cargo-cyclonedx@0.5.10 ;;
     advisories)
         missing="allow access to github.com, which has the database of advisories"
         cargo deny fetch db
