@@ -415,3 +415,31 @@ fn a_child_dies_with_its_parent_even_by_sigkill() {
     // The child holds the other end of the pipe: its end comes when the child has died.
     assert_eq!(stdout.read_to_string(&mut line).expect("reads"), 0);
 }
+
+#[test]
+fn setup_keeps_what_exists_and_refuses_what_would_split_a_cluster() {
+    let home = tempfile::tempdir().expect("a folder");
+    let out = home.path().join("cluster");
+    let setup = |more: &str| {
+        let line = format!("setup --out {} --redis {more}", out.display());
+        run(&line.split(' ').collect::<Vec<_>>())
+    };
+    let read = |name: &str| fs::read_to_string(out.join(name)).expect(name);
+    assert_eq!(code(&setup("redis://{region} eu=eu.example us=10.0.0.2:7000")), Some(0));
+    let key = read("eu/node.key");
+    assert_eq!(code(&setup("redis://{region} eu=eu.example sa=10.0.0.3")), Some(0));
+    assert_eq!((read("eu/node.key"), read("eu/secret")), (key, read("sa/secret")));
+    assert!(read("sa/node.toml").contains(r#"seeds = ["eu.example:7946", "10.0.0.2:7000"]"#));
+
+    let refuses = |more: &str, error: &str| {
+        let output = setup(more);
+        assert!(code(&output) == Some(2) && stderr(&output).contains(error), "{output:?}");
+        assert!(!out.join("ap").exists());
+    };
+    refuses("redis://{regoin} ap=10.0.0.4", "only {region}");
+    refuses("redis://r ap=10.0.0.3", "the same address");
+    refuses("redis://r ap=10.0.0.4 EU=10.0.0.5", "differ only in case");
+    refuses("redis://r ap=10.0.0.4 eu=10.0.0.5", "has the address eu.example:7946 already");
+    fs::remove_file(out.join("regions.txt")).expect("it is there");
+    refuses("redis://r ap=10.0.0.4", "regions.txt is missing");
+}

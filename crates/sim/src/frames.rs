@@ -11,7 +11,7 @@ use tidegate_core::{
 use crate::{meter::MeterKind, scenario::Claims, subjects::CountedKey};
 
 /// The version of the format that it supports.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// The section with changes.
 const KIND_CHANGES: u8 = 1;
 /// The items of that section.
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn a_frame_cut_short_is_none() {
         // Number 7, stamp 300 and no echo; an unknown section; a section with changes.
-        let whole = [3, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
+        let whole = [4, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
         assert_eq!(outline(&whole), Some(FrameOutline { sent: 300, has_changes: true }));
         for length in 0..whole.len() {
             let expected =

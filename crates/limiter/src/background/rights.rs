@@ -94,8 +94,9 @@ pub(crate) fn reason(
     }
     if status.not_admitted > 0 {
         return Some(format!(
-            "{LIMITS} until the region's store has admitted this node. After a start, that takes seconds. If it \
-             lasts, the nodes of this region cannot reach each other: check their certificates, and UDP between them"
+            "{LIMITS} until the region's store has admitted this node. That takes seconds, or \
+             `cluster.reclaim_after` (30 s by default) if all earlier nodes were killed. If it lasts longer, the nodes of \
+             this region cannot reach each other: check their certificates, and UDP between them"
         ));
     }
     if !engine.membership().has_closed_windows(&policies, limiter.clock().now()) {

@@ -100,7 +100,8 @@ impl RegionChange {
         for region in self.remove.union(&self.gone) {
             // A region that this very change has removed is still known.
             if !regions.has(RegionNumber::of(&name(region)?)) {
-                return Err(unknown(region));
+                return Err(unknown(region)
+                    + ". If an earlier change has removed it, nothing is left to do");
             }
             weights.remove(&name(region)?);
         }

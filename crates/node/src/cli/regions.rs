@@ -84,7 +84,8 @@ pub(crate) async fn run(args: &Regions) -> Result<Exit, CliError> {
                 "The weights are unchanged"
             };
             return Err(CliError::broken(format_args!(
-                "{}. {state}. Repeat this command to go on. If a region has stopped for good, name it by --gone",
+                "{}. {state}. Check the names, and repeat this command to go on. If a present region has stopped for good, \
+                 name it by --gone",
                 report.waiting_for.join("; ")
             )));
         }
@@ -125,10 +126,13 @@ fn print_advice(report: &RegionsReport, change: &RegionChange) {
         seconds => format!("in {seconds} s or later"),
     };
     output::line(&format!("\nThese parts hold for windows that begin {when}."));
-    for region in &change.add {
-        output::line(&format!(
-            "In earlier windows, {region} fetches its units from the other regions."
-        ));
+    let fetches = "fetches its units from the other regions, and refuses a caller's first request unless the limit has `wait`";
+    for one in &report.regions {
+        if one.weight == Some(0) {
+            output::line(&format!("With the weight 0, {} always {fetches}.", one.region));
+        } else if change.add.contains(&one.region) {
+            output::line(&format!("In earlier windows, {} {fetches}.", one.region));
+        }
     }
     for region in &change.remove {
         output::line(&format!(

@@ -1,13 +1,14 @@
 //! `tidegate setup`: makes the authority, the secrets, and the files of all regions.
 //!
-//! It never replaces a file. So it can be run again for a further region, and the operator's edits stay.
+//! It never replaces a region's folder, and each appears whole or not at all. So it can be run again for a further region,
+//! or after an interruption, and the operator's edits stay.
 
 use std::{
     collections::BTreeMap,
-    fs::{self, DirBuilder, OpenOptions},
+    fs::{self, DirBuilder},
     io::{self, Write as _},
     net::{IpAddr, SocketAddr},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
@@ -18,13 +19,13 @@ use tidegate_core::{
 };
 use tidegate_limiter::config::{CLUSTER_PORT, NodeAddress};
 use tidegate_store::RedisUrl;
-use tidegate_system::certs::{Authority, CA_CERT_FILE};
+use tidegate_system::{certs::Authority, files::directory_of};
 
 use crate::cli::{
     arguments::GivenUrl,
     certs,
     exit::{CliError, Exit},
-    output,
+    output, print_error,
 };
 use texts::RegionFiles;
 
@@ -76,62 +77,68 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     let known = read_regions(out)?;
     let all = with_new_regions(known.clone(), &args.regions).map_err(CliError::usage)?;
     let new: Vec<_> = all.keys().filter(|region| !out.join(region.as_str()).exists()).collect();
-    let redis_of = |region: &RegionName| args.redis.0.replace("{region}", region.as_str());
-    for region in &new {
-        RedisUrl::parse(&redis_of(region))
-            .map_err(|why| CliError::usage(format_args!("--redis: {why}")))?;
-    }
+    let urls: Vec<_> =
+        new.iter().map(|region| redis_url(&args.redis.0, region)).collect::<Result<_, _>>()?;
     let policies = read_policies(args)?;
 
     // Only its owner may enter the directory: it has keys and passwords.
     DirBuilder::new().recursive(true).mode(0o700).create(out).map_err(unwritable(out))?;
-    let ca = out.join("ca");
-    if known.is_empty() && !ca.join(CA_CERT_FILE).exists() {
-        certs::write_ca(&ca, None)?;
-    }
-    let authority = Authority::read(&ca).map_err(CliError::usage)?;
-    let [secret, token] = ["secret", "admin-token"].map(|name| {
-        // A new secret would keep a further region out of the cluster.
-        if known.is_empty() {
-            create(
-                &out.join(name),
-                &format!("{:032x}{:032x}\n", rand::random::<u128>(), rand::random::<u128>()),
-            )?;
+    // Only at first: another authority or secret would keep a further region out of the cluster.
+    if known.is_empty() {
+        create_folder(&out.join("ca"), |folder| certs::write_ca(folder, None))?;
+        for name in ["secret", "admin-token"] {
+            let [high, low]: [u128; 2] = rand::random();
+            create(&out.join(name), &format!("{high:032x}{low:032x}\n"))?;
         }
-        read(&out.join(name))
-    });
-    let (secret, token) = (secret?, token?);
+    }
+    let authority = Authority::read(&out.join("ca")).map_err(CliError::usage)?;
+    let (secret, token) = (read(&out.join("secret"))?, read(&out.join("admin-token"))?);
     create(&out.join(POLICIES_FILE), &policies)?;
     let list: Vec<_> =
         all.iter().map(|(region, address)| format!("{region}={address}\n")).collect();
-    fs::write(out.join(REGIONS_FILE), list.concat()).map_err(unwritable(out))?;
+    replace(&out.join(REGIONS_FILE), &list.concat())?;
 
-    for region in &new {
+    for (region, redis) in new.iter().zip(&urls) {
         let cert = authority.sign(*region).map_err(CliError::usage)?;
-        let (ca, redis) = (authority.cert_pem(), &redis_of(region));
-        let files = RegionFiles {
-            region,
-            all: &all,
-            ca,
-            cert: &cert,
-            secret: &secret,
-            token: &token,
-            redis,
-        };
-        let folder = out.join(region.as_str());
-        DirBuilder::new().mode(0o700).create(&folder).map_err(unwritable(&folder))?;
-        for (name, text) in if args.helm { files.for_helm() } else { files.for_machines(&policies) }
-        {
-            create(&folder.join(name), &text)?;
-        }
+        let (ca, secret, token) = (authority.cert_pem(), &secret, &token);
+        let files = RegionFiles { region, all: &all, ca, cert: &cert, secret, token, redis };
+        let files = if args.helm { files.for_helm() } else { files.for_machines(&policies) };
+        create_folder(&out.join(region.as_str()), |folder| {
+            files.iter().try_for_each(|(name, text)| create(&folder.join(name), text))
+        })?;
     }
-    output::line(&texts::next_steps(out, &new, args.helm, !known.is_empty()));
+    output::line(&texts::next_steps(out, &new, args.helm, new.len() < all.len()));
     Ok(Exit::Done)
+}
+
+/// The URL of a region's Redis. Errors do not repeat it, since it may have a password.
+fn redis_url(template: &str, region: &RegionName) -> Result<String, CliError> {
+    let url = template.replace("{region}", region.as_str());
+    let checked = if url.contains(['{', '}']) {
+        Err("only {region} may stand in braces")
+    } else {
+        RedisUrl::parse(&url)
+    };
+    checked.map(|_| url).map_err(|why| CliError::usage(format_args!("--redis: {why}")))
 }
 
 /// The regions of earlier runs.
 fn read_regions(out: &Path) -> Result<BTreeMap<RegionName, String>, CliError> {
     let path = out.join(REGIONS_FILE);
+    let mut folders = fs::read_dir(out).into_iter().flatten().flatten().map(|entry| entry.path());
+    let has_settings = |folder: &PathBuf| {
+        ["node.toml", "values.yaml"].iter().any(|name| folder.join(name).exists())
+    };
+    // Without the list, a further region would found a cluster of its own.
+    if !path.exists()
+        && let Some(folder) = folders.find(has_settings)
+    {
+        return Err(CliError::usage(format_args!(
+            "{} has settings, but {} is missing: write a line REGION=ADDRESS for each region into it, or choose another --out",
+            folder.display(),
+            path.display()
+        )));
+    }
     let text = if path.exists() { read(&path)? } else { String::new() };
     let regions =
         text.lines().filter(|line| !line.is_empty()).map(region).collect::<Result<_, _>>();
@@ -143,6 +150,12 @@ fn with_new_regions(
     given: &[(RegionName, String)],
 ) -> Result<BTreeMap<RegionName, String>, String> {
     for (region, address) in given {
+        let is_alike = |other: &&RegionName| {
+            *other != region && other.as_str().eq_ignore_ascii_case(region.as_str())
+        };
+        if let Some(other) = all.keys().find(is_alike) {
+            return Err(format!("regions {other} and {region} differ only in case"));
+        }
         if let Some((other, _)) =
             all.iter().find(|(other, known)| *other != region && *known == address)
         {
@@ -175,10 +188,13 @@ fn read_policies(args: &Setup) -> Result<String, CliError> {
             path.display()
         )));
     }
-    tidegate_core::policy::PolicySet::parse(&text).map_err(|mistakes| {
+    let policies = tidegate_core::policy::PolicySet::parse(&text).map_err(|mistakes| {
         let lines: Vec<_> = mistakes.iter().map(|one| one.in_source(path.display())).collect();
         CliError::usage(lines.join("\n"))
     })?;
+    for warning in policies.warnings(true) {
+        print_error(&format_args!("warning: {}: {warning}", path.display()));
+    }
     Ok(text)
 }
 
@@ -189,10 +205,26 @@ fn read(path: &Path) -> Result<String, CliError> {
 
 /// Writes a file that only its owner can read, unless it exists.
 fn create(path: &Path, text: &str) -> Result<(), CliError> {
-    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        file => file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(unwritable(path)),
+    if path.exists() { Ok(()) } else { replace(path, text) }
+}
+
+fn replace(path: &Path, text: &str) -> Result<(), CliError> {
+    let mut file = tempfile::NamedTempFile::new_in(directory_of(path)).map_err(unwritable(path))?;
+    file.write_all(text.as_bytes()).map_err(unwritable(path))?;
+    file.persist(path).map(drop).map_err(|failure| unwritable(path)(failure.error))
+}
+
+/// Has `fill` write a folder under another name, and then renames it. Does nothing if the folder exists.
+fn create_folder(
+    path: &Path,
+    fill: impl FnOnce(&Path) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    if path.exists() {
+        return Ok(());
     }
+    let draft = tempfile::tempdir_in(directory_of(path)).map_err(unwritable(path))?;
+    fill(draft.path())?;
+    fs::rename(draft.keep(), path).map_err(unwritable(path))
 }
 
 fn unwritable(path: &Path) -> impl Fn(io::Error) -> CliError {

@@ -137,13 +137,14 @@ pub(super) fn next_steps(
     };
     let last = if is_addition {
         format!(
-            "With `strict` or `bounded` limits, run this when the nodes have started:\n\n  \
+            "It has the regions of {out}/regions.txt, and the limits of {out}/policies.toml. These must be up to date.\n\
+             With `strict` or `bounded` limits, run this when the nodes have started:\n\n  \
              tidegate cluster regions --add {} --token-file {out}/admin-token --url http://ANY-NODE:9090",
             names.join(" --add ")
         )
     } else {
         format!(
-            "Keep {out} safe: a further region needs it, and {out}/ca/ca.key can sign for any region."
+            "This is a new cluster. Keep {out} safe: a further region needs the same --out, and {out}/ca/ca.key can sign for any region."
         )
     };
     format!("Wrote the files of {} to {out}.\n{start}\n{last}", names.join(", "))
