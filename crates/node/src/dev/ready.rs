@@ -18,6 +18,28 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a message reports that a node is still not ready.
 const REMIND: Duration = Duration::from_secs(10);
 
+/// How long the greeting waits for `strict` limits. With a Redis that may evict, they never open.
+const OPEN_MAX: Duration = Duration::from_secs(5);
+
+/// Waits a while until no node refuses under `strict` and `bounded` limits. These open after all regions have met.
+pub(super) async fn wait_until_limits_open(admins: impl Iterator<Item = SocketAddrV4>) {
+    let is_open = async |admin: SocketAddrV4| {
+        let request = Request::get(format!("http://{admin}/v1/status")).body("".into()).ok()?;
+        let (_, body) = fetch(HttpConnector::new(), request).await.ok()?;
+        let status: serde_json::Value = serde_json::from_slice(&body).ok()?;
+        Some(status["problems"].as_array()?.iter().all(|one| one["kind"] != "limits_closed"))
+    };
+    let all_open = async {
+        for admin in admins {
+            while is_open(admin).await != Some(true) {
+                sleep(POLL).await;
+            }
+        }
+    };
+    // The node's log and the console give the reason.
+    let _timed_out = timeout(OPEN_MAX, all_open).await;
+}
+
 /// The line on standard output for a node that has become ready.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct ReadyMessage {
