@@ -208,7 +208,8 @@ async fn a_region_that_begins_anew_by_outdated_settings_gives_up_its_part_when_i
     cluster.kill("eu-0").await;
     child::pause(cluster.process("us-0").pid());
     cluster.set_regions("regions = { eu = 1 }");
-    cluster.start_regions(&["eu"]).await;
+    cluster.spawn("eu-0");
+    cluster.node("eu-0").ready(SOON).await;
     holds(cluster.node("eu-0"), QUANTITY).await;
     child::resume(cluster.process("us-0").pid());
     change(cluster.node("eu-0"), "--weight us=1").await;
