@@ -95,7 +95,9 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
     let mut cluster = found(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
     cluster.start_regions(&["ap"]).await;
-    wait_for_reason(cluster.node("ap-0"), "run `tidegate cluster regions --add ap`").await;
+    for node in cluster.nodes_in("ap") {
+        wait_for_reason(node, "run `tidegate cluster regions --add ap`").await;
+    }
     assert!(!cluster.node("ap-0").check(&KEY, 1).await.allowed);
     // A newcomer's other list of regions closes nothing.
     holds(cluster.node("us-0"), QUANTITY / 2).await;
@@ -133,7 +135,7 @@ async fn a_change_outlasts_restarts_with_old_settings_and_the_loss_of_a_store() 
     cluster.set_regions("regions = { eu = 5, us = 1, ap = 1 }");
     cluster.start_all().await;
     holds(cluster.node("us-0"), 100).await;
-    let table = change(cluster.node("us-1"), "--weight us=10").await;
+    let table = change(cluster.node("us-0"), "--weight us=10").await;
     assert_eq!(table, ["ap 1 8 % ready", "eu 1 8 % ready", "us 10 83 % ready"]);
     assert_eq!(cluster.node("us-0").metric("tidegate_config_epoch").await, Ok(1.0));
     assert!(cluster.logs().contains("`cluster.regions` differs"));
@@ -202,7 +204,7 @@ async fn a_region_that_begins_anew_by_outdated_settings_gives_up_its_part_when_i
     let mut cluster = found(ClusterBuilder::new(&["eu", "us"], &policies("400d")), &["eu"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1 }");
     cluster.start_regions(&["us"]).await;
-    change(cluster.node("us-0"), "--add us").await;
+    change(cluster.node("eu-0"), "--add us").await;
     all_admit(&cluster, "warm").await;
     // It has a memory store, and cannot know of `us` at its start.
     cluster.kill("eu-0").await;
@@ -212,7 +214,7 @@ async fn a_region_that_begins_anew_by_outdated_settings_gives_up_its_part_when_i
     cluster.node("eu-0").ready(SOON).await;
     holds(cluster.node("eu-0"), QUANTITY).await;
     child::resume(cluster.process("us-0").pid());
-    change(cluster.node("eu-0"), "--weight us=1").await;
+    change(cluster.node("us-0"), "--weight us=1").await;
     assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
 }
 
