@@ -271,7 +271,9 @@ impl RegionConfigs {
             Some(adopted) => (adopted.epoch >= epoch).then_some(adopted.from),
             None => reported.filter(|_| !regions.has_now(region)),
         };
-        regions.iter().map(from).try_fold(ClusterTime(0), |last, from| Some(last.max(from?)))
+        // A store that was lost has forgotten when it adopted, so the others' agreement may be later than all reports.
+        let earliest = reported.unwrap_or_default();
+        regions.iter().map(from).try_fold(earliest, |last, from| Some(last.max(from?)))
     }
 }
 
