@@ -415,7 +415,6 @@ async fn what_a_run_reports_too_much_is_not_kept() {
     let (gossip, _members) = gossip_of(&us, gossip, MemberTable::new(None));
     let us = ChitchatTask(gossip.spawn(generation(Boot(1), 0).unwrap()).await.unwrap());
     // The memory of this one is not measured: it accepts what it may, which is enough here.
-    let mut seen = us.0.with_chitchat(|chitchat| chitchat.live_nodes_watcher()).await;
     let swell = |chitchat: &mut Chitchat| {
         (0..1_000).for_each(|key| chitchat.self_node_state().set(key, "v".repeat(100)));
     };
@@ -423,7 +422,12 @@ async fn what_a_run_reports_too_much_is_not_kept() {
     // The gossip of `eu` is restarted when it holds too much, as a later generation of the same boot.
     let again = generation(Boot(1), 1).unwrap();
     let of_eu = |id: &ChitchatId| *id.node_id == *id_of(&eu) && id.generation_id >= again;
-    let restarted = seen.wait_for(|live| live.keys().any(of_eu));
+    // It may never count as live: each generation ends with the next answer of `us`.
+    let restarted = async {
+        while !us.0.with_chitchat(|chitchat| chitchat.node_states().keys().any(of_eu)).await {
+            tokio::time::sleep(REVIEW).await;
+        }
+    };
     assert!(tokio::time::timeout(TIMEOUT, restarted).await.is_ok());
     let kept = eu.membership.memory_bytes();
     assert!(kept < 100_000, "{kept}");
