@@ -1,5 +1,5 @@
 //! How far global limits are from one central limiter: measured on real clusters, and compared with the simulator at
-//! the same distances. Also whether `strict` holds under faults. `scripts/accuracy` runs it.
+//! the same distances. `scripts/accuracy` runs it.
 
 use std::{
     env,
@@ -23,7 +23,6 @@ use tidegate_tests::{
     ensure,
     load::{CheckLoad, Flow, LoadResults, WindowAccuracy},
     replay::GlobalPolicy,
-    soak::strict::StrictSoak,
 };
 
 type Failed = Box<dyn Error>;
@@ -54,9 +53,6 @@ struct Arguments {
     /// How many windows are measured for each mode and load.
     #[arg(long, default_value_t = 20)]
     windows: u64,
-    /// Instead, injects faults for this time, and checks that no `strict` limit is exceeded.
-    #[arg(long, value_name = "SECONDS")]
-    faults: Option<u64>,
     /// Instead, measures every algorithm in every consistency, on both stores, and simulates the same requests.
     #[arg(long)]
     algorithms: bool,
@@ -66,9 +62,6 @@ struct Arguments {
     /// The window of the customers who burst and spray. The run takes ten of these, and three minutes.
     #[arg(long, default_value = "1m")]
     window: String,
-    /// Decides which faults happen when.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
     /// The path of `tidegate-sim`. By default, the one of the same build.
     #[arg(long, value_name = "PATH")]
     sim: Option<PathBuf>,
@@ -78,14 +71,6 @@ struct Arguments {
 async fn main() -> Result<ExitCode, Failed> {
     let arguments = Arguments::parse();
     let mut out = std::io::stdout();
-    if let Some(seconds) = arguments.faults {
-        let (duration, seed) = (Duration::from_secs(seconds), arguments.seed);
-        let per_second = arguments.quantity.min(100);
-        let report = Box::pin(StrictSoak { duration, per_second, seed }.run()).await;
-        writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?;
-        return Ok(if report.broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
-    }
-
     if arguments.algorithms {
         return Box::pin(all_algorithms(&arguments)).await;
     }

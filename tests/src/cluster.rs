@@ -1,4 +1,4 @@
-//! The cluster launcher of tests, soak and measurements: regions of `tidegate serve` processes, with their stores.
+//! The cluster launcher of tests and measurements: regions of `tidegate serve` processes, with their stores.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, time::Duration};
 

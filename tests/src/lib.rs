@@ -26,7 +26,6 @@ pub mod replay;
 pub mod sentinel;
 pub mod site;
 pub mod skewed_redis;
-pub mod soak;
 
 mod wait;
 

@@ -1,4 +1,4 @@
-//! The load driver of tests, soak and measurements.
+//! The load driver of tests and measurements.
 //!
 //! [`Driver`] repeats any request, with the given [`Arrivals`]. [`CheckLoad`] uses it for plain checks, and adds up their answers.
 

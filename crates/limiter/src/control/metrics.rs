@@ -399,6 +399,11 @@ fn add_replication(
         "Changes that the store has merged, or refused for good",
         [([("result", "merged")], merges.merged), ([("result", "refused")], merges.refused)],
     );
+    out.counter(
+        "tidegate_read_repairs",
+        "Records that this node has sent to a region whose change showed that it lacked counts",
+        merges.repairs,
+    );
     out.gauge(
         "tidegate_sweep_needed",
         "Whether another region waits for a fast sweep of this region's store (1) or not (0)",
