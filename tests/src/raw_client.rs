@@ -143,12 +143,17 @@ const PROTOCOL: u16 = 1;
 const CONFIRM: u8 = 1;
 const ACCEPTED: u8 = 2;
 
-/// The proof that boot 1 of a node has the secret of a site.
-fn secret_proof(region: &str, node: &str) -> [u8; 8] {
+/// The secret of every site, by which its nodes hash callers.
+pub fn secret() -> Secret {
     let digits: Vec<_> = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
     let file =
         CallerHasher::new(&Secret([0; 16])).part("secret").part("digits").part(&digits.concat());
-    let proof = CallerHasher::new(&Secret(file.finish().to_bytes())).part("secret proof");
+    Secret(file.finish().to_bytes())
+}
+
+/// The proof that boot 1 of a node has the secret of a site.
+fn secret_proof(region: &str, node: &str) -> [u8; 8] {
+    let proof = CallerHasher::new(&secret()).part("secret proof");
     proof.part(&format!("{region}/{node}")).part("1").finish().0[0].to_le_bytes()
 }
 

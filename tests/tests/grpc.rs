@@ -87,7 +87,7 @@ async fn dial(port: u16) -> TcpStream {
 }
 
 /// One connection, which is never replaced.
-struct Channel {
+pub(crate) struct Channel {
     service: BoxCloneService<hyper::Request<Body>, hyper::Response<Incoming>, hyper::Error>,
     connection: JoinHandle<hyper::Result<()>>,
 }
@@ -102,11 +102,11 @@ impl Channel {
         Ok(Self { service, connection: tokio::spawn(connection) })
     }
 
-    async fn to(port: u16) -> Self {
+    pub(crate) async fn to(port: u16) -> Self {
         Self::over(dial(port).await).await.expect("the node speaks HTTP/2")
     }
 
-    async fn call(
+    pub(crate) async fn call(
         &self,
         path: &str,
         request: Request<RateLimitRequest>,

@@ -32,6 +32,7 @@ mod node_faults;
 mod operations;
 mod overload;
 mod plans;
+mod poison;
 mod policy_plan;
 mod policy_sources;
 mod ratelimit;

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::{
     parallel::{catch_panic, for_each},
+    rare::{Occurrences, RareState},
     report::RunReport,
     run,
     source::ScenarioSource,
@@ -48,6 +49,8 @@ pub struct Exploration {
     pub violations: BTreeMap<String, u64>,
     /// Seeds that have each kind of fault, if they are drawn.
     pub worlds: BTreeMap<String, u64>,
+    /// How often each rare state occurred; those that did not are left out.
+    pub rare_states: BTreeMap<RareState, Occurrences>,
     /// Events handled.
     pub events: u64,
     /// Requests that came.
@@ -142,6 +145,11 @@ impl Exploration {
         self.failed == 0
     }
 
+    /// The rare states that no seed has reached.
+    pub fn never_reached(&self) -> Vec<RareState> {
+        RareState::ALL.into_iter().filter(|state| !self.rare_states.contains_key(state)).collect()
+    }
+
     fn add(&mut self, seed: u64, outcome: &SeedResult, replay: &dyn Fn(u64) -> String) {
         self.seeds += 1;
         for kind in &outcome.kinds {
@@ -196,6 +204,11 @@ impl Exploration {
         for (cause, times) in &report.breaker_opened {
             *self.breaker_opened.entry(cause).or_default() += times;
         }
+        for (state, times) in &report.rare_states {
+            let sum = self.rare_states.entry(*state).or_default();
+            sum.times += times;
+            sum.worlds += 1;
+        }
         self.unanswered += total.unanswered;
         self.over_worst_pct = self.over_worst_pct.max(report.over.worst_pct);
         self.honest_refused_pct =
@@ -236,6 +249,11 @@ impl fmt::Display for Exploration {
         writeln!(f, "| longest convergence | {:.0} ms |", self.convergence_ms)?;
         for (name, times) in &self.violations {
             writeln!(f, "| violations: {name} | {times} |")?;
+        }
+        writeln!(f, "\n| rare state | times | worlds |\n| --- | ---: | ---: |")?;
+        for state in RareState::ALL {
+            let sum = self.rare_states.get(&state).copied().unwrap_or_default();
+            writeln!(f, "| {} | {} | {} |", state.description(), sum.times, sum.worlds)?;
         }
         if !self.worlds.is_empty() {
             let worlds: Vec<_> = self.worlds.iter().map(|(k, n)| format!("{k} {n}")).collect();

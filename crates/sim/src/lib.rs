@@ -30,6 +30,7 @@ pub mod page;
 pub mod parallel;
 mod pool;
 pub mod queue;
+pub mod rare;
 pub mod report;
 pub mod rng;
 pub mod scenario;

@@ -131,6 +131,9 @@ struct Explore {
     /// How many seeds run at a time. Default: one for each core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
+    /// Fail if a rare state, such as read repair, occurs with no seed.
+    #[arg(long)]
+    require_rare_states: bool,
     /// Print the result as one line of JSON.
     #[arg(long)]
     json: bool,
@@ -273,5 +276,9 @@ fn explore_seeds(arguments: &Explore) -> CommandResult {
         print_count(done, total, &format!("seeds, {failed} failed"));
     });
     print(&if arguments.json { json_line(&result) } else { result.to_string() })?;
-    Ok(result.holds())
+    let missing = if arguments.require_rare_states { result.never_reached() } else { Vec::new() };
+    for state in &missing {
+        print_error(&format!("tidegate-sim: no seed had {}\n", state.description()));
+    }
+    Ok(result.holds() && missing.is_empty())
 }

@@ -8,6 +8,7 @@ use crate::{
     customers::Answer,
     ledger::{Accuracy, AnswerLatency, Deviation},
     outcomes::CallerGroup,
+    rare::RareState,
     story::StoryEnd,
     table::{percent, percent_if_any, table},
     timeline::Timeline,
@@ -96,6 +97,8 @@ pub struct RunReport {
     pub regions: BTreeMap<String, RegionReport>,
     /// How often circuit breakers of stores opened, by cause.
     pub breaker_opened: BTreeMap<&'static str, u64>,
+    /// How often each rare state occurred; those that did not are left out.
+    pub rare_states: BTreeMap<RareState, u64>,
     /// From the end of the load until all stores had equal totals; null if they never did.
     pub convergence_ms: Option<f64>,
     /// From the end of the last fault until everything was normal; null if there was no fault that ends, or that never

@@ -179,9 +179,11 @@ impl SenderKeys {
             SignatureScheme::Standard => {
                 let entries =
                     signatures(format!("{id}.{now}."), |mac| format!("v1,{}", BASE64.encode(mac)));
+                // The id comes from the store. If it is damaged there, the receiver refuses the delivery.
+                let id = HeaderValue::from_str(id).unwrap_or(HeaderValue::from_static(""));
                 // The receiver may read either set, so neither may keep a value that was not verified.
                 for [id_name, time_name, signature_name] in [STANDARD_HEADERS, SVIX_HEADERS] {
-                    headers.insert(id_name, value(id));
+                    headers.insert(id_name, id.clone());
                     headers.insert(time_name, now.into());
                     headers.insert(signature_name, value(&entries.join(" ")));
                 }
@@ -337,6 +339,14 @@ mod tests {
             let shifted = standard_headers(names, ["m1.5.start", "9000", signature]);
             assert!(keys.verify(&shifted, b"rest", 9_000).unwrap_err().contains("a dot"));
         }
+    }
+
+    #[test]
+    fn a_damaged_id_from_the_store_is_no_panic() {
+        let keys = SenderKeys::parse(SignatureScheme::Standard, "b3RoZXI=").unwrap();
+        let mut headers = HeaderMap::new();
+        keys.sign(&mut headers, "evt_\0", b"{}", TIME);
+        assert!(keys.verify(&headers, b"{}", TIME).is_err());
     }
 
     #[test]

@@ -95,7 +95,7 @@ pub(crate) struct CachedRecord {
     /// Windows before this one are measured.
     measured_before: WindowId,
     /// Its last item in the list of changes to send, until that is taken.
-    unsent: Option<(WindowId, Extent)>,
+    pub(super) unsent: Option<(WindowId, Extent)>,
     /// Whether it was used since the last search for a record to evict passed it.
     was_used: bool,
 }

@@ -160,7 +160,8 @@ impl Shard {
                 extent = is_sent.then_some(Extent::Present);
             }
             if record.epoch != own.epoch && !record.entries.is_empty() {
-                // The last change of the epoch before may still wait to be sent.
+                // The last change of the epoch before may still wait to be sent, and is no longer the present one.
+                extent = extent.or(record.unsent.map(|(_, waiting)| waiting));
                 extent = extent.map(|extent| extent.max(Extent::Region));
             }
             if is_hot && extent.is_some() && shape.counting != Counting::RenewingRights {

@@ -23,7 +23,7 @@ use crate::{
     store::{
         Basis, Counts, Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work,
     },
-    time::{Micros, MonoTime, WindowId},
+    time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
 /// The ticket of such a refund: give it back to [`Engine::handle_caller_refund`], exactly once.
@@ -34,6 +34,8 @@ pub struct CallerRefundTicket {
     /// How much is to be refunded, under each limit.
     cost: u64,
     records: Vec<RecordWindow>,
+    /// From then on, the store refuses the command whatever its windows.
+    deadline: StoreTime,
 }
 
 impl CallerRefundTicket {
@@ -106,7 +108,10 @@ impl<G: GuardFamily> Engine<G> {
         });
         let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         let sent = self.sent_call(now, &command);
-        Some((command, CallerRefundTicket { sent, cost, records }))
+        Some((
+            command,
+            CallerRefundTicket { sent, cost, records, deadline: self.refunds.deadline(now) },
+        ))
     }
 
     /// Plans a refund of each limit's cost in its current window.
@@ -127,7 +132,15 @@ impl<G: GuardFamily> Engine<G> {
         let (command, cost) =
             (StoreCommand::new(operations), limits.iter().map(|limit| limit.cost).max());
         let sent = self.sent_call(now, &command);
-        (command, CallerRefundTicket { sent, cost: cost.unwrap_or(0), records })
+        (
+            command,
+            CallerRefundTicket {
+                sent,
+                cost: cost.unwrap_or(0),
+                records,
+                deadline: self.refunds.deadline(now),
+            },
+        )
     }
 
     /// Handles the result of a client's refund.
@@ -155,6 +168,10 @@ impl<G: GuardFamily> Engine<G> {
             StoreReply::Repeated { first, .. } => {
                 let replies = first.answer.operations.iter().map(|(_, reply)| reply);
                 ticket.stays_charged(replies)
+            }
+            // A command that is sent again after a timeout is always late. The client must retry, and not give up.
+            StoreReply::WrongWindow { now, .. } if *now >= ticket.deadline => {
+                CallerRefundResult::NoReply
             }
             StoreReply::WrongWindow { .. } => CallerRefundResult::Unknown,
             StoreReply::IdempotencyMismatch { .. } => CallerRefundResult::IdempotencyMismatch,
@@ -189,6 +206,11 @@ impl<G: GuardFamily> Refunds<G> {
         Self { node, rights, records, refusals }
     }
 
+    /// The deadline of a refund that is planned now.
+    fn deadline(&self, now: MonoTime) -> StoreTime {
+        self.node.command_deadline(self.node.store_clock(now).1)
+    }
+
     /// The store's operation for a refund.
     pub(crate) fn operation(
         &self,
@@ -198,7 +220,7 @@ impl<G: GuardFamily> Refunds<G> {
         window_id: WindowId,
         amount: u64,
     ) -> Operation {
-        let (clock, shows) = self.node.store_clock(now);
+        let (clock, _) = self.node.store_clock(now);
         let mut bounds =
             WindowValidity::of(limit.term(), window_id, clock).with_rights(limit.has_rights());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
@@ -211,7 +233,7 @@ impl<G: GuardFamily> Refunds<G> {
             let (request, known) = self.rights.refund_request(now, key, limit, window_id);
             (floor, basis) = (known, Basis::Rights(request.into()));
         }
-        let bounds = bounds.until(self.node.command_deadline(shows));
+        let bounds = bounds.until(self.deadline(now));
         let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
         Operation { floor, quantity, ..bounds.operation(key, basis, Work::Refund { amount }) }
     }
@@ -238,7 +260,7 @@ pub enum CallerRefundResult {
     Charged(u64),
     /// No limit has the window any more.
     Unknown,
-    /// The store did not answer.
+    /// The store did not answer in time.
     NoReply,
     /// The idempotency key was used before for another request.
     IdempotencyMismatch,

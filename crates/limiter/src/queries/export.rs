@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    iter,
     sync::Arc,
     time::Duration,
 };
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{Caller, LimitId, RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
-    store::Counts,
+    store::{Counts, ENDED_HOLDS_MAX, HOLDS_MAX, Holds, Record},
     time::{CalendarUnit, ClusterTime, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
@@ -38,6 +39,8 @@ const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The rows of one batch. Checks get their turn between two batches.
 const ROWS_MAX: usize = 256;
+/// Redis shows the first 16 holds of a record. If more than this many have expired, any number may have.
+const FEW_HOLDS: usize = 15;
 
 /// Which window is exported. Under a limit with `anchor`, it is each caller's own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -190,18 +193,17 @@ impl ClusterQueries {
     /// Reads a slice of this region's store.
     pub(super) async fn own_slice(&self, query: &SliceQuery) -> Result<SliceResponse, String> {
         // A region with other policies has counted under another number.
-        find_limit(&self.limiter().policies(), query.limit)?;
+        let policies = self.limiter().policies();
+        let limit = find_limit(&policies, query.limit)?;
         let _turn = self.reading.lock().await;
         let (directory, slice) =
             (self.limiter().store().directory(), CallerSlice::new(query.slice.into()));
         let own = RegionNumber::of(&self.control.config().id.region);
         let (mut entries, wanted) = (Vec::new(), query.window_ids.0..=query.window_ids.1);
         for is_unlimited in [false, true] {
-            let limit =
+            let id =
                 if is_unlimited { LimitId(query.limit).unlimited() } else { LimitId(query.limit) };
-            for (caller, record) in
-                directory.records(limit, slice).await.map_err(|e| e.to_string())?
-            {
+            for (caller, record) in self.records_without_expired_holds(limit, id, slice).await? {
                 let all =
                     record.own_entries().into_iter().chain(record.entries.all().iter().copied());
                 let counts = all
@@ -233,6 +235,34 @@ impl ClusterQueries {
         let profiles =
             notes.into_iter().map(|(caller, bytes)| (caller.to_bytes(), bytes)).collect();
         Ok(SliceResponse { entries, profiles })
+    }
+
+    /// The records of a slice. A store refunds an expired reservation only at the next step on its record. The caller
+    /// may never return, and must not be billed for it.
+    async fn records_without_expired_holds(
+        &self,
+        limit: (&Policy, &Limit),
+        id: LimitId,
+        slice: CallerSlice,
+    ) -> Result<Vec<(Caller, Record)>, String> {
+        let directory = self.limiter().store().directory();
+        let read = async || directory.records(id, slice).await.map_err(|e| e.to_string());
+        let (records, now) = (read().await?, self.limiter().cluster_time());
+        let mut peeks = Vec::new();
+        for (caller, record) in &records {
+            let holds = record.holds.as_deref().map_or(&[][..], Holds::all);
+            let steps = match holds.partition_point(|hold| hold.ends.0 <= now.0) {
+                0 => 0,
+                1..=FEW_HOLDS => 1,
+                _ => HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX),
+            };
+            peeks.extend(iter::repeat_n(*caller, steps));
+        }
+        if peeks.is_empty() {
+            return Ok(records);
+        }
+        self.read_callers(&[limit], &peeks).await?;
+        read().await
     }
 }
 

@@ -100,6 +100,23 @@ async fn an_unlimited_caller_is_counted_and_its_answer_has_no_limit() {
 }
 
 #[tokio::test]
+async fn an_export_does_not_bill_expired_reservations() {
+    let (limiter, tasks) = start().await;
+    check(&limiter, "gone", "large", 3).await;
+    let attributes = [("api_key", "gone"), ("customer", "gone"), ("tier", "large")];
+    let lasts = Duration::from_millis(500);
+    // One step ends fewer than these.
+    for _ in 0..100 {
+        let request = CheckRequest { reserve: Some(lasts), ..CheckRequest::new(&attributes, 2) };
+        assert!(limiter.check(request).await.unwrap().allowed);
+    }
+    tokio::time::sleep(2 * lasts).await;
+    let choice = LimitChoice { policy: None, limit: Some("quota") };
+    let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
+    assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, 3);
+}
+
+#[tokio::test]
 async fn a_heavy_caller_is_found_among_more_callers_than_any_table_holds() {
     let (limiter, tasks) = start().await;
     check(&limiter, "early", "", 800).await;

@@ -117,9 +117,14 @@ impl Checker for Convergence {
     }
 
     fn finish(&mut self, book: &Book, at: SimTime) {
+        let has_converged = self.since.is_some();
         for window in book.windows().filter(|window| book.is_live(window, at)) {
             self.count_losses(book, at, window);
-            if book.must_converge(window, at) && !is_equal(book, window) {
+            // Background steps renew rights after the load too. So a later renewal may be on its way right now.
+            let is_renewing = has_converged && book.keys[window.key].renews();
+            let is_done = is_equal(book, window)
+                || (is_renewing && agree(book, window, |counts| counts.used));
+            if book.must_converge(window, at) && !is_done {
                 self.since = None;
                 self.report(book, at, window);
             }

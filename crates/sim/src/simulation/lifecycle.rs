@@ -7,6 +7,7 @@ use crate::{
     checker::{LifeFacts, Observation},
     node::{NodeLife, StartClocks, StopStage},
     queue::SimTime,
+    rare::RareState,
     scenario::{ClockFault, Restart, StoreFate},
     store::ServerChoice,
 };
@@ -159,13 +160,18 @@ impl Simulation<'_> {
         self.panel.observe(now, &Observation::Stopped { life: life.number });
     }
 
-    /// At the end of a life: reports its engine's broken invariants, and adds up its breaker's openings.
+    /// At the end of a life: reports its engine's broken invariants, and adds up what it has counted.
     pub(super) fn examine(&mut self, now: SimTime, life: &NodeLife) {
         let opened = life.guard.calls.state(life.mono(now)).opened;
         for (sum, (_, times)) in self.opened.iter_mut().zip(opened) {
             *sum += times;
         }
-        for (invariant, times) in life.engine.status(life.mono(now)).broken {
+        let (status, replication) =
+            (life.engine.status(life.mono(now)), life.engine.stats().replication);
+        self.count_rare(RareState::Sweep, replication.swept);
+        self.count_rare(RareState::ReadRepair, status.merges.repairs);
+        self.count_rare(RareState::OutboxOverflow, replication.overflowed);
+        for (invariant, times) in status.broken {
             let seen = Observation::InvariantBroken { life: life.number, invariant, times };
             self.panel.observe(now, &seen);
         }

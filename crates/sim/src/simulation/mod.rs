@@ -23,6 +23,7 @@ use crate::{
     outcomes::{CallerOutcomes, TimeSteps},
     pool::EntryPool,
     queue::{EventQueue, SimTime},
+    rare::RareState,
     report::{RegionReport, RunReport},
     rng::RandomStream,
     scenario::{ClockFault, Reload, Scenario},
@@ -240,6 +241,7 @@ pub struct Simulation<'a> {
     counts: Vec<RegionReport>,
     /// How often circuit breakers of former lives opened, by cause.
     opened: [u64; TripReason::ALL.len()],
+    rare_states: BTreeMap<RareState, u64>,
     /// Steps that replaced servers carried out.
     by_replaced: u64,
     quiet: bool,
@@ -323,6 +325,7 @@ impl<'a> Simulation<'a> {
             unknown_session: unknown_session(),
             counts: vec![RegionReport::default(); regions],
             opened: [0; TripReason::ALL.len()],
+            rare_states: BTreeMap::new(),
             by_replaced: 0,
             quiet: false,
             next_read: 0,

@@ -1,12 +1,22 @@
-//! Passes decisions and charges to the timeline and the story, in runs that have them.
+//! Counts rare states, and passes decisions and charges to the timeline and the story, in runs that have them.
 
-use tidegate_core::check::Decision;
+use tidegate_core::check::{Decision, Reason};
 
 use super::Simulation;
-use crate::{checker::Charge, ledger::window_of, queue::SimTime, workload::Arrival};
+use crate::{
+    checker::Charge, ledger::window_of, queue::SimTime, rare::RareState, workload::Arrival,
+};
 
 impl Simulation<'_> {
+    pub(super) fn count_rare(&mut self, state: RareState, times: u64) {
+        if times > 0 {
+            *self.rare_states.entry(state).or_default() += times;
+        }
+    }
+
     pub(super) fn record_decision(&mut self, now: SimTime, request: Arrival, decision: &Decision) {
+        let is_closed = !decision.allowed && decision.reason == Some(Reason::StoreClosed);
+        self.count_rare(RareState::ClosedLimit, is_closed.into());
         if let Some(timeline) = &mut self.timeline {
             timeline.record_staleness(now, request.region, decision);
         }

@@ -76,6 +76,7 @@ impl Simulation<'_> {
             followed: Some(panel.book.facts.followed).filter(|followed| *followed < keys.len()),
             regions: order.iter().cloned().zip(self.counts.iter().copied()).collect(),
             breaker_opened: causes.map(TripReason::name).into_iter().zip(self.opened).collect(),
+            rare_states: self.rare_states.clone(),
             convergence_ms: panel.convergence.after().map(millis),
             normal_ms: panel.liveness.normal_after(&panel.book).map(millis),
             wrong_admits: panel.wrongly_admitted(),

@@ -77,7 +77,6 @@ impl Simulation<'_> {
         };
         self.counts[region].admitted += u64::from(decision.allowed);
         self.counts[region].refused += u64::from(!decision.allowed);
-        self.counts[region].without_store += u64::from(decision.degraded);
         let mut charges = Vec::new();
         for (key, verdict) in self.subjects.keys_of(subject, region).zip(&decision.limits) {
             let window_id = verdict.window_id;
@@ -149,14 +148,18 @@ impl Simulation<'_> {
             }
             _ => return None,
         };
+        // A store refuses suspended limits itself, although the answer is degraded.
+        let mut has_store_refused = false;
         while let Completion::Retry(command, ticket) = next {
             let result = self.run_command(now, node, &command);
+            has_store_refused = matches!(result, Ok(StoreReply::Done { admitted: false, .. }));
             let life = self.nodes[node].life.as_ref()?;
             next = life.engine.complete(life.mono(now), ticket, result);
         }
         let Completion::Decided(decision) = next else { return None };
         let (life, allowed) = (self.nodes[node].life.as_ref()?.number, decision.allowed);
-        let store = (!decision.degraded).then_some(allowed);
+        let store = (!decision.degraded || has_store_refused).then_some(allowed);
+        self.counts[self.nodes[node].region].without_store += u64::from(store.is_none());
         let seen = Observation::Answered { life, store, allowed, is_named: false, charges: &[] };
         self.panel.observe(now, &seen);
         self.trace_event(27, node as u64, allowed.into());

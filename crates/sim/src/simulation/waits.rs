@@ -6,7 +6,7 @@ use tidegate_core::{
 };
 
 use super::{Request, RequestSpec, SimEvent, Simulation};
-use crate::queue::SimTime;
+use crate::{queue::SimTime, rare::RareState};
 
 impl Simulation<'_> {
     /// Has a node decide a check again later, if it may wait. Returns whether it does.
@@ -38,6 +38,7 @@ impl Simulation<'_> {
             life.waiting.leave(waiter);
             return false;
         }
+        self.count_rare(RareState::Wait, request.spec.waiter.is_none().into());
         let waiter = Some(self.waiters.insert(waiter) as u32);
         let spec = RequestSpec { waiter, ..request.spec };
         self.queue.push(at, SimEvent::Check { node: request.node, life: request.life, spec });

@@ -157,7 +157,9 @@ impl<'a> FaultWriter<'a> {
                 FaultKind::OrderlyStop => self.crash("kept", "orderly = true"),
                 FaultKind::SmallTables if round > 0 => {}
                 FaultKind::SmallTables => {
-                    let [cached, outbox] = [(); 2].map(|()| self.one_of(&[2, 16, 100, 10_000]));
+                    let cached = self.one_of(&[2, 16, 100, 10_000]);
+                    // Most worlds have few keys, which overflow only the smallest outbox.
+                    let outbox = self.one_of(&[10_000, 16, 1, 1]);
                     self.line(format_args!("[node]\ncached_max = {cached}\noutbox_max = {outbox}"));
                 }
                 FaultKind::OlderClock => {

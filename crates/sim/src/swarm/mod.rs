@@ -15,7 +15,11 @@ use clap::ValueEnum;
 use serde::Deserialize;
 use tidegate_core::time::Micros;
 
-use crate::{duration, rng::RandomStream, scenario::one};
+use crate::{
+    duration,
+    rng::RandomStream,
+    scenario::{REGIONS_MAX, one},
+};
 
 pub use fault_kind::{FaultKind, names};
 pub use own::RandomFaults;
@@ -29,8 +33,7 @@ mod world;
 const AFTERWARDS: Micros = Micros::from_secs(1);
 /// Every fault that lasts does so for at least this long.
 const FAULT_MIN: Micros = Micros::from_millis(300);
-/// Regions and nodes, at most: a swarm needs many worlds, not large ones.
-const REGIONS_MAX: u64 = 5;
+/// Nodes in a region, at most: a swarm needs many worlds, not large ones.
 const NODES_MAX: u64 = 4;
 const PER_SECOND_MAX: u64 = 5_000;
 /// The longest phase.
@@ -151,7 +154,7 @@ impl Swarm {
                 ));
             }
         };
-        range("regions", settings.regions, 1, REGIONS_MAX);
+        range("regions", settings.regions, 1, REGIONS_MAX as u64);
         range("nodes_per_region", settings.nodes_per_region, 1, NODES_MAX);
         range("per_second", settings.per_second, 1, PER_SECOND_MAX);
         let lengths = [
@@ -234,6 +237,18 @@ mod tests {
             let safe = scenario.schedule.load_start + swarm.ranges.safety;
             assert!(healed.is_none_or(|at| at <= safe), "{}", drawn.text);
         }
+    }
+
+    #[test]
+    fn large_worlds_have_any_number_of_regions_and_often_the_most() {
+        let swarm = swarm("regions = [5, 32]");
+        let regions = |seed| {
+            let scenario = Scenario::parse(&swarm.draw(seed).text, "drawn", Path::new("."));
+            scenario.unwrap_or_else(|error| panic!("{error}")).topology.regions.len()
+        };
+        let counts: Vec<_> = (0..40).map(regions).collect();
+        assert!(counts.iter().filter(|count| **count == 32).count() > 4, "{counts:?}");
+        assert!(counts.iter().collect::<BTreeSet<_>>().len() > 10, "{counts:?}");
     }
 
     #[test]

@@ -27,13 +27,19 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let mut pick = |n: u64| random.below(n);
     let mut between = |[least, most]: [u64; 2]| least + pick(most - least + 1);
     let count = between(swarm.regions);
+    // Mistakes show at bounds, so a quarter of large worlds have the most regions.
+    let is_largest =
+        count > REGIONS.len() as u64 && RandomStream::new(seed, "swarm-largest", 0).below(4) == 0;
+    let count = if is_largest { swarm.regions[1] } else { count };
     // Large worlds are slow: few regions have many nodes each, and many have few.
     let most = swarm.nodes_per_region[1].min(8 / count).max(swarm.nodes_per_region[0]);
     let nodes = between([swarm.nodes_per_region[0], most]);
     let per_second = between(swarm.per_second);
     let first = pick(REGIONS.len() as u64) as usize;
-    let regions: Vec<&str> =
-        (0..count as usize).map(|n| REGIONS[(first + n) % REGIONS.len()]).collect();
+    let usual = (0..REGIONS.len()).map(|n| REGIONS[(first + n) % REGIONS.len()].to_owned());
+    let further = (1..count).map(|n| format!("moon{n}"));
+    let names: Vec<String> = usual.chain(further).take(count as usize).collect();
+    let regions: Vec<&str> = names.iter().map(String::as_str).collect();
 
     let by_caller = pick(2) == 1;
     let callers = if by_caller { [1, 3, 20, 300][pick(4) as usize] } else { 1 };
@@ -201,6 +207,9 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     };
     let name = format!("{name}, world {seed}");
     let (recover, converge) = (swarm.recover_within.as_millis(), swarm.converge_within.as_millis());
+    // A change that was dropped waits for the sweep under way, and then for its own. A window is the most allowed.
+    let sweeps = if kinds.contains(&FaultKind::SmallTables) { 2 } else { 1 };
+    let converge = (sweeps * converge).min(limits[0].seconds * 1_000).max(converge);
     let faults = faults::draw(swarm.safety, seed, &regions, nodes, kinds);
     format!(
         "name = {name:?}\nseed = {seed}\nduration = \"{duration}ms\"\nrecover_within = \"{recover}ms\"\nconverge_within = \"{converge}ms\"\n\

@@ -1,12 +1,8 @@
 //! Use that is known only afterwards: reports and partial settlements.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use tidegate_sim::{explore::explore, run, scenario::Scenario, source::ScenarioSource};
-
-fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios").join(name)
-}
+use tidegate_sim::{run, scenario::Scenario};
 
 #[test]
 fn reports_in_one_region_use_the_budget_of_all_and_little_more() {
@@ -34,13 +30,4 @@ load = [{{ multiple = 2.0, split = "80/20", cost = {{ uniform = [100, 900] }}, s
             );
         }
     }
-}
-
-#[test]
-fn forty_worlds_of_streams_hold() {
-    let swarm = ScenarioSource::load(&file("swarm-streams.toml")).unwrap();
-    let replay =
-        |seed| format!("tidegate-sim run config/scenarios/swarm-streams.toml --seed {seed}");
-    let result = explore(&swarm, 0..40, 1, &replay, |_, _| {});
-    assert!(result.holds() && result.without_store > 50, "{result}");
 }

@@ -158,6 +158,15 @@ fn a_scenario_is_explored_too() {
 }
 
 #[test]
+fn a_rare_state_that_never_occurs_is_a_failure_on_request() {
+    let path = scenario("calm", QUICK).display().to_string();
+    let output = simulate(&["explore", &path, "--seeds", "0..1", "--require-rare-states"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stdout).contains("| checks that waited | 0 | 0 |"));
+    assert!(text(&output.stderr).contains("no seed had checks that waited"));
+}
+
+#[test]
 fn mistakes_are_exit_two_and_reported_on_stderr() {
     let bad = scenario("mistakes", &QUICK.replace("windows = 3", "windows = 0"));
     let bad = bad.display().to_string();

@@ -208,6 +208,7 @@ fn every_shipped_scenario_is_good() {
         "rights-many.toml",
         "rights.toml",
         "store-faults.toml",
+        "swarm-large.toml",
         "swarm-meters.toml",
         "swarm-streams.toml",
         "swarm.toml",

@@ -59,6 +59,7 @@ function operations.find_notes(count, cursor, wanted, text)
     end
     cursor, left = found[1], left - #fields / 2
     if cursor == '0' then finished = finished + 1 end
+    if not fields[1] then finished = finished + count_missing(2 + finished, 1 + count) end
   end
   return {finished, cursor, notes}
 end

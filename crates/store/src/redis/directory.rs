@@ -80,7 +80,7 @@ impl RedisStore {
         let (mut rest, mut within, mut width, mut records) = (&*parts, 0, PARTS_MAX, Vec::new());
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
-            let read = Box::pin(self.read_parts(bucket, some, within)).await?;
+            let read = Box::pin(self.read_parts(bucket, some, within, false)).await?;
             records.extend(read.records.into_iter().map(|(key, record)| (key.caller, record)));
             rest = &rest[read.finished.min(some.len())..];
             (within, width) = (read.within, next_width(read.finished));

@@ -70,7 +70,7 @@ impl RedisStore {
         let Some(last) = parts.last() else { return Ok(RecordPage::default()) };
         let within = if parts[0] == first { cursor % (1 << WITHIN_BITS) } else { 0 };
         let PartRecords { records, finished, within } =
-            self.read_parts(bucket, &parts, within).await?;
+            self.read_parts(bucket, &parts, within, true).await?;
         let next = match parts.get(finished) {
             Some(_) if within >= 1 << WITHIN_BITS => return Err(unreadable()),
             Some(part) => Some(part.0 << WITHIN_BITS | within),
@@ -82,13 +82,16 @@ impl RedisStore {
     }
 
     /// Reads about a page of the records in some hashes of a bucket, in the first from the cursor `within` on.
+    ///
+    /// If the hashes `are_listed`, those that are missing leave the bucket's list.
     pub(super) async fn read_parts(
         &self,
         bucket: CallerBucket,
         parts: &[PartNumber],
         within: u64,
+        are_listed: bool,
     ) -> Result<PartRecords, StoreError> {
-        let arguments = ("read_parts", parts.len(), within, RecordPage::KEYS);
+        let arguments = ("read_parts", parts.len(), within, RecordPage::KEYS, are_listed);
         let reply: Vec<Value> =
             self.upkeep(bucket, &self.keys_of(bucket, parts), arguments).await?;
         let [Value::Int(finished), within, found @ ..] = &*reply else { return Err(unreadable()) };

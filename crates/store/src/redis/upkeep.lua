@@ -53,7 +53,8 @@ end
 
 -- Reads the hashes from KEYS[3] on, the first from `cursor` on, until it has seen `wanted` records. Returns {how many
 -- hashes it has finished, the cursor in the next one, and for each live record: its hash from 0 on, caller and bytes}.
-function operations.read_parts(count, cursor, wanted)
+-- `are_listed` is '1' if the hashes are from the list. Missing ones then leave it.
+function operations.read_parts(count, cursor, wanted, are_listed)
   local reply, finished, left = {0, 0}, 0, tonumber(wanted)
   while finished < tonumber(count) and left > 0 do
     local hash = KEYS[3 + finished]
@@ -61,7 +62,9 @@ function operations.read_parts(count, cursor, wanted)
     -- A key that holds something else must not stop the sweep.
     if found.err and not string.find(found.err, '^WRONGTYPE') then return found end
     local fields = found[2] or {}
-    if not fields[1] and redis.call('EXISTS', hash) == 0 then redis.pcall('ZREM', KEYS[2], number_of_part(hash)) end
+    if are_listed == '1' and not fields[1] and redis.call('EXISTS', hash) == 0 then
+      redis.pcall('ZREM', KEYS[2], number_of_part(hash))
+    end
     for i = 1, #fields, 2 do
       local value = fields[i + 1]
       local is_live = #fields[i] == CALLER_BYTES and (expiry_of(value) or 0) * 1000000 > now
@@ -75,6 +78,7 @@ function operations.read_parts(count, cursor, wanted)
     end
     cursor, left = found[1] or '0', left - #fields / 2
     if cursor == '0' then finished = finished + 1 end
+    if are_listed ~= '1' and not fields[1] then finished = finished + count_missing(3 + finished, 2 + count) end
   end
   reply[1], reply[2] = finished, cursor
   return reply

@@ -100,6 +100,17 @@ fn a_late_reply_of_the_epoch_before_is_counted() {
 }
 
 #[test]
+fn the_last_change_of_an_epoch_is_sent_although_a_refusal_begins_the_next() {
+    let mut world = World::of(&global(10, "plain", "window = '1h'"), &[EU, US]);
+    world.run(5_000);
+    assert!(world.ask(0, "k", 10));
+    world.wipe(EU);
+    assert!(!world.ask(0, "k", 1));
+    world.run(500);
+    assert_eq!([EU, US].map(|region| world.stored(region, "k")), [10; 2]);
+}
+
+#[test]
 fn healing_commands_are_bounded_and_paced() {
     let names = names(1_000);
     let mut world = alone(&names);

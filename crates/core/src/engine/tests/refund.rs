@@ -85,6 +85,28 @@ fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
 }
 
 #[test]
+fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
+    let timeout = Micros::from_millis(30);
+    let policies = global(100, "plain", "window = '1h'");
+    let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
+    assert!(world.ask(0, "k", 50));
+    let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 10 };
+    let planned = world.nodes[0].plan_caller_refund(
+        &world.policies,
+        &SECRET,
+        world.now,
+        &subject,
+        HOUR,
+        None,
+    );
+    let (command, ticket) = planned.expect("the window is known");
+    world.run(1_000);
+    let result = world.apply(0, &command);
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &result), NoReply);
+    assert_eq!((world.refund(0, 10), world.used(0, "k")), (Charged(0), 40));
+}
+
+#[test]
 fn an_eventual_limit_that_was_used_up_admits_what_is_refunded() {
     let mut world = World::of(&global(1_000, "eventual", "window = '10s'"), &[EU, US]);
     let spend = |world: &mut World, rounds, each| {

@@ -34,8 +34,10 @@ const WHOLE_READ_MAX: Duration = Duration::from_secs(300);
 const SETTINGS: &str =
     "SET LOCAL statement_timeout = '9s'; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 /// The columns after `policy` and `client`. Only a row that exists has the first: its end, in seconds since 1970.
+/// No row may make the query fail, which would hold back all others. `to_char` fails for a date in the far future.
 const COLUMNS: &str = "floor(least(greatest(extract(epoch FROM coalesce(until, 'infinity')), 0), 4294967295))::bigint, \
-    left(tier, 256), left(quantities::text, 8192), to_char(anchor, 'MM-DD')";
+    left(tier, 256), left(quantities::text, 8192), \
+    CASE WHEN anchor BETWEEN '0001-01-01' AND '9999-12-31' THEN to_char(anchor, 'MM-DD') END";
 
 pub(super) struct PostgresSource {
     address: PostgresAddress,

@@ -1,0 +1,46 @@
+//! States that only faults or contention bring about. Runs count them, since a checker proves nothing about code that
+//! never ran.
+
+use serde::Serialize;
+
+/// A state that most runs never reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RareState {
+    /// A sweep has sent a change to a region.
+    Sweep,
+    /// Read repair has sent a record to a region.
+    ReadRepair,
+    /// A change has found no room in an outbox.
+    OutboxOverflow,
+    /// A check has begun to wait for units.
+    Wait,
+    /// A closed limit has refused a check.
+    ClosedLimit,
+}
+
+impl RareState {
+    /// All rare states.
+    pub const ALL: [Self; 5] =
+        [Self::Sweep, Self::ReadRepair, Self::OutboxOverflow, Self::Wait, Self::ClosedLimit];
+
+    /// What is counted, in words.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Sweep => "changes sent by sweeps",
+            Self::ReadRepair => "records sent by read repair",
+            Self::OutboxOverflow => "changes that overflowed an outbox",
+            Self::Wait => "checks that waited",
+            Self::ClosedLimit => "checks refused by a closed limit",
+        }
+    }
+}
+
+/// How often the runs of many seeds reached a rare state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+pub struct Occurrences {
+    /// The sum of all runs.
+    pub times: u64,
+    /// The runs that reached it.
+    pub worlds: u64,
+}

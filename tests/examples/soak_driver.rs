@@ -1,0 +1,93 @@
+//! Lets the Rust client take part in the soak. `tests/soak/drivers/driver.py` describes the protocol.
+//!
+//! `{"call": "leased", "attributes": {…}, "count": 100}` makes that many checks by a client with leases. The answer
+//! counts those that were `admitted` and `unknown`. Its `calls` are the admitted ones that no lease has decided.
+
+use std::{collections::BTreeMap, error::Error, time::Duration};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidegate_client::{
+    Admission, Charge, Client, ClientBuilder, LeaseSettings, OnFailure, Outcome, ReserveOptions,
+};
+use tokio::io::{AsyncBufReadExt as _, BufReader, stdin};
+
+#[derive(Deserialize)]
+#[serde(tag = "call", rename_all = "lowercase")]
+enum Call {
+    Check { cost: u64, key: Option<String> },
+    Reserve { cost: u64, actual: u64 },
+    Leased { count: u64 },
+}
+
+#[derive(Deserialize)]
+struct Request {
+    attributes: BTreeMap<String, String>,
+    #[serde(flatten)]
+    call: Call,
+}
+
+#[tokio::main(flavor = "current_thread")]
+#[expect(clippy::print_stdout, reason = "the soak reads the answers there")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let builder = || {
+        let nodes = std::env::args().skip(1).fold(Client::builder(), ClientBuilder::node);
+        nodes.timeout(Duration::from_secs(2)).on_failure(OnFailure::Closed)
+    };
+    let (client, leasing) =
+        (builder().build()?, builder().lease(LeaseSettings::default()).build()?);
+    let mut lines = BufReader::new(stdin()).lines();
+    while let Some(line) = lines.next_line().await? {
+        let Request { attributes, call } = serde_json::from_str(&line)?;
+        let pairs: Vec<_> = attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let charge = Charge::new(&pairs);
+        let answer = match call {
+            Call::Check { cost, key } => {
+                let charge = key.as_deref().map_or(charge, |key| charge.idempotency_key(key));
+                answer_of(&client.check(charge.cost(cost)).await)
+            }
+            Call::Reserve { cost, actual } => reserve(&client, charge.cost(cost), actual).await,
+            Call::Leased { count } => check_often(&leasing, charge, count).await,
+        };
+        println!("{answer}");
+    }
+    tokio::join!(client.close(), leasing.close());
+    Ok(())
+}
+
+async fn reserve(client: &Client, charge: Charge<'_>, actual: u64) -> Value {
+    let options = ReserveOptions { ttl: Duration::from_secs(3), ..ReserveOptions::default() };
+    let mut answer = match client.reserve(charge, options).await {
+        Ok(mut reservation) => {
+            let answer = answer_of(reservation.admission());
+            reservation.use_cost(actual).await;
+            reservation.settle().await;
+            answer
+        }
+        Err(admission) => answer_of(&admission),
+    };
+    // The client does not show the answers to settlements.
+    answer["settled"] = false.into();
+    answer
+}
+
+async fn check_often(client: &Client, charge: Charge<'_>, count: u64) -> Value {
+    let (mut admitted, mut unknown, mut calls) = (0, 0, 0);
+    for _ in 0..count {
+        let admission = client.check(charge).await;
+        admitted += u64::from(admission.is_allowed());
+        unknown += u64::from(admission.error().is_some());
+        calls += u64::from(admission.outcome() == Outcome::Admitted);
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    json!({ "admitted": admitted, "unknown": unknown, "calls": calls })
+}
+
+fn answer_of(admission: &Admission) -> Value {
+    let Some(check) = admission.answer().map(|answer| &answer.check) else {
+        let outcome = if admission.outcome() == Outcome::Invalid { "invalid" } else { "unknown" };
+        return json!({ "outcome": outcome, "degraded": false, "reason": admission.to_string() });
+    };
+    let outcome = if check.allowed { "admitted" } else { "refused" };
+    json!({ "outcome": outcome, "degraded": check.degraded, "reason": check.reason })
+}

@@ -1,0 +1,130 @@
+"""What an operator does after the faults: wait for the cluster, and read each account's use."""
+
+import itertools
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlencode
+
+from checker import BOOKED, EXPORT, REGIONS, Account
+from clients import attributes
+from cluster import ADMIN, require, wait_until
+from history import Fault, Incident, Reading, kind_of, round_of
+from ledger import Risks
+
+# How long the cluster may take to recover, in seconds.
+RECOVERY = 90
+# How long a region that has lost its store together with a node may try, before the operator opens it.
+PATIENCE = 8
+
+
+def is_closed(node):
+    metrics = node.metrics()
+    return metrics["tidegate_rights_closed"] or metrics["tidegate_rights_suspended"]
+
+
+def troubles(cluster):
+    """Why nodes are not at ease."""
+    found = {}
+    for node in cluster.nodes:
+        try:
+            state = node.readiness()
+            if not state["ready"] or state["store"] != "ok" or set(state["peers"].values()) != {"connected"}:
+                found[node.name] = state
+        except OSError as error:
+            found[node.name] = repr(error)
+    return found
+
+
+def recover(cluster, history, round):
+    """Waits until all nodes are ready and connected, and `strict` limits are open."""
+    require("the stores are whole", lambda: all(store.is_whole() for store in cluster.stores.values()))
+    if not wait_until(lambda: not troubles(cluster), RECOVERY):
+        raise TimeoutError(f"the cluster has not recovered: {troubles(cluster)}")
+    for region in REGIONS:
+        nodes, risks = cluster.nodes_in(region), Risks(history.faults[round], region)
+
+        def is_open(nodes=nodes):
+            return not any(map(is_closed, nodes))
+
+        may_stay_closed = risks.evicts or (risks.ends_node and risks.has_new_epoch)
+        if wait_until(is_open, PATIENCE if may_stay_closed else RECOVERY):
+            continue
+        if not may_stay_closed:
+            history.add(Incident(round, f"{region} stays closed: {[node.readiness()['reasons'] for node in nodes]}"))
+        # The round's accounts get no more requests, so that excuses no excess.
+        history.add(Fault(round, "opened by the operator", [region], begin=time.monotonic(), end=time.monotonic()))
+        require(f"{region} opens", lambda: open_region(nodes[0]) and is_open(), RECOVERY)
+
+
+def open_region(node):
+    return node.call("POST", "/v1/cluster/open", {"region": node.region}, port=ADMIN, timeout=10)[0] == 200
+
+
+class Auditor:
+    def __init__(self, cluster, history, random, convergence):
+        """`convergence` is how long the right sums and the events may take, in seconds."""
+        self.cluster, self.history, self.random, self.convergence = cluster, history, random, convergence
+        # By the `id` of a row in an export. A region can lose the names that only it had.
+        self.accounts = {}
+
+    def audit(self, accounts):
+        """Reads these accounts until the checker finds nothing, or the time is up."""
+        accounts = [name for name in accounts if kind_of(name) in BOOKED]
+        # The exports come first, since reading an account's usage also ends its expired reservations.
+        self.repeat(self.read_exports, accounts, lambda account: list(account.check_readings(["export"])))
+        self.repeat(self.read_usages, accounts, lambda account: [f for f in account.findings() if f.promise != EXPORT])
+
+    def repeat(self, read, accounts, findings_of):
+        deadline = time.monotonic() + self.convergence
+        while accounts and time.monotonic() < deadline:
+            read(accounts)
+            accounts = [name for name in accounts if findings_of(Account(self.history, name))]
+            time.sleep(2 if accounts else 0)
+
+    def read_exports(self, accounts):
+        limits = [limit for kind in {kind_of(name) for name in accounts} for limit in self.history.limits[kind]]
+        # An export mostly waits for other regions. A node runs two at a time.
+        with ThreadPoolExecutor(len(limits)) as pool:
+            list(pool.map(self.read_export, itertools.cycle(self.cluster.nodes), limits, itertools.repeat(accounts)))
+
+    def read_usages(self, accounts):
+        for account in accounts:
+            # A threshold that only the sum of regions reaches is sent at the caller's next check. This one is free.
+            if any(limit.notify for limit in self.history.limits[kind_of(account)]):
+                check = {"attributes": attributes(account), "cost": 0}
+                self.random.choice(self.cluster.nodes).call("POST", "/v1/check", check)
+            self.read_usage(account)
+
+    def read_usage(self, account):
+        for region in REGIONS:
+            node = self.random.choice(self.cluster.nodes_in(region))
+            status, text = node.call("GET", "/v1/usage?" + urlencode(attributes(account)))
+            if status != 200:
+                continue
+            for limit in (limit for policy in json.loads(text)["policies"] for limit in policy["limits"]):
+                if limit["scope"] == "region":
+                    used = {region: limit["used"]}
+                else:
+                    used = {name: each["used"] - each["refunded"] for name, each in limit["regions"].items()}
+                credit = limit.get("credit", 0) if limit["name"] == "small" else None
+                self.history.add(Reading(round_of(account), account, region, limit["name"], used, credit))
+
+    def read_export(self, node, limit, accounts):
+        path = "/v1/export?" + urlencode({"policy": limit.policy, "limit": limit.name})
+        try:
+            status, text = node.call("GET", path, port=ADMIN, timeout=120)
+        except ConnectionError:
+            return  # An export breaks off if a store is slow. The next attempt replaces it.
+        if status != 200:
+            return
+        used = {}
+        for row in map(json.loads, text.splitlines()):
+            if row["show"]:
+                self.accounts[row["id"]] = row["show"]["customer"]
+            account = self.accounts.get(row["id"])
+            if (account and account in used) or row["used"] != sum(row["regions"].values()):
+                self.history.add(Incident(0, f"a row of the export is repeated, or has a wrong sum: {row}"))
+            used[account] = row["regions"]
+        for account in (name for name in accounts if kind_of(name) == limit.kind):
+            self.history.add(Reading(round_of(account), account, "export", limit.name, used.get(account, {})))

@@ -1,0 +1,202 @@
+"""Proves Tidegate's promises from a history alone. It shares no code with Tidegate.
+
+    python3 tests/soak/checker.py HISTORY [ACCOUNT]
+
+That prints the findings. With an account, it prints all that the history has of it.
+"""
+
+import math
+import sys
+from collections import Counter, defaultdict
+from typing import NamedTuple
+
+from history import DONE, FAILED, History, kind_of, round_of
+from ledger import Risks, by_request, left_by_request, possible_credit, possible_use
+
+REGIONS = ("eu", "us", "ap")
+# The region whose store has several servers.
+REDIS_CLUSTER = "ap"
+# The kinds of accounts whose use is read back. Their windows outlast the soak.
+BOOKED = ("plan", "money", "local", "strict")
+# How far the times of two nodes may differ: the default of `cluster.clock_error`.
+CLOCK_ERROR = 0.5
+
+CHARGED_ONCE = "charged once"
+ALL_OR_NONE = "all limits or none"
+REFUNDED_ONCE = "refunded at most once"
+NOTHING_LOST = "no count is lost"
+CREDITED_ONCE = "credited once"
+NEVER_OVER = "strict is never over"
+EXPORT = "the export is within the record"
+EVENTS = "every threshold event is sent"
+NO_INCIDENT = "nothing breaks"
+
+
+class Finding(NamedTuple):
+    """A promise that the history contradicts."""
+
+    promise: str
+    account: str
+    text: str
+
+    def __str__(self):
+        return f"{self.promise}: {self.account}: {self.text}"
+
+
+def check(history):
+    """All findings of a history."""
+    found = [finding for name in list(history.operations) for finding in Account(history, name).findings()]
+    return found + [Finding(NO_INCIDENT, f"round {each.round}", each.text) for each in history.incidents]
+
+
+def describe(numbers):
+    if len(numbers) <= 6:
+        return " or ".join(map(str, sorted(numbers)))
+    return f"one of {len(numbers)} sums from {min(numbers)} to {max(numbers)}"
+
+
+class Account:
+    """All that a history has of one customer."""
+
+    def __init__(self, history, name):
+        self.name = name
+        self.limits = {limit.name: limit for limit in history.limits[kind_of(name)]}
+        self.operations = list(history.operations[name])
+        self.readings = history.readings[name]
+        self.events = history.events[name]
+        self.risks = {region: Risks(history.faults[round_of(name)], region) for region in REGIONS}
+        self.is_booked = kind_of(name) in BOOKED
+        # By region: all that the account may have used.
+        self.possible = {
+            region: possible_use(self.operations_in(region), self.risks[region]) for region in REGIONS if self.is_booked
+        }
+        self.credits = possible_credit(self.operations, self.risks)
+
+    def operations_in(self, region):
+        return [operation for operation in self.operations if operation.region == region]
+
+    def findings(self):
+        checks = [self.check_strict]
+        if self.is_booked:
+            checks += [self.check_repeats, self.check_readings, self.check_all_or_none, self.check_events]
+        return [Finding(promise, self.name, text) for each in checks for promise, text in each()]
+
+    def check_repeats(self):
+        """A repeat of an admitted request gets the first answer."""
+        for calls in by_request(self.operations):
+            repeats = [call for call in calls if call.keyed and call.call in ("check", "reserve")]
+            admitted = min((call.end for call in repeats if call.result == DONE), default=math.inf)
+            for call in repeats:
+                is_refused = call.result == FAILED and call.reason in ("limit", "quota_elsewhere")
+                if is_refused and call.begin > admitted and not self.risks[call.region].may_forget(repeats):
+                    yield CHARGED_ONCE, f"{call.client} refused a repeat of the admitted request {call.request}"
+
+    def check_readings(self, sources=(*REGIONS, "export")):
+        """Each region and the export show a use that the operations explain."""
+        for source in sources:
+            for limit in self.limits.values():
+                if reading := self.readings.get((source, limit.name)):
+                    yield from self.check_reading(reading, limit)
+                else:
+                    yield NO_INCIDENT, f"{source} has not answered for {limit.name}"
+
+    def check_reading(self, reading, limit):
+        is_export = reading.source == "export"
+        for region in REGIONS if is_export or limit.scope == "global" else [reading.source]:
+            used, possible = reading.used.get(region, 0), self.possible[region]
+            if used in possible:
+                continue
+            if is_export:
+                promise = EXPORT
+            elif used > min(possible):
+                promise = CHARGED_ONCE
+            elif any(call.call in ("refund", "settle") for call in self.operations_in(region)):
+                promise = REFUNDED_ONCE
+            else:
+                promise = NOTHING_LOST
+            yield promise, f"{reading.source} shows {used} of {limit.name} in {region}, and not {describe(possible)}"
+        if reading.credit is not None and reading.credit not in self.credits:
+            yield (
+                CREDITED_ONCE,
+                f"{reading.source} shows a credit of {reading.credit}, and not {describe(self.credits)}",
+            )
+
+    def check_all_or_none(self):
+        """All limits have the same use. That holds also for requests whose result is unknown."""
+        for region in (region for region in REGIONS if not self.risks[region].loses_counts):
+            groups = defaultdict(dict)
+            for (source, name), reading in self.readings.items():
+                if source == region:
+                    # A two-phase commit may break off between two servers. One policy's limits are on one server.
+                    group = self.limits[name].policy if region == REDIS_CLUSTER else None
+                    groups[group][name] = reading.used.get(region, 0)
+            for used in groups.values():
+                if len(set(used.values())) > 1:
+                    yield ALL_OR_NONE, f"{region} has charged {used}"
+
+    def check_events(self):
+        """An event arrives for each threshold that was certainly reached, and for none that cannot have been."""
+        least, most = (sum(map(bound, self.possible.values())) for bound in (min, max))
+        for limit in self.limits.values():
+            for threshold in limit.notify:
+                units = limit.quantity * int(threshold.rstrip("%")) / 100
+                if least >= units and threshold not in self.events:
+                    yield EVENTS, f"no event for {threshold}, although {least} of {limit.quantity} are used"
+                if most < units and threshold in self.events:
+                    yield EVENTS, f"an event for {threshold}, although at most {most} of {limit.quantity} are used"
+
+    def check_strict(self):
+        """What clients were allowed to keep fits into each `strict` limit."""
+        # Eviction is the one fault of the soak that lies outside the proof of `strict`.
+        if any(risks.evicts for risks in self.risks.values()):
+            return
+        admitted = [call for call in self.operations if call.result == DONE]
+        for limit in self.limits.values():
+            if limit.consistency != "strict":
+                continue
+            if limit.algorithm != "fixed-window":
+                yield from check_rate(admitted, limit)
+                continue
+            for window, kept in self.kept_by_window().items():
+                if kept > limit.quantity + max(self.credits):
+                    yield NEVER_OVER, f"{kept} of {limit.quantity} were admitted in window {window} of {limit.name}"
+
+    def kept_by_window(self):
+        """The units that clients have certainly received, and never returned. Booked accounts have one window."""
+        kept = Counter()
+        for calls in by_request(self.operations):
+            first = calls[0]
+            if first.call != "credit" and any(call.result == DONE for call in calls):
+                # Use beyond a reservation needs no room.
+                units = min(first.amount, *left_by_request(calls, self.risks[first.region]))
+                kept[None if self.is_booked else first.window] += units
+        return kept
+
+
+def check_rate(admitted, limit):
+    """In any interval, a bucket admits its burst and what its rate adds. A sliding window admits one quantity more."""
+    rate = limit.quantity / int(limit.window.removesuffix("s"))
+    burst = limit.quantity * (2 if limit.algorithm == "sliding-window" else 1)
+    admitted = sorted(admitted, key=lambda call: call.end)
+    for start in (call.begin for call in admitted):
+        units = 0
+        # Only a call that lies within an interval as a whole was certainly decided in it.
+        for call in (call for call in admitted if call.begin >= start):
+            units += call.amount
+            if units > burst + rate * (call.end - start + CLOCK_ERROR):
+                yield NEVER_OVER, f"{units} were admitted within {call.end - start:.1f} s, at {rate:g} a second"
+                return
+
+
+def main(path, account=None):
+    history = History.read(path)
+    if account:
+        entries = sorted(history.operations[account] + history.faults[round_of(account)], key=lambda each: each.begin)
+        print(*entries, *history.readings[account].values(), history.events[account], sep="\n")
+    findings = Account(history, account).findings() if account else check(history)
+    print(*findings or ["no findings"], sep="\n")
+    return bool(findings)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]) if 2 <= len(sys.argv) <= 3 else __doc__)

@@ -1,0 +1,250 @@
+"""The clients of a soak. They write each call into the history, and keep no sums."""
+
+import base64
+import hmac
+import http.server
+import itertools
+import json
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from cluster import ADMIN, GRPC, HTTP, RECEIVER, NotSent
+from history import DONE, FAILED, UNKNOWN, Event, Incident, Operation, kind_of, round_of
+
+DRIVERS = Path(__file__).parent / "drivers"
+# Refusals for these reasons may have been charged: the store's reply was late, or the node could not trust it.
+STORE_REASONS = ("store_unavailable", "store_closed", "overload")
+RESERVATION_MS = 3_000
+PATHS = {"check": "/v1/check", "report": "/v1/report", "reserve": "/v1/reserve", "credit": "/v1/credit"}
+REQUEST_NUMBERS = itertools.count()
+
+
+def attributes(account):
+    return {"kind": kind_of(account), "customer": account, "team": account}
+
+
+def result_of_refusal(reason):
+    return UNKNOWN if reason in STORE_REASONS else FAILED
+
+
+class Client:
+    """Sends one request after the other to the nodes of a region, during one round."""
+
+    def __init__(self, cluster, history, round, region, random):
+        self.cluster, self.history, self.round, self.region, self.random = cluster, history, round, region, random
+        self.begun = time.monotonic()
+
+    def account(self, kind):
+        """An account lives for ten seconds. So it meets a few faults, and its use is still known exactly."""
+        return f"{kind}-{self.round}-{int(time.monotonic() - self.begun) + self.random.randrange(10)}"
+
+    def operation(self, account, call, amount, request=None, client="", **more):
+        request = request or str(next(REQUEST_NUMBERS))
+        return Operation(
+            self.round, account, request, call, amount, self.region, client, begin=time.monotonic(), **more
+        )
+
+    def finish(self, operation):
+        operation.end = time.monotonic()
+        self.history.add(operation)
+
+    def chance(self, share):
+        return self.random.random() < share
+
+
+class HttpClient(Client):
+    def send(self, operation, path, body):
+        """Sends an operation to any node of its region, and records it. Returns the answer if it is done."""
+        node = self.random.choice(self.cluster.nodes_in(operation.region))
+        operation.client, answer = node.name, None
+        key = f"{operation.call}-{operation.request}" if operation.keyed else None
+        try:
+            status, text = node.call("POST", path, body, key, ADMIN if operation.call == "credit" else HTTP)
+        except NotSent:
+            operation.result, operation.reason = FAILED, "not sent"
+        except OSError:
+            operation.reason = "no answer"
+        else:
+            answer = json.loads(text)
+            operation.reason, operation.degraded = answer.get("reason"), answer.get("degraded", False)
+            if status == 200 and operation.call == "refund" and answer["charged"]:
+                # The node says that it has not refunded everything.
+                operation.result = FAILED if answer["charged"] == operation.amount else UNKNOWN
+            elif status == 200:
+                operation.result = DONE
+                operation.window = (answer.get("limits") or [{}])[0].get("label")
+            elif status == 429:
+                operation.result = result_of_refusal(operation.reason)
+            elif status == 404 and operation.call == "settle":
+                operation.result, operation.reason = FAILED, "expired"
+            elif status != 503:
+                self.history.add(Incident(self.round, f"{node.name} has answered {operation} with {status} {text}"))
+        self.finish(operation)
+        return answer if operation.result == DONE else None
+
+    def repeat(self, account, call, amount, path, body, request=None, **more):
+        """Sends a request again while its result is unknown, and at times although it is known."""
+        answer = None
+        for _ in range(4):
+            operation = self.operation(account, call, amount, request, **more)
+            request = operation.request
+            if call == "credit":
+                operation.region = self.random.choice(self.cluster.nodes).region
+            answer = self.send(operation, path, body) or answer
+            if operation.result != UNKNOWN and not self.chance(0.4):
+                break
+        return request, answer
+
+    def use_a_plan(self):
+        """A check as gateways send it, with the default of `on_store_failure`. Some use is reported afterwards."""
+        account, cost = self.account("plan"), self.random.randint(1, 20)
+        call = "report" if self.chance(0.1) else "check"
+        self.send(self.operation(account, call, cost), PATHS[call], {"attributes": attributes(account), "cost": cost})
+
+    def spend_money(self):
+        account = self.account(self.random.choice(["money", "strict", "local"]))
+        calls = [self.check_and_refund, self.reserve_and_settle, self.credit]
+        call = self.random.choices(calls, [10, 10, kind_of(account) != "local"])[0]
+        call(account, self.random.randint(1, 20))
+
+    def check_and_refund(self, account, cost):
+        body = {"attributes": attributes(account), "cost": cost}
+        if self.chance(0.3):
+            self.send(self.operation(account, "check", cost), PATHS["check"], body)
+            return
+        request, answer = self.repeat(account, "check", cost, PATHS["check"], body, keyed=True)
+        if answer and self.chance(0.3):
+            body["label"] = answer["limits"][0]["label"]
+            self.repeat(account, "refund", cost, "/v1/refund", body, request, keyed=True)
+
+    def reserve_and_settle(self, account, cost):
+        on_expiry = self.random.choice(["refund", "charge"])
+        body = {"attributes": attributes(account), "cost": cost, "ttl_ms": RESERVATION_MS, "on_expiry": on_expiry}
+        at_expiry = cost if on_expiry == "charge" else 0
+        request, answer = self.repeat(account, "reserve", cost, PATHS["reserve"], body, keyed=True, at_expiry=at_expiry)
+        if not answer or not answer["reservation"] or self.chance(0.15):
+            return
+        body = {"reservation": answer["reservation"]}
+        if self.chance(0.2):
+            self.repeat(account, "settle", 0, "/v1/refund", body, request)
+        else:
+            actual = self.random.randint(1, cost + 3)
+            self.repeat(account, "settle", actual, "/v1/settle", body | {"actual": actual}, request)
+
+    def credit(self, account, amount):
+        body = {"attributes": attributes(account), "policy": kind_of(account), "limit": "small", "amount": amount}
+        self.repeat(account, "credit", amount, PATHS["credit"], body, keyed=True)
+
+    def press_a_rate(self):
+        """The regions together send about twice what these `strict` limits allow."""
+        account = f"{self.random.choice(['window', 'bucket', 'sliding'])}-{self.round}-0"
+        self.send(self.operation(account, "check", 1), PATHS["check"], {"attributes": attributes(account)})
+
+    def try_other_limits(self):
+        account = f"{self.random.choice(['mixed', 'meters', 'bounded'])}-{self.round}-0"
+        self.reserve_and_settle(account, self.random.randint(1, 3))
+
+
+class Driver:
+    """A process with one of the client libraries. It reads a request a line, and writes an answer a line."""
+
+    def __init__(self, language, cluster, region, programs):
+        commands = {
+            "Rust": [programs.rust_driver],
+            "Go": [programs.go_driver],
+            "JavaScript": ["node", DRIVERS / "driver.mjs"],
+            "Python": [sys.executable, DRIVERS / "driver.py"],
+        }
+        self.language, self.region = language, region
+        urls = [f"http://{node.address}:{HTTP}" for node in cluster.nodes_in(region)]
+        with open(cluster.folder / f"{region}-{language}.log", "a") as log:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
+            self.child = subprocess.Popen([*commands[language], *urls], text=True, bufsize=1, **pipes)
+
+    def call(self, **request):
+        print(json.dumps(request), file=self.child.stdin)
+        return json.loads(self.child.stdout.readline())
+
+
+class LibraryClient(Client):
+    def __init__(self, driver, *more):
+        super().__init__(*more)
+        self.driver = driver
+
+    def send(self, operation, **request):
+        operation.client = self.driver.language
+        answer = self.driver.call(attributes=attributes(operation.account), cost=operation.amount, **request)
+        operation.reason, operation.degraded = answer["reason"], bool(answer["degraded"])
+        results = {"admitted": DONE, "refused": result_of_refusal(operation.reason)}
+        operation.result = results.get(answer["outcome"], UNKNOWN)
+        if answer["outcome"] == "invalid":
+            self.history.add(Incident(self.round, f"a client takes its request for invalid: {operation}"))
+        self.finish(operation)
+        return answer
+
+    def use_the_library(self):
+        kind, cost = self.random.choice(["plan", "money", "strict"]), self.random.randint(1, 20)
+        account = self.account(kind)
+        # An answer over gRPC does not show whether it is degraded, so its policy must fail closed.
+        if kind == "money" and self.driver.language == "JavaScript":
+            address = f"{self.random.choice(self.cluster.nodes_in(self.region)).address}:{GRPC}"
+            self.send(self.operation(account, "check", cost), call="grpc", address=address)
+        elif kind == "plan":
+            self.send(self.operation(account, "check", cost), call="check", key=None)
+        elif self.chance(0.5):
+            request = str(next(REQUEST_NUMBERS))
+            for _ in range(2):
+                self.send(self.operation(account, "check", cost, request, keyed=True), call="check", key=request)
+        else:
+            reservation, actual = self.operation(account, "reserve", cost), self.random.randint(0, cost)
+            answer = self.send(reservation, call="reserve", actual=actual)
+            if reservation.result == DONE:
+                settlement = self.operation(account, "settle", actual, reservation.request, reservation.client)
+                settlement.result = DONE if answer["settled"] else UNKNOWN
+                self.finish(settlement)
+
+    def use_leases(self):
+        """Many checks in a row, most of which the client admits by itself."""
+        operation = self.operation(f"leased-{self.round}-0", "leased", 0, client="Rust")
+        answer = self.driver.call(call="leased", attributes=attributes(operation.account), count=60)
+        operation.amount, operation.result = answer["admitted"], DONE
+        operation.reason = "lease" if answer["calls"] < answer["admitted"] else None
+        self.finish(operation)
+
+
+class Receiver(http.server.ThreadingHTTPServer):
+    """Receives threshold events, and verifies their signatures."""
+
+    def __init__(self, history, secret):
+        super().__init__(("", RECEIVER), EventHandler)
+        self.history, self.secret, self.is_down = history, secret, False
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def handle_error(self, *_):
+        """A node may be killed while it sends."""
+        if not isinstance(sys.exc_info()[1], OSError):
+            self.history.add(Incident(0, f"the receiver of events has failed: {sys.exc_info()[1]!r}"))
+
+
+class EventHandler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        length = int(self.headers["content-length"])
+        body = self.rfile.read(length)
+        if self.server.is_down or len(body) < length:
+            self.send_error(503)
+            return
+        signed = f"{self.headers['webhook-id']}.{self.headers['webhook-timestamp']}.".encode() + body
+        signature = base64.b64encode(hmac.digest(self.server.secret, signed, "sha256")).decode()
+        if self.headers["webhook-signature"] != f"v1,{signature}":
+            raise ValueError(f"a wrong signature on {body}")
+        data = json.loads(body)["data"]
+        account = data["show"]["customer"]
+        self.server.history.add(Event(round_of(account), account, data["threshold"]))
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass

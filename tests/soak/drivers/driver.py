@@ -1,0 +1,58 @@
+"""Lets the Python client take part in the soak.
+
+The arguments of a driver are the URLs of one region. It answers each line of JSON on its input with one line.
+
+    {"call": "check", "attributes": {…}, "cost": 3, "key": "an idempotency key, or null"}
+    {"call": "reserve", "attributes": {…}, "cost": 3, "actual": 1}
+
+An answer has `outcome`, `degraded` and `reason`. The outcome is `admitted`, `refused` (any 429), `invalid`, or
+`unknown` if no node has decided. `settled` is true only if the driver has seen that the store took the settlement.
+"""
+
+import json
+import sys
+
+from tidegate import Client, NotAllowedError
+
+client = Client(sys.argv[1:], timeout=2, on_failure="closed")
+settlements = []
+
+
+def call_and_record(request, *others, call=client._region.call):
+    """Records the answers to settlements, which the client does not show."""
+    response = yield from call(request, *others)
+    if request.path == "/v1/settle" and response.status == 200:
+        settlements.append(response.json())
+    return response
+
+
+client._region.call = call_and_record
+
+
+def answer_of(decision):
+    if answer := decision.answer:
+        outcome = "admitted" if answer["allowed"] else "refused"
+        return {"outcome": outcome, "degraded": answer["degraded"], "reason": answer["reason"]}
+    outcome = "invalid" if decision.outcome == "invalid" else "unknown"
+    return {"outcome": outcome, "degraded": False, "reason": decision.error}
+
+
+def check(attributes, cost, key=None):
+    return answer_of(client.check(attributes, cost, idempotency_key=key))
+
+
+def reserve(attributes, cost, actual):
+    try:
+        with client.reserve(attributes, cost, ttl=3) as reservation:
+            reservation.use(cost=actual)
+            settlements.clear()  # Only the final one counts.
+    except NotAllowedError as error:
+        return answer_of(error.decision) | {"settled": False}
+    return answer_of(reservation.decision) | {"settled": any(not one["degraded"] for one in settlements)}
+
+
+for line in sys.stdin:
+    request = json.loads(line)
+    call = {"check": check, "reserve": reserve}[request.pop("call")]
+    print(json.dumps(call(**request)), flush=True)
+client.close()

@@ -1,0 +1,153 @@
+"""The record of a soak: all that its clients and operators did and saw. The checker reads nothing else.
+
+Times are seconds of one monotonic clock. The file has one JSON object a line.
+"""
+
+import dataclasses
+import json
+import threading
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+# The results of an operation. A failed one has had no effect. An unknown one may take effect, also after its end.
+DONE, FAILED, UNKNOWN = "done", "failed", "unknown"
+# The effects of faults that the documents allow to lose something.
+ENDS_NODE, RESTARTS_STORE, LOSES_STORE, EVICTS = "ends a node", "restarts the store", "loses the store", "evicts"
+
+
+@dataclass(slots=True)
+class Limit:
+    """A limit that applies to all accounts of a kind."""
+
+    kind: str
+    policy: str
+    name: str
+    quantity: int
+    window: str
+    algorithm: str = "fixed-window"
+    scope: str = "global"
+    consistency: str = "eventual"
+    notify: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Operation:
+    """One call. Repeats of a request, and the calls that settle or refund it, have the same `request`."""
+
+    round: int
+    account: str
+    request: str
+    # check, leased, report, reserve, settle, refund or credit. A cancellation is a settlement of 0.
+    call: str
+    amount: int
+    region: str
+    # The node, or the client library that chose one.
+    client: str
+    keyed: bool = False
+    # What stays charged if a reservation expires.
+    at_expiry: int = 0
+    begin: float = 0
+    end: float = 0
+    result: str = UNKNOWN
+    reason: str | None = None
+    # Whether the node has answered without its store.
+    degraded: bool = False
+    # The number of the window that the answer names.
+    window: int | None = None
+
+
+@dataclass(slots=True)
+class Fault:
+    """One fault, from its injection until it was undone."""
+
+    round: int
+    name: str
+    regions: list[str]
+    effect: str | None = None
+    detail: str = ""
+    begin: float = 0
+    end: float = 0
+
+
+@dataclass(slots=True)
+class Reading:
+    """An account's use of a limit, after the faults of its round. A later reading of the same source replaces it."""
+
+    round: int
+    account: str
+    # `export`, or the region that has answered `/v1/usage`.
+    source: str
+    limit: str
+    # By region: the units that were charged and not refunded.
+    used: dict[str, int]
+    credit: int | None = None
+
+
+@dataclass(slots=True)
+class Event:
+    """A threshold event that the receiver has accepted."""
+
+    round: int
+    account: str
+    threshold: str
+
+
+@dataclass(slots=True)
+class Incident:
+    """What must never happen, whatever the sums: a panic, an undocumented answer, a cluster that does not recover."""
+
+    round: int
+    text: str
+
+
+TYPES = {entry.__name__: entry for entry in (Limit, Operation, Fault, Reading, Event, Incident)}
+
+
+def kind_of(account):
+    """The kind of an account, whose name is `KIND-ROUND-NUMBER`."""
+    return account.split("-")[0]
+
+
+def round_of(account):
+    return int(account.split("-")[1])
+
+
+class History:
+    """The entries, by what the checker looks up. Threads may add to it at the same time."""
+
+    def __init__(self, file=None):
+        self.limits = defaultdict(list)  # by kind
+        self.operations = defaultdict(list)  # by account
+        self.faults = defaultdict(list)  # by round
+        self.readings = defaultdict(dict)  # by account, and then by source and limit
+        self.events = defaultdict(set)  # by account
+        self.incidents = []
+        self._file = file
+        self._lock = threading.Lock()
+
+    @classmethod
+    def read(cls, path):
+        history = cls()
+        with open(path) as lines:
+            for fields in map(json.loads, lines):
+                history.add(TYPES[fields.pop("type")](**fields))
+        return history
+
+    def add(self, entry):
+        with self._lock:
+            match entry:
+                case Limit():
+                    self.limits[entry.kind].append(entry)
+                case Operation():
+                    self.operations[entry.account].append(entry)
+                case Fault():
+                    self.faults[entry.round].append(entry)
+                case Reading():
+                    self.readings[entry.account][entry.source, entry.limit] = entry
+                case Event():
+                    self.events[entry.account].add(entry.threshold)
+                case Incident():
+                    self.incidents.append(entry)
+            if self._file:
+                values = {each.name: getattr(entry, each.name) for each in dataclasses.fields(entry)}
+                self._file.write(json.dumps({"type": type(entry).__name__, **values}) + "\n")

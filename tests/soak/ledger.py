@@ -1,0 +1,105 @@
+"""What an account may have used in one region, by the answers that its clients have received.
+
+Each request leaves one of a few amounts charged. An account may have any sum of one amount for each request.
+Every amount beyond the obvious one is an exception that docs/how-it-works/proofs.md lists.
+"""
+
+import math
+from collections import defaultdict
+
+from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESTARTS_STORE, UNKNOWN
+
+
+class Risks:
+    """What the faults of a round may have cost one region."""
+
+    def __init__(self, faults, region):
+        faults = [fault for fault in faults if region in fault.regions]
+        self.losses = [fault for fault in faults if fault.effect in (LOSES_STORE, EVICTS)]
+        self.ends_node = any(fault.effect == ENDS_NODE for fault in faults)
+        self.evicts = any(fault.effect == EVICTS for fault in faults)
+        self.has_new_epoch = any(fault.effect in (RESTARTS_STORE, LOSES_STORE) for fault in faults)
+        # Nodes write back what a store has lost, so counts are gone only if a node is gone too.
+        self.loses_counts = self.evicts or (self.ends_node and bool(self.losses))
+
+    def may_forget(self, calls):
+        """Whether the store may have lost its data between the first and the last of these calls."""
+        begin = min(call.begin for call in calls)
+        end = max(math.inf if call.result == UNKNOWN or call.degraded else call.end for call in calls)
+        return any(begin < loss.end and loss.begin < end for loss in self.losses)
+
+
+def sums(choices):
+    """All sums of one number from each of these sets."""
+    totals = {0}
+    for numbers in choices:
+        totals = {total + number for total in totals for number in numbers}
+    return totals
+
+
+def by_request(operations):
+    """The calls of each request, in the order in which they began."""
+    requests = defaultdict(list)
+    for operation in sorted(operations, key=lambda operation: operation.begin):
+        requests[operation.request].append(operation)
+    return list(requests.values())
+
+
+def times_counted(repeats, risks):
+    """How often a request may have been counted, after these repeats under one idempotency key."""
+    repeats = [call for call in repeats if call.result != FAILED]
+    if not repeats:
+        return {0}
+    times = {1} if any(call.result == DONE for call in repeats) else {0, 1}
+    if risks.may_forget(repeats):
+        # The store has lost the key.
+        times |= set(range(1, len(repeats) + 1))
+    if any(call.degraded and call.result == DONE for call in repeats):
+        # The node writes it later, unless it ends first. The call that timed out may have counted too.
+        times |= {0, 2} if risks.ends_node else {2}
+    return times
+
+
+def left_by_reservation(repeats, settlements, risks):
+    """What one reservation may leave charged in the end."""
+    reservation = repeats[0]
+    settlements = [call for call in settlements if call.result != FAILED]
+    amounts = {call.amount for call in settlements}
+    is_settled = any(call.result == DONE and not call.degraded for call in settlements)
+    if not is_settled:
+        amounts.add(reservation.at_expiry)
+    # A reservation stays charged if the store loses it, or may have lost its settlement.
+    if risks.may_forget(repeats + settlements) or (risks.has_new_epoch and not is_settled):
+        amounts.add(reservation.amount)
+    return amounts
+
+
+def left_by_request(calls, risks):
+    """What one request may leave charged in the end, after all its repeats, settlements and refunds."""
+    first = calls[0]
+    repeats, settlements, refunds = (
+        [call for call in calls if call.call == name] for name in (first.call, "settle", "refund")
+    )
+    each = left_by_reservation(repeats, settlements, risks) if first.call == "reserve" else {first.amount}
+    charged = set().union(*(sums([each] * times) for times in times_counted(repeats, risks)))
+    return sums([charged, {-first.amount * times for times in times_counted(refunds, risks)}])
+
+
+def possible_use(operations, risks):
+    """All that these operations of one region may leave charged."""
+    charges = [calls for calls in by_request(operations) if calls[0].call != "credit"]
+    if risks.loses_counts:
+        # Any charge or refund may be gone. But no request can have charged more than all its calls.
+        return set(range(1 + sum(call.amount * (1 + call.degraded) for calls in charges for call in calls)))
+    return {max(0, total) for total in sums(left_by_request(calls, risks) for calls in charges)}
+
+
+def possible_credit(operations, risks_by_region):
+    """All that the credits among these operations may add up to. Repeats count once, in all regions."""
+
+    def amounts(repeats):
+        repeats = [call for call in repeats if call.result != FAILED]
+        is_certain = any(call.result == DONE and not risks_by_region[call.region].loses_counts for call in repeats)
+        return {call.amount for call in repeats} | (set() if is_certain else {0})
+
+    return sums(amounts(calls) for calls in by_request(operations) if calls[0].call == "credit")

@@ -1,0 +1,206 @@
+"""Runs a cluster under load and faults, and lets the checker judge the history. `scripts/soak` starts it.
+
+A soak has rounds. In each, clients use new accounts while faults strike. Then the cluster recovers, and the accounts are
+read back. At the end, those of all rounds are read again, since later faults must not have changed them.
+"""
+
+import argparse
+import itertools
+import random
+import sys
+import threading
+import time
+import tomllib
+import traceback
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from audit import Auditor, recover
+from checker import BOOKED, REGIONS, Account, check
+from clients import Driver, HttpClient, LibraryClient, Receiver
+from cluster import Cluster
+from faults import DECKS, Injection, Postponed
+from history import DONE, FAILED, UNKNOWN, History, Incident, Limit, kind_of, round_of
+from network import Network
+from watch import RARE_STATES, Watch
+
+POLICIES = (Path(__file__).parent / "policies.toml").read_text()
+LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
+# For how long faults begin in a round, in seconds.
+ROUND = 15
+# A soak of this many seconds must reach every rare state, and show memory that levels off.
+LONG = 600
+
+
+class Soak:
+    def __init__(self, arguments, history):
+        self.arguments, self.history = arguments, history
+        self.random = random.Random(arguments.seed)
+        for policy in tomllib.loads(POLICIES)["policy"]:
+            for limit in policy["limit"]:
+                known = {name: value for name, value in limit.items() if name in Limit.__slots__}
+                history.add(Limit(policy["match"]["kind"], policy["name"], **known))
+        network = Network(arguments.folder)
+        self.cluster = Cluster(arguments.tidegate, arguments.folder, network, POLICIES, arguments.store_timeout)
+        self.receiver = Receiver(history, self.cluster.event_secret)
+        self.drivers = [Driver(each, self.cluster, region, arguments) for each in LANGUAGES for region in REGIONS]
+        self.lessees = [Driver("Rust", self.cluster, region, arguments) for region in REGIONS]
+        self.watch = Watch(self.cluster)
+        self.auditor = Auditor(self.cluster, history, self.fork(), arguments.convergence)
+        # By deck: the faults that are still to come. So each fault occurs before any is repeated.
+        self.cards = {deck: [] for deck in DECKS}
+        self.round = 0
+
+    def fork(self):
+        """Random numbers for one thread."""
+        return random.Random(self.random.getrandbits(64))
+
+    def run(self):
+        recover(self.cluster, self.history, 0)
+        begun = time.monotonic()
+        for self.round in itertools.count(1):
+            if time.monotonic() - begun > self.arguments.seconds / 4:
+                self.watch.spared = self.cluster.nodes[self.arguments.seed % len(self.cluster.nodes)]
+            self.play_round()
+            if time.monotonic() - begun > self.arguments.seconds:
+                break
+        # A regional limit has no copy that would outlast later losses of its store.
+        self.auditor.audit([name for name in self.history.operations if kind_of(name) != "local"])
+
+    def play_round(self):
+        decks = [deck for deck in DECKS if self.random.random() < 0.7]
+        stop = threading.Event()
+        with ThreadPoolExecutor(100) as pool:
+            load = [pool.submit(repeat, action, pause, stop) for action, pause in self.clients()]
+            try:
+                for faults in [pool.submit(self.play, deck, self.fork()) for deck in decks]:
+                    faults.result()
+                time.sleep(3 if decks else ROUND)
+            finally:
+                stop.set()
+        for client in load:
+            client.result()
+        ended = time.monotonic()
+        for node in self.cluster.nodes:
+            if node.child.poll() is not None:
+                self.history.add(Incident(self.round, f"{node.name} has exited with {node.end()}"))
+                node.start()
+        recover(self.cluster, self.history, self.round)
+        recovered = time.monotonic()
+        accounts = [name for name in self.history.operations if round_of(name) == self.round]
+        self.auditor.audit(accounts)
+        faults = ", ".join(fault.name for fault in self.history.faults[self.round]) or "no faults"
+        times = f"recovered in {recovered - ended:.0f} s, read in {time.monotonic() - recovered:.0f} s"
+        findings = [finding for name in accounts for finding in Account(self.history, name).findings()]
+        print(f"round {self.round}: {faults}; {times}", *findings[:10], sep="\n  ", file=sys.stderr, flush=True)
+
+    def clients(self):
+        """What each client does again and again, and its pause in seconds."""
+        common = (self.cluster, self.history, self.round)
+        for region in REGIONS:
+            yield HttpClient(*common, region, self.fork()).use_a_plan, 0.15
+            yield HttpClient(*common, region, self.fork()).press_a_rate, 0.05
+            yield HttpClient(*common, region, self.fork()).try_other_limits, 0.3
+            for _ in range(3):
+                yield HttpClient(*common, region, self.fork()).spend_money, 0.15
+        for driver in self.drivers:
+            yield LibraryClient(driver, *common, driver.region, self.fork()).use_the_library, 0.25
+        for driver in self.lessees:
+            yield LibraryClient(driver, *common, driver.region, self.fork()).use_leases, 0.2
+
+    def play(self, deck, random):
+        """Injects faults of a deck, one after the other, for a round."""
+        cards, end = self.cards[deck], time.monotonic() + ROUND
+        names = [name for name in DECKS[deck] if not self.arguments.faults or name in self.arguments.faults]
+        while True:
+            time.sleep(random.uniform(0.5, 3))
+            if not names or time.monotonic() > end:
+                return
+            cards += [] if cards else random.sample(names, len(names))
+            try:
+                Injection(self.cluster, self.history, self.receiver, self.round, random, self.watch.spared).inject(
+                    cards[-1]
+                )
+            except Postponed:
+                return
+            cards.pop()
+
+    def rare_states(self):
+        reasons = Counter(call.reason for calls in self.history.operations.values() for call in calls)
+        return {name: self.watch.count(metric) for name, metric in RARE_STATES.items()} | {
+            "refusals by a closed limit": reasons["store_closed"],
+            "runs of checks under a lease": reasons["lease"],
+            "threshold events": sum(map(len, self.history.events.values())),
+        }
+
+    def close(self):
+        """Adds what only the whole run can show to the history."""
+        self.watch.sample()
+        texts = list(self.watch.incidents())
+        if self.arguments.seconds >= LONG and not self.arguments.faults:
+            texts += self.watch.leaks()
+            texts += [f"there were no {name}" for name, count in self.rare_states().items() if not count]
+        for text in texts:
+            self.history.add(Incident(self.round, text))
+
+
+def repeat(action, pause, stop):
+    while not stop.wait(pause):
+        action()
+
+
+def report(soak, findings):
+    history = soak.history
+    calls = Counter((call.call, call.result) for calls in history.operations.values() for call in calls)
+    print(f"seed {soak.arguments.seed}, {soak.round} rounds, {calls.total():,} operations")
+    print(f"\n{'':<40}{DONE:>10}{FAILED:>10}{UNKNOWN:>10}")
+    for name in sorted({name for name, _ in calls}):
+        print(f"{name:<40}" + "".join(f"{calls[name, result]:>10,}" for result in (DONE, FAILED, UNKNOWN)))
+    accounts = [Account(history, name) for name in history.operations if kind_of(name) in BOOKED]
+    possible = [len(sums) for account in accounts for sums in account.possible.values()]
+    print(f"\n{len(accounts):,} accounts were read back.", end=" ")
+    print(f"Of their {len(possible):,} sums by region, the record allows exactly one value for {possible.count(1):,}.")
+    faults = Counter(fault.name for faults in history.faults.values() for fault in faults)
+    for title, counts in (("faults", dict(sorted(faults.items()))), ("rare states", soak.rare_states())):
+        print(f"\n{title}", *(f"{name:<40}{count:>10,}" for name, count in counts.items()), sep="\n")
+    if memory := soak.watch.memory():
+        print(f"\n{soak.watch.spared.name} after its last start, by thirds")
+        for name, medians in memory.items():
+            print(f"{name:<40}" + "".join(f"{median:>10.1f}" for median in medians))
+    print(f"\n{len(findings)} findings")
+    for promise, group in itertools.groupby(sorted(findings), key=lambda finding: finding.promise):
+        group = list(group)
+        print(f"{promise}: {len(group)}", *(f"{each.account}: {each.text}" for each in group[:5]), sep="\n  ")
+    print(f"\nThe history and the logs are in {soak.arguments.folder}.")
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="scripts/soak", description=__doc__)
+    parser.add_argument("seconds", type=int, nargs="?", default=LONG, help="for how long rounds begin")
+    parser.add_argument("seed", type=int, nargs="?", default=random.randrange(1_000_000), help="chooses the faults")
+    every_fault = [*itertools.chain(*DECKS.values()), "none"]
+    parser.add_argument("--faults", nargs="+", choices=every_fault, metavar="FAULT", help=f"only some of {every_fault}")
+    parser.add_argument(
+        "--store-timeout", type=int, metavar="MS", help="for a debug build, which the default is too short for"
+    )
+    parser.add_argument("--convergence", type=int, default=90, metavar="SECONDS", help="how long the sums may be wrong")
+    parser.add_argument("--tidegate", type=Path, required=True, help="the node's program")
+    for name in ("--rust-driver", "--go-driver", "--folder"):
+        parser.add_argument(name, type=Path, required=True, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    with open(arguments.folder / "history.jsonl", "w", buffering=1) as file:
+        soak = Soak(arguments, History(file))
+        try:
+            soak.run()
+        except Exception as error:
+            traceback.print_exc()
+            soak.history.add(Incident(soak.round, f"the soak has ended early: {error}"))
+        soak.close()
+        findings = check(soak.history)
+        report(soak, findings)
+    return bool(findings)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,114 @@
+"""The checker finds each broken promise in a small history, and accepts what the documents allow.
+
+`scripts/mutations` tests it against broken nodes too.
+"""
+
+import itertools
+import unittest
+
+import checker
+from history import DONE, ENDS_NODE, FAILED, LOSES_STORE, UNKNOWN, Event, Fault, History, Limit, Operation, Reading
+
+
+class Story:
+    """A history of one account in `eu`. Each step takes a second."""
+
+    def __init__(self, kind="money", **small):
+        self.history, self.account, self.clock = History(), f"{kind}-1-0", itertools.count()
+        self.history.add(Limit(kind, kind, "small", **{"quantity": 10, "window": "400d", **small}))
+        if kind in checker.BOOKED:
+            self.history.add(Limit(kind, kind, "large", 1_000, "400d"))
+
+    def call(self, call, request, amount, result=DONE, **more):
+        now = next(self.clock)
+        operation = Operation(1, self.account, request, call, amount, "eu", "eu-0", True, 0, now, now + 0.1, result)
+        for name, value in more.items():
+            setattr(operation, name, value)
+        self.history.add(operation)
+        return self
+
+    def fault(self, effect):
+        now = next(self.clock)
+        self.history.add(Fault(1, "", ["eu"], effect, begin=now, end=now + 0.5))
+        return self
+
+    def broken(self, used=0, large=None, exported=None, credit=0):
+        """The promises that are broken if the regions show this use."""
+        for source, limit in itertools.product((*checker.REGIONS, "export"), ("small", "large")):
+            other = exported if source == "export" else large if limit == "large" else None
+            shown = {"eu": used if other is None else other}
+            self.history.add(Reading(1, self.account, source, limit, shown, credit if source == "eu" else None))
+        return {finding.promise for finding in checker.check(self.history)}
+
+    def allowed(self):
+        """Each use that breaks no promise."""
+        return [used for used in range(40) if not self.broken(used)]
+
+
+class CheckerTest(unittest.TestCase):
+    def test_done_counts_failed_does_not_and_unknown_may(self):
+        story = Story().call("check", "a", 1).call("check", "b", 2, FAILED).call("check", "c", 4, UNKNOWN)
+        self.assertEqual(story.allowed(), [1, 5])
+        self.assertIn(checker.NOTHING_LOST, story.broken(0))
+
+    def test_repeats_are_charged_once_unless_the_store_was_lost_between_them(self):
+        story = Story().call("check", "a", 3, UNKNOWN).call("check", "a", 3).call("check", "a", 3)
+        self.assertEqual(story.allowed(), [3])
+        self.assertIn(checker.CHARGED_ONCE, story.broken(6))
+        self.assertEqual(Story().call("check", "a", 3).fault(LOSES_STORE).call("check", "a", 3).allowed(), [3, 6])
+        self.assertEqual(Story().call("check", "a", 3).call("check", "a", 3).fault(LOSES_STORE).allowed(), [3])
+
+    def test_a_repeat_of_an_admitted_request_is_not_refused(self):
+        story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")
+        self.assertEqual(story.broken(3), {checker.CHARGED_ONCE})
+
+    def test_counts_are_lost_only_with_a_store_and_a_node(self):
+        self.assertEqual(Story().call("check", "a", 2).fault(ENDS_NODE).allowed(), [2])
+        self.assertEqual(Story().call("check", "a", 2).fault(ENDS_NODE).fault(LOSES_STORE).allowed(), [0, 1, 2])
+
+    def test_an_unknown_check_charges_all_limits_or_none(self):
+        story = Story().call("check", "a", 3, UNKNOWN)
+        self.assertEqual(story.broken(0, large=3), {checker.ALL_OR_NONE})
+
+    def test_a_refund_counts_at_most_once(self):
+        story = Story().call("check", "a", 3).call("check", "b", 5).call("refund", "a", 3).call("refund", "a", 3)
+        self.assertEqual(story.allowed(), [5])
+        self.assertIn(checker.REFUNDED_ONCE, story.broken(2))
+
+    def test_a_reservation_ends_with_its_settlement_or_its_expiry(self):
+        self.assertEqual(Story().call("reserve", "a", 9).call("settle", "a", 4).call("settle", "a", 4).allowed(), [4])
+        self.assertEqual(Story().call("reserve", "a", 9).call("settle", "a", 4, UNKNOWN).allowed(), [0, 4])
+        self.assertEqual(Story().call("reserve", "a", 9, at_expiry=9).allowed(), [9])
+
+    def test_a_credit_counts_once_and_raises_a_strict_limit(self):
+        story = Story("strict", consistency="strict").call("check", "a", 6).call("check", "b", 6)
+        self.assertEqual(story.broken(12), {checker.NEVER_OVER})
+        story.call("credit", "c", 2).call("credit", "c", 2, region="us")
+        self.assertEqual(story.broken(12, credit=2), set())
+        self.assertEqual(story.broken(12, credit=4), {checker.CREDITED_ONCE})
+
+    def test_each_strict_window_counts_by_itself(self):
+        story = Story("window", consistency="strict").call("check", "a", 6, window=1).call("check", "b", 6, window=2)
+        self.assertEqual(story.broken(), set())
+        self.assertEqual(story.call("check", "c", 5, window=1).broken(), {checker.NEVER_OVER})
+
+    def test_a_strict_bucket_admits_its_burst_and_its_rate(self):
+        story = Story("bucket", consistency="strict", algorithm="token-bucket", window="1s")
+        self.assertEqual(story.call("check", "a", 10).call("check", "b", 10).broken(), set())
+        self.assertEqual(
+            story.call("check", "c", 10).call("check", "d", 10, begin=1, end=1.1).broken(), {checker.NEVER_OVER}
+        )
+
+    def test_the_export_must_fit_too(self):
+        self.assertEqual(Story().call("check", "a", 3).broken(3, exported=4), {checker.EXPORT})
+
+    def test_an_event_is_sent_if_and_only_if_its_threshold_is_reached(self):
+        story = Story("plan", notify=["50%", "100%"]).call("check", "a", 5)
+        self.assertEqual(story.broken(5), {checker.EVENTS})
+        story.history.add(Event(1, story.account, "50%"))
+        self.assertEqual(story.broken(5), set())
+        story.history.add(Event(1, story.account, "100%"))
+        self.assertEqual(story.broken(5), {checker.EVENTS})
+
+    def test_an_account_that_was_not_read_is_a_finding(self):
+        self.assertTrue(checker.check(Story().call("check", "a", 1).history))

@@ -1,0 +1,81 @@
+//! Damages what a node finds when it starts: the keys in its Redis, and its files.
+
+use std::fs;
+
+use tidegate_tests::redis_server::RedisServer;
+
+use super::{World, dice::Dice};
+
+const PREFIX: &str = "tidegate:{0}";
+/// The end of the marker's key. While the marker is damaged, the store decides nothing.
+pub(super) const MARKER: &str = "epoch";
+
+/// Runs a command that may not fit the key's type. Returns the texts of its reply.
+async fn run(redis: &RedisServer, words: &[&[u8]]) -> Vec<Vec<u8>> {
+    redis.command(words).await.unwrap_or_default()
+}
+
+/// Damages a value. In a text, it replaces a number.
+fn damage(dice: &mut Dice, value: Vec<u8>) -> Vec<u8> {
+    let Some(text) = str::from_utf8(&value).ok().filter(|text| text.contains(" |")) else {
+        return dice.damage(value);
+    };
+    let mut words: Vec<_> = text.split(' ').map(String::from).collect();
+    let at = dice.below(words.len());
+    words[at] = dice.wide().to_string();
+    words.join(" ").into()
+}
+
+impl World {
+    /// Damages a part of all keys, and each key with a fixed name but the marker.
+    pub(super) async fn damage_keys(&mut self) {
+        let mut keys: Vec<String> =
+            self.cluster.redis("eu").command(&["KEYS", "*"]).await.expect("it answers");
+        keys.sort();
+        let ends = keys.iter().map(|key| key.strip_prefix(PREFIX).expect("it is in the namespace"));
+        for end in ends.filter(|end| *end != MARKER).chain(["events", "nodes", "secret", "clock"]) {
+            self.damage_key(end).await;
+        }
+    }
+
+    /// Gives a key another type, or damages its content.
+    pub(super) async fn damage_key(&mut self, end: &str) {
+        let (redis, dice) = (self.cluster.redis("eu"), &mut self.dice);
+        let key = format!("{PREFIX}{end}").into_bytes();
+        let text =
+            dice.pick(&["", "-1", "1e400", "nan", "18446744073709551616", "sixteen bytes..."]);
+        let score = dice.pick(&["-inf", "-1e300", "-1", "0.5", "1e19", "inf"]).as_bytes();
+        if dice.one_in(4) {
+            run(redis, &[b"DEL", &key]).await;
+            let command = dice.pick(&["SET", "LPUSH", "HSET"]);
+            let words = [command.as_bytes(), &key, text.as_bytes(), text.as_bytes()];
+            run(redis, &words[..if command == "SET" { 3 } else { 4 }]).await;
+            return self.count("wrong types", 1);
+        }
+        // Only the commands for the key's type have an effect.
+        let fields = run(redis, &[b"HGETALL", &key]).await;
+        for pair in fields.chunks_exact(2) {
+            run(redis, &[b"HSET", &key, &pair[0], &damage(dice, pair[1].clone())]).await;
+        }
+        if let Ok(Some(value)) = redis.command::<Option<Vec<u8>>>(&["GET".as_bytes(), &key]).await {
+            run(redis, &[b"SET", &key, &dice.damage(value)]).await;
+        }
+        for member in run(redis, &[b"ZRANGE", &key, b"0", b"0"]).await {
+            run(redis, &[b"ZADD", &key, score, &member, score, &dice.damage(member.clone())]).await;
+        }
+        run(redis, &[b"ZADD", &key, score, text.as_bytes()]).await;
+        self.count("damaged fields", fields.len() as u64 / 2);
+    }
+
+    /// Removes a key, as the node's error tells an operator to do.
+    pub(super) async fn remove_key(&self, end: &str) {
+        run(self.cluster.redis("eu"), &[b"DEL", format!("{PREFIX}{end}").as_bytes()]).await;
+    }
+
+    /// Damages a file of the cluster.
+    pub(super) fn damage_file(&mut self, name: &str) {
+        let path = self.cluster.site().home().join(name);
+        let bytes = self.dice.damage(fs::read(&path).expect("the file is there"));
+        fs::write(path, bytes).expect("a file can be written");
+    }
+}

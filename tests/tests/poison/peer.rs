@@ -1,0 +1,278 @@
+//! A peer with a certificate that sends well-formed frames and queries with extreme numbers.
+//!
+//! It writes them by hand, as specified in `docs/how-it-works/wire.md`.
+
+use bincode::Encode;
+use quinn::Connection;
+use tidegate_core::{
+    ids::{RegionName, RegionNumber},
+    policy::{Algorithm, Limit, Policy, PolicySet},
+    rights::WEIGHT_MAX,
+    store::COUNT_MAX,
+    time::{CalendarUnit, ClusterTime},
+};
+use tidegate_tests::{
+    SOON,
+    raw_client::{self, RawClient, introduce},
+};
+use tokio::time::timeout;
+
+use super::{World, dice::Dice, requests::attributes, sources};
+
+/// The regions of the cluster, and one that is not in it.
+const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+/// The frames and the queries of one visit.
+const FRAMES: u64 = 60;
+const QUERIES: usize = 15;
+
+fn bytes(value: impl Encode) -> Vec<u8> {
+    bincode::encode_to_vec(value, bincode::config::standard()).expect("a vector takes all bytes")
+}
+
+fn number_of(region: &str) -> u32 {
+    RegionNumber::of(&RegionName::new(region).expect("a name")).0
+}
+
+/// Makes up the messages of a peer.
+struct Forger<'a> {
+    dice: &'a mut Dice,
+    /// The policies in force, and others with the same names.
+    sets: [&'a PolicySet; 2],
+    /// The receiver's cluster time, in µs.
+    now: u64,
+    /// The epoch of the Redis.
+    epoch: u64,
+    /// The region that its changes are for.
+    to: &'a str,
+    /// Whether it also forges the clocks and the regions. Few later changes have an effect then.
+    is_drastic: bool,
+}
+
+impl Forger<'_> {
+    fn time(&mut self) -> u64 {
+        let (any, distance) = (self.dice.wide(), self.dice.pick(&[0, 1_000, 3_000_000_000]));
+        self.dice.pick(&[self.now - distance, self.now + distance, any])
+    }
+
+    fn epoch(&mut self) -> u64 {
+        let any = self.dice.wide();
+        self.dice.pick(&[0, self.epoch, self.epoch + 1, any])
+    }
+
+    fn epoch_tag(&mut self) -> u32 {
+        self.dice.pick(&[0, 0, 1, u32::MAX, (self.epoch % u64::from(u32::MAX)) as u32 + 1])
+    }
+
+    fn region(&mut self) -> u32 {
+        number_of(self.dice.pick(&REGIONS))
+    }
+
+    /// A caller that requests use too, with its policy and one of its limits.
+    fn subject(&mut self) -> ([u8; 16], Policy, Limit) {
+        let set = self.sets[usize::from(self.dice.one_in(5))];
+        let policy = self.dice.pick(&set.policies[1..]);
+        let owned = attributes(self.dice, &policy);
+        let borrowed = owned.each_ref().map(|(name, value)| (*name, &**value));
+        let caller = policy.caller(&raw_client::secret(), &borrowed).to_bytes();
+        (caller, (*policy).clone(), self.dice.pick(&policy.limits))
+    }
+
+    /// A limit with its own or another size, in a window that is mostly the current one.
+    fn limit(&mut self, limit: &Limit) -> Vec<u8> {
+        let (current, any) = (limit.term().id_at(ClusterTime(self.now)).0, self.dice.count());
+        let window_id = self.dice.pick(&[current, current, current, current - 1, current + 1, any]);
+        let sizes = [limit.quantity, limit.capacity()];
+        wire_limit(
+            limit,
+            window_id,
+            sizes.map(|own| if self.dice.one_in(4) { self.dice.count() } else { own }),
+        )
+    }
+
+    fn changes(&mut self) -> Vec<u8> {
+        let (caller, _, limit) = self.subject();
+        let head = bytes((number_of(self.to), self.time(), 0_u8, caller, 1_u8));
+        let [used, given] = [(); 2].map(|()| self.dice.around(limit.capacity()));
+        let (weight, drains) = (self.dice.wide(), self.dice.wide());
+        let change = match self.dice.below(4) {
+            0 => bytes(([2, self.epoch_tag(), 3, 0, 0], used, weight)),
+            1 => bytes(([2, self.epoch_tag(), 4, 0, 0], used, weight, drains)),
+            _ => {
+                let entries: Vec<_> = (0..self.dice.below(5)).map(|_| self.entry(&limit)).collect();
+                let transfers = Vec::from_iter(self.dice.one_in(2).then(|| (self.region(), given)));
+                bytes(([5_u8, 0], self.dice.one_in(2), weight, drains, entries, transfers))
+            }
+        };
+        [head, self.limit(&limit), change].concat()
+    }
+
+    fn entry(&mut self, limit: &Limit) -> (u32, u32, [u64; 7]) {
+        let [used, refunded, refused, given, received, rest] = [(); 6]
+            .map(|()| if self.dice.one_in(3) { 0 } else { self.dice.around(limit.capacity()) });
+        let at = self.time().min(COUNT_MAX);
+        (
+            self.region(),
+            self.epoch_tag(),
+            [used, refunded.min(used), refused, at, given, received, rest],
+        )
+    }
+
+    fn node_report(&mut self) -> Vec<u8> {
+        let links = self.dice.list(3, |dice| {
+            let (name, delay) = (dice.pick(&REGIONS), dice.one_in(2).then(|| dice.wide()));
+            (number_of(name), name, delay, dice.narrow(), dice.one_in(2))
+        });
+        bytes((self.epoch(), self.dice.one_in(8), self.dice.narrow(), self.dice.wide(), links))
+    }
+
+    fn announcement(&mut self) -> Vec<u8> {
+        let config = (self.dice.wide(), self.dice.one_in(2), self.dice.wide(), self.dice.wide());
+        let agreed = self.dice.one_in(2).then(|| self.time());
+        let adopted = self.dice.one_in(2).then(|| (self.dice.wide(), self.time(), agreed));
+        let rest = [self.epoch(), self.epoch(), self.time(), self.epoch(), self.epoch()];
+        bytes((config, self.dice.wide(), adopted, rest))
+    }
+
+    fn regions(&mut self) -> Vec<u8> {
+        let regions = REGIONS.map(|name| {
+            let [now, before] = [(); 2].map(|()| self.dice.pick(&[1, WEIGHT_MAX]));
+            format!(
+                ",{}:{name}:{now}:{before}:{}",
+                number_of(name),
+                self.dice.pick(&["", "", "gone"])
+            )
+        });
+        let known = regions[..=self.dice.below(3)].concat();
+        bytes(format!("{}:{}{known}", self.dice.wide(), self.time()))
+    }
+
+    /// A frame with a section of any kind.
+    fn frame(&mut self) -> Vec<u8> {
+        let (kind, payload) = match self.dice.below(if self.is_drastic { 16 } else { 12 }) {
+            0 => (2, bytes(self.dice.list(4, Dice::wide))),
+            1 => (4, self.node_report()),
+            2 | 3 => {
+                let (caller, _, limit) = self.subject();
+                let [total, unit] = [(); 2].map(|()| self.dice.around(limit.capacity()));
+                let request = bytes((total, unit, self.dice.one_in(2)));
+                (6, [caller.to_vec(), self.limit(&limit), request].concat())
+            }
+            12 | 13 => {
+                let store = self.dice.one_in(2).then(|| (self.time(), self.dice.wide() >> 40));
+                (3, bytes((self.time(), self.dice.one_in(2), store)))
+            }
+            14 => (5, self.announcement()),
+            15 => (7, self.regions()),
+            _ => (1, self.changes()),
+        };
+        let echo = self.dice.one_in(2).then(|| [self.dice.narrow() >> 20, self.dice.narrow()]);
+        frame((self.dice.wide(), self.dice.narrow(), echo), kind, &payload)
+    }
+
+    /// A query of any kind.
+    fn query(&mut self) -> Vec<u8> {
+        let (caller, policy, limit) = self.subject();
+        let (dice, id) = (&mut *self.dice, limit.id.0);
+        let query = match dice.below(if self.is_drastic { 9 } else { 8 }) {
+            0 => bytes((0_u8, id, dice.below(4), dice.narrow())),
+            1 => bytes((1_u8, dice.list(20, |_| id), dice.list(20, |_| caller))),
+            2 if dice.one_in(8) => bytes((2_u8, dice.pick(&sources::USERS), dice.one_in(2))),
+            2 | 3 => {
+                bytes((3_u8, &*policy.name, id, dice.wide(), dice.wide(), dice.narrow() as u8))
+            }
+            4 => vec![dice.pick(&[4, 5])],
+            5 | 6 => bytes((
+                6_u8,
+                dice.list(3, |dice| (caller, dice.wide() >> 53 << 53 | u64::from(id))),
+            )),
+            7 => vec![7],
+            _ => {
+                let weights = dice.list(3, |dice| (dice.pick(&REGIONS), dice.narrow() >> 20));
+                bytes((8_u8, dice.wide(), weights))
+            }
+        };
+        [bytes(self.to), query].concat()
+    }
+}
+
+/// A message with a frame of one section. The header has the frame's number, its stamp and an echo.
+fn frame(header: (u64, u32, Option<[u32; 2]>), kind: u8, payload: &[u8]) -> Vec<u8> {
+    const FRAME: u8 = 1;
+    const VERSION: u8 = 4;
+    bytes((FRAME, VERSION, header, kind, payload))
+}
+
+fn wire_limit(limit: &Limit, window_id: u64, [quantity, burst]: [u64; 2]) -> Vec<u8> {
+    let window = match limit.window.unit() {
+        None => bytes((0_u8, limit.term().usual_length().0)),
+        Some((unit, zone)) => {
+            let index =
+                CalendarUnit::ALL.iter().position(|one| *one == unit).expect("it is a unit");
+            bytes((index + if limit.window.is_anchored() { 3 } else { 1 }, zone.name()))
+        }
+    };
+    let counting: u8 = match limit.algorithm {
+        _ if limit.has_rights() => 3 + u8::from(limit.renews),
+        Algorithm::SlidingWindow => 1,
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => 2,
+        _ => 0,
+    };
+    [bytes(limit.id.0), window, bytes((window_id, quantity, counting, burst))].concat()
+}
+
+async fn send(connection: &Connection, message: &[u8]) {
+    let mut stream = connection.open_uni().await.expect("the peer stays connected");
+    stream.write_all(message).await.expect("the node reads");
+    stream.finish().expect("the stream is open");
+}
+
+impl World {
+    /// Connects to a node as a new peer in `region`, and sends random messages. The node must accept every frame.
+    pub(super) async fn visit(&mut self, name: &str, region: &str, is_drastic: bool) {
+        let (node, site) = (self.cluster.node(name).clone(), self.cluster.site());
+        let peer = site.spec(region, &format!("peer-{}", self.version));
+        let client = RawClient::with_certificate(&site.home().join("ca/ca.pem"), &peer.certificate);
+        let port = node.cluster.rsplit(':').next().and_then(|port| port.parse().ok());
+        let connection = client.connect(port.expect("a port")).await.expect("the node listens");
+        let _hello = introduce(&connection, region, &peer.node).await;
+
+        let clock = &node.usages(&[("probe", "clock")]).await.expect("the store answers")[0];
+        let now = 1_000 * clock["label"].as_u64().expect("a number");
+        let epoch = self.cluster.redis("eu").epochs().await.into_values().next().expect("a marker");
+        let others =
+            PolicySet::parse(&sources::policies(&mut self.dice, 0)).expect("they are valid");
+        // A sibling passes on changes for another region.
+        let to = REGIONS[usize::from((node.region == "us") != (node.region == region))];
+        let mut forger =
+            Forger { dice: &mut self.dice, sets: [&self.set, &others], now, epoch, to, is_drastic };
+        let mut frames: Vec<_> = (1..FRAMES).map(|_| forger.frame()).collect();
+        let queries: Vec<_> = (0..QUERIES).map(|_| forger.query()).collect();
+
+        // An ordinary change shows that the forged names of callers and limits are the real ones.
+        let (probe, attributes) = (&self.set.policies[0], [("probe", &*peer.node)]);
+        let (caller, limit) = (probe.caller(&raw_client::secret(), &attributes), &probe.limits[1]);
+        let head = bytes((number_of(to), now, 0_u8, caller.to_bytes(), 1_u8));
+        let limit = wire_limit(limit, limit.window.id_at(ClusterTime(now)).0, [limit.quantity, 0]);
+        frames
+            .insert(0, frame((1, 0, None), 1, &[head, limit, vec![2, 1, 3, 0, 0, 7, 0]].concat()));
+
+        for frame in frames {
+            send(&connection, &frame).await;
+        }
+        let labels = format!(r#"region="{region}",node="{}",direction="received""#, peer.node);
+        node.metric_reaches(&format!("tidegate_peer_frames_total{{{labels}}}"), FRAMES as f64)
+            .await;
+        for query in queries {
+            let (mut send, mut receive) = connection.open_bi().await.expect("a stream");
+            send.write_all(&query).await.expect("the node reads");
+            send.finish().expect("the stream is open");
+            let response = timeout(SOON, receive.read_to_end(1 << 20)).await;
+            let response = response.expect("the node does not hang").expect("the node responds");
+            self.count("queries", u64::from(response.first() == Some(&0)));
+        }
+        self.count("merged probes", u64::from(node.used(&attributes).await == Ok(7)));
+        // Some reports show only while their sender is connected.
+        self.read_status(&node).await;
+        connection.close(0_u8.into(), b"");
+    }
+}
