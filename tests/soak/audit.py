@@ -47,7 +47,7 @@ def recover(cluster, history, round):
         def is_open(nodes=nodes):
             return not any(map(is_closed, nodes))
 
-        may_stay_closed = risks.evicts or (risks.ends_node and risks.has_new_epoch)
+        may_stay_closed = risks.evicts or (risks.ends_node and risks.new_epochs)
         if wait_until(is_open, PATIENCE if may_stay_closed else RECOVERY):
             continue
         if not may_stay_closed:
@@ -76,32 +76,38 @@ class Auditor:
         self.repeat(self.read_usages, accounts, lambda account: [f for f in account.findings() if f.promise != EXPORT])
 
     def repeat(self, read, accounts, findings_of):
-        deadline = time.monotonic() + self.convergence
+        """`read` returns the accounts that it could not read."""
+        deadline, unread = time.monotonic() + self.convergence, set()
         while accounts and time.monotonic() < deadline:
-            read(accounts)
-            accounts = [name for name in accounts if findings_of(Account(self.history, name))]
+            unread = read(accounts)
+            accounts = [name for name in accounts if name in unread or findings_of(Account(self.history, name))]
             time.sleep(2 if accounts else 0)
+        for name in unread:
+            self.history.add(Incident(round_of(name), f"{name} could not be read"))
 
     def read_exports(self, accounts):
         limits = [limit for kind in {kind_of(name) for name in accounts} for limit in self.history.limits[kind]]
         # An export mostly waits for other regions. A node runs two at a time.
         with ThreadPoolExecutor(len(limits)) as pool:
-            list(pool.map(self.read_export, itertools.cycle(self.cluster.nodes), limits, itertools.repeat(accounts)))
+            are_read = pool.map(
+                self.read_export, itertools.cycle(self.cluster.nodes), limits, itertools.repeat(accounts)
+            )
+        failed = {limit.kind for limit, is_read in zip(limits, are_read) if not is_read}
+        return {name for name in accounts if kind_of(name) in failed}
 
     def read_usages(self, accounts):
-        for account in accounts:
-            # A threshold that only the sum of regions reaches is sent at the caller's next check. This one is free.
-            if any(limit.notify for limit in self.history.limits[kind_of(account)]):
-                check = {"attributes": attributes(account), "cost": 0}
-                self.random.choice(self.cluster.nodes).call("POST", "/v1/check", check)
-            self.read_usage(account)
+        return {name for name in accounts if not self.read_usage(name)}
 
     def read_usage(self, account):
+        # A threshold that only the sum of regions reaches is sent at the caller's next check. This one is free.
+        if any(limit.notify for limit in self.history.limits[kind_of(account)]):
+            check = {"attributes": attributes(account), "cost": 0}
+            self.random.choice(self.cluster.nodes).call("POST", "/v1/check", check)
         for region in REGIONS:
             node = self.random.choice(self.cluster.nodes_in(region))
             status, text = node.call("GET", "/v1/usage?" + urlencode(attributes(account)))
             if status != 200:
-                continue
+                return False
             for limit in (limit for policy in json.loads(text)["policies"] for limit in policy["limits"]):
                 if limit["scope"] == "region":
                     used = {region: limit["used"]}
@@ -109,15 +115,16 @@ class Auditor:
                     used = {name: each["used"] - each["refunded"] for name, each in limit["regions"].items()}
                 credit = limit.get("credit", 0) if limit["name"] == "small" else None
                 self.history.add(Reading(round_of(account), account, region, limit["name"], used, credit))
+        return True
 
     def read_export(self, node, limit, accounts):
         path = "/v1/export?" + urlencode({"policy": limit.policy, "limit": limit.name})
         try:
             status, text = node.call("GET", path, port=ADMIN, timeout=120)
         except ConnectionError:
-            return  # An export breaks off if a store is slow. The next attempt replaces it.
+            return False  # An export breaks off if a store is slow. The next attempt replaces it.
         if status != 200:
-            return
+            return False
         used = {}
         for row in map(json.loads, text.splitlines()):
             if row["show"]:
@@ -128,3 +135,4 @@ class Auditor:
             used[account] = row["regions"]
         for account in (name for name in accounts if kind_of(name) == limit.kind):
             self.history.add(Reading(round_of(account), account, "export", limit.name, used.get(account, {})))
+        return True

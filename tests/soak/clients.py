@@ -5,6 +5,7 @@ import hmac
 import http.server
 import itertools
 import json
+import select
 import subprocess
 import sys
 import threading
@@ -17,6 +18,8 @@ from history import DONE, FAILED, UNKNOWN, Event, Incident, Operation, kind_of, 
 DRIVERS = Path(__file__).parent / "drivers"
 # Refusals for these reasons may have been charged: the store's reply was late, or the node could not trust it.
 STORE_REASONS = ("store_unavailable", "store_closed", "overload")
+# How long a driver may take for a request, in seconds. A run of checks with leases may meet a paused node many times.
+CALL_MAX = 180
 RESERVATION_MS = 3_000
 PATHS = {"check": "/v1/check", "report": "/v1/report", "reserve": "/v1/reserve", "credit": "/v1/credit"}
 REQUEST_NUMBERS = itertools.count()
@@ -166,6 +169,8 @@ class Driver:
 
     def call(self, **request):
         print(json.dumps(request), file=self.child.stdin)
+        if not select.select([self.child.stdout], [], [], CALL_MAX)[0]:
+            raise TimeoutError(f"the client for {self.language} hangs in {request}")
         return json.loads(self.child.stdout.readline())
 
 

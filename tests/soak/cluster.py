@@ -21,6 +21,10 @@ HTTP, GRPC, ADMIN, RECEIVER = 8080, 8081, 9090, 3000
 TOKEN = secrets.token_hex(16)
 # How long a client waits for an answer, in seconds.
 TIMEOUT = 3
+# How long a node may take to stop, by its documents: `listen.drain` and 15 s.
+STOP_MAX = 20
+# Redis writes before it replies, and the kernel keeps that over a kill. With `everysec`, it may postpone the write.
+APPEND_ONLY = "appendonly yes\nappendfsync no"
 
 
 class NotSent(OSError):
@@ -65,7 +69,11 @@ class Process:
     def end(self, how=signal.SIGKILL):
         child, self.child = self.child, None
         child.send_signal(how)
-        return child.wait()
+        try:
+            return child.wait(STOP_MAX)
+        except subprocess.TimeoutExpired:
+            child.kill()
+            return child.wait()
 
 
 class Redis(Process):
@@ -80,7 +88,7 @@ class Redis(Process):
         require(f"{self.name} answers", lambda: "redis_version" in self.call("info", "server"))
 
     def call(self, *words):
-        return run("redis-cli", "-h", self.address, *words)
+        return run("redis-cli", "-e", "-h", self.address, *words)
 
     def info(self, name):
         return next((line.split(":")[1] for line in self.call("info").split() if line.startswith(f"{name}:")), None)
@@ -90,7 +98,7 @@ class SingleStore:
     """One Redis with an append-only file."""
 
     def __init__(self, cluster, region):
-        self.servers = [Redis(cluster, f"{region}-redis", region, "appendonly yes")]
+        self.servers = [Redis(cluster, f"{region}-redis", region, APPEND_ONLY)]
         self.url = f"redis://{self.servers[0].address}:6379"
 
     def primaries(self):
@@ -104,7 +112,7 @@ class ClusterStore(SingleStore):
     """A Redis Cluster of three primaries with append-only files."""
 
     def __init__(self, cluster, region):
-        settings = "appendonly yes\ncluster-enabled yes\ncluster-node-timeout 5000\ncluster-require-full-coverage no"
+        settings = APPEND_ONLY + "\ncluster-enabled yes\ncluster-node-timeout 5000\ncluster-require-full-coverage no"
         self.servers = [Redis(cluster, f"{region}-redis-{number}", region, settings) for number in range(3)]
         addresses = [f"{server.address}:6379" for server in self.servers]
         run("redis-cli", "--cluster", "create", *addresses, "--cluster-yes")

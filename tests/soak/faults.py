@@ -76,13 +76,16 @@ class Injection:
     def region_isolated_and_flooded(self):
         self.record.detail = self.node.name
         with self.cluster.network.dropping(*self.isolation()):
-            for first in range(0, FLOOD, 250):
-                names = (f"{self.record.begin}-{number}" for number in range(first, first + 250))
-                checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
-                try:
-                    self.node.call("POST", "/v1/check/batch", {"checks": checks})
-                except OSError:
-                    return  # Another fault has struck the node.
+            # Another fault may end the node, and with it its outbox. The flood then begins anew.
+            require("a node takes a flood", self.flood, 300)
+
+    def flood(self):
+        prefix = self.random.getrandbits(32)
+        for first in range(0, FLOOD, 250):
+            names = (f"{prefix}-{number}" for number in range(first, first + 250))
+            checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
+            self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
+        return True
 
     @fault("network")
     def node_cut_from_its_store(self):
@@ -232,7 +235,13 @@ class Injection:
     def redis_evicts(self):
         server = self.may_lose(self.region, EVICTS)
         server.call("config", "set", "maxmemory-policy", "allkeys-random")
-        server.call("config", "set", "maxmemory", int(server.info("used_memory")) - 200_000)
+        evicted, used = server.info("evicted_keys"), int(server.info("used_memory"))
+        for percent in range(95, 0, -5):
+            server.call("config", "set", "maxmemory", used * percent // 100)
+            if wait_until(lambda: server.info("evicted_keys") != evicted, 0.5):
+                break
+        else:
+            raise RuntimeError(f"{server.name} evicts nothing")
         self.last()
         server.call("config", "set", "maxmemory", 0)
         server.call("config", "set", "maxmemory-policy", "noeviction")

@@ -18,15 +18,18 @@ class Risks:
         self.losses = [fault for fault in faults if fault.effect in (LOSES_STORE, EVICTS)]
         self.ends_node = any(fault.effect == ENDS_NODE for fault in faults)
         self.evicts = any(fault.effect == EVICTS for fault in faults)
-        self.has_new_epoch = any(fault.effect in (RESTARTS_STORE, LOSES_STORE) for fault in faults)
+        self.new_epochs = [fault for fault in faults if fault.effect in (RESTARTS_STORE, LOSES_STORE, EVICTS)]
         # Nodes write back what a store has lost, so counts are gone only if a node is gone too.
         self.loses_counts = self.evicts or (self.ends_node and bool(self.losses))
+        # Requests that begin from then on are safe. After an eviction, later use is lost in the maximum too.
+        ends = [fault.end for fault in faults if fault.effect in (ENDS_NODE, LOSES_STORE) and self.loses_counts]
+        self.safe_from = math.inf if self.evicts else max(ends, default=-math.inf)
 
-    def may_forget(self, calls):
-        """Whether the store may have lost its data between the first and the last of these calls."""
+    def may_forget(self, calls, faults=None):
+        """Whether the store may have lost its data, or had one of these faults, between the first and the last of these calls."""
         begin = min(call.begin for call in calls)
         end = max(math.inf if call.result == UNKNOWN or call.degraded else call.end for call in calls)
-        return any(begin < loss.end and loss.begin < end for loss in self.losses)
+        return any(begin < loss.end and loss.begin < end for loss in faults or self.losses)
 
 
 def sums(choices):
@@ -69,7 +72,7 @@ def left_by_reservation(repeats, settlements, risks):
     if not is_settled:
         amounts.add(reservation.at_expiry)
     # A reservation stays charged if the store loses it, or may have lost its settlement.
-    if risks.may_forget(repeats + settlements) or (risks.has_new_epoch and not is_settled):
+    if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and not is_settled):
         amounts.add(reservation.amount)
     return amounts
 
@@ -87,11 +90,19 @@ def left_by_request(calls, risks):
 
 def possible_use(operations, risks):
     """All that these operations of one region may leave charged."""
-    charges = [calls for calls in by_request(operations) if calls[0].call != "credit"]
-    if risks.loses_counts:
-        # Any charge or refund may be gone. But no request can have charged more than all its calls.
-        return set(range(1 + sum(call.amount * (1 + call.degraded) for calls in charges for call in calls)))
-    return {max(0, total) for total in sums(left_by_request(calls, risks) for calls in charges)}
+
+    def amounts(calls):
+        if calls[0].begin >= risks.safe_from:
+            return left_by_request(calls, risks)
+        # Its charge may be gone, or its refund. A refund without its charge takes from other requests.
+        charges = [call for call in calls if call.call != "refund"]
+        most = max(left_by_request(charges, risks) | {call.amount for call in charges if call.result != FAILED})
+        refunds = sum(call.amount for call in calls if call.call == "refund" and call.result != FAILED)
+        return range(-refunds, most + 1)
+
+    return {
+        max(0, total) for total in sums(amounts(calls) for calls in by_request(operations) if calls[0].call != "credit")
+    }
 
 
 def possible_credit(operations, risks_by_region):

@@ -29,8 +29,8 @@ POLICIES = (Path(__file__).parent / "policies.toml").read_text()
 LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
 # For how long faults begin in a round, in seconds.
 ROUND = 15
-# A soak of this many seconds must reach every rare state, and show memory that levels off.
-LONG = 600
+# A soak of so many seconds must reach every rare state, and a longer one must show memory that levels off.
+LONG, VERY_LONG = 600, 1_800
 
 
 class Soak:
@@ -66,17 +66,19 @@ class Soak:
             if time.monotonic() - begun > self.arguments.seconds:
                 break
         # A regional limit has no copy that would outlast later losses of its store.
-        self.auditor.audit([name for name in self.history.operations if kind_of(name) != "local"])
+        accounts = [name for name in self.history.operations if kind_of(name) != "local"]
+        # New readings must not replace those that have shown a finding.
+        self.auditor.audit([name for name in accounts if not Account(self.history, name).findings()])
 
     def play_round(self):
         decks = [deck for deck in DECKS if self.random.random() < 0.7]
-        stop = threading.Event()
+        stop, end = threading.Event(), time.monotonic() + ROUND
         with ThreadPoolExecutor(100) as pool:
             load = [pool.submit(repeat, action, pause, stop) for action, pause in self.clients()]
             try:
                 for faults in [pool.submit(self.play, deck, self.fork()) for deck in decks]:
                     faults.result()
-                time.sleep(3 if decks else ROUND)
+                time.sleep(max(3, end - time.monotonic()))
             finally:
                 stop.set()
         for client in load:
@@ -138,8 +140,9 @@ class Soak:
         """Adds what only the whole run can show to the history."""
         self.watch.sample()
         texts = list(self.watch.incidents())
-        if self.arguments.seconds >= LONG and not self.arguments.faults:
+        if self.arguments.seconds >= VERY_LONG:
             texts += self.watch.leaks()
+        if self.arguments.seconds >= LONG and not self.arguments.faults:
             texts += [f"there were no {name}" for name, count in self.rare_states().items() if not count]
         for text in texts:
             self.history.add(Incident(self.round, text))
@@ -165,9 +168,9 @@ def report(soak, findings):
     for title, counts in (("faults", dict(sorted(faults.items()))), ("rare states", soak.rare_states())):
         print(f"\n{title}", *(f"{name:<40}{count:>10,}" for name, count in counts.items()), sep="\n")
     if memory := soak.watch.memory():
-        print(f"\n{soak.watch.spared.name} after its last start, by thirds")
-        for name, medians in memory.items():
-            print(f"{name:<40}" + "".join(f"{median:>10.1f}" for median in medians))
+        print(f"\n{soak.watch.spared.name} after its last start: the least in each third")
+        for name, values in memory.items():
+            print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
     print(f"\n{len(findings)} findings")
     for promise, group in itertools.groupby(sorted(findings), key=lambda finding: finding.promise):
         group = list(group)

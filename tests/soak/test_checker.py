@@ -65,6 +65,8 @@ class CheckerTest(unittest.TestCase):
     def test_counts_are_lost_only_with_a_store_and_a_node(self):
         self.assertEqual(Story().call("check", "a", 2).fault(ENDS_NODE).allowed(), [2])
         self.assertEqual(Story().call("check", "a", 2).fault(ENDS_NODE).fault(LOSES_STORE).allowed(), [0, 1, 2])
+        story = Story().call("check", "a", 2).call("check", "a", 2).fault(ENDS_NODE).fault(LOSES_STORE)
+        self.assertEqual(story.call("check", "b", 5).allowed(), [5, 6, 7])
 
     def test_an_unknown_check_charges_all_limits_or_none(self):
         story = Story().call("check", "a", 3, UNKNOWN)

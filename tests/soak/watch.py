@@ -1,7 +1,6 @@
 """Watches the nodes' metrics and logs: for rare states, broken invariants, and memory that does not level off."""
 
 import os
-import statistics
 import threading
 import time
 from collections import defaultdict
@@ -15,7 +14,7 @@ RARE_STATES = {
 }
 INVARIANTS = "tidegate_broken_invariants_total"
 # How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
-# whose windows never end. A flood's records come and go.
+# whose windows never end.
 GROWTH_MAX = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
 MIB = 1 << 20
 
@@ -63,12 +62,9 @@ class Watch:
         return int(sum(counters[name] for counters in list(self._counters.values())))
 
     def memory(self):
-        """The medians of each figure in three equal times."""
+        """The least of each figure in three equal times. A leak raises that, and a flood does not."""
         return {
-            name: [
-                statistics.median(values[len(values) * third // 3 : len(values) * (third + 1) // 3])
-                for third in range(3)
-            ]
+            name: [min(values[len(values) * third // 3 : len(values) * (third + 1) // 3]) for third in range(3)]
             for name, values in self._samples.items()
             if len(values) >= 3
         }

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    iter,
     sync::Arc,
     time::Duration,
 };
@@ -16,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{Caller, LimitId, RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
-    store::{Counts, ENDED_HOLDS_MAX, HOLDS_MAX, Holds, Record},
+    store::{Counts, ENDED_HOLDS_MAX, HOLDS_MAX, Record},
     time::{CalendarUnit, ClusterTime, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
@@ -39,8 +38,6 @@ const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The rows of one batch. Checks get their turn between two batches.
 const ROWS_MAX: usize = 256;
-/// Redis shows the first 16 holds of a record. If more than this many have expired, any number may have.
-const FEW_HOLDS: usize = 15;
 
 /// Which window is exported. Under a limit with `anchor`, it is each caller's own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -247,21 +244,23 @@ impl ClusterQueries {
     ) -> Result<Vec<(Caller, Record)>, String> {
         let directory = self.limiter().store().directory();
         let read = async || directory.records(id, slice).await.map_err(|e| e.to_string());
-        let (records, now) = (read().await?, self.limiter().cluster_time());
-        let mut peeks = Vec::new();
-        for (caller, record) in &records {
-            let holds = record.holds.as_deref().map_or(&[][..], Holds::all);
-            let steps = match holds.partition_point(|hold| hold.ends.0 <= now.0) {
-                0 => 0,
-                1..=FEW_HOLDS => 1,
-                _ => HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX),
+        let (now, mut before) = (self.limiter().cluster_time(), Vec::new());
+        // A step ends only some holds of a record.
+        for _ in 0..HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX) {
+            let records = read().await?;
+            let first_expired = |(caller, record): &(Caller, Record)| {
+                let hold = record.holds.as_ref()?.all().first()?;
+                (hold.ends.0 <= now.0).then_some((*caller, hold.id))
             };
-            peeks.extend(iter::repeat_n(*caller, steps));
+            let expired: Vec<_> = records.iter().filter_map(first_expired).collect();
+            // Under rights a peek writes nothing. There the node that reserved, or the sweep, ends the holds.
+            if expired.is_empty() || expired == before {
+                return Ok(records);
+            }
+            let callers: Vec<_> = expired.iter().map(|(caller, _)| *caller).collect();
+            self.read_callers(&[limit], &callers).await?;
+            before = expired;
         }
-        if peeks.is_empty() {
-            return Ok(records);
-        }
-        self.read_callers(&[limit], &peeks).await?;
         read().await
     }
 }

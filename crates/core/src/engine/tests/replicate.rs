@@ -4,6 +4,7 @@ use crate::{
     ids::ConfigEpoch,
     replication::OwnRegion,
     rights::StoreConfig,
+    store::{BUCKETS, HoldId, TwoPhaseCommit, TwoPhaseStep},
     wire::{RegionAnnouncement, Section},
 };
 
@@ -345,6 +346,25 @@ fn a_sibling_relays_changes_to_a_region_without_a_link() {
 }
 
 /// An eviction begins no epoch, so the store that has lost the record has no sign of it.
+#[test]
+fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep() {
+    let all = "[[policy]]\nname = 'all'\nkey = []\non_store_failure = 'closed'\n\
+        limit = [{ name = 'all', quantity = 100, window = '1h' }]";
+    let policies = format!("{}\n{all}", global(100, "plain", "window = '1h'"));
+    let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
+    world.run(5_000);
+    let (command, ticket) = world.plan(0, 7, &CheckOptions::default());
+    let first = world.key("k", 0);
+    let commit = TwoPhaseCommit::new(&command, |key| u64::from(*key != first), HoldId(1));
+    let TwoPhaseStep::Send(_, hold) = commit.expect("two servers").begin() else { panic!() };
+    world.apply(0, &hold).expect("a reply");
+    assert!(!world.complete(0, ticket, Err(StoreFailure::Timeout)).allowed);
+    world.run(2_000);
+    assert_eq!(world.stored(US, "k"), 7);
+    world.run(11_000);
+    assert_eq!(world.stored(US, "k"), 0);
+}
+
 #[test]
 fn read_repair_returns_a_record_that_a_store_has_evicted() {
     let mut world = swept(&[EU, EU, US], |_| {});
