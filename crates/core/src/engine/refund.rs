@@ -163,15 +163,18 @@ impl<G: GuardFamily> Engine<G> {
                 for (record, reply) in ticket.records.iter().zip(operations) {
                     self.refunds.observe(time, *record, reply);
                 }
+                // The store leaves out a late refund like one of an ended window. A command that is sent again after a
+                // timeout is always late, and its client must retry.
+                let latest =
+                    self.node.store_clock(now).1.map_or(reply.now(), |own| own.max(reply.now()));
+                if latest >= ticket.deadline && operations.iter().any(|reply| !reply.passes) {
+                    return CallerRefundResult::NoReply;
+                }
                 ticket.stays_charged(operations.iter())
             }
             StoreReply::Repeated { first, .. } => {
                 let replies = first.answer.operations.iter().map(|(_, reply)| reply);
                 ticket.stays_charged(replies)
-            }
-            // A command that is sent again after a timeout is always late. The client must retry, and not give up.
-            StoreReply::WrongWindow { now, .. } if *now >= ticket.deadline => {
-                CallerRefundResult::NoReply
             }
             StoreReply::WrongWindow { .. } => CallerRefundResult::Unknown,
             StoreReply::IdempotencyMismatch { .. } => CallerRefundResult::IdempotencyMismatch,

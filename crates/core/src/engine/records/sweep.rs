@@ -63,7 +63,7 @@ impl<G: GuardFamily> Records<G> {
         let in_window = |window_id| RecordWindow { key, shape: *shape, window_id };
         // A caller that is quiet has no step that ends its holds, and the node that made them may be gone.
         let holds = record.holds.iter().flat_map(|holds| holds.all());
-        for hold in holds.filter(|hold| hold.ends <= shows || hold.on_expiry == OnExpiry::Refund) {
+        for hold in holds.filter(|hold| hold.ends <= shows || hold.on_expiry != OnExpiry::Charge) {
             let at =
                 if hold.ends <= shows { now } else { now + hold.ends.since(shows) + LOOK_AFTER };
             self.refresh_at(at, in_window(hold.window_id));
