@@ -1,5 +1,5 @@
-//! How far global limits are from one central limiter: measured on real clusters, and compared with the simulator at
-//! the same distances. `scripts/accuracy` runs it.
+//! Measures how far global limits are from one central limiter, on real clusters and in the simulator.
+//! Both have the same delays between regions. `scripts/accuracy` runs this program.
 
 use std::{
     env,

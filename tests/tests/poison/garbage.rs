@@ -67,7 +67,7 @@ impl World {
         self.count("damaged fields", fields.len() as u64 / 2);
     }
 
-    /// Removes a key, as the node's error tells an operator to do.
+    /// Removes a key from Redis. The node's error message recommends that to operators.
     pub(super) async fn remove_key(&self, end: &str) {
         run(self.cluster.redis("eu"), &[b"DEL", format!("{PREFIX}{end}").as_bytes()]).await;
     }

@@ -6,6 +6,20 @@ fn world() -> World {
     World::of(&global(100, "plain", "window = '1h'"), &[EU, US, EU])
 }
 
+/// Plans a refund of `k` at the first node, and does not send it.
+fn plan_refund(world: &World, cost: u64) -> (StoreCommand, CallerRefundTicket) {
+    let subject = CheckSubject { attributes: &[("api_key", "k")], cost };
+    let planned = world.nodes[0].plan_caller_refund(
+        &world.policies,
+        &SECRET,
+        world.now,
+        &subject,
+        HOUR,
+        None,
+    );
+    planned.expect("the window is known")
+}
+
 #[test]
 fn a_refund_may_be_spent_again_in_all_regions() {
     let mut world = world();
@@ -67,16 +81,7 @@ fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
         let mut world = world();
         assert!(world.ask(0, "k", 50));
         world.run(5_000);
-        let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 10 };
-        let planned = world.nodes[0].plan_caller_refund(
-            &world.policies,
-            &SECRET,
-            world.now,
-            &subject,
-            HOUR,
-            None,
-        );
-        let (command, ticket) = planned.expect("the window is known");
+        let (command, ticket) = plan_refund(&world, 10);
         let result = fate.of(|| world.apply(0, &command)).flatten();
         assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &result), NoReply);
         world.run(1_000);
@@ -90,16 +95,7 @@ fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
     let policies = global(100, "plain", "window = '1h'");
     let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
     assert!(world.ask(0, "k", 50));
-    let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 10 };
-    let planned = world.nodes[0].plan_caller_refund(
-        &world.policies,
-        &SECRET,
-        world.now,
-        &subject,
-        HOUR,
-        None,
-    );
-    let (command, ticket) = planned.expect("the window is known");
+    let (command, ticket) = plan_refund(&world, 10);
     world.run(1_000);
     let result = world.apply(0, &command);
     assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &result), NoReply);
