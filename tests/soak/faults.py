@@ -11,9 +11,10 @@ from checker import REGIONS
 from cluster import require, wait_until
 from history import ENDS_NODE, EVICTS, LOSES_STORE, RESTARTS_STORE, Fault, Incident
 from network import number_of, subnet
+from watch import OVERFLOWS
 
-# More new callers than an outbox holds.
-FLOOD = 70_000
+# How long a flood may take, in seconds.
+FLOOD_MAX = 120
 # By deck: the names of its faults.
 DECKS = {"network": [], "nodes": [], "stores": []}
 
@@ -77,15 +78,19 @@ class Injection:
         self.record.detail = self.node.name
         with self.cluster.network.dropping(*self.isolation()):
             # Another fault may end the node, and with it its outbox. The flood then begins anew.
-            require("a node takes a flood", self.flood, 300)
+            require("an outbox overflows", self.flood, FLOOD_MAX)
 
     def flood(self):
-        prefix = self.random.getrandbits(32)
-        for first in range(0, FLOOD, 250):
-            names = (f"{prefix}-{number}" for number in range(first, first + 250))
-            checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
-            self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
-        return True
+        """Sends new callers to a node until its outbox overflows."""
+        before = self.node.metrics()[OVERFLOWS]
+        while self.node.metrics()[OVERFLOWS] == before:
+            for _ in range(20):
+                names = (f"{self.random.getrandbits(48):x}" for _ in range(250))
+                checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
+                self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
+            if time.monotonic() > self.record.begin + FLOOD_MAX:
+                return False
+        return self.node.metrics()[OVERFLOWS] > 0
 
     @fault("network")
     def node_cut_from_its_store(self):

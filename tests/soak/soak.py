@@ -19,7 +19,7 @@ from pathlib import Path
 from audit import Auditor, recover
 from checker import BOOKED, REGIONS, Account, check
 from clients import Driver, HttpClient, LibraryClient, Receiver
-from cluster import Cluster
+from cluster import ADMIN, Cluster
 from faults import DECKS, Injection, Postponed
 from history import DONE, FAILED, UNKNOWN, History, Incident, Limit, kind_of, round_of
 from network import Network
@@ -95,6 +95,8 @@ class Soak:
         faults = ", ".join(fault.name for fault in self.history.faults[self.round]) or "no faults"
         times = f"recovered in {recovered - ended:.0f} s, read in {time.monotonic() - recovered:.0f} s"
         findings = [finding for name in accounts for finding in Account(self.history, name).findings()]
+        for node in self.cluster.nodes if findings else []:
+            (node.folder / f"metrics-of-round-{self.round}").write_text(node.call("GET", "/metrics", port=ADMIN)[1])
         print(f"round {self.round}: {faults}; {times}", *findings[:10], sep="\n  ", file=sys.stderr, flush=True)
 
     def clients(self):

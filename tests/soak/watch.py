@@ -5,11 +5,12 @@ import threading
 import time
 from collections import defaultdict
 
+OVERFLOWS = "tidegate_outbox_dropped_total"
 # The counters that show each rare state.
 RARE_STATES = {
     "changes sent by a sweep": "tidegate_swept_changes_total",
     "read repairs": "tidegate_read_repairs_total",
-    "changes that overflowed an outbox": "tidegate_outbox_dropped_total",
+    "changes that overflowed an outbox": OVERFLOWS,
     "checks that waited": "tidegate_waited_checks_total",
 }
 INVARIANTS = "tidegate_broken_invariants_total"

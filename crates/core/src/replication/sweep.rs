@@ -22,17 +22,20 @@ const RETRY_AFTER: Micros = Micros::from_millis(250);
 /// All nodes of a region learn of a loss within this time.
 const NOTICE: Micros = Micros::from_secs(3);
 
-/// The time without a refused merge after which a store may have room again. It doubles with each request for a sweep,
-/// from the first value up to the second.
+/// The time without a refused merge after which a store may have room again. It doubles with each pass that the store
+/// refuses, from the first value up to the second.
 const ROOM_AFTER_MIN: Micros = Micros::from_secs(5);
 const ROOM_AFTER_MAX: Micros = Micros::from_secs(320);
+/// A store that is still full refuses a requested pass within this time. A later refusal is of a new fault.
+const REFUSES_WITHIN: Micros = Micros::from_secs(15);
 
 /// A node's requests to other regions for a fast pass, after its store has refused their changes.
 #[derive(Debug, Default)]
 pub(super) struct SweepRequests {
     count: u32,
-    /// The last refusal, and whether a request has followed it.
-    refusal: Option<(MonoTime, bool)>,
+    /// The last refusal, until a request follows it.
+    refused_at: Option<MonoTime>,
+    requested_at: Option<MonoTime>,
     pause: Micros,
 }
 
@@ -44,22 +47,21 @@ impl SweepRequests {
 
     /// Notes that the store has refused a merge.
     pub(super) fn handle_refusal(&mut self, now: MonoTime) {
-        if self.refusal.is_none_or(|(at, _)| now.since(at) > ROOM_AFTER_MAX.times(2)) {
-            self.pause = ROOM_AFTER_MIN;
+        if self.refused_at.replace(now).is_none() {
+            // A store that is still full refuses the pass too, and must not cause one after another.
+            let is_same = self.requested_at.is_some_and(|at| now.since(at) <= REFUSES_WITHIN);
+            self.pause =
+                if is_same { self.pause.times(2).min(ROOM_AFTER_MAX) } else { ROOM_AFTER_MIN };
         }
-        self.refusal = Some((now, false));
     }
 
     /// Makes a request, if one is due. Returns whether it has.
     pub(super) fn poll(&mut self, now: MonoTime) -> bool {
-        let Some((at, is_requested @ false)) = &mut self.refusal else { return false };
-        if now.since(*at) < self.pause {
-            return false;
+        let is_due = self.refused_at.take_if(|at| now.since(*at) >= self.pause).is_some();
+        if is_due {
+            (self.count, self.requested_at) = (self.count.saturating_add(1), Some(now));
         }
-        // A store that is still full refuses the pass too, and must not cause one after another.
-        self.pause = self.pause.times(2).min(ROOM_AFTER_MAX);
-        (self.count, *is_requested) = (self.count.saturating_add(1), true);
-        true
+        is_due
     }
 }
 
@@ -237,6 +239,20 @@ impl Sweeps {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_store_that_refuses_the_sweep_too_waits_longer_for_the_next() {
+        let (mut requests, mut now) = (SweepRequests::default(), MonoTime(0));
+        let pauses = [0, 1, 1, 60, 60, 1].map(|seconds_later| {
+            let refused_at = now + Micros::from_secs(seconds_later);
+            requests.handle_refusal(refused_at);
+            let after = |seconds| refused_at + Micros::from_secs(seconds);
+            let pause = (0..=320).find(|seconds| requests.poll(after(*seconds))).expect("one");
+            now = after(pause);
+            pause
+        });
+        assert_eq!(pauses, [5, 10, 20, 5, 5, 10]);
+    }
 
     #[test]
     fn a_fast_pass_reaches_its_end_although_losses_go_on() {

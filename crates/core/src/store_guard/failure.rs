@@ -15,7 +15,7 @@ pub enum StoreFailure {
     Refused,
     /// The record is moving between the store's servers, or none of them has it; nothing was carried out.
     Unserved,
-    /// A record cannot be used, since Tidegate did not write it; nothing was carried out.
+    /// A record cannot be used, since it is damaged or Tidegate did not write it. The step counts as not carried out.
     Record,
     /// The store has no room for one more record; nothing was carried out.
     Full,

@@ -119,6 +119,14 @@ mod tests {
         assert!(bytes.len() <= 256, "{}", bytes.len());
     }
 
+    /// Nodes of two versions run together. The proof also shows that they give a caller the same hash.
+    #[test]
+    fn a_hello_of_version_0_2_has_these_bytes() {
+        let session = Session { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(7) };
+        let hello = Hello::new(session, "10.0.0.1:7946".parse().expect("one"), &SECRET);
+        assert_eq!(hello.encode().escape_ascii().to_string(), "GOLDEN");
+    }
+
     #[test]
     fn what_follows_a_hello_is_not_passed_over() {
         let mut bytes = hello().encode();

@@ -1,6 +1,6 @@
 //! Frames survive their bytes; other bytes give errors and nothing worse.
 
-use alloc::{vec, vec::Vec};
+use alloc::{string::ToString as _, vec, vec::Vec};
 
 use proptest::prelude::*;
 
@@ -245,6 +245,58 @@ fn usual(caller: u64, counting: Counting) -> Change {
         &[entry].into_iter().collect(),
     );
     Change { kind: ChangeKind::Fresh, ..copy }
+}
+
+/// Nodes of two versions run together, so these bytes must stay readable.
+#[test]
+fn a_frame_of_version_0_2_has_these_bytes() {
+    let link =
+        LinkReport { region: 2, name: "us".into(), delay: Some(3), losses: 4, needs_sweep: true };
+    let links = vec![link];
+    let report = NodeReport { epoch: 5, has_left: false, sweep_requests: 6, slow_cursor: 7, links };
+    let announcement = RegionAnnouncement {
+        configured: ConfigSummary { epoch: ConfigEpoch(8), is_stored: true, splits: 9, gone: 10 },
+        member: 11,
+        adopted: Some((12, 13, Some(14))),
+        epoch: 15,
+        your_epoch: 16,
+        closed_before: 17,
+        founded: 18,
+        yours: 19,
+    };
+    let limit = WireLimit::of(&shape(Counting::Rights), WindowId(20));
+    let request = WireRequest { caller: [21; 16], limit, total: 22, unit: 23, refused: true };
+    let clock =
+        ClockSnapshot { cluster: AT, settled: true, store: Some((StoreTime(24), Micros(25))) };
+    let mut rare = usual(2, Counting::RenewingRights);
+    let (region, window_id, counts) =
+        (RegionNumber(3), WindowId(5), Counts { used: 27, refunded: 26 });
+    let (epoch, at) = (EpochTag::ALL, AT);
+    rare.entries.merge(Entry {
+        region,
+        epoch,
+        window_id,
+        counts,
+        refused: 28,
+        at,
+        given: 29,
+        received: 30,
+        rest: 31,
+    });
+    rare.given = [(RECEIVER, 32)].into_iter().collect();
+    let bucket =
+        Change { empty_at: AT + Micros::from_secs(1), ..usual(1, Counting::Bucket { burst: 7 }) };
+    let sections = vec![
+        Section::Changes(write(&[usual(1, Counting::FixedWindow), bucket, rare])),
+        Section::Acknowledged(vec![33, 300]),
+        Section::Clock(clock),
+        Section::Node(report),
+        Section::Region(announcement),
+        Section::TransferRequest(request),
+    ];
+    let header = FrameHeader { number: 34, sent: 35, echo: Some(Echo { stamp: 36, held: 37 }) };
+    let bytes = Frame { header, sections }.encode();
+    assert_eq!(bytes.escape_ascii().to_string(), "GOLDEN");
 }
 
 #[test]

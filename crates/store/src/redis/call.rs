@@ -3,7 +3,8 @@
 use redis::{Cmd, Value};
 use tidegate_core::{
     ids::{Key, StoreEpoch},
-    store::{Operation, Record, StoreCommand, StoreReply, Work},
+    store::{Operation, StoreCommand, StoreReply, Work},
+    store_guard::StoreFailure,
     time::StoreTime,
 };
 
@@ -141,7 +142,7 @@ impl<'a> StepCall<'a> {
         let mut results = Vec::with_capacity(self.commands.len());
         for (path, at, command) in &self.commands {
             let result = match path {
-                Path::Charges if !reader.values.is_at_list() => Ok(reader.charges(command)?),
+                Path::Charges if !reader.values.is_at_list() => reader.charges(command)?,
                 Path::Merges => reader.merges(command)?,
                 Path::Charges | Path::General => reader.general(&command.operations)?,
             };
@@ -153,7 +154,13 @@ impl<'a> StepCall<'a> {
     }
 }
 
-/// Reads results one after the other. Each method returns `None` if the reply is malformed.
+/// The error of a command whose result makes no sense. The script validates less than the node does.
+fn damaged() -> StoreError {
+    StoreError::new(StoreFailure::Record, "a caller's record is damaged".into())
+}
+
+/// Reads results one after the other. Each method returns `None` if the reply is malformed. A damaged record fails only
+/// its own command, since the others are of other callers.
 struct ResultReader<'a, 'b> {
     values: &'a mut Unpacker<'b>,
     now: StoreTime,
@@ -161,13 +168,13 @@ struct ResultReader<'a, 'b> {
 }
 
 impl ResultReader<'_, '_> {
-    fn charges(&mut self, command: &StoreCommand) -> Option<StoreReply> {
+    fn charges(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
         let is_admitted = self.values.number()? == 1;
-        let found = self.found(&command.operations)?;
         // If the core decided otherwise than the script, its reply would not show what Redis has.
-        usual::replay(command, found, self.now, self.epoch).filter(
-            |reply| matches!(reply, StoreReply::Done { admitted, .. } if *admitted == is_admitted),
-        )
+        Some(self.replay(command)?.and_then(|reply| match reply {
+            StoreReply::Done { admitted, .. } if admitted == is_admitted => Ok(reply),
+            _ => Err(damaged()),
+        }))
     }
 
     /// The script carries out each merge by itself. If one fails, the others may be done, but a merge can be repeated.
@@ -177,8 +184,7 @@ impl ResultReader<'_, '_> {
             let result = if self.values.is_at_list() {
                 self.general(operation)?
             } else {
-                let alone = StoreCommand::new(operation.to_vec());
-                Ok(usual::replay(&alone, self.found(operation)?, self.now, self.epoch)?)
+                self.replay(&StoreCommand::new(operation.to_vec()))?
             };
             match result {
                 Ok(StoreReply::Done { operations: one, .. }) => operations.extend(one),
@@ -190,25 +196,37 @@ impl ResultReader<'_, '_> {
         Some(failure.map_or(Ok(StoreReply::Done { admitted: true, now, epoch, operations }), Err))
     }
 
-    /// Reads the records of some operations as the script has found them.
-    fn found(&mut self, operations: &[Operation]) -> Option<Vec<(Key, Record)>> {
-        let mut found = Vec::with_capacity(operations.len());
-        for operation in operations {
+    /// Reads a command's records as the script has found them, and runs the core's step on these.
+    fn replay(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
+        let (mut found, mut is_sound) = (Vec::with_capacity(command.operations.len()), true);
+        for operation in &command.operations {
             let bytes = self.values.bytes()?;
             if !bytes.is_empty() {
-                found.push((operation.key, read_record(bytes)?));
+                let record = read_record(bytes);
+                is_sound &= record.is_some();
+                found.extend(record.map(|record| (operation.key, record)));
             }
         }
-        Some(found)
+        let reply = is_sound.then(|| usual::replay(command, found, self.now, self.epoch));
+        Some(reply.flatten().ok_or_else(damaged))
     }
 
     /// Reads a result of the general step: its numbers and its records, or its error alone.
     fn general(&mut self, operations: &[Operation]) -> Option<Result<StoreReply, StoreError>> {
-        Some(match self.values.list()? {
-            1 => Err(StoreError::of_message(&String::from_utf8_lossy(self.values.bytes()?))),
-            2 => Ok(read_reply(self.values, operations, self.now, self.epoch)?),
+        let start = self.values.0;
+        let reply = match self.values.list()? {
+            1 => {
+                let message = String::from_utf8_lossy(self.values.bytes()?);
+                return Some(Err(StoreError::of_message(&message)));
+            }
+            2 => read_reply(self.values, operations, self.now, self.epoch),
             _ => return None,
-        })
+        };
+        if reply.is_none() {
+            self.values.0 = start;
+            self.values.skip()?;
+        }
+        Some(reply.ok_or_else(damaged))
     }
 }
 
@@ -233,5 +251,40 @@ pub fn fuzz_reply(bytes: &[u8]) {
                 assert_eq!(operations.len(), expected);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidegate_core::{
+        ids::{Caller, LimitId},
+        store::Basis,
+        time::WindowId,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_damaged_record_fails_only_its_own_command() {
+        let command = |work| {
+            let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };
+            StoreCommand::new(vec![Operation::new(key, WindowId(1), Basis::Count, work)])
+        };
+        let (charge, peek) = (command(Work::Charge { cost: 1, hold: None }), command(Work::Peek));
+        let mut reply = Packer::with_capacity(0);
+        reply.list(8);
+        // The head, and two refusals. The second has found no record.
+        reply.numbers(&[1, 1, 1, 0]);
+        reply.bytes(b"damaged");
+        reply.numbers(&[0]);
+        reply.bytes(b"");
+        reply.list(2);
+        reply.list_of(&[1, 1, 0]);
+        reply.list(1);
+        reply.bytes(b"damaged");
+        let answer = Value::BulkString(reply.into_bytes());
+        let results = StepCall::new(&[&peek, &charge, &charge]).read(&answer).unwrap().results;
+        let failures: Vec<_> = results.iter().map(|one| Some(one.as_ref().err()?.kind)).collect();
+        assert_eq!(failures, [Some(StoreFailure::Record), Some(StoreFailure::Record), None]);
     }
 }

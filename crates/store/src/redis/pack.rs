@@ -81,6 +81,24 @@ impl<'a> Unpacker<'a> {
         Some(numbers)
     }
 
+    /// Passes over the next value, whatever it is.
+    pub(super) fn skip(&mut self) -> Option<()> {
+        let mut left = 1;
+        while left > 0 {
+            left -= 1;
+            match Marker::from_u8(*self.0.first()?) {
+                _ if self.is_at_list() => left += self.list()?,
+                Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => {
+                    self.bytes()?;
+                }
+                Marker::F32 => _ = self.0.split_off(..5)?,
+                Marker::F64 => _ = self.0.split_off(..9)?,
+                _ => _ = decode::read_int::<i128, _>(&mut self.0).ok()?,
+            }
+        }
+        Some(())
+    }
+
     /// Reads a string, which in Lua has arbitrary bytes.
     pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = decode::read_str_len(&mut self.0).ok()? as usize;

@@ -58,6 +58,11 @@ impl<G: GuardFamily> Engine<G> {
                     self.rights.own_level(plan.limit().term(), plan.window_id, reply).map(Box::new);
             }
         }
+        if ticket.purpose == Purpose::Charge
+            && !matches!(result, Ok(StoreReply::Done { admitted: true, .. }))
+        {
+            self.records.refresh_after_rollback(now, &ticket.planned);
+        }
         self.reconcile_early_answer(now, &mut ticket, &result);
         let fallback = |ticket: &CheckTicket, reason, may_be_charged| {
             Completion::Decided(self.answer_fallback(now, ticket, reason, may_be_charged))

@@ -14,7 +14,7 @@ use crate::{
     engine::{Engine, reservations::LOOK_AFTER},
     guard::{Guard, GuardFamily},
     policy::{Algorithm, OnStoreFailure},
-    store::{COUNT_MAX, TwoPhaseCommit},
+    store::COUNT_MAX,
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
@@ -96,13 +96,6 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(reserve) = ticket.reserve.filter(|_| charges && may_be_charged) {
             // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
             let expired = now + reserve.lasts + LOOK_AFTER;
-            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
-        }
-        let mut buckets = ticket.planned.iter().map(|plan| self.node.bucket_of(plan.key.caller));
-        let is_two_phase = buckets.next().is_some_and(|first| buckets.any(|other| other != first));
-        if charges && may_be_charged && is_two_phase {
-            // The commit may have broken off. Other regions may have its charge, and need its rollback too.
-            let expired = now + TwoPhaseCommit::HOLDS_FOR + LOOK_AFTER;
             ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
         }
         let verdicts = ticket.planned.iter().zip(&passes).map(|(plan, passes)| {

@@ -11,12 +11,12 @@ use super::Records;
 use crate::{
     check::plan::PlannedLimit,
     counts::{CallTime, Extent, Observation, RecordWindow, ReplySource},
-    engine::{DueCommand, StoreResult},
+    engine::{DueCommand, StoreResult, reservations::LOOK_AFTER},
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
     policy::LimitShape,
-    store::{COUNT_MAX, CallerBucket, Operation, StoreCommand, StoreReply, Work},
+    store::{COUNT_MAX, CallerBucket, Operation, StoreCommand, StoreReply, TwoPhaseCommit, Work},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, WindowId},
 };
@@ -108,6 +108,18 @@ impl<G: GuardFamily> Records<G> {
     pub(crate) fn refresh_limit(&self, at: MonoTime, plan: &PlannedLimit) {
         if let Some(record) = self.node.record_of(plan) {
             self.refresh_at(at, record);
+        }
+    }
+
+    /// Refreshes the records of a check that the store has not admitted, if it took a two-phase commit. Other regions may
+    /// have received a hold's charge. A rollback can fail without a sign, so this waits until the holds have expired.
+    pub(crate) fn refresh_after_rollback(&self, now: MonoTime, planned: &[PlannedLimit]) {
+        let mut buckets = planned.iter().map(|plan| self.node.bucket_of(plan.key.caller));
+        let is_two_phase = buckets.next().is_some_and(|first| buckets.any(|other| other != first));
+        // Like refusals, these must leave room for expired reservations.
+        if is_two_phase && self.refreshes.with(|queue| queue.due.len() < WAITING_MAX / 2) {
+            let expired = now + TwoPhaseCommit::HOLDS_FOR + LOOK_AFTER;
+            planned.iter().for_each(|plan| self.refresh_limit(expired, plan));
         }
     }
 

@@ -345,26 +345,33 @@ fn a_sibling_relays_changes_to_a_region_without_a_link() {
     assert_eq!(world.used_everywhere(), [25; 3]);
 }
 
-/// An eviction begins no epoch, so the store that has lost the record has no sign of it.
 #[test]
 fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep() {
     let all = "[[policy]]\nname = 'all'\nkey = []\non_store_failure = 'closed'\n\
         limit = [{ name = 'all', quantity = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "plain", "window = '1h'"));
-    let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
-    world.run(5_000);
-    let (command, ticket) = world.plan(0, 7, &CheckOptions::default());
-    let first = world.key("k", 0);
-    let commit = TwoPhaseCommit::new(&command, |key| u64::from(*key != first), HoldId(1));
-    let TwoPhaseStep::Send(_, hold) = commit.expect("two servers").begin() else { panic!() };
-    world.apply(0, &hold).expect("a reply");
-    assert!(!world.complete(0, ticket, Err(StoreFailure::Timeout)).allowed);
-    world.run(2_000);
-    assert_eq!(world.stored(US, "k"), 7);
-    world.run(11_000);
-    assert_eq!(world.stored(US, "k"), 0);
+    // With an open breaker, the second server gets no call, and the first no rollback.
+    for failure in [StoreFailure::Timeout, StoreFailure::Open] {
+        let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
+        world.run(5_000);
+        let (command, ticket) = world.plan(0, 7, &CheckOptions::default());
+        let first = world.key("k", 0);
+        let commit = TwoPhaseCommit::new(&command, |key| u64::from(*key != first), HoldId(1));
+        let TwoPhaseStep::Send(_, hold) = commit.expect("two servers").begin() else { panic!() };
+        world.apply(0, &hold).expect("a reply");
+        assert!(!world.complete(0, ticket, Err(failure)).allowed);
+        // The change of the caller's next check has the hold's charge too.
+        let (command, ticket) = world.plan(0, 1, &CheckOptions::default());
+        let reply = world.apply(0, &command);
+        assert!(world.complete(0, ticket, reply).allowed);
+        world.run(2_000);
+        assert_eq!(world.stored(US, "k"), 8, "{failure:?}");
+        world.run(11_000);
+        assert_eq!(world.stored(US, "k"), 1, "{failure:?}");
+    }
 }
 
+/// An eviction begins no epoch, so the store that has lost the record has no sign of it.
 #[test]
 fn read_repair_returns_a_record_that_a_store_has_evicted() {
     let mut world = swept(&[EU, EU, US], |_| {});
