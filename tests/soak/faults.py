@@ -14,7 +14,7 @@ from network import number_of, subnet
 from watch import OVERFLOWS
 
 # How long a flood may take, in seconds.
-FLOOD_MAX = 120
+FLOOD_MAX = 300
 # By deck: the names of its faults.
 DECKS = {"network": [], "nodes": [], "stores": []}
 
@@ -76,21 +76,23 @@ class Injection:
     @fault("network")
     def region_isolated_and_flooded(self):
         self.record.detail = self.node.name
-        with self.cluster.network.dropping(*self.isolation()):
-            # Another fault may end the node, and with it its outbox. The flood then begins anew.
-            require("an outbox overflows", self.flood, FLOOD_MAX)
+        require("an outbox overflows", self.flood, FLOOD_MAX)
 
     def flood(self):
-        """Sends new callers to a node until its outbox overflows."""
-        before = self.node.metrics()[OVERFLOWS]
-        while self.node.metrics()[OVERFLOWS] == before:
-            for _ in range(20):
-                names = (f"{self.random.getrandbits(48):x}" for _ in range(250))
-                checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
-                self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
-            if time.monotonic() > self.record.begin + FLOOD_MAX:
-                return False
-        return self.node.metrics()[OVERFLOWS] > 0
+        """Sends new callers to an isolated node until its outbox overflows. Returns whether it has."""
+        # Another fault may end the node. It then has no outbox until it has met the other regions again.
+        child, before = self.node.child, self.node.metrics()[OVERFLOWS]
+        if set(self.node.readiness()["peers"].values()) != {"connected"}:
+            return False
+        with self.cluster.network.dropping(*self.isolation()):
+            while self.node.child is child and time.monotonic() < self.record.begin + FLOOD_MAX:
+                for _ in range(10):
+                    names = (f"{self.random.getrandbits(48):x}" for _ in range(250))
+                    checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
+                    self.node.call("POST", "/v1/check/batch", {"checks": checks}, timeout=20)
+                if self.node.metrics()[OVERFLOWS] > before:
+                    return True
+        return False
 
     @fault("network")
     def node_cut_from_its_store(self):

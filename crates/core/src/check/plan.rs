@@ -24,7 +24,7 @@ use crate::{
         Basis, COUNT_MAX, Counts, HoldId, HoldTerms, Idempotency, Operation, RightsRequest,
         UNITS_MAX, Work,
     },
-    store_guard::CallPriority,
+    store_guard::{CallPriority, StoreFailure},
     time::{Anchor, ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
@@ -64,13 +64,15 @@ impl WindowValidity {
         // Without the caller's anchor, a window is valid and is kept for as long as with any anchor.
         let latest = window.latest();
         let (start, end) = (window.start(window_id), latest.end(window_id));
-        let starts = clock.store_time_of(start);
+        let (starts, kept_until) = (clock.store_time_of(start), latest.kept_until(end));
+        // After a clock was set back, windows take up to twice as long by the store's clock.
+        let delay = clock.to_lose.min(kept_until.since(start));
         Self {
             window_id,
             starts,
             not_before: starts - WINDOW_TOLERANCE,
             not_after: clock.store_time_of(end) + WINDOW_TOLERANCE,
-            expires: clock.store_time_of(latest.kept_until(end)) + WINDOW_TOLERANCE.times(2),
+            expires: clock.store_time_of(kept_until) + delay + WINDOW_TOLERANCE.times(2),
         }
     }
 
@@ -675,6 +677,11 @@ impl CheckTicket {
         let may = self.idempotency.is_some() && !self.unanswered && !self.is_answered();
         self.unanswered |= may;
         may
+    }
+
+    /// Whether the store may have carried the command out, in the call with this failure or in the one before.
+    pub(crate) const fn may_be_charged(&self, failure: StoreFailure) -> bool {
+        self.unanswered || !failure.was_not_applied()
     }
 
     /// Notes that its reply is derived from the admission of other checks. A refusal is then not remembered.

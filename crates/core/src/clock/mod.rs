@@ -66,6 +66,8 @@ pub(crate) struct ClockSnapshot {
 pub(crate) struct StoreClockOffset {
     /// Store's clock minus cluster time.
     ahead: i64,
+    /// The time that cluster time will lose by running at half speed, until it has met its target.
+    pub(crate) to_lose: Micros,
 }
 
 impl StoreClockOffset {
@@ -144,7 +146,8 @@ impl HybridClock {
     /// The store's clock relative to `cluster`, the cluster time at `now`.
     pub(crate) fn store_offset_at(&self, now: MonoTime, cluster: ClusterTime) -> StoreClockOffset {
         let cluster = offset(cluster, now);
-        StoreClockOffset { ahead: self.own.map_or(0, |own| own.offset() - cluster) }
+        let to_lose = Micros(cluster.saturating_sub(self.shown.target()).max(0) as u64);
+        StoreClockOffset { ahead: self.own.map_or(0, |own| own.offset() - cluster), to_lose }
     }
 
     /// What the store's clock shows; `None` until it was read.

@@ -157,28 +157,29 @@ impl<G: GuardFamily> Engine<G> {
         }
         let Ok(reply) = result else { return CallerRefundResult::NoReply };
         self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
-        match reply {
+        let replies: Vec<_> = match reply {
             StoreReply::Done { operations, .. } => {
                 let time = self.node.call_time(ticket.sent.sent_at, now);
                 for (record, reply) in ticket.records.iter().zip(operations) {
                     self.refunds.observe(time, *record, reply);
                 }
-                // The store leaves out a late refund like one of an ended window. A command that is sent again after a
-                // timeout is always late, and its client must retry.
-                let latest =
-                    self.node.store_clock(now).1.map_or(reply.now(), |own| own.max(reply.now()));
-                if latest >= ticket.deadline && operations.iter().any(|reply| !reply.passes) {
-                    return CallerRefundResult::NoReply;
-                }
-                ticket.stays_charged(operations.iter())
+                operations.iter().collect()
             }
             StoreReply::Repeated { first, .. } => {
-                let replies = first.answer.operations.iter().map(|(_, reply)| reply);
-                ticket.stays_charged(replies)
+                first.answer.operations.iter().map(|(_, reply)| reply).collect()
             }
-            StoreReply::WrongWindow { .. } => CallerRefundResult::Unknown,
-            StoreReply::IdempotencyMismatch { .. } => CallerRefundResult::IdempotencyMismatch,
+            StoreReply::WrongWindow { .. } => return CallerRefundResult::Unknown,
+            StoreReply::IdempotencyMismatch { .. } => {
+                return CallerRefundResult::IdempotencyMismatch;
+            }
+        };
+        // The store leaves out a late refund like one of an ended window. A command that is sent again after a timeout is
+        // always late, and its client must retry.
+        let latest = self.node.store_clock(now).1.map_or(reply.now(), |own| own.max(reply.now()));
+        if latest >= ticket.deadline && replies.iter().any(|reply| !reply.passes) {
+            return CallerRefundResult::NoReply;
         }
+        ticket.stays_charged(replies.into_iter())
     }
 }
 

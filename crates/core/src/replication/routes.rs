@@ -240,8 +240,13 @@ impl Replication {
         let is_sweeper_linked = *sweeper == self.own.id
             || self.relays_to(region).any(|(peer, _)| peer.session.id == *sweeper);
         let is_of_sweeper = sweeper == from;
+        let before = self.peers.get_mut(from).and_then(|peer| peer.report.take());
         if let Some(destination) = self.destinations.get_mut(&region) {
-            let is_lost = report.epoch > destination.epoch && destination.epoch > 0;
+            // A node that learns of an epoch after its siblings has until then merged into the replaced server.
+            let is_late =
+                before.as_ref().is_some_and(|known| (1..report.epoch).contains(&known.epoch))
+                    && destination.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
+            let is_lost = (1..report.epoch).contains(&destination.epoch) || is_late;
             destination.epoch = destination.epoch.max(report.epoch);
             if is_lost {
                 destination.lost_at = Some(now);
@@ -256,7 +261,6 @@ impl Replication {
                 }
             }
         }
-        let before = self.peers.get_mut(from).and_then(|peer| peer.report.take());
         if report.sweep_requests > before.as_ref().map_or(0, |known| known.sweep_requests)
             && let Some(destination) = self.destinations.get_mut(&region)
         {

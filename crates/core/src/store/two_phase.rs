@@ -61,6 +61,8 @@ struct TwoPhasePart {
     operations: Vec<usize>,
     /// Whether it holds its charge.
     holds: bool,
+    /// The epoch in which its server has shown that it has the decided charge.
+    charged_in: Option<StoreEpoch>,
 }
 
 impl TwoPhasePart {
@@ -79,6 +81,8 @@ enum TwoPhaseStage {
     Deciding(StoreReply),
     /// All servers confirm their holds.
     Committing(CommitState),
+    /// All servers show their present records, for this repeated reply.
+    Reading(StoreReply),
 }
 
 /// The state of a commit while all servers confirm their holds.
@@ -111,7 +115,12 @@ impl TwoPhaseCommit {
             let server = server_of(&operation.key);
             match parts.iter_mut().find(|part| part.server == server) {
                 Some(part) => part.operations.push(at),
-                None => parts.push(TwoPhasePart { server, operations: vec![at], holds: false }),
+                None => parts.push(TwoPhasePart {
+                    server,
+                    operations: vec![at],
+                    holds: false,
+                    charged_in: None,
+                }),
             }
         }
         if parts.len() < 2 {
@@ -148,7 +157,7 @@ impl TwoPhaseCommit {
             TwoPhaseStage::Preparing => self.handle_prepared(reply),
             TwoPhaseStage::Deciding(whole) => self.handle_decision(whole, reply),
             // Replies to parallel calls come together, by `handle_all`.
-            ending @ TwoPhaseStage::Committing(_) => {
+            ending @ (TwoPhaseStage::Committing(_) | TwoPhaseStage::Reading(_)) => {
                 self.stage = ending;
                 TwoPhaseStep::Unknown(Vec::new())
             }
@@ -191,6 +200,9 @@ impl TwoPhaseCommit {
                     if let Work::Settle { keep, .. } = &mut operation.work {
                         *keep = first.nonce;
                     }
+                }
+                for (at, (_, reply)) in part.operations.iter().zip(&first.answer.operations) {
+                    self.replies[*at] = Some(reply.clone());
                 }
                 self.remembered.get_or_insert(first);
                 self.replied += 1;
@@ -246,6 +258,7 @@ impl TwoPhaseCommit {
         }
         for part in &mut self.parts {
             part.holds = !part.is_home();
+            part.charged_in = part.is_home().then(|| reply.epoch());
         }
         self.commit(reply, undo)
     }
@@ -267,13 +280,23 @@ impl TwoPhaseCommit {
     /// Takes the replies of all servers that were called in parallel, in their order; `None` for a server that has not
     /// replied.
     pub fn handle_all(&mut self, answers: Vec<Option<StoreReply>>) -> TwoPhaseStep {
-        let TwoPhaseStage::Committing(mut ending) =
-            core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing)
-        else {
-            return TwoPhaseStep::Unknown(Vec::new());
-        };
+        match core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing) {
+            TwoPhaseStage::Committing(ending) => self.handle_confirmed(ending, answers),
+            TwoPhaseStage::Reading(reply) => self.handle_read(reply, answers),
+            TwoPhaseStage::Preparing | TwoPhaseStage::Deciding(_) => {
+                TwoPhaseStep::Unknown(Vec::new())
+            }
+        }
+    }
+
+    fn handle_confirmed(
+        &mut self,
+        mut ending: CommitState,
+        answers: Vec<Option<StoreReply>>,
+    ) -> TwoPhaseStep {
         let (mut known, mut lost) = (answers.len() == ending.called.len(), Vec::new());
         for (part, answer) in ending.called.iter().zip(answers) {
+            self.parts[*part].charged_in = answer.as_ref().map(StoreReply::epoch);
             let operations = match answer {
                 Some(StoreReply::Done { admitted: true, .. }) => continue,
                 Some(StoreReply::Done { .. }) if self.idempotency.is_some() && !ending.charges => {
@@ -301,16 +324,14 @@ impl TwoPhaseCommit {
             return TwoPhaseStep::Unknown(ending.undo);
         }
         if lost.is_empty() {
-            return TwoPhaseStep::Done(ending.reply, ending.undo);
+            return self.finish(ending.reply, ending.undo);
         }
         let idempotency = self.elsewhere(true);
         let charge = |at: &usize| {
             let part = &self.parts[*at];
             let key = self.key(part);
             // Holds of this command would be in the way; to roll them back twice does nothing.
-            let held = ending.undo.iter().filter(|(of, _)| *of == key);
-            let mut operations: Vec<_> =
-                held.flat_map(|(_, command)| command.operations.clone()).collect();
+            let mut operations = operations_for(key, &ending.undo);
             operations.extend(self.charged(part).map(|at| self.operations[at].clone()));
             (key, self.command(part, idempotency, operations))
         };
@@ -318,6 +339,42 @@ impl TwoPhaseCommit {
         self.stage =
             TwoPhaseStage::Committing(CommitState { called: lost, charges: true, ..ending });
         TwoPhaseStep::SendAll(commands)
+    }
+
+    /// Ends a confirmed command. A node acts on a repeated reply under rights only if it has the present records.
+    fn finish(&mut self, reply: StoreReply, undo: Vec<(Key, StoreCommand)>) -> TwoPhaseStep {
+        let has_rights = self.operations.iter().any(|o| o.basis.rights().is_some());
+        if !has_rights || !matches!(reply, StoreReply::Repeated { .. }) {
+            return TwoPhaseStep::Done(reply, undo);
+        }
+        let read = |part: &TwoPhasePart| {
+            let refresh = |at: &usize| Operation { work: Work::Refresh, ..self.ended(*at, false) };
+            let mut operations = operations_for(self.key(part), &undo);
+            operations.extend(part.operations.iter().map(refresh));
+            (self.key(part), StoreCommand::new(operations))
+        };
+        let commands = self.parts.iter().map(read).collect();
+        self.stage = TwoPhaseStage::Reading(reply);
+        TwoPhaseStep::SendAll(commands)
+    }
+
+    fn handle_read(&self, mut reply: StoreReply, answers: Vec<Option<StoreReply>>) -> TwoPhaseStep {
+        let mut read = Vec::new();
+        for (part, answer) in self.parts.iter().zip(answers) {
+            // A server that has begun a new epoch meanwhile may have lost the charge.
+            let is_same =
+                |reply: &StoreReply| part.charged_in.is_none_or(|epoch| epoch == reply.epoch());
+            let Some(StoreReply::Done { operations, .. }) = answer.filter(is_same) else {
+                return TwoPhaseStep::Done(reply, Vec::new());
+            };
+            // The replies to rollbacks come first.
+            read.extend(part.operations.iter().rev().zip(operations.into_iter().rev()));
+        }
+        read.sort_by_key(|(at, _)| **at);
+        if let StoreReply::Repeated { current, .. } = &mut reply {
+            *current = read.into_iter().map(|(_, reply)| reply).collect();
+        }
+        TwoPhaseStep::Done(reply, Vec::new())
     }
 
     /// The rollbacks before the operations of the next server. A command with an idempotency key may be sent again after
@@ -355,7 +412,9 @@ impl TwoPhaseCommit {
             TwoPhaseStage::Preparing => (self.replied > 0 && !self.charges(), self.rollback()),
             TwoPhaseStage::Deciding(_) if !done => (false, self.rollback()),
             // It may have been decided, and a repeated command finds the holds.
-            TwoPhaseStage::Deciding(_) | TwoPhaseStage::Committing(_) => (true, Vec::new()),
+            TwoPhaseStage::Deciding(_)
+            | TwoPhaseStage::Committing(_)
+            | TwoPhaseStage::Reading(_) => (true, Vec::new()),
         }
     }
 
@@ -374,7 +433,9 @@ impl TwoPhaseCommit {
             return TwoPhaseStep::Send(self.key(part), StoreCommand { idempotency, ..command });
         }
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
-        if let Some(first) = self.remembered.take() {
+        if let Some(mut first) = self.remembered.take() {
+            // One server's stored answer says nothing about the others, which may have left their part out.
+            first.answer.operations = self.with_windows(&self.answered());
             let reply = StoreReply::Repeated { now, epoch, first, current: Vec::new() };
             return TwoPhaseStep::Done(reply, Vec::new());
         }
@@ -510,6 +571,12 @@ impl TwoPhaseCommit {
         };
         self.parts.iter().filter(|part| part.holds).filter_map(of).collect()
     }
+}
+
+/// The operations of those commands that are for the server of a key.
+fn operations_for(key: Key, commands: &[(Key, StoreCommand)]) -> Vec<Operation> {
+    let own = commands.iter().filter(|(of, _)| *of == key);
+    own.flat_map(|(_, command)| command.operations.clone()).collect()
 }
 
 /// Turns a reply into a refusal by operations that had no room when they were charged again.

@@ -124,7 +124,10 @@ mod tests {
     fn a_hello_of_version_0_2_has_these_bytes() {
         let session = Session { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(7) };
         let hello = Hello::new(session, "10.0.0.1:7946".parse().expect("one"), &SECRET);
-        assert_eq!(hello.encode().escape_ascii().to_string(), "GOLDEN");
+        assert_eq!(
+            hello.encode(),
+            b"\x02eu\x04eu-0\x07\x0d10.0.0.1:7946\x9a\x48\x75\x05\x9f\x2b\x0b\x60"
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Frames survive their bytes; other bytes give errors and nothing worse.
 
-use alloc::{string::ToString as _, vec, vec::Vec};
+use alloc::{format, vec, vec::Vec};
 
 use proptest::prelude::*;
 
@@ -296,7 +296,16 @@ fn a_frame_of_version_0_2_has_these_bytes() {
     ];
     let header = FrameHeader { number: 34, sent: 35, echo: Some(Echo { stamp: 36, held: 37 }) };
     let bytes = Frame { header, sections }.encode();
-    assert_eq!(bytes.escape_ascii().to_string(), "GOLDEN");
+    let expected = "\
+        042223012425019302fd00401e18240a060000010000000000000001000000000000000109010d4575726f70652f5a7572696368\
+        0564000002fcffffffff0300000300010900fc40420f00056402070401000300fbe8030002000000000000000100000000000000\
+        010900fc40420f000564040005020103000201fcffffffff0300000000000003001b1a1cfd00401e18240a06001d1e1f01022002\
+        050221fb2c01030dfd00401e18240a060001011819040d05000607010202757301030401050f0801090a0b010c0d010e0f101112\
+        13061e151515151515151515151515151515150900fc40420f0014640300161701";
+    assert_eq!(
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
+        expected
+    );
 }
 
 #[test]

@@ -88,7 +88,7 @@ pub(crate) enum Observation<'a> {
     Stopped { life: usize },
     /// A store lost its memory, or a part of it. Its records are read next.
     StoreLost { region: usize },
-    /// A store's clock was set forward: any of its records may expire early.
+    /// A store's clock was set: any record may expire early.
     StoreExpired,
     /// A store's record was read, after a step or as a sample.
     Stored {

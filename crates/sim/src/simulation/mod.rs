@@ -98,6 +98,7 @@ enum SimEvent {
     StoreSaved { loss: usize },
     StoreLost { loss: usize },
     StoreSetForward { region: usize },
+    ClocksSlowed,
     Healed,
     LoadBegins,
     Sweep,
@@ -385,6 +386,11 @@ impl<'a> Simulation<'a> {
             if let ClockFault::Store { region, at, offset: 1.., .. } = *fault {
                 self.queue.push(at, SimEvent::StoreSetForward { region });
             }
+            // Windows outlast the records that were written before all regions knew of a step back.
+            if let ClockFault::Store { at, offset: ..-1_000_000, .. } = *fault {
+                self.queue.push(at, SimEvent::ClocksSlowed);
+                self.queue.push(at + Micros::from_secs(2), SimEvent::ClocksSlowed);
+            }
         }
         self.queue.push(self.panel.book.facts.healed, SimEvent::Healed);
         self.queue.push(SimTime(0), SimEvent::Sweep);
@@ -457,6 +463,7 @@ impl<'a> Simulation<'a> {
                 self.panel.observe(now, &Observation::StoreExpired);
                 self.expire_holds_of(now, region);
             }
+            SimEvent::ClocksSlowed => self.panel.observe(now, &Observation::StoreExpired),
             SimEvent::Healed => self.panel.observe(now, &Observation::Healed),
             SimEvent::LoadBegins => self.bytes_before_load = self.network.bytes_between_regions,
             SimEvent::Start { node } => self.start(now, node),

@@ -33,6 +33,22 @@ fn the_first_fifty_worlds_hold() {
     assert!(result.lost > 0 && result.normal_ms > 200.0, "{result}");
 }
 
+#[test]
+fn worlds_that_once_failed_hold() {
+    for (file, seed) in [
+        // A suspended shadow limit had repeated requests charged again.
+        ("swarm.toml", 17_985_942_540_746),
+        // A node merged into a replaced server after the sweep had passed.
+        ("swarm.toml", 17_985_942_542_387),
+        // The sweep left out a window that had not begun.
+        ("swarm-meters.toml", 17_985_942_542_699),
+        // Records expired too early while cluster time ran at half speed.
+        ("swarm-meters.toml", 17_985_942_542_725),
+    ] {
+        worlds_hold(file, seed..seed + 1);
+    }
+}
+
 /// Worlds of limits under rights alone. No window exceeds its quantity, whatever happens to stores and however regions
 /// change.
 #[test]

@@ -110,10 +110,12 @@ impl<G: GuardFamily> Engine<G> {
             }
             Ok(StoreReply::Repeated { now: reading, epoch, first, current }) => {
                 // A node that admits a request must first note what the region has used.
-                let is_known = ticket.planned.iter().all(|plan| plan.rights.is_none())
-                    || (current.len() == ticket.planned.len()
-                        && self.rights.note_replies(&ticket, &current));
-                if first.answer.admitted && !is_known {
+                let is_known = current.len() == ticket.planned.len()
+                    && self.rights.note_replies(&ticket, &current);
+                // A shadow limit would not stop the fallback, which would then charge the other limits again.
+                let is_enforced =
+                    |plan: &PlannedLimit| plan.rights.is_some() && !plan.policy.shadow;
+                if first.answer.admitted && !is_known && ticket.planned.iter().any(is_enforced) {
                     return fallback(&ticket, Reason::StoreUnavailable, true);
                 }
                 let first = aged_to(&first, reading);
@@ -138,7 +140,7 @@ impl<G: GuardFamily> Engine<G> {
             Err(failure) => {
                 let is_overload = failure == StoreFailure::Overload;
                 let why = if is_overload { Reason::Overload } else { Reason::StoreUnavailable };
-                fallback(&ticket, why, !failure.was_not_applied())
+                fallback(&ticket, why, ticket.may_be_charged(failure))
             }
         }
     }
@@ -160,7 +162,8 @@ impl<G: GuardFamily> Engine<G> {
         );
         if was_admitted && !is_charged && ticket.purpose == Purpose::Charge {
             // The request has run, so it counts although the store has refused it, or has failed.
-            let may_be_charged = result.as_ref().is_err_and(|failure| !failure.was_not_applied());
+            let may_be_charged =
+                result.as_ref().is_err_and(|failure| ticket.may_be_charged(*failure));
             self.sums.add(now, ticket, &alloc::vec![true; ticket.planned.len()], may_be_charged);
         }
         if !matches!(result, Ok(StoreReply::Done { .. })) {

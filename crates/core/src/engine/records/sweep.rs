@@ -93,6 +93,9 @@ impl<G: GuardFamily> Records<G> {
             let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
             cluster + MeterReading::new(&rule, at, record.meter.as_deref_mut(), [0; 2]).reset()
         });
-        Change::copies(key.caller, *shape, &entries, empty_at, cluster).collect()
+        // The region's clock may have been ahead. Other regions take the next window, but no later one.
+        let ahead = Change::copy(key.caller, *shape, shape.window.id_at(cluster).next(), &entries);
+        let ahead = Some(ahead).filter(|change| !change.entries.is_empty());
+        Change::copies(key.caller, *shape, &entries, empty_at, cluster).chain(ahead).collect()
     }
 }

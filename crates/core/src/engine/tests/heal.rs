@@ -201,6 +201,23 @@ fn strict(strict_invariants: bool) -> World {
 }
 
 #[test]
+fn a_repeat_under_rights_on_two_servers_gets_the_first_answer() {
+    let all = "[[policy]]\nname = 'all'\nkey = []\n\
+        limit = [{ name = 'all', quantity = 90, window = '1h', consistency = 'strict' }]";
+    let policies = format!("{}\n{all}", global(90, "strict", "window = '1h'"));
+    let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
+    world.run(6_000);
+    let idempotency_key = Some(("once", Micros::from_secs(60)));
+    for _ in 0..3 {
+        let (command, ticket) =
+            world.plan(0, 7, &CheckOptions { idempotency_key, ..CheckOptions::default() });
+        let reply = world.apply_in_two_phases(&command);
+        let decision = world.complete(0, ticket, Ok(reply));
+        assert_eq!((decision.reason, world.stored(EU, "k")), (None, 7));
+    }
+}
+
+#[test]
 fn use_under_rights_is_one_entry_for_all_epochs() {
     let mut world = strict(true);
     for used in [31, 32] {

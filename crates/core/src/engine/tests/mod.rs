@@ -18,7 +18,10 @@ use crate::{
     invariants::Invariant,
     policy::PolicySet,
     rights::{RegionWeights, Regions},
-    store::{CallerBucket, RecordTable, Records, StoreCommand},
+    store::{
+        CallerBucket, HoldId, RecordTable, Records, StoreCommand, StoreReply, TwoPhaseCommit,
+        TwoPhaseStep,
+    },
     time::{IDLE_TICK, Micros, WindowId},
     wire::FrameError,
 };
@@ -383,6 +386,35 @@ impl World {
             Fate::Done
         };
         fate.of(|| self.stores[home].apply(command, wall(self.now)).expect("room"))
+    }
+
+    /// A commit for which the caller `k` is on another server than all others.
+    fn two_phase(&self, command: &StoreCommand) -> TwoPhaseCommit {
+        let first = self.key("k", 0);
+        TwoPhaseCommit::new(command, |key| u64::from(*key != first), HoldId(1))
+            .expect("two servers")
+    }
+
+    /// Sends all steps of that commit to the first node's store.
+    fn apply_in_two_phases(&mut self, command: &StoreCommand) -> StoreReply {
+        let mut commit = self.two_phase(command);
+        let mut step = commit.begin();
+        loop {
+            let mut apply = |(_, part): (Key, StoreCommand)| self.apply(0, &part).ok();
+            step = match step {
+                TwoPhaseStep::Send(key, part) => {
+                    commit.handle(apply((key, part)).expect("a reply"))
+                }
+                TwoPhaseStep::SendAll(parts) => {
+                    commit.handle_all(parts.into_iter().map(apply).collect())
+                }
+                TwoPhaseStep::Done(reply, undo) => {
+                    assert!(undo.into_iter().all(|part| apply(part).is_some()));
+                    return reply;
+                }
+                TwoPhaseStep::Unknown(_) => panic!("all servers have answered"),
+            };
+        }
     }
 
     fn complete(&self, at: usize, ticket: CheckTicket, result: StoreResult) -> Decision {

@@ -1,6 +1,9 @@
 //! Refunds that clients request without a reservation.
 use super::*;
-use crate::engine::CallerRefundResult::{Charged, NoReply};
+use crate::{
+    engine::CallerRefundResult::{Charged, NoReply},
+    store::{Idempotency, RequestId, TwoPhaseStep},
+};
 
 fn world() -> World {
     World::of(&global(100, "plain", "window = '1h'"), &[EU, US, EU])
@@ -100,6 +103,23 @@ fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
     let result = world.apply(0, &command);
     assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &result), NoReply);
     assert_eq!((world.refund(0, 10), world.used(0, "k")), (Charged(0), 40));
+}
+
+#[test]
+fn a_refund_that_only_one_server_has_made_in_time_can_be_retried() {
+    let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quantity = 100, window = '1h' }]";
+    let policies = format!("{}\n{all}", global(100, "plain", "window = '1h'"));
+    let timeout = Micros::from_millis(30);
+    let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
+    assert!(world.ask(0, "k", 50));
+    let (mut command, ticket) = plan_refund(&world, 10);
+    command.idempotency = Some(Idempotency::new(RequestId([1, 2]), Micros::from_secs(60)));
+    let TwoPhaseStep::Send(_, part) = world.two_phase(&command).begin() else { panic!() };
+    world.apply(0, &part).expect("a reply");
+    // The second server's call times out, and the node sends the whole command again.
+    world.run(1_000);
+    let reply = world.apply_in_two_phases(&command);
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &Ok(reply)), NoReply);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::{
     ids::ConfigEpoch,
     replication::OwnRegion,
     rights::StoreConfig,
-    store::{BUCKETS, HoldId, TwoPhaseCommit, TwoPhaseStep},
+    store::{BUCKETS, TwoPhaseStep},
     wire::{RegionAnnouncement, Section},
 };
 
@@ -355,9 +355,7 @@ fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep
         let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
         world.run(5_000);
         let (command, ticket) = world.plan(0, 7, &CheckOptions::default());
-        let first = world.key("k", 0);
-        let commit = TwoPhaseCommit::new(&command, |key| u64::from(*key != first), HoldId(1));
-        let TwoPhaseStep::Send(_, hold) = commit.expect("two servers").begin() else { panic!() };
+        let TwoPhaseStep::Send(_, hold) = world.two_phase(&command).begin() else { panic!() };
         world.apply(0, &hold).expect("a reply");
         assert!(!world.complete(0, ticket, Err(failure)).allowed);
         // The change of the caller's next check has the hold's charge too.
@@ -366,7 +364,7 @@ fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep
         assert!(world.complete(0, ticket, reply).allowed);
         world.run(2_000);
         assert_eq!(world.stored(US, "k"), 8, "{failure:?}");
-        world.run(11_000);
+        world.run(21_000);
         assert_eq!(world.stored(US, "k"), 1, "{failure:?}");
     }
 }

@@ -191,6 +191,17 @@ fn checks_that_are_sent_again_count_once_in_all_regions() {
 }
 
 #[test]
+fn a_check_counts_once_if_its_reply_is_lost_and_it_cannot_be_sent_again() {
+    let mut world = world();
+    let (command, mut ticket) = world.plan(0, 4, &named("a"));
+    world.apply(0, &command).expect("carried out");
+    assert!(ticket.try_resend());
+    assert!(world.complete(0, ticket, Err(StoreFailure::Unreachable)).allowed);
+    world.run(1_000);
+    assert_eq!([EU, US].map(|region| world.stored(region, "k")), [4; 2]);
+}
+
+#[test]
 fn an_idempotency_key_may_be_used_again_while_its_first_reservation_goes_on() {
     let mut world = world();
     let [_, second] = [(); 2].map(|()| {
