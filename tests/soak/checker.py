@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from history import DONE, FAILED, History, kind_of, round_of
-from ledger import Risks, by_request, left_by_request, possible_credit, possible_use
+from ledger import Risks, by_request, left_by_holds, left_by_request, possible_credit, possible_use, sums
 
 REGIONS = ("eu", "us", "ap")
 # The region whose store has several servers.
@@ -70,6 +70,9 @@ class Account:
         self.possible = {
             region: possible_use(self.operations_in(region), self.risks[region]) for region in REGIONS if self.is_booked
         }
+        if self.is_booked and len({limit.policy for limit in self.limits.values()}) > 1:
+            holds = left_by_holds(self.operations_in(REDIS_CLUSTER), self.risks[REDIS_CLUSTER])
+            self.possible[REDIS_CLUSTER] = sums([self.possible[REDIS_CLUSTER], holds])
         self.credits = possible_credit(self.operations, self.risks)
 
     def operations_in(self, region):

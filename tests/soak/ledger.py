@@ -105,6 +105,18 @@ def possible_use(operations, risks):
     }
 
 
+def left_by_holds(operations, risks):
+    """What two-phase commits may leave charged besides. A hold whose rollback has failed stays if an epoch begins."""
+    last = max((fault.end for fault in risks.new_epochs), default=-math.inf)
+    holds = []
+    for calls in by_request(operations):
+        sent = [call for call in calls if call.call in ("check", "reserve") and call.reason != "not sent"]
+        # One call of a request that was not refused has the request's own charge.
+        own = next((call for call in sent if call.result != FAILED), None)
+        holds += [{0, call.amount} for call in sent if call is not own and call.begin < last]
+    return sums(holds)
+
+
 def possible_credit(operations, risks_by_region):
     """All that the credits among these operations may add up to. Repeats count once, in all regions."""
 

@@ -8,6 +8,7 @@ import unittest
 
 import checker
 from history import DONE, ENDS_NODE, FAILED, LOSES_STORE, UNKNOWN, Event, Fault, History, Limit, Operation, Reading
+from ledger import Risks, left_by_holds
 
 
 class Story:
@@ -57,6 +58,14 @@ class CheckerTest(unittest.TestCase):
         self.assertIn(checker.CHARGED_ONCE, story.broken(6))
         self.assertEqual(Story().call("check", "a", 3).fault(LOSES_STORE).call("check", "a", 3).allowed(), [3, 6])
         self.assertEqual(Story().call("check", "a", 3).call("check", "a", 3).fault(LOSES_STORE).allowed(), [3])
+
+    def test_a_hold_of_a_two_phase_commit_stays_only_if_an_epoch_begins_after_it(self):
+        def left(story):
+            return left_by_holds(story.history.operations[story.account], Risks(story.history.faults[1], "eu"))
+
+        story = Story().call("check", "a", 1).call("check", "b", 2).call("check", "b", 2).call("check", "c", 4, FAILED)
+        self.assertEqual(left(story), {0})
+        self.assertEqual(left(story.fault(LOSES_STORE).call("check", "d", 8, FAILED)), {0, 2, 4, 6})
 
     def test_a_repeat_of_an_admitted_request_is_not_refused(self):
         story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")

@@ -56,7 +56,7 @@ impl Checker for Availability {
                     self.unreachable.insert(life);
                 }
             }
-            Observation::StoreExpired
+            Observation::StoreExpired { .. }
             | Observation::BreakerChanged { .. }
             | Observation::Answered { store: None, .. } => {
                 self.disturbed = Some(at);

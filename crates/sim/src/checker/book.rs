@@ -200,6 +200,8 @@ pub(crate) struct Book {
     pub alive: Vec<bool>,
     /// Whether its store has ever lost memory, by region.
     pub has_lost: Vec<bool>,
+    /// Windows whose use begins before this may expire early too.
+    expires_until: SimTime,
     /// The entries that had fallen in the last record that was read, although they still count.
     pub fallen: Vec<FallenEntry>,
     /// The clocks of the nodes.
@@ -222,6 +224,7 @@ impl Book {
             lives: Vec::new(),
             alive: Vec::new(),
             has_lost: vec![false; regions],
+            expires_until: SimTime(0),
             fallen: Vec::new(),
             clocks: ObservedClocks::default(),
             open: vec![Vec::new(); followed],
@@ -286,6 +289,7 @@ impl Book {
         let first = window.used.map_or(at, |(first, _)| first);
         self.facts.roomy
             && !window.may_expire
+            && first >= self.expires_until
             && windows.id_at(latest) <= last
             && self.clocks.agree(windows, first, at)
     }
@@ -427,7 +431,8 @@ impl Book {
                     window.has_lies = true;
                 }
             }
-            Observation::StoreExpired => {
+            Observation::StoreExpired { until } => {
+                self.expires_until = self.expires_until.max(until);
                 self.open.iter_mut().flatten().for_each(|window| window.may_expire = true);
             }
             Observation::StoreLost { region } => {

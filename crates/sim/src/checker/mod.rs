@@ -88,8 +88,8 @@ pub(crate) enum Observation<'a> {
     Stopped { life: usize },
     /// A store lost its memory, or a part of it. Its records are read next.
     StoreLost { region: usize },
-    /// A store's clock was set: any record may expire early.
-    StoreExpired,
+    /// A store's clock was set: any record that is written until then may expire early.
+    StoreExpired { until: SimTime },
     /// A store's record was read, after a step or as a sample.
     Stored {
         region: usize,

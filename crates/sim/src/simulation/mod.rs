@@ -98,7 +98,7 @@ enum SimEvent {
     StoreSaved { loss: usize },
     StoreLost { loss: usize },
     StoreSetForward { region: usize },
-    ClocksSlowed,
+    RecordsExpire { until: SimTime },
     Healed,
     LoadBegins,
     Sweep,
@@ -383,13 +383,17 @@ impl<'a> Simulation<'a> {
             self.queue.push(facts.at, SimEvent::StoreLost { loss });
         }
         for fault in &faults.clocks {
-            if let ClockFault::Store { region, at, offset: 1.., .. } = *fault {
+            let ClockFault::Store { region, at, offset, .. } = *fault else { continue };
+            // Records expire early until nodes know of the step. Late replies hide it, and other regions learn of a
+            // step back by the next reports.
+            let hiding = faults.store_faults.iter().filter(|f| f.region == region && f.start <= at);
+            let known = hiding.map(|fault| fault.end).fold(at, SimTime::max);
+            if offset > 0 {
+                self.queue.push(at, SimEvent::RecordsExpire { until: known });
                 self.queue.push(at, SimEvent::StoreSetForward { region });
-            }
-            // Windows outlast the records that were written before all regions knew of a step back.
-            if let ClockFault::Store { at, offset: ..-1_000_000, .. } = *fault {
-                self.queue.push(at, SimEvent::ClocksSlowed);
-                self.queue.push(at + Micros::from_secs(2), SimEvent::ClocksSlowed);
+            } else if offset < -1_000_000 {
+                let until = known + Micros::from_secs(2);
+                self.queue.push(at, SimEvent::RecordsExpire { until });
             }
         }
         self.queue.push(self.panel.book.facts.healed, SimEvent::Healed);
@@ -458,12 +462,10 @@ impl<'a> Simulation<'a> {
             SimEvent::Pause { pause } => self.pause(now, pause),
             SimEvent::StoreSaved { loss } => self.save_store(loss),
             SimEvent::StoreLost { loss } => self.lose_store(now, loss),
-            SimEvent::StoreSetForward { region } => {
-                // Records with a lifetime shorter than the step have expired: the checkers assume that all have.
-                self.panel.observe(now, &Observation::StoreExpired);
-                self.expire_holds_of(now, region);
+            SimEvent::StoreSetForward { region } => self.expire_holds_of(now, region),
+            SimEvent::RecordsExpire { until } => {
+                self.panel.observe(now, &Observation::StoreExpired { until });
             }
-            SimEvent::ClocksSlowed => self.panel.observe(now, &Observation::StoreExpired),
             SimEvent::Healed => self.panel.observe(now, &Observation::Healed),
             SimEvent::LoadBegins => self.bytes_before_load = self.network.bytes_between_regions,
             SimEvent::Start { node } => self.start(now, node),

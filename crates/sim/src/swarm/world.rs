@@ -207,9 +207,11 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     };
     let name = format!("{name}, world {seed}");
     let (recover, converge) = (swarm.recover_within.as_millis(), swarm.converge_within.as_millis());
-    // A change that was dropped waits for the sweep under way, and then for its own. A window is the most allowed.
-    let sweeps = if kinds.contains(&FaultKind::SmallTables) { 2 } else { 1 };
-    let converge = (sweeps * converge).min(limits[0].seconds * 1_000).max(converge);
+    // A change that was dropped waits for the sweep under way, and then for its own. With an outbox of one change,
+    // each of their pages takes a round trip. The longest window is the most allowed.
+    let factor = if kinds.contains(&FaultKind::SmallTables) { 3 } else { 1 };
+    let longest = limits.iter().map(|limit| limit.seconds * 1_000).max().unwrap_or(converge);
+    let converge = (factor * converge).min(longest).max(converge);
     let faults = faults::draw(swarm.safety, seed, &regions, nodes, kinds);
     format!(
         "name = {name:?}\nseed = {seed}\nduration = \"{duration}ms\"\nrecover_within = \"{recover}ms\"\nconverge_within = \"{converge}ms\"\n\
