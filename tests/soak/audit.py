@@ -132,6 +132,8 @@ class Auditor:
             account = self.accounts.get(row["id"])
             if (account and account in used) or row["used"] != sum(row["regions"].values()):
                 self.history.add(Incident(0, f"a row of the export is repeated, or has a wrong sum: {row}"))
+            if account and account not in self.history.operations:
+                self.history.add(Incident(0, f"the export bills an account without requests: {row}"))
             used[account] = row["regions"]
         for account in (name for name in accounts if kind_of(name) == limit.kind):
             self.history.add(Reading(round_of(account), account, "export", limit.name, used.get(account, {})))

@@ -1,16 +1,16 @@
 """Proves Tidegate's promises from a history alone. It shares no code with Tidegate.
 
-    python3 tests/soak/checker.py HISTORY [ACCOUNT]
-
-That prints the findings. With an account, it prints all that the history has of it.
+A history has one JSON object a line, and history.py has their fields. A wrong sum is named by its likeliest cause.
+The exit code is 0 without findings, 1 with some, and 2 for wrong input.
 """
 
+import argparse
 import math
 import sys
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
-from history import DONE, FAILED, History, kind_of, round_of
+from history import DONE, FAILED, Fault, History, kind_of, round_of
 from ledger import Risks, by_request, left_by_holds, left_by_request, possible_credit, possible_use, sums
 
 REGIONS = ("eu", "us", "ap")
@@ -45,7 +45,8 @@ class Finding(NamedTuple):
 
 def check(history):
     """All findings of a history."""
-    found = [finding for name in list(history.operations) for finding in Account(history, name).findings()]
+    names = dict.fromkeys([*history.operations, *history.readings])
+    found = [finding for name in names for finding in Account(history, name).findings()]
     return found + [Finding(NO_INCIDENT, f"round {each.round}", each.text) for each in history.incidents]
 
 
@@ -82,6 +83,7 @@ class Account:
         checks = [self.check_strict]
         if self.is_booked:
             checks += [self.check_repeats, self.check_readings, self.check_all_or_none, self.check_events]
+            checks += [self.check_strict_books]
         return [Finding(promise, self.name, text) for each in checks for promise, text in each()]
 
     def check_repeats(self):
@@ -105,8 +107,9 @@ class Account:
 
     def check_reading(self, reading, limit):
         is_export = reading.source == "export"
-        for region in REGIONS if is_export or limit.scope == "global" else [reading.source]:
-            used, possible = reading.used.get(region, 0), self.possible[region]
+        regions = REGIONS if is_export or limit.scope == "global" else [reading.source]
+        for region in dict.fromkeys([*regions, *reading.used]):
+            used, possible = reading.used.get(region, 0), self.possible.get(region, {0})
             if used in possible:
                 continue
             if is_export:
@@ -141,12 +144,28 @@ class Account:
         """An event arrives for each threshold that was certainly reached, and for none that cannot have been."""
         least, most = (sum(map(bound, self.possible.values())) for bound in (min, max))
         for limit in self.limits.values():
+            least = max(least, min(self.totals_shown(limit), default=0))
             for threshold in limit.notify:
                 units = limit.quantity * int(threshold.rstrip("%")) / 100
                 if least >= units and threshold not in self.events:
                     yield EVENTS, f"no event for {threshold}, although {least} of {limit.quantity} are used"
                 if most < units and threshold in self.events:
                     yield EVENTS, f"an event for {threshold}, although at most {most} of {limit.quantity} are used"
+
+    def totals_shown(self, limit):
+        """The use in all regions, as each region shows it."""
+        readings = (self.readings.get((region, limit.name)) for region in REGIONS)
+        return [sum(reading.used.values()) for reading in readings if reading]
+
+    def check_strict_books(self):
+        """The stores have charged no more than a `strict` limit allows, also for requests whose result is unknown."""
+        # After a new epoch, a refund can be lost although its units were spent again.
+        if any(risks.new_epochs for risks in self.risks.values()):
+            return
+        beyond = sum(max(call.amount for call in calls) - calls[0].amount for calls in by_request(self.operations))
+        for limit in (limit for limit in self.limits.values() if limit.consistency == "strict"):
+            if (used := max(self.totals_shown(limit), default=0)) > limit.quantity + max(self.credits) + beyond:
+                yield NEVER_OVER, f"{used} of {limit.quantity} are charged in {limit.name}"
 
     def check_strict(self):
         """What clients were allowed to keep fits into each `strict` limit."""
@@ -191,15 +210,39 @@ def check_rate(admitted, limit):
                 return
 
 
-def main(path, account=None):
-    history = History.read(path)
-    if account:
-        entries = sorted(history.operations[account] + history.faults[round_of(account)], key=lambda each: each.begin)
-        print(*entries, *history.readings[account].values(), history.events[account], sep="\n")
-    findings = Account(history, account).findings() if account else check(history)
+def show(history, name):
+    """Prints all that the history has of an account."""
+    entries = sorted(history.operations[name] + history.faults[round_of(name)], key=lambda each: each.begin)
+    for each in entries:
+        if isinstance(each, Fault):
+            text = f"FAULT {each.name} in {', '.join(each.regions)}"
+        else:
+            marks = ["keyed" * each.keyed, each.result, each.reason, "degraded" * each.degraded]
+            text = f"{each.region} {each.client}: {each.call} {each.amount}, request {each.request}, "
+            text += ", ".join(filter(None, marks))
+        print(f"{each.begin - entries[0].begin:6.2f} to {each.end - entries[0].begin:6.2f} s  {text}")
+    for reading in history.readings[name].values():
+        print(f"{reading.source} shows {reading.used} of {reading.limit}")
+    print("events:", ", ".join(sorted(history.events[name])) or "none")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("history", help="such as target/soak/run/history.jsonl")
+    parser.add_argument("account", nargs="?", help="shows and judges only this account")
+    arguments = parser.parse_args()
+    try:
+        history = History.read(arguments.history)
+    except (OSError, ValueError) as error:
+        parser.error(f"cannot read {arguments.history}: {error}")
+    if not history.operations or arguments.account not in (None, *history.operations):
+        parser.error(f"{arguments.history} has no operations of {arguments.account or 'any account'}")
+    if arguments.account:
+        show(history, arguments.account)
+    findings = Account(history, arguments.account).findings() if arguments.account else check(history)
     print(*findings or ["no findings"], sep="\n")
     return bool(findings)
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]) if 2 <= len(sys.argv) <= 3 else __doc__)
+    sys.exit(main())

@@ -129,8 +129,12 @@ class History:
     def read(cls, path):
         history = cls()
         with open(path) as lines:
-            for fields in map(json.loads, lines):
-                history.add(TYPES[fields.pop("type")](**fields))
+            for number, line in enumerate(lines, 1):
+                try:
+                    fields = json.loads(line)
+                    history.add(TYPES[fields.pop("type")](**fields))
+                except (ValueError, KeyError, TypeError, AttributeError) as error:
+                    raise ValueError(f"line {number} is no entry of a history: {error}") from error
         return history
 
     def add(self, entry):

@@ -7,7 +7,10 @@ Every amount beyond the obvious one is an exception that docs/how-it-works/proof
 import math
 from collections import defaultdict
 
-from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESTARTS_STORE, UNKNOWN
+from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESTARTS_STORE, UNKNOWN, kind_of
+
+# The kinds of accounts whose checks are admitted if the store does not answer.
+FAILS_OPEN = ("plan",)
 
 
 class Risks:
@@ -57,9 +60,13 @@ def times_counted(repeats, risks):
     if risks.may_forget(repeats):
         # The store has lost the key.
         times |= set(range(1, len(repeats) + 1))
-    if any(call.degraded and call.result == DONE for call in repeats):
-        # The node writes it later, unless it ends first. The call that timed out may have counted too.
-        times |= {0, 2} if risks.ends_node else {2}
+    # A client without an answer does not know whether its node has admitted it without the store.
+    may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
+    if any(call.degraded if call.result == DONE else may_be_degraded for call in repeats):
+        # The node writes it later, unless it ends first.
+        times |= {0} if risks.ends_node else set()
+        # The call that timed out may have counted too. A node writes under the idempotency key, if there is one.
+        times |= {2} if not repeats[0].keyed or len(repeats) > 1 else set()
     return times
 
 

@@ -67,6 +67,16 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(left(story), {0})
         self.assertEqual(left(story.fault(LOSES_STORE).call("check", "d", 8, FAILED)), {0, 2, 4, 6})
 
+    def test_only_a_check_without_a_key_that_may_have_failed_open_counts_twice(self):
+        self.assertEqual(Story("plan").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3, 6])
+        self.assertEqual(Story("money").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3])
+        self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).allowed(), [3])
+
+    def test_unknown_checks_do_not_excuse_a_strict_limit_or_an_event(self):
+        story = Story("strict", consistency="strict").call("check", "a", 6).call("check", "b", 6, UNKNOWN)
+        self.assertEqual(story.allowed(), [6])
+        self.assertEqual(Story(notify=["50%"]).call("check", "a", 6, UNKNOWN).broken(6), {checker.EVENTS})
+
     def test_a_repeat_of_an_admitted_request_is_not_refused(self):
         story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")
         self.assertEqual(story.broken(3), {checker.CHARGED_ONCE})
