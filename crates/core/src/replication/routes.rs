@@ -246,7 +246,9 @@ impl Replication {
             let is_late =
                 before.as_ref().is_some_and(|known| (1..report.epoch).contains(&known.epoch))
                     && destination.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
-            let is_lost = (1..report.epoch).contains(&destination.epoch) || is_late;
+            // A node may have acknowledged changes, and died with its store before it reported any epoch.
+            let had_store = destination.epoch > 0 || destination.has_dead_node;
+            let is_lost = had_store && report.epoch > destination.epoch || is_late;
             destination.epoch = destination.epoch.max(report.epoch);
             if is_lost {
                 destination.lost_at = Some(now);

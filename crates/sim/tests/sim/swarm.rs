@@ -44,6 +44,8 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_985_942_542_699),
         // Records expired too early while cluster time ran at half speed.
         ("swarm-meters.toml", 17_985_942_542_725),
+        // A store was lost before its epoch was reported, and got no sweep.
+        ("rights-many.toml", 17_985_968_816_501),
     ] {
         worlds_hold(file, seed..seed + 1);
     }
