@@ -81,6 +81,10 @@ def left_by_reservation(repeats, settlements, risks):
     # A reservation stays charged if the store loses it, or may have lost its settlement.
     if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and not is_settled):
         amounts.add(reservation.amount)
+    if settlements and risks.may_forget(settlements):
+        # The store has lost the settlement, so a repeat charges the use beyond the reservation again.
+        beyond = max(0, settlements[0].amount - reservation.amount)
+        amounts |= {settlements[0].amount + beyond * repeats for repeats in range(len(settlements))}
     return amounts
 
 

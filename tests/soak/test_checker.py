@@ -100,6 +100,8 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(Story().call("reserve", "a", 9).call("settle", "a", 4).call("settle", "a", 4).allowed(), [4])
         self.assertEqual(Story().call("reserve", "a", 9).call("settle", "a", 4, UNKNOWN).allowed(), [0, 4])
         self.assertEqual(Story().call("reserve", "a", 9, at_expiry=9).allowed(), [9])
+        story = Story().call("reserve", "a", 1).call("settle", "a", 4).fault(LOSES_STORE).call("settle", "a", 4)
+        self.assertEqual(story.allowed(), [1, 4, 7])
 
     def test_a_credit_counts_once_and_raises_a_strict_limit(self):
         story = Story("strict", consistency="strict").call("check", "a", 6).call("check", "b", 6)
