@@ -14,7 +14,7 @@ use alloc::{
 };
 use core::mem;
 
-use super::Records;
+use super::{Records, merge_window::MergeWindow};
 use crate::{
     algorithm::Level,
     counts::{
@@ -34,10 +34,6 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
-/// Merges in one command. Checks wait in Redis while it runs, for less than a millisecond.
-const OPERATIONS_MAX: usize = 128;
-/// Merges under way at a time, so that checks have their share of the store.
-const IN_FLIGHT_MAX: usize = 4 * OPERATIONS_MAX;
 /// Commands under way at a time. On a store with several servers they are small.
 const CALLS_MAX: usize = 32;
 /// The most changes that wait. Further frames are not acknowledged.
@@ -109,6 +105,7 @@ pub(crate) struct MergeQueue {
     len: usize,
     in_flight: usize,
     calls: usize,
+    window: MergeWindow,
     not_before: MonoTime,
     frames: BTreeMap<u64, OpenFrame>,
     receipts: u64,
@@ -170,7 +167,7 @@ impl MergeQueue {
         } else {
             self.not_before
         };
-        (self.calls < CALLS_MAX && self.in_flight < IN_FLIGHT_MAX).then_some(due)
+        (self.calls < CALLS_MAX && self.in_flight < self.window.size()).then_some(due)
     }
 
     fn take(&mut self, now: MonoTime) -> Option<MergeTicket> {
@@ -182,7 +179,7 @@ impl MergeQueue {
             let later = self.waiting.range(CallerBucket(self.turn.0 + 1)..).next();
             self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
             let queue = self.waiting.get_mut(&self.turn)?;
-            let merges = queue.drain(..queue.len().min(OPERATIONS_MAX)).collect();
+            let merges = queue.drain(..queue.len().min(self.window.command_size())).collect();
             if queue.is_empty() {
                 self.waiting.remove(&self.turn);
             }
@@ -362,6 +359,13 @@ impl<G: GuardFamily> Records<G> {
         let (mut acknowledged, mut repairs) = (Vec::new(), Vec::new());
         self.merges.with(|queue| {
             (queue.calls, queue.in_flight) = (queue.calls - 1, queue.in_flight - merges.len());
+            match result {
+                Ok(_) => {
+                    queue.window.handle_reply(merges.len(), now.since(time.sent_at), queue.len > 0)
+                }
+                Err(StoreFailure::Timeout) => queue.window.handle_delay(merges.len()),
+                Err(_) => {}
+            }
             if is_of_a_record && merges.len() > 1 {
                 // One record must not keep the others out.
                 queue.len += merges.len();

@@ -20,6 +20,7 @@ use crate::{
 };
 
 pub(crate) mod merge;
+mod merge_window;
 pub(crate) mod refresh;
 mod sweep;
 
