@@ -1,7 +1,7 @@
 //! How many merges may be under way at the store: congestion control by delay.
 //!
-//! Checks wait in Redis behind merges, and a record with rights or refunds takes ten times as long as a plain one. With a
-//! fixed number, a sweep of such records makes all calls time out, and their repeats keep it so.
+//! Checks wait in Redis behind merges, and a record with rights or refunds takes far longer than a plain one. With a
+//! fixed number, a sweep of such records can make calls time out. Their senders repeat them, so the overload lasts.
 
 use crate::time::Micros;
 

@@ -118,7 +118,7 @@ impl<G: GuardFamily> Records<G> {
         let is_two_phase = buckets.next().is_some_and(|first| buckets.any(|other| other != first));
         // Like refusals, these must leave room for expired reservations.
         if is_two_phase && self.refreshes.with(|queue| queue.due.len() < WAITING_MAX / 2) {
-            // Rounded up, so that a caller who is refused all the time takes two places.
+            // The time is rounded up, so that repeated refusals of a key share one refresh.
             let expired =
                 (now + TwoPhaseCommit::HOLDS_FOR + LOOK_AFTER).next_tick(TwoPhaseCommit::HOLDS_FOR);
             planned.iter().for_each(|plan| self.refresh_limit(expired, plan));
