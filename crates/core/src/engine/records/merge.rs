@@ -361,7 +361,8 @@ impl<G: GuardFamily> Records<G> {
             (queue.calls, queue.in_flight) = (queue.calls - 1, queue.in_flight - merges.len());
             match result {
                 Ok(_) => {
-                    queue.window.handle_reply(merges.len(), now.since(time.sent_at), queue.len > 0);
+                    let (took, timeout) = (now.since(time.sent_at), self.node.settings.call_max);
+                    queue.window.handle_reply(merges.len(), took, timeout, queue.len > 0);
                 }
                 Err(StoreFailure::Timeout) => queue.window.handle_delay(merges.len()),
                 Err(_) => {}

@@ -10,20 +10,19 @@ const SIZE_MIN: usize = 32;
 const SIZE_MAX: usize = 512;
 /// A command has this part of the window, so that Redis has the next one while a reply is on its way.
 const COMMANDS: usize = 4;
-/// A call that takes this much longer than the fastest one has waited in the store.
-const DELAY_MAX: Micros = Micros::from_millis(5);
+/// A reply is late after this part of the store's timeout. A measured round trip would be no base: under a long
+/// backlog, no reply is free of the delay that merges themselves cause.
+const LATE_AFTER_PART: u64 = 3;
 
 /// The window of one node.
 #[derive(Debug)]
 pub(super) struct MergeWindow {
     size: usize,
-    /// About the round trip to the store. It rises slowly, since the store may move.
-    fastest: Option<Micros>,
 }
 
 impl Default for MergeWindow {
     fn default() -> Self {
-        Self { size: 2 * SIZE_MIN, fastest: None }
+        Self { size: 2 * SIZE_MIN }
     }
 }
 
@@ -39,10 +38,14 @@ impl MergeWindow {
     }
 
     /// Notes that a command of `count` merges was answered. The window grows only while merges wait for it.
-    pub(super) fn handle_reply(&mut self, count: usize, took: Micros, has_backlog: bool) {
-        let fastest = self.fastest.map_or(took, |known| took.min(known + known.divided_by(256)));
-        self.fastest = Some(fastest);
-        if took > fastest + DELAY_MAX {
+    pub(super) fn handle_reply(
+        &mut self,
+        count: usize,
+        took: Micros,
+        timeout: Option<Micros>,
+        has_backlog: bool,
+    ) {
+        if timeout.is_some_and(|timeout| took > timeout.divided_by(LATE_AFTER_PART)) {
             self.handle_delay(count);
         } else if has_backlog {
             self.size = (self.size + count.div_ceil(8)).min(SIZE_MAX);
@@ -59,24 +62,26 @@ impl MergeWindow {
 mod tests {
     use super::*;
 
-    /// Keeps a store busy that is `distance` away, and takes `each` for a merge.
-    fn run(window: &mut MergeWindow, distance: Micros, each: Micros) {
-        window.handle_reply(1, distance + each, false);
-        for _ in 0..100 {
-            let took = distance + each.times(window.size() as u64);
-            window.handle_reply(window.command_size(), took, true);
+    const TIMEOUT: Micros = Micros::from_millis(30);
+
+    /// Keeps a store busy that is `distance` away, and takes `each` for a merge. Returns how long the last call took.
+    fn run(window: &mut MergeWindow, distance: Micros, each: Micros) -> Micros {
+        let mut took = Micros::ZERO;
+        for _ in 0..10_000 {
+            took = distance + each.times(window.size() as u64);
+            window.handle_reply(window.command_size(), took, Some(TIMEOUT), true);
         }
+        took
     }
 
     #[test]
-    fn the_window_follows_the_cost_of_a_merge_and_not_the_distance() {
-        for distance in [Micros(200), Micros::from_millis(20)] {
-            let mut window = MergeWindow::default();
-            for (each, size) in [(5, SIZE_MAX), (1_000, SIZE_MIN), (5, SIZE_MAX)] {
-                run(&mut window, distance, Micros(each));
-                run(&mut window, distance, Micros(each));
-                assert_eq!(window.size(), size, "{distance:?}, {each} µs");
-            }
+    fn a_long_backlog_of_costly_merges_stays_far_from_the_timeout() {
+        let mut window = MergeWindow::default();
+        for distance in [200, 1_000, 7_000].map(Micros) {
+            run(&mut window, distance, Micros(5));
+            assert_eq!(window.size(), SIZE_MAX, "{distance:?}");
+            let took = run(&mut window, distance, Micros(200));
+            assert!(took < TIMEOUT.divided_by(2), "{took:?} at {distance:?}");
         }
     }
 }
