@@ -11,7 +11,16 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from history import DONE, FAILED, Fault, History, kind_of, round_of
-from ledger import Risks, by_request, left_by_holds, left_by_request, possible_credit, possible_use, sums
+from ledger import (
+    Risks,
+    by_request,
+    charged_without_room,
+    left_by_holds,
+    left_by_request,
+    possible_credit,
+    possible_use,
+    sums,
+)
 
 REGIONS = ("eu", "us", "ap")
 # The region whose store has several servers.
@@ -162,7 +171,7 @@ class Account:
         # After a new epoch, a refund can be lost although its units were spent again.
         if any(risks.new_epochs for risks in self.risks.values()):
             return
-        beyond = sum(max(call.amount for call in calls) - calls[0].amount for calls in by_request(self.operations))
+        beyond = sum(map(charged_without_room, by_request(self.operations)))
         for limit in (limit for limit in self.limits.values() if limit.consistency == "strict"):
             if (used := max(self.totals_shown(limit), default=0)) > limit.quantity + max(self.credits) + beyond:
                 yield NEVER_OVER, f"{used} of {limit.quantity} are charged in {limit.name}"

@@ -99,6 +99,16 @@ def left_by_request(calls, risks):
     return sums([charged, {-first.amount * times for times in times_counted(refunds, risks)}])
 
 
+def charged_without_room(calls):
+    """The most that a request's settlement may have charged, although its limit had no room."""
+    reservation = calls[0]
+    settlements = [call for call in calls if call.call == "settle" and call.result != FAILED]
+    # A settlement that waits in a node's queue is charged even after the reservation has expired, and freed its units.
+    is_in_time = any(call.result == DONE and not call.degraded for call in settlements)
+    covered = reservation.amount if is_in_time else reservation.at_expiry
+    return max([0, *(call.amount - covered for call in settlements)])
+
+
 def possible_use(operations, risks):
     """All that these operations of one region may leave charged."""
 

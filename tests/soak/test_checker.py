@@ -77,6 +77,15 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(story.allowed(), [6])
         self.assertEqual(Story(notify=["50%"]).call("check", "a", 6, UNKNOWN).broken(6), {checker.EVENTS})
 
+    def test_only_a_queued_settlement_may_find_its_units_spent_again(self):
+        def broken(at_expiry, degraded):
+            story = Story("strict", consistency="strict").call("reserve", "a", 6, at_expiry=at_expiry)
+            return story.call("settle", "a", 6, degraded=degraded).call("check", "b", 6).broken(12)
+
+        self.assertEqual(broken(at_expiry=0, degraded=True), set())
+        self.assertEqual(broken(at_expiry=6, degraded=True), {checker.NEVER_OVER})
+        self.assertEqual(broken(at_expiry=0, degraded=False), {checker.NEVER_OVER})
+
     def test_a_repeat_of_an_admitted_request_is_not_refused(self):
         story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")
         self.assertEqual(story.broken(3), {checker.CHARGED_ONCE})
