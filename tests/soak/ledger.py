@@ -60,6 +60,9 @@ def times_counted(repeats, risks):
     if risks.may_forget(repeats):
         # The store has lost the key.
         times |= set(range(1, len(repeats) + 1))
+    if repeats[0].result == UNKNOWN and any(repeats[0].begin < loss.end for loss in risks.losses):
+        # The reply with the count was lost. A repeat gets only the stored answer, so no node has cached the count.
+        times |= {0}
     # A client without an answer does not know whether its node has admitted it without the store.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
     if any(call.degraded if call.result == DONE else may_be_degraded for call in repeats):

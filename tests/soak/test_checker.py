@@ -59,6 +59,11 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(Story().call("check", "a", 3).fault(LOSES_STORE).call("check", "a", 3).allowed(), [3, 6])
         self.assertEqual(Story().call("check", "a", 3).call("check", "a", 3).fault(LOSES_STORE).allowed(), [3])
 
+    def test_a_count_whose_reply_was_lost_is_lost_with_the_store(self):
+        story = Story().call("check", "a", 3, UNKNOWN).call("check", "a", 3)
+        self.assertEqual(story.allowed(), [3])
+        self.assertIn(0, story.fault(LOSES_STORE).allowed())
+
     def test_a_hold_of_a_two_phase_commit_stays_only_if_an_epoch_begins_after_it(self):
         def left(story):
             return left_by_holds(story.history.operations[story.account], Risks(story.history.faults[1], "eu"))
