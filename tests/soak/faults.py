@@ -253,6 +253,10 @@ class Injection:
         server.call("config", "set", "maxmemory", 0)
         server.call("config", "set", "maxmemory-policy", "noeviction")
 
+    def demote(self, old):
+        # Redis refuses this while it loads data, also if the sentinel was quicker.
+        require(f"{old.name} is a replica", lambda: old.call("replicaof", self.store.primaries()[0].address, 6379))
+
     @fault("stores")
     def failover_after_a_kill(self):
         old = self.may_lose("eu", LOSES_STORE)
@@ -263,7 +267,7 @@ class Injection:
             old.end()
             require("a replica is promoted", lambda: self.store.primaries() != [old])
         old.start()
-        old.call("replicaof", self.store.primaries()[0].address, 6379)
+        self.demote(old)
 
     @fault("stores")
     def failover_with_two_primaries(self):
@@ -273,7 +277,7 @@ class Injection:
         with self.cluster.network.dropping(f"iifname {old.name} ip daddr {{ {rest} }}"):
             require("a replica is promoted", lambda: self.store.primaries() != [old])
             self.last(0, 4)
-        old.call("replicaof", self.store.primaries()[0].address, 6379)
+        self.demote(old)
 
 
 class Postponed(Exception):
