@@ -10,17 +10,9 @@ import sys
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
+import ledger
 from history import DONE, FAILED, Fault, History, kind_of, round_of
-from ledger import (
-    Risks,
-    by_request,
-    charged_without_room,
-    left_by_holds,
-    left_by_request,
-    possible_credit,
-    possible_use,
-    sums,
-)
+from ledger import Risks, by_request
 
 REGIONS = ("eu", "us", "ap")
 # The region whose store has several servers.
@@ -78,12 +70,14 @@ class Account:
         self.is_booked = kind_of(name) in BOOKED
         # By region: all that the account may have used.
         self.possible = {
-            region: possible_use(self.operations_in(region), self.risks[region]) for region in REGIONS if self.is_booked
+            region: ledger.possible_use(self.operations_in(region), self.risks[region])
+            for region in REGIONS
+            if self.is_booked
         }
         if self.is_booked and len({limit.policy for limit in self.limits.values()}) > 1:
-            holds = left_by_holds(self.operations_in(REDIS_CLUSTER), self.risks[REDIS_CLUSTER])
-            self.possible[REDIS_CLUSTER] = sums([self.possible[REDIS_CLUSTER], holds])
-        self.credits = possible_credit(self.operations, self.risks)
+            holds = ledger.left_by_holds(self.operations_in(REDIS_CLUSTER), self.risks[REDIS_CLUSTER])
+            self.possible[REDIS_CLUSTER] = ledger.sums([self.possible[REDIS_CLUSTER], holds])
+        self.credits = ledger.possible_credit(self.operations, self.risks)
 
     def operations_in(self, region):
         return [operation for operation in self.operations if operation.region == region]
@@ -145,8 +139,9 @@ class Account:
                     # A two-phase commit may break off between two servers. One policy's limits are on one server.
                     group = self.limits[name].policy if region == REDIS_CLUSTER else None
                     groups[group][name] = reading.used.get(region, 0)
+            differences = ledger.possible_differences(self.operations_in(region), self.risks[region])
             for used in groups.values():
-                if len(set(used.values())) > 1:
+                if max(used.values()) - min(used.values()) not in differences:
                     yield ALL_OR_NONE, f"{region} has charged {used}"
 
     def check_events(self):
@@ -171,7 +166,7 @@ class Account:
         # After a new epoch, a refund can be lost although its units were spent again.
         if any(risks.new_epochs for risks in self.risks.values()):
             return
-        beyond = sum(map(charged_without_room, by_request(self.operations)))
+        beyond = sum(map(ledger.charged_without_room, by_request(self.operations)))
         for limit in (limit for limit in self.limits.values() if limit.consistency == "strict"):
             if (used := max(self.totals_shown(limit), default=0)) > limit.quantity + max(self.credits) + beyond:
                 yield NEVER_OVER, f"{used} of {limit.quantity} are charged in {limit.name}"
@@ -199,7 +194,7 @@ class Account:
             first = calls[0]
             if first.call != "credit" and any(call.result == DONE for call in calls):
                 # Use beyond a reservation needs no room.
-                units = min(first.amount, *left_by_request(calls, self.risks[first.region]))
+                units = min(first.amount, *ledger.left_by_request(calls, self.risks[first.region]))
                 kept[None if self.is_booked else first.window] += units
         return kept
 

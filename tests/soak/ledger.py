@@ -73,16 +73,20 @@ def times_counted(repeats, risks):
     return times
 
 
+def is_settled(calls):
+    """Whether the store has certainly had a settlement before the reservation expired."""
+    return any(call.call == "settle" and call.result == DONE and not call.degraded for call in calls)
+
+
 def left_by_reservation(repeats, settlements, risks):
     """What one reservation may leave charged in the end."""
     reservation = repeats[0]
     settlements = [call for call in settlements if call.result != FAILED]
     amounts = {call.amount for call in settlements}
-    is_settled = any(call.result == DONE and not call.degraded for call in settlements)
-    if not is_settled:
+    if not is_settled(settlements):
         amounts.add(reservation.at_expiry)
     # A reservation stays charged if the store loses it, or may have lost its settlement.
-    if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and not is_settled):
+    if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and not is_settled(settlements)):
         amounts.add(reservation.amount)
     if settlements and risks.may_forget(settlements):
         # The store has lost the settlement, so a repeat charges the use beyond the reservation again.
@@ -107,8 +111,7 @@ def charged_without_room(calls):
     reservation = calls[0]
     settlements = [call for call in calls if call.call == "settle" and call.result != FAILED]
     # A settlement that waits in a node's queue is charged even after the reservation has expired, and freed its units.
-    is_in_time = any(call.result == DONE and not call.degraded for call in settlements)
-    covered = reservation.amount if is_in_time else reservation.at_expiry
+    covered = reservation.amount if is_settled(calls) else reservation.at_expiry
     return max([0, *(call.amount - covered for call in settlements)])
 
 
@@ -139,6 +142,18 @@ def left_by_holds(operations, risks):
         own = next((call for call in sent if call.result != FAILED), None)
         holds += [{0, call.amount} for call in sent if call is not own and call.begin < last]
     return sums(holds)
+
+
+def possible_differences(operations, risks):
+    """By how much two limits may differ. A reservation expires in each by itself, and an epoch may begin in between."""
+    choices = []
+    for calls in by_request(operations):
+        reservation = calls[0]
+        is_made = any(call.call == "reserve" and call.result != FAILED for call in calls)
+        if is_made and not is_settled(calls) and any(reservation.begin < fault.end for fault in risks.new_epochs):
+            refund = reservation.amount - reservation.at_expiry
+            choices.append({-refund, 0, refund})
+    return sums(choices)
 
 
 def possible_credit(operations, risks_by_region):

@@ -105,6 +105,12 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3, UNKNOWN)
         self.assertEqual(story.broken(0, large=3), {checker.ALL_OR_NONE})
 
+    def test_a_reservation_may_expire_in_only_one_limit_before_an_epoch_begins(self):
+        self.assertIn(checker.ALL_OR_NONE, Story().call("reserve", "a", 3).broken(0, large=3))
+        self.assertEqual(Story().call("reserve", "a", 3).fault(LOSES_STORE).broken(0, large=3), set())
+        story = Story().call("reserve", "a", 3).call("settle", "a", 0).fault(LOSES_STORE)
+        self.assertIn(checker.ALL_OR_NONE, story.broken(0, large=3))
+
     def test_a_refund_counts_at_most_once(self):
         story = Story().call("check", "a", 3).call("check", "b", 5).call("refund", "a", 3).call("refund", "a", 3)
         self.assertEqual(story.allowed(), [5])
