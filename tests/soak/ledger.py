@@ -11,6 +11,8 @@ from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESTARTS_STORE
 
 # The kinds of accounts whose checks are admitted if the store does not answer.
 FAILS_OPEN = ("plan",)
+# The default of `store.timeout`, in seconds.
+STORE_TIMEOUT = 0.03
 
 
 class Risks:
@@ -51,6 +53,13 @@ def by_request(operations):
     return list(requests.values())
 
 
+def may_have_lost_reply(call):
+    """Whether the store's reply may not have reached the node. After its timeout, a node repeats a keyed command."""
+    has_timed_out = call.keyed and call.end - call.begin > STORE_TIMEOUT
+    # Global limits are read again for the other regions, which caches them.
+    return call.result == UNKNOWN or (has_timed_out and kind_of(call.account) == "local")
+
+
 def times_counted(repeats, risks):
     """How often a request may have been counted, after these repeats under one idempotency key."""
     repeats = [call for call in repeats if call.result != FAILED]
@@ -60,8 +69,8 @@ def times_counted(repeats, risks):
     if risks.may_forget(repeats):
         # The store has lost the key.
         times |= set(range(1, len(repeats) + 1))
-    if repeats[0].result == UNKNOWN and any(repeats[0].begin < loss.end for loss in risks.losses):
-        # The reply with the count was lost. A repeat gets only the stored answer, so no node has cached the count.
+    if may_have_lost_reply(repeats[0]) and any(repeats[0].begin < loss.end for loss in risks.losses):
+        # A repeat gets only the stored answer, so no node has cached the count.
         times |= {0}
     # A client without an answer does not know whether its node has admitted it without the store.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN

@@ -63,6 +63,9 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3, UNKNOWN).call("check", "a", 3)
         self.assertEqual(story.allowed(), [3])
         self.assertIn(0, story.fault(LOSES_STORE).allowed())
+        for seconds, possible in ((0.01, {3}), (0.06, {0, 3})):
+            story = Story("local").call("check", "a", 3, end=seconds).fault(LOSES_STORE)
+            self.assertEqual(checker.Account(story.history, story.account).possible["eu"], possible)
 
     def test_a_hold_of_a_two_phase_commit_stays_only_if_an_epoch_begins_after_it(self):
         def left(story):
