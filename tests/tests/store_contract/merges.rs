@@ -302,3 +302,17 @@ async fn callers_of_other_regions_leave_room_in_a_memory_store() {
         "a record that is there takes merges"
     );
 }
+
+#[tokio::test]
+async fn the_sweep_of_another_region_restores_an_evicted_list() {
+    let s = StoreFixture::redis().await;
+    let redis = s.redis.as_ref().expect("a server");
+    // One is a usual merge, and the other takes the general step.
+    let copies = [(1, entry(US, 1, 5, 0)), (2, entry(US, 1, 5, 1))];
+    let copies = copies.map(|(caller, entry)| s.merge(caller, &[entry])).to_vec();
+    s.apply(copies.clone()).await;
+    redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");
+    assert_eq!(s.swept().await.0.len(), 0);
+    s.apply(copies).await;
+    assert_eq!(s.swept().await.0.len(), 2);
+}

@@ -44,3 +44,13 @@ async fn a_sweep_removes_hashes_that_are_gone_from_their_list() {
     s.swept().await;
     assert_eq!(listed().await, 1);
 }
+
+#[tokio::test]
+async fn a_new_caller_is_swept_after_the_list_was_evicted() {
+    let s = StoreFixture::redis().await;
+    let redis = s.redis.as_ref().expect("a server");
+    s.apply(charge_for(&s, 1, 86_400)).await;
+    redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");
+    s.apply(charge_for(&s, 2, 3_600)).await;
+    assert_eq!(s.swept().await.0.len(), 2);
+}

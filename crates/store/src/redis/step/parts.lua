@@ -6,6 +6,14 @@
 -- A hash lives at least to the end of the period in which a record expires. So a write that moves a record's expiry
 -- within its period need not look at the header.
 -- KEYS[2] is a sorted set of the numbers of all hashes. The sweep removes those that have expired.
+-- Redis may evict that list. A hash then enters it again with a new caller, or with a merge that changes nothing: other
+-- regions' sweeps make one for each record.
+
+local function list_part(hash, list)
+  local number = number_of_part(hash)
+  -- Records are written already, so this must not fail the command. The sweep reports a list that is none.
+  redis.pcall('ZADD', list, number, number)
+end
 
 -- Deletes the expired ones among some records of a hash, and returns the next cursor.
 local function purge(hash, cursor, seconds)
@@ -26,21 +34,20 @@ end
 -- Keeps a hash until `expiry`. A usual record of its limit would expire at `usual`. The hash enters `list`, if given.
 local function keep_part(hash, expiry, usual, list)
   -- The spread keeps all hashes of a window from expiring at once. Two deletions are PURGE_SECONDS apart at least.
-  local SPREAD_SECONDS, PURGE_SECONDS = 60, 30
+  local SPREAD_SECONDS, PURGE_SECONDS, LONG_SECONDS = 60, 30, 600
   local header, seconds = redis.call('HGET', hash, ''), floor(now / 1000000)
   local is_parsed, lives_until, purge_at, cursor = pcall(cmsgpack.unpack, header)
   if not is_parsed or type(cursor) ~= 'string' then lives_until, purge_at, cursor = 0, nil, '0' end
+  -- The life of a short window's hash is soon extended, so its new callers need not pay for this.
+  if list and (expiry > lives_until or expiry > seconds + LONG_SECONDS) then list_part(hash, list) end
   local is_due = purge_at and purge_at <= seconds
   if expiry <= lives_until and not is_due then return end
   if is_due then cursor = purge(hash, cursor, seconds) end
   -- A record is examined about once in its life. One that lives unusually long must not delay the others' deletion.
   if not purge_at or is_due and cursor == '0' then purge_at = max(usual, seconds + PURGE_SECONDS) end
   if expiry > lives_until then
-    local number = number_of_part(hash)
-    lives_until = expiry + number % SPREAD_SECONDS
+    lives_until = expiry + number_of_part(hash) % SPREAD_SECONDS
     redis.call('EXPIRE', hash, string.format('%d', lives_until - seconds))
-    -- Records are written already, so this must not fail the command. The sweep reports a list that is none.
-    if list then redis.pcall('ZADD', list, number, number) end
   end
   redis.call('HSET', hash, '', cmsgpack.pack(lives_until, purge_at, cursor))
 end

@@ -62,6 +62,7 @@ local function merge(operation)
     keep_meter(record)
   end
   local form = stored_form(record)
+  if record.found and form.value == record.found.value then list_part(KEYS[key], KEYS[2]) end
   write(record, form, expires)
   return {numbers, {form.reply}}
 end
