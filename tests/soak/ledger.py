@@ -13,6 +13,8 @@ from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESTARTS_STORE
 FAILS_OPEN = ("plan",)
 # The default of `store.timeout`, in seconds.
 STORE_TIMEOUT = 0.03
+# How long a node may take to read a record again, in seconds. Its breaker may be open.
+REREAD = 5
 
 
 class Risks:
@@ -53,11 +55,16 @@ def by_request(operations):
     return list(requests.values())
 
 
-def may_have_lost_reply(call):
-    """Whether the store's reply may not have reached the node. After its timeout, a node repeats a keyed command."""
-    has_timed_out = call.keyed and call.end - call.begin > STORE_TIMEOUT
-    # Global limits are read again for the other regions, which caches them.
-    return call.result == UNKNOWN or (has_timed_out and kind_of(call.account) == "local")
+def may_be_lost_uncached(repeats, risks):
+    """Whether the store may have lost a count that no node has cached, since the reply with it was lost."""
+    first, kind = repeats[0], kind_of(repeats[0].account)
+    if kind == "local":
+        # After its timeout, a node repeats a keyed command by itself.
+        is_unanswered = first.result == UNKNOWN or (first.keyed and first.end - first.begin > STORE_TIMEOUT)
+        return is_unanswered and any(first.begin < loss.end for loss in risks.losses)
+    # A node soon reads a global limit again, for the other regions. Under `strict`, a repeat brings the counts.
+    is_near = any(first.begin < loss.end and loss.begin < repeats[-1].end + REREAD for loss in risks.losses)
+    return first.result == UNKNOWN and kind != "strict" and is_near
 
 
 def times_counted(repeats, risks):
@@ -69,7 +76,7 @@ def times_counted(repeats, risks):
     if risks.may_forget(repeats):
         # The store has lost the key.
         times |= set(range(1, len(repeats) + 1))
-    if may_have_lost_reply(repeats[0]) and any(repeats[0].begin < loss.end for loss in risks.losses):
+    if may_be_lost_uncached(repeats, risks):
         # A repeat gets only the stored answer, so no node has cached the count.
         times |= {0}
     # A client without an answer does not know whether its node has admitted it without the store.

@@ -307,12 +307,21 @@ async fn callers_of_other_regions_leave_room_in_a_memory_store() {
 async fn the_sweep_of_another_region_restores_an_evicted_list() {
     let s = StoreFixture::redis().await;
     let redis = s.redis.as_ref().expect("a server");
-    // One is a usual merge, and the other takes the general step.
-    let copies = [(1, entry(US, 1, 5, 0)), (2, entry(US, 1, 5, 1))];
-    let copies = copies.map(|(caller, entry)| s.merge(caller, &[entry])).to_vec();
-    s.apply(copies.clone()).await;
-    redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");
-    assert_eq!(s.swept().await.0.len(), 0);
-    s.apply(copies).await;
-    assert_eq!(s.swept().await.0.len(), 2);
+    let window = WindowBounds { starts: s.clock.store_time(), length: HOUR };
+    let bucket = Bucket::new(10, Window::new(HOUR).expect("in range"), 10).expect("it fits");
+    let level = Some(Level { units: 3 * bucket.unit, unit: bucket.unit, debt: 0 });
+    // An entry with a refund takes the general step.
+    for (refunded, level) in [(0, None), (1, None), (0, level), (1, level)] {
+        let merge = Merge { entries: vec![entry(US, 1, 5, refunded)], level, is_recent: false };
+        let caller = 1 + refunded + 2 * u64::from(level.is_some());
+        let mut copy = Operation { quantity: 10, ..s.charge(caller, 5, 0, 0).merging(merge) };
+        if level.is_some() {
+            copy.basis = Basis::Meter(Rule::Bucket(window, bucket));
+        }
+        s.apply(vec![copy.clone()]).await;
+        redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");
+        assert!(!s.swept().await.0.contains_key(&copy.key));
+        s.apply(vec![copy.clone()]).await;
+        assert!(s.swept().await.0.contains_key(&copy.key), "{copy:?}");
+    }
 }

@@ -60,9 +60,8 @@ local function merge_all(stream, key)
     local value = pack(HEAD, kind, expiry, own_window_id, tag, used, previous, own_quantity) .. level
       .. (at > first_entry and sub(found, first_entry, at - 1) or '') .. name .. pack('>I3', count)
       .. (behind < #found and sub(found, behind) or '')
-    if value == found then
-      list_part(hash, KEYS[2])
-    elseif expiry * 1000000 > now then
+    if count == known then list_part(hash, KEYS[2]) end
+    if value ~= found and expiry * 1000000 > now then
       write_record(hash, caller, value, stored_expiry, expiry, needed_expiry)
     end
     return found

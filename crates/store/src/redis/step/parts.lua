@@ -6,7 +6,7 @@
 -- A hash lives at least to the end of the period in which a record expires. So a write that moves a record's expiry
 -- within its period need not look at the header.
 -- KEYS[2] is a sorted set of the numbers of all hashes. The sweep removes those that have expired.
--- Redis may evict that list. A hash then enters it again with a new caller, or with a merge that changes nothing: other
+-- Redis may evict that list. A hash then enters it again with a new caller, or with a merge that adds no use: other
 -- regions' sweeps make one for each record.
 
 local function list_part(hash, list)
