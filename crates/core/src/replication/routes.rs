@@ -36,6 +36,8 @@ pub(super) struct Destination {
     pub(super) lost_at: Option<MonoTime>,
     /// Whether one of its nodes has died since then.
     pub(super) has_dead_node: bool,
+    /// Whether its outbox was stalled when the own store lost its memory.
+    may_hold_lost: bool,
 }
 
 /// The status of replication to another region, for operators and metrics.
@@ -91,6 +93,7 @@ impl Replication {
             losses: 0,
             lost_at: None,
             has_dead_node: false,
+            may_hold_lost: false,
         };
         self.destinations.insert(region, new);
         self.sweeps.presume(region, now);
@@ -162,11 +165,13 @@ impl Replication {
             }
             // A sweep helps only once the region takes changes again.
             let outbox = &mut destination.outbox;
-            if outbox.has_dropped
-                && !outbox.is_failing()
-                && outbox.has_spare_room()
-                && destination.route.is_some()
-            {
+            let is_flowing =
+                !outbox.is_failing() && outbox.has_spare_room() && destination.route.is_some();
+            if is_flowing && core::mem::take(&mut destination.may_hold_lost) {
+                // The outbox may have had the last copy of a count, and delivered it after that region's sweep.
+                self.sweep_requests.handle_refusal(now);
+            }
+            if is_flowing && outbox.has_dropped {
                 (outbox.has_dropped, self.is_report_due) = (false, true);
                 destination.losses = destination.losses.wrapping_add(1);
                 self.sweeps.want(RegionNumber::of(&destination.name), now);
@@ -306,6 +311,10 @@ impl Replication {
     /// Notes the newest epoch of the own store. Other regions sweep for a new one.
     pub(crate) fn set_store_epoch(&mut self, now: MonoTime, epoch: StoreEpoch) {
         if epoch > self.store_epoch {
+            for to in self.destinations.values_mut().filter(|_| self.store_epoch.0 > 0) {
+                let is_stalled = to.outbox.is_failing() || to.route.is_none();
+                to.may_hold_lost |= is_stalled && to.outbox.len() > 0;
+            }
             (self.store_epoch, self.is_report_due) = (epoch, true);
             // The cursor may be of another server.
             self.sweeps.abandon(now);

@@ -46,6 +46,8 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_985_942_542_725),
         // A store was lost before its epoch was reported, and got no sweep.
         ("rights-many.toml", 17_985_968_816_501),
+        // A stalled outbox had the last copy of a count, and delivered it after the receiver's sweep.
+        ("swarm.toml", 17_986_126_922_285),
     ] {
         worlds_hold(file, seed..seed + 1);
     }
