@@ -141,19 +141,17 @@ impl IdealMeter {
             return;
         };
         *count = (*count - amount).max(0.0);
-        let mut rest = amount;
-        for (_, cost) in &mut self.ends {
-            let less = rest.min(*cost);
-            (*cost, rest) = (*cost - less, rest - less);
-        }
+        take_from(self.ends.iter_mut(), amount);
     }
 
-    /// Lowers the level by an amount, whichever use it is of.
+    /// Takes back an amount of the newest use.
     pub fn forgive(&mut self, spec: &MeterSpec, amount: f64) {
         if spec.kind == MeterKind::SlidingWindow {
             self.current -= amount;
-        } else {
-            self.refund(spec, self.at, WindowId(0), amount);
+        } else if spec.kind != MeterKind::Places {
+            self.current = (self.current - amount).max(0.0);
+            // Without its oldest entries, a log would soon be over again by the same units.
+            take_from(self.ends.iter_mut().rev(), amount);
         }
     }
 
@@ -165,6 +163,14 @@ impl IdealMeter {
             1 => Some(&mut self.previous),
             _ => None,
         }
+    }
+}
+
+/// Lowers the costs of these entries, in their order, by `amount` in all.
+fn take_from<'a>(entries: impl Iterator<Item = &'a mut (ClusterTime, f64)>, mut amount: f64) {
+    for (_, cost) in entries {
+        let less = amount.min(*cost);
+        (*cost, amount) = (*cost - less, amount - less);
     }
 }
 

@@ -251,8 +251,10 @@ impl Replication {
             let is_late =
                 before.as_ref().is_some_and(|known| (1..report.epoch).contains(&known.epoch))
                     && destination.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
-            // A node may have acknowledged changes, and died with its store before it reported any epoch.
-            let had_store = destination.epoch > 0 || destination.has_dead_node;
+            // A store may have taken changes, and lost them before any report of its epoch arrived.
+            let had_store = destination.epoch > 0
+                || destination.has_dead_node
+                || destination.outbox.has_delivered;
             let is_lost = had_store && report.epoch > destination.epoch || is_late;
             destination.epoch = destination.epoch.max(report.epoch);
             if is_lost {
@@ -316,8 +318,7 @@ impl Replication {
                 to.may_hold_lost |= is_stalled && to.outbox.len() > 0;
             }
             (self.store_epoch, self.is_report_due) = (epoch, true);
-            // The cursor may be of another server.
-            self.sweeps.abandon(now);
+            self.sweeps.handle_new_epoch(now);
         }
     }
 

@@ -7,6 +7,7 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
+use super::LOST_TOGETHER;
 use crate::{
     ids::RegionNumber,
     time::{Micros, MonoTime},
@@ -93,6 +94,8 @@ pub(super) struct Sweeps {
     pass: Option<SweepPass>,
     /// When the first fast pass began since one has ended.
     fast_since: Option<MonoTime>,
+    /// When the last fast pass for each region ended.
+    served: BTreeMap<RegionNumber, MonoTime>,
     /// Counts passes, so that a page of an abandoned one is recognized.
     number: u64,
     is_reading: bool,
@@ -153,6 +156,18 @@ impl Sweeps {
         }
     }
 
+    /// Notes that the own store has begun a new epoch.
+    pub(super) fn handle_new_epoch(&mut self, now: MonoTime) {
+        // The cursor may be of another server.
+        self.abandon(now);
+        // An old dump may have counts that the last pass could not read, and that its regions have lost.
+        for (region, at) in core::mem::take(&mut self.served) {
+            if now.since(at) < LOST_TOGETHER {
+                self.want(region, now);
+            }
+        }
+    }
+
     /// When the next page may be due.
     pub(super) fn next_page(&self) -> Option<MonoTime> {
         (self.pass.is_some() && !self.is_reading).then_some(self.not_before)
@@ -168,6 +183,7 @@ impl Sweeps {
             regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
         };
         self.wanted.retain(|region, _| regions.contains_key(region));
+        self.served.retain(|region, _| regions.contains_key(region));
         // A fast pass interrupts a slow one. It waits for another fast one, or neither would reach the last records.
         if !self.is_fast() && self.wanted.keys().any(is_reached) {
             self.abandon(now);
@@ -216,6 +232,8 @@ impl Sweeps {
         let regions = pass.regions.clone();
         if !pass.is_fast {
             self.slow_cursor = next.unwrap_or(0);
+        } else if next.is_none() {
+            self.served.extend(regions.iter().map(|region| (*region, now)));
         }
         match next {
             Some(cursor) => pass.cursor = cursor,

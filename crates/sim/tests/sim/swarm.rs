@@ -48,6 +48,12 @@ fn worlds_that_once_failed_hold() {
         ("rights-many.toml", 17_985_968_816_501),
         // A stalled outbox had the last copy of a count, and delivered it after the receiver's sweep.
         ("swarm.toml", 17_986_126_922_285),
+        // All reports of a store's first epoch were lost, and then the store.
+        ("swarm.toml", 17_990_000_002_352),
+        // The checker took the refunds of a sliding log for an excess.
+        ("swarm-meters.toml", 17_990_000_002_585),
+        // An old dump brought back counts that both regions had lost.
+        ("rights-many.toml", 17_990_000_005_982),
     ] {
         worlds_hold(file, seed..seed + 1);
     }
