@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use redis::{FromRedisValue, Value};
+use redis::{AsyncConnectionConfig, FromRedisValue, Value};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time;
@@ -191,7 +191,10 @@ impl RedisServer {
 
     /// A connection for the test's own commands.
     pub async fn connection(&self) -> redis::RedisResult<redis::aio::MultiplexedConnection> {
-        redis::Client::open(self.url())?.get_multiplexed_async_connection().await
+        // The library's default is half a second, and `MIGRATE` may wait five seconds for the other server.
+        let timeout = Some(Duration::from_secs(10));
+        let config = AsyncConnectionConfig::new().set_response_timeout(timeout);
+        redis::Client::open(self.url())?.get_multiplexed_async_connection_with_config(&config).await
     }
 
     async fn wait_until_up(&mut self) -> io::Result<()> {
