@@ -120,6 +120,7 @@ impl Replication {
     fn handle_acknowledged(&mut self, now: MonoTime, from: &NodeId, numbers: &[u64]) {
         for destination in self.destinations.values_mut() {
             let round = round_of(destination, &self.peers, self.gossip);
+            destination.has_merged |= destination.name == from.region;
             for number in numbers {
                 destination.outbox.handle_acknowledged(now, *number, from, round);
             }

@@ -57,8 +57,6 @@ pub(super) struct Outbox {
     unanswered: Option<MonoTime>,
     /// Whether changes were dropped that no sweep was requested for yet.
     pub(super) has_dropped: bool,
-    /// Whether any frame was ever acknowledged.
-    pub(super) has_delivered: bool,
 }
 
 impl Outbox {
@@ -75,7 +73,6 @@ impl Outbox {
             timeouts: 0,
             unanswered: None,
             has_dropped: false,
-            has_delivered: false,
         }
     }
 
@@ -193,7 +190,7 @@ impl Outbox {
         let is_late = took > round + BACKLOG;
         let window = if is_late { self.window.saturating_sub(count) } else { self.window + count };
         self.window = window.clamp(CHANGES_MAX, 2 * self.changes_max.max(CHANGES_MAX));
-        (self.timeouts, self.has_delivered) = (0, true);
+        self.timeouts = 0;
         self.unanswered = self.frames.back().map(|newest| newest.sent);
     }
 

@@ -36,6 +36,8 @@ pub(super) struct Destination {
     pub(super) lost_at: Option<MonoTime>,
     /// Whether one of its nodes has died since then.
     pub(super) has_dead_node: bool,
+    /// Whether one of its own nodes has ever acknowledged a frame.
+    pub(super) has_merged: bool,
     /// Whether its outbox was stalled when the own store lost its memory.
     may_hold_lost: bool,
 }
@@ -93,6 +95,7 @@ impl Replication {
             losses: 0,
             lost_at: None,
             has_dead_node: false,
+            has_merged: false,
             may_hold_lost: false,
         };
         self.destinations.insert(region, new);
@@ -252,9 +255,8 @@ impl Replication {
                 before.as_ref().is_some_and(|known| (1..report.epoch).contains(&known.epoch))
                     && destination.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
             // A store may have taken changes, and lost them before any report of its epoch arrived.
-            let had_store = destination.epoch > 0
-                || destination.has_dead_node
-                || destination.outbox.has_delivered;
+            let had_store =
+                destination.epoch > 0 || destination.has_dead_node || destination.has_merged;
             let is_lost = had_store && report.epoch > destination.epoch || is_late;
             destination.epoch = destination.epoch.max(report.epoch);
             if is_lost {
@@ -313,12 +315,16 @@ impl Replication {
     /// Notes the newest epoch of the own store. Other regions sweep for a new one.
     pub(crate) fn set_store_epoch(&mut self, now: MonoTime, epoch: StoreEpoch) {
         if epoch > self.store_epoch {
-            for to in self.destinations.values_mut().filter(|_| self.store_epoch.0 > 0) {
-                let is_stalled = to.outbox.is_failing() || to.route.is_none();
-                to.may_hold_lost |= is_stalled && to.outbox.len() > 0;
+            if self.store_epoch.0 > 0 {
+                self.sweeps.handle_own_loss(now);
+                for to in self.destinations.values_mut() {
+                    let is_stalled = to.outbox.is_failing() || to.route.is_none();
+                    to.may_hold_lost |= is_stalled && to.outbox.len() > 0;
+                }
             }
             (self.store_epoch, self.is_report_due) = (epoch, true);
-            self.sweeps.handle_new_epoch(now);
+            // The cursor may be of another server.
+            self.sweeps.abandon(now);
         }
     }
 

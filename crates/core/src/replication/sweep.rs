@@ -94,8 +94,8 @@ pub(super) struct Sweeps {
     pass: Option<SweepPass>,
     /// When the first fast pass began since one has ended.
     fast_since: Option<MonoTime>,
-    /// When the last fast pass for each region ended.
-    served: BTreeMap<RegionNumber, MonoTime>,
+    /// When each region was last found to lack something.
+    lacked_at: BTreeMap<RegionNumber, MonoTime>,
     /// Counts passes, so that a page of an abandoned one is recognized.
     number: u64,
     is_reading: bool,
@@ -131,6 +131,7 @@ impl Sweeps {
             self.abandon(now);
         }
         self.wanted.entry(region).or_default();
+        self.lacked_at.insert(region, now);
         self.has_news = true;
     }
 
@@ -156,15 +157,12 @@ impl Sweeps {
         }
     }
 
-    /// Notes that the own store has begun a new epoch.
-    pub(super) fn handle_new_epoch(&mut self, now: MonoTime) {
-        // The cursor may be of another server.
-        self.abandon(now);
+    /// Notes that the own store has lost its memory, or some of it.
+    pub(super) fn handle_own_loss(&mut self, now: MonoTime) {
         // An old dump may have counts that the last pass could not read, and that its regions have lost.
-        for (region, at) in core::mem::take(&mut self.served) {
-            if now.since(at) < LOST_TOGETHER {
-                self.want(region, now);
-            }
+        for (region, _) in self.lacked_at.iter().filter(|(_, at)| now.since(**at) < LOST_TOGETHER) {
+            self.wanted.entry(*region).or_default();
+            self.has_news = true;
         }
     }
 
@@ -183,7 +181,7 @@ impl Sweeps {
             regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
         };
         self.wanted.retain(|region, _| regions.contains_key(region));
-        self.served.retain(|region, _| regions.contains_key(region));
+        self.lacked_at.retain(|region, _| regions.contains_key(region));
         // A fast pass interrupts a slow one. It waits for another fast one, or neither would reach the last records.
         if !self.is_fast() && self.wanted.keys().any(is_reached) {
             self.abandon(now);
@@ -232,8 +230,6 @@ impl Sweeps {
         let regions = pass.regions.clone();
         if !pass.is_fast {
             self.slow_cursor = next.unwrap_or(0);
-        } else if next.is_none() {
-            self.served.extend(regions.iter().map(|region| (*region, now)));
         }
         match next {
             Some(cursor) => pass.cursor = cursor,

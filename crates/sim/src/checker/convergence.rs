@@ -120,8 +120,10 @@ impl Checker for Convergence {
         let has_converged = self.since.is_some();
         for window in book.windows().filter(|window| book.is_live(window, at)) {
             self.count_losses(book, at, window);
-            // Background steps renew rights after the load too. So a later renewal may be on its way right now.
-            let is_renewing = has_converged && book.keys[window.key].renews();
+            // Background steps renew rights after the load too. So a later renewal may be on its way right now, or wait
+            // for a sweep after an overflow.
+            let is_renewing =
+                (has_converged || book.facts.may_overflow) && book.keys[window.key].renews();
             let is_done = is_equal(book, window)
                 || (is_renewing && agree(book, window, |counts| counts.used));
             if book.must_converge(window, at) && !is_done {
