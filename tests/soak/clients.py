@@ -83,6 +83,9 @@ class HttpClient(Client):
                 operation.result = result_of_refusal(operation.reason)
             elif status == 404 and operation.call == "settle":
                 operation.result, operation.reason = FAILED, "expired"
+            elif status == 422 and operation.keyed and kind_of(operation.account) == "mixed":
+                # Changed policies add or remove a limit of these accounts, and a repeat is then refused.
+                operation.reason = "limits changed"
             elif status != 503:
                 self.history.add(Incident(self.round, f"{node.name} has answered {operation} with {status} {text}"))
         self.finish(operation)

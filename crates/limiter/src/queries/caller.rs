@@ -8,13 +8,15 @@ use hashbrown::HashMap;
 use serde::Serialize;
 use tidegate_core::{
     check::MatchedLimit,
-    ids::{Caller, LimitId},
+    ids::{Caller, LimitId, RegionName, RegionNumber},
     policy::{Limit, Policy, PolicySet, Scope},
 };
 use tidegate_store::directory::RANKED_MAX;
 
 use super::{
-    ClusterQueries, LimitChoice, QueryError, listed,
+    ClusterQueries, LimitChoice, QueryError,
+    export::nameless,
+    listed,
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, Profile, RankBy, name_key};
@@ -253,6 +255,13 @@ fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<Call
     let is_regional = limit.scope == Scope::Region;
     let has_one_level =
         !is_regional && limit.bucket().is_some() && !limit.renews && newest.capacity.is_some();
+    // A node that has not met a region calls it by its number. That must not count beside the region's name.
+    let all = readings.iter().flat_map(|(_, reading)| &reading.regions);
+    let names: HashMap<_, _> = all
+        .filter_map(|(name, _)| {
+            Some((nameless(RegionNumber::of(&RegionName::new(name).ok()?).0), name))
+        })
+        .collect();
     let mut regions: BTreeMap<String, RegionShare> = BTreeMap::new();
     for (region, reading) in readings {
         regions.entry((*region).to_owned()).or_default().refused = reading.refused;
@@ -266,6 +275,7 @@ fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<Call
         }
         // Each region has its own newest count, unless its store has lost it.
         for (name, used) in &reading.regions {
+            let name = names.get(name).copied().unwrap_or(name);
             let known = &mut regions.entry(name.clone()).or_default().used;
             *known = (*known).max(Some(*used));
         }
@@ -291,4 +301,34 @@ fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<Call
         window_id: newest.window_id,
         regions,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_counts_once_although_a_node_knows_only_its_number() {
+        let text = r#"
+            [[policy]]
+            name = "plan"
+            key = ["api_key"]
+            limit = [{ name = "quota", quantity = 200, window = "1h", scope = "global" }]
+        "#;
+        let policies = PolicySet::parse(text).unwrap();
+        let reading = |name_of_ap: String| LimitReading {
+            capacity: Some(200),
+            used: 174,
+            regions: vec![("eu".into(), 81), ("us".into(), 58), (name_of_ap, 35)],
+            refused: 0,
+            reset_after_ms: 0,
+            window_id: 0,
+        };
+        let number = RegionNumber::of(&RegionName::new("ap").unwrap());
+        let (eu, us) = (reading("ap".into()), reading(nameless(number.0)));
+        let limit = &policies.policies[0].limits[0];
+        let merged = merge_limit(limit, &[("eu", &eu), ("us", &us)]).unwrap();
+        assert_eq!(merged.used, 174);
+        assert!(merged.regions.keys().eq(["ap", "eu", "us"]));
+    }
 }

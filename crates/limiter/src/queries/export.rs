@@ -123,7 +123,7 @@ pub struct Export {
 }
 
 /// What a region is called whose name is unknown.
-fn nameless(region: u32) -> String {
+pub(super) fn nameless(region: u32) -> String {
     format!("region-{region:08x}")
 }
 
