@@ -1,6 +1,6 @@
 //! Names and identities: regions, nodes, sessions, callers, limits.
 
-use alloc::{string::String, sync::Arc};
+use alloc::{format, string::String, sync::Arc};
 use core::{fmt, hash::Hasher};
 
 use bincode::{Decode, Encode};
@@ -299,6 +299,11 @@ impl RegionNumber {
     pub fn of(name: &RegionName) -> Self {
         Self(LimitId::of(&["region", name.as_str()]).0.clamp(1, u32::MAX - 1))
     }
+
+    /// What the region is called where its name is unknown.
+    pub fn placeholder_name(self) -> String {
+        format!("region-{:08x}", self.0)
+    }
 }
 
 /// A session as a 53-bit number, equal on every node, for a store's roster. Sessions of one node share the upper 21
@@ -369,6 +374,6 @@ mod tests {
 
     #[test]
     fn a_secret_does_not_show_itself() {
-        assert_eq!(alloc::format!("{:?}", Secret([9; 16])), "Secret(..)");
+        assert_eq!(format!("{:?}", Secret([9; 16])), "Secret(..)");
     }
 }

@@ -134,6 +134,13 @@ impl Forecast {
         self.unit as u64
     }
 
+    /// Corrects the length of the limit's window, which is a guess if a merge has made the key hot.
+    pub(crate) fn set_length(&mut self, length: Micros) {
+        if mem::replace(&mut self.length, length) != length {
+            self.regions.iter_mut().for_each(|sample| sample.demand.set_window(length));
+        }
+    }
+
     /// Notes a request. Returns the refusals that its operation takes to the store.
     pub(crate) fn handle_request(&mut self, now: MonoTime, shape: LimitShape, cost: u64) -> u64 {
         self.extend_streak(now);

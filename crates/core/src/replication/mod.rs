@@ -135,6 +135,8 @@ pub(crate) struct Replication {
     review_at: MonoTime,
     sweeps: Sweeps,
     sweep_requests: SweepRequests,
+    /// When all regions get a second sweep, after another region has lost a node and its store.
+    second_sweep_at: Option<MonoTime>,
     /// The number of the last frame with changes.
     last_number: u64,
     /// The newest epoch of the own store, of any bucket.
@@ -180,6 +182,7 @@ impl Replication {
             review_at: MonoTime(0),
             sweeps: Sweeps::default(),
             sweep_requests: SweepRequests::default(),
+            second_sweep_at: None,
             last_number: 0,
             store_epoch: StoreEpoch(0),
             is_report_due: false,
@@ -357,7 +360,7 @@ impl Replication {
 
     /// Takes the disconnected peers that meet a condition for dead.
     fn handle_departed(&mut self, now: MonoTime, has_departed: impl Fn(&ReplicationPeer) -> bool) {
-        let mut has_lost_changes = false;
+        let (mut has_lost_changes, mut is_lost_with_store) = (false, false);
         for peer in
             self.peers.values_mut().filter(|peer| peer.gone_since.is_some() && has_departed(peer))
         {
@@ -368,10 +371,12 @@ impl Replication {
             has_lost_changes |= peer.region == self.own_number;
             if let Some(of) = self.destinations.get_mut(&peer.region) {
                 of.has_dead_node = true;
-                has_lost_changes |= of.lost_at.is_some_and(|at| now.since(at) < LOST_TOGETHER);
+                is_lost_with_store |= of.lost_at.is_some_and(|at| now.since(at) < LOST_TOGETHER);
             }
         }
-        if has_lost_changes {
+        if is_lost_with_store {
+            self.handle_double_loss(now);
+        } else if has_lost_changes {
             self.sweep_for_all(now);
         }
     }
@@ -451,6 +456,9 @@ impl Replication {
         self.handle_departed(now, |peer| {
             peer.gone_since.is_some_and(|since| now.since(since) >= DEPARTED_AFTER)
         });
+        if self.second_sweep_at.take_if(|at| *at <= now).is_some() {
+            self.sweep_for_all(now);
+        }
         self.review_routes(now);
         self.is_report_due |= self.sweep_requests.poll(now);
         if self.has_sent_goodbye != self.has_left() {

@@ -14,6 +14,8 @@ use crate::{
 
 /// How often routes are chosen anew, since links fall silent without an event.
 const REVIEW: Micros = Micros::from_millis(100);
+/// The time within which the last frames with counts of a lost store arrive.
+const SECOND_SWEEP_AFTER: Micros = Micros::from_secs(4);
 /// A node with this many changes at a time is busy: by default, with 1,280 a second.
 const BUSY_CHANGES: usize = 64;
 
@@ -268,7 +270,7 @@ impl Replication {
                 }
                 self.sweeps.want(region, now);
                 if core::mem::take(&mut destination.has_dead_node) {
-                    self.sweep_for_all(now);
+                    self.handle_double_loss(now);
                 }
             }
         }
@@ -338,8 +340,15 @@ impl Replication {
         self.sweep_requests.handle_refusal(now);
     }
 
-    /// Requests a fast sweep for all regions, since a node may have taken changes with it. If a node of
-    /// another region is lost with its store, its last changes may have reached only some regions.
+    /// Handles the loss of another region's node together with its store. Its last changes may have reached only some
+    /// regions.
+    pub(super) fn handle_double_loss(&mut self, now: MonoTime) {
+        self.sweep_for_all(now);
+        // Counts of the lost store may still be on their way here, and arrive behind this sweep.
+        self.second_sweep_at = Some(now + SECOND_SWEEP_AFTER);
+    }
+
+    /// Requests a fast sweep for all regions, since a node may have taken changes with it.
     pub(super) fn sweep_for_all(&mut self, now: MonoTime) {
         self.destinations.keys().for_each(|region| self.sweeps.want(*region, now));
     }

@@ -14,9 +14,7 @@ use tidegate_core::{
 use tidegate_store::directory::RANKED_MAX;
 
 use super::{
-    ClusterQueries, LimitChoice, QueryError,
-    export::nameless,
-    listed,
+    ClusterQueries, LimitChoice, QueryError, listed,
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, Profile, RankBy, name_key};
@@ -259,7 +257,7 @@ fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<Call
     let all = readings.iter().flat_map(|(_, reading)| &reading.regions);
     let names: HashMap<_, _> = all
         .filter_map(|(name, _)| {
-            Some((nameless(RegionNumber::of(&RegionName::new(name).ok()?).0), name))
+            Some((RegionNumber::of(&RegionName::new(name).ok()?).placeholder_name(), name))
         })
         .collect();
     let mut regions: BTreeMap<String, RegionShare> = BTreeMap::new();
@@ -325,7 +323,7 @@ mod tests {
             window_id: 0,
         };
         let number = RegionNumber::of(&RegionName::new("ap").unwrap());
-        let (eu, us) = (reading("ap".into()), reading(nameless(number.0)));
+        let (eu, us) = (reading("ap".into()), reading(number.placeholder_name()));
         let limit = &policies.policies[0].limits[0];
         let merged = merge_limit(limit, &[("eu", &eu), ("us", &us)]).unwrap();
         assert_eq!(merged.used, 174);

@@ -122,11 +122,6 @@ pub struct Export {
     _permit: OwnedSemaphorePermit,
 }
 
-/// What a region is called whose name is unknown.
-pub(super) fn nameless(region: u32) -> String {
-    format!("region-{region:08x}")
-}
-
 /// Why the counts of a limit are not the whole use of its callers, if they are not.
 fn why_no_sums(policies: &PolicySet, policy: &Policy, limit: &Limit) -> Option<String> {
     let versions = policies.policies.iter().filter(|version| version.name == policy.name);
@@ -374,7 +369,10 @@ impl ExportJob {
         let unknown: BTreeSet<_> =
             counts.map(|(region, ..)| *region).filter(|one| !names.contains_key(one)).collect();
         let why = "it has counts, and this node has not met it: set `cluster.regions`";
-        unknown.into_iter().map(|region| (nameless(region), why.to_owned())).collect()
+        unknown
+            .into_iter()
+            .map(|region| (RegionNumber(region).placeholder_name(), why.to_owned()))
+            .collect()
     }
 
     /// The names of the regions, by their numbers.
@@ -432,7 +430,9 @@ impl ExportJob {
             }
             let row = rows.back_mut().expect("it was just added");
             // The counts of a region outlast its removal from the cluster.
-            let name = names.entry(region).or_insert_with(|| nameless(region).into());
+            let name = names
+                .entry(region)
+                .or_insert_with(|| RegionNumber(region).placeholder_name().into());
             let part = row.regions.entry(Arc::clone(name)).or_default();
             (*part, row.used) =
                 (part.saturating_add(counts.net()), row.used.saturating_add(counts.net()));

@@ -129,7 +129,7 @@ pub(crate) struct WindowBook {
     pub entries: Vec<EntryBook>,
     /// By life.
     pub lives: Vec<LifeBook>,
-    /// When something was first and last charged or admitted in it.
+    /// When something was first and last charged, admitted or carried into it.
     pub used: Option<(SimTime, SimTime)>,
     /// Whether any unit was refunded.
     pub has_refunds: bool,
@@ -459,13 +459,19 @@ impl Book {
         closed: &mut Vec<WindowBook>,
     ) {
         let (regions, facts) = (self.regions, &self.keys[key]);
-        let is_sliding = !facts.renews()
+        let is_renewing = facts.renews();
+        let is_sliding = !is_renewing
             && facts.meters.first().is_some_and(|meter| meter.kind == MeterKind::SlidingWindow);
         for entry in entries {
             if let Some(window) = self.window_mut(key, entry.window_id, closed) {
                 let stored =
                     &mut window.entry_mut(entry.region, entry.epoch, regions).stored[store];
+                let has_risen = entry.counts.used > stored.used;
                 *stored = stored.max(entry.counts);
+                // A term may have no use but what was carried into it.
+                if has_risen && is_renewing && store == entry.region {
+                    window.use_at(at);
+                }
             }
         }
         self.fallen.clear();

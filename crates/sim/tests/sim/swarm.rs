@@ -54,6 +54,12 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_990_000_002_585),
         // An old dump brought back counts that both regions had lost.
         ("rights-many.toml", 17_990_000_005_982),
+        // A count of a replaced server arrived behind the sweep, in one region only.
+        ("rights-many.toml", 17_986_198_405_969),
+        // The checker missed that clocks differed in a term with nothing but carried use.
+        ("swarm-meters.toml", 17_986_198_402_791),
+        // A region measured its demand over too short a time, and never requested the units that were kept for it.
+        ("swarm-meters.toml", 17_986_198_402_774),
     ] {
         worlds_hold(file, seed..seed + 1);
     }

@@ -32,6 +32,7 @@ impl<G: GuardFamily> Engine<G> {
         let Some(shape) = self.node.shape_of(plan.limit()) else { return };
         let limit = plan.limit();
         let (capacity, consistency) = (limit.capacity(), limit.consistency);
+        forecast.set_length(limit.window.usual_length());
         if is_new && plan.cost <= capacity {
             plan.refused = forecast.handle_request(now, shape, plan.cost);
         }

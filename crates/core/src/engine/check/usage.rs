@@ -1,6 +1,6 @@
 //! Usage by region, and by how much a limit may be exceeded, for the answer to a usage query.
 
-use alloc::{format, vec::Vec};
+use alloc::vec::Vec;
 
 use crate::{
     algorithm::renewal::still_counts,
@@ -43,7 +43,7 @@ impl<G: GuardFamily> Engine<G> {
                 |entry: &&Entry| entry.has_region() && entry.window_id >= window_id.previous();
             for entry in entries.all().iter().filter(recent) {
                 if views.iter().all(|view| view.region != entry.region)
-                    && let Ok(name) = RegionName::new(&format!("region-{:08x}", entry.region.0))
+                    && let Ok(name) = RegionName::new(&entry.region.placeholder_name())
                 {
                     views.push(RegionFreshness { region: entry.region, name, as_of: None });
                 }

@@ -141,7 +141,7 @@ impl<G: GuardFamily> Records<G> {
                 && used >= (capacity / 4).max(1)
                 && reply.entries.all().iter().any(|entry| !entry.is_own())
         };
-        // A merge does not show the window of rights that renew. Theirs is watched over a short time then.
+        // A merge does not show the window of rights that renew. Until a request does, it is taken as short.
         let is_unknown = limit.is_none() && shape.counting == Counting::RenewingRights;
         is_hot.then_some(if is_unknown { Micros::from_secs(1) } else { length })
     }
