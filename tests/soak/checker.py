@@ -146,9 +146,9 @@ class Account:
 
     def check_events(self):
         """An event arrives for each threshold that was certainly reached, and for none that cannot have been."""
-        least, most = (sum(map(bound, self.possible.values())) for bound in (min, max))
+        certain, most = (sum(map(bound, self.possible.values())) for bound in (min, max))
         for limit in self.limits.values():
-            least = max(least, min(self.totals_shown(limit), default=0))
+            least = max(certain, min(self.totals_shown(limit), default=0))
             for threshold in limit.notify:
                 units = limit.quantity * int(threshold.rstrip("%")) / 100
                 if least >= units and threshold not in self.events:

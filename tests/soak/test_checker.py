@@ -16,9 +16,9 @@ class Story:
 
     def __init__(self, kind="money", **small):
         self.history, self.account, self.clock = History(), f"{kind}-1-0", itertools.count()
-        self.history.add(Limit(kind, kind, "small", **{"quantity": 10, "window": "400d", **small}))
         if kind in checker.BOOKED:
             self.history.add(Limit(kind, kind, "large", 1_000, "400d"))
+        self.history.add(Limit(kind, kind, "small", **{"quantity": 10, "window": "400d", **small}))
 
     def call(self, call, request, amount, result=DONE, **more):
         now = next(self.clock)
@@ -155,6 +155,11 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(story.broken(5), set())
         story.history.add(Event(1, story.account, "100%"))
         self.assertEqual(story.broken(5), {checker.EVENTS})
+
+    def test_a_threshold_is_judged_by_the_use_of_its_own_limit(self):
+        story = Story("plan", notify=["100%"]).call("check", "a", 8).call("check", "b", 2, UNKNOWN)
+        self.assertNotIn(checker.EVENTS, story.broken(8, large=10))
+        self.assertIn(checker.EVENTS, story.broken(10))
 
     def test_an_account_that_was_not_read_is_a_finding(self):
         self.assertTrue(checker.check(Story().call("check", "a", 1).history))
