@@ -61,8 +61,8 @@ impl<'a> Fields<'a> {
 
     /// Notes a field that is not known, and says which are.
     pub(super) fn refuse_unknown(&self, name: &str, at: TextPosition, known: &[&str]) {
-        let message = format_args!("unknown; {}", choices(name, known));
-        self.notes.add(at, &self.field_location(name), message);
+        let choices = choices(name, known);
+        self.notes.add(at, &self.field_location(name), format_args!("unknown; {choices}"));
     }
 
     pub(super) fn field_location(&self, name: &str) -> String {

@@ -44,8 +44,8 @@ impl GateChecker {
         match facts.on_store_failure {
             OnStoreFailure::Closed if facts.enforced => {
                 self.excess += cost;
-                let what = format_args!("{}: admitted without the store", facts.show(window_id));
-                self.violations.record(at, what);
+                let of = facts.show(window_id);
+                self.violations.record(at, format_args!("{of}: admitted without the store"));
             }
             OnStoreFailure::Degrade if book.facts.caches_all => {
                 let window = book.window(key, window_id);
