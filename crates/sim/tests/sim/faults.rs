@@ -58,7 +58,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
     let slow: Felt = |r| r.normal_ms.is_some_and(|ms| ms > 100.0);
     let unanswered: Felt = |r| r.regions["us-east"].unanswered > 0;
     let any: Felt = |_| true;
-    let expected: [(&str, Felt); 46] = [
+    let expected: [(&str, Felt); 47] = [
         ("answers-after-loss", |r| {
             r.over.worst_pct == 0.0 && r.regions["us-east"].without_store > 0
         }),
@@ -82,6 +82,8 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // Otherwise its own use during the cut would be lost.
         ("member-cut-off", |r| r.over.worst_pct == 0.0 && r.under.mean_pct < 5.0),
         ("members-replaced", |r| r.over.worst_pct == 0.0 && r.under.mean_pct < 1.0),
+        // The newcomer refuses until the paused member is back.
+        ("newcomer-unnoted", |r| r.over.worst_pct == 0.0 && r.under.mean_pct > 5.0),
         ("node-crashed", slow),
         ("node-crashed-with-store", slow),
         ("node-gone", |r| r.lost_though_known == 0),
@@ -172,6 +174,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
             "leftovers",
             "member-cut-off",
             "members-replaced",
+            "newcomer-unnoted",
             "peer-lies",
             "quantity-changed",
             "refunds",
