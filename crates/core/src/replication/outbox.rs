@@ -8,7 +8,7 @@ use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 use hashbrown::{HashMap, hash_map};
 
 use crate::{
-    counts::Change,
+    counts::{Change, ChangeKind},
     ids::{Key, NodeId},
     memory,
     store::Entry,
@@ -93,6 +93,12 @@ impl Outbox {
     /// Whether the last frames were not acknowledged in time.
     pub(super) const fn is_failing(&self) -> bool {
         self.timeouts > 0
+    }
+
+    /// Whether it has a change of a sweep or a repair. The node's cache may lack its counts.
+    pub(super) fn has_copies(&self) -> bool {
+        let sent = self.frames.iter().flat_map(|frame| &frame.changes);
+        sent.chain(self.waiting.values()).any(|change| change.kind == ChangeKind::Copy)
     }
 
     /// Whether so few changes wait that the sweep may add its own.

@@ -40,7 +40,7 @@ pub(super) struct Destination {
     pub(super) has_dead_node: bool,
     /// Whether one of its own nodes has ever acknowledged a frame.
     pub(super) has_merged: bool,
-    /// Whether its outbox was stalled when the own store lost its memory.
+    /// Whether its outbox was stalled, or had copies, when the own store lost its memory.
     may_hold_lost: bool,
 }
 
@@ -321,7 +321,7 @@ impl Replication {
                 self.sweeps.handle_own_loss(now);
                 for to in self.destinations.values_mut() {
                     let is_stalled = to.outbox.is_failing() || to.route.is_none();
-                    to.may_hold_lost |= is_stalled && to.outbox.len() > 0;
+                    to.may_hold_lost |= is_stalled && to.outbox.len() > 0 || to.outbox.has_copies();
                 }
             }
             (self.store_epoch, self.is_report_due) = (epoch, true);
