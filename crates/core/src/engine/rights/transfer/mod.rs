@@ -145,6 +145,17 @@ pub(crate) struct TransferTicket {
     requests: Vec<TransferRequest>,
 }
 
+impl TransferTicket {
+    /// The records that the command changes.
+    pub(crate) fn records(&self) -> impl Iterator<Item = RecordWindow> {
+        self.requests.iter().map(|&TransferRequest { key, shape, window_id, .. }| RecordWindow {
+            key,
+            shape,
+            window_id,
+        })
+    }
+}
+
 /// Requests of other regions, by the bucket of the store that has the records.
 type PendingTransfers = BTreeMap<CallerBucket, Vec<TransferRequest>>;
 
@@ -514,12 +525,13 @@ impl<G: GuardFamily> Transfers<G> {
         let Ok(StoreReply::Done { operations, .. }) = result else { return };
         self.node.clock.with(HybridClock::settle);
         let mut given_to = Vec::new();
-        for (request, reply) in ticket.requests.iter().zip(operations) {
-            let TransferRequest { from, key, shape, window_id, .. } = *request;
-            let record = RecordWindow { key, shape, window_id };
+        for ((request, record), reply) in
+            ticket.requests.iter().zip(ticket.records()).zip(operations)
+        {
+            let RecordWindow { key, window_id, .. } = record;
             let source = ReplySource::Change(Extent::Present);
             if observe(&Observation { record, reply, source, time }) {
-                given_to.push(from);
+                given_to.push(request.from);
                 if let Some(rights) = &reply.rights {
                     self.deliveries.with(|open| open.confirm((key, window_id), &rights.account));
                 }
