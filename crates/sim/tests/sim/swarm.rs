@@ -60,6 +60,12 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_986_198_402_791),
         // A region measured its demand over too short a time, and never requested the units that were kept for it.
         ("swarm-meters.toml", 17_986_198_402_774),
+        // A copy with the last count of a lost store was on a slow link, and arrived behind the sweep.
+        ("swarm.toml", 17_986_440_922_298),
+        // A busy region was left with a share below the cost of one request.
+        ("swarm-meters.toml", 17_986_440_922_874),
+        // The reply to a transfer was lost, and no region learned of it.
+        ("swarm-meters.toml", 17_986_440_923_584),
     ] {
         worlds_hold(file, seed..seed + 1);
     }

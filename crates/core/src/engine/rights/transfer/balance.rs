@@ -50,13 +50,21 @@ impl ShareStock {
         self.left - shortfall < (LOW * self.held).max((unit as f64).min(self.base)).max(1.0)
     }
 
-    fn owed(&self) -> f64 {
-        if self.is_active { libm::ceil(self.need.min(OWED * self.base)) } else { 0.0 }
+    /// The cost `unit` of a request, if its base has room for one; otherwise 0.
+    fn one_request(&self, unit: u64) -> f64 {
+        if unit as f64 <= self.base { unit as f64 } else { 0.0 }
     }
 
-    /// Whether it has less than half of what it is owed.
-    fn starves(&self) -> bool {
-        2.0 * self.held < self.owed()
+    /// The share that it is owed, if requests cost `unit`. One below that cost would never admit anything.
+    fn owed(&self, unit: u64) -> f64 {
+        let most = (OWED * self.base).max(self.one_request(unit));
+        if self.is_active { libm::ceil(self.need.min(most)) } else { 0.0 }
+    }
+
+    /// Whether it has less than half of what it is owed, or lacks some of that for one request.
+    fn starves(&self, unit: u64) -> bool {
+        let owed = self.owed(unit);
+        2.0 * self.held < owed || self.held < owed.min(self.one_request(unit))
     }
 }
 
@@ -95,18 +103,18 @@ impl ShareBalance {
         if !giver.is_active {
             return libm::floor(giver.left);
         }
-        let beyond_owed = giver.left.min(giver.held - giver.owed());
+        let beyond_owed = giver.left.min(giver.held - giver.owed(self.unit));
         let spare = if !is_refused {
             // It keeps enough for one request, until another region has refused one.
             giver.left - self.due(giver).max((self.unit as f64).min(giver.base))
         } else if self.is_large(requester) {
             return libm::floor(giver.left);
-        } else if requester.starves() {
+        } else if requester.starves(self.unit) {
             beyond_owed
         } else {
             libm::round(giver.left - self.due(giver))
         };
-        let spare = if requester.starves() {
+        let spare = if requester.starves(self.unit) {
             spare
         } else {
             spare.min(giver.held - self.sustaining(giver, requester))
@@ -156,16 +164,39 @@ impl ShareBalance {
     fn request_owed(&self) -> Option<(RegionNumber, u64)> {
         let beyond_base = |stock: &&ShareStock| (stock.held - stock.base) as u64;
         let largest = self.others.iter().max_by_key(beyond_base)?;
-        let amount = ((self.own.owed() - self.own.held) as u64).min(beyond_base(&largest));
-        (self.own.starves() && amount > 0).then_some((largest.region, amount))
+        let amount = ((self.own.owed(self.unit) - self.own.held) as u64).min(beyond_base(&largest));
+        (self.own.starves(self.unit) && amount > 0).then_some((largest.region, amount))
     }
 
     /// Units that the own region leaves unused for starving regions. Otherwise a region under overload would never
     /// have a free unit to give back.
     pub(crate) fn kept(&self) -> u64 {
-        let starving = self.others.iter().filter(|other| other.starves());
-        let owed: f64 = starving.map(|other| other.owed() - other.held).sum();
+        let starving = self.others.iter().filter(|other| other.starves(self.unit));
+        let owed: f64 = starving.map(|other| other.owed(self.unit) - other.held).sum();
         let own = &self.own;
         owed.min(libm::ceil(FREED * own.held)).min(own.held - own.base) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_are_kept_for_a_region_whose_share_is_below_one_request() {
+        let stock = |region, held| ShareStock {
+            region: RegionNumber(region),
+            base: 3.0,
+            held,
+            left: 0.0,
+            need: 20.0,
+            is_active: true,
+            delay: Micros::ZERO,
+        };
+        let kept = |unit| {
+            let (own, others) = (stock(1, 5.0), alloc::vec![stock(2, 1.0)]);
+            ShareBalance { own, others, unit, rule: Renewal::Bucket(Micros::from_secs(1)) }.kept()
+        };
+        assert_eq!([1, 2, 4].map(kept), [0, 1, 0], "not even its base has room for a cost of 4");
     }
 }
