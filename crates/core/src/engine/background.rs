@@ -239,13 +239,8 @@ impl<G: GuardFamily> Engine<G> {
             }
             TaskState::Update(ticket) => self.handle_queued(now, ticket, &reply(result)),
             TaskState::Transfer(ticket) => {
-                let result = reply(result);
-                if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
-                    // The store may have given and renewed rights without a reply to any node.
-                    ticket.records().for_each(|record| self.records.refresh_at(now, record));
-                }
                 let observe = |seen: &Observation<'_>| self.records.observe_if_current(seen);
-                self.transfers.handle(time(), &ticket, &result, observe);
+                self.transfers.handle(time(), &ticket, &reply(result), observe);
             }
             TaskState::Reset(ticket) => self.resets.handle(time(), &ticket, &reply(result)),
         }

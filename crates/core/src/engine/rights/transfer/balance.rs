@@ -20,7 +20,7 @@ const GROWTH: f64 = 1.5;
 const NOISE: f64 = 1.13;
 /// A transfer is costly if its way takes this part of a bucket's period.
 const COSTLY: f64 = 0.1;
-/// A region with demand is owed the share that it needs, up to this part of its base.
+/// A region with demand is owed the share that it needs, up to this part of its base or one request.
 const OWED: f64 = 0.25;
 /// The part of its share that a busy region frees at a time for one that has less than it is owed.
 const FREED: f64 = 0.05;

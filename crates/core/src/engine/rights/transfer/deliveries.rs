@@ -52,6 +52,17 @@ impl Deliveries {
         (!self.open.is_empty()).then_some(self.round_at)
     }
 
+    /// Adds a delivery, if there is room. One of no units only reads the account, and ends with the next reply.
+    pub(super) fn add(&mut self, now: MonoTime, record: RecordWindow, received: RegionTotals) {
+        let RecordWindow { key, shape, window_id } = record;
+        if let Some(open) = self.open.get_mut(&(key, window_id)) {
+            open.received.merge(&received);
+        } else if self.open.len() < DELIVERIES_MAX {
+            let new = Delivery { shape, received, due: now + PAUSE_MIN, pause: PAUSE_MIN };
+            self.open.insert((key, window_id), new);
+        }
+    }
+
     /// Ends a delivery, if the store's account has all of it.
     pub(super) fn confirm(&mut self, record: (Key, WindowId), stored: &RightsAccount) {
         let is_stored = |(from, units)| stored.received.of(from) >= units;
@@ -86,14 +97,7 @@ impl<G: GuardFamily> Transfers<G> {
         if known.is_some_and(|known| known <= stored.received) {
             return None;
         }
-        self.deliveries.with(|deliveries| {
-            let new = Delivery { shape, received, due: now + PAUSE_MIN, pause: PAUSE_MIN };
-            if let Some(open) = deliveries.open.get_mut(&(key, window_id)) {
-                open.received.merge(&new.received);
-            } else if deliveries.open.len() < DELIVERIES_MAX {
-                deliveries.open.insert((key, window_id), new);
-            }
-        });
+        self.deliveries.with(|deliveries| deliveries.add(now, record, received));
         Some(self.empty_request(record))
     }
 

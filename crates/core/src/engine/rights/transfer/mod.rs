@@ -29,7 +29,7 @@ use crate::{
     ids::RegionNumber,
     policy::{Limit, PolicySet},
     replication::TransferRequest,
-    rights::{RegionShares, RightsAccount},
+    rights::{RegionShares, RegionTotals, RightsAccount},
     store::{
         Basis, COUNT_MAX, CallerBucket, Operation, OperationReply, RightsRequest, StoreCommand,
         StoreReply, Work,
@@ -147,7 +147,7 @@ pub(crate) struct TransferTicket {
 
 impl TransferTicket {
     /// The records that the command changes.
-    pub(crate) fn records(&self) -> impl Iterator<Item = RecordWindow> {
+    fn records(&self) -> impl Iterator<Item = RecordWindow> {
         self.requests.iter().map(|&TransferRequest { key, shape, window_id, .. }| RecordWindow {
             key,
             shape,
@@ -522,6 +522,12 @@ impl<G: GuardFamily> Transfers<G> {
         result: &StoreResult,
         observe: impl Fn(&Observation<'_>) -> bool,
     ) {
+        if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
+            // The store may have given and renewed rights. A refresh would not do: only a member may send transfers.
+            for record in ticket.records() {
+                self.deliveries.with(|open| open.add(time.now, record, RegionTotals::default()));
+            }
+        }
         let Ok(StoreReply::Done { operations, .. }) = result else { return };
         self.node.clock.with(HybridClock::settle);
         let mut given_to = Vec::new();
