@@ -61,7 +61,7 @@ impl ShareStock {
         if self.is_active { libm::ceil(self.need.min(most)) } else { 0.0 }
     }
 
-    /// Whether it has less than half of what it is owed, or lacks some of that for one request.
+    /// Whether its share is below what it is owed: by more than half, or so far that one request does not fit.
     fn starves(&self, unit: u64) -> bool {
         let owed = self.owed(unit);
         2.0 * self.held < owed || self.held < owed.min(self.one_request(unit))

@@ -52,7 +52,7 @@ impl Deliveries {
         (!self.open.is_empty()).then_some(self.round_at)
     }
 
-    /// Adds a delivery, if there is room. One of no units only reads the account, and ends with the next reply.
+    /// Adds a delivery, if there is room. One without units makes this node report the account.
     pub(super) fn add(&mut self, now: MonoTime, record: RecordWindow, received: RegionTotals) {
         let RecordWindow { key, shape, window_id } = record;
         if let Some(open) = self.open.get_mut(&(key, window_id)) {
