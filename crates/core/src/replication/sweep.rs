@@ -22,6 +22,8 @@ const SLOW_PAUSE: Micros = Micros::from_secs(60);
 const RETRY_AFTER: Micros = Micros::from_millis(250);
 /// All nodes of a region learn of a loss within this time.
 const NOTICE: Micros = Micros::from_secs(3);
+/// They have usually written their caches back this long after it.
+const HEALED_AFTER: Micros = Micros::from_secs(4);
 
 /// The time without a refused merge after which a store may have room again. It doubles with each pass that the store
 /// refuses, from the first value up to the second.
@@ -96,6 +98,8 @@ pub(super) struct Sweeps {
     fast_since: Option<MonoTime>,
     /// When each region was last found to lack something.
     lacked_at: BTreeMap<RegionNumber, MonoTime>,
+    /// When the own store is taken to be healed of its last loss.
+    healed_at: Option<MonoTime>,
     /// Counts passes, so that a page of an abandoned one is recognized.
     number: u64,
     is_reading: bool,
@@ -160,6 +164,13 @@ impl Sweeps {
     /// Notes that the own store has lost its memory, or some of it.
     pub(super) fn handle_own_loss(&mut self, now: MonoTime) {
         // An old dump may have counts that the last pass could not read, and that its regions have lost.
+        self.repeat_recent(now);
+        // So may the nodes' caches, which are written back behind this pass.
+        self.healed_at = Some(now + HEALED_AFTER);
+    }
+
+    /// Wants another fast pass for the regions that have lately lacked something.
+    fn repeat_recent(&mut self, now: MonoTime) {
         for (region, _) in self.lacked_at.iter().filter(|(_, at)| now.since(**at) < LOST_TOGETHER) {
             self.wanted.entry(*region).or_default();
             self.has_news = true;
@@ -180,6 +191,9 @@ impl Sweeps {
         let is_reached = |region: &RegionNumber| {
             regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
         };
+        if self.healed_at.take_if(|at| *at <= now).is_some() {
+            self.repeat_recent(now);
+        }
         self.wanted.retain(|region, _| regions.contains_key(region));
         self.lacked_at.retain(|region, _| regions.contains_key(region));
         // A fast pass interrupts a slow one. It waits for another fast one, or neither would reach the last records.

@@ -138,7 +138,7 @@ pub enum RosterChange {
     },
     /// Opens all windows. An operator accepts that use may be missing, or all windows that may lack it are over.
     Open,
-    /// Another region has reported its first store epoch.
+    /// A region's first store epoch, as that region reports it or a session has read it before.
     Found(RegionNumber, StoreEpoch),
     /// A later configuration of regions, or further regions that are gone. The first one with a number wins.
     Adopt {
@@ -295,11 +295,6 @@ impl MemberList {
 
     fn has(&self, session: SessionNumber) -> bool {
         [&self.known, &self.noted, &self.covered].iter().any(|all| all.contains(&session))
-    }
-
-    /// Notes the first store epoch of another region.
-    pub fn found(&mut self, region: RegionNumber, epoch: StoreEpoch) {
-        self.facts.found(region, epoch);
     }
 
     /// Notes a newcomer. Call this before the store is asked to admit it, or before reporting to a store where the

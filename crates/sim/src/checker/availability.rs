@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidegate_core::time::{Micros, WindowId};
 
 use super::{Book, Checker, Observation, Violations};
-use crate::queue::SimTime;
+use crate::{meter::MeterKind, queue::SimTime};
 
 /// How long requests may be refused without a violation.
 const LONG: Micros = Micros::from_secs(5);
@@ -17,7 +17,7 @@ const LONG: Micros = Micros::from_secs(5);
 /// After a longer gap between requests, the time of refusals starts anew.
 const REQUEST_GAP_MAX: Micros = Micros::from_millis(500);
 
-/// Requests of one cost, of one key, in one region: key, region and cost.
+/// Requests of one cost, of one key, in one region: region, key and cost.
 type RequestClass = (usize, usize, u64);
 
 /// Checks that no client is refused for long while all regions together have enough quota left.
@@ -29,6 +29,8 @@ pub(crate) struct Availability {
     stopped: Option<SimTime>,
     /// When another fault was last active.
     disturbed: Option<SimTime>,
+    /// When a store last lost its memory.
+    lost: Option<SimTime>,
     /// Lives that cannot reach their store.
     unreachable: BTreeSet<usize>,
     /// Regions that have admitted a client.
@@ -48,6 +50,7 @@ impl Checker for Availability {
             Observation::StoreLost { region } if !self.open.contains(&region) => {
                 self.stopped = Some(at);
             }
+            Observation::StoreLost { .. } => self.lost = Some(at),
             Observation::Connection { life, reachable } => {
                 self.disturbed = Some(at);
                 if reachable {
@@ -88,8 +91,13 @@ impl Checker for Availability {
                     let terms = 1 + u64::from(facts.renews());
                     let closed_for =
                         facts.window.usual_length().times(terms) + book.facts.reclaim_after + LONG;
+                    // Healing takes all use as recent. A sliding window frees none of that until its window ends.
+                    let slides = facts.meters.iter().find(|it| it.kind == MeterKind::SlidingWindow);
+                    let is_renewing = slides
+                        .is_none_or(|meter| is_calm(self.lost, meter.window.usual_length() + LONG));
                     let window = book.window(charge.key, charge.window_id);
                     let is_violation = at.since(since) > LONG
+                        && is_renewing
                         && book.facts.steady
                         && self.unreachable.is_empty()
                         && is_calm(self.disturbed, LONG)

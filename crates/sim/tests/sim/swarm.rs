@@ -66,6 +66,12 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_986_440_922_874),
         // The reply to a transfer was lost, and no region learned of it.
         ("swarm-meters.toml", 17_986_440_923_584),
+        // Nodes that were no members yet forgot with their store which regions had spent.
+        ("swarm.toml", 17_986_494_702_187),
+        // The same, and a sweep read a store before its nodes had written their caches back.
+        ("swarm.toml", 17_986_494_701_466),
+        // The checker expected a healed sliding window to free its use on time.
+        ("swarm-meters.toml", 17_986_494_703_241),
     ] {
         worlds_hold(file, seed..seed + 1);
     }

@@ -161,11 +161,11 @@ impl<G: GuardFamily> Membership<G> {
 }
 
 impl BucketMembership {
-    /// The bucket's facts. This session's copy fills in what the store has lost.
-    pub(super) fn facts(&self) -> RegionFacts {
-        let mut facts = self.list.facts().clone();
-        self.roster().iter().for_each(|roster| facts.merge(&roster.facts));
-        facts
+    /// The region's parts by this bucket. This session's copy fills in what the store has lost.
+    pub(super) fn shares(&self) -> RegionShares {
+        let mut shares = self.list.facts().shares.clone();
+        self.roster().iter().for_each(|roster| shares.merge(&roster.facts.shares));
+        shares
     }
 
     /// Whether the bucket has still to adopt a configuration, or to note it as agreed.
@@ -181,16 +181,13 @@ impl Rosters {
     /// Checks take their parts from the first bucket. The others only refuse nodes with outdated parts, so no region may
     /// use a larger part before all of them do that.
     pub(super) fn adopted(&self) -> Option<StoreConfig> {
-        let newest = |bucket: &BucketMembership| {
-            let mut newest = bucket.list.facts().shares.clone();
-            bucket.roster().iter().for_each(|roster| newest.merge(&roster.facts.shares));
-            newest.newest()
-        };
-        self.buckets.iter().map(newest).reduce(|a, b| match a.epoch.cmp(&b.epoch) {
-            Ordering::Less => a,
-            Ordering::Greater => b,
-            Ordering::Equal => {
-                StoreConfig { from: a.from.max(b.from), agreed: b.agreed.and(a.agreed), ..a }
+        self.buckets.iter().map(|bucket| bucket.shares().newest()).reduce(|a, b| {
+            match a.epoch.cmp(&b.epoch) {
+                Ordering::Less => a,
+                Ordering::Greater => b,
+                Ordering::Equal => {
+                    StoreConfig { from: a.from.max(b.from), agreed: b.agreed.and(a.agreed), ..a }
+                }
             }
         })
     }

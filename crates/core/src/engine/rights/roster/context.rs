@@ -73,7 +73,7 @@ pub(super) struct PeerReports {
     /// The first epoch of the own store that another region knows.
     own_founding: Option<StoreEpoch>,
     /// The first store epoch of each other region that has spent rights.
-    pub(super) founded: BTreeMap<RegionNumber, StoreEpoch>,
+    founded: BTreeMap<RegionNumber, StoreEpoch>,
     /// The configuration that each region's store has adopted.
     pub(super) configs: RegionConfigs,
     /// The newest configuration that the own store has adopted, as siblings report, and whether it is agreed.
@@ -236,7 +236,7 @@ impl Rosters {
         }
         for membership in &mut self.buckets {
             // The store may lose this before the roster is read again.
-            peers.founded.iter().for_each(|(region, epoch)| membership.list.found(*region, *epoch));
+            membership.note_founded(&peers.founded);
         }
         let is_news = self.siblings != peers.siblings;
         if is_news {

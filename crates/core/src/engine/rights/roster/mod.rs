@@ -21,10 +21,10 @@ use self::{
 use crate::{
     engine::{node::NodeState, peers::Peers},
     guard::{Guard, GuardFamily},
-    ids::{ConfigEpoch, Key, SessionNumber, StoreEpoch},
+    ids::{ConfigEpoch, Key, RegionNumber, SessionNumber, StoreEpoch},
     policy::{Limit, PolicySet},
     replication::OwnRegion,
-    rights::{MemberList, RegionFacts, RegionShares, RightsAccount, Roster, RosterChange},
+    rights::{MemberList, RegionShares, RightsAccount, Roster, RosterChange},
     store::{COUNT_MAX, CallerBucket, Counts, RosterCall, RosterReply},
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
@@ -79,6 +79,8 @@ pub struct RosterStatus {
 #[derive(Debug, Default)]
 struct BucketMembership {
     list: MemberList,
+    /// Each region's first store epoch, from all rosters and peers so far. A session that is no member keeps it too.
+    founded: BTreeMap<RegionNumber, StoreEpoch>,
     /// The roster as it was read last, and in which epoch.
     roster: Option<(StoreEpoch, Roster)>,
     read_at: MonoTime,
@@ -100,6 +102,14 @@ struct BucketMembership {
 impl BucketMembership {
     fn roster(&self) -> Option<&Roster> {
         self.roster.as_ref().map(|(_, roster)| roster)
+    }
+
+    /// Notes first store epochs of regions. The earliest of several was the first.
+    fn note_founded(&mut self, founded: &BTreeMap<RegionNumber, StoreEpoch>) {
+        for (region, epoch) in founded {
+            let known = self.founded.entry(*region).or_insert(*epoch);
+            *known = (*epoch).min(*known);
+        }
     }
 }
 
@@ -373,6 +383,7 @@ impl<G: GuardFamily> Membership<G> {
                         // After a refusal, the same request is not repeated at once.
                         membership.not_before = now + WAIT;
                     }
+                    membership.note_founded(&roster.facts.founded);
                     let is_member = roster.members.contains(&number);
                     if is_member {
                         // An answer from before a loss of the store's memory no longer counts.
@@ -421,10 +432,12 @@ impl<G: GuardFamily> Membership<G> {
     /// Reports the region's state to peers, as the store's roster has it.
     fn report_own_region(&self, now: MonoTime) {
         let epoch = self.node.epoch_of(CallerBucket::ALL).unwrap_or(StoreEpoch(0));
-        let (member, closed_before, facts, adopted) = self.rosters.with(|rosters| {
-            (rosters.number, rosters.closed_before(), rosters.buckets[0].facts(), rosters.adopted())
-        });
-        let RegionFacts { mut founded, shares, .. } = facts;
+        let (member, closed_before, adopted) = self
+            .rosters
+            .with(|rosters| (rosters.number, rosters.closed_before(), rosters.adopted()));
+        let (mut founded, shares) = self
+            .rosters
+            .with(|rosters| (rosters.buckets[0].founded.clone(), rosters.buckets[0].shares()));
         self.shares.with(|known| {
             if **known != shares {
                 *known = shares.into();

@@ -83,10 +83,15 @@ impl<G: GuardFamily> Membership<G> {
     ) -> RosterStep {
         let me = context.me;
         let is_news = |(region, epoch): &(&RegionNumber, &StoreEpoch)| {
-            roster.facts.founded.get(region).is_none_or(|known| *epoch < known)
+            let known = roster.facts.founded.get(region);
+            if **region == self.node.own_region {
+                // A former member brings this with its report. Written earlier, it would let newcomers begin alone.
+                return known.is_none() && membership.list.is_empty();
+            }
+            known.is_none_or(|known| *epoch < known)
         };
-        // This store is the witness that another region has spent before, should that one lose its store and its nodes.
-        if let Some((region, epoch)) = context.peers.founded.iter().find(is_news) {
+        // This store is the witness that a region has spent before, should that one lose its store and its nodes.
+        if let Some((region, epoch)) = membership.founded.iter().find(is_news) {
             return bucket.change(RosterChange::Found(*region, *epoch));
         }
         if roster.members.contains(&me) && !roster.awaited.contains(&me) {
