@@ -83,12 +83,14 @@ pub(super) struct PeerReports {
 /// Whether the own region has ever spent by rights, as far as connected nodes know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Founding {
-    /// Not all regions have answered, or a session of this region knows better and will report.
+    /// Not all regions have answered.
     Unknown,
     /// It has not: this is its first epoch.
     New(StoreEpoch),
     /// It has, in an earlier epoch.
     Forgotten,
+    /// The same, and a sibling knows it.
+    Remembered,
 }
 
 impl RosterContext {
@@ -186,9 +188,9 @@ impl<G: GuardFamily> Membership<G> {
             (region, StoreEpoch(if region == own { reading.founded } else { reading.yours }))
         });
         let known: BTreeSet<_> = known.filter(|(_, epoch)| epoch.0 > 0).collect();
-        match known.iter().find(|(_, epoch)| *epoch != first) {
-            Some((region, _)) if *region == own => return Founding::Unknown,
-            Some(_) => return Founding::Forgotten,
+        match known.iter().filter(|(_, epoch)| *epoch != first).map(|(of, _)| *of == own).max() {
+            Some(true) => return Founding::Remembered,
+            Some(false) => return Founding::Forgotten,
             None => {}
         }
         // A store keeps the configuration that it begins with, so it must be that of all regions.

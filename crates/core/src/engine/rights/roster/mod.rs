@@ -97,6 +97,8 @@ struct BucketMembership {
     reading: Option<RecordsScan>,
     /// Since when running windows are closed.
     closed_since: Option<MonoTime>,
+    /// In which epoch this session, as a newcomer, has waited for a sibling's report, and since when.
+    unreported: Option<(StoreEpoch, MonoTime)>,
 }
 
 impl BucketMembership {
@@ -435,9 +437,11 @@ impl<G: GuardFamily> Membership<G> {
         let (member, closed_before, adopted) = self
             .rosters
             .with(|rosters| (rosters.number, rosters.closed_before(), rosters.adopted()));
-        let (mut founded, shares) = self
-            .rosters
-            .with(|rosters| (rosters.buckets[0].founded.clone(), rosters.buckets[0].shares()));
+        let (mut founded, shares) = self.rosters.with(|rosters| {
+            let first = &rosters.buckets[0];
+            // A region counts as new if all others confirm its epoch. The store may know an earlier one.
+            (first.roster().map(|_| first.founded.clone()).unwrap_or_default(), first.shares())
+        });
         self.shares.with(|known| {
             if **known != shares {
                 *known = shares.into();

@@ -9,11 +9,13 @@ use crate::{
     ids::{RegionNumber, StoreEpoch},
     rights::{RegionShares, Roster, RosterChange},
     store::{CallerBucket, RosterCall},
-    time::MonoTime,
+    time::{Micros, MonoTime},
 };
 
 /// Members that read all records when another one has left.
 const READERS: usize = 2;
+/// A former member has usually healed its store and reported within this time.
+const REPORTS_WITHIN: Micros = Micros::from_secs(5);
 
 /// What a session does next about a roster.
 pub(super) enum RosterStep {
@@ -51,6 +53,13 @@ impl BucketMembership {
         self.not_before = context.now + context.wait;
         RosterStep::Nothing
     }
+
+    /// Whether a sibling may still report to the bucket in this epoch. The time counts from the first call.
+    fn may_get_report(&mut self, bucket: &RosterBucket, context: &RosterContext) -> bool {
+        self.unreported.take_if(|(epoch, _)| *epoch != bucket.epoch);
+        let (_, since) = *self.unreported.get_or_insert((bucket.epoch, context.now));
+        context.now.since(since) < REPORTS_WITHIN
+    }
 }
 
 impl<G: GuardFamily> Membership<G> {
@@ -83,14 +92,10 @@ impl<G: GuardFamily> Membership<G> {
     ) -> RosterStep {
         let me = context.me;
         let is_news = |(region, epoch): &(&RegionNumber, &StoreEpoch)| {
-            let known = roster.facts.founded.get(region);
-            if **region == self.node.own_region {
-                // A former member brings this with its report. Written earlier, it would let newcomers begin alone.
-                return known.is_none() && membership.list.is_empty();
-            }
-            known.is_none_or(|known| *epoch < known)
+            **region != self.node.own_region
+                && roster.facts.founded.get(region).is_none_or(|known| *epoch < known)
         };
-        // This store is the witness that a region has spent before, should that one lose its store and its nodes.
+        // This store is the witness that another region has spent before, should that one lose its store and its nodes.
         if let Some((region, epoch)) = membership.founded.iter().find(is_news) {
             return bucket.change(RosterChange::Found(*region, *epoch));
         }
@@ -151,18 +156,25 @@ impl<G: GuardFamily> Membership<G> {
         if let Some(change) = self.adoption(&roster.facts, &context.regions, context) {
             return bucket.change(change);
         }
+        let own = self.node.own_region;
         let is_unused = !roster.knows_all
             && roster.members.is_empty()
-            && !roster.facts.founded.contains_key(&self.node.own_region);
+            && !roster.facts.founded.contains_key(&own);
         let founds = match context.founding {
             Founding::Unknown if is_unused => return membership.wait(context),
-            Founding::New(_) if is_unused => Some((self.node.own_region, bucket.epoch)),
+            // The sibling's report brings the region's past shares. But it may never have been a member.
+            Founding::Remembered if is_unused && membership.may_get_report(bucket, context) => {
+                return membership.wait(context);
+            }
+            Founding::New(_) if is_unused && !membership.founded.contains_key(&own) => {
+                Some((own, bucket.epoch))
+            }
             _ => None,
         };
         // A new region may spend in running windows. Any other may have used them before its store lost that.
         let from = if founds.is_some() { Default::default() } else { opens };
         let regions = context.regions.clone();
-        let shares = RegionShares::begin(&regions, self.node.own_region, from);
+        let shares = RegionShares::begin(&regions, own, from);
         let stopped = roster.members.iter().copied().collect();
         bucket.change(RosterChange::Begin { by: me, stopped, founds, shares, regions, opens })
     }
