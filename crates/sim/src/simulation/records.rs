@@ -23,6 +23,11 @@ impl Simulation<'_> {
         request: u64,
     ) -> Result<StoreReply, TableFull> {
         let LifeFacts { node, region, .. } = self.panel.book.lives[life];
+        // A store without a delay works within the event that may have stepped the node's clock into a new window.
+        if let Some(life) = &self.nodes[node].life {
+            let shows = life.engine.cluster_time(life.mono(now));
+            self.panel.observe(now, &Observation::Clock { life: life.number, shows });
+        }
         let (server, time) = (self.server_of(now, node), self.store_time(region, now));
         self.by_replaced += u64::from(server == ServerChoice::Replaced);
         let reply = self.stores[region].table(server).apply(command, time)?;

@@ -70,6 +70,8 @@ fn worlds_that_once_failed_hold() {
         ("swarm.toml", 17_986_494_702_187),
         // The same, and a sweep read a store before its nodes had written their caches back.
         ("swarm.toml", 17_986_494_701_466),
+        // The checker saw a step of a clock only after the store had begun the next window.
+        ("swarm-meters.toml", 17_986_569_353_370),
         // The checker expected a healed sliding window to free its use on time.
         ("swarm-meters.toml", 17_986_494_703_241),
     ] {
