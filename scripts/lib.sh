@@ -38,7 +38,9 @@ step() {
         printf 'FAILED  %4d s\n' $((SECONDS - started)) >&2
         cat "$log" >&2
         rm -f "$log"
-        exit 1
+        # A script that has set `failed_steps` goes on, and reports them at its end.
+        [[ -v failed_steps ]] || exit 1
+        failed_steps+="${failed_steps:+; }$title"
     fi
 }
 
