@@ -6,10 +6,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
-from checker import BOOKED, EXPORT, REGIONS, Account
+from checker import BOOKED, EXPORT, Account
 from clients import attributes
 from cluster import ADMIN, require, wait_until
-from history import Fault, Incident, Reading, kind_of, round_of
+from history import REGIONS, Fault, Incident, Reading, kind_of, round_of
 from ledger import Risks
 
 # How long the cluster may take to recover, in seconds.

@@ -11,10 +11,9 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 import ledger
-from history import DONE, FAILED, Fault, History, kind_of, round_of
+from history import DONE, FAILED, REGIONS, Fault, History, kind_of, round_of
 from ledger import Risks, by_request
 
-REGIONS = ("eu", "us", "ap")
 # The region whose store has several servers.
 REDIS_CLUSTER = "ap"
 # The kinds of accounts whose use is read back. Their windows outlast the soak.
@@ -241,8 +240,13 @@ def main():
         parser.error(f"cannot read {arguments.history}: {error}")
     if not history.operations or arguments.account not in (None, *history.operations):
         parser.error(f"{arguments.history} has no operations of {arguments.account or 'any account'}")
+    if unlimited := sorted({kind_of(name) for name in history.operations} - history.limits.keys()):
+        parser.error(f"{arguments.history} has no limits for accounts of the kinds {', '.join(unlimited)}")
     if arguments.account:
         show(history, arguments.account)
+    else:
+        rounds, operations = max(map(round_of, history.operations)), sum(map(len, history.operations.values()))
+        print(f"{rounds} rounds, {operations:,} operations")
     findings = Account(history, arguments.account).findings() if arguments.account else check(history)
     print(*findings or ["no findings"], sep="\n")
     return bool(findings)

@@ -14,7 +14,7 @@ import subprocess
 import threading
 import time
 
-from checker import REGIONS
+from history import REGIONS
 from network import ROUTER, run
 
 HTTP, GRPC, ADMIN, RECEIVER = 8080, 8081, 9090, 3000

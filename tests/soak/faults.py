@@ -7,9 +7,8 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from checker import REGIONS
 from cluster import require, wait_until
-from history import ENDS_NODE, EVICTS, LOSES_STORE, RESTARTS_STORE, Fault, Incident
+from history import ENDS_NODE, EVICTS, LOSES_STORE, REGIONS, RESTARTS_STORE, Fault, Incident
 from network import number_of, subnet
 from watch import OVERFLOWS
 

@@ -9,6 +9,7 @@ import threading
 from collections import defaultdict
 from dataclasses import dataclass, field
 
+REGIONS = ("eu", "us", "ap")
 # The results of an operation. A failed one has had no effect. An unknown one may take effect, also after its end.
 DONE, FAILED, UNKNOWN = "done", "failed", "unknown"
 # The effects of faults that the documents allow to lose something.
@@ -54,6 +55,11 @@ class Operation:
     degraded: bool = False
     # The number of the window that the answer names.
     window: int | None = None
+
+    def __post_init__(self):
+        if self.result not in (DONE, FAILED, UNKNOWN) or self.region not in REGIONS or type(self.amount) is not int:
+            found = f"{self.result!r}, {self.region!r} and {self.amount!r}"
+            raise ValueError(f"expected done, failed or unknown, one of {REGIONS}, and a whole amount; found {found}")
 
 
 @dataclass(slots=True)

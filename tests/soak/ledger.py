@@ -161,10 +161,15 @@ def left_by_holds(operations, risks):
 
 
 def possible_differences(operations, risks):
-    """By how much two limits may differ. A reservation expires in each by itself, and an epoch may begin in between."""
+    """By how much two limits may differ, if an epoch begins."""
     choices = []
     for calls in by_request(operations):
         reservation = calls[0]
+        # After a lost reply, each limit's count comes into a cache by itself.
+        repeats = [call for call in calls if call.call == calls[0].call and call.result != FAILED]
+        if repeats and repeats[0].call != "credit" and may_be_lost_uncached(repeats, risks):
+            choices.append({-repeats[0].amount, 0, repeats[0].amount})
+        # A reservation expires in each limit by itself.
         is_made = any(call.call == "reserve" and call.result != FAILED for call in calls)
         if is_made and not is_settled(calls) and any(reservation.begin < fault.end for fault in risks.new_epochs):
             refund = reservation.amount - reservation.at_expiry

@@ -16,7 +16,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from checker import REGIONS
+from history import REGIONS
 
 # The address of the router, which is also that of clients and of the receiver of events.
 ROUTER = "10.0.0.1"

@@ -7,6 +7,7 @@ read back. At the end, those of all rounds are read again, since later faults mu
 import argparse
 import itertools
 import random
+import shutil
 import sys
 import threading
 import time
@@ -17,11 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from audit import Auditor, recover
-from checker import BOOKED, REGIONS, Account, check
+from checker import BOOKED, Account, check
 from clients import Driver, HttpClient, LibraryClient, Receiver
 from cluster import ADMIN, Cluster
 from faults import DECKS, Injection, Postponed
-from history import DONE, FAILED, UNKNOWN, History, Incident, Limit, kind_of, round_of
+from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, kind_of, round_of
 from network import Network
 from watch import RARE_STATES, Watch
 
@@ -173,7 +174,7 @@ def report(soak, findings):
         print(f"\n{soak.watch.spared.name} after its last start: the least in each third")
         for name, values in memory.items():
             print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
-    print(f"\n{len(findings)} findings")
+    print(f"\n{len(findings)} findings{', by the promise that is broken' if findings else ''}")
     for promise, group in itertools.groupby(sorted(findings), key=lambda finding: finding.promise):
         group = list(group)
         print(f"{promise}: {len(group)}", *(f"{each.account}: {each.text}" for each in group[:5]), sep="\n  ")
@@ -194,6 +195,12 @@ def main():
     for name in ("--rust-driver", "--go-driver", "--folder"):
         parser.add_argument(name, type=Path, required=True, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
+    if arguments.seconds < 1:
+        parser.error(f"{arguments.seconds} seconds are too few; give 1 or more")
+    # Only now, so that a mistyped command keeps the last history.
+    shutil.rmtree(arguments.folder, ignore_errors=True)
+    arguments.folder.mkdir(parents=True)
+    print(f"seed {arguments.seed}", flush=True)
     with open(arguments.folder / "history.jsonl", "w", buffering=1) as file:
         soak = Soak(arguments, History(file))
         try:

@@ -108,6 +108,19 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3, UNKNOWN)
         self.assertEqual(story.broken(0, large=3), {checker.ALL_OR_NONE})
 
+    def test_a_count_whose_reply_was_lost_may_be_lost_in_only_one_limit(self):
+        story = Story().call("check", "a", 3, UNKNOWN).call("check", "a", 3)
+        self.assertIn(checker.ALL_OR_NONE, story.broken(3, large=0))
+        self.assertEqual(story.fault(LOSES_STORE).broken(3, large=0), set())
+        story = Story().call("check", "a", 3).fault(LOSES_STORE)
+        self.assertIn(checker.ALL_OR_NONE, story.broken(3, large=0))
+
+    def test_an_operation_that_would_not_be_judged_is_refused(self):
+        for wrong in ({"result": "Done"}, {"region": "mars"}, {"amount": "3"}):
+            fields = {"round": 1, "account": "a", "request": "1", "call": "check", "amount": 3, "region": "eu"}
+            with self.assertRaises(ValueError):
+                Operation(**{**fields, "client": "eu-0", **wrong})
+
     def test_a_reservation_may_expire_in_only_one_limit_before_an_epoch_begins(self):
         self.assertIn(checker.ALL_OR_NONE, Story().call("reserve", "a", 3).broken(0, large=3))
         self.assertEqual(Story().call("reserve", "a", 3).fault(LOSES_STORE).broken(0, large=3), set())
