@@ -66,9 +66,9 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_986_440_922_874),
         // The reply to a transfer was lost, and no region learned of it.
         ("swarm-meters.toml", 17_986_440_923_584),
-        // Nodes that were no members yet forgot with their store which regions had spent.
+        // Nodes that were not admitted yet lost their store, and forgot which regions had spent.
         ("swarm.toml", 17_986_494_702_187),
-        // The same, and a sweep read a store before its nodes had written their caches back.
+        // A sweep read a wiped store before its nodes had healed it.
         ("swarm.toml", 17_986_494_701_466),
         // The checker saw a step of a clock only after the store had begun the next window.
         ("swarm-meters.toml", 17_986_569_353_370),

@@ -87,9 +87,9 @@ pub(super) enum Founding {
     Unknown,
     /// It has not: this is its first epoch.
     New(StoreEpoch),
-    /// It has, in an earlier epoch.
+    /// It has spent in an earlier epoch, and only other regions report that.
     Forgotten,
-    /// The same, and a sibling knows it.
+    /// It has spent in an earlier epoch, and a sibling reports that.
     Remembered,
 }
 
