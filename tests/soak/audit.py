@@ -99,10 +99,9 @@ class Auditor:
         return {name for name in accounts if not self.read_usage(name)}
 
     def read_usage(self, account):
-        # A threshold that only the sum of regions reaches is sent at the caller's next check. This one is free.
+        # A threshold that only the sum of regions reaches is sent at the caller's next check.
         if any(limit.notify for limit in self.history.limits[kind_of(account)]):
-            check = {"attributes": attributes(account), "cost": 0}
-            self.random.choice(self.cluster.nodes).call("POST", "/v1/check", check)
+            self.check_for_free(account, self.cluster.nodes)
         for region in REGIONS:
             node = self.random.choice(self.cluster.nodes_in(region))
             status, text = node.call("GET", "/v1/usage?" + urlencode(attributes(account)))
@@ -137,4 +136,16 @@ class Auditor:
             used[account] = row["regions"]
         for account in (name for name in accounts if kind_of(name) == limit.kind):
             self.history.add(Reading(round_of(account), account, "export", limit.name, used.get(account, {})))
+            if None in used and account not in used:
+                self.restore_name(account)
         return True
+
+    def restore_name(self, account):
+        """A name is written just after its first check, so a node that ends may take it along. A free check brings it."""
+        faults = self.history.faults[round_of(account)]
+        for region in {call.region for call in self.history.operations[account]}:
+            if Risks(faults, region).ends_node:
+                self.check_for_free(account, self.cluster.nodes_in(region))
+
+    def check_for_free(self, account, nodes):
+        self.random.choice(nodes).call("POST", "/v1/check", {"attributes": attributes(account), "cost": 0})

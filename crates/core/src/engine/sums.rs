@@ -1,6 +1,7 @@
 //! Writes what this node has admitted without its store.
 //!
 //! Each batch of sums has an idempotency key, and is repeated until the store answers. So it is counted once.
+//! It ends only when the cache has its counts, since a failover may lose them.
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
@@ -9,6 +10,7 @@ use crate::{
     check::{CheckTicket, plan::PlannedLimit},
     counts::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
     guard::{Guard, GuardFamily},
+    ids::StoreEpoch,
     memory,
     store::{CallerBucket, Idempotency, Operation, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
@@ -30,6 +32,43 @@ const PAUSE: Micros = Micros::from_millis(50);
 pub(crate) struct SumBatch {
     idempotency: Idempotency,
     sums: Vec<UnwrittenSum>,
+    /// The epoch in which the store has answered it as a repeat, which brings no counts. Its next command reads them.
+    repeated_in: Option<StoreEpoch>,
+}
+
+/// What follows a batch's command.
+#[derive(Debug, Clone, Copy)]
+enum BatchStep {
+    End,
+    /// The store refuses its only sum.
+    Lose,
+    /// Nothing was written, and one record must not keep the others out.
+    Split,
+    /// The same command, after a pause.
+    Retry,
+    /// Its other command, at once.
+    Send {
+        repeated_in: Option<StoreEpoch>,
+    },
+}
+
+impl SumBatch {
+    fn next_after(&self, result: &StoreResult) -> BatchStep {
+        match result {
+            Ok(StoreReply::Repeated { epoch, .. }) => BatchStep::Send { repeated_in: Some(*epoch) },
+            // The store may have lost the batch since. Its idempotency key tells.
+            Ok(reply) if self.repeated_in.is_some_and(|epoch| epoch != reply.epoch()) => {
+                BatchStep::Send { repeated_in: None }
+            }
+            Ok(StoreReply::Done { .. }) => BatchStep::End,
+            Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.repeated_in {
+                Some(_) => BatchStep::End,
+                None if self.sums.len() == 1 => BatchStep::Lose,
+                None => BatchStep::Split,
+            },
+            Err(_) => BatchStep::Retry,
+        }
+    }
 }
 
 /// The batches that wait for the store.
@@ -122,7 +161,7 @@ impl<G: GuardFamily> SumWriter<G> {
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
-                    queue.batches.push_back(SumBatch { idempotency, sums });
+                    queue.batches.push_back(SumBatch { idempotency, sums, repeated_in: None });
                 }
                 _ => queue.has_sums |= !sums.is_empty(),
             }
@@ -140,18 +179,26 @@ impl<G: GuardFamily> SumWriter<G> {
             queue.calls += 1;
             Some(batch)
         })?;
+        // The window before the present one takes no more requests, but may still count.
+        let (not_before, not_after) = (StoreTime(0), StoreTime(u64::MAX));
+        let operation = |sum: &UnwrittenSum, work| Operation {
+            not_before,
+            not_after,
+            ..self.node.operation_on(sum.record(), work, now)
+        };
+        if batch.repeated_in.is_some() {
+            let reads = batch.sums.iter().map(|sum| operation(sum, Work::Refresh)).collect();
+            return Some((StoreCommand::new(reads), batch));
+        }
         let cluster = self.node.cluster_time(now);
-        let operation = |sum: &mut UnwrittenSum| {
+        let write = |sum: &mut UnwrittenSum| {
             let (window_id, cost) = sum.still_counting(cluster);
             sum.window_id = window_id;
             // A sum that no longer counts keeps its place: the store finds the batch by its first key.
-            let work = if cost > 0 { Work::Report { cost } } else { Work::Refresh };
-            // The window before the present one takes no more requests, but may still count.
-            let (not_before, not_after) = (StoreTime(0), StoreTime(u64::MAX));
-            Operation { not_before, not_after, ..self.node.operation_on(sum.record(), work, now) }
+            operation(sum, if cost > 0 { Work::Report { cost } } else { Work::Refresh })
         };
-        let operations = batch.sums.iter_mut().map(operation).collect();
-        Some((StoreCommand::idempotent(batch.idempotency, operations), batch))
+        let writes = batch.sums.iter_mut().map(write).collect();
+        Some((StoreCommand::idempotent(batch.idempotency, writes), batch))
     }
 
     /// Makes batches of the oldest sums of the next shards.
@@ -184,41 +231,43 @@ impl<G: GuardFamily> SumWriter<G> {
     }
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
-        SumBatch { idempotency: self.node.random_idempotency(BATCH_KEPT), sums: sums.to_vec() }
+        let idempotency = self.node.random_idempotency(BATCH_KEPT);
+        SumBatch { idempotency, sums: sums.to_vec(), repeated_in: None }
     }
 
     /// Handles the result of a command that writes sums.
     pub(crate) fn handle(&self, time: CallTime, batch: SumBatch, result: &StoreResult) {
         let CallTime { now, cluster, .. } = time;
-        let is_refused = matches!(
-            result,
-            Err(StoreFailure::Record | StoreFailure::Full)
-                | Ok(StoreReply::WrongWindow { .. } | StoreReply::IdempotencyMismatch { .. })
-        );
-        let is_over = if is_refused { batch.sums.len() == 1 } else { result.is_ok() };
-        for (at, sum) in batch.sums.iter().enumerate().filter(|_| is_over) {
-            let record = sum.record();
-            match result {
-                Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
-                    let (reply, source) = (&operations[at], ReplySource::Change(Extent::Present));
-                    self.records.observe(&Observation { record, reply, source, time }, None);
+        let next = batch.next_after(result);
+        if matches!(next, BatchStep::End | BatchStep::Lose) {
+            // What was read may have been charged in an earlier epoch.
+            let extent = batch.repeated_in.map_or(Extent::Present, |_| Extent::Region);
+            for (at, sum) in batch.sums.iter().enumerate() {
+                let record = sum.record();
+                match result {
+                    Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
+                        let (reply, source) = (&operations[at], ReplySource::Change(extent));
+                        self.records.observe(&Observation { record, reply, source, time }, None);
+                    }
+                    _ => self.records.refresh_at(now, record),
                 }
-                _ => self.records.refresh_at(now, record),
+                self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
             }
-            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }
         self.queue.with(|queue| {
             queue.calls -= 1;
-            match (is_refused, is_over) {
-                (false, true) => {}
-                (true, true) => queue.lost += batch.sums[0].still_counting(cluster).1,
-                // Nothing was written, and one record must not keep the others out.
-                (true, false) => {
+            match next {
+                BatchStep::End => {}
+                BatchStep::Lose => queue.lost += batch.sums[0].still_counting(cluster).1,
+                BatchStep::Split => {
                     queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
                 }
-                (false, false) => {
+                BatchStep::Retry => {
                     queue.not_before = now + PAUSE;
                     queue.batches.push_back(batch);
+                }
+                BatchStep::Send { repeated_in } => {
+                    queue.batches.push_front(SumBatch { repeated_in, ..batch });
                 }
             }
         });

@@ -41,6 +41,30 @@ fn without_the_store_a_node_limits_by_its_cache_and_writes_its_sums_once() {
 }
 
 #[test]
+fn a_sum_whose_reply_was_lost_outlasts_a_failover_after_its_repeat() {
+    for is_replicated in [false, true] {
+        let mut world = three_regions();
+        world.down = Some(EU);
+        assert!(world.ask(0, "k", 13));
+        world.down = None;
+        let mut fates = [Fate::ReplyLost, Fate::Done].into_iter();
+        world.run_with(1_000, |call| {
+            let fate = (call.task() == StoreTask::Sums).then(|| fates.next()).flatten();
+            fate.unwrap_or(Fate::Failed(StoreFailure::Timeout))
+        });
+        assert_eq!(world.stored(EU, "k"), 13);
+        if is_replicated {
+            world.fail_over(EU, world.stores[EU].clone());
+        } else {
+            world.wipe(EU);
+        }
+        world.run(3_000);
+        assert_eq!(world.used_everywhere(), [13; 3], "{is_replicated}");
+        assert!(!world.nodes[0].status(world.now).has_unwritten);
+    }
+}
+
+#[test]
 fn without_the_store_each_node_admits_its_part_of_what_was_left() {
     let mut world = World::of(&global(100, "plain", "window = '1h'"), &[EU, EU, US]);
     assert!(world.ask(2, "k", 58));
