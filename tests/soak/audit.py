@@ -124,28 +124,35 @@ class Auditor:
             return False  # An export breaks off if a store is slow. The next attempt replaces it.
         if status != 200:
             return False
-        used = {}
+        used, nameless = {}, []
         for row in map(json.loads, text.splitlines()):
             if row["show"]:
                 self.accounts[row["id"]] = row["show"]["customer"]
             account = self.accounts.get(row["id"])
-            if (account and account in used) or row["used"] != sum(row["regions"].values()):
+            if account in used or row["used"] != sum(row["regions"].values()):
                 self.history.add(Incident(0, f"a row of the export is repeated, or has a wrong sum: {row}"))
             if account and account not in self.history.operations:
                 self.history.add(Incident(0, f"the export bills an account without requests: {row}"))
-            used[account] = row["regions"]
+            if account:
+                used[account] = row["regions"]
+            else:
+                nameless.append(row["regions"])
         for account in (name for name in accounts if kind_of(name) == limit.kind):
             self.history.add(Reading(round_of(account), account, "export", limit.name, used.get(account, {})))
-            if None in used and account not in used:
-                self.restore_name(account)
+            if nameless and account not in used:
+                self.restore_name(account, nameless)
         return True
 
-    def restore_name(self, account):
-        """A name is written just after its first check, so a node that ends may take it along. A free check brings it."""
-        faults = self.history.faults[round_of(account)]
-        for region in {call.region for call in self.history.operations[account]}:
-            if Risks(faults, region).ends_node:
-                self.check_for_free(account, self.cluster.nodes_in(region))
+    def restore_name(self, name, rows):
+        """A name is written just after its first check, so a node that ends may take it along. A free check brings it.
+
+        That check may also repair counts. So it is sent only if one of the rows without a name has the account's use.
+        """
+        account = Account(self.history, name)
+        for used in rows:
+            if all(used.get(region, 0) in account.possible[region] for region in REGIONS):
+                for region in (region for region in used if account.risks[region].ends_node):
+                    self.check_for_free(name, self.cluster.nodes_in(region))
 
     def check_for_free(self, account, nodes):
         self.random.choice(nodes).call("POST", "/v1/check", {"attributes": attributes(account), "cost": 0})

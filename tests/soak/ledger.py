@@ -86,6 +86,8 @@ def times_counted(repeats, risks):
         times |= {0} if risks.ends_node else set()
         # The call that timed out may have counted too. A node writes under the idempotency key, if there is one.
         times |= {2} if not repeats[0].keyed or len(repeats) > 1 else set()
+        # The node repeats its write if a reply is lost. The store may have lost that key, and a sibling kept the count.
+        times |= {max(times) + 1} if risks.may_forget(repeats) else set()
     return times
 
 

@@ -79,6 +79,7 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(Story("plan").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3, 6])
         self.assertEqual(Story("money").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3])
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).allowed(), [3])
+        self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).fault(LOSES_STORE).allowed(), [3, 6])
 
     def test_unknown_checks_do_not_excuse_a_strict_limit_or_an_event(self):
         story = Story("strict", consistency="strict").call("check", "a", 6).call("check", "b", 6, UNKNOWN)

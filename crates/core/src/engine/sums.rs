@@ -1,7 +1,7 @@
 //! Writes what this node has admitted without its store.
 //!
-//! Each batch of sums has an idempotency key, and is repeated until the store answers. So it is counted once.
-//! It ends only when the cache has its counts, since a failover may lose them.
+//! Each batch of sums has an idempotency key, and is repeated until the store answers. So it is counted once, unless the store
+//! loses the key. A batch ends only when the cache has its counts, since a failover may lose them.
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
@@ -32,8 +32,15 @@ const PAUSE: Micros = Micros::from_millis(50);
 pub(crate) struct SumBatch {
     idempotency: Idempotency,
     sums: Vec<UnwrittenSum>,
-    /// The epoch in which the store has answered it as a repeat, which brings no counts. Its next command reads them.
-    repeated_in: Option<StoreEpoch>,
+    /// If the store has answered it as a repeat, which brings no counts. Its next command reads them.
+    stored: Option<StoredBatch>,
+}
+
+/// In which epoch the store has had a batch, and when it forgets its idempotency key.
+#[derive(Debug, Clone, Copy)]
+struct StoredBatch {
+    epoch: StoreEpoch,
+    expires: StoreTime,
 }
 
 /// What follows a batch's command.
@@ -47,21 +54,23 @@ enum BatchStep {
     /// The same command, after a pause.
     Retry,
     /// Its other command, at once.
-    Send {
-        repeated_in: Option<StoreEpoch>,
-    },
+    Send(Option<StoredBatch>),
 }
 
 impl SumBatch {
     fn next_after(&self, result: &StoreResult) -> BatchStep {
+        // A store in another epoch may have lost the batch. Its idempotency key tells, until it expires.
+        let may_be_lost = |reply: &StoreReply| {
+            self.stored.is_some_and(|own| own.epoch != reply.epoch() && reply.now() < own.expires)
+        };
         match result {
-            Ok(StoreReply::Repeated { epoch, .. }) => BatchStep::Send { repeated_in: Some(*epoch) },
-            // The store may have lost the batch since. Its idempotency key tells.
-            Ok(reply) if self.repeated_in.is_some_and(|epoch| epoch != reply.epoch()) => {
-                BatchStep::Send { repeated_in: None }
+            Ok(StoreReply::Repeated { epoch, first, .. }) => {
+                let expires = first.at + self.idempotency.ttl;
+                BatchStep::Send(Some(StoredBatch { epoch: *epoch, expires }))
             }
+            Ok(reply) if may_be_lost(reply) => BatchStep::Send(None),
             Ok(StoreReply::Done { .. }) => BatchStep::End,
-            Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.repeated_in {
+            Ok(_) | Err(StoreFailure::Record | StoreFailure::Full) => match self.stored {
                 Some(_) => BatchStep::End,
                 None if self.sums.len() == 1 => BatchStep::Lose,
                 None => BatchStep::Split,
@@ -161,7 +170,7 @@ impl<G: GuardFamily> SumWriter<G> {
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
-                    queue.batches.push_back(SumBatch { idempotency, sums, repeated_in: None });
+                    queue.batches.push_back(SumBatch { idempotency, sums, stored: None });
                 }
                 _ => queue.has_sums |= !sums.is_empty(),
             }
@@ -186,7 +195,7 @@ impl<G: GuardFamily> SumWriter<G> {
             not_after,
             ..self.node.operation_on(sum.record(), work, now)
         };
-        if batch.repeated_in.is_some() {
+        if batch.stored.is_some() {
             let reads = batch.sums.iter().map(|sum| operation(sum, Work::Refresh)).collect();
             return Some((StoreCommand::new(reads), batch));
         }
@@ -232,7 +241,7 @@ impl<G: GuardFamily> SumWriter<G> {
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
         let idempotency = self.node.random_idempotency(BATCH_KEPT);
-        SumBatch { idempotency, sums: sums.to_vec(), repeated_in: None }
+        SumBatch { idempotency, sums: sums.to_vec(), stored: None }
     }
 
     /// Handles the result of a command that writes sums.
@@ -241,7 +250,7 @@ impl<G: GuardFamily> SumWriter<G> {
         let next = batch.next_after(result);
         if matches!(next, BatchStep::End | BatchStep::Lose) {
             // What was read may have been charged in an earlier epoch.
-            let extent = batch.repeated_in.map_or(Extent::Present, |_| Extent::Region);
+            let extent = batch.stored.map_or(Extent::Present, |_| Extent::Region);
             for (at, sum) in batch.sums.iter().enumerate() {
                 let record = sum.record();
                 match result {
@@ -266,9 +275,7 @@ impl<G: GuardFamily> SumWriter<G> {
                     queue.not_before = now + PAUSE;
                     queue.batches.push_back(batch);
                 }
-                BatchStep::Send { repeated_in } => {
-                    queue.batches.push_front(SumBatch { repeated_in, ..batch });
-                }
+                BatchStep::Send(stored) => queue.batches.push_front(SumBatch { stored, ..batch }),
             }
         });
     }

@@ -42,7 +42,7 @@ fn without_the_store_a_node_limits_by_its_cache_and_writes_its_sums_once() {
 
 #[test]
 fn a_sum_whose_reply_was_lost_outlasts_a_failover_after_its_repeat() {
-    for is_replicated in [false, true] {
+    for (is_replicated, outage) in [(false, 0), (true, 0), (true, 700)] {
         let mut world = three_regions();
         world.down = Some(EU);
         assert!(world.ask(0, "k", 13));
@@ -53,13 +53,14 @@ fn a_sum_whose_reply_was_lost_outlasts_a_failover_after_its_repeat() {
             fate.unwrap_or(Fate::Failed(StoreFailure::Timeout))
         });
         assert_eq!(world.stored(EU, "k"), 13);
+        world.now += Micros::from_secs(outage);
         if is_replicated {
             world.fail_over(EU, world.stores[EU].clone());
         } else {
             world.wipe(EU);
         }
         world.run(3_000);
-        assert_eq!(world.used_everywhere(), [13; 3], "{is_replicated}");
+        assert_eq!(world.stored(EU, "k"), 13, "{is_replicated}, {outage} s");
         assert!(!world.nodes[0].status(world.now).has_unwritten);
     }
 }
