@@ -162,13 +162,13 @@ class Redis(Server, RedisStore):
 class RedisCluster(RedisStore):
     """Three servers, which share the callers."""
 
-    def __init__(self, directory, hz):
+    def __init__(self, directory):
         self.servers = []
         for at in range(3):
             home = directory / f"redis-{at}"
             home.mkdir()
             bus = ["--cluster-enabled", "yes", "--cluster-port", free_port()]
-            self.servers.append(Redis(home, "--hz", hz, *bus))
+            self.servers.append(Redis(home, *bus))
         addresses = [f"127.0.0.1:{server.port}" for server in self.servers]
         create = ["redis-cli", "--cluster", "create", *addresses, "--cluster-yes"]
         subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
@@ -178,16 +178,6 @@ class RedisCluster(RedisStore):
             if time.monotonic() > deadline:
                 raise SystemExit("the Redis Cluster does not become ready")
             time.sleep(0.1)
-
-    def records(self):
-        """Estimates the records from the hashes of a sample of keys. Reading all keys would hold up the servers."""
-        sample = """local keys, fields = redis.call('DBSIZE'), 0
-            for _ = 1, math.min(keys, 1000) do
-                local key = redis.call('RANDOMKEY')
-                if key and key:match('}%x+$') then fields = fields + redis.call('HLEN', key) end
-            end
-            return math.floor(fields * keys / math.max(1, math.min(keys, 1000)))"""
-        return sum(map(int, self.query("eval", sample, "0")))
 
     def end(self):
         for server in self.servers:

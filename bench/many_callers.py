@@ -1,10 +1,10 @@
-"""Millions of callers on one node: their memory, and the latency of other checks while they expire or arrive."""
+"""Millions of callers on one node with a memory store: their memory, and the latency of other checks while they expire or arrive."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from harness import Node, RedisCluster, open_loop, send_callers
+from harness import Node, open_loop, send_callers
 
 # The callers of the other checks, which are sent one by one in an open loop. They never expire.
 OTHER_CALLERS = 100_000
@@ -46,25 +46,22 @@ def other_checks(arguments, node):
     return Latency(p50, p99, found["sent"], found["sent"] - found["allowed"], found["offered"] - found["sent"])
 
 
-def fill(callers, node, cluster):
+def fill(callers, node):
     """Sends one check of each caller, and prints the memory that they take."""
     print(f"1 of 3: {callers:,} callers send one check each", flush=True)
-    empty_node, empty_redis = node.resident(), cluster.memory() if cluster else 0
+    empty_node = node.resident()
     took, admitted = 0, 0
     for first in range(0, callers, 1_000_000):
         seconds, more = send_callers(node.port, first, min(first + 1_000_000, callers))
         took, admitted = took + seconds, admitted + more
         print(f"  {admitted:,} admitted after {took:.0f} s", flush=True)
     print(f"  the node takes {(node.resident() - empty_node) / callers:.0f} bytes for a caller")
-    if cluster:
-        records = cluster.records()
-        print(f"  Redis has {records:,} records of {(cluster.memory() - empty_redis) / records:.0f} bytes")
     return admitted
 
 
-def expire(arguments, node, cluster, window_seconds):
+def expire(arguments, node, window_seconds):
     """Sends the other checks until the callers have expired. Returns the rows with hardly any expiry, and the rest."""
-    stored = cluster.records if cluster else lambda: node.metric("tidegate_store_records ")
+    stored = lambda: node.metric("tidegate_store_records ")
     print(f"\n2 of 3: {arguments.rate:,} other checks per second, until the callers expire; a row every {ROW_SECONDS} s")
     print(f"  {'records':>12} {'p50 ms':>8} {'p99 ms':>8} {'failed':>8}", flush=True)
     quiet, expiring, left = [], [], stored()
@@ -107,25 +104,20 @@ def print_summary(phases):
 
 
 def measure(arguments, directory):
-    cluster = RedisCluster(directory, arguments.hz) if arguments.store == "cluster" else None
     # Counts live for two windows. So the run takes a window that has just begun.
-    shortest = arguments.window or (300 if cluster else 120)
+    shortest = arguments.window
     seconds = min(range(shortest, shortest + 30), key=lambda length: time.time() % length)
     policies = directory / "policies.toml"
     policies.write_text(POLICY.format(seconds=seconds))
     room = 2 * (arguments.callers + BURST)
     store = f"[store]\nrecords_max = {room}\n"
-    if cluster:
-        store = f'[store]\nkind = "redis"\nurl = "{cluster.url}"\ntimeout = "1s"\n'
     node = Node(arguments.tidegate, directory, policies, store=store)
     try:
-        admitted = fill(arguments.callers, node, cluster)
-        quiet, expiring = expire(arguments, node, cluster, seconds)
+        admitted = fill(arguments.callers, node)
+        quiet, expiring = expire(arguments, node, seconds)
         arriving, new = burst(arguments, node)
         print_summary({"while few callers expire": quiet, "while over 1 % expire in 10 s": expiring, "in the burst": arriving})
         undecided = arguments.callers + BURST - admitted - new
         print(f"\nThe store has not decided {undecided:,} of the {arguments.callers + BURST:,} checks in batches.")
     finally:
         node.end()
-        if cluster:
-            cluster.end()

@@ -104,7 +104,7 @@ class Trial(ExitStack):
 
 def checks(trial, on_cluster=False):
     """Redis' CPU for a check, in textbook scripts."""
-    redis = trial.own(RedisCluster(trial.directory, 10) if on_cluster else Redis(trial.directory))
+    redis = trial.own(RedisCluster(trial.directory) if on_cluster else Redis(trial.directory))
     for name, limits in LIMITS.items():
         redis.query("flushall")
         with Trial(trial.arguments, trial.program) as row:
@@ -216,6 +216,39 @@ def latency(trial):
     node = trial.node(policy([HOURLY]), trial.own(Redis(trial.directory)))
     found = open_loop(trial.program, node, 2_000, 5, MANY)["latency_us"]
     return [(name, found[name] / 1000) for name in ("p50", "p99")]
+
+
+# Gives each hash 320 copies of one record. Sending as many checks would take longer than their window.
+MULTIPLY = """local hashes = redis.call('KEYS', '*}????????????')
+    if not hashes[1] then return 0 end
+    local record = redis.call('HVALS', hashes[1])[1]
+    for n = 1, 320 do redis.call('HSET', hashes[1], string.format('caller-%09d', n), record) end
+    for n = 2, #hashes do redis.call('COPY', hashes[1], hashes[n], 'REPLACE') end
+    return #hashes * 320"""
+
+
+def expiry(trial):
+    """Checks of 100,000 callers at 5,000 a second, while ten million others expire. The timeouts are the defaults."""
+    # Counts live for two windows. So the run takes a window that has just begun.
+    length = min(range(30, 45), key=lambda length: time.time() % length)
+    expires = (time.time() // length + 2) * length
+    redis = trial.own(Redis(trial.directory))
+    node = trial.node(policy([f'quantity = 5000, window = "{length}s"']), redis, timeout=None)
+    send_callers(node.port, 0, MANY)
+    yield "millions of records that expire (none in the layout of 0.1)", int(redis.query("eval", MULTIPLY, "0")[0]) / 1e6
+    time.sleep(max(0, expires - 28 - time.time()))
+    for phase, until in (("before", expires - 6), ("while they expire", expires + 20)):
+        p99, costs, failed = [], [], node.store_errors()
+        while time.time() < until:
+            before = cpu_of(redis)
+            found = open_loop(trial.program, node, 5_000, 5, MANY)
+            p99.append(found["latency_us"]["p99"] / 1000)
+            costs.append((cpu_of(redis) - before) / found["sent"] * 1e6)
+        yield f"{phase}: p99 in ms, median of 5 s each", statistics.median(p99)
+        yield f"{phase}: p99 in ms, worst 5 s", max(p99)
+        yield f"{phase}: µs of Redis for a check, worst 5 s", max(costs)
+        yield f"{phase}: MiB of Redis at the end", redis.memory() / 2**20
+        yield f"{phase}: checks that failed or were shed", node.store_errors() - failed
 
 
 def refusals(trial):
@@ -332,7 +365,7 @@ def lists(trial):
     yield "bytes of Redis for a caller, of whom a third have their name there", stores[0].memory() / (10 * MANY)
 
 
-PARTS = {part.__name__: part for part in (checks, cluster, regions, memory, latency, refusals, holds, batches, show, lists)}
+PARTS = {part.__name__: part for part in (checks, cluster, regions, memory, latency, expiry, refusals, holds, batches, show, lists)}
 
 
 def main():

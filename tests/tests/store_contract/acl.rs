@@ -5,7 +5,7 @@ use super::*;
 const SEEN: Duration = Duration::from_secs(10);
 /// The permissions that `docs/reference/redis.md` lists as necessary.
 pub(super) const PERMISSIONS: &str = "~test:* +eval +evalsha +get +set +del +exists +expire +pttl +hget \
-                                      +hgetall +hscan +hset +hdel +zadd +zrangebyscore +zrem";
+                                      +hgetall +hlen +hscan +hset +hdel +zadd +zrangebyscore +zrem";
 
 /// A server whose user `gate` has these permissions, and a store that uses it.
 async fn as_user(permissions: &str) -> StoreFixture {

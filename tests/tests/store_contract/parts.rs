@@ -26,10 +26,21 @@ async fn writes_delete_expired_records_although_one_record_lives_long() {
 
     server.set_ahead(100).await;
     assert_eq!((s.used(3, 5).await, s.used(0, 5).await), (0, 1));
-    for caller in 1_000..1_020 {
-        s.apply(charge_for(&s, caller, 200)).await;
-    }
-    assert_eq!(redis.records().await.len(), 21);
+    let write = async |callers| {
+        for caller in callers {
+            s.apply(charge_for(&s, caller, 200)).await;
+        }
+        redis.records().await.len()
+    };
+    // Few writes pay for a step, so that the end of a window stalls no server.
+    let left = write(1_000..1_016).await;
+    assert!(left > 300, "{left}");
+    assert_eq!(write(1_016..2_500).await, 1_501);
+
+    // Without writes, the sweep deletes them.
+    server.set_ahead(1_000).await;
+    s.swept().await;
+    assert_eq!(redis.records().await.len(), 1);
 }
 
 #[tokio::test]

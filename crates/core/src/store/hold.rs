@@ -20,7 +20,7 @@ use crate::{
 
 /// The most expired holds that one operation ends. A caller decides how many expire at once, and other callers wait
 /// while Redis ends them. The rest count as open until a later operation.
-pub const ENDED_HOLDS_MAX: usize = 48;
+pub const ENDED_HOLDS_MAX: usize = 16;
 
 /// What happens to the held amount when a hold expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

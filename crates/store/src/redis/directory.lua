@@ -20,7 +20,7 @@ local function write_note(hash, caller, lasts, bytes)
   local expiry = max(ceil((now_ms + lasts) / 1000), stored_expiry)
   redis.call('HSET', hash, caller, struct.pack(NOTE_HEAD, NOTE, expiry) .. bytes)
   local period = ceil(expiry / PERIOD_SECONDS)
-  if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, period * PERIOD_SECONDS, expiry) end
+  if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, caller, period * PERIOD_SECONDS, expiry) end
 end
 
 -- Each note is three values in MessagePack: caller, how long it lasts, and bytes. Its hash is the next key.
@@ -47,7 +47,7 @@ function operations.find_notes(count, cursor, wanted, text)
   local notes, finished, left = {}, 0, tonumber(wanted)
   while finished < tonumber(count) and left > 0 do
     local found = redis.call('HSCAN', KEYS[2 + finished], cursor, 'COUNT', 64)
-    local fields = found[2]
+    local fields, known = found[2], #notes
     for i = 1, #fields, 2 do
       local value = fields[i + 1]
       local bytes = (text == '' or string.find(string.lower(value), text, NOTE_START, true))
@@ -57,6 +57,8 @@ function operations.find_notes(count, cursor, wanted, text)
         notes[last + 1], notes[last + 2] = fields[i], bytes
       end
     end
+    -- An export takes every live note. So if it has left out more than the header, some have expired.
+    if text == '' and #notes - known + 2 < #fields then purge(KEYS[2 + finished], fields) end
     cursor, left = found[1], left - #fields / 2
     if cursor == '0' then finished = finished + 1 end
     if not fields[1] then finished = finished + count_missing(2 + finished, 1 + count) end

@@ -21,7 +21,7 @@ use super::{
 static INSPECT: StaticScript = StaticScript::new(|| LuaScript::new(include_str!("inspect.lua")));
 
 /// Each command that the scripts need, in a form that changes nothing.
-const NEEDED: [&str; 14] = [
+const NEEDED: [&str; 15] = [
     "GET KEY",
     "SET KEY - XX PXAT 1",
     "DEL KEY",
@@ -30,6 +30,7 @@ const NEEDED: [&str; 14] = [
     "PTTL KEY",
     "HGET KEY -",
     "HGETALL KEY",
+    "HLEN KEY",
     "HSCAN KEY 0",
     // Redis checks the permission before it finds the odd number of arguments.
     "HSET KEY - - -",

@@ -22,3 +22,18 @@ local function expiry_of(value)
   local is_parsed, _, version, seconds = pcall(cmsgpack.unpack_limit, value, 2)
   return is_parsed and version == RECORD_VERSION and type(seconds) == 'number' and seconds or nil
 end
+
+-- Deletes the expired records among some fields of a hash, as HSCAN returns them.
+local function purge(hash, fields)
+  local expired = {}
+  for i = 1, #fields, 2 do
+    local expiry = fields[i] ~= '' and expiry_of(fields[i + 1])
+    if #fields[i] > CALLER_BYTES then
+      -- A page of holds or of a log lives as long as its record.
+      expiry = expiry_of(redis.call('HGET', hash, string.sub(fields[i], 1, CALLER_BYTES)) or '') or 0
+    end
+    if expiry and expiry * 1000000 <= now then expired[#expired + 1] = fields[i] end
+  end
+  -- A server that refuses writes can still be read.
+  if expired[1] then redis.pcall('HDEL', hash, unpack(expired)) end
+end

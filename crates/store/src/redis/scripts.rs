@@ -169,7 +169,7 @@ numbers_of_the_script! {
     ALL_EPOCHS = 0;
     ENTRIES_MAX = 64;
     HOLDS_MAX = 1_000;
-    ENDED_HOLDS_MAX = 48;
+    ENDED_HOLDS_MAX = 16;
     COUNT_MAX = 9_007_199_254_740_991;
     TICKS_MAX = 1_048_576;
     EPOCHS_APART = 1;

@@ -61,13 +61,14 @@ function operations.read_parts(count, cursor, wanted, are_listed)
     local found = redis.pcall('HSCAN', hash, cursor, 'COUNT', 64)
     -- A key that holds something else must not stop the sweep.
     if found.err and not string.find(found.err, '^WRONGTYPE') then return found end
-    local fields = found[2] or {}
+    local fields, has_expired = found[2] or {}, false
     if are_listed == '1' and not fields[1] and redis.call('EXISTS', hash) == 0 then
       redis.pcall('ZREM', KEYS[2], number_of_part(hash))
     end
     for i = 1, #fields, 2 do
       local value = fields[i + 1]
       local is_live = #fields[i] == CALLER_BYTES and (expiry_of(value) or 0) * 1000000 > now
+      has_expired = has_expired or not is_live and #fields[i] == CALLER_BYTES
       if is_live and string.byte(value) == RECORD_VERSION then
         is_live, value = pcall(shortened, hash, fields[i], value)
       end
@@ -76,6 +77,8 @@ function operations.read_parts(count, cursor, wanted, are_listed)
         reply[last + 1], reply[last + 2], reply[last + 3] = finished, fields[i], value
       end
     end
+    -- After a flood of callers has left, too few writes may come to purge its records.
+    if has_expired then purge(hash, fields) end
     cursor, left = found[1] or '0', left - #fields / 2
     if cursor == '0' then finished = finished + 1 end
     if are_listed ~= '1' and not fields[1] then finished = finished + count_missing(3 + finished, 2 + count) end

@@ -15,34 +15,31 @@ local function list_part(hash, list)
   redis.pcall('ZADD', list, number, number)
 end
 
--- Deletes the expired ones among some records of a hash, and returns the next cursor.
-local function purge(hash, cursor, seconds)
-  local found = redis.call('HSCAN', hash, cursor, 'COUNT', 64)
-  local fields, expired = found[2], {}
-  for i = 1, #fields, 2 do
-    local expiry = fields[i] ~= '' and expiry_of(fields[i + 1])
-    if #fields[i] > CALLER_BYTES then
-      -- A page of holds or of a log lives as long as its record.
-      expiry = expiry_of(redis.call('HGET', hash, string.sub(fields[i], 1, CALLER_BYTES)) or '') or 0
-    end
-    if expiry and expiry <= seconds then expired[#expired + 1] = fields[i] end
-  end
-  if expired[1] then redis.call('HDEL', hash, unpack(expired)) end
-  return found[1]
-end
-
--- Keeps a hash until `expiry`. A usual record of its limit would expire at `usual`. The hash enters `list`, if given.
-local function keep_part(hash, expiry, usual, list)
+-- Keeps a hash until a caller's `expiry`. A usual record of its limit would expire at `usual`. The hash enters `list`,
+-- if given.
+local function keep_part(hash, caller, expiry, usual, list)
   -- The spread keeps all hashes of a window from expiring at once. Two deletions are PURGE_SECONDS apart at least.
   local SPREAD_SECONDS, PURGE_SECONDS, LONG_SECONDS = 60, 30, 600
+  local COMPACT_MAX, STEP = 512, 64
   local header, seconds = redis.call('HGET', hash, ''), floor(now / 1000000)
   local is_parsed, lives_until, purge_at, cursor = pcall(cmsgpack.unpack, header)
   if not is_parsed or type(cursor) ~= 'string' then lives_until, purge_at, cursor = 0, nil, '0' end
   -- The life of a short window's hash is soon extended, so its new callers need not pay for this.
   if list and (expiry > lives_until or expiry > seconds + LONG_SECONDS) then list_part(hash, list) end
   local is_due = purge_at and purge_at <= seconds
+  if is_due then
+    -- All hashes of a limit become due when a window ends, and purging them at once would stall the server for seconds.
+    -- So a write purges only by chance, and examines four records on average (amortisation). A fingerprint's byte is
+    -- random. HSCAN returns a compact hash whole, and any other in steps.
+    local records = math.min(redis.call('HLEN', hash), cursor == '0' and COMPACT_MAX or STEP)
+    is_due = (string.byte(caller) + seconds) % ceil(records / 4) == 0
+  end
   if expiry <= lives_until and not is_due then return end
-  if is_due then cursor = purge(hash, cursor, seconds) end
+  if is_due then
+    local found = redis.call('HSCAN', hash, cursor, 'COUNT', STEP)
+    cursor = found[1]
+    purge(hash, found[2])
+  end
   -- A record is examined about once in its life. One that lives unusually long must not delay the others' deletion.
   if not purge_at or is_due and cursor == '0' then purge_at = max(usual, seconds + PURGE_SECONDS) end
   if expiry > lives_until then
@@ -58,5 +55,7 @@ local function write_record(hash, caller, value, stored_expiry, expiry, usual)
   has_written = true
   if expiry == stored_expiry then return end
   local period = ceil(expiry / PERIOD_SECONDS)
-  if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, period * PERIOD_SECONDS, usual, KEYS[2]) end
+  if period > ceil(stored_expiry / PERIOD_SECONDS) then
+    keep_part(hash, caller, period * PERIOD_SECONDS, usual, KEYS[2])
+  end
 end
