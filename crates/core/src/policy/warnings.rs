@@ -56,6 +56,13 @@ impl PolicySet {
     }
 }
 
+impl Limit {
+    /// Whether it probably guards something, such as logins: it admits at most 10 units in a minute or longer.
+    pub fn is_guard(&self) -> bool {
+        self.capacity() <= GUARD.0 && self.refill_time() >= GUARD.1
+    }
+}
+
 /// Why the events of a limit will probably be of no use.
 fn notify_warning(policy: &Policy, limit: &Limit) -> Option<&'static str> {
     if limit.notify.is_empty() {
@@ -79,8 +86,7 @@ fn global_warning(limit: &Limit) -> Option<String> {
             "under {consistency}, a caller who sends {capacity} at once gets only its region's part, until it retries: write wait = \"500ms\""
         ));
     }
-    let is_guard = capacity <= GUARD.0 && limit.refill_time() >= GUARD.1;
-    (limit.scope == Scope::Global && is_guard).then(|| format!(
+    (limit.scope == Scope::Global && limit.is_guard()).then(|| format!(
         "under {consistency}, an attacker who sends to all regions at once gets {capacity} in each: write consistency = \"strict\", wait = \"500ms\" and algorithm = \"sliding-window\""
     ))
 }

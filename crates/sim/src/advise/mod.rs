@@ -206,8 +206,7 @@ fn judge(
             spray.map_or(0.0, |got| 100.0 * got.admitted[0] as f64 / got.due as f64 - 100.0);
         let calm = &situations[0];
         let keeps_over = match expect.over_worst {
-            // In short windows, a spray pays only once in many. A long window is all that an attacker needs.
-            None if plan.is_long => calm.over.mean_pct.max(sprayed_over) <= CALM_OVER_MAX,
+            None if plan.must_resist_spray => calm.over.mean_pct.max(sprayed_over) <= CALM_OVER_MAX,
             None => calm.over.mean_pct <= CALM_OVER_MAX,
             // Others may have been lucky. Only `strict` promises it.
             Some(0.0) => choice.consistency == "strict",

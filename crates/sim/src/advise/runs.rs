@@ -95,17 +95,19 @@ pub(super) struct LimitRuns {
     pub(super) impossible: Vec<String>,
     pub(super) cut_share: u64,
     pub(super) scripts: Vec<Script>,
-    /// The limit's own `wait`, or else the one to try.
+    /// The `wait` to try. It is the limit's own, unless that is too short.
     pub(super) wait: String,
     /// The requests of the usual cost that the quantity has room for.
     pub(super) requests: u64,
-    pub(super) is_long: bool,
+    /// Whether a single spray is all that an attacker needs. Otherwise it pays only once in many windows.
+    pub(super) must_resist_spray: bool,
 }
 
 impl LimitRuns {
     /// Plans the runs; `None` if no load meets the limit.
     pub(super) fn new(base: &Scenario, alone: &LimitAlone, overdraft_pct: f64) -> Option<Self> {
-        let own_wait = Some(alone.limit.wait).filter(|wait| *wait > Micros::ZERO);
+        let needed = base.topology.longest_round_trip().times(WAIT_ROUND_TRIPS);
+        let own_wait = Some(alone.limit.wait).filter(|wait| *wait > needed);
         let wait =
             format!("{}ms", own_wait.unwrap_or_else(|| wait_for(&base.topology)).as_millis_ceil());
         let (mut possible, mut impossible) = (Vec::new(), Vec::new());
@@ -184,7 +186,7 @@ impl LimitRuns {
             scripts,
             wait,
             requests: (limit.quantity / cost).max(1),
-            is_long: is_long(limit),
+            must_resist_spray: is_long(limit) || limit.is_guard(),
         })
     }
 

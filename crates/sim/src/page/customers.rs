@@ -58,7 +58,7 @@ pub(super) fn table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
     PageTable {
         title: "What six customers get".into(),
         caption: format!(
-            "Admitted requests, of those that are due. The first sends all at once to {home}, and the second one every 2 s. The third sends three times the limit to all regions at once. The fourth has used a third in {home}, which is cut off, and moves on. The fifth meets a frozen store. The last one sends too much all the time.",
+            "Admitted requests, of those that are due. The first sends all at once to {home}, and the second one every 2 s. The third sends three times the limit to all regions at once, at most 1,000 requests to each. The fourth has used a third in {home}, which is cut off, and moves on. The fifth meets a frozen store. The last one sends too much all the time.",
             home = advice.cut_region
         ),
         first: "Consistency",

@@ -132,8 +132,13 @@ fn a_few_attempts_are_used_up_quickly_and_a_small_region_has_no_share_of_them() 
 
 #[test]
 fn a_login_limit_is_advised_against_a_spray_and_waits() {
+    assert_login_advice("window = '15m'");
+    assert_login_advice("window = '1m'\nwait = '20ms'");
+}
+
+fn assert_login_advice(limit: &str) {
     let text = SECOND
-        .replace("quantity = 10\nwindow = \"1s\"", "quantity = 5\nwindow = \"15m\"")
+        .replace("quantity = 10\nwindow = \"1s\"", &format!("quantity = 5\n{limit}"))
         .replace("duration = \"20s\"\nwarm_up = 2", "")
         .replace(r#"["eu", "us"]"#, r#"["eu", "us", "ap"]"#);
     let (input, advice) = advice(&text);

@@ -40,11 +40,12 @@ impl Limiter {
         let left = deadline.map(|all| all.saturating_sub(clock::duration(now.since(check.now))));
         // The last decision needs time too.
         let for_store = left.map_or(inner.deadline, |left| inner.deadline.min(left / 4));
-        if for_store < FOR_STORE_MIN.min(inner.deadline) {
-            return Ok(refusal);
-        }
+        let has_time = for_store >= FOR_STORE_MIN.min(inner.deadline);
         let within = left.map_or(WAIT_MAX, |left| clock::span(left.saturating_sub(for_store)));
-        let Some((waiter, mut pause)) = inner.waiting.lock().enter(&refusal.0, now, within) else {
+        let place = has_time.then(|| inner.waiting.lock().enter(&refusal.0, now, within));
+        let Some((waiter, mut pause)) = place.flatten() else {
+            // Otherwise a `wait` that is much too short would show in no metric.
+            inner.metrics.events.waited[usize::from(false)].inc();
             return Ok(refusal);
         };
         let permit = WaitPermit { room: &inner.waiting, waiter: Some(waiter) };

@@ -57,7 +57,7 @@ pub(crate) struct EventCounters {
     pub(crate) unmatched: Counter,
     /// Checks that shared one call to the store (request coalescing).
     pub(crate) coalesced: Counter,
-    /// Checks that waited for units from another region, by whether they were allowed.
+    /// Checks under a `wait` that needed units from another region, by whether they were allowed.
     pub(crate) waited: [Counter; 2],
     /// Snapshots of the memory store, by whether they were written.
     pub(crate) snapshots: [Counter; 2],
@@ -128,7 +128,7 @@ impl EventCounters {
         );
         out.counters(
             "tidegate_waited_checks",
-            "Checks that waited for units from another region, by their answer",
+            "Checks under a `wait` that needed units from another region, by their answer",
             series("result", ["refused", "allowed"], &self.waited),
         );
         out.counters(
