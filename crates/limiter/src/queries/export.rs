@@ -63,8 +63,9 @@ pub struct ExportRow {
     pub regions: BTreeMap<Arc<str>, u64>,
     /// The first instant of the window.
     pub window_start: UtcTime,
-    /// The first instant after it.
-    pub window_end: UtcTime,
+    /// The first instant after it. `None` if the limit has an `anchor` and the caller no name, so its day is unknown.
+    /// It then has a row for each period that may be meant, and `window_start` is that period's earliest start.
+    pub window_end: Option<UtcTime>,
     /// The regions that have not answered. Their use is as the others have received it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_regions: Vec<String>,
@@ -389,7 +390,7 @@ impl ExportJob {
             for SliceEntry { caller, is_unlimited, counts } in response.entries {
                 for (region, epoch, used, refunded, window_id) in counts {
                     let known = entries
-                        .entry((caller, region, window_id, epoch, is_unlimited))
+                        .entry((caller, window_id, region, epoch, is_unlimited))
                         .or_default();
                     *known = known.max(Counts { used, refunded: refunded.min(used) });
                 }
@@ -403,19 +404,21 @@ impl ExportJob {
         }
         let mut names = self.region_names();
         let mut rows: VecDeque<ExportRow> = VecDeque::new();
-        for ((caller, region, window_id, ..), counts) in
+        for ((caller, window_id, region, ..), counts) in
             entries.into_iter().filter(|(_, counts)| counts.net() > 0)
         {
             let profile = profiles.get(&caller);
             let window =
                 self.limit.window.at_anchor(profile.and_then(|own| own.anchor(&self.limit)));
             let (id, window_id) = (CallerId(Caller::from_bytes(caller)), WindowId(window_id));
-            if window_id != self.id_in(window) {
+            // Only a profile has the anchor. A guess would drop the caller's use, or bill a period that still runs.
+            let is_dated = profile.is_some() || self.limit.anchor.is_none();
+            if is_dated && window_id != self.id_in(window) {
                 continue;
             }
-            if rows.back().is_none_or(|row| row.id != id) {
-                let (window_start, window_end) =
-                    (window.start(window_id).into(), window.end(window_id).into());
+            let window_start = window.start(window_id).into();
+            if rows.back().is_none_or(|row| (row.id, row.window_start) != (id, window_start)) {
+                let window_end = is_dated.then(|| window.end(window_id).into());
                 let show = profile.map(|profile| profile.shown_by(&self.policy));
                 let (regions, missing_regions) = (BTreeMap::new(), self.missing.clone());
                 rows.push_back(ExportRow {

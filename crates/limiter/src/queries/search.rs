@@ -19,7 +19,7 @@ use crate::{
 
 /// The most callers of a result.
 const FOUND_MAX: usize = 20;
-/// How long a region searches. That is enough for some million names.
+/// How long a region searches. That is enough for about a million of its names.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
 /// The callers with a name.
@@ -132,7 +132,14 @@ impl ClusterQueries {
                 let fitting =
                     fitting.map(|(id, profile)| (policy.name.to_string(), id.to_bytes(), profile));
                 found.extend(fitting.take(FOUND_MAX + 1));
-                if found.len() > FOUND_MAX || Instant::now() > until {
+                let is_late = Instant::now() > until;
+                // An empty result would claim that there is no such caller.
+                if is_late && found.is_empty() {
+                    return Err(format!(
+                        "it has too many names to search in {SEARCH_MAX:?}: look the caller up by its attributes"
+                    ));
+                }
+                if is_late || found.len() > FOUND_MAX {
                     return Ok(NameMatches { found, more: true });
                 }
             }

@@ -100,6 +100,19 @@ async fn an_unlimited_caller_is_counted_and_its_answer_has_no_limit() {
 }
 
 #[tokio::test]
+async fn an_export_neither_drops_nor_dates_the_billing_month_of_a_caller_without_a_name() {
+    let policies = POLICIES.replace(r#"window = "400d""#, r#"window = "month", anchor = "date""#);
+    let builder = Limiter::builder().policies(PolicySet::parse(&policies).unwrap());
+    let (limiter, tasks) = builder.start().await.unwrap();
+    let attributes = [("api_key", "k"), ("date", "2026-01-31")];
+    assert!(limiter.check(CheckRequest::new(&attributes, 7)).await.unwrap().allowed);
+    let choice = LimitChoice { policy: None, limit: Some("quota") };
+    let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
+    let row = &export.next_rows().await.unwrap().unwrap()[0];
+    assert_eq!((row.used, row.window_end), (7, None));
+}
+
+#[tokio::test]
 async fn an_export_does_not_bill_expired_reservations() {
     let (limiter, tasks) = start().await;
     check(&limiter, "gone", "large", 3).await;

@@ -39,7 +39,7 @@ struct ExportLine {
     used: u64,
     regions: BTreeMap<String, u64>,
     window_start: String,
-    window_end: String,
+    window_end: Option<String>,
     missing_regions: Vec<String>,
 }
 
@@ -50,6 +50,8 @@ struct ExportWriter<W: Write> {
     columns: Option<(Vec<String>, Vec<String>)>,
     callers: u64,
     nameless: u64,
+    /// Rows whose period is unknown.
+    undated: u64,
     missing: BTreeSet<String>,
     /// 0 to 1.
     progress: f64,
@@ -117,7 +119,7 @@ impl<W: Write> ExportWriter<W> {
                 show.iter().cloned().chain(["used".into()]).chain(used).chain(rest),
             )?;
         }
-        Ok(Self { to, columns, callers: 0, nameless: 0, missing, progress: 0.0 })
+        Ok(Self { to, columns, callers: 0, nameless: 0, undated: 0, missing, progress: 0.0 })
     }
 
     /// Writes all lines of a body, and shows the progress. The error says why the export is incomplete.
@@ -150,6 +152,7 @@ impl<W: Write> ExportWriter<W> {
         self.progress = line.id.parse::<CallerId>()?.export_progress();
         (self.callers, self.nameless) =
             (self.callers + 1, self.nameless + u64::from(line.show.is_none()));
+        self.undated += u64::from(line.window_end.is_none());
         let missing = line.missing_regions.join(" ");
         self.missing.extend(line.missing_regions);
         let Some((show, regions)) = &self.columns else {
@@ -159,7 +162,7 @@ impl<W: Write> ExportWriter<W> {
         let names = show.iter().map(|name| as_text(values.remove(name).unwrap_or_default()));
         let parts = regions.iter().map(|region| line.regions.get(region).copied().unwrap_or(0));
         let used = [line.used].into_iter().chain(parts).map(|units| units.to_string());
-        let rest = [line.window_start, line.window_end, line.id, missing];
+        let rest = [line.window_start, line.window_end.unwrap_or_default(), line.id, missing];
         write_csv(&mut self.to, names.chain(used).chain(rest)).map_err(|error| error.to_string())
     }
 
@@ -175,6 +178,12 @@ impl<W: Write> ExportWriter<W> {
                 "{} callers have no name, and only an id: their region is missing, its store has lost the name, or \
                  no request has had the attributes in `show`",
                 self.nameless
+            ));
+        }
+        if self.undated > 0 {
+            print_error(&format_args!(
+                "{} rows have no window_end, since a billing date is stored with the name: their period may still run",
+                self.undated
             ));
         }
     }

@@ -1,6 +1,6 @@
 //! The directory in Redis: calls of `directory.lua`. Each is about as short as a batch of checks, which wait meanwhile.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::try_join_all;
 use redis::{FromRedisValue, ToRedisArgs};
@@ -21,6 +21,9 @@ const NOTES_MAX: usize = 128;
 /// The most addresses of nodes that a call reads. Gossip brings the others.
 const NODES_MAX: usize = 256;
 
+/// The pause after a large page of a slice. Redis takes about half a millisecond for such a page.
+const PAGE_PAUSE: Duration = Duration::from_millis(2);
+
 /// A field of a hash of notes, and its bytes.
 type NoteField = (Vec<u8>, Vec<u8>);
 
@@ -32,6 +35,13 @@ fn caller_of(bytes: &[u8]) -> Option<Caller> {
 /// How many hashes the next call names, after one that has finished this many. Redis takes time for each name.
 fn next_width(finished: usize) -> usize {
     (2 * finished).clamp(2, PARTS_MAX)
+}
+
+/// Pauses after a page of this many records or notes. So most checks do not wait behind an export.
+async fn pause_after(page: usize) {
+    if page >= RecordPage::KEYS as usize / 2 {
+        tokio::time::sleep(PAGE_PAUSE).await;
+    }
 }
 
 impl RedisStore {
@@ -81,6 +91,7 @@ impl RedisStore {
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
             let read = Box::pin(self.read_parts(bucket, some, within, false)).await?;
+            pause_after(read.records.len()).await;
             records.extend(read.records.into_iter().map(|(key, record)| (key.caller, record)));
             rest = &rest[read.finished.min(some.len())..];
             (within, width) = (read.within, next_width(read.finished));
@@ -104,6 +115,7 @@ impl RedisStore {
             let arguments = ("find_notes", some.len(), within, RecordPage::KEYS, &text);
             let (finished, next, found): (usize, u64, Vec<NoteField>) =
                 self.in_directory(bucket, some, arguments).await?;
+            pause_after(found.len()).await;
             notes
                 .extend(found.into_iter().filter_map(|(id, bytes)| Some((caller_of(&id)?, bytes))));
             rest = &rest[finished.min(some.len())..];

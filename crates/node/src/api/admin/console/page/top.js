@@ -221,7 +221,8 @@ byId("search").onsubmit = async (event) => {
   show(byId("found"), html("p.small", "Searching…"));
   try {
     const found = await request("v1/callers/search", { name }, SEARCH_TIMEOUT_MS);
-    const opens = found.callers.length === 1 && !found.more && !byId("overview-view").hidden;
+    const isComplete = !found.more && !found.missing_regions.length;
+    const opens = found.callers.length === 1 && isComplete && !byId("overview-view").hidden;
     show(byId("found"), !opens && foundCallers(found));
     if (opens) location.hash = callerUrl(found.callers[0].policy, found.callers[0].id);
   } catch (error) {
