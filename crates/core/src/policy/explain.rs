@@ -53,19 +53,17 @@ impl PolicySet {
 impl Policy {
     fn explain<'a>(&'a self, attributes: &Attributes<'a>) -> PolicyExplanation<'a> {
         let failed = self.matches.iter().filter(|condition| !condition.applies_to(attributes));
-        let special = match self.overrides.find(attributes) {
-            Some((at, found)) => Some((&found.quantities, QuantitySource::Override(at + 1))),
-            None => self.row_quantities(attributes).map(|row| (row, QuantitySource::Row)),
-        };
-        let tier = self.tier(attributes);
+        let special = self.overrides.find(attributes);
+        let sources = [
+            special.map(|(at, found)| (&found.quantities, QuantitySource::Override(at + 1))),
+            self.row_quantities(attributes).map(|row| (row, QuantitySource::Row)),
+            self.tier(attributes).map(|tier| (&tier.quantities, QuantitySource::Tier(&tier.name))),
+        ];
         let limits = self.limits.iter().enumerate().map(|(index, limit)| {
-            let by_override =
-                special.and_then(|(quantities, source)| Some((quantities.of(index)?, source)));
-            let by_tier = || {
-                let tier = tier?;
-                Some((tier.quantities.of(index)?, QuantitySource::Tier(&tier.name)))
-            };
-            let (applied, source) = match by_override.or_else(by_tier) {
+            let mut sources = sources.into_iter().flatten();
+            let first =
+                sources.find_map(|(quantities, source)| Some((quantities.of(index)?, source)));
+            let (applied, source) = match first {
                 None => (Some(limit), QuantitySource::Limit),
                 Some((Adjustment::Unlimited, source)) => (None, source),
                 Some((Adjustment::Quantity(adjusted), source)) => {

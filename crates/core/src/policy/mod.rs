@@ -343,7 +343,7 @@ pub struct Policy {
     pub tiers: Vec<Tier>,
     /// Other quantities for some requests. An override counts before a tier, and a tier before the limit itself.
     pub overrides: Overrides,
-    /// The rows of a table. A row counts where no override applies.
+    /// The rows of a table. A row counts after an override, and before a tier.
     rows: Option<Box<PolicyRows>>,
     /// The limits with the quantities of tiers, overrides and rows.
     adjusted: Vec<AdjustedLimit>,
@@ -443,11 +443,11 @@ impl Policy {
     ) -> impl Iterator<Item = usize> + use<'p> {
         let special =
             self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quantities);
-        let special = special.or_else(|| self.row_quantities(attributes));
+        let row = self.row_quantities(attributes);
         let tier = self.tier(attributes).map(|tier| &tier.quantities);
         (0..self.limits.len()).filter_map(move |index| {
-            let changed = special.and_then(|quantities| quantities.of(index));
-            match changed.or_else(|| tier.and_then(|quantities| quantities.of(index))) {
+            let by = |quantities: Option<&Adjustments>| quantities?.of(index);
+            match by(special).or_else(|| by(row)).or_else(|| by(tier)) {
                 None => Some(index),
                 Some(Adjustment::Quantity(adjusted)) => Some(adjusted as usize),
                 Some(Adjustment::Unlimited) => None,

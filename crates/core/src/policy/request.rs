@@ -78,10 +78,10 @@ impl PolicySet {
             }
             let own = policy.with_only(limit).map_err(error)?;
             let special = policy.overrides.find(attributes).map(|(_, found)| &found.quantities);
+            let mut changes = special.into_iter().chain(policy.row_quantities(attributes));
             let is_overridden = policy
                 .index_of(&limit.name)
-                .zip(special.or_else(|| policy.row_quantities(attributes)))
-                .is_some_and(|(position, quantities)| quantities.of(position).is_some());
+                .is_some_and(|index| changes.any(|quantities| quantities.of(index).is_some()));
             resolved.extend((!is_overridden).then_some(own));
         }
         Ok(resolved)

@@ -172,8 +172,8 @@ impl Policy {
         Ok(Adjustments::new(changes))
     }
 
-    /// The rows whose quantities never count, because an override without an end names their client. Each comes with
-    /// the number of that override.
+    /// The rows whose quantities never count, because an override without an end replaces all of them. Each comes
+    /// with the number of that override.
     fn hidden_rows(&self) -> Vec<(usize, &StoredRow)> {
         let Some(rows) = &self.rows else { return Vec::new() };
         let mut hidden = Vec::new();
@@ -187,11 +187,13 @@ impl Policy {
                 ValuePattern::Glob(glob) => rows.table.get(&self.name, glob.literal()?),
                 ValuePattern::Network(_) => None,
             });
-            // A row may have nothing but an anchor.
-            let has_quantities = |row: &&StoredRow| {
-                rows.quantities.get(&row.terms).is_some_and(|own| *own != Adjustments::default())
+            let is_hidden = |row: &&StoredRow| {
+                let Some(own) = rows.quantities.get(&row.terms) else { return false };
+                let counts = |at| own.of(at).is_some() && one.quantities.of(at).is_none();
+                // A row may have nothing but an anchor.
+                *own != Adjustments::default() && !(0..self.limits.len()).any(counts)
             };
-            hidden.extend(named.filter(has_quantities).map(|row| (number, row)));
+            hidden.extend(named.filter(is_hidden).map(|row| (number, row)));
         }
         hidden
     }

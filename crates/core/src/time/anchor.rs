@@ -23,6 +23,11 @@ impl Anchor {
         Self::in_year(2000, month, day)
     }
 
+    /// Its month, 1 to 12, and its day.
+    pub const fn month_and_day(self) -> (u8, u8) {
+        (self.month, self.day)
+    }
+
     fn in_year(year: i64, month: u8, day: u8) -> Option<Self> {
         let exists = (1..=12).contains(&month)
             && (1..=days_in_month(year, month.into())).contains(&day.into());

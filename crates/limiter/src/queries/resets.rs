@@ -9,6 +9,8 @@ use tidegate_core::{
     ids::{Caller, LimitId},
     time::Anchor,
 };
+use tidegate_system::log_throttle::LogThrottle;
+use tracing::warn;
 
 use super::{ClusterQueries, regions::RegionQuery};
 
@@ -32,10 +34,11 @@ impl ClusterQueries {
             receiver.recv_many(&mut batch, BATCH_MAX).await;
             Some((batch, receiver))
         });
-        batches.for_each_concurrent(QUERIES_MAX, |batch| self.send_batch(batch)).await;
+        let failures = LogThrottle::default();
+        batches.for_each_concurrent(QUERIES_MAX, |batch| self.send_batch(batch, &failures)).await;
     }
 
-    async fn send_batch(&self, batch: Vec<CallerReset>) {
+    async fn send_batch(&self, batch: Vec<CallerReset>, failures: &LogThrottle) {
         let mut others = self.regions();
         others.retain(|region| region != self.own_region());
         let written = |one: CallerReset| {
@@ -43,7 +46,17 @@ impl ClusterQueries {
         };
         let query = RegionQuery::Resets(batch.into_iter().map(written).collect());
         // A reset that came later would also clear what was counted since. So none is repeated.
-        self.gather::<()>(&others, &query, ANSWER_MAX).await;
+        let missing = self.gather::<()>(&others, &query, ANSWER_MAX).await.missing_regions();
+        if !missing.is_empty()
+            && let Some(times) = failures.take_count(self.limiter().clock().now())
+        {
+            let regions = missing.join(", ");
+            warn!(
+                times,
+                regions,
+                "resets have not reached all regions, so their callers may stay refused there"
+            );
+        }
     }
 
     /// Carries out the resets of another region's services.

@@ -469,7 +469,7 @@ pub(crate) struct Plan {
     /// The column with an attribute, the time or the cost, such as `api_key=http_x_key`. It may be repeated.
     #[arg(long = "column", value_name = "NAME=COLUMN", value_parser = attribute, requires = "trace")]
     pub(crate) columns: Vec<(String, String)>,
-    /// The rows of a table in PostgreSQL, as CSV with a header: policy, client, tier, quantities, and optionally until.
+    /// The rows of a table in PostgreSQL, as CSV with a header: policy, client, tier, quantities, and optionally until and anchor.
     #[arg(long, value_name = "FILE", conflicts_with = "live")]
     pub(crate) rows: Option<PathBuf>,
     /// Compare the new policies with the recent checks of a running node.

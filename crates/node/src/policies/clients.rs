@@ -3,7 +3,10 @@
 use std::{fmt, io::Read, sync::Arc};
 
 use serde_json::{Map, Value};
-use tidegate_core::policy::{ClientRow, PolicySet, RowTable, Until};
+use tidegate_core::{
+    policy::{ClientRow, PolicySet, RowTable, Until},
+    time::Anchor,
+};
 use tidegate_system::sanitize::sanitize;
 
 /// The rows of a table.
@@ -14,7 +17,7 @@ pub(crate) struct ClientTable {
 }
 
 impl ClientTable {
-    /// Reads CSV with a header: policy, client, tier, quantities, and optionally until. An empty text is NULL.
+    /// Reads CSV with a header: policy, client, tier, quantities, and optionally until and anchor. An empty text is NULL.
     pub(super) fn from_csv(name: &str, csv: impl Read) -> Result<Self, String> {
         let mut rows = RowTable::default();
         for (line, record) in (2..).zip(csv::Reader::from_reader(csv).records()) {
@@ -22,12 +25,14 @@ impl ClientTable {
             if record.len() < 4 {
                 return Err("it needs the columns policy, client, tier and quantities".into());
             }
-            let [tier, quantities, until] =
-                [2, 3, 4].map(|at| record.get(at).filter(|text| !text.is_empty()));
+            let [tier, quantities, until, anchor] =
+                [2, 3, 4, 5].map(|at| record.get(at).filter(|text| !text.is_empty()));
             let until =
                 until.filter(|text| *text != "infinity").map_or(Ok(Until::NEVER), str::parse);
             let until = until.map_err(|mistake| format!("line {line}: `until` {mistake}"))?;
-            let row = ClientRow { tier, quantities, until, anchor: None };
+            // A node ignores dates such as `infinity` too.
+            let anchor = anchor.and_then(Anchor::parse).map(Anchor::month_and_day);
+            let row = ClientRow { tier, quantities, until, anchor };
             rows.apply((&record[0], &record[1], Some(row)));
         }
         Ok(Self { name: name.into(), rows: rows.into() })
@@ -145,12 +150,20 @@ mod tests {
     }
 
     #[test]
+    fn an_override_leaves_the_other_limits_to_the_row() {
+        let rows = ["trial", "blocked"].map(|client| ["api", client, "", r#"{"daily": 7}"#, ""]);
+        let (set, ignored) = validate(&rows);
+        assert_eq!(ignored.count, 0, "{ignored}");
+        assert_eq!(quantities(&set, "trial", "huge"), [99, 7]);
+        assert_eq!(quantities(&set, "blocked", ""), [0, 7]);
+        let explained = set.explain(&[("tenant", "trial")]);
+        assert_eq!(explained[0].limits[1].applied.unwrap().quantity, 7);
+    }
+
+    #[test]
     fn an_anchor_outlasts_the_end_of_its_row_and_an_override() {
-        let mut rows = RowTable::default();
-        let row =
-            ClientRow { tier: None, quantities: None, until: Until(0), anchor: Some((1, 31)) };
-        rows.apply(("api", "blocked", Some(row)));
-        let table = ClientTable { name: "t".into(), rows: rows.into() };
+        let csv = "policy,client,tier,quantities,until,anchor\napi,blocked,,,1970-01-01T00:00:00Z,2026-01-31";
+        let table = ClientTable::from_csv("t", csv.as_bytes()).unwrap();
         let (set, ignored) = table.add_to(&PolicySet::parse(POLICIES).unwrap());
         let anchor = |tenant| set.policies[0].row_anchor(&[("tenant", tenant)]);
         assert_eq!((anchor("blocked"), anchor("other"), ignored.count), (Some((1, 31)), None, 0));
@@ -160,7 +173,7 @@ mod tests {
     fn a_wrong_row_is_named_and_harms_no_other() {
         for ([policy, client, tier, own], expected) in [
             (["shop", "a", "", ""], "policy \"shop\", client \"a\": there is no such policy"),
-            (["api", "blocked", "premium", ""], "client \"blocked\": override 1 has"),
+            (["api", "blocked", "", r#"{"hourly": 5}"#], "client \"blocked\": override 1 has"),
             (["api", "sk_live_0123456789", "gold", ""], "client \"sk_l…6789\": the policy has no"),
             (["api", "a", "gold", r#"{"hourly": 1000}"#], "[policy.tier.gold]"),
             (["api", "a", "", "[1]"], "client \"a\": `quantities` must be an object"),

@@ -56,6 +56,23 @@ fn a_ban_holds_in_all_regions_for_its_time_and_requests_do_not_prolong_it() {
 }
 
 #[test]
+fn under_rights_only_a_limit_that_is_used_up_in_all_regions_bans() {
+    for (consistency, overdraft) in [("strict", ""), ("bounded", "overdraft = '1%'")] {
+        let policies = global(6, consistency, &format!("window = '1h'\nban = '2h'\n{overdraft}"));
+        let mut world =
+            World::tuned(&policies, &[EU, US, AP], |settings| settings.regions = sharing(3));
+        world.run(3_000);
+        assert_eq!(world.check(0, 6).reason, Some(Reason::QuotaElsewhere), "{consistency}");
+        world.run(1_000);
+        assert!(world.ask(0, "k", 6), "{consistency}");
+        for at in 0..3 {
+            world.run(1_000);
+            assert_eq!(world.check(at, 1).reason, Some(Reason::Banned), "{consistency} in {at}");
+        }
+    }
+}
+
+#[test]
 fn regions_that_ban_at_the_same_time_do_not_add_their_bans_up() {
     let mut world = world("plain", "");
     (0..3).for_each(|at| world.exceed(at));
