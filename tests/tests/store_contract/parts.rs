@@ -1,5 +1,6 @@
 //! The hashes that hold the records: their life, the deletion of expired records, and their list.
 
+use tidegate_store::directory::{CallerSlice, Note};
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::*;
@@ -41,6 +42,25 @@ async fn writes_delete_expired_records_although_one_record_lives_long() {
     server.set_ahead(1_000).await;
     s.swept().await;
     assert_eq!(redis.records().await.len(), 1);
+}
+
+#[tokio::test]
+async fn an_export_deletes_expired_names() {
+    let server = SkewedRedis::start().await.expect("redis-server");
+    let (s, redis) = (StoreFixture::at(&server.url()), server.server());
+    s.until_reachable().await;
+    let (directory, Key { caller, limit }) = (s.store.directory(), s.key(0));
+    let note = |(caller, seconds)| Note {
+        key: s.key(caller),
+        lasts: Micros::from_secs(seconds),
+        bytes: [b'n'].into(),
+    };
+    directory.write_notes(&[(0, 3_000), (3, 60)].map(note)).await.expect("written");
+    let fields = async || redis.command::<u64>(&["HLEN", "test:{0}000000000000"]).await;
+    assert_eq!(fields().await.expect("a hash"), 3, "two notes and the header");
+    server.set_ahead(100).await;
+    let found = directory.find_notes(limit, CallerSlice::of(caller), b"").await.expect("read");
+    assert_eq!((found.len(), fields().await.expect("a hash")), (1, 2));
 }
 
 #[tokio::test]

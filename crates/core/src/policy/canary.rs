@@ -119,11 +119,13 @@ impl PolicySet {
         if old.is_none() && new.names_callers(&new.matches) {
             return true;
         }
-        let Some((_, found)) = new.overrides.find(attributes) else {
-            // A row that is wrong under the old policies counts like a new override.
-            return new.row_quantities(attributes).is_some()
-                && old.is_none_or(|old| old.row_quantities(attributes).is_none());
-        };
+        // A row that is wrong under the old policies counts like a new override.
+        if new.row_quantities(attributes).is_some()
+            && old.is_none_or(|old| old.row_quantities(attributes).is_none())
+        {
+            return true;
+        }
+        let Some((_, found)) = new.overrides.find(attributes) else { return false };
         let before = old.and_then(|old| old.overrides.find(attributes));
         let is_added = before.is_none_or(|(_, before)| before.matches != found.matches);
         let limit = new.limit(index);

@@ -1,4 +1,4 @@
-//! Gives policies the rows of a table. A row counts like an override after those of the file.
+//! Gives policies the rows of a table. A row counts for the limits that no override in the file names.
 //!
 //! Rows with the same tier and quantities are validated once, so the work does not grow with the number of rows.
 //! A wrong row is ignored and reported. Customers may cause one, so it must not hold back the rows of others.

@@ -241,8 +241,8 @@ impl ClusterQueries {
         let directory = self.limiter().store().directory();
         let read = async || directory.records(id, slice).await.map_err(|e| e.to_string());
         let (now, mut before) = (self.limiter().cluster_time(), Vec::new());
-        // A step ends only some holds of a record.
-        for _ in 0..HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX) {
+        // A step ends only some holds of a record. Reading the slice costs far more, so each round doubles its steps.
+        for round in 0..=HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX).ilog2() {
             let records = read().await?;
             let first_expired = |(caller, record): &(Caller, Record)| {
                 let hold = record.holds.as_ref()?.all().first()?;
@@ -254,7 +254,9 @@ impl ClusterQueries {
                 return Ok(records);
             }
             let callers: Vec<_> = expired.iter().map(|(caller, _)| *caller).collect();
-            self.read_callers(&[limit], &callers).await?;
+            for _ in 0..1 << round {
+                self.read_callers(&[limit], &callers).await?;
+            }
             before = expired;
         }
         read().await

@@ -21,10 +21,11 @@ use crate::callers::{Crossing, Profile, Score, names_of, reached};
 const WINDOW_MIN: Micros = Micros::from_secs(600);
 /// The shortest pause after a slice.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// A pause is this many times as long as the reading before it. So the nodes of a region take 1 % of their store's time.
-const PAUSE_FACTOR: u32 = 100;
+/// A pause is this many times as long as the reading before it. Reading a large slice from Redis is mostly pauses too.
+/// So the nodes of a region take 1 to 4 % of their store's time.
+const PAUSE_FACTOR: u32 = 25;
 /// A reading that has taken longer has waited for the store, or for other regions.
-const READING_MAX: Duration = Duration::from_millis(500);
+const READING_MAX: Duration = Duration::from_secs(2);
 
 fn is_reviewed(policy: &Policy, limit: &Limit) -> bool {
     // In a canary, a profile does not show which version its caller has.

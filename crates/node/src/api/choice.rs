@@ -22,8 +22,8 @@ impl From<ChoiceError> for HttpProblem {
         match error {
             ChoiceError::NoLimit => {
                 let detail = "no limit fits these attributes and names, and identifies the caller by them. A policy \
-                              that other callers share must be named by `policy`. `tidegate policy explain` shows \
-                              which policies apply";
+                              that other callers share must be named by `policy`. Beside `api_key` or `user`, that is \
+                              any policy with another key. `tidegate policy explain` shows which policies apply";
                 Self::new(StatusCode::NOT_FOUND, detail)
             }
             ChoiceError::SeveralLimits(limits) => {

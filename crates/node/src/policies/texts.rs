@@ -100,7 +100,7 @@ impl PolicyTexts {
     }
 
     /// These documents with the rows of a table, from CSV with a header: policy, client, tier, quantities, and
-    /// optionally until.
+    /// optionally until and anchor.
     ///
     /// # Errors
     ///

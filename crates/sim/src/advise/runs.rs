@@ -153,12 +153,14 @@ impl LimitRuns {
         if calm.store.delay == Micros::ZERO {
             calm.store.delay = STORE_DELAY;
         }
+        // Without `wait`, the few units of a guard are mostly in the wrong region.
+        let is_judged_with_wait = alone.limit.wait > Micros::ZERO || limit.is_guard();
         let mut choices = Vec::new();
         for &(consistency, overdraft_pct, ref policies, ref waiting) in &possible {
             let (mut scenarios, mut customers) = (Vec::new(), Vec::new());
-            let as_written = waiting.as_ref().filter(|_| own_wait.is_some()).unwrap_or(policies);
+            let judged = waiting.as_ref().filter(|_| is_judged_with_wait).unwrap_or(policies);
             for situation in Situation::ALL {
-                let mut scenario = Scenario { policies: as_written.clone(), ..calm.clone() };
+                let mut scenario = Scenario { policies: judged.clone(), ..calm.clone() };
                 add_faults(&mut scenario, situation);
                 scenario.has_timeline = situation == Situation::Cut;
                 scenarios.push(Scenario { loads: traffic.clone(), ..scenario.clone() });

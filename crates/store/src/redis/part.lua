@@ -30,7 +30,8 @@ local function purge(hash, fields)
     local expiry = fields[i] ~= '' and expiry_of(fields[i + 1])
     if #fields[i] > CALLER_BYTES then
       -- A page of holds or of a log lives as long as its record.
-      expiry = expiry_of(redis.call('HGET', hash, string.sub(fields[i], 1, CALLER_BYTES)) or '') or 0
+      local record = redis.call('HGET', hash, string.sub(fields[i], 1, CALLER_BYTES))
+      expiry = not record and 0 or expiry_of(record)
     end
     if expiry and expiry * 1000000 <= now then expired[#expired + 1] = fields[i] end
   end

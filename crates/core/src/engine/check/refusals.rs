@@ -1,4 +1,4 @@
-//! Refusals from memory (negative caching): a caller who is over a limit and floods a node costs the store one to
+//! Refusals from memory (negative caching): a caller who is over a limit and floods a node costs the store two to
 //! five calls a second.
 //!
 //! The node repeats the store's refusal for the same check only: the same limits, callers and costs.
@@ -19,8 +19,8 @@ use crate::{
     time::{Micros, MonoTime},
 };
 
-/// The greatest age of a refusal from memory.
-const AGE_MAX: Micros = Micros::from_secs(1);
+/// The greatest age of a refusal from memory. A credit must hold within a second, and needs the rest to replicate.
+const AGE_MAX: Micros = Micros::from_millis(500);
 /// The store refuses a check this often, each time after its last answer, before the node remembers the refusal. So a
 /// client that seldom retries sees a refund through another node at once.
 const REFUSALS_MIN: u8 = 3;

@@ -37,15 +37,15 @@ fn reserving() -> CheckOptions<'static> {
 }
 
 #[test]
-fn a_refusal_counts_down_and_lasts_a_second() {
+fn a_refusal_counts_down_and_lasts_half_a_second() {
     let mut world = flooded();
     let first = world.check(0, 2);
     world.refund(1, 5);
-    world.run(990);
+    world.run(490);
     let mut later = world.check(0, 2);
     let verdict = &mut later.limits[0];
-    verdict.reset_after = Micros(verdict.reset_after.0 + 990_000);
-    verdict.retry_after = verdict.retry_after.map(|wait| Micros(wait.0 + 990_000));
+    verdict.reset_after = Micros(verdict.reset_after.0 + 490_000);
+    verdict.retry_after = verdict.retry_after.map(|wait| Micros(wait.0 + 490_000));
     verdict.staleness = first.limits[0].staleness;
     assert_eq!(later, first);
     world.run(10);
