@@ -81,6 +81,34 @@ async fn wait_until_replicated(cluster: &Cluster) {
     }
 }
 
+/// Returns a caller who has used 30 units of a route in each region, and has no rights left.
+async fn spend_in_thirds<'a>(cluster: &Cluster, route: &'a str) -> [(&'a str, &'a str); 2] {
+    for api_key in ["k", "l", "m", "n"] {
+        let caller = [("api_key", api_key), ("route", route)];
+        let nodes = REGIONS.map(|region| cluster.nodes_in(region)[0]);
+        for node in nodes {
+            eventually(
+                SOON,
+                &format!("{} admits its third of {caller:?}", node.name),
+                async || {
+                    let check = node.check(&caller, 30).await;
+                    ensure(check.allowed, || format!("{check:?}"))
+                },
+            )
+            .await;
+        }
+        cluster.wait_for_usage(&caller, &REGIONS.map(|region| (region, 30))).await;
+        // Rarely, a `bounded` region has lent a unit and used its overdraft instead. The borrower may still spend it.
+        let usages = join_all(nodes.map(|node| node.usage(&caller))).await;
+        let mut held =
+            usages.into_iter().filter_map(|one| one.expect("usage")["rights"]["held"].as_u64());
+        if held.all(|held| held == 30) {
+            return caller;
+        }
+    }
+    panic!("each caller of {route} has used an overdraft");
+}
+
 #[tokio::test]
 async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
     let mut policies = Vec::new();
@@ -91,19 +119,8 @@ async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
     }
     let file: String = policies.iter().map(|policy| &*policy.text).collect();
     let mut cluster = ClusterBuilder::new(&REGIONS, &file).redis(2).start().await;
-    let callers: Vec<_> =
-        policies.iter().map(|policy| [("api_key", "k"), ("route", &*policy.route)]).collect();
-    join_all(callers.iter().map(async |caller| {
-        for region in REGIONS {
-            eventually(SOON, &format!("{region} admits its third of {caller:?}"), async || {
-                let check = cluster.nodes_in(region)[0].check(caller, 30).await;
-                ensure(check.allowed, || format!("{check:?}"))
-            })
-            .await;
-        }
-        cluster.wait_for_usage(caller, &REGIONS.map(|region| (region, 30))).await;
-    }))
-    .await;
+    let callers =
+        join_all(policies.iter().map(|policy| spend_in_thirds(&cluster, &policy.route))).await;
 
     let assert_spent = async |cluster: &Cluster| {
         let each = cluster.nodes().flat_map(|node| callers.iter().map(move |c| (node, c)));

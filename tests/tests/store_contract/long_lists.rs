@@ -197,14 +197,16 @@ async fn a_call_touches_little_of_full_lists() {
     }
 
     // Another caller of the hash deletes the pages with their record, and not before.
-    let key = Key { caller: Caller([s.key(1).caller.0[0], s.key(1).caller.0[1] + 1]), ..s.key(1) };
     let lives_long = HoldTerms { lasts: Micros::from_secs(500), ..hold(2_000) };
     s.apply(vec![with(Work::Extend { hold: lives_long, keep: 0 })]).await;
     let before = pages(server.server()).await.len();
     for (seconds, are_kept) in [(200, true), (1_000, false)] {
-        let expires = start + Micros::from_secs(seconds + 100);
-        clock.set_at(start.0 + seconds * 1_000_000).await;
-        s.apply(vec![Operation { key, expires, ..s.charge(1, 5, 1, 9) }]).await;
+        // In a hash of this size, its write purges in one second of about nine, if it moves the record's expiry.
+        for n in 0..16 {
+            clock.set_at(start.0 + (seconds + n) * 1_000_000).await;
+            let expires = start + Micros::from_secs(seconds + 100 + 30 * n);
+            s.apply(vec![Operation { expires, ..s.charge(4, 5, 1, 99) }]).await;
+        }
         assert_eq!(pages(server.server()).await.len(), if are_kept { before } else { 0 });
     }
 }

@@ -42,8 +42,8 @@ impl Limiter {
         let for_store = left.map_or(inner.deadline, |left| inner.deadline.min(left / 4));
         let has_time = for_store >= FOR_STORE_MIN.min(inner.deadline);
         let within = left.map_or(WAIT_MAX, |left| clock::span(left.saturating_sub(for_store)));
-        let place = has_time.then(|| inner.waiting.lock().enter(&refusal.0, now, within));
-        let Some((waiter, mut pause)) = place.flatten() else {
+        let entry = has_time.then(|| inner.waiting.lock().enter(&refusal.0, now, within));
+        let Some((waiter, mut pause)) = entry.flatten() else {
             // Otherwise a `wait` that is much too short would show in no metric.
             inner.metrics.events.waited[usize::from(false)].inc();
             return Ok(refusal);
