@@ -59,6 +59,8 @@ pub(crate) struct MeterBound {
     keys: Vec<KeyAudit>,
     steps: VecDeque<RenewalStep>,
     memory: ClusterMemory,
+    /// The most by which a node's clock was ahead of true time, up to [`CLOCK_ERROR`].
+    clock_lead: Micros,
     /// Under rights: the most by which the capacity was exceeded, by key and window.
     pub peaks: BTreeMap<(usize, WindowId), u64>,
     /// Units admitted beyond the bound.
@@ -67,6 +69,12 @@ pub(crate) struct MeterBound {
 }
 
 impl MeterBound {
+    /// Notes the cluster time that a node shows.
+    pub(super) fn note_clock(&mut self, book: &Book, at: SimTime, shows: ClusterTime) {
+        let lead = shows.since(book.facts.schedule.cluster_time(at));
+        self.clock_lead = self.clock_lead.max(lead.min(CLOCK_ERROR));
+    }
+
     fn judge_step(&mut self, book: &Book, step: RenewalStep) {
         let (facts, audit) = (&book.keys[step.key], &mut self.keys[step.key]);
         let Some(spec) = facts.steady_meter() else { return };
@@ -115,7 +123,10 @@ impl MeterBound {
         // A node whose clock is a moment behind has counted it in the window before.
         let counted_at = now.min(spec.window.end(charge.window_id) - Micros(1));
         let over = audit.meter.charge(&spec, counted_at, charge.cost, None);
-        let beyond = audit.excuse(&spec, over - audit.under_way as f64);
+        // The window before fades by the node's clock. Jitter may put that a few milliseconds ahead.
+        let is_fading = spec.kind == MeterKind::SlidingWindow;
+        let by_clocks = if is_fading { spec.units_in(self.clock_lead) } else { 0.0 };
+        let beyond = audit.excuse(&spec, over - by_clocks - audit.under_way as f64);
         self.report(book, at, charge.key, charge.window_id, beyond);
     }
 

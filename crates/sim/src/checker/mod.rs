@@ -271,7 +271,10 @@ impl Checkers {
         // Frequent observations are passed only to the checkers that use them.
         let book = &self.book;
         match seen {
-            Observation::Clock { .. } | Observation::Cached { .. } => return,
+            Observation::Clock { shows, .. } => {
+                return self.meter_bound.note_clock(book, at, *shows);
+            }
+            Observation::Cached { .. } => return,
             Observation::StreamAdmitted { .. } | Observation::UseConfirmed { .. } => {
                 return self.budget.observe(book, at, seen);
             }
