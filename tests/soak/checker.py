@@ -89,10 +89,11 @@ class Account:
         return [Finding(promise, self.name, text) for each in checks for promise, text in each()]
 
     def check_repeats(self):
-        """A repeat of an admitted request gets the first answer."""
+        """A repeat of a request that the store has admitted gets the first answer."""
         for calls in by_request(self.operations):
             repeats = [call for call in calls if call.keyed and call.call in ("check", "reserve")]
-            admitted = min((call.end for call in repeats if call.result == DONE), default=math.inf)
+            stored = (call.end for call in repeats if call.result == DONE and not call.degraded)
+            admitted = min(stored, default=math.inf)
             for call in repeats:
                 is_refused = call.result == FAILED and call.reason in ("limit", "quota_elsewhere")
                 if is_refused and call.begin > admitted and not self.risks[call.region].may_forget(repeats):

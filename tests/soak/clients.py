@@ -105,10 +105,14 @@ class HttpClient(Client):
         return request, answer
 
     def use_a_plan(self):
-        """A check as gateways send it, with the default of `on_store_failure`. Some use is reported afterwards."""
+        """A check with the default of `on_store_failure`. Some have a key, and some use is reported afterwards."""
         account, cost = self.account("plan"), self.random.randint(1, 20)
-        call = "report" if self.chance(0.1) else "check"
-        self.send(self.operation(account, call, cost), PATHS[call], {"attributes": attributes(account), "cost": cost})
+        body = {"attributes": attributes(account), "cost": cost}
+        if self.chance(0.4):
+            self.repeat(account, "check", cost, PATHS["check"], body, keyed=True)
+            return
+        call = "report" if self.chance(0.15) else "check"
+        self.send(self.operation(account, call, cost), PATHS[call], body)
 
     def spend_money(self):
         account = self.account(self.random.choice(["money", "strict", "local"]))

@@ -81,11 +81,13 @@ def times_counted(repeats, risks):
         times |= {0}
     # A client without an answer does not know whether its node has admitted it without the store.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
-    if any(call.degraded if call.result == DONE else may_be_degraded for call in repeats):
+    if degraded := sum(call.degraded if call.result == DONE else may_be_degraded for call in repeats):
         # The node writes it later, unless it ends first.
         times |= {0} if risks.ends_node else set()
         # The call that timed out may have counted too. A node writes under the idempotency key, if there is one.
-        times |= {2} if not repeats[0].keyed or len(repeats) > 1 else set()
+        times |= set() if repeats[0].keyed else {2}
+        # Without its store, a node does not know the other repeats. All that the store has answered count once.
+        times |= set(range(1, min(len(repeats), degraded + 1) + 1))
         # The node repeats its write if a reply is lost. The store may have lost that key, and a sibling kept the count.
         times |= {max(times) + 1} if risks.may_forget(repeats) else set()
     return times

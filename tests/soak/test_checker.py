@@ -81,6 +81,11 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).allowed(), [3])
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).fault(LOSES_STORE).allowed(), [3, 6])
 
+    def test_only_a_repeat_that_was_answered_without_the_store_counts_again(self):
+        story = Story("plan").call("check", "a", 3).call("check", "a", 3)
+        self.assertEqual(story.allowed(), [3])
+        self.assertEqual(story.call("check", "a", 3, degraded=True).allowed(), [3, 6])
+
     def test_unknown_checks_do_not_excuse_a_strict_limit_or_an_event(self):
         story = Story("strict", consistency="strict").call("check", "a", 6).call("check", "b", 6, UNKNOWN)
         self.assertEqual(story.allowed(), [6])

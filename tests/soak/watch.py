@@ -11,7 +11,7 @@ RARE_STATES = {
     "changes sent by a sweep": "tidegate_swept_changes_total",
     "read repairs": "tidegate_read_repairs_total",
     "changes that overflowed an outbox": OVERFLOWS,
-    "checks that waited": "tidegate_waited_checks_total",
+    "checks that passed after a wait": 'tidegate_waited_checks_total{result="allowed"}',
 }
 INVARIANTS = "tidegate_broken_invariants_total"
 # How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
@@ -21,7 +21,7 @@ MIB = 1 << 20
 
 
 def total(metrics, name):
-    return sum(value for series, value in metrics.items() if series.partition("{")[0] == name)
+    return sum(value for series, value in metrics.items() if name in (series, series.partition("{")[0]))
 
 
 class Watch:
@@ -32,7 +32,8 @@ class Watch:
         self._samples = defaultdict(list)
         # The last counters of each run of a node.
         self._counters = {}
-        threading.Thread(target=self._run, daemon=True).start()
+        self._sampler = threading.Thread(target=self._run, daemon=True)
+        self._sampler.start()
 
     def _run(self):
         while True:
@@ -73,10 +74,14 @@ class Watch:
     def incidents(self):
         for node in self.cluster.nodes:
             yield from (f"{node.name}: {line}" for line in node.log.read_text().splitlines() if "panicked" in line)
+        if not self._sampler.is_alive():
+            yield "the watch of the metrics has ended early"
         if broken := self.count(INVARIANTS):
             yield f"nodes have counted {broken} broken invariants"
 
     def leaks(self):
+        if not self.memory():
+            yield "no node's memory was sampled"
         for name, (_, middle, last) in self.memory().items():
             if last > middle + GROWTH_MAX[name]:
                 yield f"{self.spared.name} has grown from {middle:.0f} to {last:.0f} {name}"
