@@ -10,6 +10,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 REGIONS = ("eu", "us", "ap")
+# The time to live of every reservation.
+RESERVATION_MS = 3_000
 # The results of an operation. A failed one has had no effect. An unknown one may take effect, also after its end.
 DONE, FAILED, UNKNOWN = "done", "failed", "unknown"
 # The effects of faults that the documents allow to lose something.

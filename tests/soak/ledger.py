@@ -7,7 +7,7 @@ Every amount beyond the obvious one is an exception that docs/how-it-works/proof
 import math
 from collections import defaultdict
 
-from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESTARTS_STORE, UNKNOWN, kind_of
+from history import DONE, ENDS_NODE, EVICTS, FAILED, LOSES_STORE, RESERVATION_MS, RESTARTS_STORE, UNKNOWN, kind_of
 
 # The kinds of accounts whose checks are admitted if the store does not answer.
 FAILS_OPEN = ("plan",)
@@ -95,7 +95,9 @@ def times_counted(repeats, risks):
 
 def is_settled(calls):
     """Whether the store has certainly had a settlement before the reservation expired."""
-    return any(call.call == "settle" and call.result == DONE and not call.degraded for call in calls)
+    stored = (call.end for call in calls if call.call == "settle" and call.result == DONE and not call.degraded)
+    # A node accepts a settlement that has reached it in time, even if the store gets it too late.
+    return min(stored, default=math.inf) < calls[0].begin + RESERVATION_MS / 1000
 
 
 def left_by_reservation(repeats, settlements, risks):
@@ -103,10 +105,11 @@ def left_by_reservation(repeats, settlements, risks):
     reservation = repeats[0]
     settlements = [call for call in settlements if call.result != FAILED]
     amounts = {call.amount for call in settlements}
-    if not is_settled(settlements):
+    may_expire = not is_settled(repeats + settlements)
+    if may_expire:
         amounts.add(reservation.at_expiry)
     # A reservation stays charged if the store loses it, or may have lost its settlement.
-    if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and not is_settled(settlements)):
+    if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and may_expire):
         amounts.add(reservation.amount)
     if settlements and risks.may_forget(settlements):
         # The store has lost the settlement, so a repeat charges the use beyond the reservation again.

@@ -100,6 +100,12 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(broken(at_expiry=6, degraded=True), {checker.NEVER_OVER})
         self.assertEqual(broken(at_expiry=0, degraded=False), {checker.NEVER_OVER})
 
+    def test_only_a_settlement_that_was_answered_in_time_is_certain_to_refund(self):
+        def allowed(end):
+            return Story().call("reserve", "a", 6, at_expiry=6).call("settle", "a", 2, end=end).allowed()
+
+        self.assertEqual((allowed(end=2.9), allowed(end=3.1)), ([2], [2, 6]))
+
     def test_a_repeat_of_an_admitted_request_is_not_refused(self):
         story = Story().call("check", "a", 3).call("check", "a", 3, FAILED, reason="limit")
         self.assertEqual(story.broken(3), {checker.CHARGED_ONCE})

@@ -1,5 +1,6 @@
 """Watches the nodes' metrics and logs: for rare states, broken invariants, and memory that does not level off."""
 
+import json
 import os
 import threading
 import time
@@ -17,6 +18,7 @@ INVARIANTS = "tidegate_broken_invariants_total"
 # How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
 # whose windows never end.
 GROWTH_MAX = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
+MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
 MIB = 1 << 20
 
 
@@ -59,6 +61,12 @@ class Watch:
                 )
                 for name, value in zip(GROWTH_MAX, values):
                     self._samples[name].append(value)
+                self._record({series: value for series, value in metrics.items() if series.startswith(MEMORY)})
+
+    def _record(self, sample):
+        """Keeps a sample of memory, so that a growth can be traced to its table and its fault."""
+        with open(self.cluster.folder / "memory.jsonl", "a") as file:
+            print(json.dumps({"time": time.monotonic(), **sample}), file=file)
 
     def count(self, name):
         return int(sum(counters[name] for counters in list(self._counters.values())))

@@ -172,6 +172,19 @@ fn a_settlement_that_waits_beyond_its_time_to_live_is_counted() {
 }
 
 #[test]
+fn a_settlement_that_reaches_the_store_too_late_shows_what_stays_charged() {
+    let mut world = world("");
+    let mut options = world.reserving(0);
+    options.reserve.as_mut().expect("terms").charge_on_expiry = true;
+    let reservation = world.check_with(0, 100, &options).reservation.expect("room");
+    let delayed = world.settlement(1, &reservation, 60, true);
+    world.run(20_000);
+    assert_eq!(world.run_update(1, delayed).expect("in time at the node").charged, 100);
+    assert_eq!(world.written(0, &reservation, 60, true).charged, 100);
+    assert_eq!(world.used_after(1), [100; 2]);
+}
+
+#[test]
 fn a_stream_goes_on_after_the_store_has_lost_it() {
     let mut world = world("");
     let [small, first] = [50, 100].map(|cost| world.reserve(0, cost));
