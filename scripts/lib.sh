@@ -18,6 +18,9 @@ die() {
     exit 2
 }
 
+# An inherited list of failures would let a nested script go on, and end as if it had passed.
+unset failed_steps
+
 # step TITLE COMMAND…: runs the command, and prints one line with its result and duration. If the command fails,
 # its output is shown and the script ends. VERBOSE=1 also shows the output of a step that has passed.
 step() {
