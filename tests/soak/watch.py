@@ -75,7 +75,7 @@ class Watch:
     def memory(self):
         """The median of each figure in three equal times. A leak raises that, and a flood does not.
 
-        The least would mislead: full outboxes share their changes, but the size of tables counts them in each.
+        The least can mislead: full outboxes share their changes, but the size of tables counts them in each.
         """
         return {
             name: [median(values[len(values) * third // 3 : len(values) * (third + 1) // 3]) for third in range(3)]
