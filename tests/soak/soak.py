@@ -171,7 +171,7 @@ def report(soak, findings):
     for title, counts in (("faults", dict(sorted(faults.items()))), ("rare states", soak.rare_states())):
         print(f"\n{title}", *(f"{name:<40}{count:>10,}" for name, count in counts.items()), sep="\n")
     if memory := soak.watch.memory():
-        print(f"\n{soak.watch.spared.name} after its last start: the median of each third")
+        print(f"\n{soak.watch.spared.name} after its last start: the least in each third")
         for name, values in memory.items():
             print(f"{name:<40}" + "".join(f"{value:>10.1f}" for value in values))
     print(f"\n{len(findings)} findings{', by the promise that is broken' if findings else ''}")

@@ -5,7 +5,6 @@ import os
 import threading
 import time
 from collections import defaultdict
-from statistics import median
 
 OVERFLOWS = "tidegate_outbox_dropped_total"
 # The counters that show each rare state.
@@ -73,12 +72,9 @@ class Watch:
         return int(sum(counters[name] for counters in list(self._counters.values())))
 
     def memory(self):
-        """The median of each figure in three equal times. A leak raises that, and a flood does not.
-
-        The least can mislead: full outboxes share their changes, but the size of tables counts them in each.
-        """
+        """The least of each figure in three equal times. A leak raises that, and a flood does not."""
         return {
-            name: [median(values[len(values) * third // 3 : len(values) * (third + 1) // 3]) for third in range(3)]
+            name: [min(values[len(values) * third // 3 : len(values) * (third + 1) // 3]) for third in range(3)]
             for name, values in self._samples.items()
             if len(values) >= 3
         }
