@@ -113,6 +113,12 @@ class HttpClient(Client):
         call = "report" if self.chance(0.15) else "check"
         self.send(self.operation(account, call, cost), PATHS[call], body)
 
+    def use_up_a_plan(self):
+        """The regions' reports together exceed a plan. On a busy machine, the random calls may be too few for that."""
+        account, cost = f"plan-{self.round}-0", 70
+        body = {"attributes": attributes(account), "cost": cost}
+        self.send(self.operation(account, "report", cost), PATHS["report"], body)
+
     def spend_money(self):
         account = self.account(self.random.choice(["money", "strict", "local"]))
         calls = [self.check_and_refund, self.reserve_and_settle, self.credit]

@@ -105,6 +105,7 @@ class Soak:
         common = (self.cluster, self.history, self.round)
         for region in REGIONS:
             yield HttpClient(*common, region, self.fork()).use_a_plan, 0.15
+            yield HttpClient(*common, region, self.fork()).use_up_a_plan, 8
             yield HttpClient(*common, region, self.fork()).press_a_rate, 0.05
             yield HttpClient(*common, region, self.fork()).try_other_limits, 0.3
             for _ in range(3):
