@@ -1,6 +1,8 @@
 //! More load than a store can take: it is shed by priority, with a clear answer, and counted. Floods of refused
 //! callers do not reach the store.
 
+use std::ops::Range;
+
 use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_tests::{
@@ -31,6 +33,8 @@ quantity = 1000
 window = "400d"
 "#;
 const DEGRADE: [(&str, &str); 2] = [("api_key", "k"), ("route", "/degrade")];
+const CALLS: &str = "tidegate_store_calls";
+const SHED: &str = r#"tidegate_store_errors_total{kind="overload"}"#;
 
 #[tokio::test]
 async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
@@ -44,47 +48,39 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     assert!(!node.check(&DEGRADE, 1).await.degraded);
-    redis.pause().unwrap();
-    let mut checks = JoinSet::new();
     // Each has a caller of its own: checks of one caller would be coalesced.
-    for (n, route) in ["/degrade", "/closed"].into_iter().cycle().take(40).enumerate() {
-        let node = node.clone();
-        checks.spawn(async move {
-            let key = format!("k{n}");
-            let check = node.check(&[("api_key", &key), ("route", route)], 1).await;
-            (route, key, check)
-        });
-    }
-    let (mut admitted, mut shed, mut waited) = (Vec::new(), 0, 0);
-    while let Some(done) = checks.join_next().await {
-        let (route, key, check) = done.unwrap();
-        if check.allowed && route == "/degrade" {
-            admitted.push(key);
-        }
-        if check.degraded {
-            shed += 1;
-            assert_eq!(check.reason.as_deref(), Some("overload"));
-            assert_eq!(check.allowed, route == "/degrade", "by its policy");
-            // All are shed while Redis is frozen and the first four still wait.
-            if shed == 36 {
-                redis.resume().unwrap();
+    let send = |route: &'static str, callers: Range<usize>| -> JoinSet<_> {
+        let check = |n| {
+            let (node, key) = (node.clone(), format!("k{n}"));
+            async move {
+                let check = node.check(&[("api_key", &key), ("route", route)], 1).await;
+                (check.allowed, check.degraded, check.reason)
             }
-        } else {
-            waited += 1;
-        }
-    }
-    assert_eq!((shed, waited), (36, 4));
-    let counted = node.metric(r#"tidegate_store_errors_total{kind="overload"}"#).await;
-    assert_eq!(counted, Ok(36.0));
+        };
+        callers.map(check).collect()
+    };
+    let shed = |allowed| vec![(allowed, true, Some("overload".to_owned())); 18];
+
+    redis.pause().unwrap();
+    let waiting = send("/closed", 0..4);
+    node.metric_reaches(CALLS, 4.0).await;
+    assert_eq!(send("/closed", 4..22).join_all().await, shed(false));
+    // Before any admission: the calls that charge those may be shed and counted too.
+    assert_eq!(node.metric(SHED).await, Ok(18.0));
+    assert_eq!(send("/degrade", 0..18).join_all().await, shed(true));
+    node.metric_reaches(SHED, 36.0).await;
+    redis.resume().unwrap();
+
+    assert_eq!(waiting.join_all().await, vec![(true, false, None); 4]);
     assert_eq!(node.metric("tidegate_breaker_state").await, Ok(0.0), "it has not failed");
     assert!(served.process.log().contains("too many calls are waiting for the store"));
     eventually(SOON, "the admissions meanwhile are charged", async || {
-        for key in &admitted {
-            let used = node.used(&[("api_key", key), ("route", "/degrade")]).await?;
+        for key in (0..18).map(|n| format!("k{n}")) {
+            let used = node.used(&[("api_key", &key), ("route", "/degrade")]).await?;
             ensure(used == 1, || format!("{used} of {key}"))?;
         }
         // Those charges, and the node's upkeep, are calls too. So the gauge need not be 0 at any given moment.
-        let calls = node.metric("tidegate_store_calls").await?;
+        let calls = node.metric(CALLS).await?;
         ensure(calls == 0.0, || format!("{calls} calls still wait for the store"))
     })
     .await;
@@ -105,8 +101,6 @@ fn count(answer: &Value, reason: &Value) -> usize {
 
 #[tokio::test]
 async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
-    const CALLS: &str = "tidegate_store_calls";
-    const SHED: &str = r#"tidegate_store_errors_total{kind="overload"}"#;
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
