@@ -5,7 +5,6 @@ The exit code is 0 without findings, 1 with some, and 2 for wrong input.
 """
 
 import argparse
-import math
 import sys
 from collections import Counter, defaultdict
 from typing import NamedTuple
@@ -89,14 +88,16 @@ class Account:
         return [Finding(promise, self.name, text) for each in checks for promise, text in each()]
 
     def check_repeats(self):
-        """A repeat of a request that the store has admitted gets the first answer."""
+        """A repeat of a request that the store or the same node has admitted gets the first answer."""
         for calls in by_request(self.operations):
             repeats = [call for call in calls if call.keyed and call.call in ("check", "reserve")]
-            stored = (call.end for call in repeats if call.result == DONE and not call.degraded)
-            admitted = min(stored, default=math.inf)
             for call in repeats:
+                risks = self.risks[call.region]
+                admitted = (first for first in repeats if first.result == DONE and first.end < call.begin)
+                node = None if risks.ends_node else call.client
+                is_known = any(not first.degraded or first.client == node for first in admitted)
                 is_refused = call.result == FAILED and call.reason in ("limit", "quota_elsewhere")
-                if is_refused and call.begin > admitted and not self.risks[call.region].may_forget(repeats):
+                if is_refused and is_known and not risks.may_forget(repeats):
                     yield CHARGED_ONCE, f"{call.client} refused a repeat of the admitted request {call.request}"
 
     def check_readings(self, sources=(*REGIONS, "export")):
@@ -195,6 +196,9 @@ class Account:
             if first.call != "credit" and any(call.result == DONE for call in calls):
                 # Use beyond a reservation needs no room.
                 units = min(first.amount, *ledger.left_by_request(calls, self.risks[first.region]))
+                if first.call == "reserve" and not ledger.is_settled(calls):
+                    # Its expiry may have freed units for others, before a late settlement charged them.
+                    units = min(units, first.at_expiry)
                 kept[None if self.is_booked else first.window] += units
         return kept
 

@@ -81,13 +81,15 @@ def times_counted(repeats, risks):
         times |= {0}
     # A client without an answer does not know whether its node has admitted it without the store.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
-    if degraded := sum(call.degraded if call.result == DONE else may_be_degraded for call in repeats):
+    if degraded := [call for call in repeats if (call.degraded if call.result == DONE else may_be_degraded)]:
         # The node writes it later, unless it ends first.
-        times |= {0} if risks.ends_node else set()
+        times |= {0} if risks.ends_node and len(degraded) == len(repeats) else set()
         # The call that timed out may have counted too. A node writes under the idempotency key, if there is one.
         times |= set() if repeats[0].keyed else {2}
-        # Without its store, a node does not know the other repeats. All that the store has answered count once.
-        times |= set(range(1, min(len(repeats), degraded + 1) + 1))
+        # Without its store, a node knows only the repeats that it has admitted so since its start.
+        by_nodes = len(degraded) if risks.ends_node else len({call.client for call in degraded})
+        by_store = any(not call.degraded for call in repeats)
+        times |= set(range(1, min(len(repeats), by_nodes + by_store) + 1))
         # The node repeats its write if a reply is lost. The store may have lost that key, and a sibling kept the count.
         times |= {max(times) + 1} if risks.may_forget(repeats) else set()
     return times
@@ -107,7 +109,9 @@ def left_by_reservation(repeats, settlements, risks):
     amounts = {call.amount for call in settlements}
     may_expire = not is_settled(repeats + settlements)
     if may_expire:
-        amounts.add(reservation.at_expiry)
+        # A late settlement refunds nothing, but its use is charged. One that waits at a node ends with that node.
+        certain = (call for call in settlements if call.result == DONE and not (call.degraded and risks.ends_node))
+        amounts.add(max([reservation.at_expiry, *(call.amount for call in certain)]))
     # A reservation stays charged if the store loses it, or may have lost its settlement.
     if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and may_expire):
         amounts.add(reservation.amount)

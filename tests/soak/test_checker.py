@@ -85,6 +85,21 @@ class CheckerTest(unittest.TestCase):
         story = Story("plan").call("check", "a", 3).call("check", "a", 3)
         self.assertEqual(story.allowed(), [3])
         self.assertEqual(story.call("check", "a", 3, degraded=True).allowed(), [3, 6])
+        self.assertEqual(story.fault(ENDS_NODE).allowed(), [3, 6])
+
+    def test_a_node_remembers_what_it_has_admitted_without_the_store(self):
+        def repeated(*result, **more):
+            return Story("plan").call("check", "a", 3, degraded=True).call("check", "a", 3, *result, **more)
+
+        self.assertEqual(repeated(degraded=True).allowed(), [3])
+        self.assertEqual(repeated(degraded=True, client="eu-1").allowed(), [3, 6])
+        self.assertEqual(repeated(FAILED, reason="limit").broken(3), {checker.CHARGED_ONCE})
+        self.assertEqual(repeated(FAILED, reason="limit", client="eu-1").broken(3), set())
+
+    def test_the_use_of_a_late_settlement_is_lost_only_with_its_node(self):
+        story = Story().call("reserve", "a", 6).call("settle", "a", 4, degraded=True)
+        self.assertEqual(story.allowed(), [4])
+        self.assertEqual(story.fault(ENDS_NODE).allowed(), [0, 4])
 
     def test_unknown_checks_do_not_excuse_a_strict_limit_or_an_event(self):
         story = Story("strict", consistency="strict").call("check", "a", 6).call("check", "b", 6, UNKNOWN)
