@@ -19,6 +19,8 @@ use crate::{
 
 /// How often a full table is searched for shares that have ended.
 const SEARCH_EVERY: Micros = Micros::from_secs(1);
+/// How often any table is searched for them. A share stays as long after its end, for checks that time out later.
+const SWEEP_EVERY: Micros = Micros::from_secs(60);
 
 /// A node's share of a key in one window, and how much of it is taken.
 #[derive(Debug, Clone, Copy)]
@@ -28,7 +30,7 @@ struct FallbackShare {
     taken: u64,
     /// When it was last taken from.
     at: MonoTime,
-    /// When the window ends.
+    /// When the window has ended, and a bucket has drained.
     ends: ClusterTime,
     /// The state of a token bucket as of `at`.
     bucket: Option<BucketShare>,
@@ -159,6 +161,7 @@ pub(crate) struct FallbackShares {
     shares_max: usize,
     /// When a full table is next searched for shares that have ended.
     search_at: MonoTime,
+    sweep_at: MonoTime,
 }
 
 impl FallbackShares {
@@ -195,7 +198,8 @@ impl FallbackShares {
                 return false;
             }
             // After a refusal, a level with new usage is kept too: it drains from now on.
-            (share.bucket, share.ends) = (Some(state), ends);
+            share.bucket = Some(state);
+            share.ends = ends.max(now + state.level.reset(&bucket, node_time(at)));
         } else {
             let part = ceiling.saturating_sub(share.base).div_ceil(nodes.max(1));
             let needed = cost.max(1);
@@ -237,6 +241,7 @@ impl FallbackShares {
             state.level.report(&bucket, report.cost_for_all());
             state.note_charge(report);
             share.bucket = Some(state);
+            share.ends = report.ends.max(now + state.level.reset(&bucket, node_time(at)));
         }
         (share.taken, share.at) = (share.taken.saturating_add(report.cost), at);
     }
@@ -295,6 +300,15 @@ impl FallbackShares {
             if is_empty && share.taken == 0 && share.base == 0 {
                 self.shares.remove(&wanted.share_key());
             }
+        }
+    }
+
+    /// Frees the shares that have ended, if that is due. No reply of the store ends that of a caller who has left.
+    pub(crate) fn sweep(&mut self, at: MonoTime, now: ClusterTime) {
+        if at >= self.sweep_at {
+            self.shares.retain(|_, share| share.ends + SWEEP_EVERY > now);
+            self.shares.shrink_to_fit();
+            self.sweep_at = at + SWEEP_EVERY;
         }
     }
 
@@ -457,6 +471,21 @@ mod tests {
             degraded.release(&wanted(caller, 1, 1));
         }
         assert!(degraded.shares.is_empty());
+    }
+
+    #[test]
+    fn a_share_is_freed_a_minute_after_its_window_has_ended_and_its_bucket_has_drained() {
+        let window = crate::time::Window::new(Micros::from_secs(100)).expect("in range");
+        let bucket = Some((Bucket::new(1, window, 10).expect("it fits"), 0));
+        let (mut degraded, at, now) = (FallbackShares::new(8), MonoTime(0), ClusterTime(0));
+        assert!(degraded.take(at, now, &wanted(1, 1, 1), 0));
+        assert!(degraded.take(at, now, &FallbackRequest { bucket, ..wanted(2, 2, 1) }, 0));
+        degraded.report(at, now, &FallbackRequest { bucket, ..wanted(3, 4, 1) }, 0);
+        for (seconds, shares) in [(59, 3), (259, 2), (459, 1), (520, 0)] {
+            degraded.sweep(at + Micros::from_secs(seconds), now + Micros::from_secs(seconds));
+            assert_eq!(degraded.shares.len(), shares, "after {seconds} s");
+        }
+        assert_eq!(degraded.memory_bytes(), 0);
     }
 
     #[test]

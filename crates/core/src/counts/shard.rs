@@ -243,6 +243,7 @@ impl Shard {
         self.hot_keys.sweep(now);
         if may_forget {
             self.cache.sweep(cluster);
+            self.degraded.sweep(now, cluster);
             self.accounts.sweep(cluster);
             self.levels.sweep(|levels| levels.ends <= cluster);
         }
