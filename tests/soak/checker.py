@@ -46,7 +46,11 @@ def check(history):
     """All findings of a history."""
     names = dict.fromkeys([*history.operations, *history.readings])
     found = [finding for name in names for finding in Account(history, name).findings()]
-    return found + [Finding(NO_INCIDENT, f"round {each.round}", each.text) for each in history.incidents]
+    return found + check_incidents(history)
+
+
+def check_incidents(history):
+    return [Finding(NO_INCIDENT, f"round {each.round}", each.text) for each in history.incidents]
 
 
 def describe(numbers):

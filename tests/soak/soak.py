@@ -2,6 +2,9 @@
 
 A soak has rounds. In each, clients use new accounts while faults strike. Then the cluster recovers, and the accounts are
 read back. At the end, those of all rounds are read again, since later faults must not have changed them.
+
+Those accounts never end, so a node's tables grow with them. With `--memory`, they end after a minute instead. Their sums
+are then not judged, but all of a node's memory must level off.
 """
 
 import argparse
@@ -18,13 +21,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from audit import Auditor, recover
-from checker import BOOKED, Account, check
+from checker import BOOKED, Account, check, check_incidents
 from clients import Driver, HttpClient, LibraryClient, Receiver
 from cluster import ADMIN, Cluster
 from faults import DECKS, Injection, Postponed
 from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, kind_of, round_of
 from network import Network
-from watch import RARE_STATES, Watch
+from watch import GROWTH_MAX, LEVEL_GROWTH_MAX, RARE_STATES, Watch, fill_tables
 
 POLICIES = (Path(__file__).parent / "policies.toml").read_text()
 LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
@@ -38,12 +41,13 @@ class Soak:
     def __init__(self, arguments, history):
         self.arguments, self.history = arguments, history
         self.random = random.Random(arguments.seed)
-        for policy in tomllib.loads(POLICIES)["policy"]:
+        policies = POLICIES.replace('"400d"', '"1m"') if arguments.memory else POLICIES
+        for policy in tomllib.loads(policies)["policy"]:
             for limit in policy["limit"]:
                 known = {name: value for name, value in limit.items() if name in Limit.__slots__}
                 history.add(Limit(policy["match"]["kind"], policy["name"], **known))
         network = Network(arguments.folder)
-        self.cluster = Cluster(arguments.tidegate, arguments.folder, network, POLICIES, arguments.store_timeout)
+        self.cluster = Cluster(arguments.tidegate, arguments.folder, network, policies, arguments.store_timeout)
         self.receiver = Receiver(history, self.cluster.event_secret)
         self.drivers = [Driver(each, self.cluster, region, arguments) for each in LANGUAGES for region in REGIONS]
         self.lessees = [Driver("Rust", self.cluster, region, arguments) for region in REGIONS]
@@ -59,17 +63,23 @@ class Soak:
 
     def run(self):
         recover(self.cluster, self.history, 0)
+        spared = self.cluster.nodes[self.arguments.seed % len(self.cluster.nodes)]
+        if self.arguments.memory:
+            fill_tables(spared)
         begun = time.monotonic()
         for self.round in itertools.count(1):
-            if time.monotonic() - begun > self.arguments.seconds / 4:
-                self.watch.spared = self.cluster.nodes[self.arguments.seed % len(self.cluster.nodes)]
+            if self.arguments.memory or time.monotonic() - begun > self.arguments.seconds / 4:
+                self.watch.spared = spared
             self.play_round()
             if time.monotonic() - begun > self.arguments.seconds:
                 break
         # A regional limit has no copy that would outlast later losses of its store.
-        accounts = [name for name in self.history.operations if kind_of(name) != "local"]
+        accounts = [name for name in self.judged_accounts() if kind_of(name) != "local"]
         # New readings must not replace those that have shown a finding.
         self.auditor.audit([name for name in accounts if not Account(self.history, name).findings()])
+
+    def judged_accounts(self):
+        return [] if self.arguments.memory else list(self.history.operations)
 
     def play_round(self):
         decks = [deck for deck in DECKS if self.random.random() < 0.7]
@@ -91,7 +101,7 @@ class Soak:
                 node.start()
         recover(self.cluster, self.history, self.round)
         recovered = time.monotonic()
-        accounts = [name for name in self.history.operations if round_of(name) == self.round]
+        accounts = [name for name in self.judged_accounts() if round_of(name) == self.round]
         self.auditor.audit(accounts)
         faults = ", ".join(fault.name for fault in self.history.faults[self.round]) or "no faults"
         times = f"recovered in {recovered - ended:.0f} s, read in {time.monotonic() - recovered:.0f} s"
@@ -145,7 +155,7 @@ class Soak:
         self.watch.sample()
         texts = list(self.watch.incidents())
         if self.arguments.seconds >= VERY_LONG:
-            texts += self.watch.leaks()
+            texts += self.watch.leaks(LEVEL_GROWTH_MAX if self.arguments.memory else GROWTH_MAX)
         if self.arguments.seconds >= LONG and not self.arguments.faults:
             texts += [f"there were no {name}" for name, count in self.rare_states().items() if not count]
         for text in texts:
@@ -164,7 +174,7 @@ def report(soak, findings):
     print(f"\n{'':<40}{DONE:>10}{FAILED:>10}{UNKNOWN:>10}")
     for name in sorted({name for name, _ in calls}):
         print(f"{name:<40}" + "".join(f"{calls[name, result]:>10,}" for result in (DONE, FAILED, UNKNOWN)))
-    accounts = [Account(history, name) for name in history.operations if kind_of(name) in BOOKED]
+    accounts = [Account(history, name) for name in soak.judged_accounts() if kind_of(name) in BOOKED]
     possible = [len(sums) for account in accounts for sums in account.possible.values()]
     print(f"\n{len(accounts):,} accounts were read back.", end=" ")
     print(f"Of their {len(possible):,} sums by region, the record allows exactly one value for {possible.count(1):,}.")
@@ -192,12 +202,15 @@ def main():
         "--store-timeout", type=int, metavar="MS", help="for a debug build, which the default is too short for"
     )
     parser.add_argument("--convergence", type=int, default=90, metavar="SECONDS", help="how long the sums may be wrong")
+    parser.add_argument("--memory", action="store_true", help="accounts end, and memory is judged in place of sums")
     parser.add_argument("--tidegate", type=Path, required=True, help="the node's program")
     for name in ("--rust-driver", "--go-driver", "--folder"):
         parser.add_argument(name, type=Path, required=True, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.seconds < 1:
         parser.error(f"{arguments.seconds} seconds are too few; give 1 or more")
+    if arguments.memory and arguments.seconds < VERY_LONG:
+        parser.error(f"{arguments.seconds} seconds are too few to judge memory; give {VERY_LONG} or more")
     # Only now, so that a mistyped command keeps the last history.
     shutil.rmtree(arguments.folder, ignore_errors=True)
     arguments.folder.mkdir(parents=True)
@@ -210,7 +223,7 @@ def main():
             traceback.print_exc()
             soak.history.add(Incident(soak.round, f"the soak has ended early: {error}"))
         soak.close()
-        findings = check(soak.history)
+        findings = check_incidents(soak.history) if arguments.memory else check(soak.history)
         report(soak, findings)
     return bool(findings)
 

@@ -4,7 +4,6 @@ import json
 import os
 import threading
 import time
-from collections import defaultdict
 
 OVERFLOWS = "tidegate_outbox_dropped_total"
 # The counters that show each rare state.
@@ -18,6 +17,10 @@ INVARIANTS = "tidegate_broken_invariants_total"
 # How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
 # whose windows never end.
 GROWTH_MAX = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
+# The same if the accounts end.
+LEVEL_GROWTH_MAX = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
+# `UPDATES_MAX` of the core, and more than the recent checks that a node records.
+REMEMBERED_REPORTS, RECORDED_CHECKS = 65_536, 25_000
 MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
 MIB = 1 << 20
 
@@ -26,12 +29,21 @@ def total(metrics, name):
     return sum(value for series, value in metrics.items() if name in (series, series.partition("{")[0]))
 
 
+def fill_tables(node):
+    """Fills the two tables that forget only when they are full. The soak's load would take hours for that."""
+    for number in range(REMEMBERED_REPORTS):
+        node.call("POST", "/v1/report", {"attributes": {"kind": "flood", "customer": "one"}, "cost": 1}, str(number))
+    for number in range(RECORDED_CHECKS):
+        # Each refusal is recorded.
+        node.call("POST", "/v1/check", {"attributes": {"kind": "local", "customer": f"local-0-{number}"}, "cost": 99})
+
+
 class Watch:
     def __init__(self, cluster):
         self.cluster = cluster
         # The node whose memory is sampled. It must not restart from then on.
         self.spared = None
-        self._samples = defaultdict(list)
+        self._samples = []
         # The last counters of each run of a node.
         self._counters = {}
         self._sampler = threading.Thread(target=self._run, daemon=True)
@@ -52,15 +64,13 @@ class Watch:
             if child and child is node.child:
                 self._counters[child] = {name: total(metrics, name) for name in (*RARE_STATES.values(), INVARIANTS)}
             if node is self.spared:
-                tables = total(metrics, "tidegate_table_bytes")
                 values = (
-                    (metrics["tidegate_allocated_bytes"] - tables) / MIB,
-                    tables / MIB,
+                    metrics["tidegate_allocated_bytes"] / MIB,
+                    total(metrics, "tidegate_table_bytes") / MIB,
                     metrics["tidegate_resident_bytes"] / MIB,
                     len(os.listdir(f"/proc/{child.pid}/fd")),
                 )
-                for name, value in zip(GROWTH_MAX, values):
-                    self._samples[name].append(value)
+                self._samples.append(values)
                 self._record({series: value for series, value in metrics.items() if series.startswith(MEMORY)})
 
     def _record(self, sample):
@@ -73,11 +83,12 @@ class Watch:
 
     def memory(self):
         """The least of each figure in three equal times. A leak raises that, and a flood does not."""
-        return {
-            name: [min(values[len(values) * third // 3 : len(values) * (third + 1) // 3]) for third in range(3)]
-            for name, values in self._samples.items()
-            if len(values) >= 3
-        }
+        count, thirds = len(self._samples), []
+        for third in range(3) if count >= 3 else ():
+            allocated, tables, *others = map(min, zip(*self._samples[count * third // 3 : count * (third + 1) // 3]))
+            # Not sample by sample: outboxes share their changes, so the tables' figure is too high while they are full.
+            thirds.append((allocated - tables, tables, *others))
+        return dict(zip(GROWTH_MAX, zip(*thirds)))
 
     def incidents(self):
         for node in self.cluster.nodes:
@@ -87,9 +98,9 @@ class Watch:
         if broken := self.count(INVARIANTS):
             yield f"nodes have counted {broken} broken invariants"
 
-    def leaks(self):
+    def leaks(self, growth_max):
         if not self.memory():
             yield "no node's memory was sampled"
         for name, (_, middle, last) in self.memory().items():
-            if last > middle + GROWTH_MAX[name]:
-                yield f"{self.spared.name} has grown from {middle:.0f} to {last:.0f} {name}"
+            if last > middle + growth_max[name]:
+                yield f"{self.spared.name} has grown from {middle:.1f} to {last:.1f} {name}"
