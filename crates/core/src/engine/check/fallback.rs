@@ -171,7 +171,8 @@ impl<G: GuardFamily> Engine<G> {
         FallbackRequest {
             key,
             window_id,
-            ends: plan.term().end(window_id),
+            // A bucket's share also knows which unwritten units have drained. They count in the next window too.
+            ends: plan.term().end(if bucket.is_some() { window_id.next() } else { window_id }),
             cost: plan.cost,
             ceiling: self.fallback_ceiling(plan, now),
             nodes,
