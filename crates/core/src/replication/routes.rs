@@ -279,7 +279,11 @@ impl Replication {
         {
             // A peer's first report has the requests of its whole life.
             match before {
-                Some(_) => destination.outbox.has_dropped = true,
+                Some(_) => {
+                    destination.outbox.has_dropped = true;
+                    // Its outbox may have brought the last copy of a count, behind the pass for a third region.
+                    self.sweeps.repeat_recent(now, Some(region));
+                }
                 None => self.sweeps.presume(region, now),
             }
         }

@@ -164,14 +164,15 @@ impl Sweeps {
     /// Notes that the own store has lost its memory, or some of it.
     pub(super) fn handle_own_loss(&mut self, now: MonoTime) {
         // An old dump may have counts that the last pass could not read, and that its regions have lost.
-        self.repeat_recent(now);
+        self.repeat_recent(now, None);
         // So may the nodes' caches, which are written back behind this pass.
         self.healed_at = Some(now + HEALED_AFTER);
     }
 
     /// Wants another fast pass for the regions that have lately lacked something.
-    fn repeat_recent(&mut self, now: MonoTime) {
-        for (region, _) in self.lacked_at.iter().filter(|(_, at)| now.since(**at) < LOST_TOGETHER) {
+    pub(super) fn repeat_recent(&mut self, now: MonoTime, except: Option<RegionNumber>) {
+        let recent = self.lacked_at.iter().filter(|(_, at)| now.since(**at) < LOST_TOGETHER);
+        for (region, _) in recent.filter(|(region, _)| Some(**region) != except) {
             self.wanted.entry(*region).or_default();
             self.has_news = true;
         }
@@ -192,7 +193,7 @@ impl Sweeps {
             regions.get(region).is_some_and(|intake| *intake != Intake::Unreachable)
         };
         if self.healed_at.take_if(|at| *at <= now).is_some() {
-            self.repeat_recent(now);
+            self.repeat_recent(now, None);
         }
         self.wanted.retain(|region, _| regions.contains_key(region));
         self.lacked_at.retain(|region, _| regions.contains_key(region));

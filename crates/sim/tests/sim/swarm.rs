@@ -48,6 +48,8 @@ fn worlds_that_once_failed_hold() {
         ("rights-many.toml", 17_985_968_816_501),
         // A stalled outbox had the last copy of a count, and delivered it after the receiver's sweep.
         ("swarm.toml", 17_986_126_922_285),
+        // Such a copy returned to its own region, but never reached a third one that had lost it too.
+        ("rights-many.toml", 17_987_014_886_368),
         // All reports of a store's first epoch were lost, and then the store.
         ("swarm.toml", 17_990_000_002_352),
         // The checker took the refunds of a sliding log for an excess.
