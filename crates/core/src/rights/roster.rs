@@ -138,7 +138,7 @@ pub enum RosterChange {
     },
     /// Opens all windows. An operator accepts that use may be missing, or all windows that may lack it are over.
     Open,
-    /// A region's first store epoch.
+    /// Another region has reported its first store epoch.
     Found(RegionNumber, StoreEpoch),
     /// A later configuration of regions, or further regions that are gone. The first one with a number wins.
     Adopt {

@@ -41,22 +41,28 @@ pub(super) struct ClusterMemory {
     /// By region: when its store was lost, and whether a session was alive that had reported to it.
     lost: Vec<Option<(SimTime, bool)>>,
     forgotten: Vec<SimTime>,
+    /// The lives that have begun to leave their roster.
+    leaving: Vec<usize>,
 }
 
 impl ClusterMemory {
     pub(super) fn see(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.lost.resize(book.regions, None);
-        let mut lives = book.lives.iter().zip(&book.alive);
+        if let Observation::Leaving { life } = *seen {
+            self.leaving.push(life);
+        }
         match *seen {
             Observation::StoreLost { region } => {
                 let before = self.lost[region].is_none_or(|(_, is_known)| is_known);
                 // A session that has just started may not be admitted yet, and then lacks the region's use.
-                let survives = |(life, alive): (&LifeFacts, &bool)| {
-                    *alive && life.region == region && at.since(life.since) > ADMITTED
+                let survives = |(number, life): (usize, &LifeFacts)| {
+                    let may_report = book.alive[number] && !self.leaving.contains(&number);
+                    may_report && life.region == region && at.since(life.since) > ADMITTED
                 };
-                self.lost[region] = Some((at, before && lives.any(survives)));
+                let is_known = before && book.lives.iter().enumerate().any(survives);
+                self.lost[region] = Some((at, is_known));
             }
-            Observation::Stopped { life } => {
+            Observation::Leaving { life } | Observation::Stopped { life } => {
                 // It may not have reported yet.
                 let lost = &mut self.lost[book.lives[life].region];
                 if let Some((lost_at, is_known)) = lost {

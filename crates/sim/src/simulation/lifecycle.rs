@@ -129,6 +129,7 @@ impl Simulation<'_> {
             {
                 life.engine.leave();
                 life.stop = Some(StopStage::HandingOver);
+                self.panel.observe(now, &Observation::Leaving { life: life.number });
             }
             Some(StopStage::HandingOver)
                 if life.engine.membership().has_left() && life.engine.has_handed_over() =>

@@ -76,7 +76,7 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_986_569_353_370),
         // The checker expected a healed sliding window to free its use on time.
         ("swarm-meters.toml", 17_986_494_703_241),
-        // A node that was stopping did not tell its new store that the region had spent. No other region knew it.
+        // All stores and nodes were lost. The checker expected a report from a node that had left its roster.
         ("rights-many.toml", 17_987_014_888_788),
     ] {
         worlds_hold(file, seed..seed + 1);

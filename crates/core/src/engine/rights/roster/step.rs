@@ -91,9 +91,8 @@ impl<G: GuardFamily> Membership<G> {
         context: &RosterContext,
     ) -> RosterStep {
         let me = context.me;
-        // A report brings the own region's first epoch, but a session that stops makes none.
         let is_news = |(region, epoch): &(&RegionNumber, &StoreEpoch)| {
-            (**region != self.node.own_region || context.stops)
+            **region != self.node.own_region
                 && roster.facts.founded.get(region).is_none_or(|known| *epoch < known)
         };
         // This store is the witness that another region has spent before, should that one lose its store and its nodes.
@@ -158,13 +157,13 @@ impl<G: GuardFamily> Membership<G> {
             return bucket.change(change);
         }
         let own = self.node.own_region;
-        let is_empty = !roster.knows_all && roster.members.is_empty();
-        let is_unused = is_empty && !roster.facts.founded.contains_key(&own);
-        let lacks_shares = is_unused || (is_empty && roster.facts.shares.all().is_empty());
+        let is_unused = !roster.knows_all
+            && roster.members.is_empty()
+            && !roster.facts.founded.contains_key(&own);
         let founds = match context.founding {
             Founding::Unknown if is_unused => return membership.wait(context),
             // The sibling's report brings the region's past shares. But it may never have been a member.
-            Founding::Remembered if lacks_shares && membership.may_get_report(bucket, context) => {
+            Founding::Remembered if is_unused && membership.may_get_report(bucket, context) => {
                 return membership.wait(context);
             }
             Founding::New(_) if is_unused && !membership.founded.contains_key(&own) => {
