@@ -307,7 +307,7 @@ impl FallbackShares {
         }
     }
 
-    /// Frees the shares that have ended, if that is due. No reply of the store ends that of a caller who has left.
+    /// Frees the shares that have ended, if that is due. Otherwise callers who never return would keep theirs.
     pub(crate) fn sweep(&mut self, at: MonoTime, now: ClusterTime) {
         if at >= self.sweep_at {
             self.shares.retain(|_, share| share.ends + SWEEP_EVERY > now);
