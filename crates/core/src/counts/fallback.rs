@@ -180,11 +180,7 @@ impl FallbackShares {
         used: u64,
     ) -> bool {
         let FallbackRequest { ends, cost, ceiling, nodes, bucket, .. } = *wanted;
-        let known = self.shares.get_mut(&wanted.share_key()).map(|share| {
-            // A caller's anchor may have moved the end of its month.
-            share.ends = share.ends.max(ends);
-            *share
-        });
+        let known = self.shares.get(&wanted.share_key()).copied();
         let mut share =
             known.unwrap_or(FallbackShare { base: used, taken: 0, at, ends, bucket: None });
         let mut has_room = true;

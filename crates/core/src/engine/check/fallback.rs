@@ -168,11 +168,13 @@ impl<G: GuardFamily> Engine<G> {
             let before = self.known_use(shard, plan, window_id.previous(), cluster);
             (before, cached.saturating_add(unwritten))
         });
+        // A bucket's share also records which unwritten units have drained. They count in the next window too.
+        let last_window = if bucket.is_some() { window_id.next() } else { window_id };
         FallbackRequest {
             key,
             window_id,
-            // A bucket's share also knows which unwritten units have drained. They count in the next window too.
-            ends: plan.term().end(if bucket.is_some() { window_id.next() } else { window_id }),
+            // The caller's anchor may still move to a later day, which reopens this month.
+            ends: plan.limit().term().latest().end(last_window),
             cost: plan.cost,
             ceiling: self.fallback_ceiling(plan, now),
             nodes,
