@@ -82,6 +82,20 @@ fn a_changed_anchor_opens_one_more_period_at_most() {
 }
 
 #[test]
+fn a_later_anchor_gets_no_second_share_without_the_store() {
+    let limit = global(100, "plain", "window = 'month'\nanchor = 'since'");
+    let mut world = World::of(&limit, &[EU, EU]);
+    world.run(4_000);
+    world.down = Some(EU);
+    assert!(world.charge_since(0, "2020-01-15", 50).allowed);
+    // That caller's period ends at midnight.
+    world.now += Micros::from_secs(2 * 3_600);
+    world.run(5_000);
+    let verdict = world.charge_since(0, LATE, 1);
+    assert_eq!((verdict.window_id, verdict.allowed), (OCTOBER, false));
+}
+
+#[test]
 fn settlements_refunds_and_resets_find_the_callers_own_period() {
     let mut world = monthly();
     let reservation = world.check_since(0, LATE, 10, &world.reserving(0)).reservation;

@@ -18,6 +18,20 @@ fn without_the_store_a_policy_states_what_becomes_of_a_check() {
 }
 
 #[test]
+fn unwritten_units_that_have_drained_do_not_fill_a_bucket_in_the_next_window() {
+    let limit = "quantity = 10\nwindow = '10m'\nalgorithm = 'token-bucket'";
+    let mut world = World::of(&policy("on_store_failure = 'degrade'", limit), &[EU]);
+    world.run(4_000);
+    world.down = Some(EU);
+    assert!(world.ask(0, "k", 5));
+    world.run(2_000);
+    // The window began with the test, so this is over three minutes into the next one.
+    world.now += Micros::from_secs(800);
+    world.run(3_000);
+    assert!(world.ask(0, "k", 10) && !world.ask(0, "k", 1));
+}
+
+#[test]
 fn without_the_store_a_node_limits_by_its_cache_and_writes_its_sums_once() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 30));
