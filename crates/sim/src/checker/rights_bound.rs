@@ -41,15 +41,17 @@ pub(super) struct ClusterMemory {
     /// By region: when its store was lost, and whether a session was alive that had reported to it.
     lost: Vec<Option<(SimTime, bool)>>,
     forgotten: Vec<SimTime>,
-    /// The lives that have begun to leave their roster.
+    /// The lives that have begun to leave their roster, and still run.
     leaving: Vec<usize>,
 }
 
 impl ClusterMemory {
     pub(super) fn see(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.lost.resize(book.regions, None);
-        if let Observation::Leaving { life } = *seen {
-            self.leaving.push(life);
+        match *seen {
+            Observation::Leaving { life } => self.leaving.push(life),
+            Observation::Stopped { life } => self.leaving.retain(|leaving| *leaving != life),
+            _ => {}
         }
         match *seen {
             Observation::StoreLost { region } => {
@@ -80,7 +82,8 @@ impl ClusterMemory {
         let has_forgotten = |(region, lost): (usize, &_)| {
             matches!(lost, Some((_, false))) || has_left(book, region)
         };
-        if self.lost.iter().enumerate().all(has_forgotten) {
+        // A leaving node writes to no store, but its messages still show peers which regions have spent.
+        if self.leaving.is_empty() && self.lost.iter().enumerate().all(has_forgotten) {
             self.forgotten.push(at);
         }
     }
