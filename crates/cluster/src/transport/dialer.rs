@@ -3,7 +3,7 @@
 //!
 //! QUIC doubles its own pauses while it receives nothing, and after a cut would wait as long as the cut had lasted. So
 //! new connections are dialled beside a silent one every few hundred milliseconds, and the first that succeeds replaces
-//! it. Attempts overlap, since a slow handshake may take longer than the pause between two of them.
+//! it. Attempts overlap while the address is silent, since a round trip may take longer than the pause between two.
 //!
 //! The address of a node behind a load balancer never answers from another region. Such an address is dialled seldom,
 //! and without a warning, while another node of its region is connected.
@@ -11,7 +11,10 @@
 use std::{
     collections::{BTreeSet, HashMap},
     net::SocketAddr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -41,7 +44,7 @@ const ATTEMPTS_LOGGED: u64 = 10;
 /// For how many attempts a duplicate name does not lengthen the pause. If the former run was killed at another address,
 /// its silence is detected meanwhile, and this run connects before it stops waiting for its seeds.
 const ATTEMPTS_PATIENT: u64 = 10;
-/// How many attempts to one address may be under way.
+/// How many attempts to one silent address may be under way.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The addresses that are kept dialled.
@@ -112,6 +115,7 @@ async fn dial_until_reachable(
     let mut attempts = JoinSet::new();
     let mut pause = PAUSE_FIRST;
     let mut tried: u64 = 0;
+    let is_alive = Arc::new(AtomicBool::new(false));
     let is_indirect = || !has_answered && inner.link_to_region_of(address).is_some();
     loop {
         let was_indirect = is_indirect();
@@ -120,9 +124,12 @@ async fn dial_until_reachable(
         if tried == ATTEMPTS_LOGGED {
             tracing::warn!(%address, "no connection yet; retrying a few times a second");
         }
-        if attempts.len() < ATTEMPTS_MAX {
-            let inner = inner.clone();
-            attempts.spawn(async move { dial(&inner, address).await });
+        // An attempt that is answered costs both nodes signatures. If they are short of CPU, overlapping attempts make
+        // each other time out, and their retries keep the overload going (a retry storm).
+        let attempts_max = if is_alive.load(Ordering::Relaxed) { 1 } else { ATTEMPTS_MAX };
+        if attempts.len() < attempts_max {
+            let (inner, is_alive) = (inner.clone(), is_alive.clone());
+            attempts.spawn(async move { dial(&inner, address, &is_alive).await });
         }
         let until = tokio::time::sleep(with_jitter(pause));
         tokio::pin!(until);

@@ -1,6 +1,13 @@
 //! Makes connections, both ways: dials, accepts, and authenticates the peer.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use quinn::{Connection, Incoming};
 use tidegate_core::{Hello, ids::Session};
@@ -67,15 +74,18 @@ async fn answer(inner: &Arc<TransportInner>, incoming: Incoming) -> Result<(), C
 }
 
 /// Dials `address` and introduces this node there. Dropping the future cancels the attempt.
+/// Sets `is_alive` once the peer has answered QUIC's handshake.
 pub(super) async fn dial(
     inner: &Arc<TransportInner>,
     address: SocketAddr,
+    is_alive: &AtomicBool,
 ) -> Result<(), ConnectError> {
     let mut started = None;
     let steps = async {
         let client = inner.credentials.borrow().client.clone();
         let connecting = inner.endpoint.connect_with(client, address, certs::SERVER_NAME);
         let connection = connecting.map_err(|e| ConnectError::Unreachable(e.to_string()))?.await?;
+        is_alive.store(true, Ordering::Relaxed);
         let connection = &*started.insert(connection);
         let proven = proven_identity(inner, connection, &[address])?;
         let (mut send, mut recv) = connection.open_bi().await?;

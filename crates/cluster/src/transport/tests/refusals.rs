@@ -15,7 +15,7 @@ use tidegate_core::Hello;
 use tidegate_system::certs::SERVER_NAME;
 
 use super::*;
-use crate::transport::{hello, refusal::Refusal, tls};
+use crate::transport::{credentials::Credentials, hello, refusal::Refusal, tls};
 
 /// A QUIC client without our transport around it, which can misbehave.
 pub(super) struct RawQuicClient {
@@ -243,6 +243,25 @@ async fn a_peer_that_is_silent_is_given_up() {
     let end = RawQuicClient::with_certificate(&authority, "us").introduce(&eu, &[]).await;
     assert_refused(&end, Refusal::Timeout);
     assert_eq!(eu.refused("timeout"), 1);
+}
+
+#[tokio::test]
+async fn a_peer_that_answers_too_slowly_gets_one_attempt_at_a_time() {
+    let authority = Authority::generate().unwrap();
+    let us = config(&authority, "us", 1);
+    let credentials = Credentials::new(&us.identity, &us.ca_pem, &us.cert_pem, &us.key_pem);
+    let slow = Endpoint::server(credentials.unwrap().server, (Ipv4Addr::LOCALHOST, 0).into());
+    let slow = slow.unwrap();
+    let eu = TransportNode::start(config(&authority, "eu", 1));
+    eu.transport.keep_dialled([slow.local_addr().unwrap()]);
+
+    // It finishes QUIC's handshake, and sends no hello. An attempt then lasts 3 s.
+    let mut connections = vec![slow.accept().await.unwrap().await];
+    while let Ok(incoming) = tokio::time::timeout(Duration::from_secs(2), slow.accept()).await {
+        connections.push(incoming.unwrap().await);
+        assert!(connections.len() < 20, "the attempts still overlap");
+    }
+    tokio::time::timeout(TIMEOUT, slow.accept()).await.expect("it is dialled again");
 }
 
 #[tokio::test]
