@@ -191,9 +191,12 @@ impl RedisServer {
 
     /// A connection for the test's own commands.
     pub async fn connection(&self) -> redis::RedisResult<redis::aio::MultiplexedConnection> {
-        // The library's default is half a second, and `MIGRATE` may wait five seconds for the other server.
+        // The library waits half a second for a reply, and a second to connect. But `MIGRATE` may take five seconds, and
+        // a test's task may block meanwhile to start a process.
         let timeout = Some(Duration::from_secs(10));
-        let config = AsyncConnectionConfig::new().set_response_timeout(timeout);
+        let config = AsyncConnectionConfig::new()
+            .set_response_timeout(timeout)
+            .set_connection_timeout(timeout);
         redis::Client::open(self.url())?.get_multiplexed_async_connection_with_config(&config).await
     }
 
