@@ -78,9 +78,15 @@ run_tests() {
     fi
 }
 
+# build_with_node PROFILE --example NAME…: builds the node, and programs of bench/programs.
+# Another choice of packages has other features, and would compile the node again.
+build_with_node() {
+    step "build" cargo build --locked --profile "$1" -p tidegate-node -p tidegate-bench --bin tidegate "${@:2}"
+}
+
 # Builds the node as it is shipped, and provides Redis and wrk. Arguments name programs of bench/programs.
 build_for_measuring() {
     need_cargo
     need redis wrk
-    step "build" cargo build --locked --profile dist -p tidegate-node -p tidegate-bench --bin tidegate "$@"
+    build_with_node dist "$@"
 }

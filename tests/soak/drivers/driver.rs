@@ -1,4 +1,4 @@
-//! Lets the Rust client take part in the soak. `tests/soak/drivers/driver.py` describes the protocol.
+//! Lets the Rust client take part in the soak. `driver.py` describes the protocol.
 //!
 //! `{"call": "leased", "attributes": {…}, "count": 100}` makes that many checks by a client with leases. The answer
 //! counts those that were `admitted` and `unknown`. Its `calls` are the admitted ones that no lease has decided.
