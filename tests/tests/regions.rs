@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::future::join_all;
 use serde_json::json;
 use tidegate_tests::{
     SOON, binary, child,
@@ -104,9 +105,12 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
 
     let mut admitted = BTreeMap::<u64, u64>::new();
     let load = async {
-        for node in cluster.nodes().collect::<Vec<_>>().into_iter().cycle() {
-            let check = node.check(&KEY, 5).await;
-            *admitted.entry(check.limits[0].label).or_default() += 5 * u64::from(check.allowed);
+        loop {
+            // All nodes at once, since a slow machine would not reach the limit with one check at a time.
+            for check in join_all(cluster.nodes().map(|node| node.check(&KEY, 10))).await {
+                let units = 10 * u64::from(check.allowed);
+                *admitted.entry(check.limits[0].label).or_default() += units;
+            }
         }
     };
     let changes = async {
