@@ -3,7 +3,7 @@
 //!
 //! QUIC doubles its own pauses while it receives nothing, and after a cut would wait as long as the cut had lasted. So
 //! new connections are dialled beside a silent one every few hundred milliseconds, and the first that succeeds replaces
-//! it. Attempts overlap while the address is silent, since a round trip may take longer than the pause between two.
+//! it. Attempts overlap until the address has answered, since a round trip may take longer than the pause between two.
 //!
 //! The address of a node behind a load balancer never answers from another region. Such an address is dialled seldom,
 //! and without a warning, while another node of its region is connected.
@@ -31,7 +31,8 @@ use super::{
 pub(super) const ADDRESSES_MAX: usize = 1024;
 /// The pause after the first attempt; it doubles with each further one.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
-/// The longest pause, so also how long a healed cut may stay unnoticed.
+/// The longest pause, so also how long a healed cut may stay unnoticed. If the cut began during a handshake, attempts no
+/// longer overlap, and that takes up to 2 s.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// The longest pause for an indirect node: its address has never answered, and its region is connected.
 const PAUSE_INDIRECT_MAX: Duration = Duration::from_secs(10);
@@ -44,7 +45,7 @@ const ATTEMPTS_LOGGED: u64 = 10;
 /// For how many attempts a duplicate name does not lengthen the pause. If the former run was killed at another address,
 /// its silence is detected meanwhile, and this run connects before it stops waiting for its seeds.
 const ATTEMPTS_PATIENT: u64 = 10;
-/// How many attempts to one silent address may be under way.
+/// How many attempts to one address may be under way, until it has answered.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The addresses that are kept dialled.
@@ -122,7 +123,7 @@ async fn dial_until_reachable(
         tried = if was_indirect { 0 } else { tried + 1 };
         pause = pause.min(if was_indirect { PAUSE_INDIRECT_MAX } else { PAUSE_MAX });
         if tried == ATTEMPTS_LOGGED {
-            tracing::warn!(%address, "no connection yet; retrying a few times a second");
+            tracing::warn!(%address, "no connection yet; retrying");
         }
         // An attempt that is answered costs both nodes signatures. If they are short of CPU, overlapping attempts make
         // each other time out, and their retries keep the overload going (a retry storm).
