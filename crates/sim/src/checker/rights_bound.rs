@@ -292,6 +292,23 @@ mod tests {
     }
 
     #[test]
+    fn a_leaving_node_remembers_the_cluster_until_it_stops() {
+        let over = |has_stopped: bool| {
+            let mut bench = bench(Consistency::Strict);
+            bench.admit(1, 10);
+            bench.observe(Observation::Leaving { life: 0 });
+            (0..2).for_each(|region| bench.observe(Observation::StoreLost { region }));
+            bench.observe(Observation::Stopped { life: 1 });
+            if has_stopped {
+                bench.observe(Observation::Stopped { life: 0 });
+            }
+            bench.admit(1, 10);
+            bench.finish()
+        };
+        assert_eq!((over(true), over(false)), (0, 1));
+    }
+
+    #[test]
     fn nothing_is_admitted_without_the_store() {
         let mut bench = bench(BOUNDED);
         bench.admit_without_store(0, 1);
