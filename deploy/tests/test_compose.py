@@ -107,7 +107,9 @@ class Compose(unittest.TestCase):
             containers.wait_until(lambda: check("us", 1) == 1, "us")
 
             # Prometheus has loaded the alerts, and reaches all nodes.
-            self.assertIn("TidegateStoreDown", containers.get("prometheus", "localhost:9090/api/v1/rules"))
+            containers.wait_until(
+                lambda: "TidegateStoreDown" in containers.get("prometheus", "localhost:9090/api/v1/rules"), "prometheus"
+            )
             nodes = "query=count(up{job='tidegate', tidegate_region=~'eu|us|ap'} == 1)"
             containers.wait_until(
                 lambda: '"3"' in containers.get("prometheus", "localhost:9090/api/v1/query", nodes), "prometheus"
