@@ -136,6 +136,7 @@ networkPolicy:
   operators: []
 
 # docs/recipes/three-regions.md helps to choose them. A limit of CPU would delay checks.
+# A limit of memory should be at least 700Mi, for an outage of Redis.
 resources:
   requests:
     cpu: 250m

@@ -168,5 +168,40 @@ impl UnwrittenSums {
         if open.sending == 0 && open.waiting.units == 0 {
             self.sums.remove(&sum.slot());
         }
+        if self.sums.is_empty() {
+            // A table keeps its capacity, and an outage with a million callers has taken hundreds of MiB.
+            *self = Self::new(self.sums_max);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        ids::{Caller, LimitId},
+        policy::Scope,
+        time::Window,
+    };
+
+    #[test]
+    fn its_memory_is_freed_when_the_last_sum_is_written() {
+        let window = Window::new(Micros::from_secs(60)).expect("in range");
+        let (limit, counting, now) = (LimitId(1), Counting::FixedWindow, ClusterTime(0));
+        let shape = LimitShape { limit, window, scope: Scope::Global, quantity: 9, counting };
+        let (mut table, mut batch, window_id) = (UnwrittenSums::new(100), Vec::new(), WindowId(0));
+        for caller in 0..100 {
+            let key = Key { caller: Caller([caller, 0]), limit };
+            let mut sum = UnwrittenSum { key, shape, window_id, units: 1, empty_at: now, nodes: 1 };
+            assert!(table.add(&mut sum, false, now));
+        }
+        table.take(100, &mut batch);
+        let last = batch.pop().expect("there are sums");
+        for sum in &batch {
+            table.finish(sum);
+        }
+        assert_eq!(table.units(last.key, &shape, window_id, now), 1);
+        table.finish(&last);
+        assert_eq!(table.memory_bytes(), 0);
     }
 }
