@@ -77,8 +77,10 @@ class Auditor:
 
     def repeat(self, read, accounts, findings_of):
         """`read` returns the accounts that it could not read."""
-        deadline, unread = time.monotonic() + self.convergence, set()
-        while accounts and time.monotonic() < deadline:
+        deadline, unread, is_last = time.monotonic() + self.convergence, set(), False
+        while accounts and not is_last:
+            # The last reading begins after the deadline. A slow one that began earlier may show open reservations.
+            is_last = time.monotonic() >= deadline
             unread = read(accounts)
             accounts = [name for name in accounts if name in unread or findings_of(Account(self.history, name))]
             time.sleep(2 if accounts else 0)
