@@ -31,8 +31,8 @@ use super::{
 pub(super) const ADDRESSES_MAX: usize = 1024;
 /// The pause after the first attempt; it doubles with each further one.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
-/// The longest pause, so also how long a healed cut may stay unnoticed. If the cut began during a handshake, attempts no
-/// longer overlap, and that takes up to 2 s.
+/// The longest pause, so also how long a healed cut may stay unnoticed. If the cut began during a handshake, attempts
+/// no longer overlap, and that takes up to 2 s.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// The longest pause for an indirect node: its address has never answered, and its region is connected.
 const PAUSE_INDIRECT_MAX: Duration = Duration::from_secs(10);
