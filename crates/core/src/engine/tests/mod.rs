@@ -1,5 +1,5 @@
 //! Engines over a lossy network, with stores that fail. This file has the world that the tests share.
-use alloc::{boxed::Box, format, string::String, vec, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec, vec::Vec};
 use core::mem;
 
 use proptest::prelude::*;
@@ -35,6 +35,7 @@ mod checks;
 mod credits;
 mod customers;
 mod early_answer;
+mod founding;
 mod global_buckets;
 mod heal;
 mod hostile;
@@ -201,6 +202,8 @@ struct World {
     homes: Vec<usize>,
     timers: Vec<Timers>,
     stores: [RecordTable; 3],
+    /// The rosters of each region's buckets after the first.
+    rosters: BTreeMap<(usize, CallerBucket), RecordTable>,
     /// The region whose store is unreachable.
     down: Option<usize>,
     /// The node that is killed, until it is restarted.
@@ -237,6 +240,7 @@ impl World {
             homes: homes.into(),
             timers: vec![Timers::default(); homes.len()],
             stores: [(); 3].map(|()| RecordTable::new(100_000, StoreEpoch(1))),
+            rosters: BTreeMap::new(),
             down: None,
             dead: None,
         }
@@ -341,6 +345,13 @@ impl World {
             while let Some(call) = engine.poll_store(&self.policies, now) {
                 let fate =
                     if is_down { Fate::Failed(StoreFailure::Unreachable) } else { fate(&call) };
+                let store = match call.request {
+                    StoreRequest::Roster(bucket, _) if bucket != CallerBucket::ALL => self
+                        .rosters
+                        .entry((self.homes[at], bucket))
+                        .or_insert_with(|| RecordTable::new(0, store.epoch())),
+                    _ => &mut *store,
+                };
                 let result = fate.of(|| answer(store, &call.request, wall(now)));
                 engine.handle_store(&self.policies, now, call.ticket, result);
             }

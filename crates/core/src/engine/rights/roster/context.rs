@@ -21,6 +21,9 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, Window},
 };
 
+/// A session that is founding the region gets to another bucket within this time, even if some calls fail.
+const FOUNDS_WITHIN: Micros = Micros::from_secs(15);
+
 /// What is known of the other nodes when a roster is looked at.
 pub(super) struct RosterContext {
     pub(super) now: MonoTime,
@@ -87,6 +90,8 @@ pub(super) enum Founding {
     Unknown,
     /// It has not: this is its first epoch.
     New(StoreEpoch),
+    /// It is in its first epoch, and another session may still be founding the buckets one by one.
+    Underway,
     /// It has spent in an earlier epoch, and only other regions report that.
     Forgotten,
     /// It has spent in an earlier epoch, and a sibling reports that.
@@ -123,7 +128,7 @@ impl<G: GuardFamily> Membership<G> {
         self.rosters.with(|rosters| {
             rosters.waits_for_regions = founding == Founding::Unknown;
             rosters.note_siblings(now, &peers, self.node.settings.reclaim_after);
-            let founding = rosters.founding(self.node.own_region, founding);
+            let founding = rosters.founding(now, self.node.own_region, founding);
             let may_answer = now.since(rosters.met_at) < MEETING && rosters.buckets.len() == 1;
             rosters.proposal.take_if(|it| it.until <= now || it.regions.epoch() <= regions.epoch());
             let founded = rosters.buckets[0]
@@ -271,15 +276,24 @@ impl Rosters {
         (reclaim_after + read_every).times(2)
     }
 
+    /// Whether another session of the region is connected, or is a member that has not stopped.
+    fn may_have_sibling(&self) -> bool {
+        !self.siblings.is_empty() || self.absent.len() > self.stopped.len()
+    }
+
     /// Whether this session may begin in buckets that no session has used, in a region that peers report as new. Once it
     /// has begun in one it may in all others, but not in one that loses its memory after that.
-    fn founding(&mut self, own: RegionNumber, by_peers: Founding) -> Founding {
+    fn founding(&mut self, now: MonoTime, own: RegionNumber, by_peers: Founding) -> Founding {
         let is_new = matches!(by_peers, Founding::New(_));
         let is_founded = |membership: &BucketMembership| {
             membership.roster().is_some_and(|roster| roster.facts.founded.contains_key(&own))
         };
         let has_read_all = self.buckets.iter().all(|membership| membership.roster().is_some());
-        let is_any_founded = self.buckets.iter().any(is_founded);
+        let founded = self.buckets.iter().filter(|membership| is_founded(membership)).count();
+        let is_any_founded = founded > 0;
+        if !is_new || founded > self.founded_buckets.0 {
+            self.founded_buckets = (founded, now);
+        }
         let epochs = self.buckets.iter().filter_map(|membership| membership.roster.as_ref());
         let epochs = epochs.fold(0_u64, |sum, (epoch, _)| sum.wrapping_add(epoch.0));
         if is_new && has_read_all && !is_any_founded {
@@ -290,6 +304,11 @@ impl Rosters {
         self.founds_in = self.founds_in.filter(|then| *then == epochs && is_unfinished);
         if !is_new || self.founds_in.is_some() {
             by_peers
+        } else if is_any_founded
+            && now.since(self.founded_buckets.1) < FOUNDS_WITHIN
+            && self.may_have_sibling()
+        {
+            Founding::Underway
         } else if has_read_all || is_any_founded {
             Founding::Forgotten
         } else {

@@ -157,6 +157,8 @@ struct Rosters {
     in_use: bool,
     /// The sum of the buckets' epochs when this session found all of them unused. It may found the region in these only.
     founds_in: Option<u64>,
+    /// How many buckets this session has found founded, and since when the founding could have gone further.
+    founded_buckets: (usize, MonoTime),
     /// An operator's change of the regions, for the first bucket.
     proposal: Option<Proposal>,
 }
@@ -181,6 +183,7 @@ impl Rosters {
             waits_for_regions: false,
             in_use: false,
             founds_in: None,
+            founded_buckets: (0, MonoTime::default()),
             proposal: None,
         }
     }

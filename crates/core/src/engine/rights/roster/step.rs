@@ -9,7 +9,7 @@ use crate::{
     ids::{RegionNumber, StoreEpoch},
     rights::{RegionShares, Roster, RosterChange},
     store::{CallerBucket, RosterCall},
-    time::{Micros, MonoTime},
+    time::Micros,
 };
 
 /// Members that read all records when another one has left.
@@ -144,11 +144,7 @@ impl<G: GuardFamily> Membership<G> {
         // A server that was replaced may go on. Other regions report the newer epoch, for the first bucket only.
         let is_replaced =
             bucket.bucket == CallerBucket::ALL && bucket.epoch < context.peers.own_epoch;
-        // If several sessions start at once with a store on many servers, one founds all buckets.
-        let is_another_first = self.node.epochs.len() > 1
-            && context.now < MonoTime(self.node.settings.reclaim_after.0)
-            && context.peers.siblings.first().is_some_and(|sibling| *sibling < me);
-        if has_members || is_replaced || is_another_first {
+        if has_members || is_replaced {
             return membership.wait(context);
         }
         let Some(opens) = context.unused else { return RosterStep::SettleClock };
@@ -160,15 +156,16 @@ impl<G: GuardFamily> Membership<G> {
         let is_unused = !roster.knows_all
             && roster.members.is_empty()
             && !roster.facts.founded.contains_key(&own);
+        let was_never_founded = is_unused && !membership.founded.contains_key(&own);
         let founds = match context.founding {
             Founding::Unknown if is_unused => return membership.wait(context),
+            // Only the founder knows that this bucket has lost nothing. Any other session would begin it closed.
+            Founding::Underway if was_never_founded => return membership.wait(context),
             // The sibling's report brings the region's past shares. But it may never have been a member.
             Founding::Remembered if is_unused && membership.may_get_report(bucket, context) => {
                 return membership.wait(context);
             }
-            Founding::New(_) if is_unused && !membership.founded.contains_key(&own) => {
-                Some((own, bucket.epoch))
-            }
+            Founding::New(_) if was_never_founded => Some((own, bucket.epoch)),
             _ => None,
         };
         // A new region may spend in running windows. Any other may have used them before its store lost that.
