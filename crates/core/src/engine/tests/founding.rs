@@ -72,17 +72,33 @@ fn the_founder_may_go_on_under_another_number() {
     world.assert_opens();
 }
 
+#[test]
+fn the_time_without_other_regions_does_not_count_against_the_founder() {
+    let mut world = half_founded(0);
+    world.connect(0, 1);
+    world.disconnect(1, FAR);
+    world.run_stalled(20_000, 0, HALF);
+    world.connect(1, FAR);
+    world.run_stalled(5_000, 0, HALF);
+    world.assert_opens();
+}
+
 /// Nobody can tell these buckets from those that have lost their counts.
 #[test]
 fn buckets_that_the_founder_does_not_reach_begin_closed() {
-    for founder_dies in [true, false] {
-        let mut world = half_founded(0);
-        world.connect(0, 1);
-        if founder_dies {
-            world.kill(0);
-        }
-        world.run_stalled(35_000, 0, HALF);
-        let status = world.roster_status(1);
-        assert_eq!((status.not_admitted, status.closed), (0, HALF), "{founder_dies}");
-    }
+    let mut world = half_founded(0);
+    world.connect(0, 1);
+    world.run_stalled(20_000, 0, HALF);
+    let status = world.roster_status(1);
+    assert_eq!((status.not_admitted, status.closed), (0, HALF));
+}
+
+#[test]
+fn a_node_without_siblings_waits_for_no_founder() {
+    let mut world = half_founded(0);
+    world.restart(0);
+    world.kill(1);
+    world.run(8_000);
+    let status = world.roster_status(0);
+    assert_eq!((status.not_admitted, status.closed), (0, HALF));
 }
