@@ -58,13 +58,14 @@ def by_request(operations):
 def may_be_lost_uncached(repeats, risks):
     """Whether the store may have lost a count that no node has cached, since the reply with it was lost."""
     first, kind = repeats[0], kind_of(repeats[0].account)
+    # After its timeout, a node repeats a keyed command by itself. If it admits without the store, it keeps the count.
+    may_be_resent = first.keyed and not first.degraded and first.end - first.begin > STORE_TIMEOUT
+    is_unanswered = first.result == UNKNOWN or may_be_resent
     if kind == "local":
-        # After its timeout, a node repeats a keyed command by itself.
-        is_unanswered = first.result == UNKNOWN or (first.keyed and first.end - first.begin > STORE_TIMEOUT)
         return is_unanswered and any(first.begin < loss.end for loss in risks.losses)
     # A node soon reads a global limit again, for the other regions. Under `strict`, a repeat brings the counts.
     is_near = any(first.begin < loss.end and loss.begin < repeats[-1].end + REREAD for loss in risks.losses)
-    return first.result == UNKNOWN and kind != "strict" and is_near
+    return is_unanswered and kind != "strict" and is_near
 
 
 def times_counted(repeats, risks):

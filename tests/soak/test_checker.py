@@ -22,7 +22,7 @@ class Story:
 
     def call(self, call, request, amount, result=DONE, **more):
         now = next(self.clock)
-        operation = Operation(1, self.account, request, call, amount, "eu", "eu-0", True, 0, now, now + 0.1, result)
+        operation = Operation(1, self.account, request, call, amount, "eu", "eu-0", True, 0, now, now + 0.01, result)
         for name, value in more.items():
             setattr(operation, name, value)
         self.history.add(operation)
@@ -63,8 +63,14 @@ class CheckerTest(unittest.TestCase):
         story = Story().call("check", "a", 3, UNKNOWN).call("check", "a", 3)
         self.assertEqual(story.allowed(), [3])
         self.assertIn(0, story.fault(LOSES_STORE).allowed())
-        for seconds, possible in ((0.01, {3}), (0.06, {0, 3})):
-            story = Story("local").call("check", "a", 3, end=seconds).fault(LOSES_STORE)
+        for kind, seconds, possible in (
+            ("local", 0.01, {3}),
+            ("local", 0.06, {0, 3}),
+            ("money", 0.01, {3}),
+            ("money", 0.06, {0, 3}),
+            ("strict", 0.06, {3}),
+        ):
+            story = Story(kind).call("check", "a", 3, end=seconds).fault(LOSES_STORE)
             self.assertEqual(checker.Account(story.history, story.account).possible["eu"], possible)
 
     def test_a_hold_of_a_two_phase_commit_stays_only_if_an_epoch_begins_after_it(self):

@@ -190,6 +190,29 @@ fn checks_that_are_sent_again_count_once_in_all_regions() {
     assert_eq!([EU, US].map(|region| world.stored(region, "k")), [4; 2]);
 }
 
+/// The repeat gets only the stored answer. Its client sees no failure.
+#[test]
+fn a_charge_whose_reply_was_lost_survives_the_store_once_a_node_has_read_it() {
+    for (ms_until_loss, is_settled_before, used) in [(0, false, 0), (0, true, 1), (250, false, 11)]
+    {
+        let mut world = world();
+        let options = CheckOptions { reserve: world.reserving(0).reserve, ..named("a") };
+        let (command, mut ticket) = world.plan(0, 11, &options);
+        world.apply(0, &command).expect("carried out");
+        assert!(ticket.try_resend());
+        let reservation = world.decide(0, CheckPlan::Send(command, ticket)).reservation;
+        let reservation = reservation.expect("reserved");
+        if is_settled_before {
+            assert_eq!(world.settle(1, &reservation, 1), Ok(1));
+        }
+        world.run(ms_until_loss);
+        world.wipe(EU);
+        assert!(world.settle(1, &reservation, 1).is_ok());
+        world.run(7_000);
+        assert_eq!(world.used_everywhere(), [used; 3], "{ms_until_loss} {is_settled_before}");
+    }
+}
+
 #[test]
 fn a_check_counts_once_if_its_reply_is_lost_and_it_cannot_be_sent_again() {
     let mut world = world();
