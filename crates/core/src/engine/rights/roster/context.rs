@@ -21,7 +21,7 @@ use crate::{
     time::{ClusterTime, Micros, MonoTime, Window},
 };
 
-/// A session that is founding the region gets to another bucket within this time, even if some calls fail.
+/// How long a session waits for the region's founder to reach another bucket.
 const FOUNDS_WITHIN: Micros = Micros::from_secs(15);
 
 /// What is known of the other nodes when a roster is looked at.
@@ -276,7 +276,7 @@ impl Rosters {
         (reclaim_after + read_every).times(2)
     }
 
-    /// Whether another session of the region is connected, or is a member that has not stopped.
+    /// Whether another session of the region is connected, or is on a roster and has not stopped.
     fn may_have_sibling(&self) -> bool {
         !self.siblings.is_empty() || self.absent.len() > self.stopped.len()
     }

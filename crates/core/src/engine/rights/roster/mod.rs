@@ -157,7 +157,7 @@ struct Rosters {
     in_use: bool,
     /// The sum of the buckets' epochs when this session found all of them unused. It may found the region in these only.
     founds_in: Option<u64>,
-    /// How many buckets this session has found founded, and since when the founding could have gone further.
+    /// How many buckets this session has found founded, and when that last rose or the region was not known as new.
     founded_buckets: (usize, MonoTime),
     /// An operator's change of the regions, for the first bucket.
     proposal: Option<Proposal>,
