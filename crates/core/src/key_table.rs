@@ -81,8 +81,8 @@ impl<T> KeyTable<T> {
         Some(&mut self.slab.get_mut(at)?.1)
     }
 
-    /// Removes the next entry whose `worth` is 0, or else the least worth of the few that it was shown.
-    pub(crate) fn evict(&mut self, mut worth: impl FnMut(&mut T) -> u8) {
+    /// Removes the next entry whose `worth` is 0, or else the least worth of the few that it was shown. Returns it.
+    pub(crate) fn evict(&mut self, mut worth: impl FnMut(&mut T) -> u8) -> Option<T> {
         let (slots, mut least) = (self.slab.slots(), None);
         for _ in 0..EVICTION_SLOTS.min(slots) {
             let at = self.victim % slots;
@@ -96,11 +96,10 @@ impl<T> KeyTable<T> {
                 break;
             }
         }
-        if let Some((_, at)) = least
-            && let Some((key, _)) = self.slab.remove(at)
-        {
-            self.index.remove(key_hash(&key), at);
-        }
+        let (_, at) = least?;
+        let (key, entry) = self.slab.remove(at)?;
+        self.index.remove(key_hash(&key), at);
+        Some(entry)
     }
 
     /// Removes the entries that are over from the next [part](Slab::sweep_length) of the table.

@@ -193,6 +193,8 @@ pub(crate) struct RecordCache {
     table: KeyTable<CachedRecord>,
     /// What is to be sent to other regions, in the order of the checks.
     unsent: Vec<(Key, WindowId, Extent)>,
+    /// Whether a record of that list was evicted. It may be cached again by now, but without its change.
+    has_lost_unsent: bool,
     over_admitted: BTreeMap<LimitId, OverAdmission>,
 }
 
@@ -202,6 +204,7 @@ impl RecordCache {
         Self {
             table: KeyTable::new(records_max),
             unsent: Vec::new(),
+            has_lost_unsent: false,
             over_admitted: BTreeMap::new(),
         }
     }
@@ -252,9 +255,10 @@ impl RecordCache {
     ) -> Option<&mut CachedRecord> {
         if self.table.is_full() && self.table.get(key).is_none() {
             // The loss of an unsent change costs a sweep of the whole store.
-            self.table.evict(|record| {
+            let evicted = self.table.evict(|record| {
                 u8::from(mem::take(&mut record.was_used)) + 2 * u8::from(record.unsent.is_some())
             });
+            self.has_lost_unsent |= evicted.is_some_and(|record| record.unsent.is_some());
         }
         let record = self.table.entry(key, || CachedRecord {
             shape,
@@ -288,12 +292,8 @@ impl RecordCache {
 
     /// Appends the changes that are to be sent to `out`. Returns false if one was evicted before.
     pub(super) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
-        let mut is_whole = true;
         for (key, window_id, extent) in self.unsent.drain(..) {
-            let Some(record) = self.table.get_mut(&key) else {
-                is_whole = false;
-                continue;
-            };
+            let Some(record) = self.table.get_mut(&key) else { continue };
             record.unsent = None;
             let is_sent = |entry: &&Entry| match extent {
                 Extent::Present => entry.is_own() && entry.epoch == record.epoch,
@@ -309,7 +309,7 @@ impl RecordCache {
                 ..Change::copy(key.caller, record.shape, window_id, &Entries::new())
             });
         }
-        is_whole
+        !mem::take(&mut self.has_lost_unsent)
     }
 
     /// Appends copies of the records of wanted callers to `out`, from slot `from` on. Stops after `full` records, or

@@ -78,6 +78,8 @@ fn worlds_that_once_failed_hold() {
         ("swarm-meters.toml", 17_986_494_703_241),
         // All stores and nodes were lost. The checker expected a report from a node that had left its roster.
         ("rights-many.toml", 17_987_014_888_788),
+        // A record was evicted with its change, and cached again. No sweep followed.
+        ("swarm.toml", 17_987_236_432_417),
     ] {
         worlds_hold(file, seed..seed + 1);
     }
