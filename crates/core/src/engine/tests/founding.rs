@@ -83,7 +83,7 @@ fn the_time_without_other_regions_does_not_count_against_the_founder() {
     world.assert_opens();
 }
 
-/// Nobody can tell these buckets from those that have lost their counts.
+/// An empty bucket looks the same whether it is new or has lost its counts.
 #[test]
 fn buckets_that_the_founder_does_not_reach_begin_closed() {
     let mut world = half_founded(0);
