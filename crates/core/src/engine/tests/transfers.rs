@@ -51,6 +51,25 @@ fn a_transfer_is_written_again_until_the_receivers_store_has_it() {
     });
 }
 
+/// The giver's report reaches the store before the delivery. A sibling of the receiving node then finds the units nowhere.
+#[test]
+fn a_burst_may_wait_for_units_that_are_given_and_not_yet_delivered() {
+    for at in [0, 1] {
+        let policies = global(60, "strict", "window = '1h'\nwait = '500ms'");
+        let mut world =
+            World::tuned(&policies, &[US, US, EU], |settings| settings.regions = sharing(2));
+        world.run(6_000);
+        assert!(world.ask(2, "k", 25));
+        world.run(60_000);
+        // `us` holds 30 units, and `eu` the last 5.
+        for sent in 0..35 {
+            let check = world.check(at, 1);
+            assert!(check.allowed || check.may_wait(), "node {at}, check {sent}: {check:?}");
+            world.run_with(10, failing_deliveries);
+        }
+    }
+}
+
 #[test]
 fn a_transfer_waits_for_room_in_the_receivers_accounts() {
     let mut world = requested(&[US, EU]);

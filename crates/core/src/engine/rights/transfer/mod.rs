@@ -333,7 +333,9 @@ impl<G: GuardFamily> Transfers<G> {
                 let known: f64 = others.iter().map(|other| other.left).sum();
                 let missing = self.untraced_units(of, &state.account) as f64;
                 // Where requests are frequent, the last units of a limit would only be on the way.
-                let is_worth_it = unit > 1 || own.rate < SELDOM_PER_SECOND;
+                // But they may be on the way here, and a check waits only for units that it has requested.
+                let may_wait = limit.wait > Micros::ZERO;
+                let is_worth_it = may_wait || unit > 1 || own.rate < SELDOM_PER_SECOND;
                 if is_worth_it && known + missing >= lacks as f64 {
                     // A region that has fewer reports how many, and the next request finds them.
                     wanted.amounts = others.iter().map(|other| (other.region, lacks)).collect();
