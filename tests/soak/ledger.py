@@ -55,7 +55,12 @@ def by_request(operations):
     return list(requests.values())
 
 
-def may_be_lost_uncached(repeats, risks):
+def stored_settlements(calls):
+    """When the store had answered each settlement among these calls. Its answer has the counts."""
+    return [call.end for call in calls if call.call == "settle" and call.result == DONE and not call.degraded]
+
+
+def may_be_lost_uncached(repeats, risks, settlements=()):
     """Whether the store may have lost a count that no node has cached, since the reply with it was lost."""
     first, kind = repeats[0], kind_of(repeats[0].account)
     # After its timeout, a node repeats a keyed command by itself. If it admits without the store, it keeps the count.
@@ -64,11 +69,12 @@ def may_be_lost_uncached(repeats, risks):
     if kind == "local":
         return is_unanswered and any(first.begin < loss.end for loss in risks.losses)
     # A node soon reads a global limit again, for the other regions. Under `strict`, a repeat brings the counts.
-    is_near = any(first.begin < loss.end and loss.begin < repeats[-1].end + REREAD for loss in risks.losses)
+    cached = min([repeats[-1].end + REREAD, *stored_settlements(settlements)])
+    is_near = any(first.begin < loss.end and loss.begin < cached for loss in risks.losses)
     return is_unanswered and kind != "strict" and is_near
 
 
-def times_counted(repeats, risks):
+def times_counted(repeats, risks, settlements=()):
     """How often a request may have been counted, after these repeats under one idempotency key."""
     repeats = [call for call in repeats if call.result != FAILED]
     if not repeats:
@@ -77,7 +83,7 @@ def times_counted(repeats, risks):
     if risks.may_forget(repeats):
         # The store has lost the key.
         times |= set(range(1, len(repeats) + 1))
-    if may_be_lost_uncached(repeats, risks):
+    if may_be_lost_uncached(repeats, risks, settlements):
         # A repeat gets only the stored answer, so no node has cached the count.
         times |= {0}
     # A client without an answer does not know whether its node has admitted it without the store.
@@ -98,9 +104,8 @@ def times_counted(repeats, risks):
 
 def is_settled(calls):
     """Whether the store has certainly had a settlement before the reservation expired."""
-    stored = (call.end for call in calls if call.call == "settle" and call.result == DONE and not call.degraded)
     # A node accepts a settlement that has reached it in time, even if the store gets it too late.
-    return min(stored, default=math.inf) < calls[0].begin + RESERVATION_MS / 1000
+    return min(stored_settlements(calls), default=math.inf) < calls[0].begin + RESERVATION_MS / 1000
 
 
 def left_by_reservation(repeats, settlements, risks):
@@ -130,7 +135,10 @@ def left_by_request(calls, risks):
         [call for call in calls if call.call == name] for name in (first.call, "settle", "refund")
     )
     each = left_by_reservation(repeats, settlements, risks) if first.call == "reserve" else {first.amount}
-    charged = set().union(*(sums([each] * times) for times in times_counted(repeats, risks)))
+    charged = set().union(*(sums([each] * times) for times in times_counted(repeats, risks, settlements)))
+    if first.call == "reserve" and may_be_lost_uncached(repeats, risks, settlements):
+        # A settlement still charges the use beyond a reservation that was lost.
+        charged |= {max(0, call.amount - first.amount) for call in settlements if call.result != FAILED}
     return sums([charged, {-first.amount * times for times in times_counted(refunds, risks)}])
 
 
@@ -179,7 +187,7 @@ def possible_differences(operations, risks):
         reservation = calls[0]
         # After a lost reply, each limit's count comes into a cache by itself.
         repeats = [call for call in calls if call.call == calls[0].call and call.result != FAILED]
-        if repeats and repeats[0].call != "credit" and may_be_lost_uncached(repeats, risks):
+        if repeats and repeats[0].call != "credit" and may_be_lost_uncached(repeats, risks, calls):
             choices.append({-repeats[0].amount, 0, repeats[0].amount})
         # A reservation expires in each limit by itself.
         is_made = any(call.call == "reserve" and call.result != FAILED for call in calls)

@@ -73,6 +73,16 @@ class CheckerTest(unittest.TestCase):
             story = Story(kind).call("check", "a", 3, end=seconds).fault(LOSES_STORE)
             self.assertEqual(checker.Account(story.history, story.account).possible["eu"], possible)
 
+    def test_a_slow_reservation_is_safe_once_the_store_has_answered_its_settlement(self):
+        def possible(story):
+            return checker.Account(story.history, story.account).possible["eu"]
+
+        def slow():
+            return Story().call("reserve", "a", 4, end=0.06)
+
+        self.assertEqual(possible(slow().call("settle", "a", 6).fault(LOSES_STORE)), {6})
+        self.assertEqual(possible(slow().fault(LOSES_STORE).call("settle", "a", 6)), {0, 2, 4, 6})
+
     def test_a_hold_of_a_two_phase_commit_stays_only_if_an_epoch_begins_after_it(self):
         def left(story):
             return left_by_holds(story.history.operations[story.account], Risks(story.history.faults[1], "eu"))
