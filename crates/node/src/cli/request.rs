@@ -94,6 +94,9 @@ impl<'a> NodeListener<'a> {
         if detail == "there is no such path" {
             text += &format!("; is that `{}` of a node?", self.setting);
         }
+        if status == StatusCode::UNAUTHORIZED && self.token_file.is_none() {
+            text += "; give the token's file by --token-file";
+        }
         match status {
             StatusCode::BAD_REQUEST => CliError::usage(text),
             _ => CliError::broken(text),
