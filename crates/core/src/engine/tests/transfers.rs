@@ -71,6 +71,25 @@ fn a_burst_may_wait_for_units_that_are_given_and_not_yet_delivered() {
 }
 
 #[test]
+fn a_burst_does_not_wait_for_units_that_were_given_to_a_region_behind_a_cut() {
+    let policies = global(90, "strict", "window = '1h'\nwait = '500ms'");
+    let mut world =
+        World::tuned(&policies, &[US, EU, AP], |settings| settings.regions = sharing(3));
+    let run = |world: &mut World, ms| world.run_cut(ms, |from, to| from == 1 || to == 1);
+    world.run(6_000);
+    run(&mut world, 5_000);
+    assert!(!world.ask(2, "k", 60));
+    run(&mut world, 500);
+    assert_eq!(world.account(EU).given.sum(), 30);
+    for _ in 0..30 {
+        assert!(world.ask(0, "k", 1));
+        run(&mut world, 10);
+    }
+    let refusal = world.check(0, 1);
+    assert_eq!((refusal.reason, refusal.may_wait()), (Some(Reason::QuotaElsewhere), false));
+}
+
+#[test]
 fn a_transfer_waits_for_room_in_the_receivers_accounts() {
     let mut world = requested(&[US, EU]);
     // These accounts are of a window that has just ended, and are kept for a minute.

@@ -334,7 +334,9 @@ impl<G: GuardFamily> Transfers<G> {
                 let missing = self.untraced_units(of, &state.account) as f64;
                 // Where requests are frequent, the last units of a limit would only be on the way.
                 // But they may be on the way here, and a check waits only for units that it has requested.
-                let may_wait = limit.wait > Micros::ZERO;
+                // During a cut, they have more likely gone to a region that cannot report them.
+                let reaches_all = self.node.regions.get().iter().count() == others.len() + 1;
+                let may_wait = limit.wait > Micros::ZERO && reaches_all;
                 let is_worth_it = may_wait || unit > 1 || own.rate < SELDOM_PER_SECOND;
                 if is_worth_it && known + missing >= lacks as f64 {
                     // A region that has fewer reports how many, and the next request finds them.
