@@ -56,8 +56,8 @@ def by_request(operations):
 
 
 def stored_settlements(calls):
-    """When the store had answered each settlement among these calls. Its answer has the counts."""
-    return [call.end for call in calls if call.call == "settle" and call.result == DONE and not call.degraded]
+    """The settlements among these calls that the store has answered."""
+    return [call for call in calls if call.call == "settle" and call.result == DONE and not call.degraded]
 
 
 def may_be_lost_uncached(repeats, risks, settlements=()):
@@ -69,7 +69,10 @@ def may_be_lost_uncached(repeats, risks, settlements=()):
     if kind == "local":
         return is_unanswered and any(first.begin < loss.end for loss in risks.losses)
     # A node soon reads a global limit again, for the other regions. Under `strict`, a repeat brings the counts.
-    cached = min([repeats[-1].end + REREAD, *stored_settlements(settlements)])
+    cached = repeats[-1].end + REREAD
+    # So does a settlement, unless the client or the node has repeated it.
+    for call in stored_settlements(settlements[:1]):
+        cached = min(cached, call.end) if call.end - call.begin <= STORE_TIMEOUT else cached
     is_near = any(first.begin < loss.end and loss.begin < cached for loss in risks.losses)
     return is_unanswered and kind != "strict" and is_near
 
@@ -105,7 +108,7 @@ def times_counted(repeats, risks, settlements=()):
 def is_settled(calls):
     """Whether the store has certainly had a settlement before the reservation expired."""
     # A node accepts a settlement that has reached it in time, even if the store gets it too late.
-    return min(stored_settlements(calls), default=math.inf) < calls[0].begin + RESERVATION_MS / 1000
+    return min((call.end for call in stored_settlements(calls)), default=math.inf) < calls[0].begin + RESERVATION_MS / 1000
 
 
 def left_by_reservation(repeats, settlements, risks):
@@ -187,7 +190,8 @@ def possible_differences(operations, risks):
         reservation = calls[0]
         # After a lost reply, each limit's count comes into a cache by itself.
         repeats = [call for call in calls if call.call == calls[0].call and call.result != FAILED]
-        if repeats and repeats[0].call != "credit" and may_be_lost_uncached(repeats, risks, calls):
+        settlements = [call for call in calls if call.call == "settle"]
+        if repeats and repeats[0].call != "credit" and may_be_lost_uncached(repeats, risks, settlements):
             choices.append({-repeats[0].amount, 0, repeats[0].amount})
         # A reservation expires in each limit by itself.
         is_made = any(call.call == "reserve" and call.result != FAILED for call in calls)
