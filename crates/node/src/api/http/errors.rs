@@ -38,7 +38,7 @@ impl ClientError for CheckError {
             Self::Plan(error) => error.into_problem(),
             Self::IdempotencyMismatch => {
                 let detail = "`Idempotency-Key` was already used for a different request, or the limits have \
-                              changed since. Use a new key only for a new request: a repeat would be charged twice";
+                              changed since. Use a new key only for a new request, since it is charged anew";
                 HttpProblem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
             }
             Self::IdempotencyKeyInBatch => HttpProblem::field("checks", self.to_string()),

@@ -137,7 +137,7 @@ async fn a_check_may_have_a_name_and_a_batch_may_not() {
     let mismatch = named(&front, "/v1/check", "another's", body).await;
     assert_eq!(mismatch.problem().0, 422);
     let detail = "`Idempotency-Key` was already used for a different request, or the limits have changed since. Use \
-                  a new key only for a new request: a repeat would be charged twice";
+                  a new key only for a new request, since it is charged anew";
     assert_eq!(mismatch.json()["detail"], detail);
     let wrong = (400, vec!["Idempotency-Key".to_owned()]);
     let batch = named(&front, "/v1/check/batch", "a", r#"{"checks":[{"attributes":{}}]}"#).await;
