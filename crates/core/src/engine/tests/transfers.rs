@@ -54,17 +54,27 @@ fn a_transfer_is_written_again_until_the_receivers_store_has_it() {
 /// The giver's report reaches the store before the delivery. A sibling of the receiving node then finds the units nowhere.
 #[test]
 fn a_burst_may_wait_for_units_that_are_given_and_not_yet_delivered() {
-    for at in [0, 1] {
-        let policies = global(60, "strict", "window = '1h'\nwait = '500ms'");
+    for (at, ap_was_removed) in [(0, false), (1, false), (0, true), (1, true)] {
+        let policies = global(60, "strict", "window = '15m'\nwait = '500ms'");
+        let homes: &[_] = if ap_was_removed { &[US, US, EU, AP] } else { &[US, US, EU] };
+        let regions = sharing(homes.len() - 1);
         let mut world =
-            World::tuned(&policies, &[US, US, EU], |settings| settings.regions = sharing(2));
+            World::tuned(&policies, homes, |settings| settings.regions = regions.clone());
         world.run(6_000);
+        if ap_was_removed {
+            let (now, epoch, split) = (world.now, regions.epoch(), sharing(2).weights().clone());
+            let mut nodes = world.nodes.iter().map(Engine::membership);
+            assert!(nodes.any(|node| node.propose_regions(now, epoch, split.clone(), Vec::new())));
+            // It has no part in the next window.
+            world.run(900_000);
+        }
         assert!(world.ask(2, "k", 25));
         world.run(60_000);
         // `us` holds 30 units, and `eu` the last 5.
         for sent in 0..35 {
             let check = world.check(at, 1);
-            assert!(check.allowed || check.may_wait(), "node {at}, check {sent}: {check:?}");
+            let case = format!("node {at} of {homes:?}, check {sent}");
+            assert!(check.allowed || check.may_wait(), "{case}: {check:?}");
             world.run_with(10, failing_deliveries);
         }
     }

@@ -229,6 +229,14 @@ impl<G: GuardFamily> Transfers<G> {
         others.filter(|region| split.can_transfer(*region)).filter_map(stock).collect()
     }
 
+    /// How many other regions can transfer units of this window, whether they are reachable or not.
+    fn possible_givers(&self, of: RightsContext<'_>) -> usize {
+        let split = self.membership.window_split(of.start());
+        let regions = self.node.regions.get();
+        let others = regions.iter().filter(|region| *region != self.node.own_region);
+        others.filter(|region| split.can_transfer(*region)).count()
+    }
+
     /// Units that regions have given away and that no region has received, as far as this node knows: they are on the
     /// way, or their receiver has not reported them.
     fn untraced_units(&self, of: RightsContext<'_>, own: &RightsAccount) -> u64 {
@@ -335,7 +343,7 @@ impl<G: GuardFamily> Transfers<G> {
                 // Where requests are frequent, the last units of a limit would only be on the way.
                 // But they may be on the way here, and a check waits only for units that it has requested.
                 // During a cut, they have more likely gone to a region that cannot report them.
-                let reaches_all = self.node.regions.get().iter().count() == others.len() + 1;
+                let reaches_all = others.len() == self.possible_givers(of);
                 let may_wait = limit.wait > Micros::ZERO && reaches_all;
                 let is_worth_it = may_wait || unit > 1 || own.rate < SELDOM_PER_SECOND;
                 if is_worth_it && known + missing >= lacks as f64 {
