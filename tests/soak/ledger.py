@@ -70,9 +70,9 @@ def may_be_lost_uncached(repeats, risks, settlements=()):
         return is_unanswered and any(first.begin < loss.end for loss in risks.losses)
     # A node soon reads a global limit again, for the other regions. Under `strict`, a repeat brings the counts.
     cached = repeats[-1].end + REREAD
-    # So does a settlement, unless the client or the node has repeated it.
-    for call in stored_settlements(settlements[:1]):
-        cached = min(cached, call.end) if call.end - call.begin <= STORE_TIMEOUT else cached
+    # So does the first settlement that was sent. After a timeout a node queues it, and answers as degraded.
+    sent = [call for call in settlements if call.result != FAILED]
+    cached = min([cached, *(call.end for call in stored_settlements(sent[:1]))])
     is_near = any(first.begin < loss.end and loss.begin < cached for loss in risks.losses)
     return is_unanswered and kind != "strict" and is_near
 

@@ -81,6 +81,8 @@ class CheckerTest(unittest.TestCase):
             return Story().call("reserve", "a", 4, end=0.06)
 
         self.assertEqual(possible(slow().call("settle", "a", 6).fault(LOSES_STORE)), {6})
+        self.assertEqual(possible(slow().call("settle", "a", 6, end=1.06).fault(LOSES_STORE)), {6})
+        self.assertEqual(possible(slow().call("settle", "a", 6, FAILED).call("settle", "a", 6).fault(LOSES_STORE)), {6})
         self.assertEqual(possible(slow().fault(LOSES_STORE).call("settle", "a", 6)), {0, 2, 4, 6})
 
     def test_a_hold_of_a_two_phase_commit_stays_only_if_an_epoch_begins_after_it(self):
