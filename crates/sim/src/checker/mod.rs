@@ -88,6 +88,8 @@ pub(crate) enum Observation<'a> {
     Stopped { life: usize },
     /// A session that stops in order begins to leave its store's roster. From now on, it reports to no store.
     Leaving { life: usize },
+    /// A session's process does not run from now on, and `until` then.
+    Paused { life: usize, until: SimTime },
     /// A store lost its memory, or a part of it. Its records are read next.
     StoreLost { region: usize },
     /// A store's clock was set: any record that is written until then may expire early.

@@ -13,6 +13,8 @@
 //! One case is excluded, as in the guarantee: all regions have lost their stores together with all sessions that had
 //! spent. Then the cluster is new, and the quota of running windows may be spent once more.
 
+use std::{collections::BTreeMap, ops::Range};
+
 use tidegate_core::time::{Micros, WindowId};
 
 use super::{Book, Charge, Checker, LifeFacts, Observation, Violations, WindowBook};
@@ -43,6 +45,8 @@ pub(super) struct ClusterMemory {
     forgotten: Vec<SimTime>,
     /// The lives that have begun to leave their roster, and still run.
     leaving: Vec<usize>,
+    /// The last pause of each life that has had one.
+    pauses: BTreeMap<usize, Range<SimTime>>,
 }
 
 impl ClusterMemory {
@@ -51,6 +55,7 @@ impl ClusterMemory {
         match *seen {
             Observation::Leaving { life } => self.leaving.push(life),
             Observation::Stopped { life } => self.leaving.retain(|leaving| *leaving != life),
+            Observation::Paused { life, until } => _ = self.pauses.insert(life, at..until),
             _ => {}
         }
         match *seen {
@@ -65,10 +70,12 @@ impl ClusterMemory {
                 self.lost[region] = Some((at, is_known));
             }
             Observation::Leaving { life } | Observation::Stopped { life } => {
-                // It may not have reported yet.
+                // It may not have reported yet. If it is killed in a pause, it has done nothing since that began.
+                let pause = self.pauses.get(&life).filter(|pause| pause.contains(&at));
+                let ran_until = pause.map_or(at, |pause| pause.start);
                 let lost = &mut self.lost[book.lives[life].region];
                 if let Some((lost_at, is_known)) = lost {
-                    *is_known &= at.since(*lost_at) > REPORTED;
+                    *is_known &= ran_until.since(*lost_at) > REPORTED;
                 }
             }
             // The region spends, so all others have answered it. A replaced server may still spend after the loss.
@@ -306,6 +313,20 @@ mod tests {
             bench.finish()
         };
         assert_eq!((over(true), over(false)), (0, 1));
+    }
+
+    #[test]
+    fn a_node_that_is_paused_from_a_loss_until_its_end_has_reported_nothing() {
+        let at = |seconds| SimTime(Micros::from_secs(seconds).0);
+        let is_forgotten = |until| {
+            let mut bench = bench(Consistency::Strict);
+            bench.observe_at(at(10), Observation::Paused { life: 0, until });
+            (0..2).for_each(|region| bench.observe_at(at(11), Observation::StoreLost { region }));
+            bench.observe_at(at(11), Observation::Stopped { life: 1 });
+            bench.observe_at(at(20), Observation::Stopped { life: 0 });
+            bench.checker.memory.was_lost_before(at(20))
+        };
+        assert_eq!((is_forgotten(at(21)), is_forgotten(at(15))), (true, false));
     }
 
     #[test]

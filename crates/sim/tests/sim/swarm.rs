@@ -54,6 +54,8 @@ fn worlds_that_once_failed_hold() {
         ("swarm.toml", 17_990_000_002_352),
         // The checker took the refunds of a sliding log for an excess.
         ("swarm-meters.toml", 17_990_000_002_585),
+        // All regions lost their stores and nodes. The checker expected a report from a node that was killed in a pause.
+        ("swarm.toml", 17_987_534_610_962),
         // An old dump brought back counts that both regions had lost.
         ("rights-many.toml", 17_990_000_005_982),
         // A count of a replaced server arrived behind the sweep, in one region only.
