@@ -70,11 +70,13 @@ impl ClusterMemory {
                 self.lost[region] = Some((at, is_known));
             }
             Observation::Leaving { life } | Observation::Stopped { life } => {
-                // It may not have reported yet. If it is killed in a pause, it has done nothing since that began.
-                let pause = self.pauses.get(&life).filter(|pause| pause.contains(&at));
+                let region = book.lives[life].region;
+                let is_sibling = |other: usize| other != life && book.lives[other].region == region;
+                let is_last = !(0..book.lives.len()).any(|it| book.alive[it] && is_sibling(it));
+                // It may not have reported yet. If a region's last node is killed in a pause, none has since that began.
+                let pause = self.pauses.get(&life).filter(|pause| is_last && pause.contains(&at));
                 let ran_until = pause.map_or(at, |pause| pause.start);
-                let lost = &mut self.lost[book.lives[life].region];
-                if let Some((lost_at, is_known)) = lost {
+                if let Some((lost_at, is_known)) = &mut self.lost[region] {
                     *is_known &= ran_until.since(*lost_at) > REPORTED;
                 }
             }
@@ -318,15 +320,21 @@ mod tests {
     #[test]
     fn a_node_that_is_paused_from_a_loss_until_its_end_has_reported_nothing() {
         let at = |seconds| SimTime(Micros::from_secs(seconds).0);
-        let is_forgotten = |until| {
+        let is_forgotten = |until, has_sibling: bool| {
             let mut bench = bench(Consistency::Strict);
+            if has_sibling {
+                bench.book.lives.push(bench.book.lives[0]);
+                bench.book.alive.push(true);
+            }
             bench.observe_at(at(10), Observation::Paused { life: 0, until });
             (0..2).for_each(|region| bench.observe_at(at(11), Observation::StoreLost { region }));
             bench.observe_at(at(11), Observation::Stopped { life: 1 });
             bench.observe_at(at(20), Observation::Stopped { life: 0 });
             bench.checker.memory.was_lost_before(at(20))
         };
-        assert_eq!((is_forgotten(at(21)), is_forgotten(at(15))), (true, false));
+        assert!(is_forgotten(at(21), false));
+        assert!(!is_forgotten(at(15), false), "it ran again");
+        assert!(!is_forgotten(at(21), true), "its sibling runs");
     }
 
     #[test]
