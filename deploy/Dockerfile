@@ -13,9 +13,9 @@ COPY . .
 # The metric tidegate_build_info shows it: --build-arg TIDEGATE_COMMIT=$(git rev-parse HEAD)
 ARG TIDEGATE_COMMIT=""
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --locked --profile dist -p tidegate-node --bin tidegate \
+    cargo build --locked --profile dist -p tidegate-node --features jemalloc --bin tidegate \
     && deploy/image/rootfs target/dist/tidegate /rootfs \
-    && cargo about generate --locked --fail --target "$(rustc --print host-tuple)" --manifest-path crates/node/Cargo.toml \
+    && cargo about generate --locked --all-features --fail --target "$(rustc --print host-tuple)" --manifest-path crates/node/Cargo.toml \
         --output-file /rootfs/usr/share/doc/tidegate/THIRD-PARTY-LICENSES.txt about.hbs
 
 FROM scratch AS runtime

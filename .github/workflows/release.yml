@@ -49,6 +49,11 @@ jobs:
           persist-credentials: false
       - if: endsWith(matrix.target, '-musl')
         run: sudo apt-get update && sudo apt-get install --yes musl-tools
+      # Only trial runs use the cache. What is published is built from the sources alone.
+      - if: github.event_name != 'push'
+        uses: ./.github/actions/cached-rust
+        with:
+          key: ${{ matrix.part }}
       - if: matrix.target
         run: rustup target add "$RUST_TARGET"
       - run: ./scripts/release "--$PART${RUST_TARGET:+=$RUST_TARGET}" target/files

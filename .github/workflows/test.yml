@@ -30,6 +30,9 @@ jobs:
           init-shell: none
       - run: apt-get update && apt-get install --yes --no-install-recommends iproute2 python3-venv
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: rustup toolchain install
-      - run: cargo install --locked cargo-nextest@0.9.143
+      - uses: ./.github/actions/cached-rust
+        with:
+          key: test
+      - run: cargo install --locked --root target/tools/nextest cargo-nextest@0.9.143
+      - run: echo "$PWD/target/tools/nextest/bin" >>"$GITHUB_PATH"
       - run: .ci/run

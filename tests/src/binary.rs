@@ -74,8 +74,10 @@ fn build(directory: &Path) {
     };
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
-        .args(["build", "-p", "tidegate-node", "--bin", "tidegate", "--profile", profile])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .args(["build", "--bin", "tidegate", "--profile", profile])
+        .args(cfg!(feature = "jemalloc").then_some("--features=jemalloc"))
+        // From the workspace root, Cargo selects the same features as for the tests, and reuses their build.
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()
         .expect("cargo starts");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));

@@ -260,7 +260,7 @@ async fn a_gateway_sends_the_headers_of_the_original_request() {
 }
 
 /// The metrics that are in use in this version, on a node with peers.
-const METRICS: [&str; 22] = [
+const METRICS: &[&str] = &[
     "rate_limit_requests_total{",
     "rate_limit_exceeded_total{",
     "rate_limit_check_seconds_bucket{",
@@ -277,7 +277,9 @@ const METRICS: [&str; 22] = [
     "tidegate_policy_info{",
     "tidegate_cached_records",
     "tidegate_table_bytes",
+    #[cfg(feature = "jemalloc")]
     "tidegate_allocated_bytes",
+    #[cfg(feature = "jemalloc")]
     "tidegate_resident_bytes",
     r#"result="allowed""#,
     r#"result="refused""#,

@@ -406,8 +406,10 @@ async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
             let log = served.process.log();
             assert!(!log.lines().any(|line| FORGED.starts_with(line)), "{log}");
             assert!(log.lines().all(|line| line.len() < 1_000), "{log}");
-            let resident = served.node.metric("tidegate_resident_bytes").await.unwrap();
-            assert!(resident < 200e6, "{resident}");
+            if cfg!(feature = "jemalloc") {
+                let resident = served.node.metric("tidegate_resident_bytes").await.unwrap();
+                assert!(resident < 200e6, "{resident}");
+            }
             served.stop().await;
         }
         let most = most.load(Ordering::Relaxed);

@@ -197,7 +197,7 @@ fn a_policy_file_is_checked_line_by_line() {
         fs::write(&file, text).expect("writes");
         run(&["policy", "check", &file.display().to_string()])
     };
-    let sound = check(include_str!("../../../config/demo-policies.toml"));
+    let sound = check(include_str!("../../../config/quickstart.toml"));
     assert_eq!((code(&sound), &*sound.stdout), (Some(0), &b""[..]));
     assert!(stderr(&sound).contains("has no mistakes (policies: "), "{}", stderr(&sound));
     let small = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 60\n\

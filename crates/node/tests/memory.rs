@@ -2,8 +2,6 @@
 //!
 //! The allocator counts for the whole process, so this file has one test.
 
-#![cfg(feature = "jemalloc")]
-
 use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 use rand::{SeedableRng as _, rngs::StdRng};

@@ -2,16 +2,17 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs::{self, File},
+    path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     time::Duration,
 };
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tempfile::NamedTempFile;
+use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines},
     net::TcpStream,
@@ -19,13 +20,20 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Arguments, Store, http::Http, say};
+use super::{
+    Arguments, Store,
+    http::Http,
+    policies::{Policy, WARM_UP, route},
+    say,
+};
 
 pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 /// Tried one after the other until all ports are free.
 const BASE_PORTS: [u16; 5] = [18000, 19000, 20000, 21000, 22000];
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const LOG_FILE: &str = "cluster.log";
+const POLICY_FILE: &str = "policies.toml";
 
 /// The line that `dev` prints for a node that is ready.
 #[derive(Debug, Clone, Deserialize)]
@@ -46,13 +54,23 @@ impl Node {
     }
 }
 
-/// A cluster that runs.
+/// A node's response to a check under one limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Decision {
+    pub(crate) allowed: bool,
+    pub(crate) window_id: u64,
+    /// The age of the other regions' counts. `None` if a region had not sent any yet.
+    pub(crate) staleness: Option<Duration>,
+}
+
+/// A running cluster.
 pub(crate) struct Cluster {
     dev: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    log: NamedTempFile,
+    /// Holds the log and the policy file.
+    directory: TempDir,
     nodes: BTreeMap<String, Node>,
-    pub(crate) http: Http,
+    http: Http,
 }
 
 /// What a start can end in, short of a cluster.
@@ -66,7 +84,7 @@ impl Cluster {
     pub(crate) async fn start(arguments: &Arguments) -> Result<Self, String> {
         for base in BASE_PORTS {
             match Self::start_at(arguments, base).await {
-                Ok(cluster) => match cluster.connected().await {
+                Ok(cluster) => match cluster.wait_until_serving(WARM_UP.name).await {
                     Ok(()) => return Ok(cluster),
                     Err(error) => {
                         cluster.stop(true).await?;
@@ -84,8 +102,11 @@ impl Cluster {
 
     async fn start_at(arguments: &Arguments, base: u16) -> Result<Self, NoStart> {
         let failed = |error: &dyn std::fmt::Display| NoStart::Failed(format!("start: {error}"));
-        let log = NamedTempFile::with_prefix("tidegate-demo-").map_err(|error| failed(&error))?;
-        let stderr = log.reopen().map_err(|error| failed(&error))?;
+        let directory = TempDir::with_prefix("tidegate-demo-").map_err(|error| failed(&error))?;
+        let stderr =
+            File::create(directory.path().join(LOG_FILE)).map_err(|error| failed(&error))?;
+        let policy_file = write_policies(directory.path(), &[]).map_err(NoStart::Failed)?;
+
         let mut command = Command::new(&arguments.tidegate);
         if !arguments.keep {
             // However this process ends, the cluster ends with it.
@@ -99,7 +120,7 @@ impl Cluster {
         let mut dev = command
             .args(["dev", "--regions", &REGIONS.join(","), "--wan", "typical", "--restart"])
             .args(["--store", store, "--base-port", &base.to_string(), "--policies"])
-            .arg(&arguments.policies)
+            .arg(policy_file)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(stderr)
@@ -109,7 +130,7 @@ impl Cluster {
             .map_err(|error| failed(&error))?;
         let stdout = dev.stdout.take().expect("stdout is piped");
         let lines = BufReader::new(stdout).lines();
-        let mut cluster = Self { dev, lines, log, nodes: BTreeMap::new(), http: Http::new() };
+        let mut cluster = Self { dev, lines, directory, nodes: BTreeMap::new(), http: Http::new() };
         while cluster.nodes.len() < REGIONS.len() {
             match cluster.next_ready().await {
                 Ok(_) => {}
@@ -144,29 +165,79 @@ impl Cluster {
     }
 
     fn logged(&self) -> String {
-        fs::read_to_string(self.log.path()).unwrap_or_else(|error| error.to_string())
+        fs::read_to_string(self.directory.path().join(LOG_FILE))
+            .unwrap_or_else(|error| error.to_string())
     }
 
-    async fn connected(&self) -> Result<(), String> {
-        let all = async {
+    /// Prints the regions and their addresses.
+    pub(crate) fn introduce(&self) {
+        say::line(
+            "Three regions, each with its own node and store. Simulated round trips between them:",
+        );
+        say::line("eu-us 80 ms, us-ap 150 ms, eu-ap 180 ms.");
+        for region in REGIONS {
+            let node = self.node(region);
+            say::line(&format!("  {region}  {}  store: {}", node.url(), node.store));
+        }
+    }
+
+    /// Rewrites the policy file, and waits until every node has reloaded it.
+    pub(crate) async fn set_policies(&self, policies: &[Policy]) -> Result<(), String> {
+        write_policies(self.directory.path(), policies)?;
+        for policy in policies {
+            self.wait_until_serving(policy.name).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every region is connected to the others, and allows a request under this policy.
+    async fn wait_until_serving(&self, policy: &str) -> Result<(), String> {
+        let all_serving = async {
             for region in REGIONS {
-                while !(self.sees_all_others(region).await && self.admits(region).await) {
+                while !(self.sees_all_others(region).await && self.allows(region, policy).await) {
                     sleep(Duration::from_millis(50)).await;
                 }
             }
         };
-        let wait_max = START_TIMEOUT;
-        timeout(wait_max, all)
-            .await
-            .map_err(|_| format!("the regions were not ready within {wait_max:?}"))
+        timeout(START_TIMEOUT, all_serving).await.map_err(|_| {
+            format!("the regions did not serve the policy `{policy}` within {START_TIMEOUT:?}")
+        })
     }
 
-    /// Whether a region admits a request under a `strict` limit: not before all regions have answered it.
-    async fn admits(&self, region: &str) -> bool {
+    async fn allows(&self, region: &str, policy: &str) -> bool {
+        // Each region probes as a different caller, since the quota may be as low as 1.
+        let caller = format!("probe of {region}");
+        self.check(region, policy, &caller).await.is_ok_and(|decision| decision.allowed)
+    }
+
+    /// Checks one request. Anything but a decision by the store is an error, because the request may or may not
+    /// have been charged, and the demo could no longer verify exact totals.
+    pub(crate) async fn check(
+        &self,
+        region: &str,
+        policy: &str,
+        caller: &str,
+    ) -> Result<Decision, String> {
         let url = format!("{}/v1/check", self.nodes[region].url());
-        let attributes = json!({ "api_key": "warm-up", "route": "/demo/strict" });
-        let check = json!({ "attributes": attributes, "cost": 1 });
-        self.http.request_ok(Method::POST, &url, Some(&check)).await.is_ok()
+        let body = json!({ "attributes": { "api_key": caller, "route": route(policy) } });
+        let (status, response) = self.http.request(Method::POST, &url, Some(&body)).await?;
+
+        let unexpected = || format!("POST {url}: {status} {response}");
+        let allowed = match status {
+            StatusCode::OK => true,
+            StatusCode::TOO_MANY_REQUESTS => false,
+            _ => return Err(unexpected()),
+        };
+        if response["degraded"] == true {
+            return Err(format!("the store of {region} did not respond in time. {}", unexpected()));
+        }
+
+        let limit = &response["limits"][0];
+        Ok(Decision {
+            allowed,
+            window_id: limit["label"].as_u64().ok_or_else(unexpected)?,
+            staleness: limit["staleness_ms"].as_u64().map(Duration::from_millis),
+        })
     }
 
     async fn sees_all_others(&self, region: &str) -> bool {
@@ -180,8 +251,8 @@ impl Cluster {
         REGIONS.iter().filter(|other| **other != region).all(connected)
     }
 
-    /// Cuts a region off: nothing leaves it, and nothing is sent to it.
-    pub(crate) async fn cut_off(&self, region: &str) -> Result<(), String> {
+    /// Drops all traffic between a region and the others.
+    pub(crate) async fn partition(&self, region: &str) -> Result<(), String> {
         for node in self.nodes.values() {
             let to = if node.region == region { "*" } else { region };
             let url = format!("http://{}/v1/faults", node.admin);
@@ -191,7 +262,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes all cuts back.
+    /// Ends the partition.
     pub(crate) async fn heal(&self) -> Result<(), String> {
         for node in self.nodes.values() {
             let url = format!("http://{}/v1/faults", node.admin);
@@ -203,9 +274,18 @@ impl Cluster {
         Ok(())
     }
 
-    /// A caller's net use of one limit in all regions, as one region reports it.
-    pub(crate) async fn used(&self, region: &str, route: &str) -> Result<u64, String> {
-        let url = format!("{}/v1/usage?api_key=demo&route={route}", self.nodes[region].url());
+    /// A caller's global usage under a policy, as seen by one region.
+    pub(crate) async fn usage(
+        &self,
+        region: &str,
+        policy: &str,
+        caller: &str,
+    ) -> Result<u64, String> {
+        let url = format!(
+            "{}/v1/usage?api_key={caller}&route={}",
+            self.nodes[region].url(),
+            route(policy)
+        );
         let usage = self.http.request_ok(Method::GET, &url, None).await?;
         let used: &Value = &usage["policies"][0]["limits"][0]["used"];
         used.as_u64().ok_or_else(|| format!("GET {url}: no `used` in {usage}"))
@@ -251,12 +331,25 @@ impl Cluster {
             let (region, url, admin) = (&node.region, node.url(), &node.admin);
             say::line(&format!("  {region}  {url}  (admin http://{admin})"));
         }
-        let (_, log) = self.log.keep().map_err(|error| error.to_string())?;
-        say::line(&format!("Its log is {}. Stop it with: kill {pid}", log.display()));
+        let directory = self.directory.keep();
+        say::line(&format!("Its log and its policy file are in {}.", directory.display()));
+        say::line(&format!("Stop it with: kill {pid}"));
         // Dropped, it would be killed.
         std::mem::forget(self.dev);
         Ok(())
     }
+}
+
+/// Replaces the policy file atomically, so that no node reads half of it. Returns its path.
+fn write_policies(directory: &Path, policies: &[Policy]) -> Result<PathBuf, String> {
+    let text: String = policies.iter().chain([&WARM_UP]).map(|policy| policy.to_toml()).collect();
+    let path = directory.join(POLICY_FILE);
+    let staged = path.with_extension("new");
+
+    fs::write(&staged, text)
+        .and_then(|()| fs::rename(&staged, &path))
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    Ok(path)
 }
 
 async fn flush_all(address: &str) -> std::io::Result<()> {

@@ -12,8 +12,8 @@ use hyper_util::{
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// How long a request may take.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// Only detects a node that hangs. The demo makes no claim about latency.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client that keeps its connections.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ impl Http {
             let body = response.into_body().collect().await.map_err(|error| wrong(&error))?;
             Ok::<_, String>((status, body.to_bytes()))
         };
-        let late = |_| format!("{method} {url}: no answer within {TIMEOUT:?}");
+        let late = |_| format!("{method} {url}: no response within {TIMEOUT:?}");
         let (status, body) = timeout(TIMEOUT, send_and_read).await.map_err(late)??;
         let json = if body.is_empty() {
             Value::Null

@@ -1,39 +1,46 @@
-//! A story in five acts. Three regions receive three times a limit, under three policies at once. Then
-//! they share a daily quota, while one region is cut off and another one loses its store.
-//!
-//! `./scripts/demo` builds and runs this. It speaks to real nodes over HTTP, as any user would.
+//! The program behind `./scripts/demo`. It starts three regions, talks to their nodes over HTTP as any client
+//! would, and verifies the results. The traffic is either a scripted [`story`] or the [`replay`] of an access log.
 
 #![allow(clippy::disallowed_methods, reason = "a load generator reads the clock")]
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{num::NonZeroU32, path::PathBuf, process::ExitCode};
 
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{cluster::Cluster, story::Story};
+use self::{access_log::AccessLog, cluster::Cluster, story::Story, verdict::Verdict};
 
+mod access_log;
+mod bound;
 mod cluster;
 mod http;
 mod load;
+mod policies;
+mod replay;
 mod say;
 mod story;
 mod table;
+mod verdict;
 
 /// Shows what Tidegate guarantees, and checks it.
 #[derive(Debug, Parser)]
+#[command(override_usage = "./scripts/demo [--short | --log FILE [--limit N]] [--keep]")]
 struct Arguments {
     /// The executable `tidegate`.
     #[arg(long)]
     tidegate: PathBuf,
-    /// The policy file with the limits of the demo.
-    #[arg(long)]
-    policies: PathBuf,
     /// Where the regions keep their counts.
     #[arg(long, value_enum, default_value_t = Store::Redis)]
     store: Store,
     /// Take half a minute instead of a minute.
     #[arg(long)]
     short: bool,
+    /// Replay this nginx or Apache access log under a per-address limit.
+    #[arg(long, value_name = "FILE", conflicts_with = "short")]
+    log: Option<PathBuf>,
+    /// How many requests each address may make in the whole log.
+    #[arg(long, value_name = "N", requires = "log", default_value = "100")]
+    limit: NonZeroU32,
     /// Keep the cluster running afterwards.
     #[arg(long)]
     keep: bool,
@@ -60,8 +67,10 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Plays the whole story; whether all promises held.
+/// Runs the demo on a new cluster, and returns whether every guarantee held.
 async fn demo(arguments: &Arguments) -> Result<bool, String> {
+    let log = arguments.log.as_deref().map(AccessLog::read).transpose()?;
+
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let mut cluster = tokio::select! {
@@ -69,15 +78,28 @@ async fn demo(arguments: &Arguments) -> Result<bool, String> {
         _ = interrupt.recv() => return Err("interrupted".into()),
         _ = terminate.recv() => return Err("stopped by a signal".into()),
     };
-    let played = tokio::select! {
-        played = Story::new(arguments.short).play(&mut cluster) => played,
+    let outcome = tokio::select! {
+        verdict = run(arguments, log.as_ref(), &mut cluster) => verdict.map(|verdict| verdict.report()),
         _ = interrupt.recv() => Err("interrupted".into()),
         _ = terminate.recv() => Err("stopped by a signal".into()),
     };
-    if arguments.keep && played.is_ok() {
+    if arguments.keep && outcome.is_ok() {
         cluster.leave()?;
     } else {
-        cluster.stop(played.is_err()).await?;
+        cluster.stop(outcome.is_err()).await?;
     }
-    played
+    outcome
+}
+
+async fn run(
+    arguments: &Arguments,
+    log: Option<&AccessLog>,
+    cluster: &mut Cluster,
+) -> Result<Verdict, String> {
+    cluster.introduce();
+    let rate = load::sustainable_rate(cluster).await?;
+    match log {
+        Some(log) => replay::run(cluster, log, arguments.limit.get().into(), rate).await,
+        None => Story::new(arguments.short, rate).play(cluster).await,
+    }
 }

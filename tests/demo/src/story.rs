@@ -1,293 +1,293 @@
-//! The acts, and the promises that each of them checks.
+//! The default demo: an overload under each mode, then a daily quota through a partition and the loss of a store.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    iter,
+    time::{Duration, Instant},
+};
 
+use futures_util::TryStreamExt;
 use tokio::time::sleep;
 
 use super::{
+    bound,
     cluster::{Cluster, REGIONS},
-    load::{Load, LoadCounts},
+    load::{self, Sample},
+    policies::{Mode, Policy, SECS_PER_DAY},
     say,
-    table::{Row, render},
+    table::{self, Totals, count_allowed},
+    verdict::Verdict,
 };
 
-/// The limits of `config/demo-policies.toml`.
-const PER_WINDOW: u64 = 500;
-/// In seconds.
-const WINDOW: u64 = 5;
-const PER_DAY: u64 = 3_000;
-/// Routes that are limited to [`PER_WINDOW`], and what the table calls their limits.
-const POLICIES: [(&str, &str); 3] = [
-    ("/demo/region", "a limit per region"),
-    ("/demo/eventual", "a global limit, `eventual` (default)"),
-    ("/demo/strict", "a global limit, `strict`"),
-];
-const QUOTA: &str = "/demo/quota";
-/// The region that is cut off, and the one that loses its store.
-const CUT: &str = "ap";
-const WIPED: &str = "eu";
-/// Requests to each region before the cut, and during it.
-const BEFORE: u32 = 300;
-const DURING: u32 = 400;
-/// How soon all regions must have the exact sum again.
-const CONVERGENCE: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(10);
+const CALLER: &str = "demo";
+const DAILY_POLICY: &str = "daily";
+const WINDOW_SECS: u64 = 5;
+/// Quotas per window are multiples of this. Below it, a single request would weigh more than 1%.
+const MIN_QUOTA: u64 = 100;
+const MAX_QUOTA: u64 = 500;
+const PARTITIONED_REGION: &str = "ap";
+const WIPED_REGION: &str = "eu";
+/// How soon every region must have the exact total. This does not scale with the machine.
+const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the acts are.
 pub(crate) struct Story {
-    burst: Duration,
-    before: Duration,
-    cut: Duration,
-    after: Duration,
-    promises: Vec<(bool, String)>,
+    /// The quota and the window of the limits in the first act.
+    quota: u64,
+    window_secs: u64,
+    /// How many complete windows the first act measures, at least.
+    windows: u64,
+    daily_quota: u64,
+    /// Checks a second against the daily quota.
+    daily_rate: f64,
+    verdict: Verdict,
 }
 
 impl Story {
-    pub(crate) fn new(short: bool) -> Self {
-        let seconds = |long, shorter| Duration::from_secs(if short { shorter } else { long });
+    /// Sizes the story for at most `max_rate` checks a second. A slow machine gets smaller quotas, and a very slow
+    /// one also gets longer windows. The overload and all tolerances stay the same relative to the quotas.
+    pub(crate) fn new(short: bool, max_rate: f64) -> Self {
+        // In the first act, every region receives the whole quota of every mode.
+        let quota_per_sec = max_rate / (REGIONS.len() * Mode::ALL.len()) as f64;
+        let affordable = (quota_per_sec * WINDOW_SECS as f64) as u64;
+        let quota = (affordable / MIN_QUOTA * MIN_QUOTA).clamp(MIN_QUOTA, MAX_QUOTA);
+        let window_secs = ((quota as f64 / quota_per_sec).ceil() as u64).max(WINDOW_SECS);
+
+        // The remaining acts send 1.6 times the daily quota, in about 13 or 26 seconds.
+        let daily_quota = 6 * quota;
+        let daily_rate = daily_quota as f64 / if short { 8.0 } else { 16.0 };
         Self {
-            // Covers at least two whole windows, or one, wherever in a window it begins.
-            burst: seconds(16, 11),
-            before: seconds(5, 3),
-            cut: seconds(12, 5),
-            after: seconds(12, 6),
-            promises: Vec::new(),
+            quota,
+            window_secs,
+            windows: if short { 1 } else { 2 },
+            daily_quota,
+            daily_rate: daily_rate.min(max_rate),
+            verdict: Verdict::default(),
         }
     }
 
-    /// Plays all acts; whether all promises held.
-    pub(crate) async fn play(mut self, cluster: &mut Cluster) -> Result<bool, String> {
-        self.opening(cluster);
-        self.three_policies(cluster).await?;
-        wait_for_a_day_that_lasts(self.before + self.cut + self.after).await;
-        let mut day = self.one_quota(cluster).await?;
-        day += self.cut_and_healed(cluster, day).await?;
-        self.wiped_and_spent(cluster, day).await?;
-        Ok(self.closing())
+    pub(crate) async fn play(mut self, cluster: &mut Cluster) -> Result<Verdict, String> {
+        cluster.set_policies(&self.policies()).await?;
+        self.overload(cluster).await?;
+
+        let remaining_time = 1.6 * self.daily_quota as f64 / self.daily_rate;
+        load::avoid_midnight(Duration::from_secs_f64(remaining_time)).await;
+        let used = self.share_quota(cluster).await?;
+        let used = self.partition_and_heal(cluster, used).await?;
+        self.lose_store(cluster, used).await?;
+        Ok(self.verdict)
     }
 
-    fn opening(&self, cluster: &Cluster) {
-        say::line(
-            "Three regions, each with a node and a store of its own, as far apart as continents",
-        );
-        say::line(
-            "(round trips: eu-us 80 ms, us-ap 150 ms, eu-ap 180 ms). Every region decides alone:",
-        );
-        say::line("none of these checks waits for another region.");
-        for region in REGIONS {
-            let node = cluster.node(region);
-            say::line(&format!("  {region}  {}  store: {}", node.url(), node.store));
-        }
+    fn policies(&self) -> Vec<Policy> {
+        let overloaded = Mode::ALL.map(|mode| Policy {
+            name: mode.policy(),
+            mode,
+            quota: self.quota,
+            window_secs: self.window_secs,
+            wait_ms: 0,
+        });
+        let daily = Policy {
+            name: DAILY_POLICY,
+            mode: Mode::Strict,
+            quota: self.daily_quota,
+            window_secs: SECS_PER_DAY,
+            wait_ms: 0,
+        };
+        overloaded.into_iter().chain([daily]).collect()
     }
 
-    /// Sends the same overload under three policies at once, and compares them.
-    async fn three_policies(&mut self, cluster: &Cluster) -> Result<(), String> {
+    /// Sends the same overload under each mode at once, and compares the results.
+    async fn overload(&mut self, cluster: &Cluster) -> Result<(), String> {
+        let Self { quota, window_secs, .. } = *self;
+        // The load starts somewhere inside a window, so it needs an extra one.
+        let duration_secs = (self.windows + 1) * window_secs + 1;
+        let rate = (quota * REGIONS.len() as u64) as f64 / window_secs as f64;
+        let requests = (rate * duration_secs as f64) as u64;
+
         say::act(1, "Three times the limit, under three policies at once");
         say::line(&format!(
-            "   The limit is {PER_WINDOW} requests in {WINDOW} s. Each region receives as many as that.\n"
+            "   The limit is {quota} requests per {window_secs} s, and each region receives that many for {duration_secs} s."
         ));
-        let each = u32::try_from(PER_WINDOW * self.burst.as_secs() / WINDOW)
-            .map_err(|error| error.to_string())?;
-        let [region, eventual, strict] =
-            POLICIES.map(|(route, _)| Load { route, each, over: self.burst });
-        let counts: [LoadCounts; 3] = tokio::try_join!(
-            region.put_on(cluster),
-            eventual.put_on(cluster),
-            strict.put_on(cluster)
-        )?
-        .into();
-        let windows = counts[0].whole_windows();
-        if windows.is_empty() {
-            return Err("the load covered no whole window".into());
-        }
-        let rows: Vec<Row> = POLICIES
-            .into_iter()
-            .zip(&counts)
-            .map(|((_, name), counts)| row(name, counts, &windows))
-            .collect();
-        say::line(&render(&rows));
+        say::line("   No check waits for another region. The table counts complete windows.");
+        let [regional, eventual, strict] = Mode::ALL.map(|mode| async move {
+            complete_windows(&send(cluster, mode.policy(), requests, rate).await?)
+        });
+        let results: [Vec<Vec<Sample<'_>>>; 3] =
+            tokio::try_join!(regional, eventual, strict)?.into();
+        let totals = results.each_ref().map(|windows| Totals::of(windows, quota));
+        table::print(&totals);
 
-        let [_, eventual, strict] = &counts;
-        let within = |window_id: &u64| {
-            eventual.admitted_in(*window_id) <= eventual.bound(PER_WINDOW, *window_id)
-        };
-        self.promise(
-            windows.iter().all(within),
-            "`eventual`: exceeded by no more than was admitted while counts were on their way"
-                .into(),
+        // A load that fell far behind its schedule would make the guarantees trivial to keep.
+        if totals.iter().any(|totals| totals.requests < 2 * totals.central().allowed) {
+            return Err(
+                "the machine slowed down too much to overload the limits; run it again".into()
+            );
+        }
+
+        let [_, eventual, strict] = &results;
+        self.verdict.record(
+            eventual
+                .iter()
+                .all(|window| count_allowed(window) <= bound::max_allowed(window, quota)),
+            "`eventual`: no window exceeded the limit by more than replication lag explains",
         );
-        let exact = windows.iter().all(|&window_id| strict.admitted_in(window_id) <= PER_WINDOW);
-        self.promise(exact, "`strict`: no window was over the limit".into());
-        let used = rows.iter().all(|row| row.needless * 20 <= row.limit);
-        self.promise(used, "every policy admitted at least 95 % of its limit".into());
+        self.verdict.record(
+            strict.iter().all(|window| count_allowed(window) <= quota),
+            "`strict`: no window exceeded the limit",
+        );
+        self.verdict.record(
+            totals.iter().all(|totals| totals.wrongly_denied * 20 <= totals.central().allowed),
+            "every policy allowed at least 95% of its limit",
+        );
         Ok(())
     }
 
-    /// Spends a part of the daily quota everywhere; how much.
-    async fn one_quota(&mut self, cluster: &Cluster) -> Result<u64, String> {
-        say::act(2, "A `strict` quota of 3000 a day, spent in all regions");
-        let load = Load { route: QUOTA, each: BEFORE, over: self.before };
-        let counts = load.put_on(cluster).await?;
-        let sum = counts.admitted();
-        let took = exact_everywhere(cluster, sum).await?;
-        say::line(&format!("   {sum} admitted. {}", describe_convergence(took)));
-        self.promise(took.is_ok(), format!("every region counts all {sum} within 2 s"));
-        Ok(sum)
+    /// Spends 30% of the daily quota across all regions, and returns the usage.
+    async fn share_quota(&mut self, cluster: &Cluster) -> Result<u64, String> {
+        say::act(2, &format!("All regions share a `strict` quota of {} a day", self.daily_quota));
+        let used = self.spend(cluster, self.daily_quota * 3 / 10).await?;
+        self.verify_convergence(cluster, used, "before any fault").await?;
+        Ok(used)
     }
 
-    /// Cuts a region off, spends on both sides, heals; how much was spent.
-    async fn cut_and_healed(&mut self, cluster: &Cluster, before: u64) -> Result<u64, String> {
-        say::act(3, "ap is cut off, and all regions go on");
-        cluster.cut_off(CUT).await?;
-        let load = Load { route: QUOTA, each: DURING, over: self.cut };
-        let counts = load.put_on(cluster).await?;
-        let sum = before + counts.admitted();
-        let views = used_by_region(cluster).await?;
+    /// Spends another 40% on both sides of a partition, heals it, and returns the total usage.
+    async fn partition_and_heal(&mut self, cluster: &Cluster, used: u64) -> Result<u64, String> {
+        say::act(3, "A network partition isolates ap, and every region keeps serving");
+        cluster.partition(PARTITIONED_REGION).await?;
+        let used = used + self.spend(cluster, self.daily_quota * 4 / 10).await?;
+        let views = usage_by_region(cluster).await?;
         say::line(&format!(
-            "   {} admitted during the cut. Each region counts:",
-            counts.admitted()
+            "   The true total is {used}. The regions see: {}.",
+            format_views(views)
         ));
-        say::line(&format!("   {}. The real sum is {sum}.", worded(views)));
-        let apart = views[0] != sum && views[2] != sum;
-        self.promise(apart, "the cut worked: neither side received the counts of the other".into());
-
-        say::act(4, "The cut heals");
-        cluster.heal().await?;
-        let took = exact_everywhere(cluster, sum).await?;
-        say::line(&format!("   {}", describe_convergence(took)));
-        let when = took.map_or("not at all".into(), |took| format!("{} ms", took.as_millis()));
-        self.promise(
-            took.is_ok(),
-            format!("after the heal every region counts all {sum} within 2 s ({when})"),
+        self.verdict.record(
+            !views.contains(&used),
+            "the partition was real: neither side received the other's counts",
         );
-        Ok(sum - before)
+
+        say::act(4, "The partition heals");
+        cluster.heal().await?;
+        self.verify_convergence(cluster, used, "after the partition").await?;
+        Ok(used)
     }
 
-    /// Wipes a store, then requests three times what is left.
-    async fn wiped_and_spent(&mut self, cluster: &mut Cluster, before: u64) -> Result<(), String> {
-        say::act(5, "The store of eu loses its data, and clients request three times the rest");
-        let done = cluster.wipe_store(WIPED).await?;
-        say::line(&format!("   {done}."));
-        let took = exact_everywhere(cluster, before).await?;
-        say::line(&format!("   {}", describe_convergence(took)));
-        self.promise(
-            took.is_ok(),
-            format!("after the loss every region still counts all {before}"),
+    /// Wipes a store, then requests three times the remaining quota.
+    async fn lose_store(&mut self, cluster: &mut Cluster, used: u64) -> Result<(), String> {
+        say::act(5, "eu loses its store, and clients request three times the remaining quota");
+        let action = cluster.wipe_store(WIPED_REGION).await?;
+        say::line(&format!("   {action}."));
+        self.verify_convergence(cluster, used, "after the store was lost").await?;
+
+        let quota = self.daily_quota;
+        let used = used + self.spend(cluster, 3 * quota.saturating_sub(used)).await?;
+        self.verify_convergence(cluster, used, "at the end").await?;
+        self.verdict.record(
+            used <= quota,
+            format!(
+                "`strict`: {used} of {quota} a day allowed, despite a partition and a lost store"
+            ),
         );
 
-        let rest = PER_DAY.saturating_sub(before);
-        // Three regions, three times the rest: the whole rest to each.
-        let each = u32::try_from(rest).map_err(|error| error.to_string())?;
-        let load = Load { route: QUOTA, each, over: self.after };
-        let counts = load.put_on(cluster).await?;
-        let sum = before + counts.admitted();
-        say::line(&format!("   {} requested, {} admitted.", counts.offered(), counts.admitted()));
-        let took = exact_everywhere(cluster, sum).await?;
-        self.promise(
-            took.is_ok(),
-            format!("in the end every region counts all {sum} that were admitted"),
-        );
-
-        self.promise(
-            sum <= PER_DAY,
-            format!("`strict`: {sum} of {PER_DAY} a day admitted, despite a cut and a lost store"),
-        );
-        if cluster.node(WIPED).store == "memory" {
+        if cluster.node(WIPED_REGION).store == "memory" {
             say::line(
-                "   eu admits no more of this quota today, since its only node was lost with its store.",
+                "   eu denies this quota for the rest of the day, because its only node was lost with its store.",
             );
         } else {
-            self.promise(
-                sum * 100 >= PER_DAY * 99,
-                "at least 99 % of the quota was admitted".into(),
-            );
+            self.verdict
+                .record(used * 100 >= quota * 99, "at least 99% of the daily quota was allowed");
         }
         Ok(())
     }
 
-    fn promise(&mut self, held: bool, what: String) {
-        self.promises.push((held, what));
+    /// Sends requests against the daily quota, and returns how many were allowed.
+    async fn spend(&self, cluster: &Cluster, requests: u64) -> Result<u64, String> {
+        let allowed = count_allowed(&send(cluster, DAILY_POLICY, requests, self.daily_rate).await?);
+        say::line(&format!("   {allowed} of {requests} requests were allowed."));
+        Ok(allowed)
     }
 
-    fn closing(&self) -> bool {
-        say::line("\nWhat was promised:\n");
-        for (held, what) in &self.promises {
-            say::line(&format!("  {}  {what}", if *held { "ok    " } else { "BROKEN" }));
+    /// Waits for every region to report exactly `total`, and records whether that happened in time.
+    async fn verify_convergence(
+        &mut self,
+        cluster: &Cluster,
+        total: u64,
+        when: &str,
+    ) -> Result<(), String> {
+        let start = Instant::now();
+        let mut views = usage_by_region(cluster).await?;
+        while views != [total; 3] && start.elapsed() <= MAX_CONVERGENCE_TIME {
+            sleep(POLL_INTERVAL).await;
+            views = usage_by_region(cluster).await?;
         }
-        let broken = self.promises.iter().filter(|(held, _)| !held).count();
-        say::line(&match broken {
-            0 => "\nAll promises held.".into(),
-            broken => format!("\n{broken} of {} promises were broken.", self.promises.len()),
-        });
-        broken == 0
+
+        say::line(&format!(
+            "   After {} ms, the regions see: {}.",
+            start.elapsed().as_millis(),
+            format_views(views)
+        ));
+        self.verdict.record(
+            views == [total; 3],
+            format!(
+                "{when}, every region counted exactly {total} within {} s",
+                MAX_CONVERGENCE_TIME.as_secs()
+            ),
+        );
+        Ok(())
     }
 }
 
-/// What a limit did in these windows.
-fn row(name: &'static str, counts: &LoadCounts, windows: &[u64]) -> Row {
-    let mut row = Row { name, ..Row::default() };
-    for &window_id in windows {
-        let (requests, admitted) = (counts.offered_in(window_id), counts.admitted_in(window_id));
-        row.requests += requests;
-        row.limit += PER_WINDOW;
-        row.admitted += admitted;
-        row.over += admitted.saturating_sub(PER_WINDOW);
-        row.needless += requests.min(PER_WINDOW).saturating_sub(admitted);
-    }
-    row
+async fn send(
+    cluster: &Cluster,
+    policy: &str,
+    requests: u64,
+    rate: f64,
+) -> Result<Vec<Sample<'static>>, String> {
+    let callers = iter::repeat_n(CALLER, requests as usize);
+    load::send(cluster, policy, callers, rate).try_collect().await
 }
 
-/// The use of the daily quota that each region reports.
-async fn used_by_region(cluster: &Cluster) -> Result<[u64; 3], String> {
+/// Groups samples by window, without the first and the last window, which the load covered only in part.
+fn complete_windows<'a>(samples: &[Sample<'a>]) -> Result<Vec<Vec<Sample<'a>>>, String> {
+    let mut windows = BTreeMap::<u64, Vec<_>>::new();
+    for sample in samples {
+        windows.entry(sample.decision.window_id).or_default().push(*sample);
+    }
+    windows.pop_first();
+    windows.pop_last();
+
+    if windows.is_empty() {
+        return Err("the load did not cover a complete window".into());
+    }
+    Ok(windows.into_values().collect())
+}
+
+/// The usage of the daily quota, as seen by each region.
+async fn usage_by_region(cluster: &Cluster) -> Result<[u64; 3], String> {
     let mut views = [0; 3];
     for (view, region) in views.iter_mut().zip(REGIONS) {
-        *view = cluster.used(region, QUOTA).await?;
+        *view = cluster.usage(region, DAILY_POLICY, CALLER).await?;
     }
     Ok(views)
 }
 
-/// Waits until every region has the exact sum. Returns how long that took, or else their sums.
-async fn exact_everywhere(
-    cluster: &Cluster,
-    sum: u64,
-) -> Result<Result<Duration, [u64; 3]>, String> {
-    let start = Instant::now();
-    loop {
-        let views = used_by_region(cluster).await?;
-        let took = start.elapsed();
-        if views == [sum; 3] {
-            return Ok(Ok(took));
-        }
-        if took > CONVERGENCE {
-            return Ok(Err(views));
-        }
-        sleep(POLL).await;
-    }
-}
-
-fn describe_convergence(took: Result<Duration, [u64; 3]>) -> String {
-    match took {
-        Ok(took) => format!("Every region has the exact sum after {} ms.", took.as_millis()),
-        Err(views) => format!("After 2 s the regions still have other sums: {}.", worded(views)),
-    }
-}
-
-fn worded(views: [u64; 3]) -> String {
-    let words: Vec<_> =
+fn format_views(views: [u64; 3]) -> String {
+    let parts: Vec<_> =
         REGIONS.iter().zip(views).map(|(region, used)| format!("{region} {used}")).collect();
-    words.join(", ")
+    parts.join(", ")
 }
 
-/// The quota starts anew at midnight UTC. A story that would run across it waits until it is over.
-async fn wait_for_a_day_that_lasts(needed: Duration) {
-    const DAY: u64 = 86_400;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let left = Duration::from_secs(DAY - now.as_secs() % DAY);
-    if left < needed + Duration::from_secs(20) {
-        say::line(&format!(
-            "\nThe quota restarts at midnight UTC, in {} s. The demo waits for that.",
-            left.as_secs()
-        ));
-        sleep(left + Duration::from_secs(1)).await;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn load_never_exceeds_the_sustainable_rate() {
+        for max_rate in [20.0, 179.0, 180.0, 500.0, 900.0, 50_000.0] {
+            let story = Story::new(true, max_rate);
+            let overload_rate = (9 * story.quota) as f64 / story.window_secs as f64;
+
+            assert!(overload_rate <= max_rate && story.daily_rate <= max_rate, "{max_rate}");
+            assert!((MIN_QUOTA..=MAX_QUOTA).contains(&story.quota));
+        }
     }
 }

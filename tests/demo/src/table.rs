@@ -1,37 +1,88 @@
-//! The table that compares limits.
+//! The table that compares each mode with one central limiter.
 
-/// What one limit did in several windows, added up.
-#[derive(Debug, Default)]
-pub(crate) struct Row {
-    pub(crate) name: &'static str,
-    /// Requests that were sent.
+use super::{load::Sample, policies::Mode, say};
+
+/// A limiter's decisions, summed over callers or windows.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
     pub(crate) requests: u64,
-    /// Requests that the windows allow.
-    pub(crate) limit: u64,
-    pub(crate) admitted: u64,
-    /// Requests admitted above the limit.
+    pub(crate) allowed: u64,
+    /// Requests allowed beyond the quota.
     pub(crate) over: u64,
-    /// Requests refused although their window still had room for them when it ended.
-    pub(crate) needless: u64,
+    /// Requests denied although the window ended with quota left for them.
+    pub(crate) wrongly_denied: u64,
 }
 
-/// The table as text.
-pub(crate) fn render(rows: &[Row]) -> String {
-    let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
-    let mut text = format!(
-        "   {:width$}  requests  limit  admitted  over the limit  refused needlessly\n   {}",
-        "",
-        "-".repeat(width + 63)
-    );
-    for Row { name, requests, limit, admitted, over, needless } in rows {
-        let (over, needless) = (percent(*over, *limit), percent(*needless, *limit));
-        text.push_str(&format!(
-            "\n   {name:width$}  {requests:>8}  {limit:>5}  {admitted:>8}  {over:>14}  {needless:>18}"
-        ));
+impl Totals {
+    /// Sums up groups of checks. Each group belongs to one caller and one window, and so shares one quota.
+    pub(crate) fn of<'a>(
+        groups: impl IntoIterator<Item = &'a Vec<Sample<'a>>>,
+        quota: u64,
+    ) -> Self {
+        let mut totals = Self::default();
+        for group in groups {
+            totals.add(group.len() as u64, count_allowed(group), quota);
+        }
+        totals
     }
-    text
+
+    fn add(&mut self, requests: u64, allowed: u64, quota: u64) {
+        self.requests += requests;
+        self.allowed += allowed;
+        self.over += allowed.saturating_sub(quota);
+        self.wrongly_denied += requests.min(quota).saturating_sub(allowed);
+    }
+
+    /// The decisions of one exact, central limiter on the same requests.
+    pub(crate) fn central(&self) -> Self {
+        let allowed = self.allowed - self.over + self.wrongly_denied;
+        Self { requests: self.requests, allowed, ..Self::default() }
+    }
 }
 
-fn percent(part: u64, whole: u64) -> String {
-    format!("{:.1} %", part as f64 * 100.0 / whole as f64)
+pub(crate) fn count_allowed(samples: &[Sample<'_>]) -> u64 {
+    samples.iter().filter(|sample| sample.decision.allowed).count() as u64
+}
+
+/// Prints the totals of each mode, given in the order of [`Mode::ALL`].
+pub(crate) fn print(totals: &[Totals; 3]) {
+    say::line(&format!(
+        "\n   {:28}  requests  allowed  denied    over the limit  wrongly denied",
+        ""
+    ));
+    print_row("one central limiter", &totals[0].central());
+    for (mode, totals) in Mode::ALL.into_iter().zip(totals) {
+        print_row(mode.description(), totals);
+    }
+}
+
+fn print_row(name: &str, totals: &Totals) {
+    let Totals { requests, allowed, .. } = totals;
+    let with_share = |count: u64| {
+        let percent = count as f64 * 100.0 / totals.central().allowed as f64;
+        format!("{count} ({percent:.1}%)")
+    };
+    say::line(&format!(
+        "   {name:28}  {requests:>8}  {allowed:>7}  {:>6}  {:>16}  {:>14}",
+        requests - allowed,
+        with_share(totals.over),
+        with_share(totals.wrongly_denied),
+    ));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_of_different_callers_do_not_cancel_out() {
+        let mut totals = Totals::default();
+        totals.add(30, 13, 10);
+        totals.add(30, 8, 10);
+        totals.add(4, 3, 10);
+
+        assert_eq!(totals, Totals { requests: 64, allowed: 24, over: 3, wrongly_denied: 3 });
+        totals.add(30, 30, 10);
+        assert_eq!(totals.central().allowed, 34);
+    }
 }

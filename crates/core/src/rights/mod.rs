@@ -26,10 +26,6 @@ pub use split::{REGIONS_MAX, RegionWeights, RegionWeightsError, WEIGHT_MAX};
 mod account;
 mod regions;
 mod roster;
-#[cfg(test)]
-mod roster_model;
 mod row;
 mod shares;
-#[cfg(test)]
-mod shares_model;
 mod split;

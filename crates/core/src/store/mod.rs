@@ -44,8 +44,6 @@ mod meter_tests;
 mod record;
 mod renewal;
 #[cfg(test)]
-mod renewal_model;
-#[cfg(test)]
 mod report_tests;
 mod rights;
 mod step;

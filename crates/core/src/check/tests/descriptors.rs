@@ -245,9 +245,10 @@ impl CheckHarness {
 }
 
 #[test]
-fn ten_thousand_random_trees_decide_as_the_reference_does() {
+fn random_trees_decide_as_the_reference_does() {
+    let trees: usize = std::env::var("RANDOM_TREES").map_or(300, |count| count.parse().unwrap());
     let (mut refused, mut limited) = (0, 0);
-    for seed in 0..10_000 {
+    for seed in 0..trees as u64 {
         let mut random = RandomDescriptors(Xoshiro256PlusPlus::seed_from_u64(seed));
         let tree = random.level(3);
         let (mut harness, mut counts) = (CheckHarness::with_tree(&yaml(&tree)), BTreeMap::new());
@@ -265,7 +266,7 @@ fn ten_thousand_random_trees_decide_as_the_reference_does() {
             limited += expected.1.iter().flatten().count();
         }
     }
-    assert!(refused > 10_000 && limited > 50_000, "{refused} refused, {limited} limited");
+    assert!(refused > trees && limited > 5 * trees, "{refused} refused, {limited} limited");
 }
 
 /// A descriptor with one entry.

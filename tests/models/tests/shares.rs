@@ -5,14 +5,10 @@
 //! Their reports arrive late or never, and nodes may spend by an old reading of their store. A region may
 //! lose its store and its nodes.
 
-use alloc::{vec, vec::Vec};
-use std::println;
-
 use stateright::{Checker, Model, Property};
-
-use super::*;
-use crate::{
+use tidegate_core::{
     ids::{ConfigEpoch, RegionNumber},
+    rights::*,
     time::ClusterTime,
 };
 

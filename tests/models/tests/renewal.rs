@@ -3,16 +3,12 @@
 //! Each region's store runs the real [`step`]. Transfers arrive late, twice or never. Terms end, and a store loses its
 //! record, which a node restores. A central meter receives every admission, and must never exceed the capacity.
 
-use alloc::{vec, vec::Vec};
-use std::println;
-
 use stateright::{Checker, HasDiscoveries, Model, Property};
-
-use super::*;
-use crate::{
+use tidegate_core::{
     algorithm::Renewal,
     ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
     rights::{RegionShares, RegionTotals, Regions, RightsAccount, Roster, RosterChange},
+    store::*,
     time::{ClusterTime, Micros, StoreTime, WindowId},
 };
 

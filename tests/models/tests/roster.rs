@@ -4,13 +4,10 @@
 //! back to an older state, while the server before it goes on for ever. Sessions start, stop, and are removed although
 //! they run.
 
-use alloc::{format, vec::Vec};
-use std::{hash::Hash, println};
+use std::hash::Hash;
 
 use stateright::{Checker, Model, Property};
-
-use super::*;
-use crate::{amount::Counts, ids::SessionNumber, time::ClusterTime};
+use tidegate_core::{amount::Counts, ids::SessionNumber, rights::*, time::ClusterTime};
 
 /// Where unused windows begin in any store. The window under test begins earlier, at 0.
 const LATER: ClusterTime = ClusterTime(1);
@@ -339,7 +336,7 @@ impl Model for RosterModel {
                 let roster = &mut next.servers[server].roster;
                 let (by, founds, shares, opens) =
                     (number(node), None, RegionShares::default(), LATER);
-                let regions = Regions::alone(crate::ids::RegionNumber(0)).into();
+                let regions = Regions::alone(tidegate_core::ids::RegionNumber(0)).into();
                 if !roster.apply(&RosterChange::Begin {
                     by,
                     stopped,

@@ -1,0 +1,7 @@
+//! Model checkers: they explore every interleaving of a small system that is built from the core's real types.
+//!
+//! Tests whose names start with `large_` take minutes, so only `./scripts/test --release` runs them.
+
+mod renewal;
+mod roster;
+mod shares;
