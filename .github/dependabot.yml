@@ -12,7 +12,7 @@ updates:
       - dependency-name: chitchat
       - dependency-name: zstd
         update-types: ["version-update:semver-major", "version-update:semver-minor"]
-      # Later versions add 17 crates for Unicode host names, for a URL parser in `redis` that we do not call.
+      # Later versions add 17 crates, only to let `redis` parse Unicode host names. Punycode works without them.
       - dependency-name: idna_adapter
 
   - package-ecosystem: npm
@@ -26,10 +26,6 @@ updates:
     schedule: { interval: weekly }
     groups:
       compatible: { update-types: [minor, patch] }
-
-  - package-ecosystem: docker
-    directory: /deploy
-    schedule: { interval: monthly }
 
   - package-ecosystem: github-actions
     directories: [/, /.github/actions/*]

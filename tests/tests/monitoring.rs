@@ -247,6 +247,9 @@ impl Lab {
         for (title, query) in &queries {
             let query = query.as_str().expect("a query is a text");
             let query = with_variables(query);
+            if query.contains("tidegate_resident_bytes") && !cfg!(feature = "jemalloc") {
+                continue;
+            }
             // These panels are empty while nothing is wrong.
             let may_be_empty = query.starts_with("ALERTS") || query.contains("store_errors_total");
             eventually(SOON, &format!("{title} has data"), async || {

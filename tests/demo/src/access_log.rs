@@ -49,7 +49,8 @@ impl AccessLog {
         }
 
         let skipped = tally.warning().map_err(|error| {
-            format!("{error}.\nExpected an uncompressed log whose lines start like this: {EXAMPLE}")
+            format!("{error}.\nExpected the common or combined log format, which starts like this: {EXAMPLE}\n\
+                 You can convert other logs in a pipe: zcat access.log.gz | ./scripts/demo --log /dev/stdin")
         })?;
         let truncated =
             lines.next().map(|_| format!("only the first {MAX_LINES} lines are replayed"));
@@ -77,7 +78,10 @@ fn parse_line(format: &LogFormat, line: &str) -> Result<(u64, String), String> {
     if address_is_second || !(address.parse::<IpAddr>().is_ok() || is_host_name(&address)) {
         return Err("it does not start with the client's address".into());
     }
-    Ok((unix_micros(&line.column("time_local")?)?, address.into_owned()))
+
+    let canonical = address.parse::<IpAddr>().map(|ip| ip.to_canonical().to_string());
+    let address = canonical.unwrap_or_else(|_| address.into_owned());
+    Ok((unix_micros(&line.column("time_local")?)?, address))
 }
 
 /// Apache logs host names instead of addresses when `HostnameLookups` is on.
@@ -93,7 +97,7 @@ mod tests {
 
     #[test]
     fn reads_common_and_combined_lines_in_time_order() {
-        let text = b"::1 - ann [28/Mar/2027:10:01:00 +0000] \"GET / HTTP/1.1\" 200 5\n\
+        let text = b"0::1 - ann [28/Mar/2027:10:01:00 +0000] \"GET / HTTP/1.1\" 200 5\n\
             truncated\n\
             10.0.0.1 - - [28/Mar/2027:12:00:00 +0200] \"GET / HTTP/1.1\" 200 5 \"-\" \"\xff\"\r\n";
         let log = AccessLog::parse(&text[..]).unwrap();

@@ -55,6 +55,16 @@ pub(crate) async fn run(
     let totals = results.each_ref().map(|result| Totals::of(result.values(), quota));
     table::print(&totals);
     print_top_addresses(&results, quota);
+    if totals[0].central().allowed == totals[0].requests {
+        say::line(&format!(
+            "\n   No address sent more than {quota} requests, so the limit was not tested. Try a lower --limit."
+        ));
+    }
+    if totals[2].wrongly_denied > 0 {
+        say::line(
+            "\n   `strict` denies a request if the remaining quota is in another region and does not arrive in time.",
+        );
+    }
 
     let [_, eventual, strict] = &results;
     let mut verdict = Verdict::default();
@@ -67,6 +77,10 @@ pub(crate) async fn run(
     verdict.record(
         strict.values().all(|samples| count_allowed(samples) <= quota),
         "`strict`: no address exceeded its limit",
+    );
+    verdict.record(
+        totals[1].wrongly_denied * 20 <= totals[1].central().allowed,
+        "`eventual`: allowed at least 95% of what a central limiter would",
     );
     Ok(verdict)
 }
@@ -93,8 +107,9 @@ fn explain(log: &AccessLog, quota: u64, rate: f64, duration: Duration) {
 fn format_duration(duration: Duration) -> String {
     let secs = duration.as_secs_f64();
     match secs {
-        ..120.0 => format!("{secs:.0} s"),
-        ..7_200.0 => format!("{:.0} minutes", secs / 60.0),
+        ..1.0 => format!("{secs:.1} s"),
+        1.0..120.0 => format!("{secs:.0} s"),
+        120.0..7_200.0 => format!("{:.0} minutes", secs / 60.0),
         _ => format!("{:.0} hours", secs / 3_600.0),
     }
 }

@@ -118,7 +118,7 @@ impl Story {
         table::print(&totals);
 
         // A load that fell far behind its schedule would make the guarantees trivial to keep.
-        if totals.iter().any(|totals| totals.requests < 2 * totals.central().allowed) {
+        if results.iter().flatten().any(|window| (window.len() as u64) < 2 * quota) {
             return Err(
                 "the machine slowed down too much to overload the limits; run it again".into()
             );
@@ -219,14 +219,15 @@ impl Story {
             sleep(POLL_INTERVAL).await;
             views = usage_by_region(cluster).await?;
         }
+        let elapsed = start.elapsed();
 
         say::line(&format!(
             "   After {} ms, the regions see: {}.",
-            start.elapsed().as_millis(),
+            elapsed.as_millis(),
             format_views(views)
         ));
         self.verdict.record(
-            views == [total; 3],
+            views == [total; 3] && elapsed <= MAX_CONVERGENCE_TIME,
             format!(
                 "{when}, every region counted exactly {total} within {} s",
                 MAX_CONVERGENCE_TIME.as_secs()

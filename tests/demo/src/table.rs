@@ -54,6 +54,7 @@ pub(crate) fn print(totals: &[Totals; 3]) {
     for (mode, totals) in Mode::ALL.into_iter().zip(totals) {
         print_row(mode.description(), totals);
     }
+    say::line("   Percentages are relative to what the central limiter allows.");
 }
 
 fn print_row(name: &str, totals: &Totals) {

@@ -1,6 +1,6 @@
 //! Model checkers: they explore every interleaving of a small system that is built from the core's real types.
 //!
-//! Tests whose names start with `large_` take minutes, so only `./scripts/test --release` runs them.
+//! Tests whose names start with `large_` are slow, so only `./scripts/test --release` runs them.
 
 mod renewal;
 mod roster;

@@ -262,7 +262,13 @@ impl Model for RenewalModel {
 }
 
 #[test]
-fn regions_together_stay_within_one_bucket_or_sliding_window() {
+fn two_regions_stay_within_one_bucket() {
+    let model = RenewalModel::new(Renewal::Bucket, &[1, 1], 1);
+    model.checker().threads(2).spawn_bfs().join().assert_properties();
+}
+
+#[test]
+fn large_regions_together_stay_within_one_bucket_or_sliding_window() {
     for rule in [Renewal::Bucket, Renewal::SlidingWindow] {
         for (bases, given_max) in [(&[2, 1][..], 2), (&[1, 1, 0], 1)] {
             let checker =
@@ -278,7 +284,7 @@ fn regions_together_stay_within_one_bucket_or_sliding_window() {
 }
 
 #[test]
-fn mistakes_in_renewal_are_found() {
+fn large_mistakes_in_renewal_are_found() {
     use RenewalFault::*;
     for mistake in [TransfersAreNotCarried, RenewsBeforeArrival, PreviousTermIsLost] {
         let model = RenewalModel {

@@ -411,12 +411,12 @@ fn two_sessions_with_an_accident() {
 }
 
 #[test]
-fn two_sessions_with_two_accidents() {
+fn large_two_sessions_with_two_accidents() {
     explore("two sessions, two accidents", RosterModel { quantity: 1, accidents: 2, ..TWO });
 }
 
 #[test]
-fn a_session_and_a_newcomer() {
+fn large_a_session_and_a_newcomer() {
     explore("a session and a newcomer", RosterModel { members: 1, ..TWO });
 }
 
@@ -426,7 +426,7 @@ fn two_sessions_that_refund() {
 }
 
 #[test]
-fn a_session_that_stops_and_a_newcomer() {
+fn large_a_session_that_stops_and_a_newcomer() {
     let region = RosterModel { members: 1, quantity: 1, stops: true, ..TWO };
     explore("a session that stops, two accidents", RosterModel { accidents: 2, ..region });
 }

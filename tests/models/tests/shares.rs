@@ -259,7 +259,18 @@ fn explore(name: &str, change: SharesModel) {
 }
 
 #[test]
-fn weights_turn_around() {
+fn weights_change_within_two_windows() {
+    for loses in [false, true] {
+        let weights = WEIGHTS[..2].to_vec();
+        explore(
+            "two windows",
+            SharesModel { weights, windows: 2, loses, mistake: ModelFault::None },
+        );
+    }
+}
+
+#[test]
+fn large_weights_turn_around() {
     let change = SharesModel {
         weights: WEIGHTS[..2].to_vec(),
         windows: 4,
@@ -270,7 +281,7 @@ fn weights_turn_around() {
 }
 
 #[test]
-fn weights_turn_around_and_back() {
+fn large_weights_turn_around_and_back() {
     let change = SharesModel {
         weights: WEIGHTS.to_vec(),
         windows: 3,
@@ -281,7 +292,7 @@ fn weights_turn_around_and_back() {
 }
 
 #[test]
-fn a_region_is_lost_while_weights_turn_around() {
+fn large_a_region_is_lost_while_weights_turn_around() {
     let change = SharesModel {
         weights: WEIGHTS[..2].to_vec(),
         windows: 3,
@@ -292,7 +303,7 @@ fn a_region_is_lost_while_weights_turn_around() {
 }
 
 #[test]
-fn a_region_is_lost_while_weights_turn_around_and_back() {
+fn large_a_region_is_lost_while_weights_turn_around_and_back() {
     let change = SharesModel {
         weights: WEIGHTS.to_vec(),
         windows: 2,
@@ -303,7 +314,7 @@ fn a_region_is_lost_while_weights_turn_around_and_back() {
 }
 
 #[test]
-fn mistakes_are_found() {
+fn large_mistakes_are_found() {
     for mistake in
         [ModelFault::NoSessionIsAwaited, ModelFault::NoFence, ModelFault::OutdatedNodesSpend]
     {

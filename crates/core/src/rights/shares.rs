@@ -231,7 +231,7 @@ impl StoreConfig {
     }
 
     /// Takes the later of two states of one store. Returns whether anything changed.
-    pub(super) fn merge(&mut self, other: &Self) -> bool {
+    pub fn merge(&mut self, other: &Self) -> bool {
         let progress = |adopted: &Self| (adopted.epoch, adopted.agreed.is_some(), adopted.from);
         let is_later = progress(other) > progress(self);
         if is_later {

@@ -1,7 +1,7 @@
 //! The documents show what the simulator prints. After a change that is meant, this writes their figures anew:
 //!
 //! ```sh
-//! WRITE_DOCUMENTS=1 cargo nextest run -p tidegate-sim shows_what_is_printed every_fault_by_itself
+//! WRITE_DOCUMENTS=1 cargo test --profile sim --test sim -- shows_what_is_printed every_fault_by_itself
 //! ```
 
 use std::{
