@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use hyper::Method;
 use serde_json::{Value, json};
-use tidegate_client::{Check, CircuitBreaker, Client};
+use tidegate_client::{Check, Client};
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep},
@@ -38,7 +38,12 @@ pub struct NodeClient {
 /// If `address` is not `host:port`.
 pub fn direct_client(address: &str, timeout: Duration) -> Client {
     let client = Client::builder().node(format!("http://{address}")).timeout(timeout);
-    client.breaker(CircuitBreaker::OFF).connections_max(65_536).build().expect("a URL")
+    client
+        .connect_timeout(timeout)
+        .without_circuit_breaker()
+        .connections_max(65_536)
+        .build()
+        .expect("a URL")
 }
 
 /// Waits until this address accepts connections. A node that starts refuses them until it can decide checks.

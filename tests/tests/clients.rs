@@ -5,13 +5,17 @@ use std::{convert::Infallible, time::Duration};
 use hyper::{Request, Response};
 use tidegate_client::{
     ActualCost, Charge, Client, GlobalKeyExtractor, LeaseSettings, Outcome, RateLimitLayer,
+    ReserveOptions,
 };
 use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
 };
-use tokio::{runtime, task, time::Instant};
+use tokio::{
+    runtime, task,
+    time::{Instant, sleep},
+};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 #[path = "clients/cases.rs"]
@@ -115,6 +119,28 @@ async fn the_lease_of_a_dead_client_stays_charged_only_under_a_bound() {
     // This lease expires last.
     until_used(&cluster, "/plain", by_node[1]).await;
     until_used(&cluster, "/strict", 1 + by_node[0] + 16).await;
+}
+
+#[tokio::test]
+async fn a_renewed_reservation_keeps_its_estimate_whether_it_settles_or_its_client_dies() {
+    let cluster = cluster().await;
+    let client = client(&cluster, LeaseSettings::default());
+    let ttl = Duration::from_millis(1_500);
+    let work = async move {
+        let options = ReserveOptions { ttl, ..ReserveOptions::default() };
+        let charge = Charge::new(&[("route", "/plain")]);
+        let settled = client.reserve(charge.cost(7), options).await.unwrap();
+        let abandoned = client.reserve(charge.cost(80), options).await.unwrap();
+        sleep(ttl / 2).await;
+        settled.settle().await;
+        std::mem::forget(abandoned);
+    };
+    let run =
+        || runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work);
+    task::spawn_blocking(run).await.unwrap();
+
+    sleep(ttl * 2).await;
+    until_used(&cluster, "/plain", 87).await;
 }
 
 #[tokio::test]

@@ -32,8 +32,8 @@ struct Arguments {
     /// Where to listen.
     #[arg(long)]
     listen: SocketAddr,
-    /// The client's deadline, in milliseconds.
-    #[arg(long, default_value_t = 20)]
+    /// The client's response timeout, in milliseconds.
+    #[arg(long, default_value_t = 1_000)]
     timeout: u64,
     /// The client fails closed.
     #[arg(long)]

@@ -4,20 +4,25 @@
 //! cargo run -p tidegate-client --features axum --example axum
 //! curl -i localhost:3000/orders -H 'X-API-Key: acme'
 //! ```
+//!
+//! `TIDEGATE_URL` lists the nodes, separated by commas. `PORT` is the port to listen on.
 
-use std::{error::Error, time::Duration};
+use std::{env, error::Error, time::Duration};
 
 use axum::{
     Extension, Router,
     routing::{get, post},
 };
-use tidegate_client::{ActualCost, Client, HeaderKeyExtractor, LeaseSettings, RateLimitLayer};
+use tidegate_client::{ActualCost, Client, ClientBuilder, HeaderKeyExtractor, RateLimitLayer};
 use tokio::{net::TcpListener, signal};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    let urls = env::var("TIDEGATE_URL").unwrap_or_else(|_| "http://127.0.0.1:8080".into());
+    let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
+
     let client =
-        Client::builder().node("http://127.0.0.1:8080").lease(LeaseSettings::default()).build()?;
+        urls.split(',').map(str::trim).fold(Client::builder(), ClientBuilder::node).build()?;
     let per_request = RateLimitLayer::new(client.clone()).key(HeaderKeyExtractor::API_KEY);
     // A search costs up to 100, and its handler reports how much.
     let per_row = per_request.clone().cost(|_| 100).reserve(Duration::from_secs(30));
@@ -26,7 +31,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let router = Router::new()
         .route("/orders", get(async || "no orders\n").layer(per_request))
         .route("/search", post(search).layer(per_row));
-    let listener = TcpListener::bind("127.0.0.1:3000").await?;
+    let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     axum::serve(listener, router)
         .with_graceful_shutdown(async { _ = signal::ctrl_c().await })
         .await?;

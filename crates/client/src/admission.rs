@@ -19,6 +19,7 @@ use crate::{
     error::Error,
     lines::AnswerLine,
     problem,
+    slot::{Slot, SlotGuard},
 };
 
 /// The largest integer of a structured field (RFC 9651).
@@ -44,7 +45,7 @@ pub enum Outcome {
     /// A node has refused it.
     Refused,
     /// The rate limiter has failed. If no node has decided the request, [`OnFailure`] has. If a node has refused it
-    /// because of its store, it never passes.
+    /// because of its store, or this process is [overloaded](Error::Overloaded), it never passes.
     Unavailable,
     /// The check has a mistake. It never passes, since its sender may have provoked that.
     Invalid,
@@ -72,7 +73,8 @@ pub struct Admission(pub(crate) Grounds);
 /// What a decision rests on.
 #[derive(Debug, Clone)]
 pub(crate) enum Grounds {
-    Node(Arc<Answer>),
+    /// A node's decision, and the concurrency slots that a check took.
+    Node(Arc<Answer>, Option<Arc<Slot>>),
     /// A line of a shared answer that admits the request at once.
     Line(Arc<AnswerLine>),
     /// The answer that made the newest lease, its age, and the units that the client has not spent.
@@ -82,6 +84,12 @@ pub(crate) enum Grounds {
         left: u64,
     },
     Failure(Arc<Error>, OnFailure),
+}
+
+impl Grounds {
+    pub(crate) fn slot_guard(&self) -> SlotGuard {
+        SlotGuard(if let Self::Node(_, slot) = self { slot.clone() } else { None })
+    }
 }
 
 impl Admission {
@@ -94,9 +102,9 @@ impl Admission {
     pub fn outcome(&self) -> Outcome {
         match &self.0 {
             Grounds::Line(_) => Outcome::Admitted,
-            Grounds::Node(answer) if answer.allowed => Outcome::Admitted,
-            Grounds::Node(answer) if answer.is_store_failure() => Outcome::Unavailable,
-            Grounds::Node(_) => Outcome::Refused,
+            Grounds::Node(answer, _) if answer.allowed => Outcome::Admitted,
+            Grounds::Node(answer, _) if answer.is_store_failure() => Outcome::Unavailable,
+            Grounds::Node(..) => Outcome::Refused,
             Grounds::Lease { .. } => Outcome::Leased,
             Grounds::Failure(error, _) if error.is_mistake() => Outcome::Invalid,
             Grounds::Failure(..) => Outcome::Unavailable,
@@ -107,14 +115,19 @@ impl Admission {
     /// invalid check has 400 if it is too long, and otherwise 500.
     pub fn status(&self) -> StatusCode {
         match &self.0 {
-            Grounds::Node(answer) if answer.is_store_failure() => StatusCode::SERVICE_UNAVAILABLE,
-            Grounds::Node(answer) if !answer.allowed => StatusCode::TOO_MANY_REQUESTS,
+            Grounds::Node(answer, _) if answer.is_store_failure() => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Grounds::Node(answer, _) if !answer.allowed => StatusCode::TOO_MANY_REQUESTS,
             Grounds::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {
                 StatusCode::BAD_REQUEST
             }
             Grounds::Failure(error, _) if error.is_mistake() => StatusCode::INTERNAL_SERVER_ERROR,
+            Grounds::Failure(error, _) if matches!(**error, Error::Overloaded { .. }) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Grounds::Failure(_, OnFailure::Closed) => StatusCode::SERVICE_UNAVAILABLE,
-            Grounds::Node(_)
+            Grounds::Node(..)
             | Grounds::Line(_)
             | Grounds::Lease { .. }
             | Grounds::Failure(_, OnFailure::Open) => StatusCode::OK,
@@ -136,7 +149,7 @@ impl Admission {
             return;
         }
         match &self.0 {
-            Grounds::Node(answer) => headers.extend(answer.headers.clone()),
+            Grounds::Node(answer, _) => headers.extend(answer.headers.clone()),
             Grounds::Line(line) => line.write_headers(headers),
             Grounds::Lease { answer, age, left } => {
                 headers.extend(lease_headers(answer, *age, *left));
@@ -156,14 +169,29 @@ impl Admission {
 
     /// How long the request has to wait, if a limit with `shaper = true` delays it.
     pub fn delay(&self) -> Option<Duration> {
-        let Grounds::Node(answer) = &self.0 else { return None };
+        let Grounds::Node(answer, _) = &self.0 else { return None };
         answer.check.delay_ms.filter(|millis| *millis > 0).map(Duration::from_millis)
+    }
+
+    /// Frees the slots that this check took in `concurrency` limits. Other limits stay charged.
+    ///
+    /// Call it when the work has ended; otherwise the slots stay taken until they expire. It does
+    /// nothing if there are no slots or they were already released. The layer calls it for you.
+    pub async fn release(&self) {
+        if let Grounds::Node(_, Some(slot)) = &self.0
+            && let Some(task) = slot.release()
+        {
+            let _ = task.await;
+        }
     }
 
     pub(crate) async fn wait_for_shaper(&self) {
         if let Some(delay) = self.delay() {
+            // A caller that is cancelled here never receives the decision, so it cannot release it.
+            let guard = self.0.slot_guard();
             // In a box, so that the future of each request is smaller.
             Box::pin(sleep(delay)).await;
+            guard.disarm();
         }
     }
 
@@ -179,7 +207,7 @@ impl Admission {
     /// The node's answer, if a node has decided.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.0 {
-            Grounds::Node(answer) => Some(answer),
+            Grounds::Node(answer, _) => Some(answer),
             Grounds::Line(line) => line.answer(),
             Grounds::Lease { .. } | Grounds::Failure(..) => None,
         }

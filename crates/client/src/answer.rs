@@ -93,9 +93,9 @@ pub struct Check {
     pub delay_ms: Option<u64>,
     /// All limits that apply, in the order of the policy file.
     pub limits: Vec<Verdict>,
-    /// The text that names a reservation.
+    /// The token of a reservation, or of the slots that a check took in `concurrency` limits.
     ///
-    /// `None` for a check, a refused request, a request without a policy, and one that was admitted without the store.
+    /// `None` for other checks, a refused request, a request without a policy, and one that was admitted without the store.
     #[serde(default)]
     pub reservation: Option<String>,
     /// Units that the reservation holds.

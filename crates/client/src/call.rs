@@ -27,20 +27,21 @@ pub enum OnExpiry {
 /// The terms of a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReserveOptions {
-    /// How long it lasts without a settlement: 1 ms to 24 h. Default: 5 minutes.
+    /// How long it survives without a renewal, 1 ms to 24 h. An open reservation renews itself
+    /// every third of this time. Default: 5 minutes.
     pub ttl: Duration,
-    /// What happens after that. Default: a refund.
+    /// What happens after that. Default: the estimate stays charged.
     pub on_expiry: OnExpiry,
 }
 
 impl Default for ReserveOptions {
     fn default() -> Self {
-        Self { ttl: Duration::from_secs(300), on_expiry: OnExpiry::Refund }
+        Self { ttl: Duration::from_secs(300), on_expiry: OnExpiry::Charge }
     }
 }
 
-/// All use of a reservation so far. Without a `cost`, that stays as it was reserved.
-#[derive(Debug, Default)]
+/// The usage of a reservation so far. Anything that has not been counted is absent.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct UseSoFar {
     pub(crate) cost: Option<u64>,
     pub(crate) costs: BTreeMap<String, u64>,
@@ -56,6 +57,8 @@ pub(crate) enum Endpoint {
     Post(&'static str),
     /// `GET /v1/usage`, with this query.
     Usage(String),
+    /// `GET /healthz`.
+    Health,
 }
 
 /// A request that any node can receive.
@@ -136,6 +139,10 @@ impl Call {
         let query = pairs.collect::<Vec<_>>().join("&");
         check_length(query.len(), BODY_BYTES_MAX)?;
         Ok(Self { endpoint: Endpoint::Usage(query), body: Bytes::new(), idempotency_key: None })
+    }
+
+    pub(crate) const fn health() -> Self {
+        Self { endpoint: Endpoint::Health, body: Bytes::new(), idempotency_key: None }
     }
 
     fn post(endpoint: Endpoint, body: &impl Serialize, key: Option<&str>) -> Result<Self, Error> {

@@ -1,6 +1,6 @@
 //! Errors of the client.
 
-use std::{fmt, time::Duration};
+use std::{fmt, io, iter, time::Duration};
 
 use serde::Deserialize;
 
@@ -18,6 +18,9 @@ pub enum BuildError {
     /// TLS cannot be used.
     #[error(transparent)]
     Certificate(#[from] BadCertificate),
+    /// A trusted proxy is invalid.
+    #[error("`{0}` is not a valid trusted proxy: expected an IP address, a CIDR range or `unix`")]
+    TrustedProxy(String),
     /// A setting is out of range.
     #[error("the client's setting `{setting}` is invalid: expected {expected}")]
     Setting {
@@ -67,9 +70,16 @@ pub enum Error {
         /// The error of the connection.
         reason: String,
     },
-    /// The circuit breakers of all nodes are open. Nothing was sent.
-    #[error("all nodes have failed lately, and their circuit breakers are open")]
+    /// Every node is marked down. Nothing was sent.
+    #[error("all nodes are marked down, and none has responded to a probe yet")]
     CircuitOpen,
+    /// This process could not make the call: its queue is full, it is out of file descriptors or
+    /// memory, or its runtime is shutting down. Such a request never fails open.
+    #[error("this process cannot call a node right now: {reason}")]
+    Overloaded {
+        /// The cause, such as `Too many open files (os error 24)`.
+        reason: String,
+    },
     /// The request is longer than a node accepts. Nothing was sent.
     #[error(
         "the request has {bytes} bytes, and a node accepts {bytes_max}: shorten its attributes"
@@ -110,6 +120,19 @@ impl Error {
                 | Self::TooLong { .. }
                 | Self::Refused(Problem { status: 400 | 401 | 403 | 409 | 413 | 422, .. })
         )
+    }
+
+    /// For a settlement or a release, this means that the reservation has expired.
+    pub(crate) const fn is_not_found(&self) -> bool {
+        matches!(self, Self::Refused(Problem { status: 404, .. }))
+    }
+
+    pub(crate) fn queue_full() -> Self {
+        Self::Overloaded { reason: "too many calls are queued".into() }
+    }
+
+    pub(crate) fn runtime_shut_down() -> Self {
+        Self::Overloaded { reason: "the runtime is shutting down".into() }
     }
 }
 
@@ -153,4 +176,27 @@ pub fn root_cause(mut error: &dyn std::error::Error) -> String {
         error = source;
     }
     error.to_string()
+}
+
+/// Finds the operating system's error among an error's causes.
+pub(crate) fn os_error(error: &(dyn std::error::Error + 'static)) -> Option<io::Error> {
+    iter::successors(Some(error), |error| error.source())
+        .find_map(|error| error.downcast_ref::<io::Error>()?.raw_os_error())
+        .map(io::Error::from_raw_os_error)
+}
+
+/// Whether this process or machine has run out of file descriptors, buffers or memory.
+pub(crate) fn is_resource_exhaustion(error: &(dyn std::error::Error + 'static)) -> bool {
+    // `EMFILE`, `ENFILE` and `ENOBUFS` have no `io::ErrorKind`.
+    const CODES: &[i32] = if cfg!(windows) {
+        &[10_024, 10_055]
+    } else if cfg!(target_os = "linux") {
+        &[24, 23, 105]
+    } else {
+        &[24, 23, 55]
+    };
+    os_error(error).is_some_and(|error| {
+        error.kind() == io::ErrorKind::OutOfMemory
+            || error.raw_os_error().is_some_and(|code| CODES.contains(&code))
+    })
 }

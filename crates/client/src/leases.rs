@@ -24,7 +24,8 @@ use crate::{
     call::{Call, OnExpiry, ReserveOptions, UseSoFar},
     charge::Charge,
     nodes::{Node, Nodes},
-    sync::{Mutex, OpenWork, lock},
+    sync::{Mutex, lock},
+    telemetry,
 };
 
 /// Callers with more bytes of attributes get no lease.
@@ -56,7 +57,6 @@ impl Default for LeaseSettings {
 pub(crate) struct Leases {
     settings: LeaseSettings,
     nodes: Arc<Nodes>,
-    work: OpenWork,
     /// The zero of the holders' time.
     origin: Instant,
     table: Mutex<CallerTable>,
@@ -82,9 +82,9 @@ pub(crate) struct LeaseReservation {
 }
 
 impl Leases {
-    pub(crate) fn new(settings: LeaseSettings, nodes: Arc<Nodes>, work: OpenWork) -> Arc<Self> {
+    pub(crate) fn new(settings: LeaseSettings, nodes: Arc<Nodes>) -> Arc<Self> {
         let (table, is_closed) = Default::default();
-        Arc::new(Self { settings, nodes, work, origin: Instant::now(), table, is_closed })
+        Arc::new(Self { settings, nodes, origin: Instant::now(), table, is_closed })
     }
 
     /// The leases for these attributes; `None` if the table has no room for them.
@@ -126,7 +126,7 @@ impl Leases {
         if let Some(request) = holder.poll_request(now)
             && let Ok(call) =
                 Call::reserve(Charge::new(attributes).cost(request.units), options_of(request))
-            && let Some(work) = self.work.begin()
+            && let Some(work) = self.nodes.work.begin()
         {
             tokio::spawn(Arc::clone(self).hold(Arc::clone(caller), request, call, work));
         }
@@ -189,7 +189,10 @@ impl Leases {
             let nodes = Arc::clone(&self.nodes);
             tokio::spawn(async move {
                 let used = UseSoFar { cost: Some(spent), ..UseSoFar::default() };
-                nodes.settle(&lease.node, Call::settle(&lease.token, &used, true)).await;
+                let call = Call::settle(&lease.token, &used, true);
+                if let Err(error) = nodes.settle(&lease.node, call).await {
+                    telemetry::note_unsettled(&error);
+                }
                 drop(lease);
             });
         }

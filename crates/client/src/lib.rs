@@ -29,6 +29,7 @@
 //! | error of a check | charged? | what to do |
 //! |---|---|---|
 //! | [`Error::Unreachable`], [`Error::CircuitOpen`] | no | Retry, or decide without Tidegate. |
+//! | [`Error::Overloaded`] | no, unless the runtime shut down | Deny the request: this process is the bottleneck. |
 //! | [`Error::TimedOut`], [`Error::Interrupted`], [`Error::NotUnderstood`] | perhaps | Decide without Tidegate. |
 //! | [`Error::Refused`], [`Error::TooLong`] | no | Correct the request. Only a status of 503 is worth a retry. |
 //!
@@ -43,10 +44,10 @@ pub use connector::{Certificates, Connector, NodeStream};
 pub use error::{BadCertificate, BuildError, Error, Mistake, Problem, root_cause};
 pub use layer::{
     ActualCost, GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing,
-    PeerIpKeyExtractor, RateLimit, RateLimitLayer, RequestKey, SmartIpKeyExtractor,
+    PeerIpKeyExtractor, RateLimit, RateLimitLayer, RequestKey, ResponseBody, SmartIpKeyExtractor,
 };
 pub use leases::LeaseSettings;
-pub use nodes::{CircuitBreaker, NodeHealth};
+pub use nodes::NodeHealth;
 pub use reservation::Reservation;
 pub use usage::{LimitUsage, PolicyUsage, RegionUsage, Usage};
 
@@ -64,8 +65,10 @@ mod nodes;
 mod problem;
 mod reservation;
 mod sharing;
+mod slot;
 mod sync;
 mod telemetry;
+mod timer;
 mod usage;
 
 #[cfg(test)]

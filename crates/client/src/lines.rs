@@ -12,6 +12,7 @@ use memchr::{memchr_iter, memmem::Finder, memrchr};
 use crate::answer::{Answer, RATE_LIMIT_HEADERS, ReadAnswer};
 
 static DELAY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("delay_ms"));
+static SLOT: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(r#""reservation""#));
 
 /// The lines of one answer.
 pub(crate) struct AnswerLines(pub(crate) Vec<AnswerLine>);
@@ -20,7 +21,7 @@ pub(crate) struct AnswerLines(pub(crate) Vec<AnswerLine>);
 #[derive(Debug)]
 pub(crate) struct AnswerLine {
     pub(crate) status: StatusCode,
-    /// Whether the check is admitted, and has no delay.
+    /// Whether the check is admitted, with no delay to wait for and no slot to release.
     pub(crate) passes_at_once: bool,
     headers: Bytes,
     body: Bytes,
@@ -37,7 +38,9 @@ impl ReadAnswer for AnswerLines {
             let is_admitted = status == StatusCode::OK && body.starts_with(br#"{"allowed":true"#);
             Some(AnswerLine {
                 status,
-                passes_at_once: is_admitted && DELAY.find(body).is_none(),
+                passes_at_once: is_admitted
+                    && DELAY.find(body).is_none()
+                    && SLOT.find(body).is_none(),
                 headers: all.slice_ref(headers),
                 body: all.slice_ref(body),
                 parsed: OnceLock::new(),

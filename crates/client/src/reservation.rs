@@ -1,9 +1,14 @@
-//! A reservation as a scope: it counts use, settles in parts, and settles for good when it is dropped.
+//! A reservation as a scope: it counts usage, renews itself, and settles when it is dropped.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use tokio::{runtime::Handle, sync::OwnedSemaphorePermit, task::JoinHandle, time::Instant};
-use tracing::{debug, warn};
+use tokio::{
+    runtime::Handle,
+    sync::{Mutex as AsyncMutex, OwnedSemaphorePermit},
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+use tracing::warn;
 
 use crate::{
     admission::Admission,
@@ -11,145 +16,217 @@ use crate::{
     call::{Call, UseSoFar},
     error::Error,
     nodes::{Node, Nodes},
+    sync::{Mutex, lock},
+    telemetry,
 };
 
 /// The largest amount that a node accepts.
-const AMOUNT_MAX: u64 = (1 << 53) - 1;
-/// How often a reservation in use is settled in part, unless a third of its time is shorter.
-const SETTLE_EVERY: Duration = Duration::from_secs(1);
+const MAX_AMOUNT: u64 = (1 << 53) - 1;
+/// How often counted usage is reported and a failed renewal is retried, unless `ttl / 3` is shorter.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// A reservation that is open for this long is assumed to be leaked, and is left to expire.
+const MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Units that are held for a request whose real cost is known only afterwards: see
+/// An estimate that is held for a request whose real cost is known only afterwards: see
 /// [`Client::reserve`](crate::Client::reserve).
 ///
-/// It settles in the background when it is dropped, also by an error or a cancelled request. What was counted stays
-/// charged, and the rest is refunded. The `cost` stays as it was reserved, unless [`use_cost`](Self::use_cost)
-/// has counted one.
+/// It renews itself in the background for up to 24 hours, and settles when it is dropped, including
+/// on an error or a cancelled request. A unit that was counted is charged as counted. A unit that
+/// was never counted keeps its estimate: to refund it, count 0 or [`cancel`](Self::cancel).
 #[must_use = "it settles when it is dropped"]
 pub struct Reservation {
     admission: Admission,
     /// `None` if the node holds nothing, and after the end.
-    hold: Option<NodeHold>,
-    pub(crate) used: UseSoFar,
+    open: Option<OpenReservation>,
+    estimates: BTreeMap<String, u64>,
     has_room: bool,
-    settle_every: Duration,
-    settled_at: Instant,
+    report_interval: Duration,
+    reported_at: Instant,
 }
 
-/// A reservation at a node.
-pub(crate) struct NodeHold {
-    pub(crate) nodes: Arc<Nodes>,
-    pub(crate) node: Arc<Node>,
-    pub(crate) token: String,
+struct OpenReservation {
+    hold: Arc<NodeHold>,
+    renewal: JoinHandle<()>,
     /// Lets `Client::close` wait for the settlement.
-    pub(crate) work: Option<OwnedSemaphorePermit>,
+    work: Option<OwnedSemaphorePermit>,
+}
+
+/// A reservation at a node, shared by the scope and its renewal task.
+pub(crate) struct NodeHold {
+    nodes: Arc<Nodes>,
+    node: Arc<Node>,
+    /// Settles a reservation that is dropped on a thread without a runtime.
+    runtime: Handle,
+    /// Locked during a settlement, because each one needs the token from the one before.
+    token: AsyncMutex<String>,
+    used: Mutex<UseSoFar>,
 }
 
 impl Reservation {
     pub(crate) fn new(
         admission: Admission,
-        hold: Option<NodeHold>,
-        units: &[(&str, u64)],
+        hold: Option<Arc<NodeHold>>,
+        estimates: &[(&str, u64)],
         ttl: Duration,
     ) -> Self {
-        let used = UseSoFar {
-            cost: None,
-            costs: units.iter().map(|&(unit, _)| (unit.to_owned(), 0)).collect(),
-        };
-        let (settle_every, settled_at) = (SETTLE_EVERY.min(ttl / 3), Instant::now());
-        Self { admission, hold, used, has_room: true, settle_every, settled_at }
+        let open = hold.map(|hold| OpenReservation {
+            renewal: tokio::spawn(Arc::clone(&hold).keep_renewing(ttl / 3)),
+            work: hold.nodes.work.begin(),
+            hold,
+        });
+        Self {
+            admission,
+            open,
+            estimates: estimates.iter().map(|&(unit, cost)| (unit.to_owned(), cost)).collect(),
+            has_room: true,
+            report_interval: REPORT_INTERVAL.min(ttl / 3),
+            reported_at: Instant::now(),
+        }
     }
 
-    /// The decision that has admitted the request, with the headers for its sender.
+    /// The decision that admitted the request, with the headers for its sender.
     pub const fn admission(&self) -> &Admission {
         &self.admission
     }
 
-    /// Adds to the use of limits without a unit. Returns whether there is room for more.
+    /// Adds to the usage of limits without a unit. Returns whether the limits allow more.
     ///
-    /// About once a second, this settles the use so far, which also begins the reservation's time anew.
+    /// About once a second, this reports the usage so far and waits for the response.
     pub async fn use_cost(&mut self, cost: u64) -> bool {
-        self.used.cost = Some(self.used.cost.unwrap_or(0).saturating_add(cost).min(AMOUNT_MAX));
-        self.settle_if_due().await
+        self.count_cost(cost);
+        self.report_if_due().await
     }
 
-    /// Adds to the use in each of these units, which must be reserved. Returns whether there is room for more.
+    /// Adds to the usage of these units, which must be reserved. Returns whether the limits allow more.
     ///
-    /// About once a second, this settles the use so far, which also begins the reservation's time anew.
+    /// About once a second, this reports the usage so far and waits for the response.
     pub async fn use_costs(&mut self, costs: &[(&str, u64)]) -> bool {
         for &(unit, cost) in costs {
-            match self.used.costs.get_mut(unit) {
-                Some(used) => *used = used.saturating_add(cost).min(AMOUNT_MAX),
-                // A misspelt unit would spoil every later settlement.
-                None => warn!(
-                    unit,
-                    "use is not counted: name this unit in the costs of the reservation"
-                ),
+            if !self.estimates.contains_key(unit) {
+                // A misspelled unit would make the node reject every later settlement.
+                warn!(unit, "usage is not counted: add this unit to the reservation's costs");
+            } else if let Some(open) = &self.open {
+                add(lock(&open.hold.used).costs.entry(unit.to_owned()).or_default(), cost);
             }
         }
-        self.settle_if_due().await
+        self.report_if_due().await
     }
 
-    /// Settles for good, and waits for that. If no node takes the settlement, the client logs a warning.
+    /// Sends the final settlement and waits for it. If no node accepts it, the client logs a warning.
     pub async fn settle(mut self) {
-        if let Some(task) = self.end(|token, used| Call::settle(token, used, true)) {
+        if let Some(task) = self.settle_in_background() {
             let _ = task.await;
         }
     }
 
-    /// Refunds all that was not settled yet, and waits for that.
+    /// Refunds everything that has not been reported yet, and waits for the refund.
     pub async fn cancel(mut self) {
-        if let Some(task) = self.end(|token, _| Call::cancel(token)) {
+        if let Some(task) = self.end(Call::cancel) {
             let _ = task.await;
         }
     }
 
-    async fn settle_if_due(&mut self) -> bool {
-        if let Some(hold) = &mut self.hold
-            && self.settled_at.elapsed() >= self.settle_every
+    pub(crate) fn count_cost(&self, cost: u64) {
+        if let Some(open) = &self.open {
+            add(lock(&open.hold.used).cost.get_or_insert(0), cost);
+        }
+    }
+
+    async fn report_if_due(&mut self) -> bool {
+        if let Some(open) = &self.open
+            && self.reported_at.elapsed() >= self.report_interval
         {
-            let settle = async {
-                let call = Call::settle(&hold.token, &self.used, false)?;
-                hold.nodes
-                    .send_patiently::<Check>(&call, |node| Arc::ptr_eq(node, &hold.node))
-                    .await
-            };
-            match Box::pin(settle).await {
-                Ok((answer, _)) => {
-                    self.has_room = answer.allowed || answer.degraded;
-                    if let Some(newest) = answer.reservation {
-                        hold.token = newest;
-                    }
-                }
-                // The next settlement has this use too.
-                Err(error) => debug!(%error, "a reservation could not be settled in part"),
+            match Box::pin(open.hold.renew()).await {
+                Ok(has_room) => self.has_room = has_room,
+                // The next settlement includes this usage too.
+                Err(error) => telemetry::warn_not_renewed(&error),
             }
-            self.settled_at = Instant::now();
+            self.reported_at = Instant::now();
         }
         self.has_room
     }
 
-    /// Sends the last call in a task, which outlives a cancelled caller. Without a runtime, the reservation expires.
+    fn settle_in_background(&mut self) -> Option<JoinHandle<()>> {
+        let mut used = lock(&self.open.as_ref()?.hold.used).clone();
+        // The node keeps the estimate of an omitted unit, except that it takes a cost of 0 without
+        // any units for a cancellation.
+        if used.cost == Some(0) && used.costs.is_empty() {
+            used.costs.clone_from(&self.estimates);
+        }
+        self.end(move |token| Call::settle(token, &used, true))
+    }
+
+    /// Sends the last call in a task that outlives a cancelled caller.
     fn end(
         &mut self,
-        call: impl FnOnce(&str, &UseSoFar) -> Result<Call, Error>,
+        call: impl FnOnce(&str) -> Result<Call, Error> + Send + 'static,
     ) -> Option<JoinHandle<()>> {
-        let NodeHold { nodes, node, token, work } = self.hold.take()?;
-        let call = call(&token, &self.used);
-        Some(Handle::try_current().ok()?.spawn(async move {
-            nodes.settle(&node, call).await;
+        let OpenReservation { hold, renewal, work } = self.open.take()?;
+        let runtime = Handle::try_current().unwrap_or_else(|_| hold.runtime.clone());
+        Some(runtime.spawn(async move {
+            // Let a renewal in flight finish first, since it replaces the token.
+            let token = hold.token.lock().await;
+            renewal.abort();
+            if let Err(error) = hold.nodes.settle(&hold.node, call(&token)).await {
+                telemetry::note_unsettled(&error);
+            }
             drop(work);
         }))
     }
 }
 
+impl NodeHold {
+    pub(crate) fn new(nodes: Arc<Nodes>, node: Arc<Node>, token: String) -> Arc<Self> {
+        let runtime = Handle::current();
+        Arc::new(Self { nodes, node, runtime, token: token.into(), used: Mutex::default() })
+    }
+
+    async fn keep_renewing(self: Arc<Self>, interval: Duration) {
+        let started = Instant::now();
+        let mut pause = interval;
+        while started.elapsed() + pause < MAX_LIFETIME {
+            sleep(pause).await;
+            pause = interval;
+            if let Err(error) = self.renew().await {
+                telemetry::warn_not_renewed(&error);
+                if error.is_not_found() {
+                    return;
+                }
+                pause = interval.min(REPORT_INTERVAL);
+            }
+        }
+        warn!("a Tidegate reservation has reached its maximum lifetime and is no longer renewed");
+    }
+
+    /// Reports the usage so far, which restarts the TTL. Returns whether the limits allow more.
+    async fn renew(&self) -> Result<bool, Error> {
+        let mut token = self.token.lock().await;
+        let mut used = lock(&self.used).clone();
+        // An omitted cost would commit the whole estimate, and usage can never be lowered again.
+        used.cost.get_or_insert(0);
+
+        let call = Call::settle(&token, &used, false)?;
+        let (check, _) =
+            self.nodes.send_patiently::<Check>(&call, |node| Arc::ptr_eq(node, &self.node)).await?;
+        if let Some(newest) = check.reservation {
+            *token = newest;
+        }
+        Ok(check.allowed || check.degraded)
+    }
+}
+
+fn add(total: &mut u64, amount: u64) {
+    *total = total.saturating_add(amount).min(MAX_AMOUNT);
+}
+
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.end(|token, used| Call::settle(token, used, true));
+        self.settle_in_background();
     }
 }
 
 impl fmt::Debug for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reservation").field("used", &self.used).finish_non_exhaustive()
+        f.debug_struct("Reservation").field("estimates", &self.estimates).finish_non_exhaustive()
     }
 }

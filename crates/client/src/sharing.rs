@@ -3,11 +3,15 @@
 //! The first check spawns a sender, which runs after the tasks that are ready. So a busy process sends many checks at
 //! once, and an idle one sends its check without a delay.
 
-use std::{mem, sync::Arc};
+use std::{collections::HashMap, mem, sync::Arc};
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use tokio::{sync::oneshot, task::yield_now, time::timeout};
+use tokio::{
+    runtime::{self, Handle},
+    sync::oneshot,
+    task::yield_now,
+};
 
 use crate::{
     admission::Grounds,
@@ -15,7 +19,8 @@ use crate::{
     call::{BODY_BYTES_MAX, Call, Endpoint},
     error::Error,
     lines::{AnswerLine, AnswerLines},
-    nodes::{Node, Nodes},
+    nodes::{MAX_QUEUED, Node, Nodes},
+    slot::{Slot, SlotGuard},
     sync::{Mutex, lock},
 };
 
@@ -27,64 +32,87 @@ const TURNS_MAX: usize = 4;
 /// The checks of a client that are not sent yet.
 pub(crate) struct SharedChecks {
     nodes: Arc<Nodes>,
-    queue: Mutex<Vec<QueuedCheck>>,
+    /// One queue per runtime, so that no check waits for a runtime that is blocked or idle.
+    queues: Mutex<HashMap<runtime::Id, Vec<QueuedCheck>>>,
 }
 
 struct QueuedCheck {
     body: Bytes,
-    /// `None`: the check has to be sent alone.
-    reply: oneshot::Sender<Option<Result<Grounds, Error>>>,
+    reply: oneshot::Sender<Reply>,
 }
 
-/// Takes the queue when it is dropped, so that a runtime that ends before its sender runs leaves no check behind.
-struct QueueSender(Option<Arc<SharedChecks>>);
+enum Reply {
+    /// The guard releases the slot if the caller has been cancelled.
+    Decision(Grounds, SlotGuard),
+    Failure(Error),
+    SendAlone,
+}
+
+/// Sends the queue of one runtime. If the runtime shuts down first, dropping it removes the queue.
+struct QueueSender {
+    shared: Option<Arc<SharedChecks>>,
+    runtime: runtime::Id,
+}
 
 impl SharedChecks {
     pub(crate) fn new(nodes: Arc<Nodes>) -> Arc<Self> {
-        Arc::new(Self { nodes, queue: Mutex::default() })
+        Arc::new(Self { nodes, queues: Mutex::default() })
     }
 
     /// Has a node decide a check.
     pub(crate) async fn decide(self: &Arc<Self>, call: Call) -> Result<Grounds, Error> {
         if call.idempotency_key.is_none() {
-            let (reply, answer) = oneshot::channel();
-            let is_first = {
-                let mut queue = lock(&self.queue);
-                queue.push(QueuedCheck { body: call.body.clone(), reply });
-                queue.len() == 1
-            };
-            if is_first {
-                tokio::spawn(QueueSender(Some(Arc::clone(self))).run());
-            }
-            // The sender keeps the deadline. But it may belong to another runtime, which has stopped.
-            // The queue is then emptied, so that the next check spawns a sender again.
-            let after = self.nodes.longest_decision();
-            let Ok(Ok(result)) = timeout(after, answer).await else {
-                drop(QueueSender(Some(Arc::clone(self))));
-                return Err(Error::TimedOut { url: "the sender of checks".into(), after });
-            };
-            if let Some(result) = result {
-                return result;
+            let reply = self.enqueue(call.body.clone())?;
+            match reply.await.map_err(|_| Error::runtime_shut_down())? {
+                Reply::Decision(grounds, guard) => {
+                    guard.disarm();
+                    return Ok(grounds);
+                }
+                Reply::Failure(error) => return Err(error),
+                Reply::SendAlone => {}
             }
         }
-        let (answer, _) = Box::pin(self.nodes.decide::<Answer>(&call)).await?;
-        Ok(Grounds::Node(answer.into()))
+        let (answer, node) = Box::pin(self.nodes.decide::<Answer>(&call)).await?;
+        Ok(grounds_of(answer, &self.nodes, &node))
+    }
+
+    fn enqueue(self: &Arc<Self>, body: Bytes) -> Result<oneshot::Receiver<Reply>, Error> {
+        let runtime = Handle::current().id();
+        let (reply, receiver) = oneshot::channel();
+        let is_first = {
+            let mut queues = lock(&self.queues);
+            let queue = queues.entry(runtime).or_default();
+            if queue.len() >= MAX_QUEUED {
+                return Err(Error::queue_full());
+            }
+            queue.push(QueuedCheck { body, reply });
+            queue.len() == 1
+        };
+        if is_first {
+            tokio::spawn(QueueSender { shared: Some(Arc::clone(self)), runtime }.run());
+        }
+        Ok(receiver)
     }
 }
 
 impl QueueSender {
+    fn queued(&self) -> usize {
+        let Some(shared) = &self.shared else { return 0 };
+        lock(&shared.queues).get(&self.runtime).map_or(0, Vec::len)
+    }
+
     async fn run(mut self) {
         let mut seen = 1;
         // While more checks arrive, the process is busy, and a fuller request saves it more than an earlier one.
         for _ in 0..TURNS_MAX {
             yield_now().await;
-            let queued = self.0.as_ref().map_or(0, |shared| lock(&shared.queue).len());
+            let queued = self.queued();
             if mem::replace(&mut seen, queued) == queued || queued >= LINES_MAX {
                 break;
             }
         }
-        let Some(shared) = self.0.take() else { return };
-        let queue = mem::take(&mut *lock(&shared.queue));
+        let Some(shared) = self.shared.take() else { return };
+        let queue = lock(&shared.queues).remove(&self.runtime).unwrap_or_default();
         let mut queue = queue.into_iter().filter(|check| !check.reply.is_closed()).peekable();
         let lines_max = LINES_MAX.min(shared.nodes.checks_max());
         while let Some(first) = queue.next() {
@@ -99,7 +127,7 @@ impl QueueSender {
             if group.len() > 1 {
                 tokio::spawn(send(Arc::clone(&shared.nodes), group));
             } else if let Some(lone) = group.pop() {
-                let _ = lone.reply.send(None);
+                let _ = lone.reply.send(Reply::SendAlone);
             }
         }
     }
@@ -107,10 +135,8 @@ impl QueueSender {
 
 impl Drop for QueueSender {
     fn drop(&mut self) {
-        if let Some(shared) = &self.0 {
-            for check in mem::take(&mut *lock(&shared.queue)) {
-                let _ = check.reply.send(None);
-            }
+        if let Some(shared) = &self.shared {
+            let _queue = lock(&shared.queues).remove(&self.runtime);
         }
     }
 }
@@ -123,7 +149,7 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
     let error = match nodes.decide(&call).await {
         Ok((AnswerLines(lines), node)) if lines.len() == group.len() => {
             for (check, line) in group.into_iter().zip(lines) {
-                let _ = check.reply.send(result_of(line, &node));
+                let _ = check.reply.send(reply_to(line, &nodes, &node));
             }
             return;
         }
@@ -134,15 +160,29 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
         Err(error) => error,
     };
     for check in group {
-        let _ = check.reply.send(Some(Err(error.clone())));
+        let _ = check.reply.send(Reply::Failure(error.clone()));
     }
 }
 
-/// `None` if the check has to wait for units of another region, which it may do only alone.
-fn result_of(line: AnswerLine, node: &Node) -> Option<Result<Grounds, Error>> {
+fn reply_to(line: AnswerLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     if line.passes_at_once {
-        return Some(Ok(Grounds::Line(line.into())));
+        return Reply::Decision(Grounds::Line(line.into()), SlotGuard::default());
     }
-    let read = || Answer::read_or_error(&node.name, line.to_response());
-    (line.status != StatusCode::TOO_EARLY).then(|| Ok(Grounds::Node(read()?.into())))
+    // The check has to wait for units from another region, which would hold up the others.
+    if line.status == StatusCode::TOO_EARLY {
+        return Reply::SendAlone;
+    }
+    match Answer::read_or_error(&node.name, line.to_response()) {
+        Ok(answer) => {
+            let grounds = grounds_of(answer, nodes, node);
+            let guard = grounds.slot_guard();
+            Reply::Decision(grounds, guard)
+        }
+        Err(error) => Reply::Failure(error),
+    }
+}
+
+fn grounds_of(answer: Answer, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Grounds {
+    let slot = answer.check.reservation.clone().map(|token| Slot::new(nodes, node, token));
+    Grounds::Node(answer.into(), slot)
 }

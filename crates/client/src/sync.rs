@@ -19,7 +19,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Bounds the work in the background, and lets a client wait for its end (a wait group).
-#[derive(Clone)]
+#[derive(Debug)]
 pub(crate) struct OpenWork(Arc<Semaphore>);
 
 impl OpenWork {

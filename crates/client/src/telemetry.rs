@@ -6,7 +6,6 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::{
-    admission::Admission,
     error::Error,
     sync::{Mutex, lock},
 };
@@ -16,37 +15,59 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// Counts a decision. `sent` is when it began to wait for a node, if it called one.
 #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "only metrics need it"))]
-pub(crate) fn note_decision(admission: &Admission, sent: Option<Instant>) {
-    static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+pub(crate) fn note_decision(outcome: &'static str, sent: Option<Instant>) {
     #[cfg(feature = "metrics")]
     {
-        metrics::counter!("tidegate_client_checks_total", "outcome" => admission.outcome().as_str()).increment(1);
+        metrics::counter!("tidegate_client_checks_total", "outcome" => outcome).increment(1);
         if let Some(sent) = sent {
             metrics::histogram!("tidegate_client_wait_seconds").record(sent.elapsed());
         }
     }
-    if let Some(error) = admission.error()
-        && is_due(&WARNED_AT)
-    {
-        warn!(%error, "Tidegate has not decided a request");
+}
+
+/// Logs a request that no node decided.
+pub(crate) fn warn_undecided(error: &Error, is_allowed: bool) {
+    // Throttled separately, so that a customer's invalid requests cannot hide an outage.
+    static ALLOWED: LogThrottle = LogThrottle::new();
+    static REJECTED: LogThrottle = LogThrottle::new();
+    if is_allowed && ALLOWED.is_due() {
+        warn!(%error, "failing open: allowing a request that Tidegate did not check");
+    } else if !is_allowed && REJECTED.is_due() {
+        warn!(%error, "rejecting a request that Tidegate did not check");
+    }
+}
+
+pub(crate) fn warn_not_renewed(error: &Error) {
+    static THROTTLE: LogThrottle = LogThrottle::new();
+    if THROTTLE.is_due() {
+        warn!(%error, "a Tidegate reservation could not be renewed");
     }
 }
 
 /// Counts a reservation or a lease that expires, since it could not be settled.
 pub(crate) fn note_unsettled(error: &Error) {
-    static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    static THROTTLE: LogThrottle = LogThrottle::new();
     #[cfg(feature = "metrics")]
     metrics::counter!("tidegate_client_unsettled_total").increment(1);
-    if is_due(&WARNED_AT) {
+    if THROTTLE.is_due() {
         warn!(%error, "a reservation at Tidegate could not be settled");
     }
 }
 
-fn is_due(warned_at: &Mutex<Option<Instant>>) -> bool {
-    let mut warned_at = lock(warned_at);
-    let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
-    if is_due {
-        *warned_at = Some(Instant::now());
+/// Limits how often one kind of message is logged.
+pub(crate) struct LogThrottle(Mutex<Option<Instant>>);
+
+impl LogThrottle {
+    pub(crate) const fn new() -> Self {
+        Self(Mutex::new(None))
     }
-    is_due
+
+    pub(crate) fn is_due(&self) -> bool {
+        let mut logged_at = lock(&self.0);
+        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+        if is_due {
+            *logged_at = Some(Instant::now());
+        }
+        is_due
+    }
 }

@@ -95,7 +95,13 @@ async fn run(client: &Client, step: &Value) -> Result<Value, Error> {
     let (charge, checks) =
         (request.charge(), Vec::from_iter(checks.iter().map(StepRequest::charge)));
     Ok(match step["call"].as_str().expect("a call") {
-        "check" => describe(&client.check(charge).await),
+        "check" => {
+            let admission = client.check(charge).await;
+            for _ in 0..step["release"].as_u64().unwrap_or(0) {
+                admission.release().await;
+            }
+            describe(&admission)
+        }
         "reserve" => reserve(client, charge, step).await,
         "report" => json!({ "allowed": client.report(charge).await?.allowed }),
         "reset" => json!(

@@ -10,13 +10,13 @@ use crate::{
     connector::Certificates,
     error::BuildError,
     leases::{LeaseSettings, Leases},
-    nodes::{CircuitBreaker, NodeSettings, NodeUrl, Nodes},
+    nodes::{NodeSettings, NodeUrl, Nodes},
     sharing::SharedChecks,
-    sync::OpenWork,
 };
 
-/// How long a check may take by default, connecting included: 20 ms.
-pub const TIMEOUT_DEFAULT: Duration = Duration::from_millis(20);
+/// The default response timeout: 1 s. It covers a node's own deadline of 100 ms plus a `wait` of 500 ms.
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Builds a [`Client`]. Only [`node`](Self::node) is required.
 #[derive(Clone)]
@@ -32,12 +32,12 @@ pub struct ClientBuilder<'a> {
 
 impl<'a> ClientBuilder<'a> {
     pub(super) fn new() -> Self {
-        let breaker = CircuitBreaker::default();
         Self {
             urls: Vec::new(),
             nodes: NodeSettings {
                 timeout: TIMEOUT_DEFAULT,
-                breaker,
+                connect_timeout: DEFAULT_CONNECT_TIMEOUT,
+                circuit_breaker: true,
                 connections_max: 64,
                 http2: false,
             },
@@ -56,11 +56,17 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets the deadline of a check, 1 ms to 1 h. Default: [`TIMEOUT_DEFAULT`].
+    /// Sets how long a node may take to respond to a check, 1 ms to 1 h. Default: [`TIMEOUT_DEFAULT`].
     ///
-    /// All other calls have at least one second. Delays in this process extend a deadline, by up to one second.
+    /// Connecting, queueing and stalls of this process do not count. Other calls get at least one second.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.nodes.timeout = timeout;
+        self
+    }
+
+    /// Sets how long DNS, TCP and TLS may take before the next node is tried, 1 ms to 1 h. Default: 500 ms.
+    pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.nodes.connect_timeout = timeout;
         self
     }
 
@@ -85,15 +91,15 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets the circuit breaker that each node has.
-    pub const fn breaker(mut self, breaker: CircuitBreaker) -> Self {
-        self.nodes.breaker = breaker;
+    /// Never marks a node down, so every check is attempted. This is for tests and load generators.
+    pub const fn without_circuit_breaker(mut self) -> Self {
+        self.nodes.circuit_breaker = false;
         self
     }
 
     /// Sets how many checks may be under way to each node, and how many other calls: 1 to 65,536. Default: 64.
     ///
-    /// Further ones wait. In HTTP/1.1, each request has a connection.
+    /// Up to 10,000 more wait in a queue. In HTTP/1.1, each request has a connection.
     pub const fn connections_max(mut self, connections: usize) -> Self {
         self.nodes.connections_max = connections;
         self
@@ -127,26 +133,22 @@ impl<'a> ClientBuilder<'a> {
             NodeUrl::parse(url, &self.certificates, self.nodes.http2, token.clone()).map(Arc::new)
         };
         let nodes = Nodes::new(self.urls.iter().map(parse).collect::<Result<_, _>>()?, self.nodes);
-        let work = OpenWork::new();
-        let leases =
-            self.leases.map(|settings| Leases::new(settings, Arc::clone(&nodes), work.clone()));
+        let leases = self.leases.map(|settings| Leases::new(settings, Arc::clone(&nodes)));
         let shared = SharedChecks::new(Arc::clone(&nodes));
-        Ok(Client(Arc::new(ClientParts {
-            nodes,
-            shared,
-            leases,
-            work,
-            on_failure: self.on_failure,
-        })))
+        Ok(Client(Arc::new(ClientParts { nodes, shared, leases, on_failure: self.on_failure })))
     }
 
     fn validate(&self) -> Result<(), BuildError> {
-        let NodeSettings { timeout, breaker, connections_max, .. } = self.nodes;
+        let NodeSettings { timeout, connect_timeout, connections_max, .. } = self.nodes;
         let lease = self.leases.unwrap_or_default();
         let rules = [
             (!self.urls.is_empty(), "node", "at least one URL"),
             ((1..=3_600_000).contains(&timeout.as_millis()), "timeout", "1 ms to 1 h"),
-            (breaker.failures > 0, "breaker", "at least 1 in `failures`"),
+            (
+                (1..=3_600_000).contains(&connect_timeout.as_millis()),
+                "connect_timeout",
+                "1 ms to 1 h",
+            ),
             ((1..=65_536).contains(&connections_max), "connections_max", "1 to 65536"),
             (
                 (10..=60_000).contains(&lease.duration.as_millis()),

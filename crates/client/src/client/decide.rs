@@ -32,7 +32,8 @@ const TRANSFER_MAX: Duration = Duration::from_secs(1);
 impl Client {
     /// Decides whether a request may go on, and charges it if so. It never fails.
     ///
-    /// Checks that are made at the same moment share a request to a node.
+    /// Checks that are made at the same moment share a request to a node. Under a `concurrency`
+    /// limit, call [`Admission::release`] when the work has ended.
     pub async fn check(&self, charge: impl Into<Charge<'_>>) -> Admission {
         self.check_or(charge.into(), self.0.on_failure).await
     }
@@ -91,7 +92,7 @@ impl Client {
         if let Some((leases, caller)) = &caller
             && let Some(admission) = leases.spend(caller, charge.attributes, charge.cost)
         {
-            telemetry::note_decision(&admission, None);
+            telemetry::note_decision(admission.outcome().as_str(), None);
             return admission;
         }
         let sent = Instant::now();
@@ -124,13 +125,10 @@ impl Client {
                 {
                     Some(wait) => sleep(wait).await,
                     None => {
-                        hold = answer.check.reservation.clone().map(|token| NodeHold {
-                            nodes: Arc::clone(&self.0.nodes),
-                            node,
-                            token,
-                            work: self.0.work.begin(),
-                        });
-                        return Ok(Grounds::Node(answer.into()));
+                        let token = answer.check.reservation.clone();
+                        hold = token
+                            .map(|token| NodeHold::new(Arc::clone(&self.0.nodes), node, token));
+                        return Ok(Grounds::Node(answer.into(), None));
                     }
                 }
             }
@@ -156,6 +154,9 @@ async fn observed(
     let admission =
         Admission(grounds.unwrap_or_else(|error| Grounds::Failure(error.into(), on_failure)));
     span.record("rate_limit.status", admission.outcome().as_str());
-    telemetry::note_decision(&admission, Some(began));
+    telemetry::note_decision(admission.outcome().as_str(), Some(began));
+    if let Some(error) = admission.error() {
+        telemetry::warn_undecided(error, admission.is_allowed());
+    }
     admission
 }

@@ -15,7 +15,6 @@ use crate::{
     leases::Leases,
     nodes::{NodeHealth, Nodes},
     sharing::SharedChecks,
-    sync::OpenWork,
     usage::Usage,
 };
 
@@ -32,7 +31,6 @@ struct ClientParts {
     nodes: Arc<Nodes>,
     shared: Arc<SharedChecks>,
     leases: Option<Arc<Leases>>,
-    work: OpenWork,
     on_failure: OnFailure,
 }
 
@@ -51,7 +49,7 @@ impl Client {
         ClientBuilder::new()
     }
 
-    /// The nodes, and whether their circuit breakers are closed. It sends nothing.
+    /// The nodes, and whether they are marked down. It sends nothing.
     pub fn health(&self) -> Vec<NodeHealth> {
         self.0.nodes.health()
     }
@@ -62,7 +60,7 @@ impl Client {
             leases.close();
         }
         // Later, the reservations of leases have expired anyway.
-        let _ = timeout(SETTLE_WITHIN, self.0.work.finished()).await;
+        let _ = timeout(SETTLE_WITHIN, self.0.nodes.work.finished()).await;
     }
 
     /// Sends a check in a request of its own, and leaves failures to the caller. It uses no lease.

@@ -4,7 +4,7 @@ use std::{
     fmt,
     future::Future,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
     pin::Pin,
     task::{Context, Poll},
@@ -23,18 +23,22 @@ use hyper_util::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
-    time::timeout,
+    select,
+    task::spawn_blocking,
 };
 use tower_service::Service;
 
-use crate::error::{BadCertificate, root_cause};
+use crate::{
+    error::{BadCertificate, os_error, root_cause},
+    timer::sleep_excluding_stalls,
+};
 use tls::ClientTls;
 
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
 
-/// How long a pool waits for a connection. It goes on connecting after its request has found another one.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// The timeout of a connector that is used without a [`Client`](crate::Client).
+const STANDALONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Certificates for nodes whose URL begins with `https://`, as PEM.
 #[derive(Clone, Copy, Default)]
@@ -51,6 +55,7 @@ pub struct Connector {
     http: HttpConnector,
     destination: Destination,
     tls: Option<ClientTls>,
+    timeout: Duration,
 }
 
 /// Where connections go.
@@ -92,11 +97,36 @@ impl Connector {
         http.enforce_http(false);
         let is_secure = url.scheme() == Some(&Scheme::HTTPS);
         let tls = is_secure.then(|| ClientTls::new(certificates, http2)).transpose()?;
-        Ok(Self { http, destination: Destination::Host, tls })
+        Ok(Self { http, destination: Destination::Host, tls, timeout: STANDALONE_TIMEOUT })
     }
 
     pub(crate) fn to(self, destination: Destination) -> Self {
         Self { destination, ..self }
+    }
+
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    async fn connect_with_timeout(self, url: Uri) -> io::Result<NodeStream> {
+        let needs_lookup = matches!(self.destination, Destination::Host)
+            && host_of(&url).parse::<IpAddr>().is_err();
+        let expiry = async {
+            // The lookup queues behind the application's blocking tasks. This marker queues right
+            // behind the lookup, so the timeout starts only when the lookup has.
+            if needs_lookup {
+                let _ = spawn_blocking(|| ()).await;
+            }
+            sleep_excluding_stalls(self.timeout).await;
+        };
+        select! {
+            biased;
+            result = self.connect(url) => result,
+            () = expiry => {
+                let message = format!("no connection within {:?}", self.timeout);
+                Err(io::Error::new(io::ErrorKind::TimedOut, message))
+            }
+        }
     }
 
     /// Connects to the host of `url`.
@@ -105,11 +135,13 @@ impl Connector {
     ///
     /// If the node cannot be reached, or if one side does not accept the other's certificate.
     pub async fn connect(&self, url: Uri) -> io::Result<NodeStream> {
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let host = host_of(&url).to_owned();
         let mut stream: Box<dyn ByteStream> = match &self.destination {
             Destination::Host => {
-                let stream = self.http.clone().call(url).await;
-                Box::new(stream.map_err(|error| io::Error::other(root_cause(&error)))?.into_inner())
+                let stream = self.http.clone().call(url).await.map_err(|error| {
+                    os_error(&error).unwrap_or_else(|| io::Error::other(root_cause(&error)))
+                })?;
+                Box::new(stream.into_inner())
             }
             Destination::Address(address) => {
                 let stream = TcpStream::connect(address).await?;
@@ -130,6 +162,10 @@ impl Connector {
     }
 }
 
+fn host_of(url: &Uri) -> &str {
+    url.host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connector").field("tls", &self.tls.is_some()).finish()
@@ -146,8 +182,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move { timeout(CONNECT_MAX, connector.connect(url)).await? })
+        Box::pin(self.clone().connect_with_timeout(url))
     }
 }
 

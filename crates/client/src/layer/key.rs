@@ -1,9 +1,6 @@
 //! Key extractors: who sends a request. They are named as those of the crate `tower_governor`.
 
-use std::net::{IpAddr, SocketAddr};
-
 use hyper::{StatusCode, http::request::Parts};
-use tracing::error;
 
 /// The attributes that identify the sender of a request, as names and values.
 pub type RequestKey = Vec<(&'static str, String)>;
@@ -16,7 +13,7 @@ pub struct KeyMissing(pub StatusCode);
 ///
 /// A function of the request's head is an extractor. A pair of extractors returns the attributes of both.
 pub trait KeyExtractor: Send + Sync + 'static {
-    /// The attributes of a request, each name once.
+    /// The attributes of a request, each name once. An empty value counts as absent.
     ///
     /// # Errors
     ///
@@ -51,7 +48,9 @@ impl KeyExtractor for GlobalKeyExtractor {
     }
 }
 
-/// An attribute from a header. Without the header, the attribute is absent. A header that is given twice is a 400.
+/// An attribute from a header. Without the header, the attribute is absent.
+///
+/// A header that is repeated or is not UTF-8 gets a 400.
 #[derive(Debug, Clone, Copy)]
 pub struct HeaderKeyExtractor {
     /// The name of the header, such as `x-api-key`.
@@ -73,60 +72,10 @@ impl KeyExtractor for HeaderKeyExtractor {
         if values.next().is_some() {
             return Err(KeyMissing(StatusCode::BAD_REQUEST));
         }
-        let text = value.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        Ok(Vec::from_iter(text.map(|text| (self.attribute, text))))
+        let Some(value) = value else { return Ok(Vec::new()) };
+        // A lossy conversion would merge different keys into one caller.
+        let text =
+            str::from_utf8(value.as_bytes()).map_err(|_| KeyMissing(StatusCode::BAD_REQUEST))?;
+        Ok(vec![(self.attribute, text.to_owned())])
     }
-}
-
-/// The attribute `ip`: the address at the other end of the connection.
-///
-/// It needs the feature `axum` or `tonic`, or a [`SocketAddr`] in the request's extensions. Otherwise the answer is 500.
-#[derive(Debug, Clone, Copy)]
-pub struct PeerIpKeyExtractor;
-
-impl KeyExtractor for PeerIpKeyExtractor {
-    fn extract(&self, request: &Parts) -> Result<RequestKey, KeyMissing> {
-        let extensions = &request.extensions;
-        let peer = extensions.get::<SocketAddr>().copied();
-        #[cfg(feature = "axum")]
-        let peer =
-            peer.or_else(|| Some(extensions.get::<axum::extract::ConnectInfo<SocketAddr>>()?.0));
-        #[cfg(feature = "tonic")]
-        let peer = peer.or_else(|| {
-            extensions.get::<tonic::transport::server::TcpConnectInfo>()?.remote_addr()
-        });
-        peer.map(|peer| ip_key(peer.ip())).ok_or_else(|| {
-            error!(
-                "the rate limiter lacks the peer's address: enable the feature `axum` or `tonic` of tidegate-client, \
-                 and serve axum by `into_make_service_with_connect_info::<SocketAddr>()`"
-            );
-            KeyMissing(StatusCode::INTERNAL_SERVER_ERROR)
-        })
-    }
-}
-
-/// The attribute `ip` behind one proxy: the last address in `X-Forwarded-For`, else `X-Real-IP`, else the peer's.
-///
-/// Use it only if every request passes a proxy that appends to `X-Forwarded-For`, or removes it. Earlier addresses in
-/// that header are ignored, since the sender may have written them.
-#[derive(Debug, Clone, Copy)]
-pub struct SmartIpKeyExtractor;
-
-impl KeyExtractor for SmartIpKeyExtractor {
-    fn extract(&self, request: &Parts) -> Result<RequestKey, KeyMissing> {
-        let last_address = |header| {
-            let line = request.headers.get_all(header).iter().next_back()?;
-            let hop = line.as_bytes().rsplit(|byte| *byte == b',').next()?;
-            let hop = str::from_utf8(hop).ok()?.trim();
-            hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
-        };
-        match ["x-forwarded-for", "x-real-ip"].into_iter().find_map(last_address) {
-            Some(address) => Ok(ip_key(address)),
-            None => PeerIpKeyExtractor.extract(request),
-        }
-    }
-}
-
-fn ip_key(address: IpAddr) -> RequestKey {
-    vec![("ip", address.to_canonical().to_string())]
 }

@@ -1,7 +1,6 @@
 //! The tower layer: checks each request before a service receives it.
 
 use std::{
-    any::Any,
     borrow::Cow,
     fmt, mem,
     pin::Pin,
@@ -10,8 +9,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use http_body_util::Full;
 use hyper::{
     Request, Response, StatusCode,
     header::{CONTENT_TYPE, HeaderName, HeaderValue},
@@ -28,16 +25,18 @@ use crate::{
     charge::Charge,
     client::Client,
     problem::{self, PROBLEM_JSON},
-    reservation::Reservation,
+    slot::SlotGuard,
 };
 
-pub use key::{
-    GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing, PeerIpKeyExtractor,
-    RequestKey, SmartIpKeyExtractor,
-};
+pub use body::ResponseBody;
+pub use ip::{PeerIpKeyExtractor, SmartIpKeyExtractor};
+pub use key::{GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing, RequestKey};
 
+use body::{RequestGuard, write_body};
 use route::normalized;
 
+mod body;
+mod ip;
 mod key;
 mod route;
 
@@ -49,6 +48,8 @@ const GRPC_ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 /// A check has the attributes of the [key](Self::key), and `route` and `method`. The response has the rate-limit
 /// headers, and the [`Admission`] in its extensions. A refusal is `application/problem+json`, if the body's type is axum's,
 /// a `String` or `Full<Bytes>`. In gRPC it is `RESOURCE_EXHAUSTED`, and a failure of the rate limiter is `UNAVAILABLE`.
+///
+/// Slots of `concurrency` limits are released when the response body ends, or the request fails or is cancelled.
 #[derive(Clone)]
 #[must_use]
 pub struct RateLimitLayer {
@@ -108,10 +109,10 @@ impl RateLimitLayer {
         Self { sends_route: false, ..self }
     }
 
-    /// Reserves the cost, and settles when the service returns the head of its response. Such requests use no lease.
+    /// Reserves the cost, and settles when the response has ended. Such requests use no lease.
     ///
-    /// An [`ActualCost`] in the response lowers or raises the charge. Without one, or after `ttl` (1 ms to
-    /// 24 h), the whole cost stays charged. Settling also releases the places of `concurrency` limits.
+    /// An [`ActualCost`] in the response lowers or raises the charge. Without one, the whole cost stays
+    /// charged. The reservation is renewed while the request runs, so `ttl` (1 ms to 24 h) matters only if this process dies.
     pub fn reserve(self, ttl: Duration) -> Self {
         Self { reserve: Some(ttl), ..self }
     }
@@ -120,11 +121,13 @@ impl RateLimitLayer {
     async fn admit(
         &self,
         request: &Parts,
-    ) -> Result<(Admission, Option<Reservation>), (StatusCode, Value)> {
-        let key = self
+    ) -> Result<(Admission, RequestGuard), (StatusCode, Value)> {
+        let mut key = self
             .key
             .extract(request)
             .map_err(|KeyMissing(status)| (status, problem::of_status(status)))?;
+        // An empty value would be one caller shared by everyone, and would hide a policy's fallback key.
+        key.retain(|(_, value)| !value.is_empty());
         let route =
             self.sends_route.then(|| route_of(request).ok_or_else(ambiguous_path)).transpose()?;
         let mut attributes = Vec::with_capacity(key.len() + 2);
@@ -140,12 +143,17 @@ impl RateLimitLayer {
         let Some(ttl) = self.reserve else {
             let admission = self.client.check_or(charge, on_failure).await;
             admission.wait_for_shaper().await;
-            return Ok((admission, None));
+            let guard = RequestGuard { _slot: admission.0.slot_guard(), reservation: None };
+            return Ok((admission, guard));
         };
         let options = ReserveOptions { ttl, on_expiry: OnExpiry::Charge };
         Ok(match Box::pin(self.client.reserve_or(charge, options, on_failure)).await {
-            Ok(reservation) => (reservation.admission().clone(), Some(reservation)),
-            Err(refusal) => (refusal, None),
+            Ok(reservation) => {
+                let admission = reservation.admission().clone();
+                let reservation = Some(Box::new(reservation));
+                (admission, RequestGuard { _slot: SlotGuard::default(), reservation })
+            }
+            Err(refusal) => (refusal, RequestGuard::default()),
         })
     }
 }
@@ -164,9 +172,9 @@ where
     In: Send + 'static,
     Out: Default + 'static,
 {
-    type Response = Response<Out>;
+    type Response = Response<ResponseBody<Out>>;
     type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Out>, S::Error>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
@@ -178,26 +186,31 @@ where
         let Self { mut inner, layer } = mem::replace(self, clone);
         Box::pin(async move {
             let (head, body) = request.into_parts();
-            let (admission, reservation) = match layer.admit(&head).await {
+            let (admission, guard) = match layer.admit(&head).await {
                 Ok(decided) => decided,
-                Err((status, problem)) => return Ok(refusal(&head, status, &problem)),
+                Err((status, problem)) => {
+                    let response = refusal(&head, status, &problem);
+                    return Ok(
+                        response.map(|body| ResponseBody::new(body, RequestGuard::default()))
+                    );
+                }
             };
             let mut response = if admission.is_allowed() {
                 inner.call(Request::from_parts(head, body)).await?
             } else {
                 refusal(&head, admission.status(), &admission.problem())
             };
-            if let Some((mut reservation, ActualCost(actual))) =
-                reservation.zip(response.extensions().get())
+            if let Some(reservation) = &guard.reservation
+                && let Some(ActualCost(actual)) = response.extensions().get()
             {
-                reservation.used.cost = Some(*actual);
+                reservation.count_cost(*actual);
             }
             // If an inner layer has refused the request, its headers explain that.
             if response.extensions().get().is_none_or(Admission::is_allowed) {
                 admission.write_headers(response.headers_mut());
                 response.extensions_mut().insert(admission);
             }
-            Ok(response)
+            Ok(response.map(|body| ResponseBody::new(body, guard)))
         })
     }
 }
@@ -223,20 +236,6 @@ fn ambiguous_path() -> (StatusCode, Value) {
     (StatusCode::BAD_REQUEST, problem)
 }
 
-/// Writes a body, and returns whether its type is a known one. Body types share no trait that makes one from a text.
-fn write_body(body: &mut dyn Any, text: String) -> bool {
-    #[cfg(feature = "axum")]
-    if let Some(body) = body.downcast_mut::<axum::body::Body>() {
-        *body = text.into();
-        return true;
-    }
-    if let Some(body) = body.downcast_mut::<Full<Bytes>>() {
-        *body = text.into();
-        return true;
-    }
-    body.downcast_mut().map(|body: &mut String| *body = text).is_some()
-}
-
 /// The response to a request that does not pass. gRPC has its status in headers ("Trailers-Only").
 fn refusal<Out: Default + 'static>(
     request: &Parts,
@@ -249,7 +248,7 @@ fn refusal<Out: Default + 'static>(
     let Some(grpc) = content_type.filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
     else {
         *response.status_mut() = status;
-        if write_body(response.body_mut(), problem.to_string()) {
+        if write_body(response.body_mut(), &problem.to_string()) {
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
         }
         return response;

@@ -4,13 +4,14 @@ use std::borrow::Cow;
 
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
-/// Merges slashes, and encodes the same characters as a node does for gateways.
+/// Merges slashes, strips a trailing one, and encodes the same characters as a node does for gateways.
 ///
 /// `None` for a path with a dot segment. A router reads `/a/../b` as a path below `/a`, and a proxy as `/b`.
 pub(super) fn normalized(path: &str) -> Option<Cow<'_, str>> {
     let needs_no_change = path.bytes().all(|byte| byte == b'/' || is_plain(byte));
     if needs_no_change && !path.contains("//") && !path.contains("/.") {
-        return Some(path.into());
+        let stripped = path.strip_suffix('/').filter(|rest| !rest.is_empty());
+        return Some(stripped.unwrap_or(path).into());
     }
     let mut route = String::with_capacity(path.len());
     for segment in path.split('/').filter(|segment| !segment.is_empty()) {
@@ -26,7 +27,7 @@ pub(super) fn normalized(path: &str) -> Option<Cow<'_, str>> {
             return None;
         }
     }
-    if path.ends_with('/') {
+    if route.is_empty() {
         route.push('/');
     }
     Some(route.into())
@@ -42,8 +43,10 @@ mod tests {
     #[test]
     fn each_path_has_one_spelling() {
         for (path, route) in [
-            ("/a/b/", Some("/a/b/")),
-            ("//%61//.b/", Some("/a/.b/")),
+            ("/a/b/", Some("/a/b")),
+            ("/", Some("/")),
+            ("//", Some("/")),
+            ("//%61//.b/", Some("/a/.b")),
             ("/caf%c3%a9/\u{e9}%2f%2541", Some("/caf%C3%A9/%C3%A9%2F%2541")),
             ("/a/%2e%2E/b", None),
             ("/a/./b", None),

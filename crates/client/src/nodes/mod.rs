@@ -2,28 +2,33 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use serde::de::IgnoredAny;
+use tokio::{
+    runtime::Handle,
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
 
 use crate::{
-    answer::{ReadAnswer, Settlement},
+    answer::ReadAnswer,
     call::{Call, Endpoint},
     error::Error,
-    sync::{Mutex, lock},
+    sync::{Mutex, OpenWork, lock},
     telemetry,
 };
 
-pub use breaker::CircuitBreaker;
-use deadline::{Deadline, EXTENSION_MAX};
+use node::Lane;
 pub(crate) use node::Node;
 pub(crate) use url::NodeUrl;
 
-mod breaker;
-mod deadline;
+mod health;
 mod node;
 mod pool;
 mod url;
 
-/// The shortest deadline of a call that is no check.
+/// The most calls that wait in one queue.
+pub(crate) const MAX_QUEUED: usize = 10_000;
+/// The minimum timeout of calls other than checks.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// That of a reset, which takes a second to lift a ban.
 const RESET_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,14 +45,15 @@ pub struct NodeHealth {
     pub url: String,
     /// Its address, if the URL's name has several.
     pub address: Option<SocketAddr>,
-    /// Whether its circuit breaker is closed.
+    /// `false` while the node is marked down.
     pub is_available: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NodeSettings {
     pub(crate) timeout: Duration,
-    pub(crate) breaker: CircuitBreaker,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) circuit_breaker: bool,
     pub(crate) connections_max: usize,
     pub(crate) http2: bool,
 }
@@ -58,6 +64,8 @@ pub(crate) struct Nodes {
     urls: Vec<Arc<NodeUrl>>,
     settings: NodeSettings,
     rotation: Mutex<Rotation>,
+    /// The leases, settlements and releases that `Client::close` waits for.
+    pub(crate) work: OpenWork,
 }
 
 #[derive(Debug)]
@@ -78,6 +86,7 @@ impl Nodes {
             urls,
             settings,
             rotation: Mutex::new(Rotation { nodes, turn: 0, look_up_at }),
+            work: OpenWork::new(),
         })
     }
 
@@ -95,66 +104,60 @@ impl Nodes {
         self.settings.connections_max
     }
 
-    /// A time that no check takes.
-    pub(crate) fn longest_decision(&self) -> Duration {
-        self.settings.timeout + EXTENSION_MAX * 2
-    }
-
-    /// Sends a call that a request waits for. It passes the circuit breakers.
+    /// Sends a call that a customer's request is waiting for. Fails at once if all nodes are down.
     pub(crate) async fn decide<T: ReadAnswer>(
         self: &Arc<Self>,
         call: &Call,
     ) -> Result<(T, Arc<Node>), Error> {
-        let began = Instant::now();
-        let mut last_error = Error::CircuitOpen;
-        let mut deadline = self.deadline_of(call, began);
-        for node in self.in_turn(began) {
-            if !lock(&node.breaker).try_pass(began) {
-                continue;
-            }
-            let result = node.decisions.send(call, &mut deadline).await;
-            match &result {
-                Err(error) if !error.is_mistake() => node.handle_failure(began, error),
-                _ => node.handle_answer(),
-            }
-            match result {
-                Err(error @ Error::Unreachable { .. }) => last_error = error,
-                result => return Ok((result?, node)),
-            }
-        }
-        Err(last_error)
+        self.send_with_failover(call, Lane::Decision, self.in_turn(Instant::now()).collect()).await
     }
 
-    /// Sends a call that may take longer, and opens no circuit breaker. Available nodes come first, and among them
-    /// those that `prefers` selects.
+    /// Sends any other call. Available nodes come first, and among them those that `prefers` selects.
     pub(crate) async fn send_patiently<T: ReadAnswer>(
         self: &Arc<Self>,
         call: &Call,
         prefers: impl Fn(&Arc<Node>) -> bool,
     ) -> Result<(T, Arc<Node>), Error> {
-        let began = Instant::now();
-        let mut nodes: Vec<_> = self.in_turn(began).collect();
-        nodes.sort_by_cached_key(|node| (!node.is_available(), !prefers(node)));
-        let mut last_error = Error::CircuitOpen;
-        let mut deadline = self.deadline_of(call, began);
-        for node in nodes {
-            match node.others.send(call, &mut deadline).await {
-                Err(error @ Error::Unreachable { .. }) => last_error = error,
-                result => return Ok((result?, node)),
+        let mut nodes: Vec<_> = self.in_turn(Instant::now()).collect();
+        nodes.sort_by_key(|node| !prefers(node));
+        self.send_with_failover(call, Lane::Other, nodes).await
+    }
+
+    /// Tries nodes until the call has been sent to one. It is never sent twice, since it may be charged.
+    async fn send_with_failover<T: ReadAnswer>(
+        self: &Arc<Self>,
+        call: &Call,
+        lane: Lane,
+        mut untried: Vec<Arc<Node>>,
+    ) -> Result<(T, Arc<Node>), Error> {
+        let mut failure = Error::CircuitOpen;
+        while !untried.is_empty() {
+            // Nodes may have failed or recovered while the call was queued.
+            let node = match untried.iter().position(|node| node.is_available()) {
+                Some(index) => untried.remove(index),
+                None if lane == Lane::Other => untried.remove(0),
+                None => break,
+            };
+            match node.send(self, call, lane).await {
+                Ok(response) => return Ok((T::read_or_error(&node.name, response)?, node)),
+                Err(Error::CircuitOpen) => {}
+                Err(error @ Error::Unreachable { .. }) => failure = error,
+                Err(error) => return Err(error),
             }
         }
-        Err(last_error)
+        Err(failure)
     }
 
     /// Settles a reservation, with retries. The first try goes to the node that made it, since only that node can
     /// replicate the refund at once.
-    pub(crate) async fn settle(self: &Arc<Self>, made_by: &Arc<Node>, call: Result<Call, Error>) {
-        let call = match call {
-            Ok(call) => call,
-            Err(error) => return telemetry::note_unsettled(&error),
-        };
+    pub(crate) async fn settle(
+        self: &Arc<Self>,
+        made_by: &Arc<Node>,
+        call: Result<Call, Error>,
+    ) -> Result<(), Error> {
+        let call = call?;
         let send = async |at_maker| {
-            self.send_patiently::<Settlement>(&call, |node| Arc::ptr_eq(node, made_by) == at_maker)
+            self.send_patiently::<IgnoredAny>(&call, |node| Arc::ptr_eq(node, made_by) == at_maker)
                 .await
         };
         let mut result = send(true).await;
@@ -166,19 +169,41 @@ impl Nodes {
             }
             result = send(false).await;
         }
-        if let Err(error) = result {
-            telemetry::note_unsettled(&error);
-        }
+        result.map(drop)
     }
 
-    fn deadline_of(&self, call: &Call, now: Instant) -> Deadline {
+    /// Frees the slots of a check, or cancels a reservation, in the background.
+    pub(crate) fn release(
+        self: &Arc<Self>,
+        made_by: &Arc<Node>,
+        token: &str,
+    ) -> Option<JoinHandle<()>> {
+        let Ok(runtime) = Handle::try_current() else {
+            telemetry::note_unsettled(&Error::runtime_shut_down());
+            return None;
+        };
+        let nodes = Arc::clone(self);
+        let made_by = Arc::clone(made_by);
+        let call = Call::cancel(token);
+        let work = self.work.begin();
+        Some(runtime.spawn(async move {
+            if let Err(error) = nodes.settle(&made_by, call).await
+                && !error.is_not_found()
+            {
+                telemetry::note_unsettled(&error);
+            }
+            drop(work);
+        }))
+    }
+
+    fn timeout_of(&self, call: &Call) -> Duration {
         let least = match call.endpoint {
             Endpoint::Check | Endpoint::Lines(_) => Duration::ZERO,
             Endpoint::Post("reset") => RESET_TIMEOUT,
             // Also a reservation: failing open would leave a whole answer uncounted.
             _ => PATIENT_TIMEOUT,
         };
-        Deadline::new(now, self.settings.timeout.max(least))
+        self.settings.timeout.max(least)
     }
 
     /// All nodes, beginning with the one whose turn it is.

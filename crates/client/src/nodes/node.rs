@@ -1,29 +1,68 @@
-//! One node: its connections, and its circuit breaker.
+//! One node: its queues, and the life cycle of a call to it.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{mem, net::SocketAddr, sync::Arc, time::Duration};
 
-use tokio::time::Instant;
-use tracing::{info, warn};
+use bytes::Bytes;
+use hyper::Response;
+use tokio::{
+    select,
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+};
 
-use super::{NodeSettings, NodeUrl, breaker::BreakerState, pool::ConnectionPool};
+use super::{
+    MAX_QUEUED, NodeSettings, NodeUrl, Nodes,
+    health::Health,
+    pool::{ConnectionPool, HttpResult},
+};
 use crate::{
+    answer::{Answer, ReadAnswer as _},
+    call::{Call, Endpoint},
     connector::Destination,
     error::Error,
-    sync::{Mutex, lock},
+    lines::AnswerLines,
 };
+
+/// How long a call that timed out is kept open, so that what it reserved can still be released.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// One server, at one address.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// As errors name it.
+    /// The node's name in errors.
     pub(crate) name: String,
     pub(super) url: Arc<NodeUrl>,
     /// Its address, if its name has several.
     pub(super) address: Option<SocketAddr>,
-    pub(super) breaker: Mutex<BreakerState>,
-    /// For the calls that requests wait for. Slow calls must not take their connections.
-    pub(super) decisions: Arc<ConnectionPool>,
-    pub(super) others: Arc<ConnectionPool>,
+    pool: Arc<ConnectionPool>,
+    health: Arc<Health>,
+    decisions: Queue,
+    others: Queue,
+}
+
+/// Calls are queued in two lanes, so that slow calls cannot hold up decisions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// A customer's request is waiting for the call. It is never sent to a node that is down.
+    Decision,
+    /// Any other call. A node that is down is its last resort.
+    Other,
+}
+
+/// Bounds the calls of one lane. A shared request counts once for each of its checks.
+#[derive(Debug)]
+struct Queue {
+    in_flight: Arc<Semaphore>,
+    waiting: Semaphore,
+}
+
+/// A response on its way to the caller. If the caller never takes it, because it was cancelled or
+/// timed out, the reservations and concurrency slots in it are released.
+struct Delivery {
+    nodes: Arc<Nodes>,
+    node: Arc<Node>,
+    call: Call,
+    response: Response<Bytes>,
+    is_taken: bool,
 }
 
 impl Node {
@@ -32,39 +71,120 @@ impl Node {
         address: Option<SocketAddr>,
         settings: &NodeSettings,
     ) -> Arc<Self> {
-        let (mut name, mut connector) = (url.text.clone(), url.connector.clone());
+        let mut name = url.text.clone();
+        let mut connector = url.connector.clone().with_timeout(settings.connect_timeout);
         if let Some(address) = address {
             name = format!("{name} ({address})");
             connector = connector.to(Destination::Address(address));
         }
-        let pool =
-            || ConnectionPool::new(name.clone(), Arc::clone(url), connector.clone(), settings);
-        let breaker = Mutex::new(BreakerState::new(settings.breaker, Instant::now()));
+
+        let pool = ConnectionPool::new(name.clone(), Arc::clone(url), connector, *settings);
+        let queue = || Queue {
+            in_flight: Arc::new(Semaphore::new(settings.connections_max)),
+            waiting: Semaphore::new(MAX_QUEUED),
+        };
         Arc::new(Self {
-            decisions: pool(),
-            others: pool(),
-            name,
+            health: Health::new(name.clone(), Arc::clone(&pool), *settings),
+            decisions: queue(),
+            others: queue(),
             url: Arc::clone(url),
+            name,
             address,
-            breaker,
+            pool,
         })
     }
 
     pub(super) fn is_available(&self) -> bool {
-        !lock(&self.breaker).is_open()
+        !self.health.is_down()
     }
 
-    pub(super) fn handle_answer(&self) {
-        let has_closed = lock(&self.breaker).handle_answer();
-        if has_closed {
-            info!(node = self.name, "a Tidegate node answers again");
+    /// Queues a call, sends it, and waits for the response.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        nodes: &Arc<Nodes>,
+        call: &Call,
+        lane: Lane,
+    ) -> HttpResult {
+        let permit = self.acquire(call, lane).await?;
+
+        // The task outlives a cancelled caller: the connection stays usable, a frozen node is still
+        // detected, and nothing that the node reserved is leaked.
+        let (reply, delivery) = oneshot::channel();
+        tokio::spawn(Arc::clone(self).run(Arc::clone(nodes), call.clone(), permit, reply));
+        delivery.await.map_err(|_| Error::runtime_shut_down())?.map(Delivery::take)
+    }
+
+    /// Waits for capacity. There is no timeout, since a queue in this process is not the node's fault.
+    async fn acquire(&self, call: &Call, lane: Lane) -> Result<OwnedSemaphorePermit, Error> {
+        let queue = match lane {
+            Lane::Decision => &self.decisions,
+            Lane::Other => &self.others,
+        };
+        let count = if let Endpoint::Lines(checks) = call.endpoint { checks } else { 1 };
+        if let Ok(permit) = Arc::clone(&queue.in_flight).try_acquire_many_owned(count) {
+            return Ok(permit);
+        }
+
+        let _waiting = queue.waiting.try_acquire_many(count).map_err(|_| Error::queue_full())?;
+        select! {
+            biased;
+            () = self.health.wait_until_down() => Err(Error::CircuitOpen),
+            permit = Arc::clone(&queue.in_flight).acquire_many_owned(count) => {
+                Ok(permit.expect("the semaphore is never closed"))
+            }
         }
     }
 
-    pub(super) fn handle_failure(&self, began: Instant, error: &Error) {
-        let has_opened = lock(&self.breaker).handle_failure(began, Instant::now());
-        if has_opened {
-            warn!(node = self.name, %error, "the circuit breaker of a Tidegate node has opened");
+    async fn run(
+        self: Arc<Self>,
+        nodes: Arc<Nodes>,
+        call: Call,
+        _permit: OwnedSemaphorePermit,
+        reply: oneshot::Sender<Result<Delivery, Error>>,
+    ) {
+        let responses_before = self.health.responses();
+        let mut pending = self.pool.send(call.clone());
+        let result = pending.wait(nodes.timeout_of(&call)).await;
+        self.health.record(&result, responses_before);
+
+        let deliver = |response| Delivery { nodes, node: self, call, response, is_taken: false };
+        match result {
+            Err(error @ Error::TimedOut { .. }) => {
+                let _ = reply.send(Err(error));
+                drop(pending.wait(LINGER).await.map(deliver));
+            }
+            result => drop(reply.send(result.map(deliver))),
+        }
+    }
+}
+
+impl Delivery {
+    fn take(mut self) -> Response<Bytes> {
+        self.is_taken = true;
+        mem::take(&mut self.response)
+    }
+
+    /// The tokens of the reservations and slots that this call created.
+    fn tokens(&self) -> Vec<String> {
+        let token = |response: &Response<Bytes>| Answer::read(response)?.check.reservation;
+        match self.call.endpoint {
+            Endpoint::Check | Endpoint::Post("reserve") => Vec::from_iter(token(&self.response)),
+            Endpoint::Lines(_) => {
+                let lines = AnswerLines::read(&self.response).into_iter().flat_map(|all| all.0);
+                lines.filter_map(|line| token(&line.to_response())).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        // With an idempotency key, a retry receives the same token and takes over.
+        if !self.is_taken && self.call.idempotency_key.is_none() {
+            for token in self.tokens() {
+                self.nodes.release(&self.node, &token);
+            }
         }
     }
 }

@@ -1,177 +1,154 @@
-//! Connections to one node, with a bound on the calls under way.
+//! HTTP connections to one node.
 
-use std::{
-    pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::VecDeque, error::Error as _, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{Request, Response};
 use hyper_util::{
-    client::legacy::Client as HyperClient,
+    client::legacy::{
+        Client, Error as HttpError,
+        connect::{CaptureConnection, capture_connection},
+    },
     rt::{TokioExecutor, TokioTimer},
 };
 use tokio::{
-    runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, timeout},
+    net::TcpSocket,
+    runtime::{self, Handle},
+    select,
 };
 
-use super::{NodeSettings, NodeUrl, deadline::Deadline};
+use super::{NodeSettings, NodeUrl};
 use crate::{
-    answer::{Answer, ReadAnswer},
-    call::{Call, Endpoint},
+    call::Call,
     connector::Connector,
-    error::{Error, root_cause},
+    error::{Error, is_resource_exhaustion, root_cause},
+    sync::{Mutex, lock},
+    timer::sleep_excluding_stalls,
 };
 
-/// The largest answer that the client reads, in bytes. That of the largest batch has about 5 MB.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// How long an unused connection is kept open. A node keeps it longer.
-const IDLE_MAX: Duration = Duration::from_secs(30);
-/// How long an abandoned call goes on.
-const LINGER: Duration = Duration::from_secs(1);
+/// The response to the largest batch is about 5 MB.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// Shorter than the node's idle timeout, so that the client closes first.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of runtimes for which connections are kept. The oldest is evicted first.
+const MAX_RUNTIMES: usize = 256;
 
-type HttpResult = Result<Response<Bytes>, Error>;
+type HttpClient = Client<Connector, Full<Bytes>>;
+pub(super) type HttpResult = Result<Response<Bytes>, Error>;
 
 #[derive(Debug)]
 pub(super) struct ConnectionPool {
-    /// The node, as errors name it.
+    /// The node's name in errors.
     name: String,
     url: Arc<NodeUrl>,
-    http: HyperClient<Connector, Full<Bytes>>,
-    /// A permit for each call under way, and for each check of a shared one. So a burst cannot overload the node.
-    permits: Arc<Semaphore>,
-    /// How many calls have ended within their deadline.
-    timely_calls: AtomicU64,
+    connector: Connector,
+    settings: NodeSettings,
+    /// A connection is driven by the runtime that opened it. If runtimes shared connections, one
+    /// that is blocked or idle would look like a frozen node to the others.
+    clients: Mutex<VecDeque<(runtime::Id, HttpClient)>>,
 }
 
-/// A call under way.
-struct OpenCall {
+/// A request in flight.
+pub(super) struct PendingResponse {
     pool: Arc<ConnectionPool>,
+    connection: CaptureConnection,
     response: Pin<Box<dyn Future<Output = HttpResult> + Send>>,
-    due: Instant,
-    /// Whether it makes a reservation that no retry can receive.
-    reserves_without_key: bool,
-    _permit: OwnedSemaphorePermit,
 }
-
-/// Lets a call go on in the background, if it is late or its caller is cancelled.
-///
-/// Dropping the call would close its connection. And a handshake that outlasts the deadline would never end.
-struct LingerOnDrop(Option<OpenCall>);
 
 impl ConnectionPool {
     pub(super) fn new(
         name: String,
         url: Arc<NodeUrl>,
         connector: Connector,
-        settings: &NodeSettings,
+        settings: NodeSettings,
     ) -> Arc<Self> {
-        let mut builder = HyperClient::builder(TokioExecutor::new());
+        Arc::new(Self { name, url, connector, settings, clients: Mutex::default() })
+    }
+
+    pub(super) fn send(self: &Arc<Self>, call: Call) -> PendingResponse {
+        let mut request = self.url.request(&call);
+        let connection = capture_connection(&mut request);
+        let response = Box::pin(Arc::clone(self).round_trip(request, call));
+        PendingResponse { pool: Arc::clone(self), connection, response }
+    }
+
+    async fn round_trip(self: Arc<Self>, request: Request<Full<Bytes>>, call: Call) -> HttpResult {
+        let client = self.client();
+        let response = match client.request(request).await {
+            // The node closes a new connection if this process stalls for too long before using it.
+            Err(error) if was_never_written(&error) => {
+                client.request(self.url.request(&call)).await
+            }
+            result => result,
+        };
+
+        let (head, body) = response.map_err(|error| self.classify(&error))?.into_parts();
+        match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
+            Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+            Err(error) => {
+                Err(Error::Interrupted { url: self.name.clone(), reason: root_cause(&*error) })
+            }
+        }
+    }
+
+    /// Returns the HTTP client of the current runtime.
+    fn client(&self) -> HttpClient {
+        let runtime = Handle::current().id();
+        let mut clients = lock(&self.clients);
+        if let Some((_, client)) = clients.iter().find(|(id, _)| *id == runtime) {
+            return client.clone();
+        }
+
+        let mut builder = Client::builder(TokioExecutor::new());
         builder
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_MAX)
-            .pool_max_idle_per_host(settings.connections_max);
-        // All calls share one connection. Pings find out if it is dead.
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            // Both of the node's lanes use this pool.
+            .pool_max_idle_per_host(2 * self.settings.connections_max);
         #[cfg(feature = "http2")]
-        builder
-            .http2_only(settings.http2)
-            .timer(TokioTimer::new())
-            .http2_keep_alive_interval(LINGER / 2)
-            .http2_keep_alive_timeout(LINGER * 2);
-        let permits = Arc::new(Semaphore::new(settings.connections_max));
-        Arc::new(Self {
-            name,
-            url,
-            http: builder.build(connector),
-            permits,
-            timely_calls: AtomicU64::new(0),
-        })
+        builder.http2_only(self.settings.http2);
+        let client = builder.build(self.connector.clone());
+
+        clients.push_front((runtime, client.clone()));
+        clients.truncate(MAX_RUNTIMES);
+        client
     }
 
-    /// Sends a call, and waits for its answer until the deadline.
-    pub(super) async fn send<T: ReadAnswer>(
-        self: &Arc<Self>,
-        call: &Call,
-        deadline: &mut Deadline,
-    ) -> Result<T, Error> {
-        let after = deadline.length;
-        let timed_out = || Error::TimedOut { url: self.name.clone(), after };
-        let count = if let Endpoint::Lines(checks) = call.endpoint { checks } else { 1 };
-        let permit = self.permit(count, deadline).await.ok_or_else(timed_out)?;
-        let mut guard = LingerOnDrop(None);
-        let open = guard.0.insert(OpenCall {
-            pool: Arc::clone(self),
-            response: Box::pin(Arc::clone(self).send_and_read(self.url.request(call))),
-            due: deadline.at,
-            reserves_without_key: call.endpoint == Endpoint::Post("reserve")
-                && call.idempotency_key.is_none(),
-            _permit: permit,
-        });
-        let response = deadline.wait(&mut open.response).await.ok_or_else(timed_out)?;
-        self.timely_calls.fetch_add(1, Ordering::Relaxed);
-        drop(guard.0.take());
-        T::read_or_error(&self.name, response?)
-    }
-
-    /// Waits for a free connection. That time does not count, as long as the node keeps the deadlines of other calls.
-    async fn permit(&self, count: u32, deadline: &mut Deadline) -> Option<OwnedSemaphorePermit> {
-        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_many_owned(count) {
-            return Some(permit);
+    fn classify(&self, error: &HttpError) -> Error {
+        let url = self.name.clone();
+        let reason = root_cause(error);
+        if !error.is_connect() {
+            return Error::Interrupted { url, reason };
         }
-        let mut acquire = pin!(Arc::clone(&self.permits).acquire_many_owned(count));
-        loop {
-            let before = self.timely_calls.load(Ordering::Relaxed);
-            let permit = deadline.wait(&mut acquire).await;
-            let goes_on = self.timely_calls.load(Ordering::Relaxed) != before && deadline.restart();
-            if permit.is_some() || !goes_on {
-                return permit?.ok();
-            }
-        }
-    }
 
-    async fn send_and_read(self: Arc<Self>, request: Request<Full<Bytes>>) -> HttpResult {
-        let interrupted = |reason| Error::Interrupted { url: self.name.clone(), reason };
-        // The pool repeats a request only if a kept connection was closed before any byte was sent on it.
-        let response = self.http.request(request).await.map_err(|error| {
-            let reason = root_cause(&error);
-            if error.is_connect() {
-                Error::Unreachable { url: self.name.clone(), reason }
-            } else {
-                interrupted(reason)
-            }
-        })?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| interrupted(root_cause(&*error)))?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        // A resolver that runs out of file descriptors reports an unknown name instead.
+        let is_local = is_resource_exhaustion(error)
+            || TcpSocket::new_v4().is_err_and(|error| is_resource_exhaustion(&error));
+        if is_local { Error::Overloaded { reason } } else { Error::Unreachable { url, reason } }
     }
 }
 
-impl OpenCall {
-    /// Reads the answer to an abandoned call. A reservation in it is cancelled, since no caller can settle it.
-    async fn finish(self) -> Option<HttpResult> {
-        let response = self.response.await.ok()?;
-        self.pool.timely_calls.fetch_add((Instant::now() < self.due).into(), Ordering::Relaxed);
-        let reservation =
-            Answer::read(&response)?.check.reservation.filter(|_| self.reserves_without_key)?;
-        let cancel = self.pool.url.request(&Call::cancel(&reservation).ok()?);
-        Some(self.pool.send_and_read(cancel).await)
+impl PendingResponse {
+    /// Waits for the whole response. May be called again only after [`Error::TimedOut`].
+    pub(super) async fn wait(&mut self, timeout: Duration) -> HttpResult {
+        let expiry = async {
+            // The connector has its own timeout.
+            self.connection.wait_for_connection_metadata().await;
+            sleep_excluding_stalls(timeout).await;
+        };
+        select! {
+            biased;
+            result = &mut self.response => result,
+            () = expiry => {
+                // The idle connections may be dead too, and each would cost a request to find out.
+                lock(&self.pool.clients).clear();
+                Err(Error::TimedOut { url: self.pool.name.clone(), after: timeout })
+            }
+        }
     }
 }
 
-impl Drop for LingerOnDrop {
-    fn drop(&mut self) {
-        if let Some(call) = self.0.take()
-            && let Ok(runtime) = Handle::try_current()
-        {
-            runtime.spawn(async { timeout(LINGER, call.finish()).await });
-        }
-    }
+fn was_never_written(error: &HttpError) -> bool {
+    error.source().and_then(|cause| cause.downcast_ref()).is_some_and(hyper::Error::is_canceled)
 }

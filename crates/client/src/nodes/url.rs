@@ -94,6 +94,10 @@ impl NodeUrl {
             Endpoint::Check => builder.uri(self.check.clone()),
             Endpoint::Lines(_) => builder.uri(self.lines.clone()),
             Endpoint::Post(path) => builder.uri(format!("{}{path}", self.base)),
+            Endpoint::Health => {
+                let root = self.base.strip_suffix("v1/").unwrap_or(&self.base);
+                builder.method(Method::GET).uri(format!("{root}healthz"))
+            }
             Endpoint::Usage(query) => {
                 builder.method(Method::GET).uri(format!("{}usage?{query}", self.base))
             }

@@ -2,7 +2,7 @@
 
 use axum::{Extension, Router, body::Body};
 use hyper::{Request, http::request::Parts};
-use serde_json::{Map, json};
+use serde_json::Map;
 use tokio::time::Instant;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tower::{Layer as _, ServiceExt as _};
@@ -22,7 +22,7 @@ fn service(layer: RateLimitLayer) -> Router {
 async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
     let name = case["name"].as_str().unwrap();
     let (node, request) = (PlayedNode::start(name), &case["request"]);
-    let mut client = patient(&node.url).on_failure(on_failure);
+    let mut client = Client::builder().node(&node.url).on_failure(on_failure);
     let failure = case["node"]["failure"].as_str();
     if matches!(failure, Some("hangs" | "stalls")) {
         client = client.timeout(SHORT);
@@ -65,7 +65,7 @@ async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
 #[cfg(feature = "axum")]
 #[tokio::test]
 async fn every_shared_case_has_its_answer() {
-    for case in cases() {
+    for case in cases("middleware") {
         run_case(&case, OnFailure::Open, &case["open"]).await;
         run_case(&case, OnFailure::Closed, case.get("closed").unwrap_or(&case["open"])).await;
     }
@@ -98,21 +98,95 @@ async fn a_layer_chooses_by_request_how_it_fails() {
     }
 }
 
+#[tokio::test]
+async fn shared_route_cases() {
+    let node = PlayedNode::start("admitted");
+    let layer = RateLimitLayer::new(patient(&node.url).build().unwrap()).key(GlobalKeyExtractor);
+    for case in cases("routes") {
+        let request = Request::get(case["path"].as_str().unwrap()).body(Body::empty()).unwrap();
+        service(layer.clone()).oneshot(request).await.unwrap();
+        assert_eq!(node.received().last().unwrap()["attributes"]["route"], case["route"]);
+    }
+}
+
+#[tokio::test]
+async fn shared_address_cases() {
+    let (unix, _other_end) = tokio::net::UnixStream::pair().unwrap();
+    for case in cases("addresses") {
+        let strings =
+            |field: &str| serde_json::from_value::<Vec<String>>(case[field].clone()).unwrap();
+        let mut request = match case["peer"].as_str().unwrap() {
+            "unix" => Request::builder().extension(unix.peer_addr().unwrap()),
+            peer => Request::builder().extension(SocketAddr::new(peer.parse().unwrap(), 9)),
+        };
+        for line in strings("forwarded_for") {
+            request = request.header("x-forwarded-for", line);
+        }
+
+        let extractor = SmartIpKeyExtractor::new(strings("trusted_proxies")).unwrap();
+        let key = extractor.extract(&head_of(request)).map_err(|missing| missing.0.as_u16());
+        let expected = case["ip"].as_str().map(|ip| vec![("ip", ip.to_owned())]).ok_or(400);
+        assert_eq!(key, expected, "{}", case["name"]);
+    }
+}
+
+fn head_of(request: hyper::http::request::Builder) -> Parts {
+    request.body(()).unwrap().into_parts().0
+}
+
 #[test]
-fn a_sender_cannot_choose_its_key_by_more_headers() {
-    let head = |name, values: [&str; 2]| {
-        Request::get("/")
-            .header(name, values[0])
-            .header(name, values[1])
-            .body(())
-            .unwrap()
-            .into_parts()
-            .0
-    };
-    let forwarded = head("x-forwarded-for", ["192.0.2.1", "192.0.2.2, 192.0.2.3:80"]);
-    let both = (HeaderKeyExtractor::API_KEY, SmartIpKeyExtractor);
-    assert_eq!(both.extract(&forwarded).unwrap(), [("ip", "192.0.2.3".into())]);
-    assert_eq!(both.extract(&head("x-api-key", ["a", "b"])).unwrap_err().0, 400);
+fn invalid_trusted_proxies_are_rejected_by_name() {
+    for proxy in ["nginx", "10.0.0.0/33", "::/129", "10.0.0.1:80"] {
+        assert!(SmartIpKeyExtractor::new([proxy]).unwrap_err().to_string().contains(proxy));
+    }
+}
+
+#[cfg(feature = "axum")]
+#[tokio::test]
+async fn axum_can_trust_a_proxy_on_a_unix_socket() {
+    use axum::serve::ListenerExt as _;
+    use tokio::net::{UnixListener, UnixStream, unix};
+
+    let node = PlayedNode::start("admitted");
+    let extractor = SmartIpKeyExtractor::new(["unix"]).unwrap();
+    let app = service(RateLimitLayer::new(patient(&node.url).build().unwrap()).key(extractor));
+    let app = app.into_make_service_with_connect_info::<unix::SocketAddr>();
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("app.sock");
+    let listener = UnixListener::bind(&path).unwrap().tap_io(|_| ());
+    tokio::spawn(axum::serve(listener, app).into_future());
+
+    let mut proxy = UnixStream::connect(path).await.unwrap();
+    proxy.write_all(b"GET / HTTP/1.0\r\nx-forwarded-for: 192.0.2.1\r\n\r\n").await.unwrap();
+    proxy.read_u8().await.unwrap();
+    assert_eq!(node.received()[0]["attributes"]["ip"], "192.0.2.1");
+}
+
+#[cfg(feature = "tonic")]
+#[test]
+fn a_peer_that_is_already_gone_gets_400() {
+    let gone = tonic::transport::server::TcpConnectInfo { local_addr: None, remote_addr: None };
+    let head = head_of(Request::builder().extension(gone));
+    assert_eq!(crate::PeerIpKeyExtractor.extract(&head).unwrap_err().0, 400);
+}
+
+#[test]
+fn an_ambiguous_key_header_gets_400() {
+    let repeated = Request::builder().header("x-api-key", "a").header("x-api-key", "b");
+    let not_utf8 = Request::builder().header("x-api-key", b"\xff".as_slice());
+    for request in [repeated, not_utf8] {
+        assert_eq!(HeaderKeyExtractor::API_KEY.extract(&head_of(request)).unwrap_err().0, 400);
+    }
+}
+
+#[tokio::test]
+async fn an_empty_key_value_is_omitted() {
+    let node = PlayedNode::start("admitted");
+    let layer = RateLimitLayer::new(patient(&node.url).build().unwrap())
+        .key(|_: &Parts| Ok(vec![("user", String::new())]))
+        .without_route();
+    service(layer).oneshot(Request::new(Body::empty())).await.unwrap();
+    assert_eq!(node.received()[0]["attributes"], json!({}));
 }
 
 #[tokio::test]

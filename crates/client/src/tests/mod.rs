@@ -2,7 +2,7 @@
 
 use std::{future::pending, net::SocketAddr, sync::Arc, time::Duration};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpSocket,
@@ -14,10 +14,12 @@ use crate::{
 };
 
 mod calls;
+mod failures;
 mod layer;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod nodes;
+mod release;
 mod sharing;
 
 /// The deadline where a test expects it to pass.
@@ -25,19 +27,34 @@ const SHORT: Duration = Duration::from_millis(200);
 
 /// A client whose deadline a busy machine does not miss.
 fn patient<'a>(url: &str) -> ClientBuilder<'a> {
-    Client::builder().node(url).timeout(Duration::from_secs(20))
+    let timeout = Duration::from_secs(20);
+    Client::builder().node(url).timeout(timeout).connect_timeout(timeout)
 }
 
-/// The cases that all middlewares run.
-fn cases() -> Vec<Value> {
+async fn until(holds: impl AsyncFn() -> bool) {
+    for _ in 0..1_000 {
+        if holds().await {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("it did not happen");
+}
+
+fn available(client: &Client) -> Vec<bool> {
+    client.health().iter().map(|node| node.is_available).collect()
+}
+
+/// One section of the cases that all clients run.
+fn cases(section: &str) -> Vec<Value> {
     let mut all: Value =
         serde_json::from_str(include_str!("../../../../clients/cases.json")).unwrap();
-    serde_json::from_value(all["middleware"].take()).unwrap()
+    serde_json::from_value(all[section].take()).unwrap()
 }
 
 /// What the node does in the case of this name.
 fn behaviour(name: &str) -> Value {
-    cases().into_iter().find(|case| case["name"] == name).unwrap()["node"].take()
+    cases("middleware").into_iter().find(|case| case["name"] == name).unwrap()["node"].take()
 }
 
 /// A server that does what the `node` of a case describes.
@@ -83,18 +100,35 @@ impl PlayedNode {
     async fn serve(self: Arc<Self>, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
         let mut request = Vec::new();
         while stream.read_buf(&mut request).await.ok()? > 0 {
-            let body = request.rsplit(|byte| *byte == b'\n').next()?;
-            let Ok(body) = serde_json::from_slice(body) else { continue };
-            lock(&self.received).push(body);
+            let mut behaviour = lock(&self.behaviour).clone();
+            let Some((head, body)) = str::from_utf8(&request).ok()?.split_once("\r\n\r\n") else {
+                continue;
+            };
+            if head.starts_with("GET /healthz ") {
+                if behaviour["failure"] != "hangs" {
+                    let status = behaviour["health_status"].as_u64().unwrap_or(404);
+                    behaviour = json!({ "status": status, "headers": {}, "body": "" });
+                }
+            } else {
+                let calls: Result<Vec<Value>, _> =
+                    body.split('\n').map(serde_json::from_str).collect();
+                let Ok(calls) = calls else { continue };
+                if head.starts_with("POST /v1/check/lines ") {
+                    let line = format!("{}\t{}\n", behaviour["status"], behaviour["body"]);
+                    behaviour["body"] = line.repeat(calls.len()).into();
+                    behaviour["status"] = 200.into();
+                }
+                lock(&self.received).extend(calls);
+            }
             request.clear();
-            let behaviour = lock(&self.behaviour).clone();
+
             let response = match behaviour["failure"].as_str() {
                 None => response_of(&behaviour),
                 Some("hangs") => continue,
                 Some("stalls") => "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{".into(),
                 Some(_) => break,
             };
-            if let Some(millis) = behaviour["takes_ms"].as_u64() {
+            if let Some(millis) = behaviour["after_ms"].as_u64() {
                 tokio::time::sleep(Duration::from_millis(millis)).await;
             }
             stream.write_all(response.as_bytes()).await.ok()?;

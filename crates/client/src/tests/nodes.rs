@@ -2,24 +2,10 @@
 
 use super::*;
 use crate::{
-    Certificates, CircuitBreaker, Error,
+    Certificates, Error,
     call::Call,
     nodes::{NodeSettings, NodeUrl, Nodes},
 };
-
-async fn until(holds: impl AsyncFn() -> bool) {
-    for _ in 0..1_000 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("it did not happen");
-}
-
-fn available(client: &Client) -> Vec<bool> {
-    client.health().iter().map(|node| node.is_available).collect()
-}
 
 #[tokio::test]
 async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
@@ -33,23 +19,9 @@ async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_is_spared_until_it_answers_again() {
-    let node = PlayedNode::start("the node hangs");
-    let client = patient(&node.url).timeout(SHORT).build().unwrap();
-    for _ in 0..5 {
-        assert!(matches!(client.send_check(&[]).await, Err(Error::TimedOut { .. })));
-    }
-    assert!(matches!(client.send_check(&[]).await, Err(Error::CircuitOpen)));
-    assert_eq!(node.received().len(), 5);
-    *lock(&node.behaviour) = behaviour("admitted");
-    until(async || client.send_check(&[]).await.is_ok()).await;
-    assert_eq!(available(&client), [true]);
-}
-
-#[tokio::test]
 async fn a_reservation_that_comes_too_late_is_cancelled() {
     let node = PlayedNode::start("admitted");
-    lock(&node.behaviour)["takes_ms"] = 200.into();
+    lock(&node.behaviour)["after_ms"] = 200.into();
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).build().unwrap();
     tokio::select! {
@@ -58,7 +30,7 @@ async fn a_reservation_that_comes_too_late_is_cancelled() {
         _ = client.reserve(&[], crate::ReserveOptions::default()) => panic!("the node is slower"),
     }
     until(async || node.received().len() == 2).await;
-    assert_eq!(node.received()[1], serde_json::json!({ "reservation": "token" }));
+    assert_eq!(node.received()[1], json!({ "reservation": "token" }));
 }
 
 #[tokio::test]
@@ -66,8 +38,8 @@ async fn a_dropped_reservation_repeats_its_settlement() {
     let node = PlayedNode::start("admitted");
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).build().unwrap();
-    let mut reservation = client.reserve(&[], crate::ReserveOptions::default()).await.unwrap();
-    reservation.used.cost = Some(7);
+    let reservation = client.reserve(&[], crate::ReserveOptions::default()).await.unwrap();
+    reservation.count_cost(7);
     *lock(&node.behaviour) = behaviour("the node is overloaded");
     drop(reservation);
     until(async || node.received().len() >= 3).await;
@@ -77,11 +49,12 @@ async fn a_dropped_reservation_repeats_its_settlement() {
 #[tokio::test]
 async fn an_abandoned_partial_settlement_leaves_its_reservation_open() {
     let node = PlayedNode::start("admitted");
-    lock(&node.behaviour)["takes_ms"] = 200.into();
+    lock(&node.behaviour)["after_ms"] = 200.into();
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).connections_max(1).build().unwrap();
-    let options = crate::ReserveOptions { ttl: Duration::ZERO, ..Default::default() };
-    let mut reservation = client.reserve(&[], options).await.unwrap();
+    let mut reservation = client.reserve(&[], crate::ReserveOptions::default()).await.unwrap();
+    // Usage is reported once a second.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     tokio::select! {
         biased;
         () = until(async || node.received().len() == 2) => {}
@@ -119,21 +92,7 @@ async fn calls_under_way_are_bounded() {
     let client = patient(&node.url).timeout(SHORT).connections_max(2).build().unwrap();
     let check = async || assert!(client.send_check(&[]).await.is_err());
     tokio::join!(check(), check(), check(), check(), check(), check());
-    assert_eq!((node.received().len(), available(&client)), (2, vec![true]));
-}
-
-#[tokio::test]
-async fn a_burst_does_not_pass_by_making_its_own_checks_late() {
-    let node = PlayedNode::start("refused");
-    lock(&node.behaviour)["takes_ms"] = 40.into();
-    let client = patient(&node.url).timeout(SHORT).connections_max(1).build().unwrap();
-    let mut burst = tokio::task::JoinSet::new();
-    for client in vec![client; 8] {
-        burst.spawn(async move { client.check(&[]).await.status() });
-    }
-    #[expect(clippy::disallowed_methods, reason = "the test blocks the runtime on purpose")]
-    tokio::spawn(async { std::thread::sleep(SHORT + SHORT / 4) });
-    assert_eq!(burst.join_all().await, [429; 8]);
+    assert_eq!(node.received().len(), 2);
 }
 
 #[tokio::test]
@@ -141,10 +100,10 @@ async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
     let [dead, first, second] = ["the node is dead", "admitted", "admitted"].map(PlayedNode::start);
     // No lookup replaces the addresses of this URL.
     let url = Arc::new(NodeUrl::parse(&dead.url, &Certificates::default(), false, None).unwrap());
-    let breaker = CircuitBreaker { failures: 1, pause: Duration::MAX };
     let settings = NodeSettings {
         timeout: Duration::from_secs(20),
-        breaker,
+        connect_timeout: Duration::from_secs(20),
+        circuit_breaker: true,
         connections_max: 1,
         http2: false,
     };

@@ -35,6 +35,6 @@ pub(crate) fn connector(url: &Uri, files: &TlsFiles) -> Result<Connector, CliErr
 
 /// A client of the node at `url`.
 pub(super) fn client(url: &str, files: &TlsFiles) -> Result<Client, CliError> {
-    let client = || Client::builder().node(url).timeout(TIMEOUT);
+    let client = || Client::builder().node(url).timeout(TIMEOUT).connect_timeout(TIMEOUT);
     with_certificates(files, |certificates| client().certificates(certificates).build())
 }

@@ -75,7 +75,8 @@ fn client(url: &str, ca: &str) -> Client {
 }
 
 fn builder<'a>(url: &str) -> ClientBuilder<'a> {
-    Client::builder().node(url).timeout(Duration::from_secs(10))
+    let timeout = Duration::from_secs(10);
+    Client::builder().node(url).timeout(timeout).connect_timeout(timeout)
 }
 
 #[tokio::test]

@@ -1,0 +1,108 @@
+//! Slots and reservations are held for exactly as long as the work lasts.
+
+use std::convert::Infallible;
+
+use http_body_util::BodyExt as _;
+use hyper::{Request, Response};
+use tokio::{task::JoinSet, time::sleep};
+use tower::{Layer as _, ServiceExt as _, service_fn};
+
+use super::*;
+use crate::{Charge, GlobalKeyExtractor, RateLimitLayer, ReserveOptions};
+
+/// A node whose responses all carry a token, and a client of it.
+fn node_with_tokens() -> (Arc<PlayedNode>, Client) {
+    let node = PlayedNode::start("admitted");
+    lock(&node.behaviour)["body"]["reservation"] = "token".into();
+    let client = patient(&node.url).build().unwrap();
+    (node, client)
+}
+
+fn releases(node: &PlayedNode) -> usize {
+    node.received().iter().filter(|body| body["reservation"] == "token").count()
+}
+
+#[tokio::test]
+async fn the_layer_releases_when_the_body_ends_or_is_dropped() {
+    for reserves in [false, true] {
+        let (node, client) = node_with_tokens();
+        let mut layer = RateLimitLayer::new(client).key(GlobalKeyExtractor);
+        if reserves {
+            layer = layer.reserve(Duration::from_secs(300));
+        }
+        let handler = async |_: Request<()>| Ok::<_, Infallible>(Response::new("body".to_owned()));
+        let service = layer.layer(service_fn(handler));
+
+        let mut streamed = service.clone().oneshot(Request::new(())).await.unwrap().into_body();
+        let abandoned = service.oneshot(Request::new(())).await.unwrap();
+        sleep(SHORT).await;
+        assert_eq!(releases(&node), 0);
+
+        while streamed.frame().await.is_some() {}
+        until(async || releases(&node) == 1).await;
+        drop(abandoned);
+        until(async || releases(&node) == 2).await;
+    }
+}
+
+#[tokio::test]
+async fn the_layer_releases_when_the_service_fails() {
+    let (node, client) = node_with_tokens();
+    let handler = async |_: Request<()>| Err::<Response<String>, _>("failure");
+    let service = RateLimitLayer::new(client).key(GlobalKeyExtractor).layer(service_fn(handler));
+    service.oneshot(Request::new(())).await.unwrap_err();
+    until(async || releases(&node) == 1).await;
+}
+
+#[tokio::test]
+async fn a_caller_cancelled_during_its_check_or_shaper_delay_releases() {
+    for (callers, after_ms) in [(1, 200), (3, 200), (1, 0)] {
+        let (node, client) = node_with_tokens();
+        lock(&node.behaviour)["after_ms"] = after_ms.into();
+        lock(&node.behaviour)["body"]["delay_ms"] = 60_000.into();
+        let acquire = async |client: Client| client.acquire(&[], SHORT).await;
+        let requests: JoinSet<_> = vec![client; callers].into_iter().map(acquire).collect();
+        until(async || !node.received().is_empty()).await;
+        drop(requests);
+        until(async || releases(&node) == callers).await;
+    }
+}
+
+#[tokio::test]
+async fn shared_checks_keep_their_slots_until_released() {
+    let (node, client) = node_with_tokens();
+    let (released, dropped) = tokio::join!(client.check(&[]), client.check(&[]));
+    drop(dropped);
+    released.release().await;
+    released.release().await;
+    client.close().await;
+    assert_eq!(releases(&node), 1);
+}
+
+#[tokio::test]
+async fn slots_in_a_response_that_arrives_after_the_timeout_are_released() {
+    let (node, _) = node_with_tokens();
+    lock(&node.behaviour)["after_ms"] = 600.into();
+    let client = patient(&node.url).timeout(Duration::from_millis(10)).build().unwrap();
+    tokio::join!(client.check(&[]), client.check(&[]));
+    until(async || releases(&node) >= 2).await;
+}
+
+#[tokio::test]
+async fn a_reservation_renews_itself_until_it_ends_and_keeps_its_estimate() {
+    let (node, client) = node_with_tokens();
+    let options = ReserveOptions { ttl: SHORT, ..ReserveOptions::default() };
+    let estimate = Charge::new(&[]).costs(&[("tokens", 800)]);
+    let reservation = client.reserve(estimate, options).await.unwrap();
+    lock(&node.behaviour)["body"]["reservation"] = "renewed".into();
+    until(async || node.received().len() >= 3).await;
+    reservation.settle().await;
+    sleep(SHORT).await;
+
+    let received = node.received();
+    assert_eq!(received[0]["on_expiry"], "charge");
+    let renewal = json!({ "reservation": "token", "actual": 0, "costs": {}, "final": false });
+    assert_eq!(received[1], renewal);
+    let settlement = json!({ "reservation": "renewed", "costs": {}, "final": true });
+    assert_eq!(received.last(), Some(&settlement));
+}
