@@ -28,6 +28,7 @@ func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 		}
 		if result.Allowed {
 			if err := sleep(ctx, result.Delay()); err != nil {
+				go result.Release()
 				return Result{}, err
 			}
 			return result, nil

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode/utf8"
 )
 
 const (
@@ -22,7 +23,7 @@ const (
 type call struct {
 	path, key string
 	body      []byte
-	// checks is how many checks the call decides. A call without any ignores circuit breakers.
+	// checks is how many checks the call decides. A call without any tries down nodes as a last resort.
 	checks int
 	// patience raises the client's deadline for this call.
 	patience time.Duration
@@ -43,6 +44,11 @@ type answer struct {
 
 // newCall encodes a body. It finds the mistakes that would otherwise look like failures of a node.
 func newCall(path, key string, body any, bytesMax int) (call, error) {
+	if request, ok := body.(interface{ validate() error }); ok {
+		if err := request.validate(); err != nil {
+			return call{}, err
+		}
+	}
 	encoded, _ := json.Marshal(body) // Strings and whole numbers cannot fail.
 	if len(encoded) > bytesMax {
 		return call{}, fmt.Errorf("%w: it may have %d KiB", errTooLong, bytesMax>>10)
@@ -51,6 +57,16 @@ func newCall(path, key string, body any, bytesMax int) (call, error) {
 		return call{}, fmt.Errorf("%w: IdempotencyKey may have up to 255 printable ASCII characters", ErrInvalid)
 	}
 	return call{path: path, key: key, body: encoded}, nil
+}
+
+// validate rejects invalid UTF-8, which the JSON encoder would replace with U+FFFD, merging distinct callers.
+func (r Request) validate() error {
+	for name, value := range r.Attributes {
+		if !utf8.ValidString(value) {
+			return fmt.Errorf("%w, but %q is not", errNotUTF8, name)
+		}
+	}
+	return nil
 }
 
 // encodable returns the request with attributes that are not null in JSON.
@@ -89,47 +105,40 @@ func (c *Client) send(ctx context.Context, call call) error {
 	if c.life.Err() != nil {
 		return fmt.Errorf("%w: the client is closed", ErrUnavailable)
 	}
-	limit := newDeadline(max(c.timeout, call.patience))
-	err := errBreakersOpen
-	for _, n := range c.inTurn(call) {
-		if call.checks > 0 && !n.breaker.tryPass() {
-			continue
-		}
-		var a answer
-		if a, err = c.exchange(ctx, n, call, limit); err == nil && !call.read(a) {
-			err = a.failure()
+
+	var failure error
+	for candidates := c.inTurn(call); len(candidates) > 0; {
+		// Choose afresh each time, because a node may have recovered while the call was queued for another.
+		next := max(0, slices.IndexFunc(candidates, (*node).isUp))
+		response, err := c.exchange(ctx, candidates[next], call)
+		if err == nil && !call.read(response) {
+			err = response.failure()
 		}
 		if err != nil && ctx.Err() != nil {
-			return ctx.Err() // The caller has left, which is no failure of the node.
+			return ctx.Err()
 		}
-		if call.checks > 0 {
-			n.breaker.record(limit.began, errors.Is(err, ErrUnavailable))
+		// A call that was sent may have been charged, so it is never repeated.
+		if !errors.Is(err, errNoConnection) && !errors.Is(err, errNodeDown) {
+			return err
 		}
-		// A call that was sent may be charged, so it is never repeated.
-		if !errors.Is(err, errNoConnection) {
-			break
+
+		// Another node's outage must not turn local overload into failing open.
+		if !errors.Is(failure, ErrOverloaded) {
+			failure = err
+		}
+		hasRecovered := errors.Is(err, errNodeDown) && candidates[next].isUp()
+		if !hasRecovered {
+			candidates = slices.Delete(candidates, next, next+1)
 		}
 	}
-	return err
+	return failure
 }
 
-// inTurn returns all nodes, in the order in which the call tries them.
+// inTurn returns all nodes, starting with the one that the call should try first.
 func (c *Client) inTurn(call call) []*node {
 	first := slices.Index(c.nodes, call.first)
 	if first < 0 {
 		first = int(c.turn.Add(1) % uint32(len(c.nodes)))
 	}
-	nodes := slices.Concat(c.nodes[first:], c.nodes[:first])
-	if call.checks > 0 {
-		return nodes
-	}
-	var available, failing []*node
-	for _, n := range nodes {
-		if n.breaker.isOpen() {
-			failing = append(failing, n)
-		} else {
-			available = append(available, n)
-		}
-	}
-	return append(available, failing...)
+	return slices.Concat(c.nodes[first:], c.nodes[:first])
 }

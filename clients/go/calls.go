@@ -20,6 +20,9 @@ func (c *Client) Batch(ctx context.Context, requests []Request) ([]Decision, err
 		if request.IdempotencyKey != "" {
 			return nil, fmt.Errorf("%w: a batch takes no IdempotencyKey: use Check", ErrInvalid)
 		}
+		if err := request.validate(); err != nil {
+			return nil, err
+		}
 		checks[i] = request.encodable()
 	}
 	call, err := newCall("/v1/check/batch", "", map[string]any{"checks": checks}, batchBytesMax)

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -28,6 +29,7 @@ type step struct {
 	Request
 	Key              string `json:"idempotency_key"`
 	Call, Limit, End string
+	Release          int
 	Checks           []step
 	Use              []Request
 	Timeout          Millis `json:"timeout_ms"`
@@ -96,7 +98,11 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 	}
 	switch s.Call {
 	case "check":
-		return note(c.Check(background, s.request()))
+		result, err := c.Check(background, s.request())
+		for range s.Release {
+			result.Release()
+		}
+		return note(result, err)
 	case "acquire":
 		ctx, cancel := context.WithTimeout(background, s.Timeout.Duration())
 		defer cancel()
@@ -159,6 +165,7 @@ func (s step) run(t *testing.T, c *Client, got map[string]any) error {
 
 type message struct {
 	Failure string
+	After   Millis `json:"after_ms"`
 	Status  int
 	Headers map[string]string
 	Body    json.RawMessage
@@ -178,6 +185,7 @@ type middlewareCase struct {
 }
 
 func (m message) play(w http.ResponseWriter, r *http.Request, _ string) {
+	time.Sleep(m.After.Duration())
 	switch m.Failure {
 	case "closes":
 		panic(http.ErrAbortHandler)
@@ -219,6 +227,9 @@ func (example middlewareCase) run(t *testing.T, mode OnFailure, want message) {
 	case "hangs", "stalls":
 		timeout = 500 * time.Millisecond
 	}
+	if example.Node.After > 0 {
+		timeout = must(New([]string{dead})).timeout
+	}
 	attributes := Attributes{}
 	for name, value := range example.Request.Attributes {
 		attributes[name] = strings.Repeat(value, max(example.Request.Repeat, 1))
@@ -257,4 +268,51 @@ func (example middlewareCase) run(t *testing.T, mode OnFailure, want message) {
 		sent = append(sent, "/v1/check "+string(must(json.Marshal(Request{Attributes: attributes, Cost: &example.Request.Cost}))))
 	}
 	equal(t, "checks", node.received(), sent)
+}
+
+// serveOnce passes a request through the middleware, and returns the status and the attributes that the node received.
+func serveOnce(t *testing.T, r *http.Request, options ...MiddlewareOption) (int, Attributes) {
+	node := startFake(t, admit)
+	w := httptest.NewRecorder()
+	handled := false
+	handler := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { handled = true })
+	connect(t, node.url).Middleware(options...)(handler).ServeHTTP(w, r)
+	equal(t, "handled", handled, w.Code == http.StatusOK)
+
+	var check Request
+	for _, request := range node.received() {
+		must(0, json.Unmarshal([]byte(strings.TrimPrefix(request, "/v1/check ")), &check))
+	}
+	return w.Code, check.Attributes
+}
+
+func requestFrom(peer string, listener net.Addr) *http.Request {
+	r := httptest.NewRequest("GET", "/", nil)
+	r.RemoteAddr = peer
+	return r.WithContext(context.WithValue(background, http.LocalAddrContextKey, listener))
+}
+
+func TestRouteCases(t *testing.T) {
+	for _, example := range readCases[struct{ Path, Route string }]("routes") {
+		_, attributes := serveOnce(t, httptest.NewRequest("GET", example.Path, nil))
+		equal(t, example.Path, attributes["route"], example.Route)
+	}
+}
+
+func TestAddressCases(t *testing.T) {
+	for _, example := range readCases[struct {
+		Name, Peer, IP string
+		TrustedProxies []string `json:"trusted_proxies"`
+		ForwardedFor   []string `json:"forwarded_for"`
+	}]("addresses") {
+		r := requestFrom(net.JoinHostPort(example.Peer, "4711"), &net.TCPAddr{})
+		if example.Peer == "unix" {
+			r = requestFrom("@", &net.UnixAddr{Net: "unix"})
+		}
+		r.Header["X-Forwarded-For"] = example.ForwardedFor
+
+		status, attributes := serveOnce(t, r, TrustedProxies(example.TrustedProxies...))
+		equal(t, example.Name, attributes["ip"], example.IP)
+		equal(t, example.Name+": rejected", status == http.StatusBadRequest, example.IP == "")
+	}
 }

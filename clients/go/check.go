@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"sync"
 	"time"
 )
 
@@ -34,6 +35,7 @@ type Result struct {
 
 	reservation string
 	node        *node
+	release     func() // nil unless a check holds concurrency slots
 }
 
 // customerHeaders are the headers that a service passes on, as net/http spells them.
@@ -44,16 +46,48 @@ var customerHeaders = [...]string{
 // Check decides a request, and charges it if it is admitted. Concurrent checks share HTTP requests.
 //
 // A refusal and a failure of the nodes are results. Check returns an error only if ctx ends, and then nothing is
-// allowed. With a shaper, wait for [Result.Delay] before you proceed.
+// allowed. With a shaper, wait for [Result.Delay] before you proceed. With a concurrency limit,
+// call [Result.Release] when the work is done.
 func (c *Client) Check(ctx context.Context, request Request) (Result, error) {
 	call, err := newCall("/v1/check", request.IdempotencyKey, request.encodable(), bodyBytesMax)
 	result := Result{Err: err}
 	if err == nil && call.key == "" {
+		// With an idempotency key, the slots of an abandoned check belong to its retry instead.
+		call.abandoned = c.releaseAbandoned
 		result = c.share(ctx, call)
 	} else if err == nil {
 		result = c.decide(ctx, call)
 	}
+	if result.reservation != "" {
+		held := result
+		result.release = sync.OnceFunc(func() { c.releaseSlots(held) })
+	}
 	return c.conclude(ctx, result, request.OnFailure)
+}
+
+// Release frees the concurrency slots that a check has taken. Other limits stay charged.
+// It is safe to call on any result, and more than once. Failures are retried and then logged.
+func (r Result) Release() {
+	if r.release != nil {
+		r.release()
+	}
+}
+
+func (c *Client) releaseSlots(result Result) {
+	if result.reservation == "" {
+		return
+	}
+	err := c.finalize(result.node, "/v1/refund", map[string]any{"reservation": result.reservation})
+	if err != nil && !isExpired(err) {
+		c.warn(c.life, "could not release a concurrency slot, so it is held until it expires", err)
+	}
+}
+
+// releaseAbandoned frees the slots of a check whose caller is no longer waiting.
+func (c *Client) releaseAbandoned(response answer) {
+	if result, ok := readResult(response); ok {
+		c.releaseSlots(result)
+	}
 }
 
 // Delay is how long a shaper makes the request wait.
@@ -117,8 +151,10 @@ func (c *Client) conclude(ctx context.Context, result Result, mode OnFailure) (R
 		return Result{}, ctx.Err()
 	case errors.Is(result.Err, ErrInvalid):
 		result.Outcome = Invalid
-	case result.Decision == nil && cmp.Or(mode, c.onFailure) == FailOpen:
+	case result.Decision == nil && !errors.Is(result.Err, ErrOverloaded) && cmp.Or(mode, c.onFailure) == FailOpen:
 		result.Outcome, result.Allowed = Unavailable, true
+		c.warn(ctx, "failing open: requests are not being limited", result.Err)
+		return result, nil
 	default:
 		// A refusal because of the store is the choice of the node's policy, so it never fails open.
 		result.Outcome = Unavailable

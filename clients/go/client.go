@@ -3,7 +3,7 @@
 // Make one [Client] for the life of the process. [Client.Middleware] limits a net/http server, [Client.Check] any
 // other work. [Client.Acquire] waits for a limit, and [Client.Reserve] charges a cost that is known only afterwards.
 //
-// If no node answers within 20 ms, a request passes. [WithTimeout] and [WithOnFailure] change that.
+// If no node responds within 1 s, the request is allowed. [WithTimeout] and [WithOnFailure] change that.
 package tidegate
 
 import (
@@ -23,11 +23,12 @@ const warningInterval = 10 * time.Second
 
 // A Client calls the nodes of one region. It is safe for concurrent use.
 type Client struct {
-	timeout   time.Duration
-	onFailure OnFailure
-	token     string
-	tls       *tls.Config
-	logger    *slog.Logger
+	timeout        time.Duration
+	connectTimeout time.Duration
+	onFailure      OnFailure
+	token          string
+	tls            *tls.Config
+	logger         *slog.Logger
 
 	nodes []*node
 	turn  atomic.Uint32
@@ -42,9 +43,14 @@ type Client struct {
 // An Option is a setting for [New].
 type Option func(*Client)
 
-// WithTimeout sets the deadline of a check, connecting included. The default is 20 ms.
-// Delays in this process extend it by up to 1 s.
+// WithTimeout sets how long a node may take to respond, counted from when the request is written. The default of 1 s
+// covers a node's own deadline plus a limit's wait of 500 ms. Queueing and delays in this process do not count.
 func WithTimeout(timeout time.Duration) Option { return func(c *Client) { c.timeout = timeout } }
+
+// WithConnectTimeout bounds DNS resolution and the TCP and TLS handshakes for each node. The default is 500 ms.
+func WithConnectTimeout(timeout time.Duration) Option {
+	return func(c *Client) { c.connectTimeout = timeout }
+}
 
 // WithOnFailure chooses what happens to requests that no node decides. The default is [FailOpen].
 func WithOnFailure(mode OnFailure) Option { return func(c *Client) { c.onFailure = mode } }
@@ -60,7 +66,12 @@ func WithLogger(logger *slog.Logger) Option { return func(c *Client) { c.logger 
 
 // New returns a client for the nodes at urls: "http://…", "https://…" or "unix:PATH". It does not connect yet.
 func New(urls []string, options ...Option) (*Client, error) {
-	c := &Client{timeout: 20 * time.Millisecond, onFailure: FailOpen, warned: map[string]time.Time{}}
+	c := &Client{
+		timeout:        time.Second,
+		connectTimeout: 500 * time.Millisecond,
+		onFailure:      FailOpen,
+		warned:         map[string]time.Time{},
+	}
 	for _, option := range options {
 		option(c)
 	}
@@ -68,14 +79,16 @@ func New(urls []string, options ...Option) (*Client, error) {
 	case len(urls) == 0:
 		return nil, errors.New(`tidegate: no URL: name a node, such as "http://127.0.0.1:8080"`)
 	case c.timeout < time.Millisecond || c.timeout > 24*time.Hour:
-		return nil, errors.New("tidegate: WithTimeout needs 1 ms to 24 h, such as 20*time.Millisecond")
+		return nil, errors.New("tidegate: WithTimeout needs 1 ms to 24 h, such as time.Second")
+	case c.connectTimeout < time.Millisecond || c.connectTimeout > 24*time.Hour:
+		return nil, errors.New("tidegate: WithConnectTimeout needs 1 ms to 24 h, such as 500*time.Millisecond")
 	case c.onFailure != FailOpen && c.onFailure != FailClosed:
 		return nil, errors.New("tidegate: WithOnFailure needs FailOpen or FailClosed")
 	case !printable(c.token):
 		return nil, errors.New("tidegate: WithToken needs one line of printable ASCII")
 	}
 	for _, url := range urls {
-		n, err := newNode(url, c.tls)
+		n, err := newNode(url, c.tls, c.connectTimeout)
 		if err != nil {
 			return nil, err
 		}

@@ -31,7 +31,7 @@ func TestWrongSettings(t *testing.T) {
 			t.Errorf("%q: %v", url, err)
 		}
 	}
-	for i, option := range []Option{WithTimeout(20), WithOnFailure(0), WithToken("a\nb"), WithTLS(&tls.Config{})} {
+	for i, option := range []Option{WithTimeout(20), WithConnectTimeout(0), WithOnFailure(0), WithToken("a\nb"), WithTLS(&tls.Config{})} {
 		if _, err := New([]string{dead}, option); err == nil {
 			t.Errorf("option %d is accepted", i)
 		}
@@ -85,39 +85,11 @@ func TestASentCheckIsNeverRepeated(t *testing.T) {
 	}
 }
 
-func TestTheBreakerOpensAndCloses(t *testing.T) {
-	var healthy atomic.Bool
-	node := startFake(t, func(w http.ResponseWriter, r *http.Request, body string) {
-		if healthy.Load() {
-			admit(w, r, body)
-		}
-	})
-	c := connect(t, node.url)
-	b := &c.nodes[0].breaker
-	for range failuresToOpen {
-		c.Usage(background, nil)
-		equal(t, "open", b.isOpen(), false)
-		outcome(c, Request{})
-	}
-	healthy.Store(true)
-	b.since = time.Now().Add(time.Hour)
-	equal(t, "while open", outcome(c, Request{}), Unavailable)
-	b.since = time.Now().Add(-probeInterval)
-	equal(t, "probe", []any{outcome(c, Request{}), b.isOpen()}, []any{Admitted, false})
-
-	began := time.Now().Add(-time.Millisecond)
-	b.since = time.Time{}
-	for range 100 {
-		b.record(began, true)
-	}
-	equal(t, "failures of one stall", b.failures, 1)
-}
-
 func TestMistakesNeverFailOpen(t *testing.T) {
 	equal(t, "a key that is no header", outcome(connect(t, dead), Request{IdempotencyKey: "a\nb"}), Invalid)
 	c := connect(t, startNode(t), WithToken("wrong"))
 	request := Request{Attributes: Attributes{"route": "/chat", "user": "a"}, Limits: []Limit{{Name: "requests"}}}
-	for range 2 * failuresToOpen {
+	for range 3 {
 		var problem *NodeError
 		result := must(c.Check(background, request))
 		if result.Outcome != Invalid || result.Allowed || !errors.As(result.Err, &problem) || problem.Status != 401 {
@@ -126,13 +98,13 @@ func TestMistakesNeverFailOpen(t *testing.T) {
 	}
 }
 
-func TestACancelledCheckNeitherPassesNorOpensTheBreaker(t *testing.T) {
+func TestACancelledCheckNeitherPassesNorMarksTheNodeDown(t *testing.T) {
 	arrived := make(chan struct{})
 	c := connect(t, startFake(t, func(_ http.ResponseWriter, r *http.Request, _ string) {
 		arrived <- struct{}{}
 		<-r.Context().Done()
 	}).url)
-	for i := range 4 * failuresToOpen {
+	for i := range 4 {
 		ctx, cancel := context.WithCancel(background)
 		go func() { <-arrived; cancel() }()
 		if result, err := c.Check(ctx, Request{IdempotencyKey: "k"[:i%2]}); result.Allowed || err != context.Canceled {
@@ -142,24 +114,7 @@ func TestACancelledCheckNeitherPassesNorOpensTheBreaker(t *testing.T) {
 		c.Middleware()(nil).ServeHTTP(w, httptest.NewRequest("GET", "/", nil).WithContext(ctx))
 		equal(t, "status", w.Code, 503)
 	}
-	equal(t, "open", c.nodes[0].breaker.isOpen(), false)
-}
-
-func TestABusyProcessExtendsTheDeadline(t *testing.T) {
-	oneProcessor(t)
-	var stop atomic.Bool
-	defer stop.Store(true)
-	for range 3 {
-		go func() {
-			for !stop.Load() {
-			}
-		}()
-	}
-	d := newDeadline(20 * time.Millisecond)
-	d.wait(background, nil, nil)
-	if waited := time.Since(d.began); waited < 160*time.Millisecond {
-		t.Errorf("waited only %v", waited)
-	}
+	equal(t, "up", c.nodes[0].isUp(), true)
 }
 
 func TestChecksShareRequestsWithinTheirBounds(t *testing.T) {
@@ -269,8 +224,8 @@ func TestTheFinalSettlementIsRepeatedAndSurvivesCancellation(t *testing.T) {
 		}
 	})
 	ctx, cancel := context.WithCancel(background)
-	r := must(connect(t, node.url).Reserve(ctx, Request{Costs: Costs{"tokens": 9}}, TTL(3*time.Millisecond), ChargeOnExpiry()))
-	time.Sleep(time.Millisecond)
+	r := must(connect(t, node.url).Reserve(ctx, Request{Costs: Costs{"tokens": 9}}))
+	r.scope.settledAt = time.Time{}
 	equal(t, "room", must(r.Use(ctx, 2)), false)
 	if _, err := r.UseCosts(ctx, Costs{"tokens": 1, "token": 1}); !errors.Is(err, ErrInvalid) {
 		t.Error(err)
@@ -281,8 +236,8 @@ func TestTheFinalSettlementIsRepeatedAndSurvivesCancellation(t *testing.T) {
 	}
 	r.Settle()
 	r.Cancel()
-	reserve := `/v1/reserve {"attributes":{},"costs":{"tokens":9},"ttl_ms":3,"on_expiry":"charge"}`
-	partial := `/v1/settle {"actual":2,"costs":{"tokens":0},"final":false,"reservation":"first"}`
+	reserve := `/v1/reserve {"attributes":{},"costs":{"tokens":9},"ttl_ms":300000,"on_expiry":"charge"}`
+	partial := `/v1/settle {"actual":2,"costs":{},"final":false,"reservation":"first"}`
 	final := `/v1/settle {"actual":2,"costs":{"tokens":7},"reservation":"second"}`
 	equal(t, "requests", node.received(), []string{reserve, reserve, partial, final, final, final})
 }
@@ -308,7 +263,7 @@ func TestAnAbandonedReservationIsRefunded(t *testing.T) {
 
 func TestEachPathHasOneSpelling(t *testing.T) {
 	for target, want := range map[string]string{
-		"/a/b/?c": "/a/b/", "//%61//.b/": "/a/.b/", "/caf%c3%a9/%2f%2541": "/caf%C3%A9/%2F%2541", "/é\\": "/%C3%A9%5C",
+		"/a/b/?c": "/a/b", "//%61//.b/": "/a/.b", "/caf%c3%a9/%2f%2541": "/caf%C3%A9/%2F%2541", "/é\\": "/%C3%A9%5C",
 		"http://host": "/", "http://host/a": "/a", "*": "*", "/a/%2e%2E/b": "", "/a/./b": "",
 	} {
 		route, _ := routeOf(httptest.NewRequest("GET", target, nil))

@@ -15,7 +15,14 @@ var (
 	ErrInvalid = errors.New("tidegate: invalid")
 )
 
-var errTooLong = fmt.Errorf("%w: the request is too long", ErrInvalid)
+// ErrOverloaded is a kind of [ErrUnavailable]: the client's queue is full, or this process has run out of a resource
+// such as file descriptors. It never fails open, because a flood of requests can cause it.
+var ErrOverloaded = fmt.Errorf("%w: this process is overloaded", ErrUnavailable)
+
+var (
+	errTooLong = fmt.Errorf("%w: the request is too long", ErrInvalid)
+	errNotUTF8 = fmt.Errorf("%w: attributes must be valid UTF-8", ErrInvalid)
+)
 
 // A DeniedError is the error of [Client.Acquire] and [Client.Reserve] for a request that may not proceed.
 // [WriteError] turns it into the answer for a customer.

@@ -35,6 +35,7 @@ func ExampleClient_Check() {
 	if err != nil {
 		return // The context has ended.
 	}
+	defer result.Release()
 	if !result.Allowed {
 		fmt.Println(result.Outcome, result.Problem().Detail)
 	}
@@ -51,9 +52,10 @@ func ExampleClient_Acquire() {
 
 func ExampleClient_Reserve() {
 	http.HandleFunc("POST /chat", func(w http.ResponseWriter, r *http.Request) {
+		const promptTokens = 120 // Never counted below, so it stays charged as reserved.
 		budget, err := client.Reserve(r.Context(), tidegate.Request{
 			Attributes: tidegate.Attributes{"api_key": r.Header.Get("X-API-Key")},
-			Costs:      tidegate.Costs{"tokens": 8000},
+			Costs:      tidegate.Costs{"input_tokens": promptTokens, "output_tokens": 8000},
 		})
 		if err != nil {
 			tidegate.WriteError(w, err)
@@ -64,7 +66,7 @@ func ExampleClient_Reserve() {
 		maps.Copy(w.Header(), budget.Result.Header)
 		for _, token := range []string{"Hello", ",", " world"} {
 			fmt.Fprint(w, token)
-			if room, _ := budget.UseCosts(r.Context(), tidegate.Costs{"tokens": 1}); !room {
+			if room, _ := budget.UseCosts(r.Context(), tidegate.Costs{"output_tokens": 1}); !room {
 				return
 			}
 		}

@@ -2,11 +2,15 @@ package tidegate
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"net/http"
-	"net/netip"
 	"strings"
+	"time"
 )
+
+// maxReleaseWait bounds how long releasing a concurrency slot may delay the end of a response.
+const maxReleaseWait = 100 * time.Millisecond
 
 // A MiddlewareOption is a setting for [Client.Middleware].
 //
@@ -15,6 +19,7 @@ type MiddlewareOption func(*middleware)
 
 type middleware struct {
 	header    string
+	proxies   proxySet
 	key       func(*http.Request) Attributes
 	cost      func(*http.Request, string) int64
 	skip      func(*http.Request, string) bool
@@ -61,6 +66,7 @@ func FromContext(ctx context.Context) (Result, bool) {
 
 // Middleware returns a middleware that checks each request, with the attributes route, method and ip.
 // It sets the rate-limit headers, and answers a request that may not proceed with its [Problem].
+// Concurrency slots are released when the handler returns or panics.
 func (c *Client) Middleware(options ...MiddlewareOption) func(http.Handler) http.Handler {
 	m := &middleware{deny: func(w http.ResponseWriter, _ *http.Request, result Result) { result.Problem().write(w) }}
 	for _, option := range options {
@@ -85,7 +91,16 @@ func (m *middleware) serve(c *Client, next http.Handler, w http.ResponseWriter, 
 		newProblem(http.StatusBadRequest, "The header "+m.header+" is given twice.").write(w)
 		return
 	}
-	result, err := c.Check(r.Context(), m.describe(r, route))
+
+	request, err := m.describe(c, r, route)
+	if err != nil {
+		c.warn(r.Context(), "rejected a request with a malformed client address", err)
+		newProblem(http.StatusBadRequest, "The client address is malformed.").write(w)
+		return
+	}
+
+	result, err := c.Check(r.Context(), request)
+	defer releaseAfterResponse(result)
 	if err == nil && result.Allowed {
 		err = sleep(r.Context(), result.Delay())
 	}
@@ -102,13 +117,24 @@ func (m *middleware) serve(c *Client, next http.Handler, w http.ResponseWriter, 
 	}
 }
 
-func (m *middleware) describe(r *http.Request, route string) Request {
-	attributes := Attributes{"route": route, "method": strings.ToUpper(r.Method), "ip": r.RemoteAddr}
+// releaseAfterResponse waits briefly for the release, so that the customer's next request finds the slot free.
+// If the node is slow, the release continues in the background.
+func releaseAfterResponse(result Result) {
+	if result.release == nil {
+		return
+	}
+	wait, done := context.WithTimeout(context.Background(), maxReleaseWait)
+	go func() {
+		defer done()
+		result.Release()
+	}()
+	<-wait.Done()
+}
+
+func (m *middleware) describe(c *Client, r *http.Request, route string) (Request, error) {
+	attributes := Attributes{"route": route, "method": strings.ToUpper(r.Method)}
 	if key := r.Header.Get(m.header); key != "" {
 		attributes["api_key"] = key
-	}
-	if !strings.ContainsAny(r.RemoteAddr, ".:") {
-		delete(attributes, "ip") // The peer of a Unix socket has no address.
 	}
 	if m.key != nil {
 		for name, value := range m.key(r) {
@@ -117,9 +143,14 @@ func (m *middleware) describe(r *http.Request, route string) Request {
 			}
 		}
 	}
-	if ip, ok := attributes["ip"]; ok {
-		attributes["ip"] = bareAddress(ip)
+	ip, err := m.resolveIP(c, r, attributes["ip"])
+	if err != nil {
+		return Request{}, err
 	}
+	if ip != "" {
+		attributes["ip"] = ip
+	}
+
 	request := Request{Attributes: attributes, Cost: Cost(1)}
 	if m.cost != nil {
 		*request.Cost = m.cost(r, attributes["route"])
@@ -127,16 +158,28 @@ func (m *middleware) describe(r *http.Request, route string) Request {
 	if m.onFailure != nil {
 		request.OnFailure = m.onFailure(r, attributes["route"])
 	}
-	return request
+	return request, nil
 }
 
-// bareAddress removes the port, the zone and the IPv4-mapped prefix. With a port, each connection would be a caller.
-func bareAddress(text string) string {
-	if withPort, err := netip.ParseAddrPort(text); err == nil {
-		return withPort.Addr().Unmap().WithZone("").String()
+// resolveIP returns the ip attribute, or "" if the transport has no addresses. A value from KeyFunc takes precedence.
+func (m *middleware) resolveIP(c *Client, r *http.Request, override string) (string, error) {
+	if override != "" {
+		address, err := parseAddress(override)
+		return address.String(), err
 	}
-	if address, err := netip.ParseAddr(strings.Trim(text, "[]")); err == nil {
-		return address.Unmap().WithZone("").String()
+
+	address, ignoredHeader, err := m.proxies.clientAddress(r)
+	if err != nil {
+		return "", err
 	}
-	return text
+	if ignoredHeader {
+		c.warn(r.Context(), "ignoring X-Forwarded-For: if the peer is your proxy, add it to TrustedProxies",
+			fmt.Errorf("peer %q is not trusted", r.RemoteAddr))
+	}
+	if !address.IsValid() {
+		c.warn(r.Context(), `a request has no client address: behind a Unix socket, set TrustedProxies("unix")`,
+			fmt.Errorf("peer %q has no IP address", r.RemoteAddr))
+		return "", nil
+	}
+	return address.String(), nil
 }

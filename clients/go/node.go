@@ -9,9 +9,10 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"strings"
-	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -20,25 +21,25 @@ const (
 	underWayMax = 64
 	// answerBytesMax has room for the answer to the largest batch.
 	answerBytesMax = 16 << 20
-	// linger is how long a call goes on after its latest deadline. Otherwise a slow handshake would never end.
+	// linger is how long a timed-out call stays open, so that slots granted by a late response can be released.
 	linger = time.Second
 )
 
 // errNoConnection marks the only failure after which a call was certainly not sent.
 var errNoConnection = errors.New("no connection")
 
-// A node is one server, with its connections and its circuit breaker.
+// A node is one server, with its connections and its health.
 type node struct {
 	name, base string
 	transport  *http.Transport
-	breaker    breaker
+	health     health
 	// Slow calls must not take the places of checks.
 	checks, others semaphore
-	timelyAnswers  atomic.Uint64
 }
 
-func newNode(address string, config *tls.Config) (*node, error) {
+func newNode(address string, config *tls.Config, connectTimeout time.Duration) (*node, error) {
 	n := &node{name: address, base: strings.TrimRight(address, "/")}
+	n.health.down = make(chan struct{})
 	socket, isUnix := strings.CutPrefix(address, "unix:")
 	if isUnix && socket != "" {
 		n.base = "http://localhost"
@@ -54,7 +55,7 @@ func newNode(address string, config *tls.Config) (*node, error) {
 		return nil, fmt.Errorf("tidegate: WithTLS needs URLs with https://, not %q", address)
 	}
 
-	plain := &net.Dialer{Timeout: 5 * time.Second}
+	plain := &net.Dialer{}
 	dial := plain.DialContext
 	if parsed.Scheme == "https" {
 		if config = config.Clone(); config != nil {
@@ -66,11 +67,20 @@ func newNode(address string, config *tls.Config) (*node, error) {
 		if isUnix {
 			network, address = "unix", socket
 		}
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		timer := &ioTimer{timeout: connectTimeout, onExpiry: cancel}
+		timer.start()
+		defer timer.stop()
+
 		conn, err := dial(ctx, network, address)
-		if err != nil {
-			return nil, fmt.Errorf("%w: %w", errNoConnection, err)
+		switch {
+		case err == nil:
+			return conn, nil
+		case ctx.Err() != nil:
+			return nil, fmt.Errorf("%w within %v (WithConnectTimeout)", errNoConnection, connectTimeout)
 		}
-		return conn, nil
+		return nil, fmt.Errorf("%w: %w", errNoConnection, err)
 	}
 	// A bare transport follows no redirect, and this one takes no proxy from the environment.
 	n.transport = &http.Transport{
@@ -84,50 +94,126 @@ func newNode(address string, config *tls.Config) (*node, error) {
 	return n, nil
 }
 
-// exchange sends a call to one node, and waits for the answer until the deadline or the end of ctx.
-func (c *Client) exchange(ctx context.Context, n *node, call call, limit *deadline) (answer, error) {
-	places, count := &n.checks, call.checks
-	if count == 0 {
-		places, count = &n.others, 1
+// exchange sends a call to one node, and waits for the response, the timeout or the end of ctx.
+func (c *Client) exchange(ctx context.Context, n *node, call call) (answer, error) {
+	down, cause := n.health.status()
+	if cause != nil && call.checks > 0 {
+		return answer{}, fmt.Errorf("%w: %w", errNodeDown, cause)
 	}
-	// The wait for a place does not count while the node answers other calls in time.
-	if !places.acquire(count, func(ready <-chan struct{}) { limit.wait(ctx, ready, &n.timelyAnswers) }) {
-		return answer{}, fmt.Errorf("%w: %s is busy with %d calls", ErrUnavailable, n.name, underWayMax)
+	permits := &n.others
+	if call.checks > 0 {
+		permits = &n.checks
+	}
+	count := max(call.checks, 1)
+	if err := permits.acquire(ctx, count, down); errors.Is(err, errNodeDown) {
+		return answer{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
+	} else if err != nil {
+		return answer{}, err
 	}
 
-	var (
-		a       answer
-		err     error
-		claimed atomic.Bool // by the answer or by the caller's leaving, whichever is first
-		done    = make(chan struct{})
-	)
+	// The request outlives a caller who leaves: it may still take a slot, or reveal a frozen node.
+	responses := make(chan answer)
+	failures := make(chan error, 2) // a timeout, then the aborted request's error
+	callerLeft := make(chan struct{})
+	defer close(callerLeft)
 	go func() {
-		began := time.Now()
-		lingering, cancel := context.WithDeadline(c.life, limit.latest.Add(linger))
-		a, err = n.roundTrip(lingering, call, c.token)
-		cancel()
-		awaited := claimed.CompareAndSwap(false, true)
-		if err == nil && (awaited || time.Since(began) < limit.length) {
-			n.timelyAnswers.Add(1)
+		response, ok := c.attempt(n, call, failures)
+		permits.release(count)
+		if !ok {
+			return
 		}
-		places.release(count)
-		close(done)
-		if err == nil && !awaited && call.abandoned != nil {
-			call.abandoned(a)
+		select {
+		case responses <- response:
+		case <-callerLeft:
+			if call.abandoned != nil {
+				call.abandoned(response)
+			}
 		}
 	}()
-	limit.wait(ctx, done, nil)
-	if claimed.CompareAndSwap(false, true) {
-		return answer{}, fmt.Errorf("%w: %s has not answered within %v (WithTimeout)", ErrUnavailable, n.name, limit.length)
+
+	select {
+	case response := <-responses:
+		return response, nil
+	case err := <-failures:
+		return answer{}, err
+	case <-ctx.Done():
+		return answer{}, ctx.Err()
 	}
-	<-done
-	if err != nil {
-		return answer{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
-	}
-	return a, nil
 }
 
-func (n *node) roundTrip(ctx context.Context, call call, token string) (answer, error) {
+// attempt performs a call and updates the node's health. It reports a timeout to failures immediately,
+// but still returns a response that arrives while the call lingers.
+func (c *Client) attempt(n *node, call call, failures chan<- error) (answer, bool) {
+	ctx, cancel := context.WithCancel(c.life)
+	defer cancel()
+	responsesBefore := n.health.responses.Load()
+	isSilent := func() bool { return n.health.responses.Load() == responsesBefore }
+
+	timer := &ioTimer{timeout: max(c.timeout, call.patience)}
+	timer.onExpiry = func() {
+		err := fmt.Errorf("%w: %s did not respond within %v (WithTimeout)", ErrUnavailable, n.name, timer.timeout)
+		// Other calls, such as a large batch, can be slow on a healthy node.
+		if call.checks > 0 && isSilent() {
+			c.markDown(n, err)
+		}
+		c.startProbing(n)
+		failures <- err
+		time.AfterFunc(linger, cancel)
+	}
+
+	response, err := c.roundTrip(ctx, n, call, timer)
+	switch {
+	case ctx.Err() != nil, errors.Is(err, ErrOverloaded):
+	// Neither is news about the node.
+	case errors.Is(err, errNoConnection) && isSilent():
+		c.markDown(n, err)
+	case err != nil, response.status >= http.StatusInternalServerError:
+		// A customer might be able to provoke this, so let a probe decide.
+		c.startProbing(n)
+	}
+	if err != nil {
+		failures <- err
+	}
+	return response, err == nil
+}
+
+// roundTrip runs timer from when the request is written until the response has been read.
+func (c *Client) roundTrip(ctx context.Context, n *node, call call, timer *ioTimer) (answer, error) {
+	defer timer.stop()
+	// WroteRequest would be too late: writing a large body to a frozen node blocks.
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: timer.start})
+
+	response, err := n.do(ctx, call, c.token)
+	switch {
+	case err == nil:
+		n.health.responses.Add(1)
+		return response, nil
+	case isResourceExhaustion(err):
+		return answer{}, fmt.Errorf("%w: %w", ErrOverloaded, err)
+	}
+	return answer{}, fmt.Errorf("%w: %s: %w", ErrUnavailable, n.name, err)
+}
+
+// isResourceExhaustion reports whether this host has run out of file descriptors, memory or ephemeral ports.
+func isResourceExhaustion(err error) bool {
+	var lookup *net.DNSError
+	isLookup := errors.As(err, &lookup) // It keeps only the text of its cause.
+	for _, errno := range []error{syscall.EMFILE, syscall.ENFILE, syscall.ENOBUFS, syscall.ENOMEM} {
+		if errors.Is(err, errno) || isLookup && strings.Contains(lookup.Err, errno.Error()) {
+			return true
+		}
+	}
+
+	var dial *net.OpError
+	if !errors.Is(err, syscall.EADDRNOTAVAIL) || !errors.As(err, &dial) {
+		return false
+	}
+	// For an IPv6 destination, this error usually just means that IPv6 is disabled.
+	destination, ok := dial.Addr.(*net.TCPAddr)
+	return ok && destination.IP.To4() != nil
+}
+
+func (n *node) do(ctx context.Context, call call, token string) (answer, error) {
 	method := http.MethodPost
 	if call.body == nil {
 		method = http.MethodGet

@@ -29,7 +29,7 @@ func (r Result) Problem() *Problem {
 	switch {
 	case r.Allowed:
 		return nil
-	case errors.Is(r.Err, errTooLong):
+	case errors.Is(r.Err, errTooLong), errors.Is(r.Err, errNotUTF8):
 		return newProblem(http.StatusBadRequest, "")
 	case r.Outcome == Invalid:
 		return newProblem(http.StatusInternalServerError, "")

@@ -4,6 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"net/http"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -12,6 +15,8 @@ import (
 const (
 	amountMax    = 1<<53 - 1
 	reserveTries = 3
+	// maxRenewalPeriod stops a leaked reservation that is still reachable from being renewed forever.
+	maxRenewalPeriod = 24 * time.Hour
 )
 
 // settlePauses are the pauses before the tries of a final settlement.
@@ -26,64 +31,75 @@ type reserveBody struct {
 	OnExpiry string `json:"on_expiry"`
 }
 
-// TTL sets how long a reservation lasts without a settlement, from 1 ms to 24 h. The default is 5 minutes.
+// TTL sets how long a reservation survives if this process stops renewing it, from 1 ms to 24 h.
+// The default is 5 minutes.
 func TTL(ttl time.Duration) ReserveOption {
 	return func(b *reserveBody) { b.TTL = Millis(ttl.Milliseconds()) }
 }
 
-// ChargeOnExpiry keeps all of an expired reservation charged. By default, what was not settled is refunded.
-func ChargeOnExpiry() ReserveOption { return func(b *reserveBody) { b.OnExpiry = "charge" } }
+// RefundOnExpiry refunds the unsettled part of an expired reservation. By default, the estimate stays charged.
+func RefundOnExpiry() ReserveOption { return func(b *reserveBody) { b.OnExpiry = "refund" } }
 
 // A Reservation holds an estimated cost until the real one is known. It is safe for concurrent use.
+// It renews itself in the background until it ends or is garbage collected, for at most 24 hours.
 // If the request has failed open, or no policy applies, it holds nothing and always has room.
 type Reservation struct {
 	// Result is the decision that has allowed the request.
 	Result Result
 
-	client   *Client
-	interval time.Duration // between partial settlements
+	scope *scope
+}
 
-	mu              sync.Mutex
-	text            string // the node's newest name for the reservation
-	cost            *int64 // nil until a cost is counted
-	costs           Costs
-	settledAt       time.Time
-	room            bool
-	settling, ended bool
+// A scope is the state of a reservation. The renewal goroutine holds only this part,
+// so that a leaked [Reservation] can be garbage collected.
+type scope struct {
+	client      *Client
+	node        *node
+	ttl         time.Duration
+	estimates   Costs
+	stopRenewal context.CancelFunc
+
+	// settling serializes settlements, because each needs the token from the previous one. Lock it before mu.
+	settling sync.Mutex
+
+	mu        sync.Mutex
+	token     string // empty if nothing is held
+	cost      *int64 // nil until a cost is counted
+	costs     Costs  // only the units that have been counted
+	settledAt time.Time
+	room      bool
+	ended     bool
 }
 
 // Reserve charges the request's cost as an estimate, and waits for a shaper's delay. Defer [Reservation.Settle].
 //
 // It fails open or closed like [Client.Check]. The error is a [*DeniedError], or that of ctx.
 func (c *Client) Reserve(ctx context.Context, request Request, options ...ReserveOption) (*Reservation, error) {
-	body := reserveBody{request.encodable(), 5 * 60_000, "refund"}
+	body := reserveBody{request.encodable(), 5 * 60_000, "charge"}
 	for _, option := range options {
 		option(&body)
 	}
-	open := func(result Result) *Reservation {
-		interval := min(time.Second, body.TTL.Duration()/3)
-		costs := Costs{}
-		for unit := range request.Costs {
-			costs[unit] = 0
-		}
-		return &Reservation{
-			Result: result, client: c, interval: interval,
-			text: result.reservation, costs: costs, settledAt: time.Now(), room: true,
-		}
-	}
-	// No caller can settle an abandoned reservation, unless a retry with the same key receives it.
-	abandon := func(result Result) {
-		if request.IdempotencyKey == "" {
-			open(result).Cancel()
-		}
-	}
+
 	call, err := newCall("/v1/reserve", request.IdempotencyKey, body, bodyBytesMax)
 	call.patience = patience // Failing open would leave a whole answer uncounted.
-	call.abandoned = func(a answer) {
-		if result, ok := readResult(a); ok {
-			abandon(result)
+
+	// No caller can end an abandoned reservation, unless a retry with the same idempotency key receives it.
+	var failedOpen bool
+	returned := make(chan struct{})
+	defer close(returned)
+	call.abandoned = func(response answer) {
+		late, ok := readResult(response)
+		if !ok || request.IdempotencyKey != "" {
+			return
+		}
+		<-returned
+		if reservation := c.openReservation(late, body); failedOpen {
+			reservation.Settle() // The work went ahead, so it keeps its estimate.
+		} else {
+			reservation.Cancel()
 		}
 	}
+
 	result := Result{Err: err}
 	for try := 1; err == nil; try++ {
 		result = c.decide(ctx, call)
@@ -100,17 +116,82 @@ func (c *Client) Reserve(ctx context.Context, request Request, options ...Reserv
 	if !result.Allowed {
 		return nil, &DeniedError{result}
 	}
-	reservation := open(result)
+	failedOpen = result.Outcome == Unavailable
+
+	reservation := c.openReservation(result, body)
 	if err := sleep(ctx, result.Delay()); err != nil {
-		go abandon(result)
+		reservation.detach()
+		if request.IdempotencyKey == "" {
+			go reservation.Cancel()
+		}
 		return nil, err
 	}
 	return reservation, nil
 }
 
+func (c *Client) openReservation(result Result, body reserveBody) *Reservation {
+	s := &scope{
+		client:      c,
+		node:        result.node,
+		ttl:         body.TTL.Duration(),
+		estimates:   maps.Clone(body.Costs),
+		stopRenewal: func() {},
+		token:       result.reservation,
+		costs:       Costs{},
+		settledAt:   time.Now(),
+		room:        true,
+	}
+	reservation := &Reservation{Result: result, scope: s}
+	if s.token == "" {
+		return reservation
+	}
+
+	renewal, stop := context.WithTimeout(c.life, maxRenewalPeriod)
+	s.stopRenewal = stop
+	go s.renew(renewal)
+	runtime.SetFinalizer(reservation, func(*Reservation) {
+		if renewal.Err() == nil {
+			stop()
+			c.warn(c.life, "a reservation was leaked and will expire", errors.New("missing call to Settle or Cancel"))
+		}
+	})
+	return reservation
+}
+
+// detach stops the renewals without reporting a leak.
+func (r *Reservation) detach() {
+	r.scope.stopRenewal()
+	runtime.KeepAlive(r)
+}
+
+// renew keeps the reservation from expiring until ctx ends.
+func (s *scope) renew(ctx context.Context) {
+	failures := 0
+	for pause := s.ttl / 3; sleep(ctx, pause) == nil; {
+		s.settling.Lock()
+		// A renewal in flight is not cancelled with ctx, because the final settlement needs its token.
+		err := s.settlePartially(s.client.life, failures)
+		s.settling.Unlock()
+
+		switch {
+		case err == nil:
+			failures = 0
+			pause = s.ttl / 3
+		case isExpired(err):
+			s.stopRenewal()
+		default:
+			failures++
+			pause = min(time.Second, s.ttl/10)
+		}
+	}
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		s.client.warn(ctx, "a reservation has been open for 24 hours and will expire", ctx.Err())
+	}
+}
+
 // Use adds cost to the use so far, for limits without a unit. It reports whether there is room for more.
 //
-// About once a second it settles in part, which renews the reservation. A failure of the nodes is no error.
+// About once a second it sends the usage so far to a node. A failure of the nodes is no error.
 // An amount below 0, or after the reservation's end, is [ErrInvalid]. If ctx has ended, the amount still counts,
 // and Use returns the error of ctx.
 func (r *Reservation) Use(ctx context.Context, cost int64) (room bool, err error) {
@@ -123,114 +204,163 @@ func (r *Reservation) UseCosts(ctx context.Context, costs Costs) (room bool, err
 }
 
 func (r *Reservation) use(ctx context.Context, cost *int64, costs Costs) (bool, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if err := r.add(cost, costs); err != nil {
+	s := r.scope
+	s.mu.Lock()
+	err := s.add(cost, costs)
+	isDue := time.Since(s.settledAt) >= time.Second
+	s.mu.Unlock()
+	if err != nil {
 		return false, err
 	}
-	if r.text != "" && !r.settling && time.Since(r.settledAt) >= r.interval {
-		call, err := r.settlement(false)
-		r.settling = true
-		r.mu.Unlock()
-		var body decisionBody
-		if err == nil {
-			body, err = r.send(ctx, call, 0)
-		}
-		if err != nil && ctx.Err() == nil {
-			r.client.warn(ctx, "a partial settlement has failed", err)
-		}
-		r.mu.Lock()
-		// A failure restarts the interval too. Otherwise each use would wait for a frozen node.
-		r.settling, r.settledAt = false, time.Now()
-		if err == nil {
-			r.room = body.Allowed || body.Degraded
-		}
-		if body.Reservation != "" {
-			r.text = body.Reservation
-		}
+
+	if isDue && s.settling.TryLock() {
+		_ = s.settlePartially(ctx, 0) // A failure is logged, and the next settlement includes these amounts.
+		s.settling.Unlock()
 	}
-	err := ctx.Err()
-	return r.room && err == nil, err
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err = ctx.Err()
+	return s.room && err == nil, err
+}
+
+// settlePartially reports the usage so far, which restarts the TTL. The caller holds s.settling.
+func (s *scope) settlePartially(ctx context.Context, try int) error {
+	s.mu.Lock()
+	isOpen := s.token != "" && !s.ended
+	body := s.settlement(false)
+	s.mu.Unlock()
+	if !isOpen {
+		return nil
+	}
+
+	response, err := s.client.sendSettlement(ctx, s.node, try, "/v1/settle", body)
+	if err != nil && ctx.Err() == nil {
+		s.client.warn(ctx, "could not renew a reservation", err)
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	// A failure restarts the interval too. Otherwise every call to Use would wait for a frozen node.
+	s.settledAt = time.Now()
+	if err == nil {
+		s.room = response.Allowed || response.Degraded
+	}
+	if response.Reservation != "" {
+		s.token = response.Reservation
+	}
+	return err
 }
 
 // add counts all amounts or none. A wrong one would spoil every later settlement.
-func (r *Reservation) add(cost *int64, costs Costs) error {
-	if r.ended {
+func (s *scope) add(cost *int64, costs Costs) error {
+	if s.ended {
 		return fmt.Errorf("%w: the reservation has ended: use Report", ErrInvalid)
 	}
 	var sum int64
-	if r.cost != nil {
-		sum = *r.cost
+	if s.cost != nil {
+		sum = *s.cost
 	}
 	wrong := cost != nil && (*cost < 0 || *cost > amountMax-sum)
 	for unit, amount := range costs {
-		if _, ok := r.costs[unit]; !ok {
+		if _, ok := s.estimates[unit]; !ok {
 			return fmt.Errorf("%w: name %q in the Costs of the reservation", ErrInvalid, unit)
 		}
-		wrong = wrong || amount < 0 || amount > amountMax-r.costs[unit]
+		wrong = wrong || amount < 0 || amount > amountMax-s.costs[unit]
 	}
 	if wrong {
 		return fmt.Errorf("%w: an amount must be at least 0, and their sum at most 2^53 - 1", ErrInvalid)
 	}
 	if cost != nil {
-		r.cost = Cost(sum + *cost)
+		s.cost = Cost(sum + *cost)
 	}
 	for unit, amount := range costs {
-		r.costs[unit] += amount
+		s.costs[unit] += amount
 	}
 	return nil
 }
 
-// Settle ends the reservation, and charges what was used. Cost stays as it was reserved, unless Use has counted one.
+// Settle ends the reservation and charges what was counted. A cost or unit that was never counted keeps its estimate,
+// so interrupted work is not free. To refund it, count 0 or call [Reservation.Cancel].
 //
-// It takes no context, so that it works after a customer has left. While nodes fail, it tries four times, and then
-// logs that use was not counted. Only the first call of Settle or [Reservation.Cancel] counts.
+// It takes no context, so that it works after a customer has disconnected. It makes up to four attempts and then
+// logs the failure. Only the first call to Settle or Cancel has an effect.
 func (r *Reservation) Settle() {
-	r.finish(func() (call, error) { return r.settlement(true) })
+	r.detach()
+	r.scope.finish("/v1/settle", func() map[string]any { return r.scope.settlement(true) })
 }
 
-// Cancel ends the reservation like [Reservation.Settle], but refunds all that was not settled in part.
+// Cancel ends the reservation like [Reservation.Settle], but refunds everything that has not been settled yet.
 func (r *Reservation) Cancel() {
-	r.finish(func() (call, error) {
-		return newCall("/v1/refund", "", map[string]string{"reservation": r.text}, bodyBytesMax)
-	})
+	r.detach()
+	r.scope.finish("/v1/refund", func() map[string]any { return map[string]any{"reservation": r.scope.token} })
 }
 
-func (r *Reservation) settlement(final bool) (call, error) {
-	body := map[string]any{"reservation": r.text, "costs": r.costs}
-	if r.cost != nil {
-		body["actual"] = r.cost
-	}
-	if !final {
+// settlement returns a request body for /v1/settle. The caller holds s.mu.
+func (s *scope) settlement(final bool) map[string]any {
+	costs := Costs{}
+	body := map[string]any{"reservation": s.token, "costs": costs}
+	if final {
+		// Spell out the estimates: a node treats a cost of 0 without any units as a cancellation.
+		maps.Copy(costs, s.estimates)
+	} else {
 		body["final"] = false
+		// Without actual, a node would commit the estimated cost, and usage can never shrink.
+		body["actual"] = 0
 	}
-	return newCall("/v1/settle", "", body, bodyBytesMax)
+
+	maps.Copy(costs, s.costs)
+	if s.cost != nil {
+		body["actual"] = *s.cost
+	}
+	return body
 }
 
-func (r *Reservation) finish(encode func() (call, error)) {
-	r.mu.Lock()
-	call, err := encode()
-	isOpen := r.text != "" && !r.ended
-	r.ended = true
-	r.mu.Unlock()
+func (s *scope) finish(path string, buildBody func() map[string]any) {
+	s.settling.Lock()
+	defer s.settling.Unlock()
+
+	s.mu.Lock()
+	isOpen := s.token != "" && !s.ended
+	s.ended = true
+	body := buildBody()
+	s.mu.Unlock()
 	if !isOpen {
 		return
 	}
-	for try, again := 0, err == nil; again && try < len(settlePauses); try++ {
-		_ = sleep(r.client.life, settlePauses[try]) // After Close, each try fails at once.
-		_, err = r.send(context.Background(), call, try)
-		var problem *NodeError
-		again = err != nil && !(errors.As(err, &problem) && problem.Status < 500)
-	}
-	if err != nil {
-		r.client.warn(context.Background(), "a reservation was not settled, so its use was not counted", err)
+
+	if err := s.client.finalize(s.node, path, body); err != nil {
+		s.client.warn(s.client.life, "could not settle a reservation, so its expiry rule applies", err)
 	}
 }
 
-// send makes one try of a settlement. The first goes to the node that has reserved, since only that one replicates
-// a refund at once. Each further try goes to the next node.
-func (r *Reservation) send(ctx context.Context, call call, try int) (decisionBody, error) {
-	nodes := r.client.nodes
-	call.first = nodes[(slices.Index(nodes, r.Result.node)+try)%len(nodes)]
-	return query(ctx, r.client, call, func(b decisionBody) bool { return b.Settled })
+// finalize sends a final settlement or a refund. Both are idempotent, so it retries transient failures.
+func (c *Client) finalize(origin *node, path string, body map[string]any) (err error) {
+	for try, pause := range settlePauses {
+		_ = sleep(c.life, pause) // After Close, each attempt fails immediately.
+		_, err = c.sendSettlement(context.Background(), origin, try, path, body)
+		var problem *NodeError
+		if err == nil || errors.As(err, &problem) && problem.Status < http.StatusInternalServerError {
+			break
+		}
+	}
+	return err
+}
+
+// sendSettlement makes one attempt. The first goes to the node that made the reservation, since only that node
+// replicates a refund immediately. Each retry goes to the next node.
+func (c *Client) sendSettlement(
+	ctx context.Context, origin *node, try int, path string, body map[string]any,
+) (decisionBody, error) {
+	call, err := newCall(path, "", body, bodyBytesMax)
+	if err != nil {
+		return decisionBody{}, err
+	}
+	call.first = c.nodes[(slices.Index(c.nodes, origin)+try)%len(c.nodes)]
+	return query(ctx, c, call, func(b decisionBody) bool { return b.Settled })
+}
+
+func isExpired(err error) bool {
+	var problem *NodeError
+	return errors.As(err, &problem) && problem.Status == http.StatusNotFound
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // routeOf returns a request's path in one spelling, so that a customer cannot escape a policy by another one.
-// It merges slashes, and encodes the same characters as a node does for gateways.
+// It merges slashes, strips a trailing one, and encodes the same characters as a node does for gateways.
 //
 // It reports false for a path with a dot segment. A router reads /a/../b as a path below /a, and a proxy as /b.
 func routeOf(r *http.Request) (string, bool) {
@@ -36,7 +36,7 @@ func routeOf(r *http.Request) (string, bool) {
 			}
 		}
 	}
-	if path == "" || strings.HasSuffix(path, "/") {
+	if len(route) == 0 {
 		route = append(route, '/')
 	}
 	return string(route), true

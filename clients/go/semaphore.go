@@ -2,13 +2,22 @@ package tidegate
 
 import (
 	"container/list"
+	"context"
+	"errors"
+	"fmt"
 	"sync"
 )
+
+// maxQueued bounds the number of calls that wait for one semaphore.
+const maxQueued = 10_000
+
+var errNodeDown = errors.New("the node is down")
 
 // A semaphore has underWayMax places, and serves its waiters in order. A shared request takes one for each check.
 type semaphore struct {
 	mu      sync.Mutex
 	taken   int
+	queued  int
 	waiters list.List
 }
 
@@ -17,27 +26,47 @@ type waiter struct {
 	ready chan struct{}
 }
 
-// acquire takes count places, and reports whether it has. If they are not free, it waits for as long as wait blocks.
-func (s *semaphore) acquire(count int, wait func(ready <-chan struct{})) bool {
+// acquire takes count permits. It has no timeout, because a backlog in this process says nothing about the node:
+// it waits until ctx ends or down is closed.
+func (s *semaphore) acquire(ctx context.Context, count int, down <-chan struct{}) (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.waiters.Len() == 0 && s.taken+count <= underWayMax {
+	if s.queued == 0 && s.taken+count <= underWayMax {
 		s.taken += count
-		return true
+		return nil
 	}
+	if s.queued+count > maxQueued {
+		return fmt.Errorf("%w: %d calls are queued", ErrOverloaded, s.queued)
+	}
+
 	ready := make(chan struct{})
 	entry := s.waiters.PushBack(waiter{count, ready})
+	s.queued += count
 	s.mu.Unlock()
-	wait(ready)
-	s.mu.Lock()
 	select {
 	case <-ready:
-		return true
-	default:
-		s.waiters.Remove(entry)
-		s.serve() // The next waiter may need fewer places.
-		return false
+	case <-down:
+	case <-ctx.Done():
 	}
+	s.mu.Lock()
+
+	// The node's failure takes precedence over permits that were granted at the same moment.
+	switch {
+	case ctx.Err() != nil:
+		err = ctx.Err()
+	case isClosed(down):
+		err = errNodeDown
+	default:
+		return nil
+	}
+	if isClosed(ready) {
+		s.taken -= count
+	} else {
+		s.waiters.Remove(entry)
+		s.queued -= count
+	}
+	s.serve()
+	return err
 }
 
 func (s *semaphore) release(count int) {
@@ -50,7 +79,17 @@ func (s *semaphore) release(count int) {
 func (s *semaphore) serve() {
 	for s.waiters.Len() > 0 && s.taken+s.waiters.Front().Value.(waiter).count <= underWayMax {
 		next := s.waiters.Remove(s.waiters.Front()).(waiter)
+		s.queued -= next.count
 		s.taken += next.count
 		close(next.ready)
+	}
+}
+
+func isClosed(signal <-chan struct{}) bool {
+	select {
+	case <-signal:
+		return true
+	default:
+		return false
 	}
 }

@@ -40,6 +40,7 @@ func (c *Client) share(ctx context.Context, check call) Result {
 
 	select {
 	case <-ctx.Done():
+		go c.abandonLine(g, line)
 		return Result{Err: ctx.Err()}
 	case <-g.done:
 	}
@@ -55,6 +56,16 @@ func (c *Client) share(ctx context.Context, check call) Result {
 	}
 	a.header.Set("Content-Type", problemType) // Lines leave out this header.
 	return Result{Err: a.failure()}
+}
+
+// abandonLine frees any slots that the group's request takes for a caller who has left.
+func (c *Client) abandonLine(g *group, line int) {
+	<-g.done
+	if g.answers == nil {
+		c.releaseSlots(g.result)
+	} else {
+		c.releaseAbandoned(g.answers[line])
+	}
 }
 
 func (c *Client) sendGroup(g *group, first call) {
@@ -75,6 +86,11 @@ func (c *Client) sendGroup(g *group, first call) {
 		path:   "/v1/check/lines",
 		body:   bytes.Join(g.lines, []byte("\n")),
 		checks: len(g.lines),
+		abandoned: func(a answer) {
+			for _, line := range splitLines(a, len(g.lines)) {
+				c.releaseAbandoned(line)
+			}
+		},
 		read: func(a answer) bool {
 			g.answers = splitLines(a, len(g.lines))
 			return g.answers != nil

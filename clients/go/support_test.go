@@ -17,6 +17,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -65,7 +66,7 @@ func equal(t *testing.T, what string, got, want any) {
 
 // connect makes a client with a long deadline. Commas separate its URLs.
 func connect(t *testing.T, urls string, options ...Option) *Client {
-	c := must(New(strings.Split(urls, ","), append([]Option{WithTimeout(time.Minute)}, options...)...))
+	c := must(New(strings.Split(urls, ","), append([]Option{WithTimeout(time.Minute), WithConnectTimeout(time.Minute)}, options...)...))
 	t.Cleanup(c.Close)
 	return c
 }
@@ -75,16 +76,34 @@ type fake struct {
 	url      string
 	mu       sync.Mutex
 	requests []string
+
+	frozen    atomic.Bool // holds all responses, including those to probes
+	unhealthy atomic.Bool // fails probes
+	probes    atomic.Int32
 }
 
 func startFake(t *testing.T, play func(w http.ResponseWriter, r *http.Request, body string)) *fake {
 	f := &fake{}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
-		f.mu.Lock()
-		f.requests = append(f.requests, r.URL.Path+" "+string(body))
-		f.mu.Unlock()
-		play(w, r, string(body))
+		isProbe := r.URL.Path == "/healthz"
+		if isProbe {
+			f.probes.Add(1)
+		} else {
+			f.mu.Lock()
+			f.requests = append(f.requests, r.URL.Path+" "+string(body))
+			f.mu.Unlock()
+		}
+		for f.frozen.Load() {
+			if sleep(r.Context(), 10*time.Millisecond) != nil {
+				return
+			}
+		}
+		if !isProbe {
+			play(w, r, string(body))
+		} else if f.unhealthy.Load() {
+			w.WriteHeader(http.StatusBadGateway)
+		}
 	}))
 	t.Cleanup(server.Close)
 	f.url = server.URL
@@ -154,4 +173,34 @@ func startNode(t *testing.T) string {
 	}
 	t.Fatal("the node did not start")
 	return ""
+}
+
+func eventually(t *testing.T, what string, condition func() bool) {
+	t.Helper()
+	for began := time.Now(); !condition(); time.Sleep(5 * time.Millisecond) {
+		if time.Since(began) > 20*time.Second {
+			t.Fatalf("timed out waiting for %s", what)
+		}
+	}
+}
+
+// A logRecorder captures a client's log.
+type logRecorder struct {
+	mu   sync.Mutex
+	text string
+}
+
+func (l *logRecorder) option() Option { return WithLogger(slog.New(slog.NewTextHandler(l, nil))) }
+
+func (l *logRecorder) Write(line []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.text += string(line)
+	return len(line), nil
+}
+
+func (l *logRecorder) count(phrase string) int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Count(l.text, phrase)
 }

@@ -8,7 +8,6 @@ import (
 	"log"
 	"net/http"
 	"os"
-	"time"
 
 	tidegate "tidegate.invalid/tidegate/clients/go"
 )
@@ -22,7 +21,7 @@ func main() {
 	mux.HandleFunc("GET /api/orders", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "no orders") })
 	var handler http.Handler = mux
 	if args[0] == "client" {
-		client, err := tidegate.New(args[1:2], tidegate.WithOnFailure(tidegate.FailClosed), tidegate.WithTimeout(time.Second))
+		client, err := tidegate.New(args[1:2], tidegate.WithOnFailure(tidegate.FailClosed))
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -1,0 +1,48 @@
+package tidegate
+
+import (
+	"runtime"
+	"testing"
+	"time"
+)
+
+func TestLeakedReservationStopsRenewing(t *testing.T) {
+	var log logRecorder
+	node := startFake(t, grant)
+	reservation := must(connect(t, node.url, log.option()).Reserve(background, Request{}, TTL(30*time.Millisecond)))
+	node.await(t, `/v1/settle {"actual":0,"costs":{},"final":false,"reservation":"first"}`)
+	runtime.KeepAlive(reservation)
+
+	eventually(t, "the warning", func() bool {
+		runtime.GC()
+		return log.count("leaked") == 1
+	})
+	before := len(node.received())
+	time.Sleep(100 * time.Millisecond)
+	if renewals := len(node.received()) - before; renewals > 1 { // One may have been in flight.
+		t.Errorf("%d renewals after collection", renewals)
+	}
+}
+
+func TestLateReservationIsChargedOnlyIfWorkWentAhead(t *testing.T) {
+	t.Parallel()
+	for mode, want := range map[OnFailure]string{
+		FailOpen:   `/v1/settle {"costs":{"tokens":9},"reservation":"first"}`,
+		FailClosed: refundRequest,
+	} {
+		node := startFake(t, grant)
+		node.frozen.Store(true)
+		c := connect(t, node.url, WithTimeout(time.Second))
+		c.Reserve(background, Request{Costs: Costs{"tokens": 9}, OnFailure: mode})
+		node.frozen.Store(false)
+		node.await(t, want)
+	}
+}
+
+func TestReleaseDoesNotRefundReservation(t *testing.T) {
+	node := startFake(t, grant)
+	reservation := must(connect(t, node.url).Reserve(background, Request{}, RefundOnExpiry()))
+	defer reservation.Settle()
+	reservation.Result.Release()
+	equal(t, "requests", node.received(), []string{`/v1/reserve {"attributes":{},"ttl_ms":300000,"on_expiry":"refund"}`})
+}
