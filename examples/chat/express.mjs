@@ -1,19 +1,21 @@
 // A streaming chat endpoint with a budget of tokens. Run `npm install` here, and then `node express.mjs`.
 import express from "express";
 import { Client, errorHandler } from "tidegate";
-import { generate } from "./model.mjs";
+import { countTokens, generate } from "./model.mjs";
 
 const { TIDEGATE_URL = "http://127.0.0.1:18000", PORT = 8000 } = process.env;
-const tidegate = new Client({ url: TIDEGATE_URL, timeoutMs: 2000, onFailure: "closed" });
+const tidegate = new Client({ url: TIDEGATE_URL, onFailure: "closed" });
 const app = express();
 
 app.post("/chat", express.json(), async (req, res) => {
   const { prompt = "", max_tokens = 100 } = req.body ?? {};
   if (!Number.isInteger(max_tokens) || max_tokens < 1) return res.status(400).send("max_tokens must be 1 or more");
-  const attributes = { api_key: req.get("X-API-Key") || "anonymous" };
+  const attributes = { api_key: req.get("X-API-Key") };
+  if (!attributes.api_key) return res.status(401).send("X-API-Key is required");
 
-  // Hold the longest answer. When the block ends, the customer pays only for what was streamed.
-  await tidegate.reserve({ attributes, costs: { tokens: max_tokens } }, async (reservation) => {
+  // Reserve the worst case. Each token is counted as it streams, so hanging up never makes the output free.
+  await tidegate.reserve({ attributes, costs: { tokens: countTokens(prompt) + max_tokens } }, async (reservation) => {
+    await reservation.use({ costs: { tokens: countTokens(prompt) } });
     res.set(reservation.headers).type("text");
     for await (const token of generate(prompt, max_tokens)) {
       res.write(token);

@@ -7,7 +7,7 @@ import { rateLimit } from "tidegate";
 import { get, listen, proxy } from "../test/support/http.mjs";
 import { policy, startNode } from "../test/support/node.mjs";
 
-const REQUESTS = 2000;
+const REQUESTS = 500;
 const cleanups = [];
 const scope = { after: (cleanup) => cleanups.push(cleanup) };
 
@@ -48,16 +48,16 @@ const start = () => startNode(scope, policy("api", 'route = "/**"', ["ip"], 1e9)
 try {
   // This run warms up the JIT compiler.
   await measure((await start()).url, "open", REQUESTS);
-  row("node", "first 5 requests", "median of all", "breaker open", "fail open", "fail closed");
+  row("node", "first request", "median of all", "marked down", "fail open", "fail closed");
   row("---", "--:", "--:", "--:", "---", "---");
   for (const [name, prepare] of Object.entries(states)) {
     const node = await start();
     const url = (await prepare(node)) ?? node.url;
     const { samples, answers } = await measure(url, "open", REQUESTS);
-    const skipped = samples.filter(({ code }) => code === "breaker_open");
+    const skipped = samples.filter(({ code }) => code === "nodes_down");
     row(
       name,
-      median(samples.slice(0, 5)),
+      median(samples.slice(0, 1)),
       median(samples),
       median(skipped),
       answers,

@@ -1,7 +1,7 @@
 // The requests and answers of a node's HTTP API.
 
+import { normalizeAttributes } from "./attributes.js";
 import { TidegateError } from "./error.js";
-import { parseFields, type Answer } from "./http.js";
 import { refuseOptions } from "./options.js";
 
 /** The attributes of a request. Policies match them, and identify the caller by them. `undefined` means absent. */
@@ -65,7 +65,7 @@ export interface Decision {
   shadow: boolean;
   degraded: boolean;
   limits: LimitState[];
-  /** The text that settles a reservation. */
+  /** The token that settles a reservation, or releases a check's concurrency slots. */
   reservation?: string | null;
 }
 
@@ -75,12 +75,19 @@ export interface Usage {
   policies: { policy: string; key: Record<string, string>; limits: Omit<LimitState, "policy">[] }[];
 }
 
+export interface Answer<Body = string> {
+  status: number;
+  /** Header names are lowercase. */
+  headers: Record<string, string>;
+  body: Body;
+}
+
 /** A request to a node: a POST if it has a body, otherwise a GET. */
 export interface Call<Body> {
   path: string;
   body?: string;
   idempotencyKey?: string;
-  /** The number of checks in it. Only such calls count for the circuit breaker. */
+  /** The number of checks in it, each of which counts toward `maxChecks`. */
   checks?: number;
   /** Reads a node's answer. Returns `undefined` for an error, and for the answer of a proxy or another server. */
   read(answer: Answer): Body | undefined;
@@ -139,6 +146,11 @@ export function refund(
   return { path: "/v1/refund", body: json(what), read: okWith("settled") };
 }
 
+/** Frees the concurrency slots of a check. A 404 means that they have already expired. */
+export function release(reservation: string): Call<true> {
+  return { ...refund({ reservation }), read: ({ status }) => status === 200 || status === 404 || undefined };
+}
+
 export function report(request: CheckRequest): Call<Decision> {
   return { path: "/v1/report", body: json(fieldsOf(request)), idempotencyKey: keyOf(request), read: okWith("limits") };
 }
@@ -150,17 +162,20 @@ export function batch(requests: CheckRequest[]): Call<{ results: Decision[] }> {
 }
 
 export function usage(attributes: Attributes): Call<Usage> {
-  const present = Object.entries(attributes).filter((pair): pair is [string, string] => pair[1] !== undefined);
-  return { path: `/v1/usage?${new URLSearchParams(present)}`, read: okWith("policies") };
+  return { path: `/v1/usage?${new URLSearchParams(normalizeAttributes(attributes))}`, read: okWith("policies") };
 }
 
 export function reset(attributes: Attributes, limit: string, policy?: string): Call<unknown> {
-  return { path: "/v1/reset", body: json({ attributes, limit, policy }), read: okWith("limit") };
+  return {
+    path: "/v1/reset",
+    body: json({ attributes: normalizeAttributes(attributes), limit, policy }),
+    read: okWith("limit"),
+  };
 }
 
 function fieldsOf({ attributes, cost, costs, limits, idempotencyKey, ...others }: CheckRequest) {
   refuseOptions(others, "a request has `attributes`, `cost`, `costs`, `limits` and `idempotencyKey`");
-  return { attributes, cost, costs, limits };
+  return { attributes: normalizeAttributes(attributes), cost, costs, limits };
 }
 
 function keyOf({ idempotencyKey: key }: CheckRequest): string | undefined {
@@ -184,7 +199,11 @@ function readDecision({ status, body }: Answer): Decision | undefined {
 function readLine(line: string): Answer {
   const fields = line.split("\t");
   const status = Number(fields[0]);
-  const headers = parseFields(fields.slice(1, -1));
+  const headers: Record<string, string> = {};
+  for (const field of fields.slice(1, -1)) {
+    const colon = field.indexOf(":");
+    headers[field.slice(0, colon).toLowerCase()] = field.slice(colon + 1).trim();
+  }
   // A line has no content type, but it certainly comes from a node.
   if (status !== 200 && status !== 429) headers["content-type"] = PROBLEM_TYPE;
   return { status, headers, body: fields.at(-1)! };

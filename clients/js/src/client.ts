@@ -1,7 +1,6 @@
 import * as api from "./api.js";
 import { Coalescer } from "./coalescer.js";
 import { throttledWarning, TidegateError } from "./error.js";
-import type { Answer } from "./http.js";
 import { Node } from "./node.js";
 import { refuseOptions, requireOption } from "./options.js";
 import { Region } from "./region.js";
@@ -15,8 +14,10 @@ export interface ClientOptions {
   url: string | readonly string[];
   /** The gateways' token. `report`, `reset` and limits in a request need it. */
   token?: string;
-  /** The deadline of a check. Delays in this process extend it by up to 1 s. Default: 20 ms. */
+  /** How long to wait for a response once the request is written. Delays in this process do not count. Default: 1 s. */
   timeoutMs?: number;
+  /** How long to wait for DNS, TCP and TLS before trying the next node. Default: 500 ms. */
+  connectTimeoutMs?: number;
   /** Admits (`open`, the default) or refuses (`closed`) requests while no node answers. */
   onFailure?: OnFailure;
   /** Receives every failure. Default: a warning on standard error, once in 10 s for each code. */
@@ -39,9 +40,9 @@ export interface AcquireOptions extends CheckOptions {
 }
 
 export interface ReserveOptions extends CheckOptions {
-  /** The reservation expires this long after its last settlement. Default: 5 minutes. */
+  /** How long the reservation survives once this process stops renewing it. Default: 5 minutes. */
   ttlMs?: number;
-  /** What becomes of the units that are held when it expires. Default: `refund`. */
+  /** What becomes of the units that are held when it expires. Default: `charge`. */
   onExpiry?: "refund" | "charge";
 }
 
@@ -53,14 +54,28 @@ export class Client {
   private readonly onError: (error: TidegateError) => void;
 
   constructor(options: ClientOptions) {
-    const { url = [], token, timeoutMs = 20, onFailure = "open", onError, maxChecks = 64, tls, ...others } = options;
+    const {
+      url = [],
+      token,
+      timeoutMs = 1000,
+      connectTimeoutMs = 500,
+      onFailure = "open",
+      onError,
+      maxChecks = 64,
+      tls,
+      ...others
+    } = options;
     refuseOptions(others);
     requireOption(url.length > 0, '`url` is missing: name a node, such as "http://127.0.0.1:8080"');
     requireOption(/^[ -~]*$/.test(token?.trim() ?? ""), "`token` must be one line of ASCII characters");
-    requireOption(timeoutMs > 0 && timeoutMs < 2 ** 31, "`timeoutMs` must be a positive number below 2^31");
+    for (const [name, ms] of Object.entries({ timeoutMs, connectTimeoutMs })) {
+      requireOption(ms > 0 && ms < 2 ** 31, `\`${name}\` must be a positive number below 2^31`);
+    }
     requireOption(Number.isInteger(maxChecks) && maxChecks > 0, "`maxChecks` must be a positive whole number");
     requireOnFailure(onFailure);
-    const nodes = [url].flat().map((each) => new Node(new Transport(each, token?.trim(), tls), maxChecks));
+    const nodes = [url]
+      .flat()
+      .map((each) => new Node(new Transport(each, connectTimeoutMs, token?.trim(), tls), maxChecks));
     this.region = new Region(nodes, timeoutMs);
     this.coalescer = new Coalescer(this.region, maxChecks);
     this.onFailure = onFailure;
@@ -68,8 +83,14 @@ export class Client {
   }
 
   /** Checks a request, and charges it if it is admitted. A failure is a result, not an exception. */
-  check({ onFailure, ...request }: CheckOptions): Promise<CheckResult> {
-    return this.decide(() => this.coalescer.check(api.check(request)), onFailure);
+  async check({ onFailure, ...request }: CheckOptions): Promise<CheckResult> {
+    const result = await this.decide(() => this.coalescer.check(api.check(request)), onFailure);
+    const token = result.decision?.reservation;
+    if (token) {
+      let released: Promise<void> | undefined;
+      result.release = () => (released ??= this.release(token));
+    }
+    return result;
   }
 
   /** Waits until a request is admitted. It throws a `NotAllowedError` as soon as waiting cannot help in time. */
@@ -83,12 +104,10 @@ export class Client {
   /** Holds an estimate until `await using`, `settle` or `cancel` ends it. A refusal is a `NotAllowedError`. */
   reserve(request: ReserveOptions): Promise<Reservation>;
   async reserve(options: ReserveOptions, block?: (reservation: Reservation) => unknown): Promise<unknown> {
-    const { ttlMs = 300_000, onExpiry = "refund", onFailure, ...request } = options;
+    const { ttlMs = 300_000, onExpiry = "charge", onFailure, ...request } = options;
     const send = () => this.region.call(api.reserve(request, ttlMs, onExpiry));
     const result = await afterTransfers(() => this.decide(send, onFailure));
-    const reservation = new Reservation(result, Object.keys(request.costs ?? {}), ttlMs, this.region, (error) =>
-      this.log(error),
-    );
+    const reservation = new Reservation(result, { ...request.costs }, ttlMs, this.region, (error) => this.log(error));
     await shape(result);
     if (!block) return reservation;
     try {
@@ -118,7 +137,7 @@ export class Client {
     await this.call(() => this.region.call(api.reset(attributes, limit, policy)));
   }
 
-  /** Closes all connections. Idle connections do not keep a process alive, so this is optional. */
+  /** Stops health probes, and closes connections once idle. Neither keeps a process alive, so this is optional. */
   close(): void {
     for (const node of this.region.nodes) node.transport.close();
   }
@@ -140,8 +159,17 @@ export class Client {
     return error;
   }
 
+  private async release(token: string): Promise<void> {
+    try {
+      await this.region.callWithRetries(api.release(token));
+    } catch (cause) {
+      const message = `a concurrency slot stays taken until it expires: ${(cause as Error).message}`;
+      this.log(new TidegateError("unsettled", message, { cause }));
+    }
+  }
+
   /** Sends a call. It logs a failure, and throws it. */
-  private async call<Body>(send: () => Promise<Answer<Body>>): Promise<Body> {
+  private async call<Body>(send: () => Promise<api.Answer<Body>>): Promise<Body> {
     try {
       return (await send()).body;
     } catch (error) {
@@ -150,7 +178,10 @@ export class Client {
   }
 
   /** Sends a check. It logs a failure, and turns it into a result. */
-  private async decide(send: () => Promise<Answer<api.Decision>>, onFailure = this.onFailure): Promise<CheckResult> {
+  private async decide(
+    send: () => Promise<api.Answer<api.Decision>>,
+    onFailure = this.onFailure,
+  ): Promise<CheckResult> {
     requireOnFailure(onFailure);
     let result;
     try {
@@ -159,7 +190,12 @@ export class Client {
       if (!(error instanceof TidegateError)) throw error;
       result = resultOfError(error, onFailure);
     }
-    if (result.error) this.log(result.error);
+    if (result.error && result.allowed) {
+      const { code, message } = result.error;
+      this.log(new TidegateError(code, `failing open: ${message}`, { cause: result.error }));
+    } else if (result.error) {
+      this.log(result.error);
+    }
     return result;
   }
 }

@@ -1,6 +1,6 @@
 import * as api from "./api.js";
-import type { Answer } from "./http.js";
 import type { Region } from "./region.js";
+import { afterPoll } from "./timers.js";
 
 const LINES_MAX = 32;
 /** The status of a line that has to wait for units. It was not charged. */
@@ -8,7 +8,7 @@ const TOO_EARLY = 425;
 
 interface Waiter {
   call: api.Call<api.Decision>;
-  resolve(answer: Answer<api.Decision> | Promise<Answer<api.Decision>>): void;
+  resolve(answer: api.Answer<api.Decision> | Promise<api.Answer<api.Decision>>): void;
   reject(error: unknown): void;
 }
 
@@ -25,13 +25,12 @@ export class Coalescer {
     this.linesMax = Math.min(LINES_MAX, maxChecks);
   }
 
-  check(call: api.Call<api.Decision>): Promise<Answer<api.Decision>> {
+  check(call: api.Call<api.Decision>): Promise<api.Answer<api.Decision>> {
     // The key is a header, so it would apply to all lines.
     if (call.idempotencyKey) return this.region.call(call);
     const bytes = Buffer.byteLength(call.body!) + 1;
     if (this.waiters.length === this.linesMax || this.bytes + bytes > api.BODY_BYTES_MAX) this.flush();
-    // An immediate runs when the event loop has read all sockets that are ready.
-    if (this.waiters.length === 0) setImmediate(() => this.flush());
+    if (this.waiters.length === 0) afterPoll(() => this.flush());
     this.bytes += bytes;
     return new Promise((resolve, reject) => this.waiters.push({ call, resolve, reject }));
   }
@@ -51,7 +50,7 @@ export class Coalescer {
     }
   }
 
-  private answer({ call, resolve, reject }: Waiter, line: Answer): void {
+  private answer({ call, resolve, reject }: Waiter, line: api.Answer): void {
     try {
       resolve(line.status === TOO_EARLY ? this.region.call(call) : api.read(call, line, "a node"));
     } catch (error) {

@@ -1,82 +1,137 @@
-import type { OnReadOpts, Socket } from "node:net";
-import { TidegateError } from "./error.js";
-import { parseAnswer, type Answer } from "./http.js";
+import { randomBytes } from "node:crypto";
+import type { Socket } from "node:net";
+import type { buildConnector, Dispatcher } from "undici";
+// undici's main module would install its own dispatcher for the application's `fetch`, and Bun replaces it with a stub.
+import HttpClient from "undici/lib/dispatcher/client.js";
+import type { Answer } from "./api.js";
+import { TidegateError, UnsentError } from "./error.js";
+import { startTimeout } from "./timers.js";
 
-/** A node closes idle connections after 75 s. The client gives them up earlier, so that no check meets that moment. */
-const IDLE_MS = 30_000;
-const ANSWER_BYTES_MAX = 8 * 1024 * 1024;
-/** All connections read into this buffer, and copy the bytes at once. */
-const buffer = Buffer.alloc(64 * 1024);
+/** Well below the node's idle timeout of 75 s, so that a check never races with the node closing the connection. */
+const KEEP_ALIVE_MS = 30_000;
+const MAX_RESPONSE_BYTES = 8 * 1024 * 1024;
+/** `getaddrinfo` can report a lack of file descriptors as EBUSY. */
+const RESOURCE_ERRORS: unknown[] = ["EMFILE", "ENFILE", "ENOBUFS", "ENOMEM", "EADDRNOTAVAIL", "EBUSY"];
 
-/** A failed connection. Only a socket that never `connected` has certainly sent nothing. */
-export class ConnectionError extends TidegateError {
-  constructor(
-    node: string,
-    readonly connected: boolean,
-    cause: NodeJS.ErrnoException,
-  ) {
-    super("connection", `${node}: ${cause.message || cause.code}`, { cause });
-  }
+/** If a host has several addresses, `errors` has the failure for each. */
+type SocketError = NodeJS.ErrnoException & { errors?: NodeJS.ErrnoException[] };
+
+export interface Endpoint {
+  name: string;
+  origin: string;
+  needsLookup: boolean;
+  connectTimeoutMs: number;
+  openSocket(): Socket;
 }
 
-/** A connection that carries one request at a time. */
+/** A keep-alive connection that carries one request at a time, and reconnects on demand. */
 export class Connection {
-  readonly socket: Socket;
-  private connected = false;
-  private received = "";
-  private idleSince = 0;
-  private waiter?: { resolve(answer: Answer): void; reject(error: Error): void };
+  // undici retains request headers, including the token. A `#` field hides them from `console.log`.
+  readonly #http: HttpClient;
+  private socketWasUsed = false;
 
-  constructor(
-    private readonly node: string,
-    connect: (onread: OnReadOpts) => Socket,
-    private readonly onIdle: () => void,
-  ) {
-    this.socket = connect({ buffer, callback: (length) => this.receive(buffer.toString("latin1", 0, length), false) });
-    // The timer of a call's deadline keeps the process alive, so a socket never has to.
-    this.socket.setNoDelay().unref();
-    this.socket.once("encrypted" in this.socket ? "secureConnect" : "connect", () => (this.connected = true));
-    this.socket.on("error", (error) => this.fail(error));
-    this.socket.on("end", () => this.receive("", true));
-    this.socket.on("close", () => this.fail(new Error("the connection was closed before the answer")));
-  }
-
-  get isUsable(): boolean {
-    return this.socket.writable && performance.now() < this.idleSince + IDLE_MS;
-  }
-
-  /** Sends a request. It rejects with a `ConnectionError`. */
-  send(request: string): Promise<Answer> {
-    return new Promise((resolve, reject) => {
-      this.waiter = { resolve, reject };
-      this.socket.write(request);
+  constructor(private readonly endpoint: Endpoint) {
+    this.#http = new HttpClient(endpoint.origin, {
+      connect: (_options, callback) => this.connect(callback),
+      // undici's timeouts would blame the node for a blocked event loop.
+      headersTimeout: 0,
+      bodyTimeout: 0,
+      keepAliveTimeout: KEEP_ALIVE_MS,
+      keepAliveMaxTimeout: KEEP_ALIVE_MS,
+      maxResponseSize: MAX_RESPONSE_BYTES,
     });
   }
 
-  private receive(bytes: string, ended: boolean): true {
-    try {
-      if (!this.waiter) throw new Error("an answer without a request");
-      this.received += bytes;
-      if (this.received.length > ANSWER_BYTES_MAX) throw new Error("the answer is too long");
-      const parsed = parseAnswer(this.received, ended);
-      if (parsed) {
-        this.waiter.resolve(parsed.answer);
-        this.waiter = undefined;
-        this.received = "";
-        this.idleSince = performance.now();
-        if (parsed.reusable) this.onIdle();
-        else this.socket.destroy();
-      }
-    } catch (error) {
-      this.fail(error as Error);
-    }
-    // `false` would pause the socket.
-    return true;
+  /** Sends a request, and waits `timeoutMs` from when it is written. After a failure, close the connection. */
+  send(request: Dispatcher.DispatchOptions, timeoutMs: number): Promise<Answer> {
+    const { name } = this.endpoint;
+    return new Promise((resolve, reject) => {
+      const headers: Record<string, string> = {};
+      const chunks: Buffer[] = [];
+      let status = 0;
+      let sent = false;
+      let cancelTimeout = () => {};
+
+      this.#http.dispatch(request, {
+        // Despite its name, undici calls this for every request, immediately before writing it.
+        onConnect: () => {
+          sent = true;
+          this.socketWasUsed = true;
+          cancelTimeout = startTimeout(timeoutMs, () => {
+            reject(new TidegateError("timeout", `${name}: no response within ${timeoutMs} ms (\`timeoutMs\`)`));
+          });
+        },
+        onHeaders(statusCode, fields) {
+          status = statusCode;
+          for (let index = 0; index < fields.length; index += 2) {
+            headers[fields[index]!.toString("latin1").toLowerCase()] = fields[index + 1]!.toString("latin1");
+          }
+          return true;
+        },
+        onData(chunk) {
+          chunks.push(chunk);
+          return true;
+        },
+        onComplete() {
+          cancelTimeout();
+          resolve({ status, headers, body: Buffer.concat(chunks).toString() });
+        },
+        onError(cause) {
+          cancelTimeout();
+          reject(classify(name, cause, sent));
+        },
+      });
+    });
   }
 
-  private fail(cause: Error): void {
-    this.waiter?.reject(new ConnectionError(this.node, this.connected, cause));
-    this.waiter = undefined;
-    this.socket.destroy();
+  close(cause: Error | null = null): void {
+    this.#http.destroy(cause, () => {});
   }
+
+  private connect(callback: buildConnector.Callback): void {
+    const { name, needsLookup, connectTimeoutMs, openSocket } = this.endpoint;
+    let socket: Socket;
+    let connecting = true;
+    let cancelTimeout = () => {};
+
+    const onConnected = () => {
+      connecting = false;
+      cancelTimeout();
+      // undici would wait forever on a socket that closes while it is still loading its parser.
+      this.socketWasUsed = false;
+      socket.once("close", () => this.socketWasUsed || this.close(new Error("the connection was closed")));
+      callback(null, socket);
+    };
+    const onError = (error: SocketError) => {
+      if (!connecting) return;
+      // Node.js abandons each of a host's addresses on a plain timer, which a blocked event loop also trips.
+      if (error.errors?.some(({ code }) => code === "ETIMEDOUT")) return attempt();
+      connecting = false;
+      cancelTimeout();
+      socket.destroy();
+      callback(error, null);
+    };
+    const attempt = () => {
+      socket = openSocket().setNoDelay().on("error", onError);
+      socket.once("encrypted" in socket ? "secureConnect" : "connect", onConnected);
+    };
+    const armTimeout = () => {
+      if (!connecting) return;
+      const message = `${name}: no connection within ${connectTimeoutMs} ms (\`connectTimeoutMs\`)`;
+      cancelTimeout = startTimeout(connectTimeoutMs, () => onError(new UnsentError("timeout", message)));
+    };
+
+    attempt();
+    // A DNS lookup queues in the thread pool, behind work such as password hashing. That delay is local, so the
+    // timeout starts once a trivial job has made it through the same queue.
+    if (needsLookup) randomBytes(1, armTimeout);
+    else armTimeout();
+  }
+}
+
+function classify(node: string, cause: SocketError, sent: boolean): TidegateError {
+  if (cause instanceof UnsentError) return cause;
+  const isLocal = (cause.errors ?? [cause]).every(({ code }) => RESOURCE_ERRORS.includes(code));
+  const ErrorType = sent ? TidegateError : UnsentError;
+  return new ErrorType(isLocal ? "busy" : "connection", `${node}: ${cause.message || cause.code}`, { cause });
 }

@@ -1,17 +1,27 @@
+import { now } from "./timers.js";
+
 /** The cause of a failed call. The README explains each code. */
 export type ErrorCode =
   | "timeout"
   | "connection"
   | "bad_answer"
   | "busy"
-  | "breaker_open"
+  | "nodes_down"
   | "store"
   | "too_long"
+  | "missing_key"
   | "rejected"
   | "policy"
+  | "untrusted_proxy"
   | "unsettled";
 
-const STATUS: Partial<Record<ErrorCode, number>> = { too_long: 400, rejected: 500, policy: 500 };
+const STATUS: Partial<Record<ErrorCode, number>> = {
+  too_long: 400,
+  missing_key: 400,
+  rejected: 500,
+  policy: 500,
+  untrusted_proxy: 500,
+};
 const WARNING_INTERVAL_MS = 10_000;
 
 /** A call without a decision. Express reads `status` and `headers` when it answers an error. */
@@ -35,12 +45,20 @@ export class TidegateError extends Error {
   }
 }
 
+/** A failure before anything was written, so the call can safely go to another node. */
+export class UnsentError extends TidegateError {}
+
+/** Only an outage of the nodes may fail open: not an invalid check, local overload, or a denial by the node. */
+export function mayFailOpen({ outcome, code }: TidegateError): boolean {
+  return outcome === "unavailable" && code !== "busy" && code !== "store";
+}
+
 /** Makes the default `onError`. It limits its warnings for each code, so that an outage cannot flood the log. */
 export function throttledWarning(): (error: TidegateError) => void {
   const quietUntil = new Map<ErrorCode, number>();
   return ({ code, message }) => {
-    if (performance.now() < (quietUntil.get(code) ?? 0)) return;
-    quietUntil.set(code, performance.now() + WARNING_INTERVAL_MS);
-    console.warn(`tidegate: a call failed (${code}): ${message}`);
+    if (now() < (quietUntil.get(code) ?? 0)) return;
+    quietUntil.set(code, now() + WARNING_INTERVAL_MS);
+    console.warn(`tidegate: ${message} (${code})`);
   };
 }

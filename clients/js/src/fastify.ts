@@ -43,6 +43,7 @@ export const rateLimit: FastifyPluginAsync<FastifyRateLimitOptions> = async (
       method,
       ip,
     }),
+    unwrap: (request, reply) => ({ incoming: request.raw, outgoing: reply.raw }),
     ...replies,
   });
   // Both hooks have the same signature, but the overloads of `addHook` take no union.

@@ -1,7 +1,9 @@
 // The part of a middleware that all frameworks share.
 
-import { bareAddress } from "./address.js";
+import type { IncomingMessage, ServerResponse } from "node:http";
+import { AddressResolver, INVALID_ADDRESS, parseAddress } from "./address.js";
 import { PROBLEM_TYPE, type Attributes } from "./api.js";
+import { isPlainObject, normalizeAttributes } from "./attributes.js";
 import { clientFrom, requireOnFailure, type ClientOptions, type ClientSource } from "./client.js";
 import { refuseOptions, requireOption } from "./options.js";
 import { problemOf, type Problem } from "./problem.js";
@@ -21,6 +23,11 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   key?: RouteCallback<Req, Res, Key>;
   /** The name of `key` in express-rate-limit. Its result is always the attribute `api_key`. */
   keyGenerator?: RouteCallback<Req, Res, Value>;
+  /**
+   * The proxies whose `X-Forwarded-For` is trusted: addresses, CIDR ranges, or `"unix"` for a peer on a Unix socket.
+   * Default: the framework's own setting.
+   */
+  trustedProxies?: readonly string[];
   /** The units that a request uses, from 0 to 2^53 - 1. Default: 1. */
   cost?: number | RouteCallback<Req, Res, number>;
   /** Lets a request pass without a check. It is not called for an ambiguous path. */
@@ -48,9 +55,16 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
 /** The result of a request's check. It has the fields of express-rate-limit if a limit applies. */
 export type RateLimitInfo = CheckResult & { limit?: number; used?: number; remaining?: number; resetTime?: Date };
 
+interface Exchange {
+  incoming: IncomingMessage;
+  outgoing: ServerResponse;
+}
+
 /** The adapter that reads a framework's requests and writes its responses. */
 export interface Framework<Req, Res> extends Responses<Res> {
   describe(request: Req): Record<"route" | "method" | "ip", string | undefined>;
+  /** Returns the underlying Node.js objects. */
+  unwrap(request: Req, response: Res): Exchange;
 }
 
 export interface Responses<Res> {
@@ -75,6 +89,7 @@ export function createLimiter<Req extends object, Res>(
   const {
     key,
     keyGenerator,
+    trustedProxies,
     cost = 1,
     skip,
     onFailure,
@@ -99,6 +114,7 @@ export function createLimiter<Req extends object, Res>(
   if (onFailure !== undefined && typeof onFailure !== "function") requireOnFailure(onFailure);
   if (source.client || onFailure) refuseOptions({ passOnStoreError }, "`onFailure` replaces it");
   const client = clientFrom(passOnStoreError === false ? { ...source, onFailure: "closed" } : source);
+  const addresses = new AddressResolver(trustedProxies, (error) => client.log(error));
 
   const headerNames = HEADERS.filter((name) =>
     name.startsWith("x-ratelimit") ? legacyHeaders : name === "retry-after" || standardHeaders,
@@ -109,23 +125,28 @@ export function createLimiter<Req extends object, Res>(
     const { route = "", method, ip } = framework.describe(request);
     // An ambiguous path has no route. It would pass a `skip` such as `route !== "/login"`.
     if (route && skip && (await skip(request, response, route))) return true;
+
+    const exchange = framework.unwrap(request, response);
     const caller = key
       ? await key(request, response, route)
       : { api_key: await keyGenerator?.(request, response, route) };
-    const attributes: Attributes = { route, method: method?.toUpperCase(), ip };
-    addKey(attributes, caller);
-    attributes.ip &&= bareAddress(attributes.ip);
-    if (!attributes.route) {
-      framework.send(response, 400, problemOf(400, "The path is ambiguous."), PROBLEM_TYPE);
-      return false;
-    }
+    const overrides = normalizeAttributes(isPlainObject(caller) ? caller : { api_key: caller });
+    const address = overrides.ip ? parseAddress(overrides.ip) : addresses.resolve(exchange.incoming, ip);
+    if (address === INVALID_ADDRESS) return badRequest(response, "The client address is missing or malformed.");
+    const attributes: Attributes = { route, method: method?.toUpperCase(), ...overrides, ip: address };
+    if (!attributes.route) return badRequest(response, "The path is ambiguous.");
 
     const units = typeof cost === "function" ? await cost(request, response, attributes.route) : cost;
     const mode = typeof onFailure === "function" ? await onFailure(request, response, attributes.route) : onFailure;
     const result = await client.check({ attributes, cost: units, onFailure: mode });
+    const holdsSlot = Boolean(result.decision?.reservation);
+    if (holdsSlot) onEnd(exchange, result.release);
     (request as Record<string, unknown>)[requestPropertyName] = infoOf(result);
+    // Once the slot is released, running the handler would exceed the concurrency limit.
+    const mayProceed = () => result.allowed && !(holdsSlot && hasEnded(exchange));
+
     // Another middleware, such as a timeout, may have answered during the check.
-    if (framework.hasAnswered(response)) return result.allowed;
+    if (framework.hasAnswered(response)) return mayProceed();
     for (const name of headerNames) {
       const value = result.headers[name];
       if (value) framework.setHeader(response, name, value);
@@ -133,7 +154,12 @@ export function createLimiter<Req extends object, Res>(
 
     if (!result.allowed) await refuse(request, response, next, result.problem);
     else if (result.decision?.delay_ms) await shape(result);
-    return result.allowed;
+    return mayProceed();
+  }
+
+  function badRequest(response: Res, detail: string): false {
+    framework.send(response, 400, problemOf(400, detail), PROBLEM_TYPE);
+    return false;
   }
 
   async function refuse(request: Req, response: Res, next: Next, problem: Problem): Promise<void> {
@@ -148,20 +174,30 @@ export function createLimiter<Req extends object, Res>(
   function middleware(request: Req, response: Res, next: Next): void {
     admit(request, response, next).then(
       (allowed) => allowed && next(),
-      // `next` without an error would admit the request.
-      (error) => next(error || new Error("tidegate: a callback failed")),
+      // `next` would pass the request on for a falsy value, and in Express also for "route" and "router".
+      (cause) => next(cause && typeof cause === "object" ? cause : new Error("tidegate: a callback failed", { cause })),
     );
   }
   return { client, middleware };
 }
 
-function addKey(attributes: Attributes, key: Key): void {
-  const values = key && typeof key === "object" && !Array.isArray(key) ? key : { api_key: key };
-  for (const name of Object.keys(values)) {
-    // An empty value counts as absent, as an empty header does for gateways.
-    const text = String(values[name] ?? "");
-    if (text) attributes[name] = text;
-  }
+function hasEnded({ incoming, outgoing }: Exchange): boolean {
+  return outgoing.writableFinished || outgoing.destroyed || incoming.socket.destroyed;
+}
+
+/** Calls `listener` once the response is complete, or the customer has disconnected. */
+function onEnd(exchange: Exchange, listener: () => void): void {
+  if (hasEnded(exchange)) return listener();
+  const { outgoing } = exchange;
+  const { socket } = exchange.incoming;
+  const end = () => {
+    outgoing.off("finish", end).off("close", end);
+    socket.off("close", end);
+    listener();
+  };
+  outgoing.on("finish", end).on("close", end);
+  // A pipelined or upgraded response is not attached to the socket, and emits nothing when that closes.
+  socket.on("close", end);
 }
 
 function infoOf(result: CheckResult): RateLimitInfo {

@@ -25,6 +25,7 @@ const framework: Framework<Request, ServerResponse> = {
     method: request.method,
     ip: request.ip ?? request.socket.remoteAddress,
   }),
+  unwrap: (incoming, outgoing) => ({ incoming, outgoing }),
   hasAnswered: (response) => response.headersSent,
   setHeader: (response, name, value) => response.setHeader(name, value),
   send(response, status, body, type) {

@@ -1,65 +1,106 @@
-import { read, type Call } from "./api.js";
-import { Breaker } from "./breaker.js";
-import type { Deadline } from "./deadline.js";
-import { TidegateError } from "./error.js";
-import type { Answer } from "./http.js";
+import { read, type Answer, type Call } from "./api.js";
+import { TidegateError, UnsentError } from "./error.js";
 import { Semaphore } from "./semaphore.js";
+import { delay, now } from "./timers.js";
 import type { Transport } from "./transport.js";
 
-/** A call continues this long after its deadline. Otherwise a slow handshake would never yield a connection. */
-const OVERDUE_MS = 5000;
+const PROBE_INTERVAL_MS = 250;
+const PROBE_TIMEOUT_MS = 1000;
+/**
+ * How long a timeout counts as evidence that a node is frozen. Each probe that times out renews it, so it lapses only
+ * if this process was blocked or suspended, and may have missed the recovery.
+ */
+const FROZEN_TTL_MS = 2000;
 
-/** One node, with its connections and its circuit breaker. */
+/** One node, with its queues and its health. */
 export class Node {
-  readonly breaker = new Breaker();
+  isUp = true;
+  private frozenUntil = 0;
+  private probing = false;
+  private responses = 0;
   /** Slow calls must not take the permits of checks. */
-  private readonly underWay: Record<"checks" | "others", Semaphore>;
-  private timelyAnswers = 0;
+  private readonly inFlight: Record<"checks" | "others", Semaphore>;
 
   constructor(
     readonly transport: Transport,
-    private readonly maxChecks: number,
+    maxChecks: number,
   ) {
-    this.underWay = { checks: new Semaphore(maxChecks), others: new Semaphore(maxChecks) };
+    this.inFlight = { checks: new Semaphore(maxChecks), others: new Semaphore(maxChecks) };
   }
 
-  async call<Body>(call: Call<Body>, deadline: Deadline): Promise<Answer<Body>> {
-    // Only checks count for the breaker. Without its store, a node fails other calls, but still decides checks.
-    const breaker = call.checks ? this.breaker : undefined;
+  /** Whether a call would only wait for its timeout. A node that is down but not frozen fails fast. */
+  get isFrozen(): boolean {
+    return now() < this.frozenUntil;
+  }
+
+  async call<Body>(call: Call<Body>, timeoutMs: number): Promise<Answer<Body>> {
+    const permits = call.checks ?? 1;
+    const semaphore = call.checks ? this.inFlight.checks : this.inFlight.others;
+    await semaphore.acquire(permits);
     try {
-      const answer = read(call, await this.send(call, deadline), this.transport.name);
-      breaker?.recordSuccess();
-      return answer;
+      return read(call, await this.send(call, timeoutMs), this.transport.name);
+    } finally {
+      semaphore.release(permits);
+    }
+  }
+
+  private async send(call: Call<unknown>, timeoutMs: number): Promise<Answer> {
+    const responsesBefore = this.responses;
+    try {
+      const response = await this.transport.send(call, timeoutMs);
+      this.responses += 1;
+      if (response.status < 500) this.markUp();
+      else void this.probeUntilUp();
+      return response;
     } catch (error) {
-      if (error instanceof TidegateError && error.code === "rejected") breaker?.recordSuccess();
-      else breaker?.recordFailure(deadline.began);
+      if (!(error instanceof TidegateError) || error.code === "busy") throw error;
+      const wasSilent = this.responses === responsesBefore;
+      const timedOut = error.code === "timeout";
+      const unsent = error instanceof UnsentError;
+
+      // A burst can slow down new connections while the node keeps responding on established ones.
+      if (unsent && timedOut && !wasSilent && this.isUp) return this.send(call, timeoutMs);
+      if (wasSilent && (unsent || timedOut)) this.markDown(error);
+      // A customer could provoke a reset, a 5xx or one slow response, so those leave the verdict to a probe.
+      void this.probeUntilUp();
       throw error;
     }
   }
 
-  private async send(call: Call<unknown>, deadline: Deadline): Promise<Answer> {
-    const { name } = this.transport;
-    const permits = call.checks ?? 1;
-    const underWay = call.checks ? this.underWay.checks : this.underWay.others;
-    // The wait does not count while the node answers other checks in time.
-    if (!underWay.tryAcquire(permits) && !(await underWay.wait(permits, deadline, () => this.timelyAnswers))) {
-      throw new TidegateError("busy", `${name}: no room among ${this.maxChecks} checks under way (\`maxChecks\`)`);
-    }
-    const { answer, abort } = this.transport.send(call);
-    let overdue: NodeJS.Timeout | undefined;
-    const end = (answered: boolean) => {
-      if (answered && !overdue) this.timelyAnswers += 1;
-      clearTimeout(overdue);
-      underWay.release(permits);
-    };
-    answer.then(
-      () => end(true),
-      () => end(false),
-    );
-    const timely = await deadline.race(answer);
-    if (timely) return timely;
+  private markUp(): void {
+    this.isUp = true;
+    this.frozenUntil = 0;
+  }
 
-    overdue = setTimeout(abort, OVERDUE_MS).unref();
-    throw new TidegateError("timeout", `${name}: no answer within ${deadline.ms} ms (\`timeoutMs\`)`);
+  private markDown(cause: TidegateError): void {
+    this.isUp = false;
+    this.frozenUntil = cause.code === "timeout" ? now() + FROZEN_TTL_MS : 0;
+    // Queued calls move on to another node.
+    const error = new UnsentError("nodes_down", cause.message, { cause });
+    for (const semaphore of Object.values(this.inFlight)) semaphore.rejectWaiters(error);
+  }
+
+  private async probeUntilUp(): Promise<void> {
+    if (this.probing) return;
+    this.probing = true;
+    while (!this.transport.isClosed) {
+      await this.probe();
+      await delay(PROBE_INTERVAL_MS, { ref: false });
+      if (this.isUp) break;
+    }
+    this.probing = false;
+  }
+
+  private async probe(): Promise<void> {
+    const responsesBefore = this.responses;
+    try {
+      // A 404 also proves that the node is running: it serves `/healthz` here only with `listen.health`.
+      if ((await this.transport.probe(PROBE_TIMEOUT_MS)) < 500) this.markUp();
+      // Either a proxy has lost the node, or the node is at its connection limit and can still serve the queue.
+      else this.isUp = false;
+    } catch (error) {
+      const cause = error as TidegateError;
+      if (cause.code !== "busy" && this.responses === responsesBefore) this.markDown(cause);
+    }
   }
 }

@@ -1,16 +1,15 @@
-import { CHECK_PATH, type Call } from "./api.js";
-import { ConnectionError } from "./connection.js";
-import { Deadline } from "./deadline.js";
-import { TidegateError } from "./error.js";
-import type { Answer } from "./http.js";
+import { CHECK_PATH, LINES_PATH, type Answer, type Call } from "./api.js";
+import { TidegateError, UnsentError } from "./error.js";
 import type { Node } from "./node.js";
+import { delay } from "./timers.js";
 
-/** The least deadline of calls that are no checks. A reservation that failed open would leave an answer uncounted. */
-const OTHER_CALLS_MS = 1000;
-/** That of a reset, which takes a second to lift a ban. */
-const RESET_MS = 3000;
+/** A short `timeoutMs` applies only to checks. A reservation that failed open would leave its work uncounted. */
+const MIN_CALL_TIMEOUT_MS = 1000;
+/** A reset takes a second to lift a ban. */
+const MIN_RESET_TIMEOUT_MS = 3000;
+const RETRY_DELAYS_MS = [50, 300, 1000];
 
-/** The nodes of a region, which take turns. */
+/** Balances calls round-robin across the nodes of a region. */
 export class Region {
   private turn = 0;
 
@@ -21,24 +20,43 @@ export class Region {
 
   /** Sends a call to the next node that accepts a connection. It throws a `TidegateError`. */
   async call<Body>(call: Call<Body>): Promise<Answer<Body>> {
-    const least =
-      call.path === "/v1/reset" ? RESET_MS : call.path.startsWith(CHECK_PATH) && call.checks ? 0 : OTHER_CALLS_MS;
-    const deadline = new Deadline(Math.max(this.timeoutMs, least));
-    const nodes = this.nodes.map((_, offset) => this.nodes[(this.turn + offset) % this.nodes.length]!);
-    // A node that is too slow for checks may still count a settlement, so other calls try it last.
-    if (!call.checks) nodes.sort((a, b) => Number(a.breaker.isOpen) - Number(b.breaker.isOpen));
-    let refused;
-    for (const node of nodes) {
-      if (call.checks && !node.breaker.tryPass()) continue;
+    const untried = [...this.nodes.slice(this.turn), ...this.nodes.slice(0, this.turn)];
+    let failure: TidegateError | undefined;
+    for (let node; (node = pick(untried, call));) {
+      untried.splice(untried.indexOf(node), 1);
       this.turn = this.nodes.indexOf(node) + 1;
       try {
-        return await node.call(call, deadline);
+        return await node.call(call, this.timeoutFor(call));
       } catch (error) {
-        // A call that was sent may be charged, so it is never repeated.
-        if (!(error instanceof ConnectionError && !error.connected)) throw error;
-        refused = error;
+        // A call that was sent may have been charged, so it is never repeated.
+        if (!(error instanceof UnsentError)) throw error;
+        // Local overload must not fail open just because the next node is dead.
+        if (failure?.code !== "busy") failure = error;
       }
     }
-    throw refused ?? new TidegateError("breaker_open", "the circuit breakers of all nodes are open");
+    throw failure ?? new TidegateError("nodes_down", "no node is responding");
   }
+
+  /** Sends a call that is safe to repeat, and retries it while the nodes are unavailable. */
+  async callWithRetries<Body>(call: Call<Body>): Promise<Answer<Body>> {
+    for (const delayMs of RETRY_DELAYS_MS) {
+      try {
+        return await this.call(call);
+      } catch (error) {
+        if ((error as TidegateError).outcome !== "unavailable") throw error;
+      }
+      await delay(delayMs);
+    }
+    return this.call(call);
+  }
+
+  private timeoutFor({ path }: Call<unknown>): number {
+    if (path === CHECK_PATH || path === LINES_PATH) return this.timeoutMs;
+    return Math.max(this.timeoutMs, path === "/v1/reset" ? MIN_RESET_TIMEOUT_MS : MIN_CALL_TIMEOUT_MS);
+  }
+}
+
+/** Nodes that are down are a last resort. A check never waits for a frozen one, but a settlement is worth the wait. */
+function pick(nodes: Node[], call: Call<unknown>): Node | undefined {
+  return nodes.find((node) => node.isUp) ?? nodes.find((node) => !node.isFrozen || !call.checks);
 }

@@ -1,12 +1,12 @@
-import { setTimeout as sleep } from "node:timers/promises";
 import * as api from "./api.js";
 import { TidegateError } from "./error.js";
 import { refuseOptions, requireOption } from "./options.js";
 import type { Region } from "./region.js";
 import type { CheckResult } from "./result.js";
+import { delay, now } from "./timers.js";
 
 const INTERVAL_MAX_MS = 1000;
-const RETRY_DELAYS_MS = [50, 300, 1000];
+const MAX_RENEWAL_AGE_MS = 24 * 3600 * 1000;
 
 /** Units that are held for a request whose real cost is not known yet. None of its calls throws because nodes fail. */
 export class Reservation {
@@ -17,31 +17,43 @@ export class Reservation {
   /** The newest text that settles the reservation. Nothing is held without one, as after failing open. */
   private text?: string | null;
   private cost?: number;
-  private readonly costs: Map<string, number>;
+  private readonly costs = new Map<string, number>();
+  private readonly renewal = new AbortController();
   private hasRoom = true;
+  private expired = false;
   private readonly intervalMs: number;
-  private settledAt = performance.now();
+  private settledAt = now();
   private partial?: Promise<void>;
   private ended?: Promise<void>;
 
   /** @internal */
   constructor(
     result: CheckResult,
-    units: string[],
+    private readonly estimates: Record<string, number>,
     ttlMs: number,
     private readonly region: Region,
     private readonly log: (error: TidegateError) => void,
   ) {
     this.result = result;
-    this.costs = new Map(units.map((unit) => [unit, 0]));
     this.headers = result.headers;
     this.text = result.decision?.reservation;
     this.intervalMs = Math.min(INTERVAL_MAX_MS, ttlMs / 3);
+    if (this.text) void Reservation.renew(new WeakRef(this), ttlMs / 3, this.renewal.signal);
+  }
+
+  /** Keeps an open reservation from expiring. The reference is weak, so that a leaked one is collected and expires. */
+  private static async renew(reference: WeakRef<Reservation>, intervalMs: number, signal: AbortSignal): Promise<void> {
+    const deadline = now() + MAX_RENEWAL_AGE_MS;
+    while (reference.deref() && now() < deadline) {
+      await delay(intervalMs, { ref: false, signal }).catch(() => {});
+      if (signal.aborted) return;
+      await reference.deref()?.settleInPart();
+    }
   }
 
   /**
    * Adds to the use so far, and resolves to whether there is room for more.
-   * About once a second it settles in part, which also renews the reservation.
+   * About once a second it reports the usage to a node.
    */
   async use(amounts: api.Amounts): Promise<boolean> {
     const advice = "write `{ cost }` or `{ costs: { tokens } }`";
@@ -53,22 +65,19 @@ export class Reservation {
       requireOption(Number.isSafeInteger(amount) && amount >= 0, `use must be a whole number from 0, not ${amount}`);
     }
     for (const unit of Object.keys(costs))
-      requireOption(this.costs.has(unit), `name \`${unit}\` in the \`costs\` of the reservation`);
+      requireOption(Object.hasOwn(this.estimates, unit), `name \`${unit}\` in the \`costs\` of the reservation`);
     if (!this.text) return true;
-    if (this.ended) return false;
+    if (this.ended || this.expired) return false;
     if (cost !== undefined) this.cost = add(this.cost, cost);
     for (const [unit, amount] of Object.entries(costs)) this.costs.set(unit, add(this.costs.get(unit), amount));
 
-    if (!this.partial && performance.now() - this.settledAt > this.intervalMs) {
-      await (this.partial = this.settleInPart());
-      this.partial = undefined;
-    }
-    return this.hasRoom;
+    if (!this.partial && now() - this.settledAt > this.intervalMs) await this.settleInPart();
+    return this.hasRoom && !this.expired;
   }
 
-  /** Charges the use, and refunds the rest. `cost` stays as it was reserved, unless `use` has counted one. */
+  /** Charges the counted usage, and refunds the rest. A unit that was never counted is charged its estimate. */
   settle(): Promise<void> {
-    return (this.ended ??= this.end(() => this.settlement(true)));
+    return (this.ended ??= this.end(() => this.finalSettlement()));
   }
 
   /** Refunds all that was not settled. Only the first call of `settle` or `cancel` counts. */
@@ -80,38 +89,45 @@ export class Reservation {
     return this.settle();
   }
 
-  private settlement(final: boolean): api.Call<api.Decision> {
-    return api.settle(this.text!, { cost: this.cost, costs: Object.fromEntries(this.costs) }, final);
+  private finalSettlement(): api.Call<api.Decision> {
+    // The estimates are explicit, because the node treats a cost of 0 without `costs` as a cancellation.
+    const costs = { ...this.estimates, ...Object.fromEntries(this.costs) };
+    return api.settle(this.text!, { cost: this.cost, costs }, true);
   }
 
-  private async settleInPart(): Promise<void> {
+  private settleInPart(): Promise<void> {
+    return (this.partial ??= this.reportUsage().finally(() => (this.partial = undefined)));
+  }
+
+  private async reportUsage(): Promise<void> {
+    // An omitted cost would settle the whole estimate, and settled usage cannot be refunded.
+    const usage = { cost: this.cost ?? 0, costs: Object.fromEntries(this.costs) };
     try {
-      const { body } = await this.region.call(this.settlement(false));
+      const { body } = await this.region.call(api.settle(this.text!, usage, false));
       this.text = body.reservation ?? this.text;
       this.hasRoom = body.allowed || body.degraded;
     } catch (error) {
-      this.log(error as TidegateError);
+      const failure = error as TidegateError;
+      this.log(failure);
+      if (failure.outcome === "invalid") {
+        // The reservation has expired, so any further work would go uncounted.
+        this.expired = true;
+        this.renewal.abort();
+      }
     }
     // A failure counts too. Otherwise each `use` would wait for a node that hangs.
-    this.settledAt = performance.now();
+    this.settledAt = now();
   }
 
   private async end(call: () => api.Call<unknown>): Promise<void> {
     if (!this.text) return;
+    this.renewal.abort();
     await this.partial;
-    for (let tries = 0; ; tries++) {
-      try {
-        await this.region.call(call());
-        return;
-      } catch (error) {
-        const cause = error as TidegateError;
-        const delayMs = cause.outcome === "unavailable" && RETRY_DELAYS_MS[tries];
-        if (!delayMs) {
-          const message = `use since the last settlement was not counted (a 404 means that \`ttlMs\` was over)`;
-          return this.log(new TidegateError("unsettled", `${message}: ${cause.message}`, { cause }));
-        }
-        await sleep(delayMs);
-      }
+    try {
+      await this.region.callWithRetries(call());
+    } catch (cause) {
+      const message = `a reservation was not settled, so \`onExpiry\` applies: ${(cause as Error).message}`;
+      this.log(new TidegateError("unsettled", message, { cause }));
     }
   }
 }

@@ -1,6 +1,5 @@
-import type { Decision } from "./api.js";
-import { TidegateError } from "./error.js";
-import type { Answer } from "./http.js";
+import type { Answer, Decision } from "./api.js";
+import { mayFailOpen, TidegateError } from "./error.js";
 import { failureProblem, refusalProblem, type Problem } from "./problem.js";
 
 export const HEADERS = [
@@ -11,7 +10,7 @@ export const HEADERS = [
   "x-ratelimit-reset",
   "retry-after",
 ];
-const STORE_REASONS: unknown[] = ["store_unavailable", "store_closed", "overload"];
+export const STORE_REASONS: unknown[] = ["store_unavailable", "store_closed", "overload"];
 
 export type OnFailure = "open" | "closed";
 
@@ -19,9 +18,11 @@ export type OnFailure = "open" | "closed";
  * The result of a check. `allowed` says whether the request may proceed: if no node answers, `onFailure` decides.
  * `headers` and `problem` are for the customer.
  */
-export type CheckResult = { headers: Record<string, string> } & (
-  { allowed: true; problem?: undefined } | { allowed: false; problem: Problem }
-) &
+export type CheckResult = {
+  headers: Record<string, string>;
+  /** Frees any concurrency slots that the check took. It is safe to call repeatedly, and never rejects. */
+  release(): Promise<void>;
+} & ({ allowed: true; problem?: undefined } | { allowed: false; problem: Problem }) &
   (
     | { outcome: "admitted" | "refused"; decision: Decision; error?: undefined }
     | { outcome: "unavailable" | "invalid"; decision?: undefined; error: TidegateError }
@@ -44,16 +45,26 @@ export class NotAllowedError extends Error {
   }
 }
 
+/** The `release` of a result that holds no slots. */
+async function release(): Promise<void> {}
+
 export function resultOfAnswer({ headers: all, body: decision }: Answer<Decision>): CheckResult {
   const headers: Record<string, string> = {};
   for (const name of HEADERS) {
     const value = all[name];
     if (value !== undefined) headers[name] = value;
   }
-  if (decision.allowed) return { outcome: "admitted", allowed: true, headers, decision };
+  if (decision.allowed) return { outcome: "admitted", allowed: true, headers, release, decision };
   const retryAfter = headers["retry-after"];
   if (!STORE_REASONS.includes(decision.reason)) {
-    return { outcome: "refused", allowed: false, headers, decision, problem: refusalProblem(decision, retryAfter) };
+    return {
+      outcome: "refused",
+      allowed: false,
+      headers,
+      release,
+      decision,
+      problem: refusalProblem(decision, retryAfter),
+    };
   }
   // The node's policy has refused the request, so it never fails open.
   const error = new TidegateError("store", `the node refused because of its store: ${decision.reason}`);
@@ -62,7 +73,6 @@ export function resultOfAnswer({ headers: all, body: decision }: Answer<Decision
 
 export function resultOfError(error: TidegateError, onFailure: OnFailure): CheckResult {
   const { outcome, status, headers } = error;
-  // An invalid check never fails open, since a customer could provoke it.
-  if (outcome === "unavailable" && onFailure === "open") return { outcome, allowed: true, headers: {}, error };
-  return { outcome, allowed: false, headers: { ...headers }, error, problem: failureProblem(status) };
+  if (mayFailOpen(error) && onFailure === "open") return { outcome, allowed: true, headers: {}, release, error };
+  return { outcome, allowed: false, headers: { ...headers }, release, error, problem: failureProblem(status) };
 }

@@ -1,35 +1,50 @@
-import type { Deadline } from "./deadline.js";
+import { UnsentError } from "./error.js";
 
-/** A weighted semaphore. Its waiters are served in order, and leave at their deadline. */
+const MAX_QUEUED_PERMITS = 10_000;
+
+interface Waiter {
+  permits: number;
+  resolve(): void;
+  reject(error: Error): void;
+}
+
+/** A weighted FIFO semaphore with a bounded queue. Waiting has no timeout, because it says nothing about the node. */
 export class Semaphore {
-  private readonly waiters = new Map<() => void, number>();
+  private readonly waiters = new Set<Waiter>();
+  private queuedPermits = 0;
 
   constructor(private free: number) {}
 
-  tryAcquire(permits: number): boolean {
-    if (this.free < permits || this.waiters.size > 0) return false;
-    this.free -= permits;
-    return true;
-  }
-
-  /** Waits for released permits. Resolves to `false` at the deadline, which begins anew when `progress` changes. */
-  async wait(permits: number, deadline: Deadline, progress: () => number): Promise<boolean> {
-    let waiter!: () => void;
-    await deadline.race(new Promise<void>((resolve) => this.waiters.set((waiter = resolve), permits)), progress);
-    // `release` removes the waiter that receives its permits.
-    if (!this.waiters.delete(waiter)) return true;
-    // The next waiter may need fewer permits.
-    this.release(0);
-    return false;
+  /** Takes permits. Returns a promise only if the caller has to wait, and throws if the queue is full. */
+  acquire(permits: number): Promise<void> | undefined {
+    if (this.free >= permits && this.waiters.size === 0) {
+      this.free -= permits;
+      return undefined;
+    }
+    if (this.queuedPermits + permits > MAX_QUEUED_PERMITS) {
+      throw new UnsentError(
+        "busy",
+        `the queue of ${MAX_QUEUED_PERMITS} calls is full: shed load or raise \`maxChecks\``,
+      );
+    }
+    this.queuedPermits += permits;
+    return new Promise((resolve, reject) => this.waiters.add({ permits, resolve, reject }));
   }
 
   release(permits: number): void {
     this.free += permits;
-    for (const [waiter, needed] of this.waiters) {
-      if (needed > this.free) break;
-      this.free -= needed;
+    for (const waiter of this.waiters) {
+      if (waiter.permits > this.free) break;
+      this.free -= waiter.permits;
+      this.queuedPermits -= waiter.permits;
       this.waiters.delete(waiter);
-      waiter();
+      waiter.resolve();
     }
+  }
+
+  rejectWaiters(error: Error): void {
+    for (const { reject } of this.waiters) reject(error);
+    this.waiters.clear();
+    this.queuedPermits = 0;
   }
 }

@@ -1,8 +1,10 @@
 import { createHash } from "node:crypto";
 import type { LimitState } from "./api.js";
+import { attributeText } from "./attributes.js";
 import { clientFrom, type Client, type ClientOptions, type ClientSource } from "./client.js";
-import { TidegateError } from "./error.js";
+import { mayFailOpen, TidegateError } from "./error.js";
 import { refuseOptions, requireOption } from "./options.js";
+import { STORE_REASONS } from "./result.js";
 
 const QUANTITY_MIN = 1_000_000_000;
 const PLAIN_KEY = /^[ -~]{1,256}$/;
@@ -28,6 +30,7 @@ export class TidegateStore {
   readonly localKeys = false;
   private readonly client: Client;
   private windowMs?: number;
+  private passOnStoreError = false;
   private windowId?: number;
 
   constructor({ policy, ...source }: StoreOptions) {
@@ -38,23 +41,47 @@ export class TidegateStore {
     this.client = clientFrom(source);
   }
 
-  init({ windowMs }: { windowMs: number }): void {
+  init({ windowMs, passOnStoreError = false }: { windowMs: number; passOnStoreError?: boolean }): void {
     this.windowMs = windowMs;
+    this.passOnStoreError = passOnStoreError;
   }
 
   async increment(key: string): Promise<Hits> {
+    try {
+      return await this.count(key);
+    } catch (error) {
+      if (!this.passOnStoreError || mayFailOpen(error as TidegateError)) throw error;
+      // `passOnStoreError` passes the request after any exception, so the only way to deny it is a count above the
+      // limit. The elapsed `resetTime` keeps express-rate-limit from decrementing a hit that was never counted.
+      return { totalHits: Number.MAX_SAFE_INTEGER, resetTime: new Date() };
+    }
+  }
+
+  private async count(key: string): Promise<Hits> {
     const decision = await this.client.count(this.attributes(key));
+    if (STORE_REASONS.includes(decision.reason) && !decision.allowed) {
+      throw this.client.log(new TidegateError("store", `the node did not count: ${decision.reason}`));
+    }
     const counter = this.counterIn(decision.limits);
-    if (!decision.allowed)
-      throw this.client.log(new TidegateError("bad_answer", `the node did not count: ${decision.reason}`));
+    if (!decision.allowed) {
+      throw this.client.log(
+        new TidegateError(
+          "policy",
+          `the policy "${this.prefix}" must only count, but denied a request: ${decision.reason}`,
+        ),
+      );
+    }
     this.windowId = counter.label;
     return hitsOf(counter);
   }
 
   async decrement(key: string): Promise<void> {
     if (this.windowId === undefined) return;
-    // `onError` receives a failure. The response has ended, so a rejection could go unhandled and end the process.
-    await this.client.refund(this.attributes(key), 1, this.windowId).catch(() => {});
+    try {
+      await this.client.refund(this.attributes(key), 1, this.windowId);
+    } catch {
+      // Already logged. The response has ended, so a rejection could go unhandled and end the process.
+    }
   }
 
   async get(key: string): Promise<Hits> {
@@ -73,8 +100,14 @@ export class TidegateStore {
   }
 
   private attributes(key: unknown): Record<string, string> {
-    // `passOnStoreError` admits a request after any error. So no key may make a check too long or malformed.
-    const text = String(key);
+    let text;
+    try {
+      text = attributeText("key", key);
+      if (!text) throw new TidegateError("missing_key", "`keyGenerator` returned no key, or the connection is gone");
+    } catch (error) {
+      throw this.client.log(error as TidegateError);
+    }
+    // Hashing keeps an unusual key from making the check too long or malformed.
     return { counter: this.prefix, key: PLAIN_KEY.test(text) ? text : createHash("sha256").update(text).digest("hex") };
   }
 

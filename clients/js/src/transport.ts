@@ -1,27 +1,27 @@
 import net from "node:net";
 import { connect as connectTls, createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
-import { CHECK_PATH, LINES_PATH, type Call } from "./api.js";
-import { Connection } from "./connection.js";
-import type { Answer } from "./http.js";
+import { CHECK_PATH, LINES_PATH, type Answer, type Call } from "./api.js";
+import { Connection, type Endpoint } from "./connection.js";
 import { requireOption } from "./options.js";
+import { immediatesAreFaked } from "./timers.js";
 
 /** The options of `tls.createSecureContext`, such as `ca`, `cert` and `key`, and the name in the node's certificate. */
 export type TlsOptions = SecureContextOptions & { servername?: string };
 
-/** HTTP/1.1 with keep-alive to one node. */
+/** The connection pool for one node. The node's semaphores bound its size. */
 export class Transport {
   /** The node's address for messages, without a password. */
   readonly name: string;
+  isClosed = false;
   private readonly basePath: string;
   /** The headers of all requests. They hold the token, and `console.log` shows no field with `#`. */
-  readonly #headers: string;
-  private readonly connect: (onread: net.OnReadOpts) => net.Socket;
-  private readonly open = new Set<Connection>();
+  readonly #headers: Record<string, string>;
+  private readonly endpoint: Endpoint;
   /** A node answers checks faster on a connection that has carried nothing else. */
   private readonly idle = { checks: [] as Connection[], others: [] as Connection[] };
 
-  constructor(url: string, token?: string, tls?: TlsOptions) {
+  constructor(url: string, connectTimeoutMs: number, token?: string, tls?: TlsOptions) {
     requireOption(/^(https?:\/\/|unix:)./.test(url), "`url` must begin with http://, https:// or unix:");
     const [isUnix, secure] = [url.startsWith("unix:"), url.startsWith("https:")];
     requireOption(!tls || secure, "`tls` needs a `url` with https://");
@@ -32,39 +32,62 @@ export class Transport {
 
     this.name = isUnix ? url : parsed.origin;
     this.basePath = parsed.pathname.replace(/\/$/, "");
-    this.#headers = `host: ${parsed.host}\r\n` + (credentials ? `authorization: ${credentials}\r\n` : "");
+    this.#headers = credentials ? { authorization: credentials } : {};
+
     const target = isUnix ? { path: url.slice("unix:".length) } : { host: hostname!, port: Number(port) };
+    let openSocket = () => net.connect(target);
     if (secure) {
       // TLS forbids an address as the server's name.
       const servername = tls?.servername ?? (net.isIP(hostname!) ? undefined : hostname!);
       const options = { ...target, servername, secureContext: createSecureContext(tls) };
-      this.connect = (onread) => connectTls({ ...options, ...{ onread } });
-    } else {
-      this.connect = (onread) => net.connect({ ...target, onread });
+      openSocket = () => connectTls(options);
+    }
+    const needsLookup = !isUnix && !net.isIP(hostname!);
+    this.endpoint = { name: this.name, origin: parsed.origin, needsLookup, connectTimeoutMs, openSocket };
+  }
+
+  /** Sends a request. It rejects with an `UnsentError` if nothing was written. */
+  async send({ path, body, idempotencyKey }: Call<unknown>, timeoutMs: number): Promise<Answer> {
+    const headers = { ...this.#headers };
+    if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
+    if (body) headers["content-type"] = "application/json";
+
+    // undici waits for the global `setImmediate` before it reuses a socket, and would hang under fake timers.
+    const keepAlive = !immediatesAreFaked();
+    const idle = path === CHECK_PATH || path === LINES_PATH ? this.idle.checks : this.idle.others;
+    const connection = (keepAlive && idle.pop()) || new Connection(this.endpoint);
+    let reusable = false;
+    try {
+      const method = body ? "POST" : "GET";
+      const response = await connection.send(
+        { method, path: this.basePath + path, headers, body, reset: !keepAlive },
+        timeoutMs,
+      );
+      reusable = keepAlive && !this.isClosed;
+      return response;
+    } finally {
+      if (reusable) idle.push(connection);
+      else connection.close();
     }
   }
 
-  /** Sends a request. `answer` rejects with a `ConnectionError`, and `abort` closes the connection. */
-  send({ path, body, idempotencyKey }: Call<unknown>): { answer: Promise<Answer>; abort(): void } {
-    let head = `${body ? "POST" : "GET"} ${this.basePath}${path} HTTP/1.1\r\n${this.#headers}`;
-    if (idempotencyKey) head += `idempotency-key: ${idempotencyKey}\r\n`;
-    if (body) head += `content-type: application/json\r\ncontent-length: ${Buffer.byteLength(body)}\r\n`;
-    const isCheck = path === CHECK_PATH || path === LINES_PATH;
-    const connection = this.take(isCheck ? this.idle.checks : this.idle.others);
-    return { answer: connection.send(`${head}\r\n${body ?? ""}`), abort: () => connection.socket.destroy() };
+  /** Returns the status of `GET /healthz`, using a connection that does not keep the process alive. */
+  async probe(timeoutMs: number): Promise<number> {
+    const connection = new Connection({ ...this.endpoint, openSocket: () => this.endpoint.openSocket().unref() });
+    try {
+      const path = `${this.basePath}/healthz`;
+      const { status } = await connection.send({ method: "GET", path, headers: this.#headers, reset: true }, timeoutMs);
+      return status;
+    } finally {
+      connection.close();
+    }
   }
 
+  /** Calls in flight finish first: aborting them would fail checks open, and leak concurrency slots. */
   close(): void {
-    for (const { socket } of this.open) socket.destroy();
-  }
-
-  private take(idle: Connection[]): Connection {
-    for (let connection; (connection = idle.pop()); connection.socket.destroy()) {
-      if (connection.isUsable) return connection;
+    this.isClosed = true;
+    for (const idle of Object.values(this.idle)) {
+      for (const connection of idle.splice(0)) connection.close();
     }
-    const connection: Connection = new Connection(this.name, this.connect, () => idle.push(connection));
-    this.open.add(connection);
-    connection.socket.on("close", () => this.open.delete(connection));
-    return connection;
   }
 }

@@ -1,7 +1,7 @@
 // The calls that repeat a refused check.
 
-import { setTimeout } from "node:timers/promises";
 import { NotAllowedError, type CheckResult } from "./result.js";
+import { delay, now } from "./timers.js";
 
 const BACKOFF_FIRST_MS = 10;
 const BACKOFF_MAX_MS = 1000;
@@ -14,14 +14,14 @@ type Check = () => Promise<CheckResult>;
 
 /** Repeats a check until it is allowed, with exponential backoff and jitter. */
 export async function untilAllowed(check: Check, timeoutMs: number, signal?: AbortSignal): Promise<CheckResult> {
-  const deadline = performance.now() + timeoutMs;
+  const deadline = now() + timeoutMs;
   for (let backoffMs = BACKOFF_FIRST_MS; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MAX_MS)) {
     signal?.throwIfAborted();
     const result = await check();
     if (result.allowed) return shape(result, signal);
 
     const waitMs = Math.max(result.decision?.retry_after_ms ?? 0, backoffMs);
-    const spareMs = deadline - performance.now() - waitMs;
+    const spareMs = deadline - now() - waitMs;
     if (spareMs < 0 || result.outcome === "invalid" || HOPELESS_REASONS.includes(result.decision?.reason)) {
       throw new NotAllowedError(result);
     }
@@ -43,11 +43,17 @@ export async function afterTransfers(check: Check): Promise<CheckResult> {
 
 /** Waits for the delay of a shaper. */
 export async function shape(result: CheckResult, signal?: AbortSignal): Promise<CheckResult> {
-  if (result.decision?.delay_ms) await sleep(result.decision.delay_ms, signal);
+  try {
+    if (result.decision?.delay_ms) await sleep(result.decision.delay_ms, signal);
+  } catch (error) {
+    // The caller never receives the result, so it cannot release the slots itself.
+    void result.release();
+    throw error;
+  }
   return result;
 }
 
 function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   // A timer can fire up to 1 ms early, and fires at once if it is longer than 2^31 - 1 ms.
-  return setTimeout(Math.min(ms + 1, 2 ** 31 - 1), undefined, { signal });
+  return delay(Math.min(ms + 1, 2 ** 31 - 1), { signal });
 }

@@ -13,7 +13,11 @@ const summary = ({ outcome, decision }) => ({ outcome, remaining: byName(decisio
 
 /** Each function makes a call, and returns what a step may expect. The client refuses unknown fields of a request. */
 const calls = {
-  check: async (client, request) => summary(await client.check(request)),
+  async check(client, { release = 0, ...request }) {
+    const result = await client.check(request);
+    for (let count = 0; count < release; count++) await result.release();
+    return summary(result);
+  },
   acquire: async (client, { timeout_ms, ...request }) =>
     summary(await client.acquire({ ...request, timeoutMs: timeout_ms })),
   report: (client, request) => client.report(request),

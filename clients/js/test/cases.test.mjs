@@ -4,7 +4,7 @@ import { describe, test } from "node:test";
 import { DEAD, fakeNode, get, timeoutMs } from "./support/http.mjs";
 import { services } from "./support/services.mjs";
 
-const { middleware: cases } = JSON.parse(readFileSync(new URL("../../cases.json", import.meta.url)));
+const { middleware: cases, routes } = JSON.parse(readFileSync(new URL("../../cases.json", import.meta.url)));
 
 function play({ failure, status, headers, body }, response) {
   if (failure === "closes") response.destroy();
@@ -21,7 +21,7 @@ async function run(t, example, start, onFailure) {
   let request, answeredAt, handledAt;
   const node = await fakeNode(t, (response) => {
     answeredAt = performance.now();
-    play(example.node, response);
+    setTimeout(play, example.node.after_ms ?? 0, example.node, response);
   });
   const errors = [];
   const options = {
@@ -35,6 +35,7 @@ async function run(t, example, start, onFailure) {
       return attributes;
     },
   };
+  if (example.node.after_ms) delete options.timeoutMs;
   const answer = await get(await start(t, options, () => String((handledAt = performance.now()))));
 
   const headers = Object.entries(answer.headers).filter(([name]) =>
@@ -57,6 +58,17 @@ for (const example of cases) {
     for (const [name, start] of Object.entries(services)) {
       for (const onFailure of ["open", "closed"])
         test(`${name}, ${onFailure}`, (t) => run(t, example, start, onFailure));
+    }
+  });
+}
+
+for (const [name, start] of Object.entries(services)) {
+  test(`${name} normalizes routes`, async (t) => {
+    const { url, checks } = await fakeNode(t);
+    const service = await start(t, { url, timeoutMs });
+    for (const { path, route } of routes) {
+      await get(service, path);
+      assert.equal(checks.pop().attributes.route, route, path);
     }
   });
 }

@@ -1,14 +1,15 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { closeSync, openSync, readFileSync } from "node:fs";
+import { open } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { createServer } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
 import { Client } from "tidegate";
-import { admit, ADMITTED, connect, DEAD, fakeNode, listen, proxy, timeoutMs, times } from "./support/http.mjs";
-import { policy, startNode, temporaryDirectory } from "./support/node.mjs";
+import { admit, connect, DEAD, fakeNode, listen, proxy, timeoutMs, times, until } from "./support/http.mjs";
+import { policy, run, startNode, temporaryDirectory } from "./support/node.mjs";
 
 const policies = policy("api", 'api_key = "*"', ["api_key"], 1000);
 const block = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
@@ -26,38 +27,83 @@ async function inTurn(client, count) {
   return results;
 }
 
-async function untilAdmitted(client) {
-  const end = performance.now() + timeoutMs;
-  while ((await check(client)) !== "admitted") {
-    assert.ok(performance.now() < end, "no check was admitted");
-    await sleep(10);
-  }
-}
-
-/** Stops the clock of the breaker, and of the bound on a deadline's extension. The returned function advances it. */
-function stopClock(t) {
-  let now = 0;
-  t.mock.method(performance, "now", () => now);
-  return (ms) => (now += ms);
-}
-
 test("require and import give the same class", () => {
   assert.equal(createRequire(import.meta.url)("tidegate").Client, Client);
 });
 
-test("the breaker opens after 5 failures, probes once a second, and closes after an answer", async (t) => {
-  const advance = stopClock(t);
-  const node = await fakeNode(t, (response) => response.writeHead(503).end());
-  const client = connect(node.url);
-  assert.deepEqual(await inTurn(client, 6), [...times(5, "bad_answer"), "breaker_open"]);
-  advance(1000);
-  assert.deepEqual(await atOnce(client, 2), ["bad_answer", "breaker_open"]);
-  node.answer = admit;
-  advance(1000);
-  assert.deepEqual(await inTurn(client, 3), times(3, "admitted"));
+function freeze(node) {
+  const pending = [];
+  const { answer, health } = node;
+  node.answer = () => {};
+  node.health = (response) => pending.push(response);
+  return () => {
+    Object.assign(node, { answer, health });
+    pending.forEach(health);
+  };
+}
+
+test("one timeout bypasses a frozen node, and moves its queue to another node", async (t) => {
+  const frozen = await fakeNode(t);
+  const healthy = await fakeNode(t);
+  const thaw = freeze(frozen);
+  const client = connect([frozen.url, healthy.url], { timeoutMs: 200, maxChecks: 1 });
+  assert.deepEqual(await atOnce(client, 10), ["timeout", ...times(9, "admitted")]);
+  assert.deepEqual(await inTurn(client, 4), times(4, "admitted"));
+  assert.equal(frozen.checks.length, 1);
+
+  thaw();
+  await until(async () => (await check(client)) && frozen.checks.length > 1);
 });
 
-test("invalid checks do not open the breaker", async (t) => {
+test("with all nodes frozen, checks fail at once, and resume without any traffic", async (t) => {
+  const node = await fakeNode(t);
+  const thaw = freeze(node);
+  const client = connect(node.url, { timeoutMs: 200 });
+  assert.deepEqual(await inTurn(client, 3), ["timeout", "nodes_down", "nodes_down"]);
+  await until(() => node.probes === 1);
+  thaw();
+  await sleep(900);
+  assert.equal(await check(client), "admitted");
+});
+
+test("a process that was blocked while its node recovered does not fail open", async (t) => {
+  const node = await fakeNode(t);
+  const thaw = freeze(node);
+  const client = connect(node.url, { timeoutMs: 200 });
+  assert.equal(await check(client), "timeout");
+  thaw();
+  block(2100);
+  assert.equal(await check(client), "admitted");
+});
+
+test("probes do not keep the process alive", async (t) => {
+  const node = await fakeNode(t);
+  freeze(node);
+  const script = `new (require("tidegate").Client)({ url: "${node.url}", timeoutMs: 50 })
+    .check({ attributes: {} }).then(({ error }) => console.log(error.code))`;
+  assert.equal(await run(process.execPath, "-e", script), "timeout");
+});
+
+test("a 5xx or a reset takes a node out only if its probe fails too", async (t) => {
+  for (const fail of [(response) => response.writeHead(502).end(), (response) => response.destroy()]) {
+    const node = await fakeNode(t, fail);
+    const client = connect([node.url, (await fakeNode(t)).url]);
+    await inTurn(client, 20);
+    assert.equal(node.checks.length, 10);
+    node.health = fail;
+    await until(async () => (await inTurn(client, 2)).every((outcome) => outcome === "admitted"));
+    client.close();
+  }
+});
+
+test("one slow check does not take out a node that responds to others", async (t) => {
+  const node = await fakeNode(t, () => (node.answer = admit));
+  const client = connect(node.url, { timeoutMs: 200 });
+  assert.deepEqual((await atOnce(client, 2)).sort(), ["admitted", "timeout"]);
+  assert.equal(await check(client), "admitted");
+});
+
+test("invalid checks do not mark a node down", async (t) => {
   const client = connect((await startNode(t, policies)).url);
   for (const cost of [-2, -1, 1.5, NaN, "1", 2 ** 53])
     assert.equal((await client.check({ attributes: {}, cost })).outcome, "invalid");
@@ -81,44 +127,68 @@ test("a check that was sent is not repeated, on a new or a reused connection", a
 });
 
 test("a blocked event loop causes no timeout, before the check or after the answer", async (t) => {
-  stopClock(t);
   const node = await fakeNode(t);
-  const client = connect(node.url, { timeoutMs: 300 });
+  const client = connect(node.url, { timeoutMs: 100 });
   const results = atOnce(client, 6);
-  block(400);
+  block(1200);
   assert.deepEqual(await results, times(6, "admitted"));
-  node.answer = (response) => admit(response).on("finish", () => block(400));
+  node.answer = (response) => admit(response).on("finish", () => block(1200));
   assert.equal(await check(client), "admitted");
 });
 
 test("a burst waits for sockets while the node answers in time", async (t) => {
-  stopClock(t);
   const node = await fakeNode(t, (response) => setTimeout(admit, 50, response));
   assert.deepEqual(await atOnce(connect(node.url, { timeoutMs: 500, maxChecks: 2 }), 40), times(40, "admitted"));
   assert.equal(node.sockets.length, 2);
 });
 
-test("the extension of a deadline ends after one second", async (t) => {
-  const node = await fakeNode(t, (response) => setTimeout(admit, 50, response));
-  const results = await atOnce(connect(node.url, { timeoutMs: 500, maxChecks: 1 }), 40);
-  // The socket can become free while the waiting checks leave. So any one of them may get it, and end with `timeout`.
-  assert.ok(results.includes("busy"), String(results));
+test("queue overflow is a 503, even when failing open and with another node dead", async (t) => {
+  const client = connect([(await fakeNode(t)).url, DEAD]);
+  await inTurn(client, 2);
+  const results = await Promise.all(times(10_200).map(() => client.check({ attributes: {} })));
+  const shed = results.filter(({ outcome }) => outcome !== "admitted");
+  assert.ok(shed.length > 0 && shed.length <= 200);
+  for (const { problem, headers } of shed) assert.deepEqual([problem.status, headers], [503, { "retry-after": "1" }]);
+  assert.equal(await check(client), "admitted");
 });
 
-test("checks that fail together count as one failure", async (t) => {
-  const node = await fakeNode(t, (response) => response.writeHead(503).end());
+test("running out of file descriptors is a 503, and does not count against the node", async (t) => {
+  const script = `
+    const client = new (require("tidegate").Client)({ url: "${(await fakeNode(t)).url}", timeoutMs: ${timeoutMs}, onError() {} });
+    const files = [];
+    try { for (;;) files.push(fs.openSync("/dev/null")); } catch {}
+    client.check({ attributes: {} }).then(async ({ problem }) => {
+      files.forEach((file) => fs.closeSync(file));
+      console.log(problem.status, (await client.check({ attributes: {} })).outcome);
+    });`;
+  assert.equal(await run("sh", "-c", 'ulimit -n 64; exec "$0" -e "$1"', process.execPath, script), "503 admitted");
+});
+
+test("a DNS lookup that queues in a busy thread pool does not time out", async (t) => {
+  const { url } = await fakeNode(t);
+  const fifo = `${temporaryDirectory(t)}/fifo`;
+  execFileSync("mkfifo", [fifo]);
+  // Opening a FIFO occupies a thread until there is a writer.
+  const readers = times(4).map(() => open(fifo));
+  const outcome = check(connect(url.replace("127.0.0.1", "localhost")));
+  await sleep(800);
+  const writer = openSync(fifo, "w");
+  for (const reader of await Promise.all(readers)) await reader.close();
+  closeSync(writer);
+  assert.equal(await outcome, "admitted");
+});
+
+test("`close` lets checks in flight finish", async (t) => {
+  const node = await fakeNode(t, (response) => {
+    client.close();
+    admit(response);
+  });
   const client = connect(node.url);
-  assert.deepEqual(await atOnce(client, 8), times(8, "bad_answer"));
-  assert.deepEqual(await inTurn(client, 4), times(4, "bad_answer"));
+  assert.equal(await check(client), "admitted");
+  await until(() => node.sockets[0].destroyed);
 });
 
-test("a node that hangs on the only socket opens the breaker", async (t) => {
-  stopClock(t);
-  const client = connect((await fakeNode(t, () => {})).url, { timeoutMs: 20, maxChecks: 1 });
-  assert.deepEqual(await inTurn(client, 6), ["timeout", ...times(4, "busy"), "breaker_open"]);
-});
-
-test("connections that close just before their use do not open the breaker", async (t) => {
+test("connections that close just before their use do not mark a node down", async (t) => {
   const node = await fakeNode(t);
   const client = connect(node.url);
   await atOnce(client, 8);
@@ -162,37 +232,21 @@ test("TLS with client certificates", async (t) => {
     }
   });
 
-  await t.test("a handshake that outlasts the deadline serves later checks", async (t) => {
-    const slow = await proxy(t, url, { connectMs: 400 });
-    const client = connect(secure(slow), { tls, timeoutMs: 200 });
-    await untilAdmitted(client);
+  await t.test("a slow handshake does not count toward the response timeout", async (t) => {
+    const slow = secure(await proxy(t, url, { connectMs: 1200 }));
+    assert.equal(await check(connect(slow, { tls, timeoutMs: 1000, connectTimeoutMs: timeoutMs })), "admitted");
+  });
+
+  await t.test("a handshake that hangs moves on to the next node", async (t) => {
+    const silent = secure(await listen(t, createServer()));
+    assert.equal(await check(connect([silent, url], { tls })), "admitted");
   });
 });
 
-test("answers may arrive in pieces, in each framing of HTTP/1.1", async (t) => {
-  const body = JSON.stringify({ ...ADMITTED, policy: "ü" });
-  const length = Buffer.byteLength(body);
-  const sized = `HTTP/1.1 200 OK\r\nContent-Length: ${length}\r\n\r\n${body}`;
-  const chunks = `1;a\r\n{\r\n${(length - 1).toString(16)}\r\n${body.slice(1)}\r\n0\r\nA: b\r\n\r\n`;
-  for (const [answer, expected] of [
-    [sized, "ü"],
-    [`HTTP/1.1 103 Early Hints\r\n\r\n${sized}`, "ü"],
-    [`HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n${chunks}`, "ü"],
-    [`HTTP/1.0 200 OK\r\n\r\n${body}`, "ü"],
-    [sized.slice(0, -1), "connection"],
-    ["-ERR unknown command\r\n\r\n", "connection"],
-  ]) {
-    const server = createServer({ noDelay: true }, (socket) => {
-      socket
-        .on("error", () => {})
-        .once("data", async () => {
-          for (const byte of Buffer.from(answer))
-            await new Promise((done) => socket.write(Buffer.of(byte), () => setImmediate(done)));
-          socket.end();
-        });
-    });
-    const { decision, error } = await connect(await listen(t, server)).check({ attributes: {} });
-    assert.equal(decision?.policy ?? error.code, expected, answer);
+test("a server that does not speak HTTP is a connection failure", async (t) => {
+  for (const reply of ["", "-ERR unknown command\r\n"]) {
+    const server = createServer((socket) => socket.on("error", () => {}).end(reply));
+    assert.equal(await check(connect(await listen(t, server))), "connection");
   }
 });
 
@@ -213,11 +267,10 @@ test("an idempotency key cannot add a header, and an unknown field is a mistake"
 });
 
 test("failing open warns, but not for each check", async (t) => {
-  stopClock(t);
   const warn = t.mock.method(console, "warn", () => {});
   await inTurn(new Client({ url: DEAD, timeoutMs }), 4);
   assert.equal(warn.mock.callCount(), 1);
-  assert.match(warn.mock.calls[0].arguments[0], /ECONNREFUSED/);
+  assert.match(warn.mock.calls[0].arguments[0], /failing open.*ECONNREFUSED/);
 });
 
 test("an `onError` that throws does not change the result", async (t) => {

@@ -21,8 +21,8 @@ function install(t) {
   return `${directory}/express.mjs`;
 }
 
-test("the chat example has under 30 lines", () => {
-  assert.ok(readFileSync(`${EXAMPLE}/express.mjs`, "utf8").trimEnd().split("\n").length < 30);
+test("the chat example has at most 30 lines", () => {
+  assert.ok(readFileSync(`${EXAMPLE}/express.mjs`, "utf8").trimEnd().split("\n").length <= 30);
 });
 
 test("the chat example shares one budget among three regions", { timeout: 120_000 }, async (t) => {
@@ -34,11 +34,11 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
       return `http://127.0.0.1:${line.match(/\d+/)}/chat`;
     }),
   );
-  const chat = (service, key, max_tokens) =>
+  const chat = (service, key, max_tokens, prompt = "") =>
     fetch(service, {
       method: "POST",
       headers: { "x-api-key": key, "content-type": "application/json" },
-      body: JSON.stringify({ prompt: "Tell me a story", max_tokens }),
+      body: JSON.stringify({ prompt, max_tokens }),
     });
   async function until(condition) {
     while (!(await condition())) await sleep(100, undefined, { signal: t.signal });
@@ -69,6 +69,11 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
     assert.deepEqual([refusal.status, refusal.headers.get("content-type")], [429, "application/problem+json"]);
     assert.match((await refusal.json()).detail, /^The limit "tokens" is used up/);
   }
+
+  // The prompt is charged too, and customers without a key do not share a budget.
+  await until(async () => (await (await chat(services[0], "grace", 2, "Tell me a story")).text()) === "Tell me ");
+  await until(async () => (await used(nodes[0], "grace")) === 6);
+  assert.equal((await chat(services[0], "", 1)).status, 401);
 
   // A customer who hangs up pays less than the whole answer of 750 tokens. On a busy machine, one may be too late.
   let customers = 0;

@@ -103,7 +103,7 @@ for (const [name, start] of Object.entries(services)) {
       assert.equal((await answer({ standardHeaders: false })).headers.ratelimit, undefined);
       assert.equal((await answer({ skip: async () => true })).status, 200);
       assert.equal((await answer({ handler: (_request, _response, next) => next() })).status, 200);
-      assert.equal((await answer({ keyGenerator: () => ({ route: "/other" }) })).status, 429);
+      assert.equal((await answer({ keyGenerator: () => ({ route: "/other" }) })).status, 500);
       assert.equal((await answer({ keyGenerator: () => Promise.reject() })).status, 500);
       assert.equal((await answer({ url: DEAD, passOnStoreError: false, onError() {} })).status, 503);
     });
@@ -150,6 +150,10 @@ test("options that cannot work are refused by name", () => {
     standardHeaders: "draft-6",
     timeout: 5,
     timeoutMs: 0,
+    connectTimeoutMs: 0,
+    trustedProxies: ["10.0.0.0/"],
+    retryAfter: 5,
+    validate: false,
     url: "localhost:8080",
     tls: {},
     key: "ip",

@@ -30,13 +30,31 @@ test("TidegateStore", async (t) => {
   }
 
   await t.test("services share a count of any key, and read and reset it", async () => {
-    for (const key of ["a +&b", "k".repeat(20_000), "\ud800", "", undefined]) {
+    for (const key of ["a +&b", "k".repeat(20_000), "\ud800"]) {
       const [a, b] = [await start(key), await start(key)];
       assert.deepEqual([await a.status(), await b.status(), await a.status()], [200, 200, 429]);
       assert.equal((await b.limiter.getKey(key)).totalHits, 3);
       await b.limiter.resetKey(key);
       assert.equal(await a.status(), 200);
     }
+  });
+
+  await t.test("an unusable key is neither shared nor passed", async () => {
+    for (const [key, status] of [
+      [undefined, 400],
+      ["", 400],
+      [{}, 500],
+    ]) {
+      assert.equal(await (await start(key)).status(), status);
+      assert.equal(await (await start(key, { passOnStoreError: true })).status(), 429);
+    }
+  });
+
+  await t.test("`passOnStoreError` does not override a node that fails closed", async (t) => {
+    const denial = JSON.stringify({ allowed: false, limits: [], reason: "store_closed" });
+    const { url } = await fakeNode(t, (response) => response.writeHead(429).end(denial));
+    assert.equal(await (await start("k", {}, { url })).status(), 503);
+    assert.equal(await (await start("k", { passOnStoreError: true }, { url })).status(), 429);
   });
 
   await t.test("the decrement of a refused request frees no unit", async (t) => {

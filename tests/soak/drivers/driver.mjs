@@ -14,7 +14,7 @@ let settlement;
 const send = client.region.call.bind(client.region);
 client.region.call = async (call) => {
   const answer = await send(call);
-  if (call.path === "/v1/settle") settlement = answer.body;
+  if (call.path === "/v1/settle" && JSON.parse(call.body).final) settlement = answer.body;
   return answer;
 };
 
@@ -36,7 +36,7 @@ async function reserve({ attributes, cost, actual }) {
   try {
     const result = await client.reserve({ attributes, cost, ttlMs: 3000 }, async (reservation) => {
       await reservation.use({ cost: actual });
-      settlement = undefined; // Only the final one counts.
+      settlement = undefined; // Forget the previous reservation.
       return reservation.result;
     });
     return { ...answerOf(result), settled: settlement?.degraded === false };

@@ -2,6 +2,7 @@ import { once } from "node:events";
 import http from "node:http";
 import net from "node:net";
 import { text } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "tidegate";
 
 /** A deadline for tests whose subject is not the deadline. */
@@ -11,6 +12,14 @@ export const DEAD = "http://127.0.0.1:1";
 
 export const connect = (url, options) => new Client({ url, timeoutMs, onError() {}, ...options });
 export const times = (count, value) => Array(count).fill(value);
+
+export async function until(condition) {
+  const deadline = performance.now() + timeoutMs;
+  while (!(await condition())) {
+    if (performance.now() > deadline) throw new Error(`timed out waiting for ${condition}`);
+    await sleep(10);
+  }
+}
 
 /** Runs a server until the test `t` ends, and returns its URL. */
 export async function listen(t, server) {
@@ -41,8 +50,19 @@ export function admit(response) {
 
 /** Starts a server that plays a node. It records its connections, its requests, and the checks in them. */
 export async function fakeNode(t, answer = admit) {
-  const node = { checks: [], requests: [], sockets: [], answer };
+  const node = {
+    checks: [],
+    requests: [],
+    sockets: [],
+    answer,
+    probes: 0,
+    health: (response) => response.writeHead(404).end(),
+  };
   const server = http.createServer({ keepAliveTimeout: 0 }, async (request, response) => {
+    if (request.url === "/healthz") {
+      node.probes += 1;
+      return node.health(response);
+    }
     request.bodies = (await text(request)).split("\n").map((line) => JSON.parse(line));
     node.requests.push(request);
     node.checks.push(...request.bodies);

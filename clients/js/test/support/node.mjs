@@ -1,4 +1,4 @@
-import { spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
 
 const program = process.env.TIDEGATE ?? fileURLToPath(new URL("../../../../target/debug/tidegate", import.meta.url));
 
@@ -79,4 +80,13 @@ export function start(t, command, options, env) {
   const exited = once(child, "exit");
   t.after(() => child.kill() && exited);
   return createInterface(child.stdout);
+}
+
+/** Runs a command in the package directory, and returns its output. It must exit on its own. */
+export async function run(command, ...args) {
+  const { stdout } = await promisify(execFile)(command, args, {
+    cwd: new URL("../..", import.meta.url),
+    timeout: 60_000,
+  });
+  return stdout.trim();
 }

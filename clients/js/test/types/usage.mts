@@ -17,12 +17,14 @@ app.use(rateLimit({ url, cost: (_req, _res, route) => route.length, unavailableM
 Fastify().register(plugin, { url, skip: (_request, _reply, route) => route.startsWith("/health") });
 app.use(rateLimit({ url, onFailure: (_req, _res, route) => (route === "/login" ? "closed" : "open") }));
 app.use(rateLimit({ client: new Client({ url }), onFailure: "closed" }));
+app.use(rateLimit({ url, trustedProxies: ["10.0.0.0/8", "unix"], connectTimeoutMs: 200 }));
 app.use(errorHandler);
 Fastify().setErrorHandler(fastifyErrorHandler);
 
 const client = new Client({ url });
 const result = await client.check({ attributes: { route: "/login" }, onFailure: "closed" });
 if (!result.allowed) console.log(result.problem.status);
+await result.release();
 const hasRoom: boolean = await client.reserve({ attributes: {} }, (reservation) => reservation.use({ cost: 1 }));
 await using reservation = await client.reserve({ attributes: {}, costs: { tokens: 800 } });
 
