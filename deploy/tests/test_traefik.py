@@ -60,7 +60,7 @@ SAME_REQUEST = [
 class Traefik(WithProcesses):
     def setUp(self):
         super().setUp()
-        ports = dict(zip(["8000", "8080", "9000", "9090"], free_ports(4)))
+        ports = dict(zip(["8000", "8001", "8080", "8081", "9000", "9090"], free_ports(6)))
         for name, text in re.findall(r"^`(\S+)`:\n\n```\w+\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE):
             text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(ports[port[0]]), text)
             (self.folder / name).write_text(text + BY_HEADERS * (name == "policies.toml"))
@@ -118,14 +118,14 @@ class Traefik(WithProcesses):
     def test_requests_are_refused_without_the_node(self):
         self.node.send_signal(signal.SIGSTOP)
         time.sleep(0.5)
-        self.assertIn(self.seconds_until_500(), range(30, 35))
+        self.assertLess(self.seconds_until_error(), 5)
         self.node.kill()
         self.node.wait()
-        self.assertLess(self.seconds_until_500(), 5)
+        self.assertLess(self.seconds_until_error(), 5)
 
-    def seconds_until_500(self):
+    def seconds_until_error(self):
         started = time.monotonic()
-        self.assertEqual(self.send("GET /free").status, 500)
+        self.assertIn(self.send("GET /free").status, (502, 503, 504))
         return round(time.monotonic() - started)
 
 

@@ -1,14 +1,122 @@
--- Stands in for Kong: the functions that the plugin in docs/recipes/gateways/kong.md calls, in nginx's Lua module.
--- Each has the behaviour that Kong documents for it.
+-- A stand-in for Kong 3 in nginx's Lua module. Comments name the Kong source file that each part models.
 
-return {
+-- Longest prefix first. `strip_path` is on unless stated otherwise, as in Kong.
+local ROUTES = {
+    { prefix = "/members", service = {}, key_auth = true },
+    { prefix = "/whole", service = {}, strip_path = false },
+    { prefix = "/shop", service = { path = "/v2" } },
+    { prefix = "/api", service = {} },
+    { prefix = "/", service = {} },
+}
+
+local CONSUMERS_BY_KEY = {
+    ["ann-key"] = { id = "ann", tags = { "tenant:acme", "tier:pro", "unrelated" } },
+    ["bob-key"] = { id = "bob", tags = { "tenant:acme" } },
+    ["eve-key"] = { id = "eve" },
+}
+local ANONYMOUS = { id = "anonymous" }
+
+local RESERVED = "!#$&'()*+,/:;=?@%[%]%%"
+
+-- kong/tools/uri.lua: decodes all but reserved characters, resolves dot segments and merges slashes.
+local function normalize(path)
+    local decoded = path:gsub("%%(%x%x)", function(hex)
+        local char = string.char(tonumber(hex, 16))
+        return char:find("[" .. RESERVED .. "]") and "%" .. hex:upper() or char
+    end)
+
+    local segments = {}
+    for segment in decoded:gmatch("[^/]+") do
+        if segment == ".." then
+            table.remove(segments)
+        elseif segment ~= "." then
+            table.insert(segments, segment)
+        end
+    end
+    if decoded:find("/%.?%.?$") then
+        table.insert(segments, "")
+    end
+    return "/" .. table.concat(segments, "/")
+end
+
+local function escape(path)
+    return (path:gsub("[^%w%-._~" .. RESERVED .. "]", function(char)
+        return ("%%%02X"):format(char:byte())
+    end))
+end
+
+-- kong/router/atc.lua: a prefix need not end at a segment boundary.
+local function find_route(path)
+    for _, route in ipairs(ROUTES) do
+        if path:sub(1, #route.prefix) == route.prefix then
+            return route
+        end
+    end
+end
+
+-- kong/router/utils.lua, with `path_handling: v0`: drops one leading dot segment, and joins with one slash.
+local function upstream_path(route, path)
+    local base = route.service.path or ""
+    if route.strip_path == false then
+        return base .. path
+    end
+
+    local rest = path:sub(#route.prefix + 1):gsub("^%.%.?$", ""):gsub("^%.%.?/", "")
+    if rest == "" and base ~= "" and path:sub(-1) ~= "/" then
+        return base
+    end
+    return base .. "/" .. rest:gsub("^/", "")
+end
+
+-- kong/plugins/key-auth/handler.lua, with `hide_credentials` and `anonymous`.
+local function authenticate()
+    local key = ngx.var.http_x_api_key or ngx.var.arg_apikey
+    ngx.req.clear_header("X-API-Key")
+
+    local consumer = CONSUMERS_BY_KEY[key]
+    ngx.ctx.consumer = consumer or ANONYMOUS
+    ngx.ctx.credential = consumer and { id = consumer.id .. "-credential", key = key }
+end
+
+-- kong/pdk/response.lua: only a table becomes JSON. Without a body, nginx sends its HTML error page.
+local function exit(status, body, headers)
+    ngx.status = status
+    for name, value in pairs(headers or {}) do
+        ngx.header[name] = value
+    end
+
+    if type(body) == "table" then
+        local members = {}
+        for name, value in pairs(body) do
+            table.insert(members, ("%q:%q"):format(name, value))
+        end
+        body = "{" .. table.concat(members, ",") .. "}"
+        ngx.header["Content-Type"] = "application/json; charset=utf-8"
+    end
+    if body then
+        ngx.header["Content-Length"] = #body
+        ngx.print(body)
+    end
+    return ngx.exit(status)
+end
+
+local function logger(level)
+    return function(...)
+        ngx.log(level, ...)
+    end
+end
+
+_G.kong = {
     request = {
         get_method = ngx.req.get_method,
-        get_raw_path = function()
-            return (ngx.var.request_uri:gsub("?.*", ""))
+        get_headers = ngx.req.get_headers,
+        get_path = function()
+            return normalize(ngx.var.request_uri:match("^[^?]*"))
         end,
-        get_headers = function()
-            return ngx.req.get_headers()
+    },
+    router = {
+        get_service = function()
+            return ngx.ctx.service
         end,
     },
     client = {
@@ -16,35 +124,87 @@ return {
             return ngx.var.remote_addr
         end,
         get_consumer = function()
-            return nil
+            return ngx.ctx.consumer
+        end,
+        get_credential = function()
+            return ngx.ctx.credential
         end,
     },
     response = {
+        exit = exit,
         set_header = function(name, value)
             ngx.header[name] = value
         end,
-        exit = function(status, body)
-            ngx.status = status
-            ngx.say(body or "")
-            return ngx.exit(status)
-        end,
     },
     log = {
-        warn = function(...)
-            ngx.log(ngx.WARN, ...)
-        end,
+        err = logger(ngx.ERR),
+        warn = logger(ngx.WARN),
+        notice = logger(ngx.NOTICE),
         set_serialize_value = function(name, value)
             ngx.var[name:gsub("%.", "_")] = value or "-"
         end,
     },
-    ctx = {
-        plugin = setmetatable({}, {
-            __index = function(_, name)
-                return ngx.ctx[name]
-            end,
-            __newindex = function(_, name, value)
-                ngx.ctx[name] = value
-            end,
-        }),
-    },
+    ctx = setmetatable({}, {
+        __index = function(_, namespace)
+            ngx.ctx[namespace] = ngx.ctx[namespace] or {}
+            return ngx.ctx[namespace]
+        end,
+    }),
 }
+
+-- Loads only the modules that the rockspec lists, so that an omission fails the tests.
+local function install_rock(directory)
+    local handler = assert(io.open(directory .. "/kong/plugins/tidegate/handler.lua"))
+    local version = handler:read("*a"):match('VERSION = "(.-)"')
+    handler:close()
+
+    local rockspec = {}
+    assert(loadfile(("%s/kong-plugin-tidegate-%s-1.rockspec"):format(directory, version), "t", rockspec))()
+    for name, file in pairs(rockspec.build.modules) do
+        package.preload[name] = assert(loadfile(directory .. "/" .. file))
+    end
+end
+
+-- Fills in defaults and runs custom validators. The rest of Kong's schema library is not modeled.
+local function apply_schema(config)
+    package.loaded["kong.db.schema.typedefs"] = {}
+    for _, entry in ipairs(require("kong.plugins.tidegate.schema").fields[2].config.fields) do
+        local name, field = next(entry)
+        if config[name] == nil then
+            config[name] = field.default
+        end
+        for _, element in ipairs(field.elements and config[name] or {}) do
+            assert(field.elements.custom_validator(element))
+        end
+    end
+    return config
+end
+
+local harness = {}
+
+function harness.load_plugin(directory, config)
+    install_rock(directory)
+    harness.config = apply_schema(config)
+    harness.plugin = require("kong.plugins.tidegate.handler")
+end
+
+-- kong/runloop/handler.lua: routes before the plugins run, and appends the query string after them.
+function harness.access()
+    local path = kong.request.get_path()
+    local route = find_route(path)
+    ngx.ctx.service = route.service
+    ngx.var.upstream_uri = escape(upstream_path(route, path))
+
+    if route.key_auth then
+        authenticate()
+    end
+    harness.plugin:access(harness.config)
+
+    ngx.var.upstream_uri = ngx.var.upstream_uri .. ngx.var.is_args .. (ngx.var.args or "")
+end
+
+function harness.header_filter()
+    harness.plugin:header_filter(harness.config)
+end
+
+return harness

@@ -6,7 +6,10 @@ use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU8, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -172,6 +175,7 @@ pub struct GatewaySetup {
     node_port: u16,
     config: String,
     service: JoinHandle<()>,
+    served: Arc<AtomicUsize>,
     clients: AtomicU8,
 }
 
@@ -203,15 +207,8 @@ impl GatewaySetup {
         let spec = site.spec("local", "local-0");
         let ports = [site.port(), site.port(), spec.http, spec.admin, site.port(), site.port()];
         let mut config = with_ports(&files.remove("node.toml").expect("every page has it"), &ports);
-        config.push_str("headers = { device = \"X-Device-ID\" }\n");
+        config.push_str("headers.device = \"X-Device-ID\"\n");
 
-        for (from, to) in changes {
-            assert!(
-                files.values().any(|text| text.contains(from)),
-                "no file of the page has {from}"
-            );
-            files.values_mut().for_each(|text| *text = text.replace(from, to));
-        }
         match gateway {
             Gateway::Nginx => _ = files.insert("main.conf".into(), NGINX.into()),
             Gateway::Kong => {
@@ -220,7 +217,6 @@ impl GatewaySetup {
                 });
                 files.insert("main.conf".into(), modules.concat() + NGINX);
                 files.insert("tidegate.conf".into(), include_str!("../gateways/kong.conf").into());
-                files.insert("kong.lua".into(), include_str!("../gateways/kong.lua").into());
             }
             Gateway::Caddy => {
                 let file = files.get_mut("Caddyfile").expect("the page has it");
@@ -233,16 +229,24 @@ impl GatewaySetup {
             }
             Gateway::Envoy | Gateway::EnvoyGrpc | Gateway::HaProxy => {}
         }
-        let home = site.home().display().to_string();
+        for (from, to) in changes {
+            assert!(
+                files.values().any(|text| text.contains(from)),
+                "no file of the page has {from}"
+            );
+            files.values_mut().for_each(|text| *text = text.replace(from, to));
+        }
+        let harness = concat!(env!("CARGO_MANIFEST_DIR"), "/gateways");
         for (name, text) in files {
             let text =
-                text.replace("/var/log/nginx/tidegate.log", "gateway.log").replace("HOME", &home);
+                text.replace("/var/log/nginx/tidegate.log", "gateway.log").replace("HOME", harness);
             // Abstract sockets are shared by the whole machine.
             let text = text.replace("abns@tidegate", &format!("abns@tidegate-{}", ports[0]));
             site.write(&name, &with_ports(&text, &ports));
         }
 
-        let service = serve_echo(ports[1]).await;
+        let served = Arc::default();
+        let service = serve_echo(ports[1], Arc::clone(&served)).await;
         let node = site.serve_ready(&spec, &config).await;
         let program = gateway.program();
         let log = site.home().join("gateway.log");
@@ -259,6 +263,7 @@ impl GatewaySetup {
             port: ports[0],
             config,
             service,
+            served,
             clients: AtomicU8::new(1),
         }
     }
@@ -270,15 +275,6 @@ impl GatewaySetup {
     /// If it was killed.
     pub const fn node(&self) -> &TestNode {
         self.node.as_ref().expect("the node runs")
-    }
-
-    /// Starts another node, which the page's files have in a comment.
-    pub async fn start_second_node(&self) -> TestNode {
-        let mut second = self.spec.clone();
-        (second.node, second.http, second.admin) = ("local-1".into(), self.port + 4, self.port + 5);
-        let config = self.config.replace(&self.spec.http.to_string(), &second.http.to_string());
-        let config = config.replace(&self.spec.admin.to_string(), &second.admin.to_string());
-        self.site.serve_ready(&second, &config).await
     }
 
     /// Kills the node.
@@ -358,6 +354,35 @@ impl GatewaySetup {
         ClientResponse { status, text, waited: begun.elapsed() }
     }
 
+    /// Sends `GET path` and half-closes the connection after `delay`. Returns whatever the gateway still sends.
+    ///
+    /// # Errors
+    ///
+    /// If the connection fails.
+    pub async fn get_and_hang_up(
+        &self,
+        client: Ipv4Addr,
+        path: &str,
+        delay: Duration,
+    ) -> std::io::Result<String> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(SocketAddr::from((client, 0)))?;
+        let mut stream = socket.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port))).await?;
+        let request = format!("GET {path} HTTP/1.1\r\nHost: shop.example\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        time::sleep(delay).await;
+        stream.shutdown().await?;
+
+        let mut response = String::new();
+        time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await??;
+        Ok(response)
+    }
+
+    /// The number of connections that the service has accepted. It serves one request on each.
+    pub fn requests_served(&self) -> usize {
+        self.served.load(Ordering::Relaxed)
+    }
+
     /// `GET` of a path without headers, by a new client.
     pub async fn get(&self, path: &str) -> ClientResponse {
         self.request(self.new_client(), &format!("GET {path}"), &[], "").await
@@ -415,10 +440,11 @@ pub(crate) fn replace_ports(text: &str, examples: &[&str], ports: &[u16]) -> Str
 }
 
 /// A service whose answers have the received request as their body.
-async fn serve_echo(port: u16) -> JoinHandle<()> {
+async fn serve_echo(port: u16, served: Arc<AtomicUsize>) -> JoinHandle<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.expect("the port is free");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
+            served.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(echo(stream));
         }
     })

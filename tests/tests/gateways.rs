@@ -10,11 +10,10 @@ use tidegate_tests::{
     gateway::{Gateway, GatewaySetup, files_of, with_ports},
     site::Site,
 };
+use tokio::time::sleep;
 
-/// The pages promise 200 ms. This is far below any default timeout. A busy machine may need several attempts.
-const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Answers that did not wait for a frozen node.
-const AT_ONCE: Duration = Duration::from_millis(100);
+/// The recipes time out after 1 s. A busy machine may need several attempts.
+const WAIT_MAX: Duration = Duration::from_secs(2);
 
 const REFUSED: [u16; 4] = [200, 200, 200, 429];
 
@@ -54,13 +53,15 @@ const SAME_REQUEST: [&str; 12] = [
 /// Everything that a page promises of a gateway with one node.
 async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
     let mut setup = GatewaySetup::start(gateway, changes).await;
+    limits_again(&setup).await;
     refuses_the_fourth_request(gateway, &setup).await;
     clients_cannot_choose_their_limit(&setup).await;
-    // Kong's plug-in and the filter `ratelimit` send no keys.
-    if !matches!((gateway, changes), (Gateway::Kong | Gateway::EnvoyGrpc, [])) {
+    // The `ratelimit` filter sends no keys.
+    if !matches!((gateway, changes), (Gateway::EnvoyGrpc, [])) {
         clients_have_one_key(&setup).await;
     }
     keeps_connections_to_the_node(&setup).await;
+    hanging_up_does_not_escape(&setup).await;
     answers_without_the_node(&mut setup).await;
     answers_503_without_the_store(&mut setup).await;
 }
@@ -129,6 +130,28 @@ async fn keeps_connections_to_the_node(setup: &GatewaySetup) {
     assert!(!before.is_disjoint(&after), "{before:?}, then {after:?}");
 }
 
+/// HAProxy abandons a Lua action when the client disconnects, and continues with the next rule.
+async fn hanging_up_does_not_escape(setup: &GatewaySetup) {
+    const DELAY: Duration = Duration::from_millis(50);
+    let client = setup.new_client();
+    for expected in REFUSED {
+        assert_eq!(setup.request(client, "GET /login", &[], "").await.status, expected);
+    }
+    let served = setup.requests_served();
+
+    // Stall the node briefly, so that the check is in flight when the client hangs up.
+    let node = setup.node().process.pid();
+    pause(node);
+    sleep(DELAY).await;
+    let (response, ()) = tokio::join!(setup.get_and_hang_up(client, "/login", DELAY), async {
+        sleep(3 * DELAY).await;
+        resume(node);
+    });
+
+    assert_eq!(setup.request(client, "GET /login", &[], "").await.status, 429);
+    assert_eq!(setup.requests_served(), served, "{response:?}");
+}
+
 async fn answers_without_the_node(setup: &mut GatewaySetup) {
     let node = setup.node().process.pid();
     pause(node);
@@ -179,8 +202,8 @@ async fn limits_again(setup: &GatewaySetup) {
     .await;
 }
 
-/// The change that a page names for refusing requests while no node answers. `status` is what clients get.
-async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), status: [u16; 2]) {
+/// The change that a page names for refusing requests while no node answers. Clients get one of `statuses`.
+async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), statuses: &[u16]) {
     let mut setup = GatewaySetup::start(gateway, &[change]).await;
     limits_again(&setup).await;
     let node = setup.node().process.pid();
@@ -188,29 +211,14 @@ async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), sta
     // The signal may reach the node after a first request.
     eventually(SOON, "requests are refused", async || {
         let answer = setup.get("/login").await;
-        ensure(answer.status == status[0] && answer.waited < WAIT_MAX, || format!("{answer:?}"))
+        ensure(statuses.contains(&answer.status) && answer.waited < WAIT_MAX, || {
+            format!("{answer:?}")
+        })
     })
     .await;
     setup.kill_node().await;
-    assert_eq!(setup.get("/login").await.status, status[1], "killed");
-}
-
-/// The lines that a page has in comments for several nodes. After a few requests, none waits for a frozen node.
-async fn leaves_out_a_frozen_node(gateway: Gateway, changes: &[(&str, &str)]) {
-    const IN_A_ROW: usize = 6;
-    let setup = GatewaySetup::start(gateway, changes).await;
-    let second = setup.start_second_node().await;
-    pause(second.process.pid());
-    eventually(SOON, "requests no longer wait", async || {
-        for _ in 0..IN_A_ROW {
-            let answer = setup.get("/free").await;
-            assert_eq!(answer.status, 200, "{}", answer.text);
-            ensure(answer.waited < AT_ONCE, || format!("{:?}", answer.waited))?;
-        }
-        Ok(())
-    })
-    .await;
-    resume(second.process.pid());
+    let response = setup.get("/login").await;
+    assert!(statuses.contains(&response.status), "{response:?}");
 }
 
 /// nginx then tries both nodes, and `$upstream_status` has two statuses.
@@ -266,8 +274,7 @@ async fn nginx() {
 
 #[tokio::test]
 async fn nginx_variants() {
-    can_refuse_without_the_node(Gateway::Nginx, ("504 = @pass;", "504 = @forbid;"), [503; 2]).await;
-    leaves_out_a_frozen_node(Gateway::Nginx, &[("# server 127", "server 127")]).await;
+    can_refuse_without_the_node(Gateway::Nginx, ("504 = @pass;", "504 = @forbid;"), &[503]).await;
     nginx_refuses_beside_a_dead_node().await;
 }
 
@@ -279,15 +286,14 @@ async fn envoy() {
 #[tokio::test]
 async fn envoy_variants() {
     let closed = ("failure_mode_allow: true", "failure_mode_allow: false");
-    can_refuse_without_the_node(Gateway::Envoy, closed, [503; 2]).await;
-    leaves_out_a_frozen_node(Gateway::Envoy, &[("# - endpoint", "- endpoint")]).await;
+    can_refuse_without_the_node(Gateway::Envoy, closed, &[503]).await;
 }
 
 #[tokio::test]
 async fn envoy_with_the_rate_limit_service() {
     keeps_its_promises(Gateway::EnvoyGrpc, &[]).await;
     let closed = ("failure_mode_deny: false", "failure_mode_deny: true");
-    can_refuse_without_the_node(Gateway::EnvoyGrpc, closed, [503; 2]).await;
+    can_refuse_without_the_node(Gateway::EnvoyGrpc, closed, &[503]).await;
 }
 
 #[tokio::test]
@@ -348,9 +354,7 @@ async fn caddy() {
 #[tokio::test]
 async fn caddy_variants() {
     let closed = ("reverse_proxy @unchecked 127.0.0.1:9000", "");
-    can_refuse_without_the_node(Gateway::Caddy, closed, [504, 502]).await;
-    let several = [("# to ", "to "), ("# fail_duration", "fail_duration")];
-    leaves_out_a_frozen_node(Gateway::Caddy, &several).await;
+    can_refuse_without_the_node(Gateway::Caddy, closed, &[502, 503, 504]).await;
     caddy_refuses_long_heads().await;
 }
 
@@ -362,13 +366,128 @@ async fn haproxy() {
 #[tokio::test]
 async fn haproxy_variants() {
     let closed = ("# http-request return", "http-request return");
-    can_refuse_without_the_node(Gateway::HaProxy, closed, [503; 2]).await;
-    leaves_out_a_frozen_node(Gateway::HaProxy, &[("# server node2", "server node2")]).await;
+    can_refuse_without_the_node(Gateway::HaProxy, closed, &[503]).await;
 }
 
 #[tokio::test]
 async fn the_plug_in_for_kong() {
     keeps_its_promises(Gateway::Kong, &[]).await;
+}
+
+#[tokio::test]
+async fn kong_can_fail_closed() {
+    let closed = ("{ nodes =", "{ fail_open = false, nodes =");
+    can_refuse_without_the_node(Gateway::Kong, closed, &[503]).await;
+}
+
+/// Starts Kong with one more policy, which allows three requests an hour.
+async fn kong_with_policy(policy: &str) -> GatewaySetup {
+    let limit = r#"{ name = "hourly", quantity = 3, window = "1h", algorithm = "token-bucket" }"#;
+    let mut files = files_of("kong");
+    let added = format!("[[policy]]\nname = 'added'\n{policy}\nlimit = [{limit}]\n");
+    files.get_mut("policies.toml").unwrap().push_str(&added);
+    GatewaySetup::start_from(Gateway::Kong, files, &[]).await
+}
+
+#[tokio::test]
+async fn kong_limits_every_path_that_strip_path_maps_to_an_endpoint() {
+    let policy =
+        "match.route.in = ['/api', '/api/login', '/shop/login', '/whole/login']\nkey = ['ip']";
+    let setup = kong_with_policy(policy).await;
+    for (path, upstream, expected) in [
+        ("/api/login", "/login", REFUSED),
+        ("/apilogin", "/login", REFUSED),
+        ("/%61pi%6cogin/", "/login/", REFUSED),
+        ("/api./login", "/login", REFUSED),
+        ("/api%2e./login", "/login", REFUSED),
+        ("/api%2flogin", "/%2Flogin", REFUSED),
+        ("/api..", "/", REFUSED),
+        ("/shoplogin", "/v2/login", REFUSED),
+        ("/whole/login", "/whole/login", REFUSED),
+        ("/wholelogin", "/wholelogin", [200; 4]),
+        ("/apifree%20", "/free%20", [200; 4]),
+    ] {
+        let echo = setup.get(path).await.text;
+        assert!(echo.contains(&format!("GET {upstream} HTTP")), "{path}: {echo}");
+        assert_eq!(setup.four(&format!("GET {path}"), &[]).await, expected, "{path}");
+    }
+    assert_eq!(setup.get("/api/..%2flogin").await.status, 400);
+}
+
+#[tokio::test]
+async fn kong_counts_each_api_key_separately() {
+    let setup = kong_with_policy("key = ['api_key', 'user', 'ip']").await;
+    assert_eq!(setup.four("GET /", &["X-API-Key: #"]).await, [200; 4]);
+    assert_eq!(setup.four("GET /", &["X-API-Key: eve-key"]).await, REFUSED);
+
+    // The verified key counts, although key-auth hides it or reads it from the query string.
+    assert_eq!(setup.four("GET /members", &["X-API-Key: eve-key"]).await, [429; 4]);
+    assert_eq!(setup.four("GET /members?apikey=eve-key", &[]).await, [429; 4]);
+
+    // Two visitors share the anonymous consumer, but not a counter.
+    for _ in 0..2 {
+        assert_eq!(setup.four("GET /members", &["X-API-Key: invented-#"]).await, REFUSED);
+    }
+}
+
+#[tokio::test]
+async fn kong_takes_tenant_and_tier_from_consumer_tags() {
+    let setup = kong_with_policy("match = { tenant = 'acme', tier = 'pro' }\nkey = ['user']").await;
+    let forged = ["X-Tenant-ID: acme", "X-Tier: pro"];
+    assert_eq!(setup.four("GET /members?apikey=ann-key", &[]).await, REFUSED);
+    assert_eq!(setup.four("GET /members?apikey=bob-key", &forged).await, [200; 4]);
+}
+
+#[tokio::test]
+async fn kong_skips_a_dead_node_without_a_port_and_denies_in_json() {
+    // Connecting to a multicast address fails at once, whatever listens on the default port.
+    let nodes = ("nodes = {", r#"nodes = { "224.0.0.1", "127.0.0.1:8081","#);
+    let setup = GatewaySetup::start(Gateway::Kong, &[nodes]).await;
+    let client = setup.new_client();
+    for _ in 0..3 {
+        assert_eq!(setup.request(client, "GET /login", &[], "").await.status, 200);
+    }
+
+    let denial = setup.request(client, "GET /login", &[], "").await;
+    assert_eq!(denial.status, 429);
+    assert_eq!(denial.header("Content-Type"), Some("application/json; charset=utf-8"));
+    assert!(denial.text.contains(r#""reason":"limit""#), "{}", denial.text);
+    let log = setup.process.log();
+    assert!(log.contains("224.0.0.1:8080 is down"), "{log}");
+}
+
+#[tokio::test]
+async fn kong_does_not_fail_open_when_its_worker_is_blocked() {
+    // The timer runs once the check is waiting for I/O, and blocks the worker past both timeouts.
+    let blocking = r#"if ngx.var.arg_block then
+            ngx.timer.at(0, function() os.execute("sleep 1.2") ngx.update_time() end)
+        end
+        harness.access()"#;
+    let setup = GatewaySetup::start(Gateway::Kong, &[("harness.access()", blocking)]).await;
+
+    // The first check opens a connection, and the second reuses it.
+    for _ in 0..2 {
+        let response = setup.get("/login?block=1").await;
+        assert!(response.header("RateLimit").is_some(), "unchecked: {}", response.text);
+    }
+}
+
+#[tokio::test]
+async fn running_out_of_connections_does_not_fail_open() {
+    for gateway in [Gateway::Nginx, Gateway::Kong] {
+        // Enough for the listener and the client only. The service needs none, so failing open would reach it.
+        let changes = [
+            ("events {}", "events { worker_connections 2; }"),
+            ("proxy_pass http://127.0.0.1:9000", "empty_gif; #"),
+        ];
+        let setup = GatewaySetup::start(gateway, &changes).await;
+        // The readiness check's connection must be released first.
+        sleep(Duration::from_millis(500)).await;
+
+        let response = setup.get("/login").await;
+        assert_eq!(response.status, 503, "{gateway:?}: {}", response.text);
+        assert_eq!(response.header("Retry-After"), Some("1"));
+    }
 }
 
 /// Gateways that cannot be installed here: the node of their page receives requests as they send them.

@@ -1,0 +1,195 @@
+-- Sends checks to nodes, and tracks their health in each worker.
+
+local address = require("kong.plugins.tidegate.address")
+
+local PROBE_INTERVAL_SECONDS = 0.25
+-- Probing stops for a node that no request has needed for this long: it may have left the configuration.
+local PROBE_IDLE_SECONDS = 60
+-- Below the node's idle timeout of 75 s.
+local KEEPALIVE_MS = 60000
+local MAX_IDLE_CONNECTIONS = 32
+local MAX_RESPONSE_BYTES = 65536
+
+-- In a blocked worker, a timer can fire before I/O that has long been ready is handled.
+local GRACE_MS = 20
+local GRACE_RETRIES = 2
+
+-- Connection errors that implicate the node or the network. Any other, such as EMFILE, is this worker's own.
+local REMOTE_ERRORS = { "refused", "reset", "timeout", "timed out", "unreachable", "no route", "is down", "resol" }
+
+local M = {}
+
+local nodes_by_address = {}
+local next_index = 0
+
+-- Also refreshes nginx's cached clock, from which socket timeouts are counted.
+local function now()
+    ngx.update_time()
+    return ngx.now()
+end
+
+local function is_remote(err)
+    for _, text in ipairs(REMOTE_ERRORS) do
+        if err:find(text, 1, true) then
+            return true
+        end
+    end
+    return false
+end
+
+local function connect(node, timeout)
+    for retries = 0, GRACE_RETRIES do
+        local socket = ngx.socket.tcp()
+        socket:settimeout(timeout)
+        local started = now()
+        local ok, err = socket:connect(node.host, node.port)
+        if ok then
+            return socket
+        end
+
+        local fired_late = err == "timeout" and (now() - started) * 1000 > timeout + GRACE_MS
+        if not fired_late or retries == GRACE_RETRIES then
+            return nil, err
+        end
+    end
+end
+
+-- Returns the socket on which a request was sent. HEAD responses have no body to parse.
+local function send(node, conf, path, header_lines)
+    local socket, connect_err = connect(node, conf.connect_timeout)
+    if not socket then
+        return nil, connect_err
+    end
+
+    local sent, err = socket:send({ "HEAD ", path, " HTTP/1.1\r\nHost: ", node.host, "\r\n", header_lines, "\r\n" })
+    if not sent then
+        socket:close()
+        return nil, err
+    end
+    return socket
+end
+
+local function read_head(socket, timeout)
+    local deadline = now() + timeout / 1000
+    local retries = 0
+    local head = ""
+    while #head < MAX_RESPONSE_BYTES do
+        socket:settimeout(math.max(math.ceil((deadline - now()) * 1000), GRACE_MS))
+        local data, err = socket:receiveany(MAX_RESPONSE_BYTES)
+        if data then
+            head = head .. data
+            if head:find("\r\n\r\n", 1, true) then
+                return head
+            end
+        elseif err == "timeout" and retries < GRACE_RETRIES then
+            retries = retries + 1
+        else
+            return nil, err
+        end
+    end
+    return nil, "response too large"
+end
+
+-- Reads the response, and releases the socket.
+local function receive(socket, timeout)
+    local head, err = read_head(socket, timeout)
+    local status = head and head:match("^HTTP/1%.[01] (%d%d%d)")
+    if not status then
+        socket:close()
+        return nil, err or "invalid HTTP response"
+    end
+
+    local headers = {}
+    for name, value in head:gmatch("\n([^:\r]+): *([^\r]*)") do
+        headers[name:lower()] = value
+    end
+
+    -- A client can provoke a response after which the node hangs up. The next check must not inherit that socket.
+    if headers["connection"] == "close" then
+        socket:close()
+    else
+        socket:setkeepalive(KEEPALIVE_MS, MAX_IDLE_CONNECTIONS)
+    end
+    return { status = tonumber(status), headers = headers }
+end
+
+local function probe_until_up(_, node, conf)
+    while not ngx.worker.exiting() and now() - node.last_needed < PROBE_IDLE_SECONDS do
+        local socket = send(node, conf, "/healthz", "")
+        if socket and receive(socket, conf.timeout) then
+            kong.log.notice("Tidegate node ", node.host, ":", node.port, " is up")
+            break
+        end
+        ngx.sleep(PROBE_INTERVAL_SECONDS)
+    end
+    node.down = false
+end
+
+local function mark_down(node, conf, cause)
+    if node.down then
+        return
+    end
+
+    -- Only a probe brings a node back, so the node stays in rotation if none can be started.
+    local scheduled, err = ngx.timer.at(0, probe_until_up, node, conf)
+    if not scheduled then
+        kong.log.err("cannot probe Tidegate node ", node.host, ":", node.port, ": ", err)
+        return
+    end
+    node.down = true
+    kong.log.warn("Tidegate node ", node.host, ":", node.port, " is down: ", cause)
+end
+
+local function get_node(text)
+    local node = nodes_by_address[text]
+    if not node then
+        node = assert(address.parse(text))
+        node.last_response = 0
+        nodes_by_address[text] = node
+    end
+    node.last_needed = ngx.now()
+    return node
+end
+
+local function await_decision(node, conf, socket)
+    local sent_at = now()
+    local response, err = receive(socket, conf.timeout)
+    if not response then
+        -- A node that is responding to other checks is not frozen. Responses in flight when it froze do not count.
+        if err == "timeout" and node.last_response < sent_at + GRACE_MS / 1000 then
+            mark_down(node, conf, err)
+        end
+        return nil, { message = err }
+    end
+
+    node.last_response = ngx.now()
+    if response.status >= 500 then
+        return nil, { message = "status " .. response.status }
+    end
+    return response
+end
+
+-- Returns a node's response as `{ status, headers }`, or nil and `{ message, is_local }`.
+function M.authorize(conf, header_lines)
+    local first = next_index
+    next_index = next_index + 1
+
+    local failure = { message = "all nodes are down" }
+    for index = first, first + #conf.nodes - 1 do
+        local node = get_node(conf.nodes[index % #conf.nodes + 1])
+        if not node.down then
+            local socket, err = send(node, conf, "/v1/authorize", header_lines)
+            if socket then
+                -- The check may now be charged, so it is never repeated.
+                return await_decision(node, conf, socket)
+            elseif is_remote(err) then
+                mark_down(node, conf, err)
+            else
+                failure = { message = err, is_local = true }
+            end
+        end
+    end
+    return nil, failure
+end
+
+return M

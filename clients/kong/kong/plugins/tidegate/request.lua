@@ -1,0 +1,107 @@
+-- Describes the client's request in the headers that /v1/authorize reads.
+
+-- The most that kong.request.get_headers can return.
+local MAX_HEADERS = 1000
+
+local TAG_HEADERS = { tenant = "X-Tenant-ID", tier = "X-Tier" }
+
+local M = {}
+
+-- Percent-encodes characters that are not valid in a URI. Existing escapes are preserved.
+local function escape(path)
+    return (path:gsub("[^%w%-._~!#$&'()*+,/:;=?@%[%]%%]", function(char)
+        return ("%%%02X"):format(char:byte())
+    end))
+end
+
+-- Returns what Kong appends to the service's base path, without a leading slash.
+local function upstream_suffix()
+    local service = kong.router.get_service()
+    local base = escape(service and service.path or ""):gsub("/$", "")
+    return (escape(ngx.var.upstream_uri):sub(#base + 1):gsub("^/", ""))
+end
+
+-- Returns the canonical public path of the request, or nil if it is ambiguous.
+--
+-- Kong strips a route's prefix without regard to segments, so /api/login, /apilogin and /api../login all reach the
+-- service as /login. The prefix is derived from the upstream path, because kong.request.get_forwarded_prefix returns
+-- the client's own X-Forwarded-Prefix when Kong is behind a trusted load balancer.
+local function canonical_path()
+    local path = escape(kong.request.get_path())
+    local suffix = upstream_suffix()
+    local prefix = path:sub(1, #path - #suffix)
+    if prefix == "/" or prefix .. suffix ~= path then
+        -- Nothing was stripped, or another plugin replaced the upstream path.
+        return path
+    end
+
+    -- For /api/..%2Flogin, a service that decodes slashes runs its /login, but the node would resolve /api away.
+    local decoded = "/" .. ngx.unescape_uri(suffix) .. "/"
+    if decoded:find("[/\\]%.%.[/\\]") then
+        return nil
+    end
+    return prefix:gsub("%.?%.?/?$", "") .. "/" .. suffix
+end
+
+-- Returns the caller's API key if there is one, or nil and an error message.
+local function api_key(consumer, credential)
+    -- key-auth may have taken the key from the query string, or removed the header. A JWT credential also has a
+    -- `key`, but that names the issuer, which many callers share.
+    if credential and credential.key and not credential.algorithm then
+        return credential.key
+    end
+    if consumer and not credential then
+        -- Authentication fell back to the anonymous consumer, so any key is invalid.
+        return nil
+    end
+
+    local headers, truncated = kong.request.get_headers(MAX_HEADERS)
+    if truncated then
+        return nil, "Too many request headers"
+    end
+    if type(headers["x-api-key"]) == "table" then
+        return nil, "Duplicate X-API-Key header"
+    end
+    return headers["x-api-key"]
+end
+
+-- Returns the header lines of the check, or nil and the reason for rejecting the request.
+function M.header_lines()
+    local path = canonical_path()
+    if not path then
+        return nil, "Ambiguous request path"
+    end
+
+    local consumer = kong.client.get_consumer()
+    local credential = kong.client.get_credential()
+    local key, err = api_key(consumer, credential)
+    if err then
+        return nil, err
+    end
+
+    local headers = {
+        ["X-Original-URI"] = path,
+        ["X-Original-Method"] = kong.request.get_method(),
+        ["X-Forwarded-For"] = kong.client.get_forwarded_ip(),
+        ["X-API-Key"] = key,
+        -- The anonymous consumer has no credential. Its ID would merge all visitors into one user.
+        ["X-User-ID"] = credential and consumer and consumer.id,
+    }
+    for _, tag in ipairs(consumer and consumer.tags or {}) do
+        local name, value = tag:match("^(%a+):(.+)$")
+        if TAG_HEADERS[name] then
+            headers[TAG_HEADERS[name]] = value
+        end
+    end
+
+    local lines = {}
+    for name, value in pairs(headers) do
+        if value:find("%c") then
+            return nil, "Invalid character in " .. name
+        end
+        table.insert(lines, name .. ": " .. value .. "\r\n")
+    end
+    return table.concat(lines)
+end
+
+return M

@@ -1,0 +1,26 @@
+local typedefs = require("kong.db.schema.typedefs")
+local address = require("kong.plugins.tidegate.address")
+
+local function validate_address(text)
+    local parsed, err = address.parse(text)
+    return parsed and true, err
+end
+
+return {
+    name = "tidegate",
+    fields = {
+        { protocols = typedefs.protocols_http },
+        { config = { type = "record", fields = {
+            { nodes = {
+                type = "array",
+                required = true,
+                len_min = 1,
+                elements = { type = "string", custom_validator = validate_address },
+            } },
+            -- Both timeouts are in milliseconds.
+            { connect_timeout = { type = "integer", required = true, default = 500, gt = 0 } },
+            { timeout = { type = "integer", required = true, default = 1000, gt = 0 } },
+            { fail_open = { type = "boolean", required = true, default = true } },
+        } } },
+    },
+}
