@@ -216,7 +216,8 @@ class LibraryClient(Client):
             for _ in range(2):
                 self.send(self.operation(account, "check", cost, request, keyed=True), call="check", key=request)
         else:
-            reservation, actual = self.operation(account, "reserve", cost), self.random.randint(0, cost)
+            reservation = self.operation(account, "reserve", cost, at_expiry=cost)
+            actual = self.random.randint(0, cost)
             answer = self.send(reservation, call="reserve", actual=actual)
             if reservation.result == DONE:
                 settlement = self.operation(account, "settle", actual, reservation.request, reservation.client)

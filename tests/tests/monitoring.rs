@@ -54,6 +54,12 @@ scope = "global"
 consistency = "plain"
 
 [[policy]]
+name = "shaped"
+match = { route = "/shaped" }
+key = ["api_key"]
+limit = [{ name = "even", quantity = 5, window = "1s", algorithm = "leaky-bucket", shaper = true }]
+
+[[policy]]
 name = "paid"
 match = { route = "/paid" }
 key = ["api_key"]
@@ -291,6 +297,18 @@ impl Lab {
         self.fires("TidegateStoreFilling", &us, "Redis uses 90 % of its memory", since).await;
     }
 
+    async fn a_gateway_checks_a_shaper_without_its_key(&self) {
+        let since = Instant::now();
+        self.eu.node.request(hyper::Method::GET, "/v1/authorize/shaped", &[], String::new()).await;
+
+        self.fires("TidegateMissingKey", &[("policy", "shaped")], "a check lacks its key", since)
+            .await;
+        self.fires("TidegateGatewayCannotHonorLimit", &[], "a gateway checks a shaper", since)
+            .await;
+        let log = self.eu.process.log();
+        assert!(log.contains("lack this policy's key") && log.contains("cannot delay"), "{log}");
+    }
+
     async fn a_clock_is_wrong(&self) {
         let since = Instant::now();
         self.us_redis.set_ahead(400).await;
@@ -487,6 +505,7 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         lab.a_clock_is_wrong(),
         lab.files_are_wrong(),
         lab.a_peer_lies(),
+        lab.a_gateway_checks_a_shaper_without_its_key(),
         lab.a_redis_hangs(),
         lab.a_node_is_full(),
         lab.snapshots_fail(),

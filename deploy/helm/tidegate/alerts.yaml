@@ -443,6 +443,29 @@ groups:
             The console of a node there shows the last error. Events are dropped after three days.
           runbook_url: docs/reference/runbook.md#tidegateeventsnotdelivered
 
+      - alert: TidegateMissingKey
+        expr: sum by (tidegate_region, policy) (rate(tidegate_anonymous_requests_total[5m])) > 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Checks in region {{ $labels.tidegate_region }} lack the key of policy {{ $labels.policy }}
+          description: >-
+            All of these checks share one quota, so one caller can exhaust it for the others. Send the attribute, add a
+            fallback to `key`, or exclude these checks with `match`.
+          runbook_url: docs/reference/runbook.md#tidegatemissingkey
+
+      - alert: TidegateGatewayCannotHonorLimit
+        expr: sum by (tidegate_region) (rate(tidegate_unsupported_gateway_checks_total[5m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: A gateway in region {{ $labels.tidegate_region }} checks a shaper or a concurrency limit
+          description: >-
+            Gateways can neither delay requests nor release slots. The node's log names the limit. Enforce it in
+            middleware instead.
+          runbook_url: docs/reference/runbook.md#tidegategatewaycannothonorlimit
+
       - alert: TidegateWebhooksLate
         expr: max by (tidegate_region, sender) (tidegate_webhook_oldest_seconds) > 900
         for: 1m

@@ -164,7 +164,8 @@ pub struct Decision {
     pub limits: Vec<LimitVerdict>,
     /// The verdicts of [hidden](Policy::is_hidden) policies, which are in no answer: bans, and counts of unlimited callers.
     pub hidden: Vec<LimitVerdict>,
-    /// The reservation, if one was requested and the store has made it. It is boxed, since every decision is moved often.
+    /// The reservation that the store has made, if any. A plain check gets one for its concurrency slots: cancel it to
+    /// release them. It is boxed, since every decision is moved often.
     pub reservation: Option<Box<Reservation>>,
 }
 

@@ -1,9 +1,8 @@
 //! Conditions of `match` tables: which values of an attribute a policy or an override applies to.
 
 use alloc::{boxed::Box, vec::Vec};
-use core::net::IpAddr;
 
-use super::{Attributes, Glob, IpNetwork, MatchBudget, attribute};
+use super::{Attributes, Glob, IpNetwork, MatchBudget, attribute, network::parse_address};
 
 /// The steps of parsing an address and comparing it with a network.
 const NETWORK_STEPS: usize = 4;
@@ -55,7 +54,7 @@ impl ValuePattern {
             Self::Glob(glob) => glob.matches_within(value, budget),
             Self::Network(network) => {
                 budget.spend(NETWORK_STEPS)
-                    && value.parse::<IpAddr>().is_ok_and(|address| network.contains(address))
+                    && parse_address(value).is_some_and(|address| network.contains(address))
             }
         }
     }

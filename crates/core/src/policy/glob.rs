@@ -9,7 +9,7 @@
 use alloc::{boxed::Box, string::String, vec::Vec};
 use core::fmt;
 
-use super::MatchBudget;
+use super::{MatchBudget, canonical_value};
 
 /// The longest pattern, in bytes. Values may be longer.
 pub const GLOB_BYTES_MAX: usize = 512;
@@ -75,6 +75,11 @@ impl Glob {
             suffix: text(&tokens[end..]),
             middle: tokens[first..end].into(),
         })
+    }
+
+    /// Compiles a pattern for the values of an attribute. For `route`, it ignores a trailing slash.
+    pub(super) fn for_attribute(name: &str, source: &str) -> Result<Self, GlobError> {
+        Ok(Self { source: source.into(), ..Self::parse(canonical_value(name, source))? })
     }
 
     /// The pattern as it was written.

@@ -7,7 +7,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use hashbrown::HashMap;
 
-use super::{Attributes, Condition, ValuePattern};
+use super::{Attributes, Condition, ValuePattern, canonical_value};
 
 /// Positions of `match` tables in their list, in ascending order.
 type Positions = Vec<u32>;
@@ -68,10 +68,11 @@ impl MatchIndex {
     pub(super) fn visit(&self, attributes: &Attributes<'_>, mut visit: impl FnMut(&[u32])) {
         for (name, value) in attributes.iter().filter(|_| !self.by_attribute.is_empty()) {
             let Some(values) = self.by_attribute.get(*name) else { continue };
+            let value = canonical_value(name, value);
             let lengths = values.prefix_lengths.iter().take_while(|length| **length <= value.len());
             let by_prefix =
                 lengths.filter_map(|length| values.by_prefix.get(value.get(..*length)?));
-            by_prefix.chain(values.by_whole.get(*value)).for_each(|positions| visit(positions));
+            by_prefix.chain(values.by_whole.get(value)).for_each(|positions| visit(positions));
         }
         visit(&self.others);
     }

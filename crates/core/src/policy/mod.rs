@@ -366,9 +366,18 @@ pub struct Policy {
 /// The attributes of one request: names and values; each name occurs once.
 pub type Attributes<'a> = [(&'a str, &'a str)];
 
-/// The value of attribute `name`, if the request has it.
+/// The value of attribute `name`, if the request has it. A `route` is returned without its trailing slash.
 pub fn attribute<'a>(attributes: &Attributes<'a>, name: &str) -> Option<&'a str> {
-    attributes.iter().find(|(n, _)| *n == name).map(|(_, value)| *value)
+    attributes.iter().find(|(n, _)| *n == name).map(|(_, value)| canonical_value(name, value))
+}
+
+/// Most frameworks serve `/login` and `/login/` alike, so a trailing slash must not let a request escape a policy.
+fn canonical_value<'a>(name: &str, value: &'a str) -> &'a str {
+    if name == "route" && value.ends_with('/') {
+        &value[..value.trim_end_matches('/').len().max(1)]
+    } else {
+        value
+    }
 }
 
 impl Policy {
@@ -502,7 +511,9 @@ impl Policy {
 
     /// Which alternative of the key names the caller of a request: the number of alternatives if none does.
     fn alternative(&self, attributes: &Attributes<'_>) -> usize {
-        let is_there = |name: &str| attribute(attributes, name).is_some();
+        // An empty value identifies nobody. Accepting it would silently merge all callers that lack the attribute.
+        let is_there =
+            |name: &str| attribute(attributes, name).is_some_and(|value| !value.is_empty());
         let found = self.key.iter().position(|names| names.iter().all(|name| is_there(name)));
         found.unwrap_or(self.key.len())
     }

@@ -18,6 +18,11 @@ const BURST_MAX: u64 = 1_000;
 /// A limit of at most this many units in at least this time probably guards something, such as logins.
 const GUARD: (u64, Micros) = (10, Micros::from_secs(60));
 
+/// The default timeout of all clients and gateway recipes.
+const CLIENT_TIMEOUT_MS: u64 = 1_000;
+/// The part of that timeout that a check needs besides its `wait`, for calls to the store and for the network.
+const TIMEOUT_MARGIN_MS: u64 = 500;
+
 /// The attributes that gateways send. Other names are allowed, since services may send any.
 const USUAL_ATTRIBUTES: [&str; 7] = ["api_key", "ip", "method", "route", "tenant", "tier", "user"];
 /// Names of other products, and what Tidegate calls them.
@@ -46,6 +51,7 @@ impl PolicySet {
                 let location = format!("{location}, limit \"{}\"", limit.name);
                 let texts = global_warning(limit).filter(|_| has_regions).into_iter();
                 let texts = texts.chain(notify_warning(policy, limit).map(String::from));
+                let texts = texts.chain(timeout_warning(limit));
                 warnings.extend(texts.map(|text| format!("{location}: {text}")));
             }
         }
@@ -61,6 +67,16 @@ impl Limit {
     pub fn is_guard(&self) -> bool {
         self.capacity() <= GUARD.0 && self.refill_time() >= GUARD.1
     }
+}
+
+/// Names the timeout that clients need, if the default would expire while a check is still waiting.
+fn timeout_warning(limit: &Limit) -> Option<String> {
+    let wait_ms = limit.wait.as_millis_ceil();
+    let timeout_ms = wait_ms + TIMEOUT_MARGIN_MS;
+    (timeout_ms > CLIENT_TIMEOUT_MS).then(|| format!(
+        "with a wait of {wait_ms} ms, requests can outlast the default timeout of {CLIENT_TIMEOUT_MS} ms and pass \
+         unchecked: set the timeout of your clients and gateways to {timeout_ms} ms"
+    ))
 }
 
 /// Why the events of a limit will probably be of no use.

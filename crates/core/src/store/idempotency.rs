@@ -36,9 +36,9 @@ impl Idempotency {
         Self { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
     }
 
-    /// The ID of the hold of operation `at`, derived from the command's nonce, so that a repeated command can find it.
-    pub(crate) const fn hold_id(nonce: u64, at: usize) -> HoldId {
-        let mixed = mix(nonce.wrapping_add(1 + at as u64)) >> 11;
+    /// The hold ID of a check's concurrency slots. It is derived from the nonce, so that a retry finds the same holds.
+    pub(crate) const fn hold_id(nonce: u64) -> HoldId {
+        let mixed = mix(nonce.wrapping_add(1)) >> 11;
         HoldId(if mixed == 0 { 1 } else { mixed })
     }
 

@@ -252,7 +252,7 @@ impl TwoPhaseCommit {
         for (at, (_, reply)) in first.answer.operations.iter().enumerate() {
             if let Work::Charge { hold: Some(terms), .. } = &mut self.operations[at].work {
                 let is_whole = terms.id == mine;
-                terms.id = if is_whole { theirs } else { Idempotency::hold_id(theirs.0, at) };
+                terms.id = if is_whole { theirs } else { Idempotency::hold_id(theirs.0) };
             }
             self.replies[at] = Some(reply.clone());
         }

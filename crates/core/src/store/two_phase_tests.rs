@@ -563,13 +563,10 @@ fn a_repeat_is_not_refused_for_its_own_charge() {
 fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
     let mut world = World::new();
     let named = |world: &World, nonce: u64| {
-        let charges = [2, 1].into_iter().enumerate().map(|(at, caller)| {
+        let charges = [2, 1].into_iter().map(|caller| {
             let lasts = Micros::from_secs(60);
-            let hold = HoldTerms {
-                id: Idempotency::hold_id(nonce, at),
-                lasts,
-                on_expiry: OnExpiry::Refund,
-            };
+            let hold =
+                HoldTerms { id: Idempotency::hold_id(nonce), lasts, on_expiry: OnExpiry::Refund };
             let charge = world.charge(caller, 1, Some(hold));
             Operation { max_used: 1, basis: Basis::Places, ..charge }
         });

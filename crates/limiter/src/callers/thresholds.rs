@@ -171,7 +171,8 @@ impl Thresholds {
     ) {
         let LimitVerdict { policy, index, caller, used, .. } = verdict;
         // Most of a reservation is usually refunded. Its last settlement shows the use.
-        let used = match &request.decision.reservation {
+        let mut held = request.decision.reservation.iter().flat_map(|made| &made.charged);
+        let used = match held.find(|charge| charge.key.limit == verdict.limit().id) {
             Some(_) if !request.is_check => return,
             Some(_) => &used.saturating_sub(verdict.cost),
             None => used,

@@ -139,8 +139,6 @@ pub struct IdentityConfig {
     pub normalize_path: bool,
     /// Whether routes are in lower case.
     pub ignore_case: bool,
-    /// Whether a slash at the end of a path is left out.
-    pub ignore_trailing_slash: bool,
     /// Whether `%2F` in a path is a slash.
     pub decode_slashes: bool,
     /// The status of a refusal: 400 to 499.
@@ -201,7 +199,6 @@ impl Default for IdentityConfig {
             method_header: None,
             normalize_path: true,
             ignore_case: false,
-            ignore_trailing_slash: false,
             decode_slashes: false,
             deny_status: StatusCode::TOO_MANY_REQUESTS,
             headers: headers.into(),

@@ -750,7 +750,7 @@ fn an_identity_has_defaults_and_ranges() {
     assert_eq!(identity, IdentityConfig::default());
     assert_eq!((identity.ipv6_prefix, identity.deny_status.as_u16()), (64, 429));
     let all = "ipv6_prefix = 48\ndeny_status = 403\nnormalize_path = false\nignore_case = true\n\
-               ignore_trailing_slash = true\ndecode_slashes = true\nroute_header = \"X-Path\"\nmethod_header = \"X-Verb\"";
+               decode_slashes = true\nroute_header = \"X-Path\"\nmethod_header = \"X-Verb\"";
     let identity = parse(&format!("[identity]\n{all}")).expect("right").identity;
     let expected = IdentityConfig {
         ipv6_prefix: 48,
@@ -758,7 +758,6 @@ fn an_identity_has_defaults_and_ranges() {
         method_header: Some("X-Verb".into()),
         normalize_path: false,
         ignore_case: true,
-        ignore_trailing_slash: true,
         decode_slashes: true,
         deny_status: StatusCode::FORBIDDEN,
         ..IdentityConfig::default()

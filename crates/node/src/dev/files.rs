@@ -17,8 +17,8 @@ use crate::cli::{arguments::Wan, certs, exit::CliError};
 /// The timeout of Redis. It is far longer than the default: a whole cluster shares this machine, and a stall of it
 /// should not look like a broken store.
 const STORE_TIMEOUT: &str = "500ms";
-/// How long a check may take, for the same reason.
-const CHECK_DEADLINE: &str = "2s";
+/// How long a check may take, for the same reason. It stays below the default timeout of clients, which is 1 s.
+const CHECK_DEADLINE: &str = "800ms";
 
 /// The paths of one node's files.
 #[derive(Debug, Clone)]

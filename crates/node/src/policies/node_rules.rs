@@ -55,18 +55,13 @@ fn unreachable_routes(policies: &PolicySet, identity: &IdentityConfig) -> Vec<St
         for pattern in conditions.flat_map(|condition| &condition.patterns) {
             let ValuePattern::Glob(glob) = pattern else { continue };
             let route = glob.to_string();
-            let remedy = if identity.ignore_case && route.contains(|c: char| c.is_ascii_uppercase())
-            {
-                "`identity.ignore_case` is set: write it in lower case"
-            } else if identity.ignore_trailing_slash && route.len() > 1 && route.ends_with('/') {
-                "`identity.ignore_trailing_slash` is set: remove the last slash"
-            } else {
-                continue;
-            };
-            let name = &policy.name;
-            warnings.push(format!(
-                "policy \"{name}\": no request of a gateway fits {route:?}, since {remedy}"
-            ));
+            if identity.ignore_case && route.contains(|c: char| c.is_ascii_uppercase()) {
+                warnings.push(format!(
+                    "policy \"{}\": no gateway request can match {route:?}, because `identity.ignore_case` is set: \
+                     write it in lower case",
+                    policy.name
+                ));
+            }
         }
     }
     warnings.truncate(ROUTE_WARNINGS_MAX);
@@ -84,10 +79,8 @@ mod tests {
         let policies = PolicySet::parse(file).unwrap();
         let usual = IdentityConfig::default();
         assert_eq!(unreachable_routes(&policies, &usual), [""; 0]);
-        let lax = IdentityConfig { ignore_case: true, ignore_trailing_slash: true, ..usual };
+        let lax = IdentityConfig { ignore_case: true, ..usual };
         let warnings = unreachable_routes(&policies, &lax);
-        assert!(
-            matches!(&warnings[..], [case, slash] if case.contains("/Reset") && slash.contains("/login/"))
-        );
+        assert!(matches!(&warnings[..], [case] if case.contains("/Reset")));
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     ids::StoreEpoch,
     invariants::Invariant,
     policy::{Algorithm, Scope},
-    store::{HoldId, IdempotencyRecord, OperationReply, StoreCommand, StoreReply},
+    store::{HoldId, Idempotency, IdempotencyRecord, OperationReply, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
@@ -92,12 +92,14 @@ impl<G: GuardFamily> Engine<G> {
                     ticket.planned.iter_mut().for_each(|plan| plan.refused = 0);
                     return self.retry(now, ticket, reading);
                 }
-                let passed = || operations.iter().map(|op| op.passes);
+                let passed = operations.iter().map(|op| op.passes);
                 let reservation =
-                    self.reservations.of_ticket(&ticket, reading, passed()).filter(|_| admitted);
-                if admitted && ticket.purpose == Purpose::Charge {
+                    self.reservations.of_ticket(&ticket, reading, passed).filter(|_| admitted);
+                if let Some(reservation) = &reservation
+                    && ticket.purpose == Purpose::Charge
+                {
                     let step = StepTime { at: reading, epoch };
-                    self.reservations.track(now, step, &ticket, reservation.as_ref(), passed());
+                    self.reservations.track(now, step, &ticket, reservation);
                 }
                 let decision = self.decide(time, &ticket, admitted, &operations);
                 Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
@@ -353,6 +355,10 @@ impl<G: GuardFamily> Engine<G> {
         }
         if let Some(reserve) = &mut ticket.reserve {
             reserve.id = HoldId(first.nonce);
+        } else {
+            for slot in ticket.planned.iter_mut().filter_map(|plan| plan.hold.as_mut()) {
+                slot.id = Idempotency::hold_id(first.nonce);
+            }
         }
         let replies = || first.answer.operations.iter().map(|(_, reply)| reply);
         let reservation =
@@ -364,10 +370,13 @@ impl<G: GuardFamily> Engine<G> {
             for plan in &ticket.planned {
                 self.records.refresh_limit(now, plan);
             }
-            if first.answer.admitted {
-                let (step, passed) =
-                    (StepTime { at: first.at, epoch }, replies().map(|op| op.passes));
-                self.reservations.track(now, step, &ticket, reservation.as_deref(), passed);
+            if let Some(reservation) = &reservation {
+                self.reservations.track(
+                    now,
+                    StepTime { at: first.at, epoch },
+                    &ticket,
+                    reservation,
+                );
             }
         }
         let cluster = self.node.cluster_time(now);

@@ -69,6 +69,10 @@ impl<G: GuardFamily> Engine<G> {
             if plan.policy.is_ban() {
                 return ban::cached(&self.node, plan, cluster) == Micros::ZERO;
             }
+            if plan.limit().algorithm == Algorithm::Concurrency {
+                // Slots cannot be released without the store, so counting them here would soon deny every request.
+                return plan.needed() <= plan.limit().capacity();
+            }
             let wanted = self.fallback_request(now, plan, nodes);
             let took = self.node.with_shard(plan.key, |shard| {
                 let used = self.known_use(shard, plan, plan.window_id, cluster);

@@ -13,7 +13,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::Secret,
     policy::{Algorithm, PolicySet, Scope},
-    store::{COUNT_MAX, HoldTerms, Idempotency, StoreCommand},
+    store::{COUNT_MAX, Idempotency, StoreCommand},
     time::{Micros, MonoTime, StoreTime},
 };
 
@@ -101,11 +101,9 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(refusal) = self.refusals.recall(now, &ticket) {
             return CheckPlan::Replayed(refusal);
         }
-        let named = ticket.idempotency.filter(|_| ticket.reserve.is_none());
-        for (at, plan) in ticket.planned.iter_mut().enumerate() {
-            let terms = self.reservations.hold_terms(plan, ticket.reserve);
-            let id = named.map(|idempotency| Idempotency::hold_id(idempotency.nonce, at));
-            plan.hold = terms.map(|terms| HoldTerms { id: id.unwrap_or(terms.id), ..terms });
+        let mut slot_id = ticket.idempotency.map(|key| Idempotency::hold_id(key.nonce));
+        for plan in &mut ticket.planned {
+            plan.hold = self.reservations.hold_terms(plan, ticket.reserve, &mut slot_id);
         }
         let command = self.build_command(&mut ticket, now, None);
         // Spent rights need an account in the node, to be restored after a loss.

@@ -169,10 +169,13 @@ impl<G: GuardFamily> Reservations<G> {
     }
 
     /// The terms of the hold on a planned limit's charge, if it is held.
+    ///
+    /// All concurrency slots of a plain check share `slot_id`, so that one token releases them. It is drawn on first use.
     pub(crate) fn hold_terms(
         &self,
         plan: &PlannedLimit,
         reserve: Option<ReservationTerms>,
+        slot_id: &mut Option<HoldId>,
     ) -> Option<HoldTerms> {
         let (limit, reserve) = (plan.limit(), reserve.filter(|_| !plan.policy.is_ban()));
         let lease =
@@ -183,27 +186,38 @@ impl<G: GuardFamily> Reservations<G> {
         let (id, lasts) = match (reserve, lease) {
             (Some(reserve), Some(lease)) => (reserve.id, reserve.lasts.min(lease)),
             (Some(reserve), None) => (reserve.id, reserve.lasts),
-            (None, Some(lasts)) if plan.cost > 0 => (self.node.hold_id(), lasts),
+            (None, Some(lasts)) if plan.cost > 0 => {
+                (*slot_id.get_or_insert_with(|| self.node.hold_id()), lasts)
+            }
             (None, _) => return None,
         };
         Some(HoldTerms { id, lasts, on_expiry })
     }
 
-    /// The reservation that the store has made for a ticket, if any.
+    /// The reservation that the store has made for a ticket, if any. For a plain check, it covers only the
+    /// concurrency slots.
     pub(crate) fn of_ticket(
         &self,
         ticket: &CheckTicket,
         at: StoreTime,
         passes: impl Iterator<Item = bool>,
     ) -> Option<Reservation> {
-        let ReservationTerms { id, lasts, charge_on_expiry } = ticket.reserve?;
-        let charged = ticket
+        let holds = ticket.planned.iter().filter_map(|plan| plan.hold);
+        let longest_hold = holds.max_by_key(|hold| hold.lasts)?;
+        let slots_only = ReservationTerms {
+            id: longest_hold.id,
+            lasts: longest_hold.lasts,
+            charge_on_expiry: false,
+        };
+        let ReservationTerms { id, lasts, charge_on_expiry } = ticket.reserve.unwrap_or(slots_only);
+
+        let held = ticket
             .planned
             .iter()
             .zip(passes)
-            .filter(|(plan, passes)| *passes && !plan.policy.is_ban());
+            .filter(|(plan, passes)| *passes && plan.hold.is_some());
         let units = units_of(&ticket.planned);
-        let charged: Vec<_> = charged.map(|(plan, _)| plan.charge(&units)).collect();
+        let charged: Vec<_> = held.map(|(plan, _)| plan.charge(&units)).collect();
         let limits = ticket.planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
         let made = (!charged.is_empty()).then(|| Reservation::new(id, at, lasts, charged))?;
         Some(Reservation { charge_on_expiry, limits: limits.cloned().collect(), units, ..made })
@@ -215,42 +229,36 @@ impl<G: GuardFamily> Reservations<G> {
         charged.map(|charged| self.node.epoch_of(self.node.bucket_of(charged.key.caller))).collect()
     }
 
-    /// Tracks a check's reservation, or its places of concurrency limits, from now on.
+    /// Tracks a check's reservation from now on.
     pub(crate) fn track(
         &self,
         now: MonoTime,
         step: StepTime,
         ticket: &CheckTicket,
-        reservation: Option<&Reservation>,
-        passes: impl Iterator<Item = bool>,
+        reservation: &Reservation,
     ) {
-        if ticket.planned.iter().all(|plan| plan.hold.is_none()) {
-            return;
-        }
-        let open = |reservation: Reservation, places_only: bool| {
-            let first = ticket.planned.first().map(|plan| self.node.bucket_of(plan.key.caller));
-            let due = now + reservation.lasts + LOOK_AFTER;
-            // The store may have begun a newer epoch since it answered.
-            let in_force = reservation.charged.iter().map(|charged| {
-                let bucket = self.node.bucket_of(charged.key.caller);
-                if Some(bucket) == first { Some(step.epoch) } else { self.node.epoch_of(bucket) }
-            });
-            let epochs = in_force.collect();
-            OpenReservation { reservation, epochs, due, places_only }
+        // The store may have begun a newer epoch since it responded.
+        let first = ticket.planned.first().map(|plan| self.node.bucket_of(plan.key.caller));
+        let epochs = reservation.charged.iter().map(|charged| {
+            let bucket = self.node.bucket_of(charged.key.caller);
+            if Some(bucket) == first { Some(step.epoch) } else { self.node.epoch_of(bucket) }
+        });
+
+        let mut held = ticket.planned.iter().filter(|plan| plan.hold.is_some());
+        let open = OpenReservation {
+            reservation: reservation.clone(),
+            epochs: epochs.collect(),
+            due: now + reservation.lasts + LOOK_AFTER,
+            places_only: held.all(|plan| plan.limit().algorithm == Algorithm::Concurrency),
         };
-        if let Some(reservation) = reservation {
-            let of_places = |plan: &PlannedLimit| plan.limit().algorithm == Algorithm::Concurrency;
-            let places_only = ticket.planned.iter().all(of_places);
-            let open = open(reservation.clone(), places_only);
-            self.open.with(|reserved| reserved.add(open));
-            return;
-        }
-        let taken = ticket.planned.iter().zip(passes).filter(|(_, passes)| *passes);
-        for (plan, _) in taken.filter(|_| ticket.reserve.is_none()) {
-            let Some(HoldTerms { id, lasts, .. }) = plan.hold else { continue };
-            let reservation = Reservation::new(id, step.at, lasts, [plan.charge(&[])].into());
-            self.open.with(|reserved| reserved.add(open(reservation, true)));
-        }
+        self.open.with(|reserved| reserved.add(open));
+    }
+
+    /// Whether this node tracks the reservation, and it holds nothing but concurrency slots.
+    pub(crate) fn tracks_slots(&self, reservation: &Reservation) -> bool {
+        self.open.with(|reserved| {
+            reserved.by_id.get(&reservation.id).is_some_and(|open| open.places_only)
+        })
     }
 
     /// Ends the tracking of a reservation that is settled for good, if this node has made it.

@@ -258,6 +258,36 @@ fn places_are_taken_and_released() {
 }
 
 #[test]
+fn releasing_a_check_frees_all_its_slots_and_keeps_its_other_charges() {
+    let policies = "[[policy]]\nname = 'p'\nkey = ['api_key']\nlimit = [\n\
+        { name = 'long', quantity = 1, window = '1m', algorithm = 'concurrency' },\n\
+        { name = 'short', quantity = 1, window = '1s', algorithm = 'concurrency' },\n\
+        { name = 'total', quantity = 100, window = '400d' }]";
+    let mut world = World::of(policies, &[EU, EU]);
+
+    // The second request outlasts its short slot, which must not keep the long one from being released.
+    for (requests, duration_ms) in [(1, 0), (2, 2_000), (3, 0)] {
+        let decision = world.check(0, 1);
+        assert!(decision.allowed && !world.check(1, 1).allowed);
+        assert_eq!(decision.limits[2].used, requests);
+
+        world.run(duration_ms);
+        assert_eq!(world.settle(1, &decision.reservation.unwrap(), 0), Ok(0));
+    }
+}
+
+#[test]
+fn a_retried_check_can_release_the_slot_of_the_original() {
+    let mut world = places();
+    let options = CheckOptions { idempotency_key: Some(("order", TTL)), ..CheckOptions::default() };
+    assert!(world.check_with(0, 4, &options).allowed);
+
+    let retry = world.check_with(1, 4, &options);
+    assert_eq!(world.settle(1, &retry.reservation.unwrap(), 0), Ok(0));
+    assert_eq!(world.used(0, "k"), 0);
+}
+
+#[test]
 fn places_are_restored_after_a_loss_and_one_that_fails_holds_up_no_other() {
     let mut world = places();
     let taken = [(); 2].map(|()| world.reserve(0, 1));

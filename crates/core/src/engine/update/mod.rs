@@ -182,11 +182,9 @@ impl UpdateTicket {
 
     /// Whether a command fails without this hold. A place may expire before the rest of its reservation.
     fn needs_hold(&self, key: Key) -> bool {
-        let has_only_places =
-            |part: &UpdatePart| part.holds.iter().all(|hold| part.is_place(hold.key));
         let part = &self.parts[self.written];
-        part.kept_without_hold.is_none()
-            && (!part.is_place(key) || self.parts.iter().all(has_only_places))
+        let is_only_hold = self.parts.len() == 1 && part.holds.len() == 1;
+        part.kept_without_hold.is_none() && (!part.is_place(key) || is_only_hold)
     }
 }
 
@@ -270,7 +268,11 @@ impl<G: GuardFamily> Engine<G> {
         let is_held = |charge: &LimitCharge| actual.get(charge.slot) <= charge.cost;
         let is_simple = is_final && reservation.charged.iter().all(is_held);
         let kept = if is_simple && reservation.lasts <= BRIEF { BRIEF } else { SETTLING_KEPT };
-        let idempotency = reservation.idempotency(reservation.renews_for() + kept);
+        // Middleware releases a slot for every request, so these records must not pile up. Only another node would
+        // need one for longer, to learn that it should not restore the slot.
+        let is_local_release = is_simple && self.reservations.tracks_slots(&reservation);
+        let ttl = if is_local_release { BRIEF } else { reservation.renews_for() + kept };
+        let idempotency = reservation.idempotency(ttl);
         let ticket = self.update_ticket(now, idempotency, planned, &[], Some(reservation));
         self.begin_update(now, ticket, actual, is_final)
     }

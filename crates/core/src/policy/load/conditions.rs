@@ -34,37 +34,39 @@ fn condition(name: &str, fields: &Fields<'_>) -> Option<Condition> {
         let table = field.table(location, PATTERN)?;
         table.allow(&["in", "not"]);
         match (table.get("in"), table.get("not")) {
-            (Some(values), None) => (false, patterns(&values)),
-            (None, Some(values)) => (true, patterns(&values)),
+            (Some(values), None) => (false, patterns(name, &values)),
+            (None, Some(values)) => (true, patterns(name, &values)),
             (Some(_), Some(values)) => {
                 return values.refuse_key("cannot stand beside \"in\": leave one of them out");
             }
             (None, None) => return field.refuse(format_args!("is empty: write {PATTERN}")),
         }
     } else {
-        (false, pattern(&field).map(|pattern| [pattern].into()))
+        (false, pattern(name, &field).map(|pattern| [pattern].into()))
     };
     Some(Condition { attribute: attribute?, negated, patterns: patterns? })
 }
 
 /// One pattern, or a list of them.
-fn patterns(field: &Field<'_>) -> Option<Vec<ValuePattern>> {
+fn patterns(attribute: &str, field: &Field<'_>) -> Option<Vec<ValuePattern>> {
     if !field.is_list() {
-        return Some(Vec::from([pattern(field)?]));
+        return Some(Vec::from([pattern(attribute, field)?]));
     }
     let elements = field.list("a list of patterns, such as [\"GET\", \"HEAD\"]", PATTERNS_MAX)?;
     if elements.is_empty() {
         return field.refuse("is an empty list: name at least one pattern");
     }
-    let patterns: Vec<_> = elements.iter().map(pattern).collect();
+    let patterns: Vec<_> = elements.iter().map(|element| pattern(attribute, element)).collect();
     patterns.into_iter().collect()
 }
 
-fn pattern(field: &Field<'_>) -> Option<ValuePattern> {
+fn pattern(attribute: &str, field: &Field<'_>) -> Option<ValuePattern> {
     let text = field.text_or(PATTERN)?;
     match text.parse::<IpNetwork>() {
         Ok(network) => Some(ValuePattern::Network(network)),
         Err(error @ IpNetworkError::HostBits(_)) => field.refuse(format_args!("is {error}")),
-        Err(IpNetworkError::Form) => field.accept(Glob::parse(text)).map(ValuePattern::Glob),
+        Err(IpNetworkError::Form) => {
+            field.accept(Glob::for_attribute(attribute, text)).map(ValuePattern::Glob)
+        }
     }
 }

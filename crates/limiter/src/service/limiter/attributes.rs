@@ -1,4 +1,4 @@
-//! Reports attributes that change a request's limits in silence: an unknown tier, and a missing date for `anchor`.
+//! Reports attributes that would silently change a request's limits: a missing key, an unknown tier, or no `anchor` date.
 
 use std::sync::Arc;
 
@@ -28,10 +28,25 @@ impl Limiter {
                 {
                     self.0.metrics.missing_anchor(limit_of(verdict));
                 }
+                if own[0].is_anonymous {
+                    self.log_missing_key(&own[0], now);
+                }
                 if !own[0].policy.tiers.is_empty() {
                     self.note_tier(&own[0], subjects, now);
                 }
             }
+        }
+    }
+
+    fn log_missing_key(&self, verdict: &LimitVerdict, now: MonoTime) {
+        if let Some(times) = self.0.missing_keys.take_count(now) {
+            warn!(
+                policy = &*verdict.policy.name,
+                key = ?verdict.policy.key,
+                times,
+                "checks lack this policy's key, so they all share one quota: send the attribute, add a fallback such \
+                 as \"ip\" to `key`, or exclude these checks with `match`"
+            );
         }
     }
 

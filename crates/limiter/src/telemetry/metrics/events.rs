@@ -63,6 +63,7 @@ pub(crate) struct EventCounters {
     pub(crate) snapshots: [Counter; 2],
     ambiguous: [Counter; 3],
     untrusted_forwarded: Counter,
+    unsupported_by_gateway: Counter,
     tokens: [Counter; 4],
     spans: [Counter; 2],
     store_errors: [Counter; StoreFailure::ALL.len()],
@@ -79,6 +80,11 @@ impl Metrics {
     /// Counts a request whose `X-Forwarded-For` was ignored, since it came from no trusted proxy.
     pub fn untrusted_forwarded(&self) {
         self.events.untrusted_forwarded.inc();
+    }
+
+    /// Counts a gateway's check against a limit that gateways cannot honor.
+    pub fn unsupported_by_gateway(&self) {
+        self.events.unsupported_by_gateway.inc();
     }
 
     /// Counts a request by the token of its client.
@@ -145,6 +151,11 @@ impl EventCounters {
             "tidegate_untrusted_forwarded",
             "Requests whose X-Forwarded-For was ignored because the peer is not in identity.trusted_proxies",
             self.untrusted_forwarded.get(),
+        );
+        out.counter(
+            "tidegate_unsupported_gateway_checks",
+            "Checks from gateways against a shaper or a concurrency limit, which only middleware can honor",
+            self.unsupported_by_gateway.get(),
         );
         out.counters(
             "tidegate_tokens",

@@ -15,7 +15,7 @@ use prometheus_client::{
 use tidegate_core::{
     check::{Decision, LimitVerdict, Reason},
     ids::LimitId,
-    policy::{OnStoreFailure, Policy, PolicySet},
+    policy::{Algorithm, OnStoreFailure, Policy, PolicySet},
 };
 
 use super::sample::MetricsSample;
@@ -308,7 +308,9 @@ impl LimitCounters {
     /// Counts one verdict; `failed`: the store did not answer.
     fn count(&self, verdict: &LimitVerdict, failed: bool) {
         // Only `degrade` compares with the known counts; the other modes answer without them.
-        let unweighed = failed && verdict.policy.on_store_failure != OnStoreFailure::Degrade;
+        let has_counts = verdict.limit().algorithm != Algorithm::Concurrency;
+        let unweighed =
+            failed && !(has_counts && verdict.policy.on_store_failure == OnStoreFailure::Degrade);
         let (policy, index) = verdict.policy.without_credit(verdict.index);
         let tier = policy.tier_of(index);
         let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);

@@ -112,7 +112,10 @@ impl<L: RateLimiter> RateLimitService<L> {
             ..CheckRequest::new(first.attributes, first.cost)
         };
         match self.http.limiter.check(check).await {
-            Ok(decision) => Ok(to_message(&decision, subjects.len())),
+            Ok(decision) => {
+                self.http.gateway.report_unsupported(&decision);
+                Ok(to_message(&decision, subjects.len()))
+            }
             // By optional headers, a client chooses how many limits apply.
             Err(error) => Ok(self.refuse(&error.to_string())),
         }

@@ -6,6 +6,7 @@ use tidegate_core::{
     policy::{Limit, Scope},
     time::Micros,
 };
+use tidegate_limiter::RateLimiter;
 
 use super::limit_text::LimitText;
 
@@ -23,7 +24,7 @@ pub(crate) fn binding(decision: &Decision) -> Option<&LimitVerdict> {
 ///
 /// Written by hand: the answer is most of this node's work for a check, and a general serializer looks for escapes in
 /// every field name.
-pub(crate) fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
+fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     let binding = binding(decision);
     let limit = binding.map(LimitVerdict::limit);
     let mut out = JsonWriter(buffer);
@@ -191,6 +192,29 @@ pub(crate) fn usual_bytes(decision: &Decision) -> usize {
 pub(crate) fn body(decision: &Decision, cost: u64) -> Vec<u8> {
     let mut buffer = Vec::with_capacity(usual_bytes(decision));
     write(&mut buffer, decision, cost);
+    buffer
+}
+
+/// Appends the response to a check, with the token that releases its concurrency slots if it took any.
+pub(crate) fn write_check(
+    buffer: &mut Vec<u8>,
+    decision: &Decision,
+    cost: u64,
+    limiter: &impl RateLimiter,
+) {
+    write(buffer, decision, cost);
+    if let Some(slots) = &decision.reservation {
+        // Replaces the closing brace.
+        buffer.pop();
+        JsonWriter(buffer).raw(r#","reservation":"#).text(Some(&limiter.reservation_token(slots)));
+        buffer.push(b'}');
+    }
+}
+
+/// The JSON response to a check.
+pub(crate) fn of_check(decision: &Decision, cost: u64, limiter: &impl RateLimiter) -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(usual_bytes(decision));
+    write_check(&mut buffer, decision, cost, limiter);
     buffer
 }
 

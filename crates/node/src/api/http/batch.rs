@@ -41,12 +41,16 @@ pub(crate) async fn post<L: RateLimiter>(
         requests[*at].costs = costs;
     }
     let decisions = api.limiter.check_batch(&requests).await.map_err(to_problem)?;
-    let body = write(&decisions, &requests);
+    let body = write(&decisions, &requests, &*api.limiter);
     Ok(RawResponse::json(StatusCode::OK, HeaderLines::default(), body))
 }
 
 /// The JSON of all answers.
-fn write(decisions: &[Decision], requests: &[CheckRequest<'_>]) -> Vec<u8> {
+fn write(
+    decisions: &[Decision],
+    requests: &[CheckRequest<'_>],
+    limiter: &impl RateLimiter,
+) -> Vec<u8> {
     let mut body =
         Vec::with_capacity(16 + decisions.iter().map(answer::usual_bytes).sum::<usize>());
     body.extend_from_slice(br#"{"results":["#);
@@ -54,7 +58,7 @@ fn write(decisions: &[Decision], requests: &[CheckRequest<'_>]) -> Vec<u8> {
         if index > 0 {
             body.push(b',');
         }
-        answer::write(&mut body, decision, request.cost);
+        answer::write_check(&mut body, decision, request.cost, limiter);
     }
     body.extend_from_slice(b"]}");
     body

@@ -140,11 +140,14 @@ impl<L: RateLimiter> Api<L> {
         length: AnswerLength,
     ) -> Result<RawResponse, HttpProblem> {
         let decision = self.limiter.check(request).await.map_err(to_problem)?;
-        // Only the body has the delay of a shaper.
-        let has_delay = || decision.limits.iter().any(|verdict| verdict.delay.is_some());
+        // Only the body has the token of a concurrency slot, and the delay of a shaper.
+        let needs_body = || {
+            decision.reservation.is_some()
+                || decision.limits.iter().any(|verdict| verdict.delay.is_some())
+        };
         let body = match length {
-            AnswerLength::Minimal if decision.allowed && !has_delay() => Vec::new(),
-            _ => answer::body(&decision, request.cost),
+            AnswerLength::Minimal if decision.allowed && !needs_body() => Vec::new(),
+            _ => answer::of_check(&decision, request.cost, &*self.limiter),
         };
         Ok(self.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))
     }

@@ -82,7 +82,8 @@ async fn check<L: RateLimiter>(
         ..CheckRequest::new(&attributes, body.cost)
     };
     let decision = api.limiter.check(request).await.map_err(to_problem)?;
-    Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, answer::body(&decision, body.cost)))
+    let json = answer::of_check(&decision, body.cost, &*api.limiter);
+    Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, json))
 }
 
 /// Appends the status, each header and the body, separated by tabs. None of them contains a tab or a line break.

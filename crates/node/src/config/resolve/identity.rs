@@ -85,6 +85,11 @@ pub(super) fn read_identity(
         Some(jwt) => super::jwt::read_jwt(resolver, jwt, claims, &mut in_use).map(Some),
         None => Some(None),
     };
+    if let Some(written) = &raw.ignore_trailing_slash {
+        let message =
+            "was removed, because a trailing slash is now always ignored: delete this line";
+        return resolver.refuse("identity.ignore_trailing_slash", written, message);
+    }
     Some(IdentityConfig {
         trusted_proxies: trusted_proxies?,
         ip_header,
@@ -93,7 +98,6 @@ pub(super) fn read_identity(
         method_header,
         normalize_path: raw.normalize_path.unwrap_or(default.normalize_path),
         ignore_case: raw.ignore_case.unwrap_or(default.ignore_case),
-        ignore_trailing_slash: raw.ignore_trailing_slash.unwrap_or(default.ignore_trailing_slash),
         decode_slashes: raw.decode_slashes.unwrap_or(default.decode_slashes),
         deny_status: StatusCode::from_u16(deny_status?).ok()?,
         headers,

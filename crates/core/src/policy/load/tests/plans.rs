@@ -211,3 +211,44 @@ fn wait_is_short_and_only_for_limits_under_rights() {
         assert!(mistakes[0].message.contains(expected), "{mistakes:?}");
     }
 }
+
+#[test]
+fn a_long_wait_names_the_client_timeout() {
+    let set =
+        with_limit("quantity = 5, window = '1m', consistency = 'strict', wait = '2s'").unwrap();
+    assert!(set.warnings(true)[0].ends_with("clients and gateways to 2500 ms"));
+}
+
+fn with_match(conditions: &str, key: &str) -> PolicySet {
+    let limit = "limit = [{ name = 'l', quantity = 1, window = '1s' }]";
+    PolicySet::parse(&format!(
+        "[[policy]]\nname = 'p'\nmatch = {{ {conditions} }}\nkey = [{key}]\n{limit}"
+    ))
+    .unwrap()
+}
+
+#[test]
+fn a_trailing_slash_never_matters() {
+    for pattern in ["/login", "/login/", "/log*/", "/login/**"] {
+        let set = with_match(&format!("route = '{pattern}'"), "'route'");
+        for route in ["/login", "/login/", "/login//"] {
+            let request = [("route", route)];
+            assert_eq!(set.matching(&request).count(), 1, "{pattern} {route}");
+            assert_eq!(set.policies[0].identity(&request), [("route", "/login")]);
+        }
+        assert_eq!(set.matching(&[("route", "/")]).count(), 0, "{pattern}");
+    }
+    assert_eq!(with_match("route = '/'", "").matching(&[("route", "/")]).count(), 1);
+}
+
+#[test]
+fn empty_values_and_ports_do_not_identify_callers() {
+    let set = with_match("ip = '192.0.2.0/24'", "'user', 'ip'");
+    let policy = &set.policies[0];
+    let secret = crate::ids::Secret([1; 16]);
+    let request = [("user", ""), ("ip", "192.0.2.7:41000")];
+
+    assert_eq!(set.matching(&request).count(), 1);
+    assert_eq!(policy.caller(&secret, &request), policy.caller(&secret, &[("ip", "192.0.2.7")]));
+    assert!(policy.is_anonymous(&[("user", "")]));
+}

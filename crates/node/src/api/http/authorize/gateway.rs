@@ -2,7 +2,10 @@
 
 use std::{borrow::Cow, mem, net::IpAddr, sync::Arc};
 
-use tidegate_core::policy::IpNetwork;
+use tidegate_core::{
+    check::Decision,
+    policy::{Algorithm, IpNetwork},
+};
 use tidegate_limiter::telemetry::{Metrics, TokenResult};
 use tidegate_listener::{UNIX_PEER, problem::HttpProblem, request::HeaderList};
 use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
@@ -31,6 +34,7 @@ pub struct Gateway {
     untrusted: LogThrottle,
     deny_status: LogThrottle,
     invalid_token: LogThrottle,
+    unsupported: LogThrottle,
 }
 
 impl Gateway {
@@ -49,6 +53,7 @@ impl Gateway {
             refused: LogThrottle::default(),
             untrusted: LogThrottle::default(),
             deny_status: LogThrottle::default(),
+            unsupported: LogThrottle::default(),
             invalid_token: LogThrottle::default(),
         }
     }
@@ -131,6 +136,30 @@ impl Gateway {
         };
         self.metrics.count_token(result);
         attributes
+    }
+
+    /// Counts and logs the limits of a decision that need more from a gateway than to allow or deny the request.
+    pub(crate) fn report_unsupported(&self, decision: &Decision) {
+        for verdict in &decision.limits {
+            let limit = verdict.limit();
+            let problem = if limit.shapes() {
+                "a gateway cannot delay requests, so this shaper lets its whole burst through at once"
+            } else if limit.algorithm == Algorithm::Concurrency {
+                "a gateway cannot release slots, so each request counts against this concurrency limit for its whole window"
+            } else {
+                continue;
+            };
+
+            self.metrics.unsupported_by_gateway();
+            if let Some(times) = self.unsupported.take_count(self.clock.now()) {
+                warn!(
+                    policy = &*verdict.policy.name,
+                    limit = &*limit.name,
+                    times,
+                    "{problem}: enforce it in middleware, with a `match` that excludes the gateway's checks"
+                );
+            }
+        }
     }
 
     /// Logs that `deny_status` in a query has no effect.

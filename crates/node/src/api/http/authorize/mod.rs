@@ -114,6 +114,7 @@ pub(crate) async fn answer_client<L: RateLimiter>(
 }
 
 fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {
+    api.gateway.report_unsupported(decision);
     // Gateways throw away the body of an admission.
     let body = if decision.allowed { Vec::new() } else { answer::body(decision, 1) };
     api.respond(decision, api.gateway.settings.deny_status, body)

@@ -24,12 +24,8 @@ pub(super) fn with_slashes_decoded(path: &str) -> String {
     path.replace("%2F", "/").replace("%2f", "/")
 }
 
-/// Removes the last slash and upper case, where the settings ignore them.
+/// Converts a route to lower case, if the settings ignore case.
 pub(super) fn folded<'a>(mut route: Cow<'a, str>, settings: &IdentityConfig) -> Cow<'a, str> {
-    if settings.ignore_trailing_slash && route.ends_with('/') {
-        let end = route.trim_end_matches('/').len().max(1);
-        route.to_mut().truncate(end);
-    }
     if settings.ignore_case && route.bytes().any(|byte| byte.is_ascii_uppercase()) {
         route.to_mut().make_ascii_lowercase();
     }
@@ -203,20 +199,19 @@ mod tests {
     }
 
     #[test]
-    fn letter_case_and_the_last_slash_count_unless_a_setting_ignores_them() {
+    fn case_matters_unless_a_setting_ignores_it() {
         let usual = IdentityConfig::default();
         assert_eq!(route_of("/Login/", &usual), "/Login/");
-        let lax =
-            IdentityConfig { ignore_case: true, ignore_trailing_slash: true, ..usual.clone() };
+        let lax = IdentityConfig { ignore_case: true, ..usual.clone() };
         for (written, route) in
-            [("/Login/", "/login"), ("/login", "/login"), ("//", "/"), ("/A%2fb", "/a%2fb")]
+            [("/Login/", "/login/"), ("/login", "/login"), ("//", "/"), ("/A%2fb", "/a%2fb")]
         {
             assert_eq!(route_of(written, &lax), route, "{written}");
         }
         let raw = IdentityConfig { normalize_path: false, ..usual };
         assert_eq!(route_of("//%61/../b?c", &raw), "//%61/../b");
         let raw = IdentityConfig { normalize_path: false, ..lax };
-        assert_eq!([route_of("/A//", &raw), route_of("//", &raw)], ["/a", "/"]);
+        assert_eq!([route_of("/A//", &raw), route_of("//", &raw)], ["/a//", "//"]);
     }
 
     #[test]

@@ -138,11 +138,7 @@ mod tests {
             )
         };
         let file: String = patterns.iter().enumerate().map(policy).collect();
-        let settings = IdentityConfig {
-            decode_slashes: true,
-            ignore_trailing_slash: true,
-            ..IdentityConfig::default()
-        };
+        let settings = IdentityConfig { decode_slashes: true, ..IdentityConfig::default() };
         let mut pairs = AttributePairs::with_capacity(1);
         pairs.push(("route".into(), path::route_of(uri, &settings)));
         let policies = PolicySet::parse(&file).unwrap();
@@ -159,7 +155,7 @@ mod tests {
             ("/api/search/*", "/api/search/a%2F..%2F..%2Fx", "/api/search/a%2F..%2F..%2Fx"),
             ("/projects/*/issues", "/projects/team%2Fshop/issues", "/projects/team%2Fshop/issues"),
             ("/auth/login", "/auth\\login#", "/auth/login"),
-            ("/login", "/login\\#", "/login"),
+            ("/login", "/login\\#", "/login/"),
             ("/api/login", "/api//../login", "/api/login"),
             ("/api/search/*", "/api/search/.", "/api/search/."),
             // The usual reading stays where it meets all policies.

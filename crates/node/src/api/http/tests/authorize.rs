@@ -226,7 +226,7 @@ async fn a_client_cannot_choose_the_method_by_a_header_of_his_own() {
 #[tokio::test]
 async fn all_spellings_of_a_path_are_one_route() {
     let node = GatewayTest::new(admitted(), "");
-    let lax = GatewayTest::new(admitted(), "ignore_case = true\nignore_trailing_slash = true");
+    let lax = GatewayTest::new(admitted(), "ignore_case = true");
     for path in
         ["/login", "//login", "/./login", "/x/../login", "/%2e%2e/login", "/x/%2E%2E/%6Cogin"]
     {
@@ -240,7 +240,7 @@ async fn all_spellings_of_a_path_are_one_route() {
     for path in ["/login/", "/LOGIN"] {
         let request = || ask(&format!("/v1/authorize{path}"));
         assert_eq!(node.attribute("route", request()).await.as_deref(), Some(path));
-        assert_eq!(lax.attribute("route", request()).await.as_deref(), Some("/login"));
+        assert_eq!(lax.attribute("route", request()).await, Some(path.to_lowercase()));
     }
     let raw = GatewayTest::new(admitted(), "normalize_path = false");
     let asked = raw.attribute("route", ask("/v1/authorize/%2Fx//y/")).await;
