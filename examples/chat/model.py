@@ -6,6 +6,10 @@ from itertools import cycle, islice
 ANSWER_TOKENS = 700
 
 
+def count_tokens(text):
+    return len(text.split())
+
+
 async def generate(prompt, max_tokens):
     """Repeats the words of the prompt, until the answer is complete or has `max_tokens`."""
     for word in islice(cycle(prompt.split() or ["tide"]), min(max_tokens, ANSWER_TOKENS)):

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """An AI gateway that keeps each customer's budget with Tidegate. docs/recipes/token-budget.md explains it.
 
-    POST /  {"customer": "acme", "max_tokens": 4000}
+    POST /  {"customer": "acme", "prompt": "the tide comes in", "max_tokens": 4000}
 
 It streams the model's answer, one line of JSON for each piece, or answers 429.
 """
@@ -9,15 +9,14 @@ It streams the model's answer, one line of JSON for each piece, or answers 429.
 import argparse
 import json
 import random
+import threading
 import time
 import uuid
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-# A stream is settled after this many tokens.
-SETTLE_EVERY = 400
 # A reservation ends after this time without a settlement.
 TTL_MS = 5_000
 # A shorter wait means that units are on their way from another region.
@@ -59,39 +58,61 @@ class Tidegate:
 
 
 class Reserving:
-    """Reserves the largest possible answer, and settles while it streams."""
+    """Reserves the estimate, and settles in the background so that a silent model cannot let it expire."""
 
-    def __init__(self, tidegate, caller, max_tokens):
-        self.tidegate, self.settled = tidegate, 0
-        terms = {"cost": max_tokens, "ttl_ms": TTL_MS, "on_expiry": "charge"}
+    def __init__(self, tidegate, caller, estimate):
+        self.tidegate = tidegate
+        self.used = 0
+        self.has_quota = True
+        terms = {"cost": estimate, "ttl_ms": TTL_MS, "on_expiry": "charge"}
         self.answer = tidegate.admit("/v1/reserve", caller | terms)
         self.reservation = self.answer["reservation"]
+        self.finished = threading.Event()
+        self.renewer = threading.Thread(target=self.renew, daemon=True)
+        self.renewer.start()
 
-    def update(self, used, final):
-        """Returns whether the stream may go on."""
-        if not self.reservation or (not final and used - self.settled < SETTLE_EVERY):
-            return True
+    def renew(self):
+        while self.reservation and not self.finished.wait(TTL_MS / 1000 / 3):
+            with suppress(ConnectionError):  # The next settlement includes this usage.
+                self.settle(final=False)
+
+    def settle(self, final):
+        body = {"reservation": self.reservation, "actual": self.used, "final": final}
         try:
-            answer = self.tidegate.call("/v1/settle", {"reservation": self.reservation, "actual": used, "final": final})
+            answer = self.tidegate.call("/v1/settle", body)
         except LookupError:
-            # The model was silent for so long that the reservation has expired.
+            # The reservation expired during an outage, and its estimate stays charged.
             self.reservation = None
-            return False
-        self.reservation, self.settled = answer["reservation"], used
-        return answer["allowed"] or answer["degraded"]
+            self.has_quota = False
+            return
+        self.reservation = answer["reservation"]
+        self.has_quota = answer["allowed"] or answer["degraded"]
+
+    def finish(self):
+        self.finished.set()
+        self.renewer.join()
+        if self.reservation:
+            self.settle(final=True)
 
 
 class Reporting:
     """Asks whether anything is left, and reports the cost afterwards."""
 
     def __init__(self, tidegate, caller):
-        self.tidegate, self.caller = tidegate, caller
+        self.tidegate = tidegate
+        self.caller = caller
+        self.used = 0
+        self.has_quota = True
         self.answer = tidegate.admit("/v1/check", caller | {"cost": 0})
 
-    def update(self, used, final):
-        if final:
-            self.tidegate.call("/v1/report", self.caller | {"cost": used})
-        return True
+    def finish(self):
+        if self.used:
+            self.tidegate.call("/v1/report", self.caller | {"cost": self.used})
+
+
+def prompt_tokens(request):
+    """A real gateway would use the model's tokenizer."""
+    return len(request["prompt"].split())
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -102,6 +123,13 @@ class Handler(BaseHTTPRequestHandler):
         if contract is None:
             return self.send_error(403, "unknown customer")
         budget = self.open_budget(request, contract)
+        try:
+            self.respond(request, budget)
+        finally:
+            # Even if the customer or the model has disconnected.
+            budget.finish()
+
+    def respond(self, request, budget):
         self.send_response(200 if budget.answer["allowed"] else 429)
         self.send_header("X-Tokens-Remaining", budget.answer["remaining"])
         if not budget.answer["allowed"]:
@@ -117,22 +145,19 @@ class Handler(BaseHTTPRequestHandler):
         }
         if contract["plan"] == "metered":
             return Reporting(self.server.tidegate, caller)
-        return Reserving(self.server.tidegate, caller, request["max_tokens"])
+        return Reserving(self.server.tidegate, caller, prompt_tokens(request) + request["max_tokens"])
 
     def stream(self, request, budget):
-        used = 0
-        try:
-            with closing(HTTPConnection(self.server.model, timeout=30)) as model:
-                model.request("POST", "/", json.dumps(request).encode())
-                for line in model.getresponse():
-                    used += json.loads(line)["tokens"]
-                    self.wfile.write(line)
-                    if not budget.update(used, final=False):
-                        self.wfile.write(b'{"tokens": 0, "stopped": "budget"}\n')
-                        break
-        finally:
-            # Also if the customer or the model has gone away.
-            budget.update(used, final=True)
+        with closing(HTTPConnection(self.server.model, timeout=30)) as model:
+            model.request("POST", "/", json.dumps(request).encode())
+            budget.used += prompt_tokens(request)
+            for line in model.getresponse():
+                # Count before writing, which fails if the customer has disconnected.
+                budget.used += json.loads(line)["tokens"]
+                self.wfile.write(line)
+                if not budget.has_quota:
+                    self.wfile.write(b'{"tokens": 0, "stopped": "budget"}\n')
+                    break
 
     def log_message(self, *_):
         pass

@@ -94,7 +94,8 @@ class World:
         """Streams one answer. Returns whether the request was admitted."""
         try:
             with closing(HTTPConnection(self.gateways[region][1], timeout=30)) as gateway:
-                gateway.request("POST", "/", json.dumps({"customer": customer, "max_tokens": MAX_TOKENS}).encode())
+                request = {"customer": customer, "prompt": "the tide comes in", "max_tokens": MAX_TOKENS}
+                gateway.request("POST", "/", json.dumps(request).encode())
                 response = gateway.getresponse()
                 for line in response:
                     with self.lock:

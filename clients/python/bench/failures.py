@@ -19,7 +19,7 @@ from tidegate import Client
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 from servers import real_node, tcp_server
 
-CHECKS = 1000
+CHECKS = 200
 POLICY = """
 [[policy]]
 name = "api"
@@ -51,16 +51,14 @@ def statuses(samples):
 def report(state, url):
     for call in ("sync", "async"):
         samples, closed = (asyncio.run(measure(url, call, mode)) for mode in ("open", "closed"))
-        breaker_open = [sample for sample in samples if "breakers" in (sample[1].error or "")]
-        costs = map(cost, (samples[:1], samples[1:5], samples, breaker_open))
+        marked_down = [sample for sample in samples if "marked down" in (sample[1].error or "")]
+        costs = map(cost, (samples[:1], samples[1:5], samples, marked_down))
         print("|", " | ".join([state, call, *costs, statuses(samples), statuses(closed)]), "|")
 
 
 def main():
     logging.disable()
-    print(
-        "| node | call | first check | next 4 | median | breaker open | fail open | fail closed |"
-    )
+    print("| node | call | first check | next 4 | median | marked down | fail open | fail closed |")
     print("|---|---|--:|--:|--:|--:|---|---|")
     with TemporaryDirectory() as folder, real_node(Path(folder), POLICY) as (address, process):
 

@@ -5,7 +5,9 @@ import pytest
 from django.conf import settings
 from servers import ADMIT, FakeNode, real_node, tcp_server
 
-settings.configure(ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+settings.configure(
+    ALLOWED_HOSTS=["*"], SECRET_KEY="test", REST_FRAMEWORK={"UNAUTHENTICATED_USER": None}
+)
 django.setup()
 
 # A sliding log has no end of a window that a test could cross.

@@ -14,6 +14,7 @@ from threading import Thread
 PROGRAM = os.environ.get("TIDEGATE", Path(__file__).parents[3] / "target/debug/tidegate")
 PATIENCE = 60  # Seconds. Only a failing test waits this long.
 ADMIT = {"status": 200, "headers": {}, "body": {"allowed": True, "limits": []}}
+HANGS = {"failure": "hangs"}
 Received = namedtuple("Received", "path headers checks")
 
 
@@ -98,12 +99,18 @@ class FakeNode:
         self.script = script
         self.connections, self.requests, self.checks = [], [], []
         self.before_answer = lambda: None
+        self.probes = 0
 
     def serve(self, sock):
         self.connections.append(sock)
         with sock.makefile("rb") as file:
             while start := file.readline():
                 path, headers = start.split()[1].decode(), parse_headers(file)
+                if path == "/healthz":
+                    self.probes += 1
+                    if self.script != HANGS:
+                        sock.sendall(encode(404, {}, ""))  # Health endpoints are optional.
+                    continue
                 body = file.read(int(headers["content-length"]))
                 checks = [json.loads(line) for line in body.splitlines()] or [None]
                 self.checks.extend(checks)
@@ -111,6 +118,7 @@ class FakeNode:
                 self.before_answer()
                 script = self.script
                 scripts = [script(path, one) if callable(script) else script for one in checks]
+                time.sleep(scripts[0].get("after_ms", 0) / 1000)
                 match scripts[0].get("failure"):
                     case "closes":
                         return
@@ -132,12 +140,12 @@ def answer(allowed=True, **fields):
     return {"status": 200 if allowed else 429, "headers": {}, "body": body}
 
 
-def as_line(status, headers, body):
+def as_line(status, headers, body, **_):
     fields = (f"{name}: {value}" for name, value in headers.items() if name != "content-type")
     return "\t".join([str(status), *fields, json.dumps(body)]) + "\n"
 
 
-def encode(status, headers, body):
+def encode(status, headers, body, **_):
     data = (body if isinstance(body, str) else json.dumps(body)).encode()
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     return f"HTTP/1.1 {status} X\r\n{lines}content-length: {len(data)}\r\n\r\n".encode() + data

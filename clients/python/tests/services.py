@@ -8,10 +8,12 @@ import httpx
 from django.http import HttpResponse
 from django.urls import re_path
 from fastapi import Depends, FastAPI
+from rest_framework.views import APIView
 
 from tidegate import Client
 from tidegate.django import ratelimit
 from tidegate.fastapi import RateLimit, RateLimitMiddleware
+from tidegate.rest_framework import TidegateThrottle
 
 
 def asgi_get(app, path, **transport):
@@ -49,6 +51,17 @@ def django_service(options, key, cost=1, handler=list, *, middleware, asynchrono
         if asynchronous:
             return asyncio.run(django.test.AsyncClient().get("/%61pi/orders?a=1"))
         return django.test.Client().get("/%61pi/orders?a=1", SCRIPT_NAME="/proxy")
+
+
+def throttled_view(respond, authentication=()):
+    class Orders(APIView):
+        authentication_classes = authentication
+        throttle_classes = (TidegateThrottle,)
+
+        def get(self, request):
+            return respond(request)
+
+    return Orders.as_view()
 
 
 SERVICES = {

@@ -74,7 +74,7 @@ async def concurrent(client, prefix, checks):
     }
 
 
-async def perform(client, prefix, call, **request):
+async def perform(client, prefix, call, release=0, **request):
     if call == "concurrent":
         return await concurrent(client, prefix, **request)
     method = getattr(client, prefix + call)
@@ -83,6 +83,8 @@ async def perform(client, prefix, call, **request):
     if call == "acquire":
         request["timeout"] = request.pop("timeout_ms") / 1000
     result = await result_of(method(**request))
+    for _ in range(release):
+        await result_of(getattr(result, prefix + "release")())
     if call == "batch":
         return {"allowed": [decision.allowed for decision in result]}
     if call == "usage":

@@ -27,7 +27,7 @@ def attributes_of(case):
 
 def test_outcome(case, fake):
     node = fake(case["node"])
-    client = Client(node.url, timeout=2 if is_silent(case) else PATIENCE)
+    client = Client(node.url)
     assert client.check(attributes_of(case), case["request"]["cost"]).outcome == case["outcome"]
     if case["node"].get("failure") != "dead":
         wait_until(lambda: node.checks)
@@ -62,8 +62,8 @@ def test_response(case, service, mode, fake):
     assert len(handled) == (response.status_code == 200)
     if "delay_ms" in case:
         assert handled[0] - answered[0] >= case["delay_ms"] / 1000
-    # On a slow machine, the short deadline may end before the check is sent.
-    if node.checks or not (is_silent(case) or case["node"].get("failure") == "dead"):
+    if case["node"].get("failure") != "dead":
+        wait_until(lambda: node.checks)
         [check] = node.checks
         check["attributes"].pop("group", None)
         own = {"route": "/api/orders", "method": "GET", "ip": "127.0.0.1"}

@@ -20,6 +20,7 @@ from tidegate import Client
 
 EXAMPLE = Path(__file__).parents[3] / "examples/chat"
 BUDGET, ANSWER_TOKENS = 10_000, 700
+PROMPT_TOKENS = 1
 
 pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="install redis-server")
 
@@ -87,7 +88,7 @@ def test_it_is_under_30_lines():
 def test_three_regions_stream_one_budget(regions, ask):
     def stream(chat, max_tokens):
         with ask(chat, "spender", max_tokens) as response:
-            return len(response.read().split()) if response.is_success else 0
+            return PROMPT_TOKENS + len(response.read().split()) if response.is_success else 0
 
     with ThreadPoolExecutor() as threads:
         streamed = sum(threads.map(lambda chat: stream(chat, 1000), [*regions] * 3))
@@ -96,7 +97,7 @@ def test_three_regions_stream_one_budget(regions, ask):
     chats = cycle(regions)
     while streamed < BUDGET:
         wait_until(lambda total=streamed: counted(regions, "spender") == {total})
-        streamed += stream(next(chats), min(1000, BUDGET - streamed))
+        streamed += stream(next(chats), min(1000, BUDGET - streamed - PROMPT_TOKENS))
     assert streamed == BUDGET
     wait_until(lambda: counted(regions, "spender") == {BUDGET})
 
@@ -114,6 +115,6 @@ def test_a_customer_who_hangs_up_pays_for_the_tokens_so_far(regions, ask):
 
     def is_settled():
         first, *others = counted(regions, "impatient")
-        return not others and 0 < first <= ANSWER_TOKENS
+        return not others and PROMPT_TOKENS < first <= PROMPT_TOKENS + ANSWER_TOKENS
 
     wait_until(is_settled)

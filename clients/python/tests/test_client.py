@@ -1,17 +1,18 @@
-"""Connections, the deadline and the circuit breaker."""
+"""Connections, timeouts and node health."""
 
 import asyncio
+import errno
 import multiprocessing
+import signal
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
-from threading import Barrier
 
 import pytest
 import trustme
-from servers import ADMIT, PATIENCE, encode, problem, real_node, tcp_server, wait_until
+from servers import ADMIT, HANGS, PATIENCE, encode, problem, real_node, tcp_server, wait_until
 
-from tidegate import Client, InvalidCheckError, UnavailableError, _breaker, _deadline, _pool
-from tidegate._address import Address
+from tidegate import Client, InvalidCheckError, UnavailableError, _pool
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -19,13 +20,6 @@ def outcome(request):
     if request.param == "sync":
         return lambda client: client.check({}).outcome
     return lambda client: asyncio.run(client.acheck({})).outcome
-
-
-@pytest.fixture
-def long_extension(monkeypatch):
-    """Lets a slow machine take longer than one second."""
-    for module in (_deadline, _pool):
-        monkeypatch.setattr(module, "EXTENSION_SECONDS_MAX", PATIENCE)
 
 
 def burst(client, count, block=lambda: None, **fields):
@@ -41,28 +35,48 @@ def burst(client, count, block=lambda: None, **fields):
     return asyncio.run(main())
 
 
-def test_an_open_breaker_admits_one_probe_a_second(fake, outcome, monkeypatch, caplog):
-    now = 0
-    monkeypatch.setattr(_breaker, "monotonic", lambda: now)
-    monkeypatch.setattr("tidegate._log.monotonic", lambda: now)
-    node = fake({"failure": "closes"})
+def test_one_timeout_bypasses_a_node_and_moves_its_queue(fake):
+    frozen = fake(HANGS)
+    healthy = fake()
+    client = Client([frozen.url, healthy.url], max_connections=1)
+    burst(client, 20)
+    assert (len(frozen.checks), len(healthy.checks)) == (1, 19)
+
+    wait_until(lambda: frozen.probes >= 2)
+    assert burst(client, 20) == {"admitted"}
+    assert len(frozen.checks) == 1
+
+
+def test_enforcement_resumes_without_traffic_after_a_freeze(tmp_path, outcome, caplog):
+    with real_node(tmp_path) as (address, process):
+        client = Client(f"http://{address}")
+        process.send_signal(signal.SIGSTOP)
+        wait_until(lambda: outcome(client) == "unavailable")
+        assert "marked down" in client.check({}).error
+        assert caplog.text.count("failing open") == 1
+
+        process.send_signal(signal.SIGCONT)
+        time.sleep(1)
+        assert outcome(client) == "admitted"
+
+
+@pytest.mark.parametrize("failure", [{"failure": "closes"}, problem(500)])
+def test_provoked_failures_do_not_take_a_node_out(fake, outcome, failure):
+    node = fake(failure)
     client = Client(node.url, timeout=PATIENCE)
-    for received in (5, 6, 7):
-        assert {outcome(client) for _ in range(8)} == {"unavailable"}
-        assert len(node.checks) == received
-        now += 1
+    assert {outcome(client) for _ in range(10)} == {"unavailable"}
     node.script = ADMIT
-    assert {outcome(client) for _ in range(8)} == {"admitted"}
-    assert len(caplog.records) == 1
+    assert outcome(client) == "admitted"
 
 
-def test_a_hanging_node_opens_the_breaker(fake):
-    client = Client(fake({"failure": "hangs"}).url)
-    wait_until(lambda: "breakers" in client.check({}).error)
+def test_a_node_that_fails_its_probes_is_avoided(fake, outcome):
+    with tcp_server(lambda sock: (sock.recv(4096), sock.sendall(encode(502, {}, "")))) as url:
+        client = Client([url, fake().url], timeout=PATIENCE)
+        wait_until(lambda: {outcome(client) for _ in range(4)} == {"admitted"})
 
 
 @pytest.mark.parametrize("status", [400, 401, 403, 409, 422])
-def test_a_mistake_never_fails_open_and_opens_no_breaker(fake, outcome, status, caplog):
+def test_a_mistake_never_fails_open(fake, outcome, status, caplog):
     node = fake(problem(status))
     client = Client(node.url, timeout=PATIENCE, token="secret\n")
     assert {outcome(client) for _ in range(8)} == {"invalid"}
@@ -82,7 +96,7 @@ def test_an_idempotency_key_adds_no_header(fake):
     assert client.check({}, idempotency_key="k\r\norigin: x").outcome == "invalid"
 
 
-def test_other_calls_are_not_repeated_and_open_no_breaker(fake):
+def test_other_calls_are_not_repeated(fake):
     node = fake({"failure": "closes"})
     client = Client([node.url, node.url], timeout=PATIENCE)
     for _ in range(12):
@@ -116,45 +130,52 @@ def test_the_deadline_covers_an_answer_that_trickles(outcome):
         assert outcome(Client(url, timeout=0.2)) == "unavailable"
 
 
-def test_a_slow_handshake_serves_a_later_check(fake, outcome, monkeypatch):
-    connect = Address.connect
-    monkeypatch.setattr(Address, "connect", lambda self: time.sleep(1.5) or connect(self))
-    client = Client(fake().url, timeout=0.1)
-    assert outcome(client) == "unavailable"
-    wait_until(lambda: outcome(client) == "admitted")
+def test_a_stalled_handshake_moves_on_to_the_next_node(fake, outcome):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        urls = [f"https://127.0.0.1:{silent.getsockname()[1]}", fake().url]
+        assert outcome(Client(urls, timeout=PATIENCE, connect_timeout=0.1)) == "admitted"
 
 
-def test_a_blocked_event_loop_extends_the_deadline(fake, long_extension):
-    client = Client(fake().url, timeout=1, max_connections=1)
-    assert burst(client, 10, lambda: time.sleep(1.1)) == {"admitted"}
+def test_a_stalled_lookup_moves_on_to_the_next_node(fake, outcome, monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: time.sleep(PATIENCE))
+    assert outcome(Client(["http://node.invalid", fake().url], connect_timeout=0.1)) == "admitted"
 
 
-def test_a_burst_waits_while_the_node_answers_in_time(fake, long_extension):
-    node = fake()
-    node.before_answer = lambda: time.sleep(0.05)
-    assert burst(Client(node.url, timeout=1, max_connections=1), 30) == {"admitted"}
+def test_a_blocked_event_loop_never_fails_open(fake):
+    client = Client(fake().url.replace("127.0.0.1", "localhost"), max_connections=1)
+    assert burst(client, 10, lambda: time.sleep(2.1)) == {"admitted"}
 
 
-def test_the_extension_ends_after_one_second(fake):
-    node = fake()
-    node.before_answer = lambda: time.sleep(0.05)
-    assert "unavailable" in burst(Client(node.url, timeout=0.5, max_connections=1), 40)
+def test_queueing_has_no_timeout(fake):
+    client = Client(fake({**ADMIT, "after_ms": 50}).url, max_connections=1)
+    assert burst(client, 45) == {"admitted"}
 
 
-def test_a_hanging_node_extends_no_deadline(fake, long_extension):
-    client = Client(fake({"failure": "hangs"}).url, timeout=0.2, max_connections=1)
-    start = time.monotonic()
-    assert burst(client, 100) == {"unavailable"}
-    assert time.monotonic() - start < 10
+def test_a_blocking_check_inside_a_busy_loop_does_not_deadlock(fake):
+    client = Client(fake({**ADMIT, "after_ms": 20}).url, max_connections=1)
+    assert burst(client, 3, lambda: client.check({})) == {"admitted"}
 
 
-def test_checks_that_fail_together_count_as_one_failure(fake):
-    node = fake({"failure": "closes"})
-    node.before_answer = Barrier(8).wait
-    client = Client(node.url, timeout=PATIENCE)
-    assert burst(client, 8, idempotency_key="unshared") == {"unavailable"}
-    node.script = ADMIT
-    assert burst(client, 8, idempotency_key="unshared") == {"admitted"}
+def test_queue_overflow_never_fails_open(fake, monkeypatch):
+    monkeypatch.setattr(_pool, "MAX_QUEUED_CHECKS", 2)
+    client = Client(fake({**ADMIT, "after_ms": 100}).url, max_connections=1)
+
+    async def main():
+        return await asyncio.gather(*(client.acheck({}) for _ in range(5)))
+
+    results = [(one.status, one.retry_after) for one in asyncio.run(main())]
+    assert results == [(200, None)] * 3 + [(503, 1)] * 2
+
+
+def test_running_out_of_descriptors_never_fails_open(url, monkeypatch):
+    def exhausted(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    client = Client(url)
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "socket", exhausted)
+        assert {client.check({}).status for _ in range(10)} == {503}
+    assert client.check({}).outcome == "admitted"
 
 
 def test_cancelled_checks_free_their_connections(url):
@@ -172,14 +193,22 @@ def test_cancelled_checks_free_their_connections(url):
     asyncio.run(main())
 
 
-def test_threads_and_event_loops_share_bounded_connections(fake, outcome):
+def test_threads_and_event_loops_share_connections(fake, outcome):
     node = fake()
     client = Client(node.url, timeout=PATIENCE, max_connections=2)
-    with ThreadPoolExecutor(8) as threads:
+    with ThreadPoolExecutor(2) as threads:
         assert set(threads.map(outcome, [client] * 100)) == {"admitted"}
     assert len(node.connections) <= 2
     client.close()
     wait_until(lambda: all(sock.fileno() == -1 for sock in node.connections))
+
+
+def test_threads_share_a_bounded_number_of_connections(fake):
+    node = fake()
+    client = Client(node.url, timeout=PATIENCE, max_connections=2)
+    with ThreadPoolExecutor(8) as threads:
+        assert {one.outcome for one in threads.map(client.check, [{}] * 100)} == {"admitted"}
+    assert len(node.connections) <= 2
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -232,6 +261,7 @@ def test_tls_verifies_both_sides(tmp_path, outcome):
         {"url": []},
         {"on_failure": "close"},
         {"timeout": 0},
+        {"connect_timeout": 0},
         {"key_file": "k"},
         {"token": "a\r\nb"},
     ],

@@ -99,3 +99,63 @@ def test_a_wrong_or_missing_policy_is_an_error(rate):
 def test_a_wrong_argument_is_an_error(options):
     with pytest.raises(ImproperlyConfigured):
         ratelimit(**options)
+
+
+def statuses_from(limited, addresses, source="REMOTE_ADDR"):
+    return [limited(requests.get("/", **{source: ip})).status_code for ip in addresses]
+
+
+def real_ip(request):
+    return request.headers["x-real-ip"]
+
+
+@pytest.mark.parametrize("source", ["HTTP_X_REAL_IP", real_ip, "test_decorator.real_ip"])
+def test_ip_meta_key_selects_the_address(source):
+    limited = ratelimit(str(source), "ip", "2/hour")(view)
+    addresses = ["7.0.0.1"] * 3 + ["7.0.0.2", "unknown"]
+    with override_settings(RATELIMIT_IP_META_KEY=source):
+        assert statuses_from(limited, addresses, "HTTP_X_REAL_IP") == [200, 200, 429, 200, 400]
+
+
+@pytest.mark.parametrize("pattern", ["7.0.0.{}", "2001:db8:0:{}::1"])
+def test_masks_group_addresses(pattern):
+    limited = ratelimit("masks", "ip", "2/h")(view)
+    with override_settings(RATELIMIT_IPV4_MASK=24, RATELIMIT_IPV6_MASK=48):
+        assert statuses_from(limited, map(pattern.format, "123")) == [200, 200, 429]
+        with override_settings(RATELIMIT_CACHE_PREFIX="other-site:"):
+            assert statuses_from(limited, [pattern.format(1)]) == [200]
+
+
+@pytest.mark.parametrize("key", ["get:absent", lambda *_: None])
+def test_an_empty_key_is_counted_by_address(key, caplog):
+    limited = ratelimit("empty", key, "2/h")(view)
+    assert statuses_from(limited, ["7.0.0.1"] * 3 + ["7.0.0.2"]) == [200, 200, 429, 200]
+    assert "counted by address" in caplog.text
+
+
+def test_an_object_is_not_a_key():
+    with pytest.raises(TypeError, match="not object"):
+        ratelimit(key=lambda *_: object(), rate="2/h")(view)(requests.get("/"))
+
+
+def test_settings_customize_or_disable_a_denial():
+    blocked = ratelimit(key="ip", rate="0/s")(view)
+    assert blocked(requests.get("/")).status_code == 429
+    with override_settings(RATELIMIT_ENABLE=False):
+        assert blocked(requests.get("/")).status_code == 200
+    with override_settings(RATELIMIT_VIEW=lambda request, error: HttpResponse(status=418)):
+        assert blocked(requests.get("/")).status_code == 418
+    with override_settings(RATELIMIT_EXCEPTION_CLASS="builtins.EOFError"), pytest.raises(EOFError):
+        blocked(requests.get("/"))
+
+
+def test_fail_open_can_be_disabled(fake):
+    options = {"url": fake({"failure": "dead"}).url}
+    with override_settings(TIDEGATE=options, RATELIMIT_FAIL_OPEN=False):
+        assert ratelimit()(view)(requests.get("/")).status_code == 503
+
+
+@pytest.mark.parametrize("name", ["RATELIMIT_USE_CACHE", "RATELIMIT_HASH_ALGORITHM"])
+def test_unsupported_settings_are_rejected_by_name(name):
+    with override_settings(**{name: "x"}), pytest.raises(ImproperlyConfigured, match=name):
+        ratelimit(key="ip", rate="2/h")

@@ -52,7 +52,7 @@ def test_websockets_are_limited_but_not_lifespans_or_skipped_requests(url):
     inner, send = AsyncMock(), AsyncMock()
     app = RateLimitMiddleware(inner, Client(url, timeout=PATIENCE), cost=3, skip=skip)
     for kind, path in [("lifespan", ""), ("http", "/api/free"), ("websocket", "/api")]:
-        asyncio.run(app({"type": kind, "path": path}, None, send))
+        asyncio.run(app({"type": kind, "path": path, "headers": []}, None, send))
     assert inner.await_count == 2
     send.assert_awaited_once_with({"type": "websocket.close"})
 
@@ -60,7 +60,12 @@ def test_websockets_are_limited_but_not_lifespans_or_skipped_requests(url):
 def test_a_refused_websocket_receives_a_429_if_the_server_can_send_it(url):
     send = AsyncMock()
     app = RateLimitMiddleware(None, Client(url, timeout=PATIENCE), key=lambda _: "websocket")
-    scope = {"type": "websocket", "path": "/api", "extensions": {"websocket.http.response": {}}}
+    scope = {
+        "type": "websocket",
+        "path": "/api",
+        "headers": [],
+        "extensions": {"websocket.http.response": {}},
+    }
     for _ in range(2):
         Client(url, timeout=PATIENCE).check({"route": "/api", "api_key": "websocket"})
     asyncio.run(app(scope, None, send))
@@ -80,17 +85,17 @@ def test_a_key_may_be_an_int_or_a_uuid(service, value, fake):
     assert direct["api_key"] == named["user"] == str(value)
 
 
-def test_a_key_may_not_be_a_bool(url):
-    options = {"url": url, "timeout": PATIENCE}
-    assert SERVICES["asgi"](options, {"user": True}).status_code == 500
-    with pytest.raises(TypeError, match="not bool"):
-        SERVICES["asgi"](options, True)
+@pytest.mark.parametrize("service", SERVICES)
+@pytest.mark.parametrize("key", [True, {"user": True}, object(), {"user": ["a"]}])
+def test_a_key_of_another_type_is_an_error(service, key, url):
+    with pytest.raises(TypeError, match="a key must be"):
+        SERVICES[service]({"url": url}, key, handler=pytest.fail)
 
 
 def test_the_method_is_sent_in_upper_case(fake):
     node = fake()
     app = RateLimitMiddleware(AsyncMock(), Client(node.url, timeout=PATIENCE))
-    asyncio.run(app({"type": "http", "path": "/", "method": "post"}, None, None))
+    asyncio.run(app({"type": "http", "path": "/", "method": "post", "headers": []}, None, None))
     assert node.checks[0]["attributes"]["method"] == "POST"
 
 

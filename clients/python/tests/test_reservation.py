@@ -1,12 +1,13 @@
 """The requests of a reservation, when nodes fail and tasks are cancelled."""
 
 import asyncio
+import time
 
 import anyio
 import pytest
 from servers import PATIENCE, answer, problem, wait_until
 
-from tidegate import Client, NotAllowedError, _reservation
+from tidegate import Client, NotAllowedError, _reservation, _settlement
 
 RESERVED = answer(reservation="first")
 FINAL = {"reservation": "first", "costs": {"tokens": 7}}
@@ -15,7 +16,7 @@ FINAL = {"reservation": "first", "costs": {"tokens": 7}}
 @pytest.fixture
 def play(fake, monkeypatch):
     """Returns a client, and a node that gives these answers, and then repeats the last."""
-    monkeypatch.setattr(_reservation, "REPEAT_AFTER_SECONDS", (0.01, 0.01, 0.01))
+    monkeypatch.setattr(_settlement, "RETRY_DELAYS_SECONDS", (0.01, 0.01, 0.01))
     monkeypatch.setattr(_reservation, "PARTIAL_SECONDS_MAX", PATIENCE)
 
     def start(*answers):
@@ -140,3 +141,39 @@ def test_a_reservation_that_is_cancelled_before_its_scope_is_refunded(play, requ
 
     asyncio.run(main())
     assert [request.path for request in node.requests] == ["/v1/reserve", "/v1/refund"]
+
+
+def test_renewals_continue_in_a_blocked_loop_and_commit_nothing(play):
+    client, node = play(RESERVED, answer(reservation="second"))
+
+    async def main():
+        async with await client.areserve({}, 5, costs={"tokens": 9}, ttl=0.3):
+            wait_until(lambda: len(node.checks) >= 3)
+
+    asyncio.run(main())
+    reserve, renewal, *_, final = node.checks
+    assert reserve["on_expiry"] == "charge"
+    assert renewal == {"reservation": "first", "actual": 0, "costs": {"tokens": 0}, "final": False}
+    assert final == {"reservation": "second", "costs": {"tokens": 9}}
+
+
+def test_the_final_settlement_waits_for_a_renewal_in_flight(play):
+    client, node = play(RESERVED, {**answer(reservation="second"), "after_ms": 200})
+    with client.reserve({}, ttl=0.3):
+        wait_until(lambda: len(node.checks) >= 2)
+    assert node.checks[-1] == {"reservation": "second", "costs": {}}
+
+
+def test_a_collected_reservation_is_not_renewed(play):
+    client, node = play(RESERVED)
+    client.reserve({}, ttl=0.6)
+    time.sleep(0.5)
+    assert len(node.checks) == 1
+
+
+def test_renewal_stops_at_the_maximum_age(play, monkeypatch, caplog):
+    monkeypatch.setattr(_reservation, "MAX_RENEWAL_SECONDS", 0)
+    client, node = play(RESERVED)
+    with client.reserve({}, ttl=0.3):
+        wait_until(lambda: "stopped renewing" in caplog.text)
+        assert len(node.checks) == 1

@@ -18,10 +18,10 @@ client = Client(sys.argv[1:], timeout=2, on_failure="closed")
 settlements = []
 
 
-def call_and_record(request, *others, call=client._region.call):
-    """Records the answers to settlements, which the client does not show."""
-    response = yield from call(request, *others)
-    if request.path == "/v1/settle" and response.status == 200:
+def call_and_record(request, *others, call=client._region.call, **options):
+    """Records the responses to final settlements, which the client does not show."""
+    response = yield from call(request, *others, **options)
+    if request.path == "/v1/settle" and response.status == 200 and json.loads(request.body).get("final", True):
         settlements.append(response.json())
     return response
 
@@ -42,10 +42,10 @@ def check(attributes, cost, key=None):
 
 
 def reserve(attributes, cost, actual):
+    settlements.clear()
     try:
         with client.reserve(attributes, cost, ttl=3) as reservation:
             reservation.use(cost=actual)
-            settlements.clear()  # Only the final one counts.
     except NotAllowedError as error:
         return answer_of(error.decision) | {"settled": False}
     return answer_of(reservation.decision) | {"settled": any(not one["degraded"] for one in settlements)}

@@ -1,11 +1,8 @@
 """The address of a node."""
 
 import re
-import socket
 import ssl
 from urllib.parse import urlsplit
-
-CONNECT_TIMEOUT_SECONDS = 5.0
 
 
 class Address:
@@ -14,43 +11,28 @@ class Address:
     def __init__(self, url: str, tls: ssl.SSLContext | None, token: str | None) -> None:
         parts = urlsplit(url)
         self.url = url
-        self._target: str | tuple[str, int]
+        self.target: str | tuple[str, int]
         if parts.username is not None or parts.query or parts.fragment:
             raise ValueError("url must not have a user, a query or a fragment")
         if parts.scheme == "unix" and parts.path and not parts.netloc:
             host, self.prefix = "localhost", ""
-            self._target = parts.path
+            self.target = parts.path
         elif parts.scheme in ("http", "https") and parts.hostname:
             host, self.prefix = parts.netloc, parts.path.rstrip("/")
             # This also loads the codec, which would take a part of the first check's deadline.
             name = parts.hostname.encode("idna").decode()
-            self._target = (name, parts.port or (443 if parts.scheme == "https" else 80))
+            self.target = (name, parts.port or (443 if parts.scheme == "https" else 80))
         else:
             raise ValueError(f"url must be http://HOST:PORT, https://HOST:PORT or unix:PATH: {url}")
         if tls and parts.scheme != "https":
             raise ValueError(f"ca_file and cert_file need a URL with https://, not {url}")
-        self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
+        self.tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
         self.headers = f"host: {host}\r\ncontent-type: application/json\r\n"
         if token is not None:
             # A token from a file ends with a line break.
             if not re.fullmatch(r"[!-~]+", token.strip()):
                 raise ValueError("token must be printable ASCII without spaces, or None")
             self.headers += f"authorization: Bearer {token.strip()}\r\n"
-
-    def connect(self) -> socket.socket:
-        """Opens a socket. It blocks for the name lookup and the handshakes."""
-        if isinstance(self._target, str):
-            sock = socket.socket(socket.AF_UNIX)
-            sock.settimeout(CONNECT_TIMEOUT_SECONDS)
-            try:
-                sock.connect(self._target)
-            except OSError:
-                sock.close()
-                raise
-            return sock
-        sock = socket.create_connection(self._target, CONNECT_TIMEOUT_SECONDS)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return self._tls.wrap_socket(sock, server_hostname=self._target[0]) if self._tls else sock
 
 
 def tls_context(

@@ -1,10 +1,10 @@
 """The pauses between the checks of `acquire`."""
 
 import random
-from time import monotonic
 
 from ._decision import Decision
 from ._errors import NotAllowedError
+from ._steps import monotonic
 
 FIRST_SECONDS = 0.01
 LAST_SECONDS = 1.0

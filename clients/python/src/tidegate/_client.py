@@ -6,6 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from . import _calls
@@ -18,6 +19,7 @@ from ._errors import NotAllowedError
 from ._log import ThrottledLog
 from ._region import Region
 from ._reservation import AsyncReservation, Reservation
+from ._settlement import Slot
 from ._sharing import SharedRequests
 from ._steps import Steps, run, run_async, sleep, spawn
 
@@ -40,8 +42,9 @@ def require_on_failure(value: object) -> None:
 class Client:
     """A client for the nodes of one region. Threads, event loops and forks may share it.
 
-    `timeout` is the deadline of a check, in seconds. Delays in this process extend it by up to 1 s.
-    `max_connections` bounds the connections to each node, and the checks under way on them.
+    `timeout` is the wait for a response once the request is written, and `connect_timeout` covers
+    DNS, TCP and TLS. Both are in seconds, and exclude queueing and other delays in this process.
+    `max_connections` bounds the checks in flight to each node, per event loop.
     Each call blocks. Its twin with the prefix `a` is for asyncio.
     """
 
@@ -49,7 +52,8 @@ class Client:
         self,
         url: str | Sequence[str] = "http://127.0.0.1:8080",
         *,
-        timeout: float = 0.02,
+        timeout: float = 1.0,
+        connect_timeout: float = 0.5,
         on_failure: OnFailure = "open",
         token: str | None = None,
         max_connections: int = 64,
@@ -62,12 +66,15 @@ class Client:
         require_on_failure(on_failure)
         if not 0 < timeout < math.inf or max_connections < 1:
             raise ValueError("timeout and max_connections must be finite, and above 0")
+        if not 0 < connect_timeout < math.inf:
+            raise ValueError("connect_timeout must be finite, and above 0")
         tls = tls_context(ca_file, cert_file, key_file)
         addresses = [Address(one, tls, token) for one in ([url] if isinstance(url, str) else url)]
         self.on_failure = on_failure
-        self._region = Region(addresses, timeout, max_connections)
+        self._region = Region(addresses, timeout, connect_timeout, max_connections)
         self._shared = SharedRequests(self._region, max_connections)
         self._log = ThrottledLog()
+        self._fail_open_log = ThrottledLog()
 
     def check(
         self,
@@ -83,7 +90,8 @@ class Client:
         """
         fails_open = self._fails_open(on_failure)
         request = _calls.check(attributes, cost, **fields)
-        return self._conclude(run(self._region.decide(request)), fails_open)
+        decision = run(self._region.decide(request))
+        return self._conclude(self._with_slot(decision), fails_open)
 
     async def acheck(
         self,
@@ -96,7 +104,8 @@ class Client:
         """`check` for asyncio. Checks in the same turn of the event loop share a request."""
         fails_open = self._fails_open(on_failure)
         request = _calls.check(attributes, cost, **fields)
-        return self._conclude(await self._shared.decide(request), fails_open)
+        decision = await self._shared.decide(request)
+        return self._conclude(self._with_slot(decision), fails_open)
 
     def acquire(
         self, attributes: Attributes, cost: int = 1, *, timeout: float, **fields: Unpack[Fields]
@@ -108,7 +117,11 @@ class Client:
         backoff = Backoff(timeout)
         while not (decision := self.check(attributes, cost, **fields)):
             time.sleep(backoff.after(decision))
-        time.sleep(decision.delay)
+        try:
+            time.sleep(decision.delay)
+        except BaseException:
+            decision.release()
+            raise
         return decision
 
     async def aacquire(
@@ -118,7 +131,11 @@ class Client:
         backoff = Backoff(timeout)
         while not (decision := await self.acheck(attributes, cost, **fields)):
             await asyncio.sleep(backoff.after(decision))
-        await asyncio.sleep(decision.delay)
+        try:
+            await asyncio.sleep(decision.delay)
+        except asyncio.CancelledError:
+            await decision.arelease()
+            raise
         return decision
 
     def reserve(
@@ -127,16 +144,16 @@ class Client:
         cost: int = 1,
         *,
         ttl: float = 300,
-        on_expiry: OnExpiry = "refund",
+        on_expiry: OnExpiry = "charge",
         **fields: Unpack[Fields],
     ) -> Reservation:
         """Charges an estimate, or raises `NotAllowedError`. Use the result in `with`.
 
-        `on_expiry` applies after `ttl` seconds without a settlement.
+        It renews itself while open. If this process dies, `on_expiry` applies after `ttl` seconds.
         """
         request = _calls.reserve(attributes, cost, ttl, on_expiry, **fields)
         reservation = Reservation(
-            self._region, run(self._reserve(request)), fields.get("costs") or (), ttl
+            self._region, run(self._reserve(request)), fields.get("costs") or {}, ttl
         )
         if reservation.decision.delay:
             try:
@@ -152,7 +169,7 @@ class Client:
         cost: int = 1,
         *,
         ttl: float = 300,
-        on_expiry: OnExpiry = "refund",
+        on_expiry: OnExpiry = "charge",
         **fields: Unpack[Fields],
     ) -> AsyncReservation:
         """`reserve` for asyncio. Write `async with await client.areserve(...)`."""
@@ -160,7 +177,7 @@ class Client:
 
         async def begin() -> AsyncReservation:
             decision = await run_async(self._reserve(request))
-            return AsyncReservation(self._region, decision, fields.get("costs") or (), ttl)
+            return AsyncReservation(self._region, decision, fields.get("costs") or {}, ttl)
 
         def refund(task: asyncio.Task[AsyncReservation]) -> None:
             if not task.cancelled() and not task.exception():
@@ -238,10 +255,14 @@ class Client:
         require_on_failure(mode)
         return mode == "open"
 
+    def _with_slot(self, decision: Decision) -> Decision:
+        token = decision.answer.get("reservation")
+        return replace(decision, _slot=Slot(self._region, token)) if token else decision
+
     def _conclude(self, decision: Decision, fails_open: bool) -> Decision:
-        # With an answer, the node's policy has refused the request, so it never fails open.
-        if decision.outcome == "unavailable" and not decision.answer:
-            return Decision("unavailable", 200, error=decision.error) if fails_open else decision
+        if fails_open and decision._may_fail_open:
+            self._fail_open_log.warn(f"failing open, so limits are not enforced: {decision.error}")
+            return Decision("unavailable", 200, error=decision.error)
         if decision.error:
             self._log.warn(f"a check is {decision.outcome}: {decision.error}")
         return decision

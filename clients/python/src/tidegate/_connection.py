@@ -3,16 +3,14 @@
 import json
 import socket
 import ssl
-from collections.abc import Callable
 from functools import partial
-from time import monotonic
 from typing import Any, NamedTuple
 
 import httptools
 
 from ._address import Address
 from ._deadline import Deadline
-from ._steps import Steps, T
+from ._steps import Steps, monotonic
 
 # A node closes an idle connection after 75 s. A check must not cross that on its way.
 IDLE_SECONDS_MAX = 60.0
@@ -84,21 +82,22 @@ class Connection:
             pass
         return True
 
-    def exchange(self, request: bytes, deadline: Deadline) -> Steps[Response]:
+    def exchange(self, request: bytes, timeout: float) -> Steps[Response]:
         """Sends a request and reads its response, or raises `OSError`."""
         # If this exchange ends early, the next one would read its late response.
         self.reusable = False
+        deadline = Deadline(timeout, "timeout")
         while request:
-            sent = yield from self._when_ready(
-                partial(self._socket.send, request), deadline, write=True
-            )
+            send = partial(self._socket.send, request)
+            sent = yield from deadline.perform(self._socket, send, write=True)
             request = request[sent:]
 
+        deadline = Deadline(timeout, "timeout")  # It restarts once the request is written.
         response = Response()
         parser = httptools.HttpResponseParser(response)
         size = 0
         while not response.complete:
-            data = yield from self._when_ready(partial(self._socket.recv, 65536), deadline)
+            data = yield from deadline.perform(self._socket, partial(self._socket.recv, 65536))
             size += len(data)
             if not data:
                 raise ConnectionError("the connection was closed before the end of the answer")
@@ -113,23 +112,6 @@ class Connection:
         self.reusable = response.status >= 200 and parser.get_http_version() == "1.1" and not closes
         self._last_use = monotonic()
         return response
-
-    def _when_ready(
-        self, call: Callable[[], T], deadline: Deadline, write: bool = False
-    ) -> Steps[T]:
-        while True:
-            # The socket is tried once after the deadline.
-            # So an answer counts if it arrived while the event loop was blocked.
-            last_try = not deadline.left()
-            try:
-                return call()
-            except BlockingIOError:
-                pass
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as want:
-                write = isinstance(want, ssl.SSLWantWriteError)
-            if last_try:
-                raise TimeoutError("no answer within `timeout`")
-            yield from deadline.wait(self._socket.fileno(), write=write)
 
     def close(self) -> None:
         self._socket.close()

@@ -1,39 +1,45 @@
-"""The deadline of a check."""
+"""Timeouts that measure the node, and exclude delays in this process."""
 
-import math
+import socket
+import ssl
+from collections.abc import Callable
 from concurrent.futures import Future
-from time import monotonic
 from typing import Any
 
-from ._steps import Steps, Wait
+from ._steps import Steps, T, Wait, monotonic
 
-EXTENSION_SECONDS_MAX = 1.0
+SLICES = 8
 
 
 class Deadline:
-    """The time that a check may wait for a node. It leaves out delays in this process.
+    """A time budget that is spent in slices, so that a stall of any length costs only one."""
 
-    Otherwise a burst would make its own checks late, and would pass by failing open.
-    """
+    def __init__(self, seconds: float, setting: str) -> None:
+        self.remaining = seconds
+        self._slice = seconds / SLICES
+        self._setting = setting
 
-    def __init__(self, length: float) -> None:
-        self.began = monotonic()
-        self.length = length
-        self._left = length
+    def wait(self, target: int | Future[Any], *, write: bool = False) -> Steps[None]:
+        """Waits for up to one slice, or raises `TimeoutError` if the budget is already spent.
 
-    def age(self) -> float:
-        return monotonic() - self.began
+        It never raises after waiting, so the caller always gets to poll the target once more.
+        """
+        if self.remaining <= 0:
+            raise TimeoutError(f"`{self._setting}` expired")
+        seconds = min(self._slice, self.remaining)
+        started = monotonic()
+        yield Wait(target, seconds, write)
+        self.remaining -= min(seconds, monotonic() - started)
 
-    def left(self) -> float:
-        return max(0, min(self._left, self.length + EXTENSION_SECONDS_MAX - self.age()))
-
-    def restart(self) -> None:
-        self._left = self.length
-
-    def wait(
-        self, target: int | Future[Any], seconds: float = math.inf, *, write: bool = False
-    ) -> Steps[None]:
-        """Waits until the target is ready, for `seconds` at most. Waking late uses no time."""
-        start, seconds = monotonic(), min(seconds, self.left())
-        yield Wait(target, start + seconds, write)
-        self._left -= min(seconds, monotonic() - start)
+    def perform(
+        self, sock: socket.socket, operation: Callable[[], T], *, write: bool = False
+    ) -> Steps[T]:
+        """Retries an operation on a non-blocking socket until it completes."""
+        while True:
+            try:
+                return operation()
+            except BlockingIOError:
+                pass
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as want:
+                write = isinstance(want, ssl.SSLWantWriteError)
+            yield from self.wait(sock.fileno(), write=write)

@@ -2,10 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from ._connection import Response
 from ._problem import problem_of
+
+if TYPE_CHECKING:
+    from ._settlement import Slot
 
 HEADERS = (
     "ratelimit",
@@ -35,6 +38,18 @@ class Decision:
     """The node's JSON answer, if it has decided the check."""
     error: str | None = None
     """Why the check is unavailable or invalid. It is not meant for the customer."""
+    _may_fail_open: bool = field(default=False, repr=False, compare=False)
+    _slot: "Slot | None" = field(default=None, repr=False, compare=False)
+
+    def release(self) -> None:
+        """Frees the concurrency slots that this check took, if any. It is safe to repeat."""
+        if self._slot:
+            self._slot.release()
+
+    async def arelease(self) -> None:
+        """`release` for asyncio. It completes even if the calling task is cancelled."""
+        if self._slot:
+            await self._slot.arelease()
 
     @property
     def allowed(self) -> bool:
@@ -61,11 +76,6 @@ class Decision:
     def __bool__(self) -> bool:
         # Otherwise `if client.check(...)` would admit every request.
         return self.allowed
-
-
-def unanswered(error: Exception) -> Decision:
-    """Returns the decision of a check that no node has decided, and that fails closed."""
-    return Decision("unavailable", 503, {"retry-after": "1"}, error=str(error))
 
 
 def read_decision(response: Response) -> Decision:

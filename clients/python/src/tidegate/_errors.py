@@ -22,6 +22,14 @@ class UnavailableError(TidegateError):
     """No node has answered within the deadline, or a node has refused because of its store."""
 
 
+class NotSentError(UnavailableError):
+    """The request was not sent, so another node may receive it."""
+
+
+class OverloadedError(UnavailableError):
+    """This process has a full queue or is out of resources, which never fails open."""
+
+
 class InvalidCheckError(TidegateError):
     """The node has found a mistake in the request."""
 

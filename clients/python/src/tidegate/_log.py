@@ -1,7 +1,8 @@
 """Logging at a limited rate."""
 
 import logging
-from time import monotonic
+
+from ._steps import monotonic
 
 INTERVAL_SECONDS = 10.0
 
@@ -18,6 +19,6 @@ class ThrottledLog:
             self._skipped += 1
             return
         self._next_line = monotonic() + INTERVAL_SECONDS
-        more = f" ({self._skipped} more failures since the last line)" if self._skipped else ""
+        more = f" ({self._skipped} similar warnings suppressed)" if self._skipped else ""
         self._skipped = 0
         logging.getLogger("tidegate").warning("Tidegate: %s%s", message, more)

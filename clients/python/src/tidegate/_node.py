@@ -1,57 +1,175 @@
-"""Requests to one node."""
+"""Requests to one node, and its health."""
 
+import time
+import weakref
 from collections.abc import Callable
+from contextlib import closing
+from enum import IntEnum
+from threading import Lock
 
 from ._address import Address
-from ._breaker import Breaker
-from ._connection import Request, Response
-from ._deadline import Deadline
-from ._errors import UnavailableError
+from ._connection import Connection, Request, Response
+from ._connector import Connector, is_resource_error
+from ._errors import NotSentError, OverloadedError, UnavailableError
 from ._log import ThrottledLog
 from ._pool import Pool
-from ._steps import Steps, T
+from ._steps import Steps, T, current_loop, monotonic, run, start_thread
 
 CHECK_PATHS = ("/v1/check", "/v1/check/lines")
+PROBE = Request("GET", "/healthz")
+PROBE_INTERVAL_SECONDS = 0.25
+PROBE_TIMEOUT_SECONDS = 0.75
 
 
-class ConnectError(UnavailableError):
-    """The request was not sent, so another node may receive it."""
+class Health(IntEnum):
+    """The state of a node, in order of preference."""
+
+    UP = 0
+    FAILING = 1
+    """Probes fail quickly, so trying the node as a last resort costs little."""
+    FROZEN = 2
+    """The node timed out, and is bypassed until it responds to a probe."""
 
 
 class Node:
-    """The connections to a node, and its circuit breaker."""
+    """One node, as seen from one process."""
 
-    def __init__(self, address: Address, max_connections: int) -> None:
-        self.breaker = Breaker()
-        # A node reads a connection faster as long as it has carried only checks.
-        self._check_pool = Pool(address, max_connections)
-        self._other_pool = Pool(address, max_connections)
+    def __init__(self, address: Address, connect_timeout: float, max_connections: int) -> None:
+        self.health = Health.UP
         self._address = address
+        self._connector = Connector(address, connect_timeout)
+        # A node reads a connection faster as long as it has carried only checks.
+        self._check_pool = Pool(max_connections)
+        self._other_pool = Pool(max_connections)
         self._log = ThrottledLog()
+        self._lock = Lock()
+        self._last_response = 0.0
+        self._probing = False
+        self._closed = False
 
-    def call(self, request: Request, read: Callable[[Response], T], deadline: Deadline) -> Steps[T]:
+    def call(
+        self, request: Request, read: Callable[[Response], T], timeout: float, even_if_frozen: bool
+    ) -> Steps[T]:
         """Returns what `read` makes of the response, or raises `UnavailableError`."""
         pool = self._check_pool if request.path in CHECK_PATHS else self._other_pool
+        loop = current_loop()
+        if not even_if_frozen:
+            self._require_responsive()
+        yield from pool.acquire(loop, request.checks)
         try:
-            connection = yield from pool.acquire(deadline, request.checks)
-        except TimeoutError as error:
-            raise UnavailableError(self._report(error)) from error
-        except OSError as error:
-            raise ConnectError(self._report(error)) from error
-        try:
-            result = read((yield from connection.exchange(request.encode(self._address), deadline)))
-            pool.timely_answers += 1
-        except (OSError, ValueError) as error:
-            raise UnavailableError(self._report(error)) from error
+            if not even_if_frozen:
+                self._require_responsive()
+            return (yield from self._send(pool, request, read, timeout))
         finally:
-            pool.release(connection, request.checks)
-        return result
+            pool.release(loop, request.checks)
 
     def close(self) -> None:
-        self._check_pool.close()
-        self._other_pool.close()
+        self._closed = True
+        self._check_pool.close_idle()
+        self._other_pool.close_idle()
 
-    def _report(self, reason: Exception) -> str:
-        message = f"{self._address.url} is unavailable: {reason}"
+    def _require_responsive(self) -> None:
+        if self.health is Health.FROZEN:
+            raise NotSentError(f"{self._address.url} is marked down")
+
+    def _send(
+        self, pool: Pool, request: Request, read: Callable[[Response], T], timeout: float
+    ) -> Steps[T]:
+        started = monotonic()
+        try:
+            connection = pool.take_idle() or (yield from self._connect(pool))
+        except OSError as error:
+            raise self._failure(NotSentError, error, started) from error
+
+        started = monotonic()
+        try:
+            response = yield from connection.exchange(request.encode(self._address), timeout)
+            if response.status < 500:
+                self._last_response = monotonic()
+            return read(response)
+        except (OSError, ValueError) as error:
+            raise self._failure(UnavailableError, error, started) from error
+        finally:
+            pool.put_idle(connection)
+            if self._closed:
+                pool.close_idle()
+
+    def _connect(self, pool: Pool) -> Steps[Connection]:
+        started = monotonic()
+        try:
+            connection = yield from self._connector.connect()
+            if not connection.is_stale():
+                return connection
+            connection.close()
+            raise ConnectionError("the node closed a new connection")
+        except OSError as error:
+            # Two failures deserve a second attempt: the node hung up because this process stalled
+            # during the handshake, or it is still serving the existing connections.
+            overdue = monotonic() - started > self._connector.timeout
+            stalled = overdue and not isinstance(error, TimeoutError)
+            if not stalled and self._last_response < started:
+                raise
+        return pool.take_idle() or (yield from self._connector.connect())
+
+    def _failure(
+        self, kind: type[UnavailableError], error: Exception, started: float
+    ) -> UnavailableError:
+        """Records a failed request, and returns the exception for its caller."""
+        if is_resource_error(error):
+            return OverloadedError(f"this process is out of resources: {error}")
+
+        # A customer may be able to provoke a reset or a 5xx, so those only trigger a probe.
+        frozen = isinstance(error, TimeoutError) and self._last_response < started
+        with self._lock:
+            if not self._probing:
+                try:
+                    start_thread(_probe_until_up, weakref.ref(self))
+                except OSError as cause:  # Without probes, the node would stay down forever.
+                    return OverloadedError(f"cannot probe {self._address.url}: {cause}")
+                self._probing = True
+            if frozen:
+                self.health = Health.FROZEN
+        if frozen:
+            self._drain()
+
+        message = f"{self._address.url} is unavailable: {error}"
         self._log.warn(message)
-        return message
+        return kind(message)
+
+    def _drain(self) -> None:
+        for pool in (self._check_pool, self._other_pool):
+            pool.evict_waiters()
+            pool.close_idle()  # After a partition, each of them could cost another timeout.
+
+    def probe(self) -> bool:
+        """Updates `health`, and returns whether another probe is needed."""
+        started = monotonic()
+        health = self._check_health()
+        if self._last_response > started:
+            health = Health.UP
+
+        again = health is not Health.UP and not self._closed
+        with self._lock:
+            self.health = health
+            self._probing = again
+        if health is Health.FROZEN:
+            self._drain()
+        return again
+
+    def _check_health(self) -> Health:
+        request = PROBE.encode(self._address)
+        try:
+            with closing(run(self._connector.connect())) as connection:
+                response = run(connection.exchange(request, PROBE_TIMEOUT_SECONDS))
+        except TimeoutError:
+            return Health.FROZEN
+        except Exception:  # Nothing may end the probes while the node is down.
+            return Health.FAILING
+        # A listener without health endpoints responds with 404, which also proves it alive.
+        return Health.UP if response.status < 500 else Health.FAILING
+
+
+def _probe_until_up(reference: weakref.ref[Node]) -> None:
+    while (node := reference()) and node.probe():
+        del node  # Probing must not keep an abandoned client alive.
+        time.sleep(PROBE_INTERVAL_SECONDS)

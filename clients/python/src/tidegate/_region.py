@@ -7,26 +7,39 @@ from collections.abc import Callable, Sequence
 
 from ._address import Address
 from ._connection import Request, Response
-from ._deadline import Deadline
-from ._decision import Decision, read_decision, unanswered
-from ._errors import InvalidCheckError, UnavailableError
+from ._decision import Decision, read_decision
+from ._errors import InvalidCheckError, NotSentError, OverloadedError, UnavailableError
 from ._log import ThrottledLog
-from ._node import ConnectError, Node
+from ._node import Node
 from ._steps import Steps, T
 
 CHECK_BYTES_MAX = 16 * 1024
-CALL_SECONDS_MIN = 1.0
-RESET_SECONDS_MIN = 3.0  # Lifting a ban takes a second.
+# A short `timeout` is meant for checks. Giving up on these calls would lose usage.
+MIN_TIMEOUT_SECONDS = {
+    "/v1/check/batch": 1.0,
+    "/v1/refund": 1.0,
+    "/v1/report": 1.0,
+    "/v1/reserve": 1.0,
+    "/v1/settle": 1.0,
+    "/v1/reset": 3.0,  # Lifting a ban takes a second.
+}
 
 
 class Region:
     """The nodes of one region, which take turns. Only a request that was not sent moves on."""
 
-    def __init__(self, addresses: Sequence[Address], timeout: float, max_connections: int) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[Address],
+        timeout: float,
+        connect_timeout: float,
+        max_connections: int,
+    ) -> None:
         self.turns = itertools.count()
         self.settlement_log = ThrottledLog()
         self._addresses = addresses
         self._timeout = timeout
+        self._connect_timeout = connect_timeout
         self._max_connections = max_connections
         self._nodes_by_process: dict[int, list[Node]] = {}
 
@@ -35,45 +48,28 @@ class Region:
         if len(request.body) > CHECK_BYTES_MAX:
             return Decision("invalid", 400, error="it is longer than 16 KiB")
         try:
-            return (yield from self.check(request, read_decision))
+            return (yield from self.call(request, read_decision))
         except InvalidCheckError as error:
             return Decision("invalid", 500, error=str(error))
         except UnavailableError as error:
             return unanswered(error)
 
-    def check(self, request: Request, read: Callable[[Response], T]) -> Steps[T]:
-        """Sends a request with the deadline and the circuit breakers of checks."""
-        _require_valid_key(request)
-        # A reservation that failed open would leave a whole answer uncounted.
-        least = CALL_SECONDS_MIN if request.path == "/v1/reserve" else 0
-        deadline = Deadline(max(self._timeout, least))
-        reason = "the circuit breakers of all nodes are open"
-        for node in self._nodes(next(self.turns)):
-            if node.breaker.admit():
-                try:
-                    result = yield from node.call(request, read, deadline)
-                except UnavailableError as error:
-                    node.breaker.record_failure(deadline.began)
-                    if not isinstance(error, ConnectError):
-                        raise
-                    reason = str(error)
-                else:
-                    node.breaker.record_success()
-                    return result
-        raise UnavailableError(reason)
-
     def call(
-        self, request: Request, read: Callable[[Response], T], turn: int | None = None
+        self,
+        request: Request,
+        read: Callable[[Response], T],
+        turn: int | None = None,
+        *,
+        even_if_frozen: bool = False,
     ) -> Steps[T]:
-        """Sends a request with a longer deadline. Nodes with an open breaker come last."""
+        """Sends a request to the first node that accepts it, preferring healthy ones."""
         _require_valid_key(request)
-        least = RESET_SECONDS_MIN if request.path == "/v1/reset" else CALL_SECONDS_MIN
-        deadline = Deadline(max(self._timeout, least))
+        timeout = max(self._timeout, MIN_TIMEOUT_SECONDS.get(request.path, 0))
         nodes = self._nodes(next(self.turns) if turn is None else turn)
-        for node in sorted(nodes, key=lambda node: node.breaker.is_open()):
+        for node in sorted(nodes, key=lambda node: node.health):
             try:
-                return (yield from node.call(request, read, deadline))
-            except ConnectError as error:
+                return (yield from node.call(request, read, timeout, even_if_frozen))
+            except NotSentError as error:
                 reason = str(error)
         raise UnavailableError(reason)
 
@@ -85,10 +81,20 @@ class Region:
         # A forked process must use neither the sockets nor the locks of its parent.
         nodes = self._nodes_by_process.get(os.getpid()) or self._nodes_by_process.setdefault(
             os.getpid(),
-            [Node(address, self._max_connections) for address in self._addresses],
+            [
+                Node(address, self._connect_timeout, self._max_connections)
+                for address in self._addresses
+            ],
         )
         first = turn % len(nodes)
         return nodes[first:] + nodes[:first]
+
+
+def unanswered(error: Exception) -> Decision:
+    """Returns the decision for a check that no node decided, before `on_failure` is applied."""
+    node_failed = not isinstance(error, OverloadedError)
+    headers = {"retry-after": "1"}
+    return Decision("unavailable", 503, headers, error=str(error), _may_fail_open=node_failed)
 
 
 def _require_valid_key(request: Request) -> None:

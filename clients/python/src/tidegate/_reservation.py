@@ -1,40 +1,53 @@
 """Reservations, which settle when their scope ends."""
 
-import asyncio
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from concurrent.futures import Future
+from functools import partial
 from threading import Lock
-from time import monotonic
 
 from ._calls import post
 from ._connection import Request, Response
-from ._decision import Decision, mistake_in
+from ._decision import Decision
 from ._errors import UnavailableError
 from ._region import Region
-from ._steps import Steps, run, run_async, sleep, spawn
+from ._renewal import renewer
+from ._settlement import EXPIRED, deliver, read_settlement, rejection_of, spawn_to_completion
+from ._steps import Steps, Wait, monotonic, run, run_async
 
 AMOUNT_MAX = 2**53 - 1
 PARTIAL_SECONDS_MAX = 1.0
-REPEAT_AFTER_SECONDS = (0.05, 0.3, 1.0)
+MAX_RENEWAL_SECONDS = 24 * 3600
+IN_FLIGHT_WAIT_SECONDS = 2.0
 
 
 class _Ledger:
     """The use under one reservation, and the requests that settle it."""
 
     def __init__(
-        self, region: Region, decision: Decision, units: Iterable[str], ttl: float
+        self, region: Region, decision: Decision, estimates: Mapping[str, int], ttl: float
     ) -> None:
         self.decision = decision
         """The decision that admitted the request, with the headers for the customer."""
         self._region = region
         self._lock = Lock()
-        # It is `None` if no node holds anything, and after the end.
-        self._text: str | None = decision.answer.get("reservation")
-        self._interval = min(PARTIAL_SECONDS_MAX, ttl / 3)
-        self._due = monotonic() + self._interval
-        self._cost: int | None = None
-        self._costs = dict.fromkeys(units, 0)
+        self._token: str | None = decision.answer.get("reservation")
+        self._open = self._token is not None
         self._room = True
+
+        self._estimates = dict(estimates)
+        self._cost: int | None = None
+        self._costs: dict[str, int] = {}  # Only the units that have been counted.
+
+        now = monotonic()
+        self._in_flight: Future[None] | None = None
+        self._renewal_interval = ttl / 3
+        self._interval = min(PARTIAL_SECONDS_MAX, self._renewal_interval)
+        self._due = now + self._interval
+        self._renew_at = now + self._renewal_interval
+        self._renew_until = now + MAX_RENEWAL_SECONDS
+        if self._open:
+            renewer.add(self)
 
     def _use(self, cost: int | None, costs: Mapping[str, int] | None) -> Steps[bool]:
         costs = costs or {}
@@ -42,67 +55,90 @@ class _Ledger:
             # It would spoil all later settlements.
             if type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
                 raise ValueError(f"an amount must be an int from 0 to 2^53 - 1, not {amount!r}")
-        if unknown := costs.keys() - self._costs.keys():
+        if unknown := costs.keys() - self._estimates.keys():
             raise ValueError(f"name {min(unknown)!r} in the `costs` of the reservation")
         with self._lock:
             if cost is not None:
                 self._cost = min((self._cost or 0) + cost, AMOUNT_MAX)
             for unit, amount in costs.items():
-                self._costs[unit] = min(self._costs[unit] + amount, AMOUNT_MAX)
-            if self._text is None or monotonic() < self._due:
-                return self._room
-            request = self._settlement(final=False)
-            self._due = math.inf  # One at a time, so that the last text is the newest.
-        try:
-            self._update((yield from self._region.call(request, _read_settlement)))
-        except UnavailableError:
-            pass  # The next settlement has this use too.
-        finally:
-            self._due = monotonic() + self._interval
+                self._costs[unit] = min(self._costs.get(unit, 0) + amount, AMOUNT_MAX)
+        if monotonic() >= self._due:
+            yield from self._settle_partially()
         return self._room
 
-    def _update(self, response: Response) -> None:
-        answer = response.json()
-        match response.status, answer:
-            case 200, {"allowed": bool(allowed)}:
-                with self._lock:
-                    self._room = allowed or bool(answer.get("degraded"))
-                    if self._text is not None:
-                        self._text = answer.get("reservation") or self._text
+    def _renew(self) -> None:
+        if monotonic() < self._renew_until:
+            run(self._settle_partially())
+        else:
+            renewer.discard(self)
+            self._region.settlement_log.warn("stopped renewing a reservation after 24 hours")
 
-    def _settlement(self, final: bool) -> Request:
-        body = {"reservation": self._text, "costs": self._costs}
-        return post("/v1/settle", body, actual=self._cost, final=None if final else False)
-
-    def _close(self, refund: bool) -> Request | None:
-        """Returns the final request, only the first time."""
+    def _settle_partially(self) -> Steps[None]:
+        """Reports the usage so far, which also restarts the reservation's ttl."""
         with self._lock:
-            if self._text is None:
-                return None
-            if refund:
-                request = post("/v1/refund", {"reservation": self._text})
-            else:
-                request = self._settlement(final=True)
-            self._text, self._room = None, False
-            return request
-
-    def _deliver(self, request: Request) -> Steps[None]:
-        """Sends the final request, which is safe to repeat at any node of the region."""
-        for turn, pause in enumerate((0, *REPEAT_AFTER_SECONDS), next(self._region.turns)):
-            if pause:
-                yield from sleep(pause)
-            try:
-                response = yield from self._region.call(request, _read_settlement, turn)
-            except UnavailableError as error:
-                reason = str(error)
-                continue
-            if response.status == 200:
+            # One at a time, so that the last token received is the newest.
+            if not self._open or self._in_flight:
                 return
-            reason = mistake_in(response) or f"the answer has the status {response.status}"
-            if response.status == 404:
-                reason = "its `ttl` was over; raise it, or call `use` more often"
-            break
-        self._region.settlement_log.warn(f"the use of a reservation was not counted: {reason}")
+            request = self._partial_settlement()
+            in_flight = self._in_flight = Future()
+            self._renew_at = math.inf
+
+        renew_after = self._interval  # Retry soon after a failure.
+        try:
+            self._update((yield from self._region.call(request, read_settlement)))
+            renew_after = self._renewal_interval
+        except UnavailableError as error:
+            self._region.settlement_log.warn(f"will retry renewing a reservation: {error}")
+        finally:
+            self._due = monotonic() + self._interval
+            self._renew_at = monotonic() + renew_after
+            self._in_flight = None
+            in_flight.set_result(None)
+
+    def _update(self, response: Response) -> None:
+        if reason := rejection_of(response):
+            self._region.settlement_log.warn(f"a reservation was not renewed: {reason}")
+            if reason == EXPIRED:
+                renewer.discard(self)
+            return
+        match answer := response.json():
+            case {"allowed": bool(allowed)}:
+                with self._lock:
+                    self._room = self._open and (allowed or bool(answer.get("degraded")))
+                    self._token = answer.get("reservation") or self._token
+
+    def _partial_settlement(self) -> Request:
+        # Settled usage never shrinks, so anything uncounted is sent as 0. The node would take an
+        # omitted `actual` for the whole estimate.
+        costs = dict.fromkeys(self._estimates, 0) | self._costs
+        body = {"reservation": self._token, "costs": costs}
+        return post("/v1/settle", body, actual=self._cost or 0, final=False)
+
+    def _final_settlement(self) -> Request:
+        # Uncounted units keep their estimates. They are spelled out because the node treats an
+        # `actual` of 0 without `costs` as a cancellation.
+        body = {"reservation": self._token, "costs": self._estimates | self._costs}
+        return post("/v1/settle", body, actual=self._cost)
+
+    def _close(self) -> bool:
+        """Ends the scope. Returns whether the caller must send the final request."""
+        with self._lock:
+            if not self._open:
+                return False
+            self._open = False
+            self._room = False
+        renewer.discard(self)
+        return True
+
+    def _finish(self, refund: bool) -> Steps[None]:
+        if in_flight := self._in_flight:  # Its response has the newest token.
+            yield Wait(in_flight, IN_FLIGHT_WAIT_SECONDS)
+        if refund:
+            request = post("/v1/refund", {"reservation": self._token})
+        else:
+            request = self._final_settlement()
+        if reason := (yield from deliver(self._region, request)):
+            self._region.settlement_log.warn(f"a reservation's usage was not counted: {reason}")
 
 
 class Reservation(_Ledger):
@@ -113,7 +149,7 @@ class Reservation(_Ledger):
         return run(self._use(cost, costs))
 
     def settle(self) -> None:
-        """Settles for good. `cost` stays as it was reserved, unless `use` has counted one."""
+        """Ends the reservation. Anything that `use` has not counted keeps its estimate."""
         self._end(refund=False)
 
     def cancel(self) -> None:
@@ -121,8 +157,8 @@ class Reservation(_Ledger):
         self._end(refund=True)
 
     def _end(self, refund: bool) -> None:
-        if request := self._close(refund):
-            run(self._deliver(request))
+        if self._close():
+            run(self._finish(refund))
 
     def __enter__(self) -> "Reservation":
         return self
@@ -139,7 +175,7 @@ class AsyncReservation(_Ledger):
         return await run_async(self._use(cost, costs))
 
     async def settle(self) -> None:
-        """Settles for good. `cost` stays as it was reserved, unless `use` has counted one."""
+        """Ends the reservation. Anything that `use` has not counted keeps its estimate."""
         await self._end(refund=False)
 
     async def cancel(self) -> None:
@@ -147,27 +183,11 @@ class AsyncReservation(_Ledger):
         await self._end(refund=True)
 
     async def _end(self, refund: bool) -> None:
-        if not (request := self._close(refund)):
-            return
-
-        def finish_in_thread(task: asyncio.Task[None]) -> None:
-            # An event loop cancels all tasks when it ends, but then waits for its threads.
-            if task.cancelled():
-                task.get_loop().run_in_executor(None, run, self._deliver(request))
-
-        # AnyIO cancels every `await` in a cancelled scope, so another task must send the request.
-        task = spawn(run_async(self._deliver(request)))
-        task.add_done_callback(finish_in_thread)
-        await asyncio.shield(task)
+        if self._close():
+            await spawn_to_completion(partial(self._finish, refund))
 
     async def __aenter__(self) -> "AsyncReservation":
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.settle()
-
-
-def _read_settlement(response: Response) -> Response:
-    if response.status >= 500:
-        raise ValueError(f"the answer has the status {response.status}")
-    return response

@@ -6,9 +6,10 @@ from functools import partial
 from typing import NamedTuple
 
 from ._connection import Request, Response
-from ._decision import PROBLEM_TYPE, Decision, mistake_in, read_decision, unanswered
+from ._decision import PROBLEM_TYPE, Decision, mistake_in, read_decision
 from ._errors import UnavailableError
-from ._region import CHECK_BYTES_MAX, Region
+from ._region import CHECK_BYTES_MAX, Region, unanswered
+from ._settlement import Slot
 from ._steps import run_async, spawn
 
 LINES_MAX = 32
@@ -30,7 +31,7 @@ class SharedRequests:
         self._lines_max = min(LINES_MAX, checks_max)
         self._queues: dict[asyncio.AbstractEventLoop, list[Line]] = {}
 
-    def decide(self, request: Request) -> asyncio.Future[Decision]:
+    async def decide(self, request: Request) -> Decision:
         loop = asyncio.get_running_loop()
         line = Line(request, loop.create_future())
         if request.idempotency_key is not None:
@@ -40,7 +41,19 @@ class SharedRequests:
         else:
             self._queues[loop] = [line]
             loop.call_soon(self._flush, loop)
-        return line.future
+
+        try:
+            return await line.future
+        except asyncio.CancelledError:
+            # The cancellation may have overtaken a decision that was already delivered.
+            if line.future.done() and not line.future.cancelled() and not line.future.exception():
+                self._abandon(line.future.result())
+            raise
+
+    def _abandon(self, decision: Decision | None) -> None:
+        """Frees the concurrency slot of a check whose caller is gone."""
+        if decision is not None and (token := decision.answer.get("reservation")):
+            spawn(Slot(self._region, token).arelease())
 
     def _flush(self, loop: asyncio.AbstractEventLoop) -> None:
         lines = [line for line in self._queues.pop(loop) if not line.future.cancelled()]
@@ -58,8 +71,8 @@ class SharedRequests:
             raise
         for line, decision in zip(lines, decisions, strict=True):
             if line.future.cancelled():
-                continue
-            if decision is None:
+                self._abandon(decision)
+            elif decision is None:
                 spawn(self._send([line]))
             else:
                 line.future.set_result(decision)
@@ -70,7 +83,7 @@ class SharedRequests:
         body = b"\n".join([check.body for check in checks])
         request = Request("POST", "/v1/check/lines", body, checks=len(checks))
         try:
-            return await run_async(self._region.check(request, partial(_read_lines, len(checks))))
+            return await run_async(self._region.call(request, partial(_read_lines, len(checks))))
         except UnavailableError as error:
             return [unanswered(error) for _ in checks]
 

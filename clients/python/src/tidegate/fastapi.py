@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
 from starlette.requests import HTTPConnection
@@ -13,6 +13,7 @@ from ._attributes import Key, request_attributes
 from ._client import Client, OnFailure, require_on_failure
 from ._decision import PROBLEM_TYPE, Decision
 from ._errors import NotAllowedError
+from ._proxies import AddressError, TrustedProxies, asgi_peer
 
 __all__ = ["RateLimit", "RateLimitMiddleware", "refusal_handler"]
 
@@ -39,6 +40,7 @@ class RateLimit:
         key: _KeyOption = None,
         cost: _CostOption = 1,
         on_failure: _OnFailureOption = None,
+        trusted_proxies: Sequence[str] = (),
     ) -> None:
         if key is not None and not callable(key):
             raise TypeError("key must be a function of the request")
@@ -48,8 +50,11 @@ class RateLimit:
         self._key = key
         self._cost = cost
         self._on_failure = on_failure
+        self._proxies = TrustedProxies(trusted_proxies)
 
-    async def __call__(self, request: HTTPConnection, response: Response) -> Decision:
+    async def __call__(
+        self, request: HTTPConnection, response: Response
+    ) -> AsyncIterator[Decision]:
         decision = await self._decide(request)
         if not decision.allowed:
             # A dependency cannot return a response. A handler of the application has precedence.
@@ -57,21 +62,29 @@ class RateLimit:
             handlers.setdefault(NotAllowedError, refusal_handler)
             raise NotAllowedError(decision)
         response.headers.update(decision.headers)
-        return decision
+        try:
+            if decision.delay:
+                await asyncio.sleep(decision.delay)
+            yield decision
+        finally:
+            await decision.arelease()
 
     async def _decide(self, request: HTTPConnection) -> Decision:
+        forwarded_for = ",".join(request.headers.getlist("x-forwarded-for"))
+        try:
+            ip = self._proxies.client_address(asgi_peer(request.scope), forwarded_for)
+        except AddressError as error:
+            return error.decision
+
         attributes = request_attributes(
             _route(request.scope),
             request.scope.get("method", "GET"),  # The scope of a WebSocket has no method.
-            request.client.host if request.client else None,
+            ip,
             await _evaluate(self._key, request),
         )
         cost = await _evaluate(self._cost, request)
         on_failure = await _evaluate(self._on_failure, request)
-        decision = await self._client.acheck(attributes, cost, on_failure=on_failure)
-        if decision.delay:
-            await asyncio.sleep(decision.delay)
-        return decision
+        return await self._client.acheck(attributes, cost, on_failure=on_failure)
 
 
 class RateLimitMiddleware:
@@ -86,6 +99,7 @@ class RateLimitMiddleware:
         cost: _CostOption = 1,
         skip: Callable[[HTTPConnection], bool | Awaitable[bool]] | None = None,
         on_failure: _OnFailureOption = None,
+        trusted_proxies: Sequence[str] = (),
         handler: _Handler | None = None,
     ) -> None:
         if skip is not None and not callable(skip):
@@ -93,7 +107,9 @@ class RateLimitMiddleware:
         if handler is not None and not callable(handler):
             raise TypeError("handler must be a function of the request and the decision")
         self._app = app
-        self._limit = RateLimit(client, key=key, cost=cost, on_failure=on_failure)
+        self._limit = RateLimit(
+            client, key=key, cost=cost, on_failure=on_failure, trusted_proxies=trusted_proxies
+        )
         self._skip = skip
         self._handler = handler or _problem_response
 
@@ -109,10 +125,17 @@ class RateLimitMiddleware:
             if scope["type"] == "websocket" and message["type"].startswith("http."):
                 message = {**message, "type": f"websocket.{message['type']}"}
             await send(message)
+            if message["type"] == "http.response.body" and not message.get("more_body"):
+                await decision.arelease()  # Background tasks may keep the application running.
 
         extensions = scope.get("extensions") or {}
         if decision.allowed:
-            await self._app(scope, receive, send_with_headers)
+            try:
+                if decision.delay:
+                    await asyncio.sleep(decision.delay)
+                await self._app(scope, receive, send_with_headers)
+            finally:
+                await decision.arelease()
         elif scope["type"] == "websocket" and "websocket.http.response" not in extensions:
             await send({"type": "websocket.close"})
         else:

@@ -9,11 +9,10 @@ from urllib.parse import urlsplit
 from limits.limits import TIME_TYPES
 from limits.storage import Storage
 
-from . import _calls
 from ._client import Client
-from ._errors import InvalidCheckError, TidegateError, UnavailableError
+from ._errors import InvalidCheckError, OverloadedError, TidegateError, UnavailableError
+from ._log import ThrottledLog
 from ._rate import Rate
-from ._steps import run
 
 __all__ = ["TidegateStorage"]
 
@@ -32,9 +31,8 @@ class TidegateStorage(Storage):
             parts._replace(scheme=_SCHEMES[parts.scheme], netloc=host).geturl()
             for host in parts.netloc.split(",")
         ]
-        self._checks = Client(urls, **options)
-        # Queries fail while the node's store is down. That must not open the breaker for checks.
-        self._queries = Client(urls, **options)
+        self._client = Client(urls, **options)
+        self._log = ThrottledLog()
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -44,7 +42,7 @@ class TidegateStorage(Storage):
         if amount == 0:  # A check of cost 0 is refused when the limit is used up.
             return self.get(key)
         rate = _rate_in(key)
-        decision = self._checks.check(rate.attributes(key), amount)
+        decision = self._client.check(rate.attributes(key), amount)
         if decision.outcome == "invalid":
             raise InvalidCheckError(decision.error)
         if decision.outcome == "unavailable":
@@ -52,9 +50,13 @@ class TidegateStorage(Storage):
                 return 0
             # Flask-Limiter has no answer for a failed storage, so Flask would answer 500.
             flask = sys.modules.get("flask")
-            if decision.answer and flask and flask.has_request_context():
+            if not decision._may_fail_open and flask and flask.has_request_context():
                 flask.abort(503, decision.message, retry_after=decision.retry_after)
             raise UnavailableError(decision.error)
+        if decision._slot:
+            # A storage never learns when the response ends, so the slot would leak.
+            decision.release()
+            self._log.warn("the limits storage cannot enforce concurrency limits; use a middleware")
         limit = rate.require_limit(decision.answer["limits"])
         # `limits` compares the result with the quantity, and must reach the node's decision.
         return _used(limit) if decision.allowed else rate.quantity + 1
@@ -81,15 +83,15 @@ class TidegateStorage(Storage):
         raise NotImplementedError("clear a counter with `Client.reset` or `tidegate reset`")
 
     def _usage(self, attributes: Mapping[str, str]) -> list[Mapping[str, Any]]:
-        # A customer waits for these queries, so they need the deadline and the breaker of a check.
-        return run(self._queries._region.check(*_calls.usage(attributes)))
+        return self._client.usage(attributes)
 
     def _query(self, key: str) -> Mapping[str, Any] | None:
         rate = _rate_in(key)
         try:
             return rate.require_limit(self._usage(rate.attributes(key)))
-        except UnavailableError:
-            if self._queries.on_failure == "open":
+        except UnavailableError as error:
+            if self._client.on_failure == "open" and not isinstance(error, OverloadedError):
+                self._log.warn(f"failing open, so usage is reported as 0: {error}")
                 return None
             raise
 

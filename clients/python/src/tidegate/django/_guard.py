@@ -11,7 +11,9 @@ from django.http import HttpRequest, HttpResponseBase
 from .._attributes import Key, request_attributes
 from .._client import OnFailure
 from .._decision import Decision
+from .._proxies import AddressError, address_error, asgi_peer, parse_address
 from .._rate import Rate
+from ._release import defer_release
 from ._settings import current_settings
 
 View = Callable[..., Any]
@@ -25,40 +27,92 @@ class Check(NamedTuple):
     on_failure: OnFailure
     rate: Rate | None = None
 
+    def send(self) -> Decision:
+        client = current_settings().client
+        return client.check(self.attributes, self.cost, on_failure=self.on_failure)
+
+    async def asend(self) -> Decision:
+        client = current_settings().client
+        return await client.acheck(self.attributes, self.cost, on_failure=self.on_failure)
+
+
+Plan = Check | Decision | None
+"""A check to send, a decision that needs no node, or `None` to skip the request."""
+
+
+def client_address(request: HttpRequest) -> str | None:
+    """Returns the customer's address, or raises `AddressError`."""
+    options = current_settings()
+    if options.read_address:
+        address = parse_address(str(options.read_address(request)))
+        if address is None:
+            raise address_error("the address from RATELIMIT_IP_META_KEY is missing or malformed")
+        return str(address)
+
+    peer = request.META.get("REMOTE_ADDR") or asgi_peer(getattr(request, "scope", {}))
+    return options.proxies.client_address(peer, request.META.get("HTTP_X_FORWARDED_FOR", ""))
+
 
 def attributes_of(request: HttpRequest, key: Key) -> dict[str, str]:
-    return request_attributes(
-        request.path_info, request.method or "", request.META.get("REMOTE_ADDR"), key
-    )
+    return request_attributes(request.path_info, request.method or "", client_address(request), key)
 
 
-def guard(view: View, plan: Callable[[HttpRequest], Check | None], *, block: bool = True) -> View:
-    """Wraps a view. `plan` returns the check of a request, or `None` to skip it."""
+def refusal(request: HttpRequest, decision: Decision) -> HttpResponseBase:
+    """Returns the response to a request that is not allowed, by the option `handler`."""
+    return with_headers(current_settings().handler(request, decision), decision)
+
+
+def guard(
+    view: View,
+    plan: Callable[[HttpRequest], Plan],
+    *,
+    block: bool = True,
+    deny: Callable[[HttpRequest, Decision], HttpResponseBase] = refusal,
+) -> View:
+    """Wraps a view in the check that `plan` returns for each request."""
+
+    def plan_or_reject(request: HttpRequest) -> Plan:
+        try:
+            return plan(request)
+        except AddressError as error:
+            return error.decision
 
     def sync_view(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
-        check = plan(request)
+        check = plan_or_reject(request)
         if check is None:
             return view(request, *args, **kwargs)
-        client = current_settings().client
-        decision = client.check(check.attributes, check.cost, on_failure=check.on_failure)
-        if not _apply(decision, check, request, block):
-            return refusal(request, decision)
-        if decision.delay:
-            time.sleep(decision.delay)
-        return _with_headers(view(request, *args, **kwargs), decision)
+        decision = check.send() if isinstance(check, Check) else check
+
+        response = None
+        try:
+            if not _apply(decision, check, request, block):
+                return deny(request, decision)
+            if decision.delay:
+                time.sleep(decision.delay)
+            response = view(request, *args, **kwargs)
+            return with_headers(response, decision)
+        finally:
+            if not defer_release(response, decision):
+                decision.release()
 
     async def async_view(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
         # A key such as `request.user` queries the database, which Django forbids in an event loop.
-        check = await sync_to_async(plan)(request)
+        check = await sync_to_async(plan_or_reject)(request)
         if check is None:
             return await view(request, *args, **kwargs)
-        client = current_settings().client
-        decision = await client.acheck(check.attributes, check.cost, on_failure=check.on_failure)
-        if not _apply(decision, check, request, block):
-            return await sync_to_async(refusal)(request, decision)
-        if decision.delay:
-            await asyncio.sleep(decision.delay)
-        return _with_headers(await view(request, *args, **kwargs), decision)
+        decision = await check.asend() if isinstance(check, Check) else check
+
+        response = None
+        try:
+            if not _apply(decision, check, request, block):
+                return await sync_to_async(deny)(request, decision)
+            if decision.delay:
+                await asyncio.sleep(decision.delay)
+            response = await view(request, *args, **kwargs)
+            return with_headers(response, decision)
+        finally:
+            if not defer_release(response, decision):
+                await decision.arelease()
 
     return async_view if _is_async(view) else sync_view
 
@@ -70,21 +124,16 @@ def _is_async(view: View) -> bool:
     return iscoroutinefunction(view) or bool(getattr(instance, "view_is_async", False))
 
 
-def _apply(decision: Decision, check: Check, request: Any, block: bool) -> bool:
+def _apply(decision: Decision, check: Plan, request: Any, block: bool) -> bool:
     """Stores the decision in the request. Returns whether the view may run."""
-    if check.rate and decision.answer:
+    if isinstance(check, Check) and check.rate and decision.answer:
         check.rate.require_limit(decision.answer["limits"])
     request.tidegate = decision
     request.limited = getattr(request, "limited", False) or not decision.allowed
     return decision.allowed or (not block and decision.outcome != "invalid")
 
 
-def refusal(request: HttpRequest, decision: Decision) -> HttpResponseBase:
-    """Returns the response to a request that is not allowed, by the option `handler`."""
-    return _with_headers(current_settings().handler(request, decision), decision)
-
-
-def _with_headers(response: HttpResponseBase, decision: Decision) -> HttpResponseBase:
+def with_headers(response: HttpResponseBase, decision: Decision) -> HttpResponseBase:
     for name, value in decision.headers.items():
         response.setdefault(name, value)  # The innermost limit has precedence.
     return response

@@ -14,6 +14,7 @@ from django.utils.module_loading import import_string
 
 from .._client import Client, OnFailure
 from .._decision import PROBLEM_TYPE, Decision
+from .._proxies import TrustedProxies
 
 
 class Settings:
@@ -26,6 +27,7 @@ class Settings:
         skip: Any = None,
         on_failure: Any = "open",
         handler: Any = None,
+        trusted_proxies: Any = (),
         **options: Any,
     ) -> None:
         self.key = None if key is None else load_function(key)
@@ -33,7 +35,20 @@ class Settings:
         self.skip = None if skip is None else load_function(skip)
         self.on_failure = load_on_failure(on_failure)
         self.handler = _default_handler if handler is None else load_function(handler)
+        self.proxies = TrustedProxies(trusted_proxies)
+        self.read_address = _address_reader(getattr(settings, "RATELIMIT_IP_META_KEY", None))
+        if trusted_proxies and self.read_address:
+            raise ValueError("set either trusted_proxies or RATELIMIT_IP_META_KEY, not both")
         self.client = Client(**options)
+
+
+def _address_reader(source: Any) -> Callable[[HttpRequest], object] | None:
+    """Loads `RATELIMIT_IP_META_KEY`: a key of `request.META`, a function or its dotted path."""
+    if not source:
+        return None
+    if isinstance(source, str) and "." not in source:
+        return lambda request: request.META.get(source)
+    return cast(Callable[[HttpRequest], object], load_function(source))
 
 
 def _default_handler(request: HttpRequest, decision: Decision) -> JsonResponse:
@@ -68,5 +83,5 @@ def current_settings() -> Settings:
 
 @receiver(setting_changed)
 def _follow_override_settings(setting: str, **_: object) -> None:
-    if setting == "TIDEGATE":
+    if setting in ("TIDEGATE", "RATELIMIT_IP_META_KEY"):
         current_settings.cache_clear()

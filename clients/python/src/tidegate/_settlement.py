@@ -1,0 +1,89 @@
+"""Reliable delivery of the requests that end a reservation or free a concurrency slot."""
+
+import asyncio
+from collections.abc import Callable
+
+from ._calls import post
+from ._connection import Request, Response
+from ._decision import mistake_in
+from ._errors import UnavailableError
+from ._region import Region
+from ._steps import Steps, run, run_async, sleep, spawn, start_thread
+
+RETRY_DELAYS_SECONDS = (0.05, 0.3, 1.0)
+EXPIRED = "it had already expired"
+
+
+def read_settlement(response: Response) -> Response:
+    if response.status >= 500:
+        raise ValueError(f"the node responded with status {response.status}")
+    return response
+
+
+def rejection_of(response: Response) -> str | None:
+    """Returns the reason why the node rejected a settlement, if it did."""
+    if response.status == 200:
+        return None
+    if response.status == 404:
+        return EXPIRED
+    return mistake_in(response) or f"the node responded with status {response.status}"
+
+
+def deliver(region: Region, request: Request) -> Steps[str | None]:
+    """Sends an idempotent request with retries. Returns the reason if it fails."""
+    for turn, delay in enumerate((0, *RETRY_DELAYS_SECONDS), next(region.turns)):
+        if delay:
+            yield from sleep(delay)
+        try:
+            # A frozen node is worth a try, because it may process the request when it resumes.
+            response = yield from region.call(request, read_settlement, turn, even_if_frozen=True)
+            return rejection_of(response)
+        except UnavailableError as error:
+            reason = str(error)
+    return reason
+
+
+def spawn_to_completion(steps: Callable[[], Steps[None]]) -> asyncio.Future[None]:
+    """Runs idempotent steps to their end, even if the caller is cancelled or its loop stops."""
+
+    def finish_in_thread(task: asyncio.Task[None]) -> None:
+        # An event loop cancels all tasks when it ends, but then waits for its threads.
+        if task.cancelled():
+            task.get_loop().run_in_executor(None, run, steps())
+
+    # AnyIO cancels every `await` in a cancelled scope, so another task must send the request.
+    task = spawn(run_async(steps()))
+    task.add_done_callback(finish_in_thread)
+    return asyncio.shield(task)
+
+
+class Slot:
+    """The concurrency slots of one check. It needs no lock, since releasing twice is harmless."""
+
+    def __init__(self, region: Region, token: str) -> None:
+        self._region = region
+        self._token = token
+        self._held = True
+
+    def release(self) -> None:
+        if self._claim():
+            run(self._refund())
+
+    async def arelease(self) -> None:
+        if self._claim():
+            await spawn_to_completion(self._refund)
+
+    def release_in_background(self) -> None:
+        """Releases from a callback or a finalizer, which can neither block nor await."""
+        if self._claim():
+            start_thread(run, self._refund())
+
+    def _claim(self) -> bool:
+        held = self._held
+        self._held = False
+        return held
+
+    def _refund(self) -> Steps[None]:
+        reason = yield from deliver(self._region, post("/v1/refund", {"reservation": self._token}))
+        if reason not in (None, EXPIRED):
+            self._region.settlement_log.warn(f"a concurrency slot was not released: {reason}")

@@ -1,0 +1,88 @@
+"""A throttle for Django REST framework. It reads the Django setting `TIDEGATE`."""
+
+import time
+from typing import Any
+
+from rest_framework.exceptions import APIException
+from rest_framework.throttling import BaseThrottle
+
+from ._attributes import Key
+from ._decision import Decision
+from ._proxies import AddressError
+from .django._guard import attributes_of
+from .django._release import defer_release
+from .django._settings import current_settings
+
+__all__ = ["TidegateThrottle"]
+
+
+class TidegateThrottle(BaseThrottle):  # type: ignore[misc]
+    """Checks each request after authentication, so that token users are counted individually."""
+
+    _retry_after: int | None = None
+
+    def get_key(self, request: Any, view: Any) -> Key:
+        """Identifies the caller: by `TIDEGATE["key"]` if set, otherwise by the attribute `user`."""
+        key_of = current_settings().key
+        key: Key = key_of(request) if key_of else {"user": _user_id(request.user)}
+        return key
+
+    def allow_request(self, request: Any, view: Any) -> bool:
+        decision = request.tidegate = self._decide(request, view)
+        view.headers.update(decision.headers)
+        self._retry_after = decision.retry_after
+        if decision.outcome == "refused":
+            return False
+        if not decision.allowed:
+            # Returning `False` would report the failure as a 429.
+            error = APIException(decision.message, code=decision.outcome)
+            error.status_code = decision.status
+            raise error
+
+        if decision._slot:
+            _release_after(view, decision)
+        if decision.delay:
+            time.sleep(decision.delay)
+        return True
+
+    def wait(self) -> int | None:
+        return self._retry_after
+
+    def _decide(self, request: Any, view: Any) -> Decision:
+        options = current_settings()
+        try:
+            attributes = attributes_of(request, self.get_key(request, view))
+        except AddressError as error:
+            return error.decision
+        cost = options.cost if isinstance(options.cost, int) else options.cost(request)
+        return options.client.check(attributes, cost, on_failure=options.on_failure(request))
+
+
+def _user_id(user: Any) -> str | None:
+    if user is None or not user.is_authenticated:
+        return None
+    if user.pk is None:
+        raise TypeError("the authenticated user has no primary key; override get_key")
+    return str(user.pk)
+
+
+def _release_after(view: Any, decision: Decision) -> None:
+    """Wraps both exits of this request's view instance, since throttles have no response hook."""
+    finalize_response = view.finalize_response
+    handle_exception = view.handle_exception
+
+    def finalize_and_release(*args: Any, **kwargs: Any) -> Any:
+        response = None
+        try:
+            response = finalize_response(*args, **kwargs)
+            return response
+        finally:
+            if not defer_release(response, decision):
+                decision.release()
+
+    def release_and_handle(error: Exception) -> Any:
+        decision.release()
+        return handle_exception(error)
+
+    view.finalize_response = finalize_and_release
+    view.handle_exception = release_and_handle

@@ -1,0 +1,112 @@
+"""A concurrency slot is held until the response ends, however it ends."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from django.core.handlers.asgi import ASGIHandler
+from django.http import HttpResponse, StreamingHttpResponse
+from django.test import RequestFactory, override_settings
+from django.urls import path
+from fastapi import Depends, FastAPI
+from servers import PATIENCE, answer, wait_until
+from services import SERVICES, throttled_view
+from starlette.responses import StreamingResponse
+
+from tidegate import Client, django
+from tidegate.fastapi import RateLimit, RateLimitMiddleware
+
+HOLDS_SLOT = answer(reservation="slot")
+
+
+@pytest.fixture
+def node(fake):
+    node = fake(HOLDS_SLOT)
+    with override_settings(TIDEGATE={"url": node.url, "timeout": PATIENCE}):
+        yield node
+
+
+def releases(node):
+    refunds = [request.checks for request in node.requests if request.path == "/v1/refund"]
+    return refunds.count([{"reservation": "slot"}])
+
+
+@pytest.mark.parametrize("service", [*SERVICES, "throttle"])
+@pytest.mark.parametrize("fails", [False, True])
+def test_released_after_the_handler(service, fails, node):
+    def handler():
+        assert releases(node) == 0
+        if fails:
+            raise EOFError
+
+    with suppress(EOFError):
+        if service == "throttle":
+            throttled_view(lambda _: handler() or HttpResponse())(RequestFactory().get("/"))
+        else:
+            SERVICES[service]({"url": node.url}, "k", handler=handler)
+    assert releases(node) == 1
+
+
+@pytest.mark.parametrize("wrap", [django.RateLimitMiddleware, django.ratelimit(), throttled_view])
+def test_held_until_a_wsgi_stream_is_closed(wrap, node):
+    response = wrap(lambda _: StreamingHttpResponse("ab"))(RequestFactory().get("/"))
+    next(iter(response))
+    assert releases(node) == 0
+    response.close()
+    assert releases(node) == 1
+
+
+def test_released_if_a_stream_is_discarded(node):
+    django.RateLimitMiddleware(lambda _: StreamingHttpResponse("ab"))(RequestFactory().get("/"))
+    wait_until(lambda: releases(node))
+
+
+@pytest.mark.parametrize("integration", ["middleware", "dependency", "django"])
+def test_released_after_a_disconnect_from_an_asgi_stream(integration, node):
+    async def endless():
+        yield b"a"
+        await asyncio.Future()
+
+    if integration == "django":
+        app = ASGIHandler()
+    else:
+        client = Client(node.url)
+        app = FastAPI(
+            dependencies=[Depends(RateLimit(client))] if integration == "dependency" else []
+        )
+        app.get("/")(lambda: StreamingResponse(endless()))
+        if integration == "middleware":
+            app = RateLimitMiddleware(app, client)
+
+    async def main():
+        incoming = asyncio.Queue()
+        incoming.put_nowait({"type": "http.request"})
+
+        async def send(message):
+            if message.get("body"):
+                assert releases(node) == 0
+                incoming.put_nowait({"type": "http.disconnect"})
+                await asyncio.Future()
+
+        scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "query_string": b""}
+        await app(scope, incoming.get, send)
+        await asyncio.to_thread(wait_until, lambda: releases(node))
+
+    view = django.ratelimit()(lambda _: StreamingHttpResponse(endless()))
+    with override_settings(ROOT_URLCONF=(path("", view),)):
+        asyncio.run(main())
+
+
+@pytest.mark.parametrize("after_ms", [300, 0], ids=["during the check", "during a shaper's delay"])
+def test_released_after_a_cancellation(after_ms, node):
+    node.script = {**answer(reservation="slot", delay_ms=PATIENCE * 1000), "after_ms": after_ms}
+    app = RateLimitMiddleware(None, Client(node.url, timeout=PATIENCE))
+
+    async def main():
+        task = asyncio.create_task(app({"type": "http", "path": "/", "headers": []}, None, None))
+        await asyncio.to_thread(wait_until, lambda: node.requests)
+        await asyncio.sleep(0.05)
+        task.cancel()
+        await asyncio.to_thread(wait_until, lambda: releases(node))
+
+    asyncio.run(main())
