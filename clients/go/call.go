@@ -110,7 +110,10 @@ func (c *Client) send(ctx context.Context, call call) error {
 	for candidates := c.inTurn(call); len(candidates) > 0; {
 		// Choose afresh each time, because a node may have recovered while the call was queued for another.
 		next := max(0, slices.IndexFunc(candidates, (*node).isUp))
-		response, err := c.exchange(ctx, candidates[next], call)
+		n := candidates[next]
+		candidates = slices.Delete(candidates, next, next+1)
+		responsesBefore := n.health.responses.Load()
+		response, err := c.exchange(ctx, n, call)
 		if err == nil && !call.read(response) {
 			err = response.failure()
 		}
@@ -126,9 +129,10 @@ func (c *Client) send(ctx context.Context, call call) error {
 		if !errors.Is(failure, ErrOverloaded) {
 			failure = err
 		}
-		hasRecovered := errors.Is(err, errNodeDown) && candidates[next].isUp()
-		if !hasRecovered {
-			candidates = slices.Delete(candidates, next, next+1)
+		// A node that has recovered, or is responding on its other connections, gets another try.
+		isResponding := n.health.responses.Load() != responsesBefore
+		if n.isUp() && (isResponding || errors.Is(err, errNodeDown)) {
+			candidates = append(candidates, n)
 		}
 	}
 	return failure

@@ -17,7 +17,7 @@ const (
 
 // health tracks whether a node should receive checks.
 type health struct {
-	// responses counts completed exchanges, to tell a silent node from a single failed request.
+	// responses counts responses other than 5xx, to tell a silent node from a single failed request.
 	responses atomic.Uint64
 
 	mu      sync.Mutex
@@ -71,10 +71,11 @@ func (c *Client) probeUntilHealthy(n *node) {
 	h := &n.health
 	for c.life.Err() == nil {
 		next := time.Now().Add(probeInterval)
+		responsesBefore := h.responses.Load()
 		err := c.probe(n)
 		_, cause := h.status()
 		switch {
-		case err == nil:
+		case err == nil, h.responses.Load() != responsesBefore:
 			h.markUp()
 		case cause != nil || !errors.Is(err, ErrOverloaded):
 			// A local error never takes a node out. If the node is already down, the error becomes the cause,

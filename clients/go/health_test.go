@@ -182,3 +182,34 @@ func TestPauseLongerThanTimeoutLeavesTimeToRead(t *testing.T) {
 		t.Errorf("expired %v after the pause", remaining)
 	}
 }
+
+// failFirstDial makes the first connection attempt fail after the node has responded to another check.
+func failFirstDial(c *Client) {
+	transport := c.nodes[0].transport
+	transport.DisableKeepAlives = true // Otherwise the waiting call would take over the other connection.
+	dial := transport.DialContext
+	var dialed atomic.Bool
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		if dialed.Swap(true) {
+			return dial(ctx, network, address)
+		}
+		outcome(c, Request{IdempotencyKey: "other"})
+		return nil, errNoConnection
+	}
+}
+
+func TestUnsentCheckIsRetriedAtRespondingNode(t *testing.T) {
+	t.Parallel()
+	c := connect(t, startFake(t, admit).url)
+	failFirstDial(c)
+	equal(t, "outcome", outcome(c, Request{}), Admitted)
+}
+
+func TestFailedProbeDoesNotTakeOutRespondingNode(t *testing.T) {
+	t.Parallel()
+	var log logRecorder
+	c := connect(t, startFake(t, admit).url, log.option())
+	failFirstDial(c)
+	c.probeUntilHealthy(c.nodes[0])
+	equal(t, "warnings", log.count("is down"), 0)
+}

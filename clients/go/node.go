@@ -186,7 +186,9 @@ func (c *Client) roundTrip(ctx context.Context, n *node, call call, timer *ioTim
 	response, err := n.do(ctx, call, c.token)
 	switch {
 	case err == nil:
-		n.health.responses.Add(1)
+		if response.status < http.StatusInternalServerError {
+			n.health.responses.Add(1)
+		}
 		return response, nil
 	case isResourceExhaustion(err):
 		return answer{}, fmt.Errorf("%w: %w", ErrOverloaded, err)

@@ -55,7 +55,7 @@ type Reservation struct {
 type scope struct {
 	client      *Client
 	node        *node
-	ttl         time.Duration
+	hold        time.Duration // how long everything stays held without a renewal
 	estimates   Costs
 	stopRenewal context.CancelFunc
 
@@ -133,7 +133,7 @@ func (c *Client) openReservation(result Result, body reserveBody) *Reservation {
 	s := &scope{
 		client:      c,
 		node:        result.node,
-		ttl:         body.TTL.Duration(),
+		hold:        shortestHold(result.Decision, body.TTL),
 		estimates:   maps.Clone(body.Costs),
 		stopRenewal: func() {},
 		token:       result.reservation,
@@ -158,6 +158,18 @@ func (c *Client) openReservation(result Result, body reserveBody) *Reservation {
 	return reservation
 }
 
+// shortestHold caps ttl at the window of each concurrency limit, since that is when its slot expires.
+func shortestHold(decision *Decision, ttl Millis) time.Duration {
+	if decision != nil {
+		for _, limit := range decision.Limits {
+			if limit.Algorithm == "concurrency" {
+				ttl = min(ttl, limit.Window)
+			}
+		}
+	}
+	return ttl.Duration()
+}
+
 // detach stops the renewals without reporting a leak.
 func (r *Reservation) detach() {
 	r.scope.stopRenewal()
@@ -167,7 +179,7 @@ func (r *Reservation) detach() {
 // renew keeps the reservation from expiring until ctx ends.
 func (s *scope) renew(ctx context.Context) {
 	failures := 0
-	for pause := s.ttl / 3; sleep(ctx, pause) == nil; {
+	for pause := s.hold / 3; sleep(ctx, pause) == nil; {
 		s.settling.Lock()
 		// A renewal in flight is not cancelled with ctx, because the final settlement needs its token.
 		err := s.settlePartially(s.client.life, failures)
@@ -176,12 +188,12 @@ func (s *scope) renew(ctx context.Context) {
 		switch {
 		case err == nil:
 			failures = 0
-			pause = s.ttl / 3
+			pause = s.hold / 3
 		case isExpired(err):
 			s.stopRenewal()
 		default:
 			failures++
-			pause = min(time.Second, s.ttl/10)
+			pause = min(time.Second, s.hold/10)
 		}
 	}
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
@@ -190,6 +202,7 @@ func (s *scope) renew(ctx context.Context) {
 }
 
 // Use adds cost to the use so far, for limits without a unit. It reports whether there is room for more.
+// An expired reservation has no room.
 //
 // About once a second it sends the usage so far to a node. A failure of the nodes is no error.
 // An amount below 0, or after the reservation's end, is [ErrInvalid]. If ctx has ended, the amount still counts,
@@ -245,6 +258,8 @@ func (s *scope) settlePartially(ctx context.Context, try int) error {
 	s.settledAt = time.Now()
 	if err == nil {
 		s.room = response.Allowed || response.Degraded
+	} else if isExpired(err) {
+		s.room = false
 	}
 	if response.Reservation != "" {
 		s.token = response.Reservation

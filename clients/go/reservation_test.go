@@ -1,6 +1,8 @@
 package tidegate
 
 import (
+	"io"
+	"net/http"
 	"runtime"
 	"testing"
 	"time"
@@ -45,4 +47,21 @@ func TestReleaseDoesNotRefundReservation(t *testing.T) {
 	defer reservation.Settle()
 	reservation.Result.Release()
 	equal(t, "requests", node.received(), []string{`/v1/reserve {"attributes":{},"ttl_ms":300000,"on_expiry":"refund"}`})
+}
+
+func TestReservationRenewsWithinSlotWindowAndHasNoRoomOnceExpired(t *testing.T) {
+	t.Parallel()
+	node := startFake(t, func(w http.ResponseWriter, r *http.Request, _ string) {
+		if r.URL.Path == "/v1/reserve" {
+			io.WriteString(w, `{"allowed":true,"limits":[{"algorithm":"concurrency","window_ms":90}],"reservation":"first"}`)
+			return
+		}
+		w.Header().Set("Content-Type", problemType)
+		w.WriteHeader(http.StatusNotFound)
+		io.WriteString(w, `{"detail":"expired"}`)
+	})
+	reservation := must(connect(t, node.url).Reserve(background, Request{}))
+	defer reservation.Settle()
+	eventually(t, "a renewal", func() bool { return len(node.received()) > 1 })
+	eventually(t, "no room", func() bool { return !must(reservation.Use(background, 1)) })
 }

@@ -28,7 +28,8 @@ pub enum OnExpiry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReserveOptions {
     /// How long it survives without a renewal, 1 ms to 24 h. An open reservation renews itself
-    /// every third of this time. Default: 5 minutes.
+    /// every third of this time, or of a `concurrency` limit's window if that is shorter.
+    /// Default: 5 minutes.
     pub ttl: Duration,
     /// What happens after that. Default: the estimate stays charged.
     pub on_expiry: OnExpiry,
@@ -67,6 +68,8 @@ pub(crate) struct Call {
     pub(crate) endpoint: Endpoint,
     pub(crate) body: Bytes,
     pub(crate) idempotency_key: Option<HeaderValue>,
+    /// Set for a reservation whose work goes ahead if the call times out.
+    pub(crate) fails_open: bool,
 }
 
 /// A charge with further fields.
@@ -79,6 +82,10 @@ struct ChargeWith<'a> {
 }
 
 impl Call {
+    pub(crate) const fn new(endpoint: Endpoint, body: Bytes) -> Self {
+        Self { endpoint, body, idempotency_key: None, fails_open: false }
+    }
+
     pub(crate) fn check(charge: Charge<'_>) -> Result<Self, Error> {
         Self::post(Endpoint::Check, &charge, charge.idempotency_key)
     }
@@ -138,11 +145,11 @@ impl Call {
             attributes.iter().map(|&(name, value)| format!("{}={}", encoded(name), encoded(value)));
         let query = pairs.collect::<Vec<_>>().join("&");
         check_length(query.len(), BODY_BYTES_MAX)?;
-        Ok(Self { endpoint: Endpoint::Usage(query), body: Bytes::new(), idempotency_key: None })
+        Ok(Self::new(Endpoint::Usage(query), Bytes::new()))
     }
 
     pub(crate) const fn health() -> Self {
-        Self { endpoint: Endpoint::Health, body: Bytes::new(), idempotency_key: None }
+        Self::new(Endpoint::Health, Bytes::new())
     }
 
     fn post(endpoint: Endpoint, body: &impl Serialize, key: Option<&str>) -> Result<Self, Error> {
@@ -150,7 +157,8 @@ impl Call {
         let is_batch = endpoint == Endpoint::Post("check/batch");
         check_length(body.len(), if is_batch { BATCH_BYTES_MAX } else { BODY_BYTES_MAX })?;
         let value = |key| HeaderValue::from_str(key).map_err(|_| Error::BadName(key.to_owned()));
-        Ok(Self { endpoint, body: body.into(), idempotency_key: key.map(value).transpose()? })
+        let idempotency_key = key.map(value).transpose()?;
+        Ok(Self { idempotency_key, ..Self::new(endpoint, body.into()) })
     }
 }
 

@@ -1,6 +1,14 @@
 //! A reservation as a scope: it counts usage, renews itself, and settles when it is dropped.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::{
     runtime::Handle,
@@ -22,7 +30,7 @@ use crate::{
 
 /// The largest amount that a node accepts.
 const MAX_AMOUNT: u64 = (1 << 53) - 1;
-/// How often counted usage is reported and a failed renewal is retried, unless `ttl / 3` is shorter.
+/// How often counted usage is reported and a failed renewal is retried, unless renewals are due sooner.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A reservation that is open for this long is assumed to be leaked, and is left to expire.
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -39,7 +47,6 @@ pub struct Reservation {
     /// `None` if the node holds nothing, and after the end.
     open: Option<OpenReservation>,
     estimates: BTreeMap<String, u64>,
-    has_room: bool,
     report_interval: Duration,
     reported_at: Instant,
 }
@@ -60,6 +67,8 @@ pub(crate) struct NodeHold {
     /// Locked during a settlement, because each one needs the token from the one before.
     token: AsyncMutex<String>,
     used: Mutex<UseSoFar>,
+    /// Whether the limits allowed more at the latest renewal.
+    has_room: AtomicBool,
 }
 
 impl Reservation {
@@ -69,8 +78,9 @@ impl Reservation {
         estimates: &[(&str, u64)],
         ttl: Duration,
     ) -> Self {
+        let renewal_interval = shortest_hold(&admission, ttl) / 3;
         let open = hold.map(|hold| OpenReservation {
-            renewal: tokio::spawn(Arc::clone(&hold).keep_renewing(ttl / 3)),
+            renewal: tokio::spawn(Arc::clone(&hold).keep_renewing(renewal_interval)),
             work: hold.nodes.work.begin(),
             hold,
         });
@@ -78,8 +88,7 @@ impl Reservation {
             admission,
             open,
             estimates: estimates.iter().map(|&(unit, cost)| (unit.to_owned(), cost)).collect(),
-            has_room: true,
-            report_interval: REPORT_INTERVAL.min(ttl / 3),
+            report_interval: REPORT_INTERVAL.min(renewal_interval),
             reported_at: Instant::now(),
         }
     }
@@ -92,6 +101,7 @@ impl Reservation {
     /// Adds to the usage of limits without a unit. Returns whether the limits allow more.
     ///
     /// About once a second, this reports the usage so far and waits for the response.
+    /// It returns `false` once the reservation has expired.
     pub async fn use_cost(&mut self, cost: u64) -> bool {
         self.count_cost(cost);
         self.report_if_due().await
@@ -100,6 +110,7 @@ impl Reservation {
     /// Adds to the usage of these units, which must be reserved. Returns whether the limits allow more.
     ///
     /// About once a second, this reports the usage so far and waits for the response.
+    /// It returns `false` once the reservation has expired.
     pub async fn use_costs(&mut self, costs: &[(&str, u64)]) -> bool {
         for &(unit, cost) in costs {
             if !self.estimates.contains_key(unit) {
@@ -133,17 +144,15 @@ impl Reservation {
     }
 
     async fn report_if_due(&mut self) -> bool {
-        if let Some(open) = &self.open
-            && self.reported_at.elapsed() >= self.report_interval
-        {
-            match Box::pin(open.hold.renew()).await {
-                Ok(has_room) => self.has_room = has_room,
+        let Some(open) = &self.open else { return true };
+        if self.reported_at.elapsed() >= self.report_interval {
+            if let Err(error) = Box::pin(open.hold.renew()).await {
                 // The next settlement includes this usage too.
-                Err(error) => telemetry::warn_not_renewed(&error),
+                telemetry::warn_not_renewed(&error);
             }
             self.reported_at = Instant::now();
         }
-        self.has_room
+        open.hold.has_room.load(Ordering::Relaxed)
     }
 
     fn settle_in_background(&mut self) -> Option<JoinHandle<()>> {
@@ -178,7 +187,14 @@ impl Reservation {
 impl NodeHold {
     pub(crate) fn new(nodes: Arc<Nodes>, node: Arc<Node>, token: String) -> Arc<Self> {
         let runtime = Handle::current();
-        Arc::new(Self { nodes, node, runtime, token: token.into(), used: Mutex::default() })
+        Arc::new(Self {
+            nodes,
+            node,
+            runtime,
+            token: token.into(),
+            used: Mutex::default(),
+            has_room: true.into(),
+        })
     }
 
     async fn keep_renewing(self: Arc<Self>, interval: Duration) {
@@ -198,21 +214,36 @@ impl NodeHold {
         warn!("a Tidegate reservation has reached its maximum lifetime and is no longer renewed");
     }
 
-    /// Reports the usage so far, which restarts the TTL. Returns whether the limits allow more.
-    async fn renew(&self) -> Result<bool, Error> {
+    /// Reports the usage so far, which restarts the TTL.
+    async fn renew(&self) -> Result<(), Error> {
         let mut token = self.token.lock().await;
         let mut used = lock(&self.used).clone();
         // An omitted cost would commit the whole estimate, and usage can never be lowered again.
         used.cost.get_or_insert(0);
 
         let call = Call::settle(&token, &used, false)?;
-        let (check, _) =
-            self.nodes.send_patiently::<Check>(&call, |node| Arc::ptr_eq(node, &self.node)).await?;
+        let result =
+            self.nodes.send_patiently::<Check>(&call, |node| Arc::ptr_eq(node, &self.node)).await;
+        if result.as_ref().is_err_and(Error::is_not_found) {
+            self.has_room.store(false, Ordering::Relaxed);
+        }
+
+        let (check, _) = result?;
         if let Some(newest) = check.reservation {
             *token = newest;
         }
-        Ok(check.allowed || check.degraded)
+        self.has_room.store(check.allowed || check.degraded, Ordering::Relaxed);
+        Ok(())
     }
+}
+
+/// Caps `ttl` at the window of each concurrency limit, since that is when its slot expires.
+fn shortest_hold(admission: &Admission, ttl: Duration) -> Duration {
+    let limits = admission.answer().into_iter().flat_map(|answer| &answer.check.limits);
+    limits
+        .filter(|limit| limit.algorithm == "concurrency")
+        .map(|limit| Duration::from_millis(limit.window_ms))
+        .fold(ttl, Duration::min)
 }
 
 fn add(total: &mut u64, amount: u64) {

@@ -145,7 +145,12 @@ impl Drop for QueueSender {
 async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
     let bodies: Vec<&[u8]> = group.iter().map(|check| &*check.body).collect();
     let endpoint = Endpoint::Lines(group.len() as u32);
-    let call = Call { endpoint, body: bodies.join(&b'\n').into(), idempotency_key: None };
+    let call = Call {
+        endpoint,
+        body: bodies.join(&b'\n').into(),
+        idempotency_key: None,
+        fails_open: false,
+    };
     let error = match nodes.decide(&call).await {
         Ok((AnswerLines(lines), node)) if lines.len() == group.len() => {
             for (check, line) in group.into_iter().zip(lines) {

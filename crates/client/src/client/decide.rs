@@ -113,7 +113,9 @@ impl Client {
     ) -> Result<Reservation, Admission> {
         let mut hold = None;
         let decide = async {
-            let (call, mut tries) = (Call::reserve(charge, options)?, 0);
+            let mut call = Call::reserve(charge, options)?;
+            call.fails_open = on_failure == OnFailure::Open;
+            let mut tries = 0;
             loop {
                 let (answer, node) = self.0.nodes.decide::<Answer>(&call).await?;
                 tries += 1;

@@ -12,10 +12,14 @@ use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 
 use super::{
-    NodeSettings,
+    Lane, NodeSettings,
     pool::{ConnectionPool, HttpResult},
 };
-use crate::{call::Call, error::Error};
+use crate::{
+    call::Call,
+    error::Error,
+    sync::{Mutex, lock},
+};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,6 +40,7 @@ pub(super) struct Health {
     settings: NodeSettings,
     state: watch::Sender<State>,
     responses: AtomicU64,
+    local_error: Mutex<Option<Error>>,
 }
 
 /// Probes a node until it responds or is dropped.
@@ -48,7 +53,14 @@ impl Health {
         settings: NodeSettings,
     ) -> Arc<Self> {
         let state = watch::Sender::new(State::Up);
-        Arc::new(Self { name, pool, settings, state, responses: AtomicU64::new(0) })
+        Arc::new(Self {
+            name,
+            pool,
+            settings,
+            state,
+            responses: AtomicU64::new(0),
+            local_error: Mutex::default(),
+        })
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -60,18 +72,26 @@ impl Health {
         let _ = self.state.subscribe().wait_for(|state| *state == State::Down).await;
     }
 
+    /// Why this process could not send the latest probe. The node may have recovered by now, so
+    /// requests must not keep failing open.
+    pub(super) fn local_error(&self) -> Option<Error> {
+        lock(&self.local_error).clone()
+    }
+
     /// The number of responses so far, not counting server errors.
     pub(super) fn responses(&self) -> u64 {
         self.responses.load(Ordering::Relaxed)
     }
 
     /// Records the result of a call that started when the node had sent `responses_before`.
-    pub(super) fn record(self: &Arc<Self>, result: &HttpResult, responses_before: u64) {
+    pub(super) fn record(self: &Arc<Self>, result: &HttpResult, lane: Lane, responses_before: u64) {
         match result {
             Ok(response) if !response.status().is_server_error() => {
                 self.responses.fetch_add(1, Ordering::Relaxed);
             }
             Err(Error::Overloaded { .. }) => {}
+            // Other calls, such as a large batch, can be slow on a healthy node.
+            Err(Error::TimedOut { .. }) if lane == Lane::Other => self.mark_suspect(),
             Err(error @ (Error::TimedOut { .. } | Error::Unreachable { .. }))
                 if self.responses() == responses_before =>
             {
@@ -112,11 +132,15 @@ impl Health {
     async fn probe(self: Arc<Self>) -> bool {
         let responses_before = self.responses();
         let result = self.pool.send(Call::health()).wait(self.settings.timeout).await;
+        *lock(&self.local_error) = None;
         match result {
             _ if self.responses() != responses_before => {}
             // A node that does not serve `/healthz` on this listener responds with 404.
             Ok(response) if !response.status().is_server_error() => {}
-            Err(Error::Overloaded { .. }) => return false,
+            Err(error @ Error::Overloaded { .. }) => {
+                *lock(&self.local_error) = Some(error);
+                return false;
+            }
             Ok(response) => {
                 self.mark_down(&format!("/healthz returned {}", response.status()));
                 return false;

@@ -136,13 +136,23 @@ impl Nodes {
             let node = match untried.iter().position(|node| node.is_available()) {
                 Some(index) => untried.remove(index),
                 None if lane == Lane::Other => untried.remove(0),
-                None => break,
+                None => {
+                    return Err(untried
+                        .iter()
+                        .find_map(|node| node.health.local_error())
+                        .unwrap_or(failure));
+                }
             };
+            let responses_before = node.health.responses();
             match node.send(self, call, lane).await {
                 Ok(response) => return Ok((T::read_or_error(&node.name, response)?, node)),
                 Err(Error::CircuitOpen) => {}
                 Err(error @ Error::Unreachable { .. }) => failure = error,
                 Err(error) => return Err(error),
+            }
+            // A node that has recovered, or is responding on its other connections, gets another try.
+            if node.is_available() && node.health.responses() != responses_before {
+                untried.push(node);
             }
         }
         Err(failure)
@@ -178,13 +188,20 @@ impl Nodes {
         made_by: &Arc<Node>,
         token: &str,
     ) -> Option<JoinHandle<()>> {
+        self.settle_in_background(made_by, Call::cancel(token))
+    }
+
+    fn settle_in_background(
+        self: &Arc<Self>,
+        made_by: &Arc<Node>,
+        call: Result<Call, Error>,
+    ) -> Option<JoinHandle<()>> {
         let Ok(runtime) = Handle::try_current() else {
             telemetry::note_unsettled(&Error::runtime_shut_down());
             return None;
         };
         let nodes = Arc::clone(self);
         let made_by = Arc::clone(made_by);
-        let call = Call::cancel(token);
         let work = self.work.begin();
         Some(runtime.spawn(async move {
             if let Err(error) = nodes.settle(&made_by, call).await

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     answer::{Answer, ReadAnswer as _},
-    call::{Call, Endpoint},
+    call::{Call, Endpoint, UseSoFar},
     connector::Destination,
     error::Error,
     lines::AnswerLines,
@@ -34,7 +34,7 @@ pub(crate) struct Node {
     /// Its address, if its name has several.
     pub(super) address: Option<SocketAddr>,
     pool: Arc<ConnectionPool>,
-    health: Arc<Health>,
+    pub(super) health: Arc<Health>,
     decisions: Queue,
     others: Queue,
 }
@@ -63,6 +63,8 @@ struct Delivery {
     call: Call,
     response: Response<Bytes>,
     is_taken: bool,
+    /// The work went ahead without this reservation, so it is settled at its estimate instead.
+    failed_open: bool,
 }
 
 impl Node {
@@ -110,7 +112,7 @@ impl Node {
         // The task outlives a cancelled caller: the connection stays usable, a frozen node is still
         // detected, and nothing that the node reserved is leaked.
         let (reply, delivery) = oneshot::channel();
-        tokio::spawn(Arc::clone(self).run(Arc::clone(nodes), call.clone(), permit, reply));
+        tokio::spawn(Arc::clone(self).run(Arc::clone(nodes), call.clone(), lane, permit, reply));
         delivery.await.map_err(|_| Error::runtime_shut_down())?.map(Delivery::take)
     }
 
@@ -139,21 +141,30 @@ impl Node {
         self: Arc<Self>,
         nodes: Arc<Nodes>,
         call: Call,
+        lane: Lane,
         _permit: OwnedSemaphorePermit,
         reply: oneshot::Sender<Result<Delivery, Error>>,
     ) {
         let responses_before = self.health.responses();
         let mut pending = self.pool.send(call.clone());
         let result = pending.wait(nodes.timeout_of(&call)).await;
-        self.health.record(&result, responses_before);
+        self.health.record(&result, lane, responses_before);
 
-        let deliver = |response| Delivery { nodes, node: self, call, response, is_taken: false };
+        let fails_open = call.fails_open;
+        let deliver = |response, failed_open| Delivery {
+            nodes,
+            node: self,
+            call,
+            response,
+            is_taken: false,
+            failed_open,
+        };
         match result {
             Err(error @ Error::TimedOut { .. }) => {
-                let _ = reply.send(Err(error));
-                drop(pending.wait(LINGER).await.map(deliver));
+                let failed_open = reply.send(Err(error)).is_ok() && fails_open;
+                drop(pending.wait(LINGER).await.map(|response| deliver(response, failed_open)));
             }
-            result => drop(reply.send(result.map(deliver))),
+            result => drop(reply.send(result.map(|response| deliver(response, false)))),
         }
     }
 }
@@ -183,7 +194,12 @@ impl Drop for Delivery {
         // With an idempotency key, a retry receives the same token and takes over.
         if !self.is_taken && self.call.idempotency_key.is_none() {
             for token in self.tokens() {
-                self.nodes.release(&self.node, &token);
+                let call = if self.failed_open {
+                    Call::settle(&token, &UseSoFar::default(), true)
+                } else {
+                    Call::cancel(&token)
+                };
+                self.nodes.settle_in_background(&self.node, call);
             }
         }
     }

@@ -159,3 +159,69 @@ async fn an_idle_or_finished_runtime_does_not_affect_the_others() {
     };
     spawn_blocking(scenario).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_slow_call_that_is_not_a_check_only_starts_a_probe() {
+    let node = PlayedNode::start("the node hangs");
+    let client = patient(&node.url).timeout(SHORT).build().unwrap();
+    assert!(matches!(client.report(&[]).await, Err(Error::TimedOut { .. })));
+    assert_eq!(available(&client), [true]);
+    until(async || available(&client) == [false]).await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_connect_timeout_is_retried_while_the_node_responds_to_others() {
+    let node = PlayedNode::start("refused");
+    // Otherwise the waiting check would take over the first connection.
+    lock(&node.behaviour)["headers"]["connection"] = "close".into();
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    let listener = socket.listen(0).unwrap();
+    let client = patient(&format!("http://{address}")).connect_timeout(SHORT * 3).build().unwrap();
+    let first = burst(&client, 1);
+    let (connection, _) = listener.accept().await.unwrap();
+
+    // With its backlog full, the listener ignores the second check's attempt to connect.
+    let _filler = tokio::net::TcpStream::connect(address).await.unwrap();
+    let serve = async {
+        sleep(SHORT / 4).await;
+        tokio::spawn(async move {
+            Arc::clone(&node).serve(connection).await;
+            loop {
+                tokio::spawn(Arc::clone(&node).serve(listener.accept().await.unwrap().0));
+            }
+        });
+    };
+    let (second, ()) = tokio::join!(client.send_check(&[]), serve);
+    assert_eq!(second.unwrap().status, 429);
+    assert_eq!(first.join_all().await, [429]);
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn probes_without_file_descriptors_do_not_keep_requests_failing_open() {
+    use std::{env, iter, process::Command};
+
+    // Run in a child process, so that the other tests keep their file descriptors.
+    if env::var_os("LOW_FILE_LIMIT").is_none() {
+        let script = r#"ulimit -n 64; LOW_FILE_LIMIT=1 exec "$0" probes_without_file_descriptors"#;
+        let tests = env::current_exe().unwrap();
+        let output = Command::new("sh").args(["-c", script]).arg(tests).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        return;
+    }
+
+    let client = patient("http://127.0.0.1:1").build().unwrap();
+    assert_eq!(client.check(&[]).await.status(), 200);
+    let sockets = Mutex::new(Vec::new());
+    until(async || {
+        lock(&sockets).extend(iter::from_fn(|| TcpSocket::new_v4().ok()));
+        client.check(&[]).await.status() == 503
+    })
+    .await;
+
+    drop(sockets);
+    until(async || client.check(&[]).await.status() == 200).await;
+}

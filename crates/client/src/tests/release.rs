@@ -8,7 +8,7 @@ use tokio::{task::JoinSet, time::sleep};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::*;
-use crate::{Charge, GlobalKeyExtractor, RateLimitLayer, ReserveOptions};
+use crate::{Charge, GlobalKeyExtractor, OnFailure, RateLimitLayer, ReserveOptions};
 
 /// A node whose responses all carry a token, and a client of it.
 fn node_with_tokens() -> (Arc<PlayedNode>, Client) {
@@ -105,4 +105,39 @@ async fn a_reservation_renews_itself_until_it_ends_and_keeps_its_estimate() {
     assert_eq!(received[1], renewal);
     let settlement = json!({ "reservation": "renewed", "costs": {}, "final": true });
     assert_eq!(received.last(), Some(&settlement));
+}
+
+#[tokio::test]
+async fn a_late_reservation_scenario_only_if_the_work_went_ahead() {
+    let scenario = async |on_failure| {
+        let (node, _) = node_with_tokens();
+        lock(&node.behaviour)["after_ms"] = 1_800.into();
+        let client = Client::new(&node.url).unwrap();
+        let result =
+            client.reserve_or(Charge::new(&[]), ReserveOptions::default(), on_failure).await;
+        // On a busy machine, the timeout stretches and the response may arrive in time.
+        let went_ahead = result.map(drop).is_ok();
+        until(async || releases(&node) > 0).await;
+        let settlement = json!({ "reservation": "token", "costs": {}, "final": true });
+        assert_eq!(node.received()[1] == settlement, went_ahead);
+    };
+    tokio::join!(scenario(OnFailure::Open), scenario(OnFailure::Closed));
+}
+
+#[tokio::test]
+async fn a_reservation_renews_within_its_slots_window_and_has_no_room_once_expired() {
+    let (node, client) = node_with_tokens();
+    lock(&node.behaviour)["body"]["limits"] = json!([{
+        "policy": "jobs", "name": "slots", "algorithm": "concurrency", "window_ms": 90,
+        "quantity": 1, "label": 0, "scope": "region", "allowed": true,
+        "used": 1, "remaining": 0, "reset_after_ms": 90,
+    }]);
+    let mut reservation = client.reserve(&[], ReserveOptions::default()).await.unwrap();
+    until(async || releases(&node) > 0).await;
+    assert!(reservation.use_cost(1).await);
+
+    let problem = json!({ "title": "Not Found", "status": 404, "detail": "expired" });
+    *lock(&node.behaviour) = json!({ "status": 404, "headers": {}, "body": problem });
+    sleep(SHORT).await;
+    assert!(!reservation.use_cost(1).await);
 }
