@@ -2,6 +2,7 @@
 
 import { normalizeAttributes } from "./attributes.js";
 import { TidegateError } from "./error.js";
+import type { Node } from "./node.js";
 import { refuseOptions } from "./options.js";
 
 /** The attributes of a request. Policies match them, and identify the caller by them. `undefined` means absent. */
@@ -80,6 +81,8 @@ export interface Answer<Body = string> {
   /** Header names are lowercase. */
   headers: Record<string, string>;
   body: Body;
+  /** @internal The node that responded. */
+  node?: Node;
 }
 
 /** A request to a node: a POST if it has a body, otherwise a GET. */
@@ -91,6 +94,8 @@ export interface Call<Body> {
   checks?: number;
   /** Reads a node's answer. Returns `undefined` for an error, and for the answer of a proxy or another server. */
   read(answer: Answer): Body | undefined;
+  /** Receives a response that arrives after the call has timed out. */
+  onLate?(answer: Answer): void;
 }
 
 export const CHECK_PATH = "/v1/check";
@@ -104,7 +109,7 @@ const MISTAKES = [400, 401, 403, 409, 422];
 export function read<Body>(call: Call<Body>, answer: Answer, node: string): Answer<Body> {
   const { status, headers, body: text } = answer;
   const body = call.read(answer);
-  if (body !== undefined) return { status, headers, body };
+  if (body !== undefined) return { status, headers, body, node: answer.node };
   const fromNode = headers["content-type"]?.startsWith(PROBLEM_TYPE) && typeof parse(text)?.detail === "string";
   // For a check, a 404 means a wrong URL. For other calls, it means an unknown limit or reservation.
   const isMistake = fromNode && (call.checks ? MISTAKES.includes(status) : status < 500);

@@ -84,11 +84,16 @@ export class Client {
 
   /** Checks a request, and charges it if it is admitted. A failure is a result, not an exception. */
   async check({ onFailure, ...request }: CheckOptions): Promise<CheckResult> {
-    const result = await this.decide(() => this.coalescer.check(api.check(request)), onFailure);
+    let grantor: Node | undefined;
+    const result = await this.decide(async () => {
+      const answer = await this.sendCheck(request);
+      grantor = answer.node;
+      return answer;
+    }, onFailure);
     const token = result.decision?.reservation;
     if (token) {
       let released: Promise<void> | undefined;
-      result.release = () => (released ??= this.release(token));
+      result.release = () => (released ??= this.release(token, grantor));
     }
     return result;
   }
@@ -104,10 +109,25 @@ export class Client {
   /** Holds an estimate until `await using`, `settle` or `cancel` ends it. A refusal is a `NotAllowedError`. */
   reserve(request: ReserveOptions): Promise<Reservation>;
   async reserve(options: ReserveOptions, block?: (reservation: Reservation) => unknown): Promise<unknown> {
-    const { ttlMs = 300_000, onExpiry = "charge", onFailure, ...request } = options;
-    const send = () => this.region.call(api.reserve(request, ttlMs, onExpiry));
+    const { ttlMs = 300_000, onExpiry = "charge", onFailure = this.onFailure, ...request } = options;
+    const open = (result: CheckResult, node?: Node) =>
+      new Reservation(result, { ...request.costs }, ttlMs, this.region, node, (error) => this.log(error));
+    let grantor: Node | undefined;
+    const send = async () => {
+      const call = api.reserve(request, ttlMs, onExpiry);
+      call.onLate = (late) => {
+        const body = call.read(late);
+        if (!body?.reservation) return;
+        const unclaimed = open(resultOfAnswer({ ...late, body }), late.node);
+        // After failing open the work went ahead, so it keeps its estimate.
+        void (onFailure === "open" ? unclaimed.settle() : unclaimed.cancel());
+      };
+      const answer = await this.region.call(call);
+      grantor = answer.node;
+      return answer;
+    };
     const result = await afterTransfers(() => this.decide(send, onFailure));
-    const reservation = new Reservation(result, { ...request.costs }, ttlMs, this.region, (error) => this.log(error));
+    const reservation = open(result, grantor);
     await shape(result);
     if (!block) return reservation;
     try {
@@ -144,7 +164,7 @@ export class Client {
 
   /** @internal Makes a check for `TidegateStore`, which needs the decision or an exception. */
   count(attributes: api.Attributes): Promise<api.Decision> {
-    return this.call(() => this.coalescer.check(api.check({ attributes })));
+    return this.call(() => this.sendCheck({ attributes }));
   }
 
   /** @internal Refunds checks of `TidegateStore`. */
@@ -159,9 +179,18 @@ export class Client {
     return error;
   }
 
-  private async release(token: string): Promise<void> {
+  private sendCheck(request: api.CheckRequest): Promise<api.Answer<api.Decision>> {
+    const call = api.check(request);
+    call.onLate = (late) => {
+      const token = call.read(late)?.reservation;
+      if (token) void this.release(token, late.node);
+    };
+    return this.coalescer.check(call);
+  }
+
+  private async release(token: string, grantor?: Node): Promise<void> {
     try {
-      await this.region.callWithRetries(api.release(token));
+      await this.region.callWithRetries(api.release(token), grantor);
     } catch (cause) {
       const message = `a concurrency slot stays taken until it expires: ${(cause as Error).message}`;
       this.log(new TidegateError("unsettled", message, { cause }));

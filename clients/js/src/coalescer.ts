@@ -41,8 +41,12 @@ export class Coalescer {
     this.bytes = 0;
     const [first, second] = waiters;
     if (second) {
-      this.region.call(api.lines(waiters.map(({ call }) => call))).then(
-        ({ body: lines }) => waiters.forEach((waiter, index) => this.answer(waiter, lines[index]!)),
+      const calls = waiters.map(({ call }) => call);
+      const combined = api.lines(calls);
+      combined.onLate = (late) =>
+        combined.read(late)?.forEach((line, index) => calls[index]!.onLate?.({ ...line, node: late.node }));
+      this.region.call(combined).then(
+        ({ body: lines, node }) => waiters.forEach((waiter, index) => this.answer(waiter, { ...lines[index]!, node })),
         (error) => waiters.forEach(({ reject }) => reject(error)),
       );
     } else if (first) {

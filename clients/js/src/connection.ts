@@ -5,10 +5,12 @@ import type { buildConnector, Dispatcher } from "undici";
 import HttpClient from "undici/lib/dispatcher/client.js";
 import type { Answer } from "./api.js";
 import { TidegateError, UnsentError } from "./error.js";
-import { startTimeout } from "./timers.js";
+import { afterPoll, startTimeout } from "./timers.js";
 
 /** Well below the node's idle timeout of 75 s, so that a check never races with the node closing the connection. */
 const KEEP_ALIVE_MS = 30_000;
+/** How long a timed-out request stays open, so that slots granted by a late response can be released. */
+const LINGER_MS = 1000;
 const MAX_RESPONSE_BYTES = 8 * 1024 * 1024;
 /** `getaddrinfo` can report a lack of file descriptors as EBUSY. */
 const RESOURCE_ERRORS: unknown[] = ["EMFILE", "ENFILE", "ENOBUFS", "ENOMEM", "EADDRNOTAVAIL", "EBUSY"];
@@ -28,6 +30,7 @@ export interface Endpoint {
 export class Connection {
   // undici retains request headers, including the token. A `#` field hides them from `console.log`.
   readonly #http: HttpClient;
+  private socket?: Socket;
   private socketWasUsed = false;
 
   constructor(private readonly endpoint: Endpoint) {
@@ -42,15 +45,18 @@ export class Connection {
     });
   }
 
-  /** Sends a request, and waits `timeoutMs` from when it is written. After a failure, close the connection. */
-  send(request: Dispatcher.DispatchOptions, timeoutMs: number): Promise<Answer> {
+  /** Sends a request, and waits `timeoutMs` from when it is written. A failure closes the connection. */
+  send(request: Dispatcher.DispatchOptions, timeoutMs: number, onLate?: (answer: Answer) => void): Promise<Answer> {
     const { name } = this.endpoint;
     return new Promise((resolve, reject) => {
       const headers: Record<string, string> = {};
       const chunks: Buffer[] = [];
       let status = 0;
       let sent = false;
+      let timedOut = false;
       let cancelTimeout = () => {};
+      // undici is still updating its queue while it runs a callback.
+      const closeSoon = () => afterPoll(() => this.close());
 
       this.#http.dispatch(request, {
         // Despite its name, undici calls this for every request, immediately before writing it.
@@ -59,6 +65,10 @@ export class Connection {
           this.socketWasUsed = true;
           cancelTimeout = startTimeout(timeoutMs, () => {
             reject(new TidegateError("timeout", `${name}: no response within ${timeoutMs} ms (\`timeoutMs\`)`));
+            if (!onLate) return this.close();
+            timedOut = true;
+            this.socket?.unref();
+            cancelTimeout = startTimeout(LINGER_MS, () => this.close());
           });
         },
         onHeaders(statusCode, fields) {
@@ -72,12 +82,16 @@ export class Connection {
           chunks.push(chunk);
           return true;
         },
-        onComplete() {
+        onComplete: () => {
           cancelTimeout();
-          resolve({ status, headers, body: Buffer.concat(chunks).toString() });
+          const answer = { status, headers, body: Buffer.concat(chunks).toString() };
+          if (!timedOut) return resolve(answer);
+          closeSoon();
+          onLate?.(answer);
         },
-        onError(cause) {
+        onError: (cause) => {
           cancelTimeout();
+          closeSoon();
           reject(classify(name, cause, sent));
         },
       });
@@ -100,6 +114,7 @@ export class Connection {
       // undici would wait forever on a socket that closes while it is still loading its parser.
       this.socketWasUsed = false;
       socket.once("close", () => this.socketWasUsed || this.close(new Error("the connection was closed")));
+      this.socket = socket;
       callback(null, socket);
     };
     const onError = (error: SocketError) => {

@@ -1,6 +1,5 @@
 // The part of a middleware that all frameworks share.
 
-import type { IncomingMessage, ServerResponse } from "node:http";
 import { AddressResolver, INVALID_ADDRESS, parseAddress } from "./address.js";
 import { PROBLEM_TYPE, type Attributes } from "./api.js";
 import { isPlainObject, normalizeAttributes } from "./attributes.js";
@@ -8,6 +7,7 @@ import { clientFrom, requireOnFailure, type ClientOptions, type ClientSource } f
 import { refuseOptions, requireOption } from "./options.js";
 import { problemOf, type Problem } from "./problem.js";
 import { HEADERS, NotAllowedError, type CheckResult, type OnFailure } from "./result.js";
+import { Slot, type Exchange } from "./slot.js";
 import { shape } from "./waiting.js";
 
 type Callback<Req, Res, T> = (request: Req, response: Res) => T | Promise<T>;
@@ -54,11 +54,6 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
 
 /** The result of a request's check. It has the fields of express-rate-limit if a limit applies. */
 export type RateLimitInfo = CheckResult & { limit?: number; used?: number; remaining?: number; resetTime?: Date };
-
-interface Exchange {
-  incoming: IncomingMessage;
-  outgoing: ServerResponse;
-}
 
 /** The adapter that reads a framework's requests and writes its responses. */
 export interface Framework<Req, Res> extends Responses<Res> {
@@ -139,14 +134,12 @@ export function createLimiter<Req extends object, Res>(
     const units = typeof cost === "function" ? await cost(request, response, attributes.route) : cost;
     const mode = typeof onFailure === "function" ? await onFailure(request, response, attributes.route) : onFailure;
     const result = await client.check({ attributes, cost: units, onFailure: mode });
-    const holdsSlot = Boolean(result.decision?.reservation);
-    if (holdsSlot) onEnd(exchange, result.release);
+    const slot = result.decision?.reservation ? new Slot(exchange, result.release) : undefined;
     (request as Record<string, unknown>)[requestPropertyName] = infoOf(result);
-    // Once the slot is released, running the handler would exceed the concurrency limit.
-    const mayProceed = () => result.allowed && !(holdsSlot && hasEnded(exchange));
+    const proceed = () => result.allowed && (slot?.handOver() ?? true);
 
     // Another middleware, such as a timeout, may have answered during the check.
-    if (framework.hasAnswered(response)) return mayProceed();
+    if (framework.hasAnswered(response)) return proceed();
     for (const name of headerNames) {
       const value = result.headers[name];
       if (value) framework.setHeader(response, name, value);
@@ -154,7 +147,7 @@ export function createLimiter<Req extends object, Res>(
 
     if (!result.allowed) await refuse(request, response, next, result.problem);
     else if (result.decision?.delay_ms) await shape(result);
-    return mayProceed();
+    return proceed();
   }
 
   function badRequest(response: Res, detail: string): false {
@@ -179,25 +172,6 @@ export function createLimiter<Req extends object, Res>(
     );
   }
   return { client, middleware };
-}
-
-function hasEnded({ incoming, outgoing }: Exchange): boolean {
-  return outgoing.writableFinished || outgoing.destroyed || incoming.socket.destroyed;
-}
-
-/** Calls `listener` once the response is complete, or the customer has disconnected. */
-function onEnd(exchange: Exchange, listener: () => void): void {
-  if (hasEnded(exchange)) return listener();
-  const { outgoing } = exchange;
-  const { socket } = exchange.incoming;
-  const end = () => {
-    outgoing.off("finish", end).off("close", end);
-    socket.off("close", end);
-    listener();
-  };
-  outgoing.on("finish", end).on("close", end);
-  // A pipelined or upgraded response is not attached to the socket, and emits nothing when that closes.
-  socket.on("close", end);
 }
 
 function infoOf(result: CheckResult): RateLimitInfo {

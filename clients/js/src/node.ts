@@ -46,8 +46,15 @@ export class Node {
 
   private async send(call: Call<unknown>, timeoutMs: number): Promise<Answer> {
     const responsesBefore = this.responses;
+    // A retry with the same idempotency key receives the same grant, so that must stay valid.
+    const onLate = call.idempotencyKey ? undefined : call.onLate;
     try {
-      const response = await this.transport.send(call, timeoutMs);
+      const response = await this.transport.send(
+        call,
+        timeoutMs,
+        onLate && ((late) => onLate({ ...late, node: this })),
+      );
+      response.node = this;
       this.responses += 1;
       if (response.status < 500) this.markUp();
       else void this.probeUntilUp();
@@ -60,7 +67,8 @@ export class Node {
 
       // A burst can slow down new connections while the node keeps responding on established ones.
       if (unsent && timedOut && !wasSilent && this.isUp) return this.send(call, timeoutMs);
-      if (wasSilent && (unsent || timedOut)) this.markDown(error);
+      // Calls other than checks, such as a large batch, can be slow on a healthy node.
+      if (wasSilent && (unsent || (timedOut && call.checks))) this.markDown(error);
       // A customer could provoke a reset, a 5xx or one slow response, so those leave the verdict to a probe.
       void this.probeUntilUp();
       throw error;

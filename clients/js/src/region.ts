@@ -18,13 +18,17 @@ export class Region {
     private readonly timeoutMs: number,
   ) {}
 
-  /** Sends a call to the next node that accepts a connection. It throws a `TidegateError`. */
-  async call<Body>(call: Call<Body>): Promise<Answer<Body>> {
-    const untried = [...this.nodes.slice(this.turn), ...this.nodes.slice(0, this.turn)];
+  /**
+   * Sends a call to the next node that accepts a connection. It throws a `TidegateError`.
+   * A release or settlement starts at its `grantor`, which may be the only node that knows it, and takes no turn.
+   */
+  async call<Body>(call: Call<Body>, grantor?: Node): Promise<Answer<Body>> {
+    const first = grantor ? this.nodes.indexOf(grantor) : this.turn;
+    const untried = [...this.nodes.slice(first), ...this.nodes.slice(0, first)];
     let failure: TidegateError | undefined;
     for (let node; (node = pick(untried, call));) {
       untried.splice(untried.indexOf(node), 1);
-      this.turn = this.nodes.indexOf(node) + 1;
+      if (!grantor) this.turn = this.nodes.indexOf(node) + 1;
       try {
         return await node.call(call, this.timeoutFor(call));
       } catch (error) {
@@ -38,16 +42,16 @@ export class Region {
   }
 
   /** Sends a call that is safe to repeat, and retries it while the nodes are unavailable. */
-  async callWithRetries<Body>(call: Call<Body>): Promise<Answer<Body>> {
+  async callWithRetries<Body>(call: Call<Body>, grantor?: Node): Promise<Answer<Body>> {
     for (const delayMs of RETRY_DELAYS_MS) {
       try {
-        return await this.call(call);
+        return await this.call(call, grantor);
       } catch (error) {
         if ((error as TidegateError).outcome !== "unavailable") throw error;
       }
       await delay(delayMs);
     }
-    return this.call(call);
+    return this.call(call, grantor);
   }
 
   private timeoutFor({ path }: Call<unknown>): number {

@@ -1,5 +1,6 @@
 import * as api from "./api.js";
 import { TidegateError } from "./error.js";
+import type { Node } from "./node.js";
 import { refuseOptions, requireOption } from "./options.js";
 import type { Region } from "./region.js";
 import type { CheckResult } from "./result.js";
@@ -32,13 +33,17 @@ export class Reservation {
     private readonly estimates: Record<string, number>,
     ttlMs: number,
     private readonly region: Region,
+    private readonly grantor: Node | undefined,
     private readonly log: (error: TidegateError) => void,
   ) {
     this.result = result;
     this.headers = result.headers;
     this.text = result.decision?.reservation;
-    this.intervalMs = Math.min(INTERVAL_MAX_MS, ttlMs / 3);
-    if (this.text) void Reservation.renew(new WeakRef(this), ttlMs / 3, this.renewal.signal);
+    // A concurrency slot expires after its limit's window, even if the reservation lasts longer.
+    const slots = result.decision?.limits.filter(({ algorithm }) => algorithm === "concurrency") ?? [];
+    const renewalMs = Math.min(ttlMs, ...slots.map(({ window_ms }) => window_ms)) / 3;
+    this.intervalMs = Math.min(INTERVAL_MAX_MS, renewalMs);
+    if (this.text) void Reservation.renew(new WeakRef(this), renewalMs, this.renewal.signal);
   }
 
   /** Keeps an open reservation from expiring. The reference is weak, so that a leaked one is collected and expires. */
@@ -103,7 +108,7 @@ export class Reservation {
     // An omitted cost would settle the whole estimate, and settled usage cannot be refunded.
     const usage = { cost: this.cost ?? 0, costs: Object.fromEntries(this.costs) };
     try {
-      const { body } = await this.region.call(api.settle(this.text!, usage, false));
+      const { body } = await this.region.call(api.settle(this.text!, usage, false), this.grantor);
       this.text = body.reservation ?? this.text;
       this.hasRoom = body.allowed || body.degraded;
     } catch (error) {
@@ -124,7 +129,7 @@ export class Reservation {
     this.renewal.abort();
     await this.partial;
     try {
-      await this.region.callWithRetries(call());
+      await this.region.callWithRetries(call(), this.grantor);
     } catch (cause) {
       const message = `a reservation was not settled, so \`onExpiry\` applies: ${(cause as Error).message}`;
       this.log(new TidegateError("unsettled", message, { cause }));

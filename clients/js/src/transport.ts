@@ -47,7 +47,11 @@ export class Transport {
   }
 
   /** Sends a request. It rejects with an `UnsentError` if nothing was written. */
-  async send({ path, body, idempotencyKey }: Call<unknown>, timeoutMs: number): Promise<Answer> {
+  async send(
+    { path, body, idempotencyKey }: Call<unknown>,
+    timeoutMs: number,
+    onLate?: (answer: Answer) => void,
+  ): Promise<Answer> {
     const headers = { ...this.#headers };
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
     if (body) headers["content-type"] = "application/json";
@@ -56,19 +60,17 @@ export class Transport {
     const keepAlive = !immediatesAreFaked();
     const idle = path === CHECK_PATH || path === LINES_PATH ? this.idle.checks : this.idle.others;
     const connection = (keepAlive && idle.pop()) || new Connection(this.endpoint);
-    let reusable = false;
-    try {
-      const method = body ? "POST" : "GET";
-      const response = await connection.send(
-        { method, path: this.basePath + path, headers, body, reset: !keepAlive },
-        timeoutMs,
-      );
-      reusable = keepAlive && !this.isClosed;
-      return response;
-    } finally {
-      if (reusable) idle.push(connection);
-      else connection.close();
-    }
+    const request = {
+      method: body ? "POST" : "GET",
+      path: this.basePath + path,
+      headers,
+      body,
+      reset: !keepAlive,
+    } as const;
+    const response = await connection.send(request, timeoutMs, onLate);
+    if (keepAlive && !this.isClosed) idle.push(connection);
+    else connection.close();
+    return response;
   }
 
   /** Returns the status of `GET /healthz`, using a connection that does not keep the process alive. */

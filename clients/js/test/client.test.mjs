@@ -103,6 +103,14 @@ test("one slow check does not take out a node that responds to others", async (t
   assert.equal(await check(client), "admitted");
 });
 
+test("a slow call that is not a check only starts a probe", async (t) => {
+  const node = await fakeNode(t, () => (node.answer = admit));
+  const client = connect(node.url, { timeoutMs: 1000 });
+  await assert.rejects(client.report({ attributes: {} }), { code: "timeout" });
+  assert.equal(await check(client, "not coalesced"), "admitted");
+  await until(() => node.probes === 1);
+});
+
 test("invalid checks do not mark a node down", async (t) => {
   const client = connect((await startNode(t, policies)).url);
   for (const cost of [-2, -1, 1.5, NaN, "1", 2 ** 53])
