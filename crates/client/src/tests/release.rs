@@ -108,7 +108,7 @@ async fn a_reservation_renews_itself_until_it_ends_and_keeps_its_estimate() {
 }
 
 #[tokio::test]
-async fn a_late_reservation_scenario_only_if_the_work_went_ahead() {
+async fn a_late_reservation_is_charged_only_if_the_work_went_ahead() {
     let scenario = async |on_failure| {
         let (node, _) = node_with_tokens();
         lock(&node.behaviour)["after_ms"] = 1_800.into();
