@@ -12,8 +12,8 @@ use tidegate_tests::{
 };
 use tokio::time::sleep;
 
-/// The recipes time out after 1 s. A busy machine may need several attempts.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The recipes time out after 1 s, and some retry once. A busy machine may need several attempts.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 
 const REFUSED: [u16; 4] = [200, 200, 200, 429];
 
