@@ -12,6 +12,8 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -22,7 +24,9 @@ const (
 	// answerBytesMax has room for the answer to the largest batch.
 	answerBytesMax = 16 << 20
 	// linger is how long a timed-out call stays open, so that slots granted by a late response can be released.
-	linger = time.Second
+	linger = 30 * time.Second
+	// maxLingering bounds those calls for each node. It has room for all that are in flight when a node stalls.
+	maxLingering = 2 * underWayMax
 )
 
 // errNoConnection marks the only failure after which a call was certainly not sent.
@@ -35,6 +39,7 @@ type node struct {
 	health     health
 	// Slow calls must not take the places of checks.
 	checks, others semaphore
+	lingering      atomic.Int32
 }
 
 func newNode(address string, config *tls.Config, connectTimeout time.Duration) (*node, error) {
@@ -117,8 +122,9 @@ func (c *Client) exchange(ctx context.Context, n *node, call call) (answer, erro
 	callerLeft := make(chan struct{})
 	defer close(callerLeft)
 	go func() {
-		response, ok := c.attempt(n, call, failures)
-		permits.release(count)
+		release := sync.OnceFunc(func() { permits.release(count) })
+		response, ok := c.attempt(n, call, failures, release)
+		release()
 		if !ok {
 			return
 		}
@@ -141,9 +147,9 @@ func (c *Client) exchange(ctx context.Context, n *node, call call) (answer, erro
 	}
 }
 
-// attempt performs a call and updates the node's health. It reports a timeout to failures immediately,
-// but still returns a response that arrives while the call lingers.
-func (c *Client) attempt(n *node, call call, failures chan<- error) (answer, bool) {
+// attempt performs a call and updates the node's health. On a timeout, it calls release and reports to failures
+// immediately, but still returns a response that arrives while the call lingers.
+func (c *Client) attempt(n *node, call call, failures chan<- error, release func()) (answer, bool) {
 	ctx, cancel := context.WithCancel(c.life)
 	defer cancel()
 	responsesBefore := n.health.responses.Load()
@@ -157,8 +163,9 @@ func (c *Client) attempt(n *node, call call, failures chan<- error) (answer, boo
 			c.markDown(n, err)
 		}
 		c.startProbing(n)
+		release()
 		failures <- err
-		time.AfterFunc(linger, cancel)
+		n.cancelAfterLinger(ctx, cancel)
 	}
 
 	response, err := c.roundTrip(ctx, n, call, timer)
@@ -175,6 +182,18 @@ func (c *Client) attempt(n *node, call call, failures chan<- error) (answer, boo
 		failures <- err
 	}
 	return response, err == nil
+}
+
+// cancelAfterLinger schedules the end of a timed-out call, or ends it now if too many are lingering.
+func (n *node) cancelAfterLinger(ctx context.Context, cancel func()) {
+	if n.lingering.Add(1) > maxLingering {
+		cancel()
+	}
+	timer := time.AfterFunc(linger, cancel)
+	context.AfterFunc(ctx, func() {
+		timer.Stop()
+		n.lingering.Add(-1)
+	})
 }
 
 // roundTrip runs timer from when the request is written until the response has been read.

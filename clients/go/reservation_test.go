@@ -41,6 +41,16 @@ func TestLateReservationIsChargedOnlyIfWorkWentAhead(t *testing.T) {
 	}
 }
 
+func TestSlotGrantedAfterLongStallIsReleased(t *testing.T) {
+	t.Parallel()
+	node := startFake(t, grant)
+	node.frozen.Store(true)
+	connect(t, node.url, WithTimeout(time.Second)).Check(background, Request{})
+	time.Sleep(2 * time.Second)
+	node.frozen.Store(false)
+	node.await(t, refundRequest)
+}
+
 func TestReleaseDoesNotRefundReservation(t *testing.T) {
 	node := startFake(t, grant)
 	reservation := must(connect(t, node.url).Reserve(background, Request{}, RefundOnExpiry()))

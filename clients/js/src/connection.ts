@@ -10,7 +10,8 @@ import { afterPoll, startTimeout } from "./timers.js";
 /** Well below the node's idle timeout of 75 s, so that a check never races with the node closing the connection. */
 const KEEP_ALIVE_MS = 30_000;
 /** How long a timed-out request stays open, so that slots granted by a late response can be released. */
-const LINGER_MS = 1000;
+const LINGER_MS = 30_000;
+const MAX_LINGERING = 128;
 const MAX_RESPONSE_BYTES = 8 * 1024 * 1024;
 /** `getaddrinfo` can report a lack of file descriptors as EBUSY. */
 const RESOURCE_ERRORS: unknown[] = ["EMFILE", "ENFILE", "ENOBUFS", "ENOMEM", "EADDRNOTAVAIL", "EBUSY"];
@@ -23,6 +24,8 @@ export interface Endpoint {
   origin: string;
   needsLookup: boolean;
   connectTimeoutMs: number;
+  /** Connections that timed out, and are waiting for a late response. */
+  lingering: Set<Connection>;
   openSocket(): Socket;
 }
 
@@ -47,7 +50,7 @@ export class Connection {
 
   /** Sends a request, and waits `timeoutMs` from when it is written. A failure closes the connection. */
   send(request: Dispatcher.DispatchOptions, timeoutMs: number, onLate?: (answer: Answer) => void): Promise<Answer> {
-    const { name } = this.endpoint;
+    const { name, lingering } = this.endpoint;
     return new Promise((resolve, reject) => {
       const headers: Record<string, string> = {};
       const chunks: Buffer[] = [];
@@ -65,7 +68,8 @@ export class Connection {
           this.socketWasUsed = true;
           cancelTimeout = startTimeout(timeoutMs, () => {
             reject(new TidegateError("timeout", `${name}: no response within ${timeoutMs} ms (\`timeoutMs\`)`));
-            if (!onLate) return this.close();
+            if (!onLate || lingering.size >= MAX_LINGERING) return this.close();
+            lingering.add(this);
             timedOut = true;
             this.socket?.unref();
             cancelTimeout = startTimeout(LINGER_MS, () => this.close());
@@ -99,6 +103,7 @@ export class Connection {
   }
 
   close(cause: Error | null = null): void {
+    this.endpoint.lingering.delete(this);
     this.#http.destroy(cause, () => {});
   }
 

@@ -43,7 +43,8 @@ export class Transport {
       openSocket = () => connectTls(options);
     }
     const needsLookup = !isUnix && !net.isIP(hostname!);
-    this.endpoint = { name: this.name, origin: parsed.origin, needsLookup, connectTimeoutMs, openSocket };
+    const lingering = new Set<Connection>();
+    this.endpoint = { name: this.name, origin: parsed.origin, needsLookup, connectTimeoutMs, lingering, openSocket };
   }
 
   /** Sends a request. It rejects with an `UnsentError` if nothing was written. */
@@ -88,6 +89,7 @@ export class Transport {
   /** Calls in flight finish first: aborting them would fail checks open, and leak concurrency slots. */
   close(): void {
     this.isClosed = true;
+    for (const connection of this.endpoint.lingering) connection.close();
     for (const idle of Object.values(this.idle)) {
       for (const connection of idle.splice(0)) connection.close();
     }

@@ -132,8 +132,17 @@ test("whatever a late response grants is released", async (t) => {
   );
 });
 
-test("a connection closes if its late response never comes", async (t) => {
-  const node = await fakeNode(t, () => {});
+test("a slot granted after a long stall is released", async (t) => {
+  const recovered = new Promise((resolve) => setTimeout(resolve, 2500));
+  const node = await fakeNode(t, (response) => recovered.then(() => grant(response)));
   await checkTogether(connect(node.url, { timeoutMs: 50 }), 1);
+  await until(() => node.requests.some(({ url }) => url === "/v1/refund"));
+});
+
+test("closing the client stops waiting for late responses", async (t) => {
+  const node = await fakeNode(t, () => {});
+  const client = connect(node.url, { timeoutMs: 50 });
+  await checkTogether(client, 1);
+  await client.close();
   await until(() => node.sockets[0]?.destroyed);
 });

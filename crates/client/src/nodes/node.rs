@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// How long a call that timed out is kept open, so that what it reserved can still be released.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_secs(30);
 
 /// One server, at one address.
 #[derive(Debug)]
@@ -37,6 +37,8 @@ pub(crate) struct Node {
     pub(super) health: Arc<Health>,
     decisions: Queue,
     others: Queue,
+    /// Bounds the timed-out calls that are kept open. It has room for both lanes.
+    lingering: Semaphore,
 }
 
 /// Calls are queued in two lanes, so that slow calls cannot hold up decisions.
@@ -89,6 +91,7 @@ impl Node {
             health: Health::new(name.clone(), Arc::clone(&pool), *settings),
             decisions: queue(),
             others: queue(),
+            lingering: Semaphore::new(2 * settings.connections_max),
             url: Arc::clone(url),
             name,
             address,
@@ -142,18 +145,19 @@ impl Node {
         nodes: Arc<Nodes>,
         call: Call,
         lane: Lane,
-        _permit: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         reply: oneshot::Sender<Result<Delivery, Error>>,
     ) {
         let responses_before = self.health.responses();
         let mut pending = self.pool.send(call.clone());
         let result = pending.wait(nodes.timeout_of(&call)).await;
         self.health.record(&result, lane, responses_before);
+        drop(permit);
 
         let fails_open = call.fails_open;
         let deliver = |response, failed_open| Delivery {
             nodes,
-            node: self,
+            node: Arc::clone(&self),
             call,
             response,
             is_taken: false,
@@ -162,6 +166,7 @@ impl Node {
         match result {
             Err(error @ Error::TimedOut { .. }) => {
                 let failed_open = reply.send(Err(error)).is_ok() && fails_open;
+                let Ok(_lingering) = self.lingering.try_acquire() else { return };
                 drop(pending.wait(LINGER).await.map(|response| deliver(response, failed_open)));
             }
             result => drop(reply.send(result.map(|response| deliver(response, false)))),

@@ -108,6 +108,17 @@ async fn a_reservation_renews_itself_until_it_ends_and_keeps_its_estimate() {
 }
 
 #[tokio::test]
+async fn a_slot_granted_after_a_stall_of_several_seconds_is_released() {
+    let (node, _) = node_with_tokens();
+    lock(&node.behaviour)["after_ms"] = 3_500.into();
+    let client = Client::new(&node.url).unwrap();
+    // On a busy machine, the timeout stretches and the response may arrive in time.
+    if client.send_check(&[]).await.is_err() {
+        until(async || releases(&node) > 0).await;
+    }
+}
+
+#[tokio::test]
 async fn a_late_reservation_is_charged_only_if_the_work_went_ahead() {
     let scenario = async |on_failure| {
         let (node, _) = node_with_tokens();
