@@ -3,8 +3,10 @@
 -- Longest prefix first. `strip_path` is on unless stated otherwise, as in Kong.
 local ROUTES = {
     { prefix = "/members", service = {}, key_auth = true },
+    { prefix = "/basic", service = {}, credential = { username = "eve" } },
     { prefix = "/whole", service = {}, strip_path = false },
     { prefix = "/shop", service = { path = "/v2" } },
+    { prefix = "/jwt", service = {}, credential = { key = "issuer", algorithm = "HS256" } },
     { prefix = "/api", service = {} },
     { prefix = "/", service = {} },
 }
@@ -197,10 +199,32 @@ function harness.access()
 
     if route.key_auth then
         authenticate()
+    elseif route.credential then
+        -- Other authentication plugins leave X-API-Key alone.
+        ngx.ctx.consumer = CONSUMERS_BY_KEY["eve-key"]
+        ngx.ctx.credential = route.credential
     end
     harness.plugin:access(harness.config)
 
     ngx.var.upstream_uri = ngx.var.upstream_uri .. ngx.var.is_args .. (ngx.var.args or "")
+end
+
+-- Makes the next `count` sends fail as they would on stale pooled sockets.
+function harness.break_sends(count)
+    local tcp = ngx.socket.tcp
+    local function succeed()
+        return 1
+    end
+    local function send()
+        count = count - 1
+        if count == 0 then
+            ngx.socket.tcp = tcp
+        end
+        return nil, "broken pipe"
+    end
+    ngx.socket.tcp = function()
+        return { settimeout = succeed, connect = succeed, getreusedtimes = succeed, close = succeed, send = send }
+    end
 end
 
 function harness.header_filter()

@@ -431,6 +431,20 @@ async fn kong_counts_each_api_key_separately() {
 }
 
 #[tokio::test]
+async fn kong_ignores_an_unverified_key_from_an_authenticated_consumer() {
+    let setup = kong_with_policy("key = ['api_key', 'user', 'ip']").await;
+    assert_eq!(setup.four("GET /jwt", &["X-API-Key: #"]).await, REFUSED);
+    assert_eq!(setup.four("GET /basic", &["X-API-Key: #"]).await, [429; 4]);
+}
+
+#[tokio::test]
+async fn kong_retries_a_failed_send() {
+    let stale = "if ngx.var.arg_stale then harness.break_sends(3) end harness.access()";
+    let setup = GatewaySetup::start(Gateway::Kong, &[("harness.access()", stale)]).await;
+    assert_eq!(setup.four("GET /login?stale=1", &[]).await, REFUSED);
+}
+
+#[tokio::test]
 async fn kong_takes_tenant_and_tier_from_consumer_tags() {
     let setup = kong_with_policy("match = { tenant = 'acme', tier = 'pro' }\nkey = ['user']").await;
     let forged = ["X-Tenant-ID: acme", "X-Tier: pro"];

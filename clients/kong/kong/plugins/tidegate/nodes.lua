@@ -15,7 +15,9 @@ local GRACE_MS = 20
 local GRACE_RETRIES = 2
 
 -- Connection errors that implicate the node or the network. Any other, such as EMFILE, is this worker's own.
-local REMOTE_ERRORS = { "refused", "reset", "timeout", "timed out", "unreachable", "no route", "is down", "resol" }
+local REMOTE_ERRORS = {
+    "refused", "reset", "closed", "broken pipe", "timeout", "timed out", "unreachable", "no route", "is down", "resol",
+}
 
 local M = {}
 
@@ -56,17 +58,25 @@ end
 
 -- Returns the socket on which a request was sent. HEAD responses have no body to parse.
 local function send(node, conf, path, header_lines)
-    local socket, connect_err = connect(node, conf.connect_timeout)
-    if not socket then
-        return nil, connect_err
-    end
+    local request = { "HEAD ", path, " HTTP/1.1\r\nHost: ", node.host, "\r\n", header_lines, "\r\n" }
+    for retries = 0, MAX_IDLE_CONNECTIONS do
+        local socket, connect_err = connect(node, conf.connect_timeout)
+        if not socket then
+            return nil, connect_err
+        end
 
-    local sent, err = socket:send({ "HEAD ", path, " HTTP/1.1\r\nHost: ", node.host, "\r\n", header_lines, "\r\n" })
-    if not sent then
+        local is_fresh = socket:getreusedtimes() == 0
+        local sent, err = socket:send(request)
+        if sent then
+            return socket
+        end
         socket:close()
-        return nil, err
+
+        -- An incomplete request is not charged. Every pooled socket may be stale, so retry until one is fresh.
+        if (is_fresh and retries > 0) or retries == MAX_IDLE_CONNECTIONS or err == "timeout" then
+            return nil, err
+        end
     end
-    return socket
 end
 
 local function read_head(socket, timeout)
@@ -145,6 +155,7 @@ local function get_node(text)
     if not node then
         node = assert(address.parse(text))
         node.last_response = 0
+        node.responses = 0
         nodes_by_address[text] = node
     end
     node.last_needed = ngx.now()
@@ -163,6 +174,7 @@ local function await_decision(node, conf, socket)
     end
 
     node.last_response = ngx.now()
+    node.responses = node.responses + 1
     if response.status >= 500 then
         return nil, { message = "status " .. response.status }
     end
@@ -178,14 +190,17 @@ function M.authorize(conf, header_lines)
     for index = first, first + #conf.nodes - 1 do
         local node = get_node(conf.nodes[index % #conf.nodes + 1])
         if not node.down then
+            local responses_before = node.responses
             local socket, err = send(node, conf, "/v1/authorize", header_lines)
             if socket then
                 -- The check may now be charged, so it is never repeated.
                 return await_decision(node, conf, socket)
-            elseif is_remote(err) then
-                mark_down(node, conf, err)
-            else
+            elseif not is_remote(err) then
                 failure = { message = err, is_local = true }
+            elseif node.responses == responses_before then
+                mark_down(node, conf, err)
+            elseif not failure.is_local then
+                failure = { message = err }
             end
         end
     end

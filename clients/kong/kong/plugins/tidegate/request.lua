@@ -50,8 +50,8 @@ local function api_key(consumer, credential)
     if credential and credential.key and not credential.algorithm then
         return credential.key
     end
-    if consumer and not credential then
-        -- Authentication fell back to the anonymous consumer, so any key is invalid.
+    if consumer or credential then
+        -- The caller is anonymous or authenticated another way, so the header could hold anyone's key.
         return nil
     end
 
