@@ -25,6 +25,12 @@ def wait_until(condition):
         time.sleep(0.01)
 
 
+def is_free(port):
+    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        return True
+    return False
+
+
 @contextmanager
 def base_port():
     """Claims a range of ports as tests/src/ports.rs does, since `tidegate dev` needs many."""
@@ -34,6 +40,9 @@ def base_port():
         except OSError:
             continue
         with claim:
+            # Servers can outlive the test run that claimed their range.
+            if not all(is_free(port) for port in range(base, base + 400) if port != base + 9):
+                continue
             yield base
         return
     raise AssertionError("no range of ports is free")

@@ -12,7 +12,7 @@ import pytest
 import trustme
 from servers import ADMIT, HANGS, PATIENCE, encode, problem, real_node, tcp_server, wait_until
 
-from tidegate import Client, InvalidCheckError, UnavailableError, _pool
+from tidegate import Client, InvalidCheckError, UnavailableError, _connector, _pool
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -269,3 +269,36 @@ def test_tls_verifies_both_sides(tmp_path, outcome):
 def test_an_error_names_the_wrong_option(option):
     with pytest.raises(ValueError, match=next(iter(option))):
         Client(**option)
+
+
+def test_a_slow_usage_call_does_not_take_a_node_out(fake):
+    node = fake(lambda path, _: ADMIT if path == "/v1/check" else HANGS)
+    client = Client(node.url, timeout=0.5)
+    client.check({})
+    with pytest.raises(UnavailableError):
+        client.usage({})
+    assert client.check({}).outcome == "admitted"
+    wait_until(lambda: node.probes)
+    assert node.connections[0].fileno() != -1
+
+
+def test_slow_dns_falls_back_to_the_last_addresses(fake, monkeypatch):
+    node = fake({**ADMIT, "headers": {"connection": "close"}})
+    client = Client(node.url.replace("127.0.0.1", "localhost"))
+    client.check({})
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: time.sleep(PATIENCE))
+    assert client.check({}).outcome == "admitted"
+
+
+def test_a_connect_timeout_spares_working_connections(fake, monkeypatch):
+    def time_out(*_):
+        raise TimeoutError
+
+    node = fake()
+    client = Client(node.url)
+    client.check({})
+    monkeypatch.setattr(_connector, "_connect", time_out)
+    client.reserve({})  # It uses another pool, so it must connect.
+    wait_until(lambda: node.probes)
+    time.sleep(0.2)
+    assert client.check({}).outcome == "admitted"

@@ -1,7 +1,9 @@
 """A concurrency slot is held until the response ends, however it ends."""
 
 import asyncio
+import time
 from contextlib import suppress
+from threading import Event
 
 import pytest
 from django.core.handlers.asgi import ASGIHandler
@@ -9,7 +11,7 @@ from django.http import HttpResponse, StreamingHttpResponse
 from django.test import RequestFactory, override_settings
 from django.urls import path
 from fastapi import Depends, FastAPI
-from servers import PATIENCE, answer, wait_until
+from servers import PATIENCE, answer, problem, wait_until
 from services import SERVICES, throttled_view
 from starlette.responses import StreamingResponse
 
@@ -110,3 +112,77 @@ def test_released_after_a_cancellation(after_ms, node):
         await asyncio.to_thread(wait_until, lambda: releases(node))
 
     asyncio.run(main())
+
+
+def check_together(client, count):
+    async def main():
+        return await asyncio.gather(*(client.acheck({}) for _ in range(count)))
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("call", ["check", "lines", "batch", "reserve"])
+def test_released_at_the_granting_node_without_taking_a_turn(fake, call):
+    nodes = [fake(answer(reservation="slot", results=[HOLDS_SLOT["body"]])) for _ in range(2)]
+    client = Client([node.url for node in nodes], timeout=PATIENCE)
+    for node in nodes:
+        if call == "check":
+            client.check({}).release()
+        elif call == "lines":
+            check_together(client, 2)[0].release()
+        elif call == "batch":
+            client.batch([{}])[0].release()
+        else:
+            client.reserve({}).cancel()
+        assert (len(node.requests), releases(node)) == (2, 1)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_slots_granted_after_a_timeout_are_released(node, count):
+    resume = Event()
+    node.before_answer = resume.wait
+    decisions = check_together(Client(node.url, timeout=0.05), count)
+    assert {one.outcome for one in decisions} == {"unavailable"}
+    resume.set()
+    wait_until(lambda: releases(node) >= count)
+
+
+def test_a_late_reservation_keeps_its_estimate(node):
+    resume = Event()
+    node.before_answer = resume.wait
+    Client(node.url).reserve({})
+    resume.set()
+    wait_until(lambda: node.requests[-1].path == "/v1/settle")
+
+
+def test_a_release_is_retried_in_the_background(node):
+    decision = Client(node.url, timeout=PATIENCE).check({})
+    node.script = problem(503)
+    decision.release()
+    attempts = releases(node)
+    wait_until(lambda: releases(node) > attempts)
+
+
+def test_held_while_a_sync_view_outlives_a_disconnect(node):
+    started = Event()
+    seen = []
+    messages = [{"type": "http.request"}]
+
+    def view(_):
+        started.set()
+        time.sleep(0.3)
+        seen.append(releases(node))
+        return HttpResponse()
+
+    async def receive():
+        if messages:
+            return messages.pop()
+        await asyncio.to_thread(started.wait, PATIENCE)
+        return {"type": "http.disconnect"}
+
+    scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "query_string": b""}
+    with override_settings(
+        ROOT_URLCONF=(path("", view),), MIDDLEWARE=["tidegate.django.RateLimitMiddleware"]
+    ):
+        asyncio.run(ASGIHandler()(scope, receive, asyncio.Queue().put))
+    assert (seen, releases(node)) == ([0], 1)

@@ -177,3 +177,18 @@ def test_renewal_stops_at_the_maximum_age(play, monkeypatch, caplog):
     with client.reserve({}, ttl=0.3):
         wait_until(lambda: "stopped renewing" in caplog.text)
         assert len(node.checks) == 1
+
+
+def test_an_expired_reservation_has_no_room(play, monkeypatch):
+    client, _ = play(RESERVED, problem(404))
+    monkeypatch.setattr(_reservation, "PARTIAL_SECONDS_MAX", 0)
+    with client.reserve({}) as reservation:
+        assert not reservation.use(cost=1)
+
+
+def test_renewed_at_the_granting_node_within_a_concurrency_window(fake):
+    granted = answer(reservation="first", limits=[{"algorithm": "concurrency", "window_ms": 300}])
+    granting, other = fake(granted), fake(granted)
+    with Client([granting.url, other.url], timeout=PATIENCE).reserve({}, ttl=3600):
+        wait_until(lambda: len(granting.checks) >= 3)
+    assert not other.checks

@@ -70,7 +70,7 @@ def batch(checks: Iterable[Mapping[str, Any]]) -> Call[list[Decision]]:
     def read(response: Response) -> list[Decision]:
         match _answer(response):
             case {"results": list(results)} if len(results) == len(checks):
-                return [decision_of(result, {}) for result in results]
+                return [decision_of(result, {}, response.node) for result in results]
         raise ValueError("the answer lacks a result for each check")
 
     return post("/v1/check/batch", {"checks": checks}), read

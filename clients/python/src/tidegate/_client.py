@@ -16,6 +16,7 @@ from ._calls import Attributes, Fields
 from ._connection import Request
 from ._decision import Decision
 from ._errors import NotAllowedError
+from ._late import release_late_grants
 from ._log import ThrottledLog
 from ._region import Region
 from ._reservation import AsyncReservation, Reservation
@@ -71,7 +72,9 @@ class Client:
         tls = tls_context(ca_file, cert_file, key_file)
         addresses = [Address(one, tls, token) for one in ([url] if isinstance(url, str) else url)]
         self.on_failure = on_failure
-        self._region = Region(addresses, timeout, connect_timeout, max_connections)
+        self._region = Region(
+            addresses, timeout, connect_timeout, max_connections, release_late_grants
+        )
         self._shared = SharedRequests(self._region, max_connections)
         self._log = ThrottledLog()
         self._fail_open_log = ThrottledLog()
@@ -200,11 +203,11 @@ class Client:
 
         Like `usage`, `report` and `reset`, it raises `InvalidCheckError` or `UnavailableError`.
         """
-        return run(self._region.call(*_calls.batch(checks)))
+        return run(self._batch(checks))
 
     async def abatch(self, checks: Iterable[Mapping[str, Any]]) -> list[Decision]:
         """`batch` for asyncio."""
-        return await run_async(self._region.call(*_calls.batch(checks)))
+        return await run_async(self._batch(checks))
 
     def usage(self, attributes: Attributes) -> list[Mapping[str, Any]]:
         """Returns a caller's limits, each with `policy`, `name`, `used` and `remaining`."""
@@ -236,6 +239,10 @@ class Client:
         """Closes the connections. A later call opens new ones."""
         self._region.close()
 
+    def _batch(self, checks: Iterable[Mapping[str, Any]]) -> Steps[list[Decision]]:
+        decisions = yield from self._region.call(*_calls.batch(checks))
+        return [self._with_slot(decision) for decision in decisions]
+
     def _reserve(self, request: Request) -> Steps[Decision]:
         decision = yield from self._region.decide(request)
         for _ in range(RESERVE_TRIES - 1):
@@ -257,7 +264,9 @@ class Client:
 
     def _with_slot(self, decision: Decision) -> Decision:
         token = decision.answer.get("reservation")
-        return replace(decision, _slot=Slot(self._region, token)) if token else decision
+        if not token:
+            return decision
+        return replace(decision, _slot=Slot(self._region, token, decision._node))
 
     def _conclude(self, decision: Decision, fails_open: bool) -> Decision:
         if fails_open and decision._may_fail_open:

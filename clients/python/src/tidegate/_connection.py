@@ -41,6 +41,7 @@ class Response:
     """An HTTP response. The parser fills it through the `on_` methods."""
 
     def __init__(self) -> None:
+        self.node = 0  # The index of the node that sent it.
         self.status = 0
         self.headers: dict[str, str] = {}
         self.body = b""
@@ -86,15 +87,20 @@ class Connection:
         """Sends a request and reads its response, or raises `OSError`."""
         # If this exchange ends early, the next one would read its late response.
         self.reusable = False
+        self._response = Response()
+        self._parser = httptools.HttpResponseParser(self._response)
         deadline = Deadline(timeout, "timeout")
         while request:
             send = partial(self._socket.send, request)
             sent = yield from deadline.perform(self._socket, send, write=True)
             request = request[sent:]
+        return (yield from self.receive(timeout))  # The timeout restarts after the write.
 
-        deadline = Deadline(timeout, "timeout")  # It restarts once the request is written.
-        response = Response()
-        parser = httptools.HttpResponseParser(response)
+    def receive(self, timeout: float) -> Steps[Response]:
+        """Reads the response to the last request. It can resume after a timeout."""
+        deadline = Deadline(timeout, "timeout")
+        response = self._response
+        parser = self._parser
         size = 0
         while not response.complete:
             data = yield from deadline.perform(self._socket, partial(self._socket.recv, 65536))

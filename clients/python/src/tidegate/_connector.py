@@ -31,6 +31,7 @@ class Connector:
         self.timeout = timeout
         self._address = address
         self._lookup: Future[list[Endpoint]] | None = None
+        self._last_resolved: list[Endpoint] = []
 
     def connect(self) -> Steps[Connection]:
         """Returns a new connection, or raises `OSError`."""
@@ -60,22 +61,26 @@ class Connector:
         lookup = self._lookup
         if lookup is None or lookup.done():
             lookup = Future()
-            start_thread(_look_up, *target, lookup)
+            start_thread(self._look_up, *target, lookup)
             self._lookup = lookup
         while not lookup.done():
+            if self._last_resolved and deadline.remaining <= self.timeout / 2:
+                break  # Slow DNS says nothing about the node, so leave time to connect.
             yield from deadline.wait(lookup)
+        if self._last_resolved:
+            return self._last_resolved
         if lookup.exception():
             # A resolver without file descriptors may report an unknown host. This raises EMFILE.
             socket.socket().close()
         return lookup.result()
 
-
-def _look_up(host: str, port: int, result: Future[list[Endpoint]]) -> None:
-    try:
-        records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        result.set_result([(record[0], record[4]) for record in records])
-    except Exception as error:
-        result.set_exception(error)
+    def _look_up(self, host: str, port: int, result: Future[list[Endpoint]]) -> None:
+        try:
+            records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            self._last_resolved = [(record[0], record[4]) for record in records]
+            result.set_result(self._last_resolved)
+        except Exception as error:
+            result.set_exception(error)
 
 
 def _connect_any(endpoints: list[Endpoint], deadline: Deadline) -> Steps[socket.socket]:

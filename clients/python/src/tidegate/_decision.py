@@ -39,6 +39,7 @@ class Decision:
     error: str | None = None
     """Why the check is unavailable or invalid. It is not meant for the customer."""
     _may_fail_open: bool = field(default=False, repr=False, compare=False)
+    _node: int = field(default=0, repr=False, compare=False)
     _slot: "Slot | None" = field(default=None, repr=False, compare=False)
 
     def release(self) -> None:
@@ -83,19 +84,19 @@ def read_decision(response: Response) -> Decision:
     answer = response.json()
     match response.status, answer:
         case (200, {"allowed": True}) | (429, {"allowed": False}):
-            return decision_of(answer, headers_of(response))
+            return decision_of(answer, headers_of(response), response.node)
     if mistake := mistake_in(response):
         return Decision("invalid", 500, error=mistake)
     raise ValueError(f"the answer has the status {response.status}, and no decision")
 
 
-def decision_of(answer: Any, headers: Mapping[str, str]) -> Decision:
+def decision_of(answer: Any, headers: Mapping[str, str], node: int) -> Decision:
     """Reads the JSON of a check's answer. Raises `ValueError` for any other value."""
     match answer:
         case {"allowed": True, "limits": list(), "delay_ms": int(delay) | float(delay)}:
-            return Decision("admitted", 200, headers, max(0, delay) / 1000, answer)
+            return Decision("admitted", 200, headers, max(0, delay) / 1000, answer, _node=node)
         case {"allowed": True, "limits": list()}:
-            return Decision("admitted", 200, headers, answer=answer)
+            return Decision("admitted", 200, headers, answer=answer, _node=node)
         case {"allowed": False, "limits": list(), "reason": reason} if reason in STORE_REASONS:
             headers = {"retry-after": headers.get("retry-after", "1")}
             error = f"the node refused because of its store: {reason}"

@@ -8,6 +8,7 @@ from enum import IntEnum
 from threading import Lock
 
 from ._address import Address
+from ._background import BackgroundQueue
 from ._connection import Connection, Request, Response
 from ._connector import Connector, is_resource_error
 from ._errors import NotSentError, OverloadedError, UnavailableError
@@ -16,9 +17,15 @@ from ._pool import Pool
 from ._steps import Steps, T, current_loop, monotonic, run, start_thread
 
 CHECK_PATHS = ("/v1/check", "/v1/check/lines")
+# The node has a short deadline for these. Other calls may be slow on a healthy node.
+DEADLINE_PATHS = (*CHECK_PATHS, "/v1/reserve")
+GRANTING_PATHS = (*DEADLINE_PATHS, "/v1/check/batch")
+LATE_RESPONSE_SECONDS = 30.0
 PROBE = Request("GET", "/healthz")
 PROBE_INTERVAL_SECONDS = 0.25
 PROBE_TIMEOUT_SECONDS = 0.75
+
+_late_reads = BackgroundQueue(capacity=256)  # Each job holds a file descriptor.
 
 
 class Health(IntEnum):
@@ -26,7 +33,7 @@ class Health(IntEnum):
 
     UP = 0
     FAILING = 1
-    """Probes fail quickly, so trying the node as a last resort costs little."""
+    """Probes fail without proving the node frozen, so it is tried as a last resort."""
     FROZEN = 2
     """The node timed out, and is bypassed until it responds to a probe."""
 
@@ -34,13 +41,17 @@ class Health(IntEnum):
 class Node:
     """One node, as seen from one process."""
 
-    def __init__(self, address: Address, connect_timeout: float, max_connections: int) -> None:
+    def __init__(
+        self, index: int, address: Address, connect_timeout: float, max_connections: int
+    ) -> None:
         self.health = Health.UP
+        self._index = index
         self._address = address
         self._connector = Connector(address, connect_timeout)
         # A node reads a connection faster as long as it has carried only checks.
         self._check_pool = Pool(max_connections)
         self._other_pool = Pool(max_connections)
+        self._busy: set[Connection] = set()
         self._log = ThrottledLog()
         self._lock = Lock()
         self._last_response = 0.0
@@ -48,7 +59,12 @@ class Node:
         self._closed = False
 
     def call(
-        self, request: Request, read: Callable[[Response], T], timeout: float, even_if_frozen: bool
+        self,
+        request: Request,
+        read: Callable[[Response], T],
+        on_late: Callable[[Response], None],
+        timeout: float,
+        even_if_frozen: bool,
     ) -> Steps[T]:
         """Returns what `read` makes of the response, or raises `UnavailableError`."""
         pool = self._check_pool if request.path in CHECK_PATHS else self._other_pool
@@ -59,7 +75,7 @@ class Node:
         try:
             if not even_if_frozen:
                 self._require_responsive()
-            return (yield from self._send(pool, request, read, timeout))
+            return (yield from self._send(pool, request, read, on_late, timeout))
         finally:
             pool.release(loop, request.checks)
 
@@ -73,26 +89,60 @@ class Node:
             raise NotSentError(f"{self._address.url} is marked down")
 
     def _send(
-        self, pool: Pool, request: Request, read: Callable[[Response], T], timeout: float
+        self,
+        pool: Pool,
+        request: Request,
+        read: Callable[[Response], T],
+        on_late: Callable[[Response], None],
+        timeout: float,
     ) -> Steps[T]:
         started = monotonic()
         try:
             connection = pool.take_idle() or (yield from self._connect(pool))
         except OSError as error:
-            raise self._failure(NotSentError, error, started) from error
+            conclusive = request.path in DEADLINE_PATHS and not self._has_connections()
+            raise self._failure(NotSentError, error, started, conclusive) from error
 
         started = monotonic()
+        handed_off = False
+        self._busy.add(connection)
         try:
             response = yield from connection.exchange(request.encode(self._address), timeout)
+            response.node = self._index
             if response.status < 500:
                 self._last_response = monotonic()
             return read(response)
         except (OSError, ValueError) as error:
-            raise self._failure(UnavailableError, error, started) from error
+            failure = self._failure(
+                UnavailableError, error, started, request.path in DEADLINE_PATHS
+            )
+            if isinstance(error, TimeoutError) and request.path in GRANTING_PATHS:
+                until = monotonic() + LATE_RESPONSE_SECONDS
+                handed_off = _late_reads.submit(self._read_late(connection, until, on_late))
+            raise failure from error
         finally:
-            pool.put_idle(connection)
-            if self._closed:
-                pool.close_idle()
+            self._busy.discard(connection)
+            if not handed_off:
+                self._put_back(pool, connection)
+
+    def _read_late(
+        self, connection: Connection, until: float, on_late: Callable[[Response], None]
+    ) -> Steps[None]:
+        """A node that resumes still grants slots, and only its response has their tokens."""
+        with closing(connection):
+            response = yield from connection.receive(until - monotonic())
+        response.node = self._index
+        if response.status < 500:
+            self.health = Health.UP  # Otherwise the releases would prefer another node.
+        on_late(response)
+
+    def _put_back(self, pool: Pool, connection: Connection) -> None:
+        pool.put_idle(connection)
+        if self._closed:
+            pool.close_idle()
+
+    def _has_connections(self) -> bool:
+        return bool(self._busy) or self._check_pool.has_idle() or self._other_pool.has_idle()
 
     def _connect(self, pool: Pool) -> Steps[Connection]:
         started = monotonic()
@@ -112,14 +162,14 @@ class Node:
         return pool.take_idle() or (yield from self._connector.connect())
 
     def _failure(
-        self, kind: type[UnavailableError], error: Exception, started: float
+        self, kind: type[UnavailableError], error: Exception, started: float, may_freeze: bool
     ) -> UnavailableError:
         """Records a failed request, and returns the exception for its caller."""
         if is_resource_error(error):
             return OverloadedError(f"this process is out of resources: {error}")
 
         # A customer may be able to provoke a reset or a 5xx, so those only trigger a probe.
-        frozen = isinstance(error, TimeoutError) and self._last_response < started
+        frozen = may_freeze and isinstance(error, TimeoutError) and self._last_response < started
         with self._lock:
             if not self._probing:
                 try:
@@ -157,11 +207,24 @@ class Node:
         return again
 
     def _check_health(self) -> Health:
+        # A node that is slow to accept connections may still serve the established ones.
+        for pool in (self._other_pool, self._check_pool):
+            if pooled := pool.take_idle():
+                break
+
         request = PROBE.encode(self._address)
         try:
-            with closing(run(self._connector.connect())) as connection:
+            connection = pooled or run(self._connector.connect())
+            try:
                 response = run(connection.exchange(request, PROBE_TIMEOUT_SECONDS))
+            finally:
+                if pooled:
+                    self._put_back(pool, connection)
+                else:
+                    connection.close()
         except TimeoutError:
+            if not pooled and self._has_connections():
+                return max(self.health, Health.FAILING)
             return Health.FROZEN
         except Exception:  # Nothing may end the probes while the node is down.
             return Health.FAILING

@@ -82,6 +82,9 @@ class Pool:
                     granted, _ = lane.waiters.popitem(last=False)
                     granted.set_result(False)
 
+    def has_idle(self) -> bool:
+        return bool(self._idle)
+
     def take_idle(self) -> Connection | None:
         with suppress(IndexError):
             while (connection := self._idle.pop()).is_stale():

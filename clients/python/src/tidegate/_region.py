@@ -4,6 +4,7 @@ import itertools
 import os
 import re
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from ._address import Address
 from ._connection import Request, Response
@@ -34,10 +35,12 @@ class Region:
         timeout: float,
         connect_timeout: float,
         max_connections: int,
+        on_late: Callable[["Region", Request, Response], None],
     ) -> None:
-        self.turns = itertools.count()
+        self._turns = itertools.count()
         self.settlement_log = ThrottledLog()
         self._addresses = addresses
+        self._on_late = on_late
         self._timeout = timeout
         self._connect_timeout = connect_timeout
         self._max_connections = max_connections
@@ -58,17 +61,18 @@ class Region:
         self,
         request: Request,
         read: Callable[[Response], T],
-        turn: int | None = None,
+        first_node: int | None = None,
         *,
         even_if_frozen: bool = False,
     ) -> Steps[T]:
         """Sends a request to the first node that accepts it, preferring healthy ones."""
         _require_valid_key(request)
         timeout = max(self._timeout, MIN_TIMEOUT_SECONDS.get(request.path, 0))
-        nodes = self._nodes(next(self.turns) if turn is None else turn)
+        nodes = self._nodes(next(self._turns) if first_node is None else first_node)
+        on_late = partial(self._on_late, self, request)
         for node in sorted(nodes, key=lambda node: node.health):
             try:
-                return (yield from node.call(request, read, timeout, even_if_frozen))
+                return (yield from node.call(request, read, on_late, timeout, even_if_frozen))
             except NotSentError as error:
                 reason = str(error)
         raise UnavailableError(reason)
@@ -82,8 +86,8 @@ class Region:
         nodes = self._nodes_by_process.get(os.getpid()) or self._nodes_by_process.setdefault(
             os.getpid(),
             [
-                Node(address, self._connect_timeout, self._max_connections)
-                for address in self._addresses
+                Node(index, address, self._connect_timeout, self._max_connections)
+                for index, address in enumerate(self._addresses)
             ],
         )
         first = turn % len(nodes)

@@ -41,7 +41,14 @@ class _Ledger:
 
         now = monotonic()
         self._in_flight: Future[None] | None = None
-        self._renewal_interval = ttl / 3
+        self._failed_renewals = 0
+        # A concurrency slot expires after its limit's window, even if the ttl is longer.
+        slot_windows = [
+            limit["window_ms"] / 1000
+            for limit in decision.answer.get("limits", ())
+            if limit.get("algorithm") == "concurrency"
+        ]
+        self._renewal_interval = min([ttl, *slot_windows]) / 3
         self._interval = min(PARTIAL_SECONDS_MAX, self._renewal_interval)
         self._due = now + self._interval
         self._renew_at = now + self._renewal_interval
@@ -85,9 +92,12 @@ class _Ledger:
 
         renew_after = self._interval  # Retry soon after a failure.
         try:
-            self._update((yield from self._region.call(request, read_settlement)))
+            node = self.decision._node + self._failed_renewals  # Each retry tries the next node.
+            self._update((yield from self._region.call(request, read_settlement, node)))
+            self._failed_renewals = 0
             renew_after = self._renewal_interval
         except UnavailableError as error:
+            self._failed_renewals += 1
             self._region.settlement_log.warn(f"will retry renewing a reservation: {error}")
         finally:
             self._due = monotonic() + self._interval
@@ -99,6 +109,7 @@ class _Ledger:
         if reason := rejection_of(response):
             self._region.settlement_log.warn(f"a reservation was not renewed: {reason}")
             if reason == EXPIRED:
+                self._room = False
                 renewer.discard(self)
             return
         match answer := response.json():
@@ -137,7 +148,7 @@ class _Ledger:
             request = post("/v1/refund", {"reservation": self._token})
         else:
             request = self._final_settlement()
-        if reason := (yield from deliver(self._region, request)):
+        if reason := (yield from deliver(self._region, request, self.decision._node)):
             self._region.settlement_log.warn(f"a reservation's usage was not counted: {reason}")
 
 

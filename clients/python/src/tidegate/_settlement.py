@@ -3,15 +3,18 @@
 import asyncio
 from collections.abc import Callable
 
+from ._background import BackgroundQueue
 from ._calls import post
 from ._connection import Request, Response
 from ._decision import mistake_in
 from ._errors import UnavailableError
 from ._region import Region
-from ._steps import Steps, run, run_async, sleep, spawn, start_thread
+from ._steps import Steps, run, run_async, sleep, spawn
 
 RETRY_DELAYS_SECONDS = (0.05, 0.3, 1.0)
 EXPIRED = "it had already expired"
+
+_releases = BackgroundQueue(capacity=10_000)
 
 
 def read_settlement(response: Response) -> Response:
@@ -29,9 +32,13 @@ def rejection_of(response: Response) -> str | None:
     return mistake_in(response) or f"the node responded with status {response.status}"
 
 
-def deliver(region: Region, request: Request) -> Steps[str | None]:
-    """Sends an idempotent request with retries. Returns the reason if it fails."""
-    for turn, delay in enumerate((0, *RETRY_DELAYS_SECONDS), next(region.turns)):
+def deliver(region: Region, request: Request, granting_node: int) -> Steps[str | None]:
+    """Sends an idempotent request with retries. Returns the reason if it fails.
+
+    The granting node goes first: unless it sees the release, it restores the slot to an emptied
+    Redis.
+    """
+    for turn, delay in enumerate((0, *RETRY_DELAYS_SECONDS), granting_node):
         if delay:
             yield from sleep(delay)
         try:
@@ -41,6 +48,20 @@ def deliver(region: Region, request: Request) -> Steps[str | None]:
         except UnavailableError as error:
             reason = str(error)
     return reason
+
+
+def free_in_background(region: Region, request: Request, granting_node: int) -> None:
+    """Delivers a request that frees concurrency slots, without making the caller wait."""
+
+    def free() -> Steps[None]:
+        _log_unreleased(region, (yield from deliver(region, request, granting_node)))
+
+    _releases.submit(free())
+
+
+def _log_unreleased(region: Region, reason: str | None) -> None:
+    if reason not in (None, EXPIRED):
+        region.settlement_log.warn(f"a concurrency slot was not released: {reason}")
 
 
 def spawn_to_completion(steps: Callable[[], Steps[None]]) -> asyncio.Future[None]:
@@ -60,9 +81,10 @@ def spawn_to_completion(steps: Callable[[], Steps[None]]) -> asyncio.Future[None
 class Slot:
     """The concurrency slots of one check. It needs no lock, since releasing twice is harmless."""
 
-    def __init__(self, region: Region, token: str) -> None:
+    def __init__(self, region: Region, token: str, granting_node: int) -> None:
         self._region = region
-        self._token = token
+        self._request = post("/v1/refund", {"reservation": token})
+        self._node = granting_node
         self._held = True
 
     def release(self) -> None:
@@ -76,7 +98,7 @@ class Slot:
     def release_in_background(self) -> None:
         """Releases from a callback or a finalizer, which can neither block nor await."""
         if self._claim():
-            start_thread(run, self._refund())
+            free_in_background(self._region, self._request, self._node)
 
     def _claim(self) -> bool:
         held = self._held
@@ -84,6 +106,10 @@ class Slot:
         return held
 
     def _refund(self) -> Steps[None]:
-        reason = yield from deliver(self._region, post("/v1/refund", {"reservation": self._token}))
-        if reason not in (None, EXPIRED):
-            self._region.settlement_log.warn(f"a concurrency slot was not released: {reason}")
+        # Waiting for one attempt lets the customer's next request find the slot free.
+        try:
+            response = yield from self._region.call(self._request, read_settlement, self._node)
+        except UnavailableError:
+            free_in_background(self._region, self._request, self._node)
+        else:
+            _log_unreleased(self._region, rejection_of(response))

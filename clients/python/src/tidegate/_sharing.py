@@ -53,7 +53,7 @@ class SharedRequests:
     def _abandon(self, decision: Decision | None) -> None:
         """Frees the concurrency slot of a check whose caller is gone."""
         if decision is not None and (token := decision.answer.get("reservation")):
-            spawn(Slot(self._region, token).arelease())
+            spawn(Slot(self._region, token, decision._node).arelease())
 
     def _flush(self, loop: asyncio.AbstractEventLoop) -> None:
         lines = [line for line in self._queues.pop(loop) if not line.future.cancelled()]
@@ -109,11 +109,12 @@ def _read_lines(count: int, response: Response) -> list[Decision | None]:
     lines = response.body.removesuffix(b"\n").split(b"\n")
     if response.status != 200 or len(lines) != count:
         raise ValueError(f"the answer has the status {response.status}, and not {count} lines")
-    return [_read_line(line) for line in lines]
+    return [_read_line(line, response.node) for line in lines]
 
 
-def _read_line(line: bytes) -> Decision | None:
+def _read_line(line: bytes, node: int) -> Decision | None:
     response = Response()
+    response.node = node
     head, _, response.body = line.rpartition(b"\t")
     status, *headers = head.decode("latin-1").split("\t")
     response.status = int(status)

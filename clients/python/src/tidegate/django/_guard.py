@@ -110,6 +110,11 @@ def guard(
                 await asyncio.sleep(decision.delay)
             response = await view(request, *args, **kwargs)
             return with_headers(response, decision)
+        except asyncio.CancelledError:
+            if decision._slot:
+                # A disconnect cannot stop a sync view. This queues behind it on its thread.
+                await sync_to_async(lambda: None)()
+            raise
         finally:
             if not defer_release(response, decision):
                 await decision.arelease()

@@ -1,0 +1,32 @@
+"""Frees what a node granted after the caller had stopped waiting."""
+
+import json
+
+from . import _calls
+from ._connection import Request, Response
+from ._region import Region
+from ._settlement import free_in_background
+
+
+def release_late_grants(region: Region, request: Request, response: Response) -> None:
+    if response.status != 200:
+        return
+
+    path = "/v1/refund"
+    if request.path == "/v1/reserve":
+        if request.idempotency_key is not None:
+            return  # A retry may be using the same reservation.
+        if json.loads(request.body)["on_expiry"] == "charge":
+            path = "/v1/settle"  # The work may have run, so it keeps its estimate.
+
+    if request.path == "/v1/check/lines":
+        bodies = [line.rpartition(b"\t")[2] for line in response.body.splitlines()]
+        results = [json.loads(body) for body in bodies if body.startswith(b"{")]
+    elif request.path == "/v1/check/batch":
+        results = response.json()["results"]
+    else:
+        results = [response.json()]
+
+    for result in results:
+        if token := result.get("reservation"):
+            free_in_background(region, _calls.post(path, {"reservation": token}), response.node)
