@@ -27,7 +27,7 @@ async fn answer(node: &NodeClient, path: &str, body: &Value, status: u16) -> Val
 
 /// Repeats a check that charges nothing, until it has this status and shows these tokens as used.
 async fn wait_for_tokens(node: &NodeClient, status: u16, used: u64) -> Value {
-    let check = json!({ "attributes": { "api_key": "k" }, "cost": 0 });
+    let check = json!({ "attributes": caller(), "cost": 0 });
     eventually(SOON, &format!("{status} with {used} tokens at {}", node.name), async || {
         let response = post(node, "/v1/check", &check).await;
         let is_there =
@@ -49,8 +49,7 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     let [eu, sibling, us, ap] = ["eu-0", "eu-1", "us-0", "ap-0"].map(|name| cluster.node(name));
 
     // 800 tokens are one request and one place. The fifth call finds no place, and holds no tokens.
-    let call =
-        json!({ "attributes": { "api_key": "k" }, "costs": { "tokens": 800 }, "ttl_ms": 60_000 });
+    let call = json!({ "attributes": caller(), "costs": { "tokens": 800 }, "ttl_ms": 60_000 });
     let mut calls = Vec::new();
     for _ in 0..4 {
         calls.push(answer(eu, "/v1/reserve", &call, 200).await);
@@ -88,7 +87,7 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     wait_for_tokens(us, 200, 2_134).await;
 
     // A caller without a limit of tokens may name them, and no caller may name another unit.
-    let check = |key: &str, tier: &str, costs: Value| json!({ "attributes": { "api_key": key, "tier": tier }, "costs": costs });
+    let check = |key: &str, tier: &str, costs: Value| json!({ "attributes": { "customer": "acme", "api_key": key, "tier": tier }, "costs": costs });
     let mut checks = vec![
         check("own", "internal", json!({ "tokens": 5_000_000 })),
         check("large", "free", json!({ "tokens": 5_000_000 })),
@@ -108,9 +107,12 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     assert_eq!(problem["errors"][0]["field"], "checks[3].costs", "{problem}");
 
     // A report spends the day's tokens for all regions.
-    let report =
-        json!({ "attributes": { "api_key": "k" }, "cost": 0, "costs": { "tokens": 1_000_000 } });
+    let report = json!({ "attributes": caller(), "cost": 0, "costs": { "tokens": 1_000_000 } });
     answer(ap, "/v1/report", &report, 200).await;
     assert_eq!(wait_for_tokens(us, 429, 1_002_134).await["limit"], "tokens");
     cluster.stop().await;
+}
+
+fn caller() -> Value {
+    json!({ "customer": "acme", "api_key": "k" })
 }

@@ -40,6 +40,9 @@ const RIGHTS_KEPT: Micros = Micros::from_secs(600);
 /// How far a store's clock may be outside the planned window before the store requests another one.
 const WINDOW_TOLERANCE: Micros = Micros::from_millis(500);
 
+/// The store knows only when a concurrency slot expires, but most slots are released long before that.
+const MAX_SLOT_RETRY_AFTER: Micros = Micros::from_secs(1);
+
 /// One subject of a check: a caller's attributes, and the cost.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckSubject<'a> {
@@ -583,6 +586,9 @@ impl PlannedLimit {
             Some(LimitStatus { wait, .. }) if by_window => {
                 let is_full = used.saturating_add(self.needed()) > self.ceiling;
                 if is_full { wait.max(window_ends) } else { wait }
+            }
+            Some(LimitStatus { wait, .. }) if limit.algorithm == Algorithm::Concurrency => {
+                wait.min(MAX_SLOT_RETRY_AFTER)
             }
             Some(LimitStatus { wait, .. }) => wait,
             None => window_ends,

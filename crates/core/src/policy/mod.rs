@@ -373,10 +373,14 @@ pub fn attribute<'a>(attributes: &Attributes<'a>, name: &str) -> Option<&'a str>
 
 /// Most frameworks serve `/login` and `/login/` alike, so a trailing slash must not let a request escape a policy.
 fn canonical_value<'a>(name: &str, value: &'a str) -> &'a str {
-    if name == "route" && value.ends_with('/') {
-        &value[..value.trim_end_matches('/').len().max(1)]
-    } else {
-        value
+    if name != "route" {
+        return value;
+    }
+    // Routers that end their regular expressions with `$` also accept a trailing newline.
+    let route = value.strip_suffix("%0A").or_else(|| value.strip_suffix("%0a")).unwrap_or(value);
+    match route.trim_end_matches('/') {
+        "" if !route.is_empty() => "/",
+        trimmed => trimmed,
     }
 }
 

@@ -65,7 +65,7 @@ pub fn counted_address(text: &str, prefix: u8) -> Option<String> {
     if !text.contains(':') {
         return None;
     }
-    let address = parse_address(text)?.to_canonical();
+    let address = parse_address(text)?;
     // All IPv4 clients of a translator would share one network.
     let address = match address {
         IpAddr::V6(v6) if v6.segments()[..6] == NAT64_PREFIX => {

@@ -249,7 +249,10 @@ fn places_are_taken_and_released() {
     let mut world = places();
     let taken = [(); 4].map(|()| world.reserve(0, 1));
     let refused = world.check(0, 1).limits.remove(0);
-    assert_eq!((refused.allowed, refused.used, refused.retry_after), (false, 4, Some(TTL)));
+    assert_eq!(
+        (refused.allowed, refused.used, refused.retry_after),
+        (false, 4, Some(Micros::from_secs(1)))
+    );
     assert_eq!(world.settle(0, &taken[2], 0), Ok(0));
     assert!(world.ask(0, "k", 1) && !world.ask(0, "k", 1));
     // The place of a check lasts as long as the window.

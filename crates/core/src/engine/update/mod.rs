@@ -183,8 +183,22 @@ impl UpdateTicket {
     /// Whether a command fails without this hold. A place may expire before the rest of its reservation.
     fn needs_hold(&self, key: Key) -> bool {
         let part = &self.parts[self.written];
-        let is_only_hold = self.parts.len() == 1 && part.holds.len() == 1;
-        part.kept_without_hold.is_none() && (!part.is_place(key) || is_only_hold)
+        if part.kept_without_hold.is_some() {
+            return false;
+        }
+        if !part.is_place(key) {
+            return true;
+        }
+
+        // A reservation of nothing but slots lasts as long as its longest one.
+        let window =
+            |part: &UpdatePart, key| Some(part.plan_of(key)?.limit().window.usual_length());
+        let own_window = window(part, key);
+        self.parts.iter().all(|part| {
+            part.holds
+                .iter()
+                .all(|hold| part.is_place(hold.key) && window(part, hold.key) <= own_window)
+        })
     }
 }
 

@@ -231,7 +231,7 @@ fn with_match(conditions: &str, key: &str) -> PolicySet {
 fn a_trailing_slash_never_matters() {
     for pattern in ["/login", "/login/", "/log*/", "/login/**"] {
         let set = with_match(&format!("route = '{pattern}'"), "'route'");
-        for route in ["/login", "/login/", "/login//"] {
+        for route in ["/login", "/login/", "/login//", "/login%0A"] {
             let request = [("route", route)];
             assert_eq!(set.matching(&request).count(), 1, "{pattern} {route}");
             assert_eq!(set.policies[0].identity(&request), [("route", "/login")]);
