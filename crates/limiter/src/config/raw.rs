@@ -100,6 +100,21 @@ pub struct ClusterTable {
     pub unproven: Option<SpannedText>,
 }
 
+/// Settings that no longer exist: the table, the key, and what to do instead.
+const REMOVED_SETTINGS: &[(&str, &str, &str)] = &[(
+    "identity",
+    "ignore_trailing_slash",
+    "delete this line, since a trailing slash is now always ignored",
+)];
+
+fn removed_settings(text: &str, root: &DeTable<'_>) -> impl Iterator<Item = ConfigProblem> {
+    REMOVED_SETTINGS.iter().filter_map(|(table, key, advice)| {
+        let value = root.get(*table)?.get_ref().as_table()?.get(*key)?;
+        let message = format!("was removed: {advice}");
+        Some(ConfigProblem::at(text, Some(value.span()), &format!("{table}.{key}"), message))
+    })
+}
+
 /// Parses the text of a configuration, and replaces its variables. One that is not TOML, or has unknown fields or other
 /// types, has one problem only.
 pub fn parse<T: DeserializeOwned>(
@@ -117,7 +132,8 @@ pub fn parse<T: DeserializeOwned>(
         ConfigError::from(ConfigProblem::at(text, error.span(), "", message))
     };
     let mut table = DeTable::parse(text).map_err(wrong)?;
-    let problems = variables.replace(text, table.get_mut());
+    let mut problems = variables.replace(text, table.get_mut());
+    problems.extend(removed_settings(text, table.get_ref()));
     if !problems.is_empty() {
         return Err(ConfigError { file: None, problems });
     }

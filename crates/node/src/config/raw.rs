@@ -178,8 +178,6 @@ pub(super) struct IdentityTable {
     pub(super) method_header: Option<SpannedText>,
     pub(super) normalize_path: Option<bool>,
     pub(super) ignore_case: Option<bool>,
-    /// Removed in 0.3. It is read only to explain that.
-    pub(super) ignore_trailing_slash: Option<Spanned<bool>>,
     pub(super) decode_slashes: Option<bool>,
     pub(super) deny_status: Option<Spanned<u64>>,
     /// Headers by attribute.

@@ -745,6 +745,15 @@ fn a_trusted_proxy_is_in_one_of_the_networks() {
 }
 
 #[test]
+fn a_removed_setting_says_what_to_do() {
+    let error = problem("[identity]\nignore_trailing_slash = true");
+    assert!(
+        error.starts_with("2: field \"identity.ignore_trailing_slash\": was removed: delete"),
+        "{error}"
+    );
+}
+
+#[test]
 fn an_identity_has_defaults_and_ranges() {
     let identity = parse("").expect("right").identity;
     assert_eq!(identity, IdentityConfig::default());

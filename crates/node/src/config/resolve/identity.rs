@@ -85,11 +85,6 @@ pub(super) fn read_identity(
         Some(jwt) => super::jwt::read_jwt(resolver, jwt, claims, &mut in_use).map(Some),
         None => Some(None),
     };
-    if let Some(written) = &raw.ignore_trailing_slash {
-        let message =
-            "was removed, because a trailing slash is now always ignored: delete this line";
-        return resolver.refuse("identity.ignore_trailing_slash", written, message);
-    }
     Some(IdentityConfig {
         trusted_proxies: trusted_proxies?,
         ip_header,
