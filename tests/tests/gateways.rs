@@ -385,7 +385,7 @@ async fn kong_with_policy(policy: &str) -> GatewaySetup {
     let limit = r#"{ name = "hourly", quantity = 3, window = "1h", algorithm = "token-bucket" }"#;
     let mut files = files_of("kong");
     let added = format!("[[policy]]\nname = 'added'\n{policy}\nlimit = [{limit}]\n");
-    files.get_mut("policies.toml").unwrap().push_str(&added);
+    files.get_mut("policies.toml").expect("the page has policies").push_str(&added);
     GatewaySetup::start_from(Gateway::Kong, files, &[]).await
 }
 
