@@ -745,7 +745,7 @@ fn a_trusted_proxy_is_in_one_of_the_networks() {
 }
 
 #[test]
-fn a_removed_setting_says_what_to_do() {
+fn a_removed_setting_is_rejected_with_advice() {
     let error = problem("[identity]\nignore_trailing_slash = true");
     assert!(
         error.starts_with("2: field \"identity.ignore_trailing_slash\": was removed: delete"),
