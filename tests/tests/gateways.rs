@@ -13,7 +13,7 @@ use tidegate_tests::{
 use tokio::time::sleep;
 
 /// The recipes time out after 1 s, and some retry once. A busy machine may need several attempts.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const MAX_WAIT: Duration = Duration::from_secs(3);
 
 const REFUSED: [u16; 4] = [200, 200, 200, 429];
 
@@ -160,7 +160,7 @@ async fn answers_without_the_node(setup: &mut GatewaySetup) {
         eventually(SOON, "a request passes in time", async || {
             let answer = setup.get("/login").await;
             assert_eq!(answer.status, 200, "{}", answer.text);
-            ensure(answer.waited < WAIT_MAX, || format!("{:?}", answer.waited))
+            ensure(answer.waited < MAX_WAIT, || format!("{:?}", answer.waited))
         })
         .await;
     }
@@ -211,7 +211,7 @@ async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), sta
     // The signal may reach the node after a first request.
     eventually(SOON, "requests are refused", async || {
         let answer = setup.get("/login").await;
-        ensure(statuses.contains(&answer.status) && answer.waited < WAIT_MAX, || {
+        ensure(statuses.contains(&answer.status) && answer.waited < MAX_WAIT, || {
             format!("{answer:?}")
         })
     })

@@ -31,7 +31,7 @@ pub struct ReserveOptions {
     /// every third of this time, or of a `concurrency` limit's window if that is shorter.
     /// Default: 5 minutes.
     pub ttl: Duration,
-    /// What happens after that. Default: the estimate stays charged.
+    /// Sets whether an expired reservation is charged or refunded. Default: the estimate stays charged.
     pub on_expiry: OnExpiry,
 }
 
