@@ -22,7 +22,7 @@ name = "limit"
 quantity = 1_000_000_000
 window = "{seconds}s"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 """
 
 

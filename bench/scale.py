@@ -26,7 +26,7 @@ def policies(directory, number):
         "".join(
             f'[[policy]]\nname = "policy-{at}"\nmatch = {{ route = "{route}" }}\nkey = ["api_key"]\n'
             '[[policy.limit]]\nname = "limit"\nquantity = 1_000_000_000\nwindow = "1h"\n'
-            'scope = "global"\nconsistency = "plain"\n'
+            'scope = "global"\nconsistency = "eventual"\n'
             for at, route in enumerate(routes)
         )
     )

@@ -80,7 +80,7 @@ def main(simulators: list[str]) -> None:
     print(f"| callers | nodes | consistency | {' | '.join(simulators)} |")
     print("|--:|--:|---|" + "--:|" * len(simulators))
     for size in SIZES:
-        for consistency in ["plain", "eventual", "strict"]:
+        for consistency in ["eventual", "strict"]:
             rates = [f"{requests_per_second(one, scenario(size, consistency)):,.0f}" for one in simulators]
             nodes = size.regions * size.nodes_per_region
             print(f"| {size.callers:,} | {nodes} | `{consistency}` | {' | '.join(rates)} |", flush=True)

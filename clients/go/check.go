@@ -135,7 +135,7 @@ func readResult(a answer) (Result, bool) {
 		return result, a.status == http.StatusOK
 	}
 	result.Outcome = Refused
-	if body.Reason == "store_unavailable" || body.Reason == "store_closed" || body.Reason == "overload" {
+	if body.Reason == "store_unavailable" || body.Reason == "store_recovering" || body.Reason == "overload" {
 		result.Err = fmt.Errorf("%w: %s has refused because of its store: %s", ErrUnavailable, a.node.name, body.Reason)
 	}
 	return result, a.status == http.StatusTooManyRequests

@@ -20,8 +20,8 @@ tests:
       - {series: 'tidegate_ready{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '1x9 0 _ _ 0 1x60'}
       - {series: 'tidegate_breaker_state{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 2 0x60'}
       - {series: 'tidegate_breaker_state{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 2 0x60'}
-      - {series: 'tidegate_rights_closed{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 1 0x60'}
-      - {series: 'tidegate_rights_closed{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 1 0x60'}
+      - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 1 0x60'}
+      - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 1 0x60'}
       - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 0 0x60'}
       - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 0 0x60'}
       - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b"}', values: '9x60'}
@@ -306,7 +306,7 @@ tests:
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
-      - {series: 'tidegate_store_may_evict{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
+      - {series: 'tidegate_store_warning{kind="eviction",job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
@@ -314,7 +314,7 @@ tests:
       - expr: *firing
         eval_time: 5m
         exp_samples:
-          - {labels: '{alertname="TidegateStoreMayEvict", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateStoreSettings", severity="ticket"}', value: 1}
 
   - name: two regions use one Redis
     interval: 30s
@@ -428,7 +428,7 @@ tests:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
       - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
-      - {series: 'tidegate_rights_closed{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x4 1x60'}
+      - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x4 1x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
@@ -443,11 +443,27 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
-      - {series: 'tidegate_rights_closed{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
+      - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
         exp_samples: []
+
+  - name: a recovery times out behind a proxy that hides its settings
+    interval: 30s
+    input_series:
+      - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
+      - {series: 'tidegate_store_warning{kind="settings_unknown",job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
+      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b"}', values: '500x60'}
+      - {series: 'tidegate_recovery_timeouts_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x9 1x60'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TidegateRecoveryIncomplete", severity="ticket"}', value: 1}
 
   - name: a strict limit was exceeded
     interval: 30s
@@ -457,11 +473,7 @@ tests:
       - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '0x9 3x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="public-api",limit="hourly"}', values: '0x9 3x60'}
-      - {series: 'tidegate_rights_overdraft{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '0x60'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '0+1000x60'}
-      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '500x60'}
-      - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '0x9 3x60'}
-      - {series: 'tidegate_rights_overdraft{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="budget",limit="l"}', values: '20x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="eventual",limit="l"}', values: '0x9 3x60'}
     promql_expr_test:
       - expr: *firing

@@ -12,7 +12,7 @@ const POLICIES = `
 name = "api"
 match = { route = "/api/**" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 2, window = "400d", scope = "global", consistency = "plain" }]
+limit = [{ name = "quota", quantity = 2, window = "400d", scope = "global" }]
 tier.premium.quantity.quota = 3
 override = [{ match = { api_key = "banned" }, quantity = { quota = 0 } }]
 
@@ -22,7 +22,7 @@ match = { route = "/plan" }
 key = ["api_key"]
 show = ["customer", "tier"]
 limit = [
-  { name = "quota", quantity = 10, window = "400d", scope = "global", consistency = "plain" },
+  { name = "quota", quantity = 10, window = "400d", scope = "global" },
   { name = "bucket", quantity = 100, window = "300d", algorithm = "token-bucket", burst = 50, scope = "region" },
 ]
 tier.premium.quantity.quota = 1000

@@ -30,11 +30,8 @@ type Failed = Box<dyn Error>;
 const TOPOLOGIES: [&[&str]; 2] =
     [&["eu", "us", "ap"], &["us-east", "us-west", "eu-west", "ap-south", "ap-northeast"]];
 /// The route and the settings of each limit.
-const MODES: [(&str, &str); 3] = [
-    ("eventual", "consistency = \"eventual\""),
-    ("bounded 2 %", "consistency = \"bounded\"\noverdraft = \"2%\""),
-    ("strict", "consistency = \"strict\""),
-];
+const MODES: [(&str, &str); 2] =
+    [("eventual", "consistency = \"eventual\""), ("strict", "consistency = \"strict\"")];
 const MULTIPLES: [f64; 2] = [1.0, 3.0];
 /// The distribution of requests over the regions, by the simulator's names.
 const SPREADS: [&str; 2] = ["uniform", "80/20"];
@@ -112,34 +109,24 @@ async fn main() -> Result<ExitCode, Failed> {
                 if results.errors + results.unsent + results.interrupted + results.unreachable > 0 {
                     writeln!(out, "not answered: {:?}", (results.unsent, &results.first_error))?;
                 }
-                over += match mode {
-                    "eventual" => 0,
-                    "strict" => results.over(0).len(),
-                    // The overdraft is 2 %. Each region rounds its share of it down.
-                    _ => results.over(arguments.quantity / 50).len(),
-                };
+                if mode == "strict" {
+                    over += results.over(0).len();
+                }
             }
         }
         cluster.stop().await;
     }
     writeln!(out, "load average: {}", fs::read_to_string("/proc/loadavg")?.trim())?;
-    writeln!(out, "windows beyond the guarantees of strict and bounded: {over}")?;
+    writeln!(out, "strict windows over their quota: {over}")?;
     Ok(if over == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints what real and simulated regions admit, in percent of what one central limiter admits of the same requests.
 async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
     let algorithms = ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"];
-    // One consistency runs at a time: beside forecasts, `plain` counts would travel sooner than they do alone.
-    let groups = ["plain", "eventual", "bounded", "strict"].map(|consistency| {
-        (
-            consistency,
-            algorithms
-                .map(|algorithm| GlobalPolicy::new(algorithm, consistency, arguments.quantity, 1)),
-        )
-    });
-    let file: String =
-        groups.iter().flat_map(|(_, group)| group).map(|policy| &*policy.text).collect();
+    let all = GlobalPolicy::all(arguments.quantity, 1);
+    let groups = [("eventual", &all[1..]), ("strict", &all[..1])];
+    let file: String = all.iter().map(|policy| &*policy.text).collect();
     let (regions, mut out, mut widest) = (TOPOLOGIES[0], std::io::stdout(), 0.0_f64);
     writeln!(
         out,
@@ -151,12 +138,12 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
         let cluster = if store == "Redis" { builder.redis(1) } else { builder }.start().await;
         let nodes: Vec<_> =
             regions.iter().map(|region| cluster.node(&format!("{region}-0"))).collect();
-        for (consistency, policies) in &groups {
+        for (consistency, policies) in groups {
             let within = Duration::from_secs(30 + 3 * arguments.windows);
             for node in &nodes {
-                node.admits(&[("route", &policies[1].route)], within).await;
+                node.admits(&[("route", &policies[0].route)], within).await;
             }
-            let flows = policies.each_ref().map(|policy| policy.flow("k", multiple));
+            let flows: Vec<_> = policies.iter().map(|policy| policy.flow("k", multiple)).collect();
             let load = CheckLoad::open_with_shares(
                 nodes.iter().copied().zip(parts(spread, nodes.len())),
                 &flows,
@@ -184,8 +171,13 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
 
 /// Prints what each customer gets of each algorithm and consistency, on real nodes and in the simulator.
 async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
-    let algorithms = ["fixed-window", "sliding-window", "token-bucket"];
-    let modes = ["'eventual'", "'strict'", "'strict', wait = '500ms'"];
+    let variants = [
+        "algorithm = 'fixed-window'",
+        "consistency = 'strict'",
+        "consistency = 'strict', wait = '500ms'",
+        "algorithm = 'sliding-window'",
+        "algorithm = 'token-bucket'",
+    ];
     // Each with its own region, its limit, and its delay in 25ths of the window.
     let customers = [
         (Customer::Sprays, 0, 60, window, 0),
@@ -196,12 +188,8 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     ];
     let (slot, mut trials) = (window.parse::<Micros>()?.divided_by(25), Vec::new());
     for (customer, home, quantity, window, first_slot) in customers {
-        for (index, (algorithm, mode)) in
-            (first_slot..).zip(algorithms.iter().flat_map(|one| modes.map(|mode| (one, mode))))
-        {
-            let limit = format!(
-                "quantity = {quantity}, window = '{window}', algorithm = '{algorithm}', consistency = {mode}"
-            );
+        for (index, variant) in (first_slot..).zip(variants) {
+            let limit = format!("quantity = {quantity}, window = '{window}', {variant}");
             let is_at_once = matches!(customer, Customer::Sprays | Customer::Bursts);
             let delay = if is_at_once { slot.times(index) } else { Micros::ZERO };
             trials.push(CustomerTrial::new(trials.len(), customer, home, &limit, delay));
@@ -214,7 +202,8 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
         node.admits(&[("route", "/1"), ("api_key", &node.name)], SOON).await;
     }
     // Those without a fault play together, and then those of each fault.
-    let (each, mut outcomes) = (algorithms.len() * modes.len(), Vec::new());
+    let each = variants.len();
+    let mut outcomes = Vec::new();
     let (calm, faulty) = trials.split_at(3 * each);
     for together in [calm].into_iter().chain(faulty.chunks(each)) {
         outcomes.extend(play(&cluster, together, "k").await);
@@ -225,11 +214,10 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     let mut out = std::io::stdout();
     writeln!(
         out,
-        "| customer | algorithm | `eventual` | `strict` | with `wait` |\n|---|---|--:|--:|--:|"
+        "| customer | fixed window | `strict` | with `wait` | sliding window | token bucket |\n|---|--:|--:|--:|--:|--:|"
     )?;
-    let rows = trials.chunks(modes.len()).zip(outcomes.chunks(modes.len()));
-    for ((trials, real), algorithm) in rows.zip(algorithms.iter().cycle()) {
-        write!(out, "| {} | {algorithm} |", real[0].customer.name().to_lowercase())?;
+    for (trials, real) in trials.chunks(each).zip(outcomes.chunks(each)) {
+        write!(out, "| {} |", real[0].customer.name().to_lowercase())?;
         for (trial, real) in trials.iter().zip(real) {
             write!(out, " {} ({}) |", in_words(real), in_words(&trial.simulated()))?;
         }
@@ -263,8 +251,7 @@ fn parts(spread: &str, regions: usize) -> Vec<f64> {
 }
 
 fn route(mode: &str) -> String {
-    let word = mode.split(' ').next().unwrap_or(mode);
-    format!("/{word}")
+    format!("/{mode}")
 }
 
 fn policies(quantity: u64) -> String {

@@ -116,9 +116,7 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     send("GET /metrics")
     eventually(lambda: send("GET /readyz").json()["peers"] == {"us": "connected"})
     assert send("GET /v1/cluster").json()["regions"][0]["nodes"]
-    send("POST /v1/cluster/open", 409, body={"region": "us"})
     eventually(lambda: requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 3}).ok)
-    send("POST /v1/cluster/open", body={"region": "eu"})
     assert send("GET /v1/cluster/regions").json()["regions"]
     send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "gone": []})
 

@@ -20,14 +20,14 @@ POLICIES = """
 name = "api"
 match = { method = { in = ["GET"] } }
 key = ["api_key", ["tenant", "route"]]
-limit = [{ name = "hourly", quantity = 100, window = "1h", consistency = "bounded", overdraft = "2%" }]
+limit = [{ name = "hourly", quantity = 100, window = "1h", consistency = "strict", wait = "1s", notify = ["2%"] }]
 override = [{ match = { tenant = "acme" }, quantity.hourly = "unlimited", until = "2027-03-01T00:00:00Z" }]
 """
 NODE = """
 region = "${REGION}"
 policies = { source = "dir:policies.d" }
 listen = { http = "[::]:${PORT}", admin = "127.0.0.1:9090", drain = "${DRAIN}", cert = "a.pem", key = "a.key" }
-store = { kind = "${KIND}", url = "rediss://redis:6379", timeout = "30ms", trust = "assumed", calls_max = 100 }
+store = { kind = "${KIND}", url = "rediss://redis:6379", timeout = "30ms", calls_max = 100 }
 identity = { trusted_proxies = ["10.0.0.0/8"] }
 [cluster]
 listen = "0.0.0.0:7946"
@@ -73,9 +73,8 @@ def test_the_files_of_the_repository_are_valid(folder):
         ("policies", "100", '"100"'),
         ("policies", '"1h"', '"hour"'),
         ("policies", '"1h"', '"${WINDOW}"'),
-        ("policies", '"bounded"', '"strong"'),
+        ("policies", '"strict"', '"bounded"'),
         ("policies", '"2%"', '"200%"'),
-        ("policies", ', overdraft = "2%"', ""),
         ("policies", '"unlimited"', "-1"),
         ("policies", "T00:00:00Z", ""),
         ("node", "region =", "# region ="),
@@ -87,7 +86,7 @@ def test_the_files_of_the_repository_are_valid(folder):
         ("node", 'kind = "${KIND}", ', ""),
         ("node", "rediss://", ""),
         ("node", '"30ms"', '"30"'),
-        ("node", "trust =", "trusted ="),
+        ("node", "timeout =", "time_out ="),
         ("node", "100", "100_000"),
         ("node", "100", '"${CALLS}"'),
         ("node", "10.0.0.0/8", "gateway"),

@@ -9,18 +9,17 @@ from urllib.parse import urlencode
 from checker import BOOKED, EXPORT, Account
 from clients import attributes
 from cluster import ADMIN, require, wait_until
-from history import REGIONS, Fault, Incident, Reading, kind_of, round_of
-from ledger import Risks
+from history import REGIONS, Incident, Reading, kind_of, round_of
 
 # How long the cluster may take to recover, in seconds.
 RECOVERY = 90
-# How long a region that has lost its store together with a node may try, before the operator opens it.
-PATIENCE = 8
+# How long `strict` may keep denying once Redis accepts writes, in seconds.
+MAX_STRICT_DOWNTIME = 30
 
 
-def is_closed(node):
+def serves_strict(node):
     metrics = node.metrics()
-    return metrics["tidegate_rights_closed"] or metrics["tidegate_rights_suspended"]
+    return not metrics["tidegate_store_recovering"] and not metrics["tidegate_rights_suspended"]
 
 
 def troubles(cluster):
@@ -37,28 +36,13 @@ def troubles(cluster):
 
 
 def recover(cluster, history, round):
-    """Waits until all nodes are ready and connected, and `strict` limits are open."""
+    """Waits until all nodes are ready and connected, and `strict` serves again without any help."""
     require("the stores are whole", lambda: all(store.is_whole() for store in cluster.stores.values()))
+    if not wait_until(lambda: all(map(serves_strict, cluster.nodes)), MAX_STRICT_DOWNTIME):
+        reasons = {node.name: node.readiness()["reasons"] for node in cluster.nodes}
+        history.add(Incident(round, f"strict still denies after {MAX_STRICT_DOWNTIME} s: {reasons}"))
     if not wait_until(lambda: not troubles(cluster), RECOVERY):
         raise TimeoutError(f"the cluster has not recovered: {troubles(cluster)}")
-    for region in REGIONS:
-        nodes, risks = cluster.nodes_in(region), Risks(history.faults[round], region)
-
-        def is_open(nodes=nodes):
-            return not any(map(is_closed, nodes))
-
-        may_stay_closed = risks.evicts or (risks.ends_node and risks.new_epochs)
-        if wait_until(is_open, PATIENCE if may_stay_closed else RECOVERY):
-            continue
-        if not may_stay_closed:
-            history.add(Incident(round, f"{region} stays closed: {[node.readiness()['reasons'] for node in nodes]}"))
-        # The round's accounts get no more requests, so that excuses no excess.
-        history.add(Fault(round, "opened by the operator", [region], begin=time.monotonic(), end=time.monotonic()))
-        require(f"{region} opens", lambda: open_region(nodes[0]) and is_open(), RECOVERY)
-
-
-def open_region(node):
-    return node.call("POST", "/v1/cluster/open", {"region": node.region}, port=ADMIN, timeout=10)[0] == 200
 
 
 class Auditor:

@@ -17,8 +17,6 @@ from ledger import Risks, by_request
 REDIS_CLUSTER = "ap"
 # The kinds of accounts whose use is read back. Their windows outlast the soak.
 BOOKED = ("plan", "money", "local", "strict")
-# How far the times of two nodes may differ: the default of `cluster.clock_error`.
-CLOCK_ERROR = 0.5
 
 CHARGED_ONCE = "charged once"
 ALL_OR_NONE = "all limits or none"
@@ -68,7 +66,8 @@ class Account:
         self.operations = list(history.operations[name])
         self.readings = history.readings[name]
         self.events = history.events[name]
-        self.risks = {region: Risks(history.faults[round_of(name)], region) for region in REGIONS}
+        self.faults = history.faults[round_of(name)]
+        self.risks = {region: Risks(self.faults, region) for region in REGIONS}
         self.is_booked = kind_of(name) in BOOKED
         # By region: all that the account may have used.
         self.possible = {
@@ -177,19 +176,12 @@ class Account:
                 yield NEVER_OVER, f"{used} of {limit.quantity} are charged in {limit.name}"
 
     def check_strict(self):
-        """What clients were allowed to keep fits into each `strict` limit."""
-        # Eviction is the one fault of the soak that lies outside the proof of `strict`.
-        if any(risks.evicts for risks in self.risks.values()):
-            return
-        admitted = [call for call in self.operations if call.result == DONE]
-        for limit in self.limits.values():
-            if limit.consistency != "strict":
-                continue
-            if limit.algorithm != "fixed-window":
-                yield from check_rate(admitted, limit)
-                continue
+        """Clients keep at most a `strict` quota, plus the lost writes that a region may not have recovered."""
+        for limit in (limit for limit in self.limits.values() if limit.consistency == "strict"):
+            quota = limit.quantity + max(self.credits)
             for window, kept in self.kept_by_window().items():
-                if kept > limit.quantity + max(self.credits):
+                operations = [call for call in self.operations if self.is_booked or call.window == window]
+                if kept > quota + ledger.max_strict_excess(operations, self.faults, quota):
                     yield NEVER_OVER, f"{kept} of {limit.quantity} were admitted in window {window} of {limit.name}"
 
     def kept_by_window(self):
@@ -205,21 +197,6 @@ class Account:
                     units = min(units, first.at_expiry)
                 kept[None if self.is_booked else first.window] += units
         return kept
-
-
-def check_rate(admitted, limit):
-    """In any interval, a bucket admits its burst and what its rate adds. A sliding window admits one quantity more."""
-    rate = limit.quantity / int(limit.window.removesuffix("s"))
-    burst = limit.quantity * (2 if limit.algorithm == "sliding-window" else 1)
-    admitted = sorted(admitted, key=lambda call: call.end)
-    for start in (call.begin for call in admitted):
-        units = 0
-        # Only a call that lies within an interval as a whole was certainly decided in it.
-        for call in (call for call in admitted if call.begin >= start):
-            units += call.amount
-            if units > burst + rate * (call.end - start + CLOCK_ERROR):
-                yield NEVER_OVER, f"{units} were admitted within {call.end - start:.1f} s, at {rate:g} a second"
-                return
 
 
 def show(history, name):

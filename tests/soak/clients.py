@@ -17,7 +17,7 @@ from history import DONE, FAILED, RESERVATION_MS, UNKNOWN, Event, Incident, Oper
 
 DRIVERS = Path(__file__).parent / "drivers"
 # Refusals for these reasons may have been charged: the store's reply was late, or the node could not trust it.
-STORE_REASONS = ("store_unavailable", "store_closed", "overload")
+STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
 # How long a driver may take for a request, in seconds. A run of checks with leases may meet a paused node many times.
 CALL_MAX = 180
 PATHS = {"check": "/v1/check", "report": "/v1/report", "reserve": "/v1/reserve", "credit": "/v1/credit"}
@@ -154,12 +154,12 @@ class HttpClient(Client):
         self.repeat(account, "credit", amount, PATHS["credit"], body, keyed=True)
 
     def press_a_rate(self):
-        """The regions together send about twice what these `strict` limits allow."""
-        account = f"{self.random.choice(['window', 'bucket', 'sliding'])}-{self.round}-0"
+        """The regions together send about twice what this `strict` limit allows."""
+        account = f"window-{self.round}-0"
         self.send(self.operation(account, "check", 1), PATHS["check"], {"attributes": attributes(account)})
 
     def try_other_limits(self):
-        account = f"{self.random.choice(['mixed', 'meters', 'bounded'])}-{self.round}-0"
+        account = f"{self.random.choice(['mixed', 'meters'])}-{self.round}-0"
         self.reserve_and_settle(account, self.random.randint(1, 3))
 
 

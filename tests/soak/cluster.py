@@ -123,7 +123,7 @@ class ClusterStore(SingleStore):
 
 
 class SentinelStore:
-    """A primary, two replicas and a sentinel, with the settings that `strict` needs. Nothing is on disk."""
+    """A primary, two replicas and a sentinel. Nothing is on disk."""
 
     def __init__(self, cluster, region):
         settings = "min-replicas-to-write 1\nmin-replicas-max-lag 5\nrepl-diskless-sync-delay 0"

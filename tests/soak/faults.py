@@ -271,6 +271,7 @@ class Injection:
     @fault("stores")
     def failover_with_two_primaries(self):
         """The old primary goes on, and nodes still reach it."""
+        self.record.two_primaries = True
         old = self.may_lose("eu", LOSES_STORE)
         rest = ", ".join(server.address for server in (*self.store.servers, self.store.sentinel))
         with self.cluster.network.dropping(f"iifname {old.name} ip daddr {{ {rest} }}"):

@@ -75,6 +75,7 @@ class Fault:
     detail: str = ""
     begin: float = 0
     end: float = 0
+    two_primaries: bool = False
 
 
 @dataclass(slots=True)

@@ -15,6 +15,8 @@ FAILS_OPEN = ("plan",)
 STORE_TIMEOUT = 0.03
 # How long a node may take to read a record again, in seconds. Its breaker may be open.
 REREAD = 5
+# A fault of this many seconds can make a recovery run into its 25 s timeout, given the time to reconnect.
+LONG_FAULT = 15
 
 
 class Risks:
@@ -152,6 +154,31 @@ def charged_without_room(calls):
     # A settlement that waits in a node's queue is charged even after the reservation has expired, and freed its units.
     covered = reservation.amount if is_settled(calls) else reservation.at_expiry
     return max([0, *(call.amount - covered for call in settlements)])
+
+
+def max_strict_excess(operations, faults, quota):
+    """By how much one window's operations may exceed a `strict` quota: the lost writes that recovery may have missed."""
+    excess = 0
+    for loss in (fault for fault in faults if fault.effect in (LOSES_STORE, EVICTS)):
+        earlier = [call for call in operations if call.begin < loss.end]
+        if not earlier or all(call.end < loss.begin for call in operations):
+            continue
+        if loss.effect == EVICTS:
+            # An eviction starts no recovery, and can hit the same record any number of times.
+            return math.inf
+
+        (region,) = loss.regions
+        others = [fault for fault in faults if fault is not loss]
+        may_miss_cache = any(region in fault.regions for fault in others)
+        may_miss_region = any(fault.end - fault.begin > LONG_FAULT for fault in others if fault.end > loss.begin)
+
+        if loss.two_primaries or (may_miss_cache and may_miss_region):
+            # Transfers may be lost too. Clients cannot see them, but a region never holds more than the quota.
+            excess += quota
+        elif may_miss_cache:
+            local = [call for call in earlier if call.region == region and call.result != FAILED]
+            excess += sum(calls[0].amount for calls in by_request(local) if calls[0].call != "credit")
+    return excess
 
 
 def possible_use(operations, risks):

@@ -145,7 +145,7 @@ class Soak:
     def rare_states(self):
         reasons = Counter(call.reason for calls in self.history.operations.values() for call in calls)
         return {name: self.watch.count(metric) for name, metric in RARE_STATES.items()} | {
-            "refusals by a closed limit": reasons["store_closed"],
+            "denials during a recovery": reasons["store_recovering"],
             "runs of checks under a lease": reasons["lease"],
             "threshold events": sum(map(len, self.history.events.values())),
         }

@@ -28,9 +28,9 @@ class Story:
         self.history.add(operation)
         return self
 
-    def fault(self, effect):
+    def fault(self, effect, region="eu", lasts=0.5, **more):
         now = next(self.clock)
-        self.history.add(Fault(1, "", ["eu"], effect, begin=now, end=now + 0.5))
+        self.history.add(Fault(1, "", [region], effect, begin=now, end=now + lasts, **more))
         return self
 
     def broken(self, used=0, large=None, exported=None, credit=0):
@@ -196,12 +196,20 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(story.broken(), set())
         self.assertEqual(story.call("check", "c", 5, window=1).broken(), {checker.NEVER_OVER})
 
-    def test_a_strict_bucket_admits_its_burst_and_its_rate(self):
-        story = Story("bucket", consistency="strict", algorithm="token-bucket", window="1s")
-        self.assertEqual(story.call("check", "a", 10).call("check", "b", 10).broken(), set())
-        self.assertEqual(
-            story.call("check", "c", 10).call("check", "d", 10, begin=1, end=1.1).broken(), {checker.NEVER_OVER}
-        )
+    def test_strict_is_exceeded_only_by_writes_that_recovery_may_have_missed(self):
+        def spent():
+            return Story("window", consistency="strict").call("check", "a", 3).call("check", "b", 7, region="us")
+
+        def allowed_excess(story):
+            return next(units for units in range(40) if story.call("check", f"more-{units}", 1).broken())
+
+        self.assertEqual(allowed_excess(spent().fault(ENDS_NODE)), 0)
+        self.assertEqual(allowed_excess(spent().fault(LOSES_STORE)), 0)
+        self.assertEqual(allowed_excess(spent().fault(ENDS_NODE, "us").fault(LOSES_STORE)), 0)
+        self.assertEqual(allowed_excess(spent().fault(ENDS_NODE).fault(LOSES_STORE)), 3)
+        self.assertEqual(allowed_excess(spent().fault(LOSES_STORE, two_primaries=True)), 10)
+        without_peer = spent().fault(ENDS_NODE).fault(LOSES_STORE).fault(None, "us", lasts=30)
+        self.assertEqual(allowed_excess(without_peer), 10)
 
     def test_the_export_must_fit_too(self):
         self.assertEqual(Story().call("check", "a", 3).broken(3, exported=4), {checker.EXPORT})

@@ -21,13 +21,17 @@ pub fn choose(path: PathBuf) {
 }
 
 /// The path of the executable of the same build profile. The first call of a process builds it if it is missing or
-/// older than its sources.
+/// older than its sources. The environment variable `TIDEGATE` selects another build, by its absolute path.
 ///
 /// # Panics
 ///
 /// If it cannot be built.
 pub fn tidegate() -> &'static Path {
     PATH.get_or_init(|| {
+        if let Some(path) = env::var_os("TIDEGATE") {
+            return path.into();
+        }
+
         // target/<profile>/deps/<this test>, or target/<profile>/examples/<this example>
         let this = env::current_exe().expect("the system reports the executable");
         let directory = this

@@ -298,21 +298,15 @@ impl Cluster {
         self.node(name).ready(SOON).await;
     }
 
-    /// Restarts a node until it has reached its store in time, and then is ready.
-    ///
-    /// A node waits only 2 s for its store. On a busy machine it may then accept checks that it cannot decide yet.
-    pub async fn restart_in_time(&mut self, name: &str) {
-        eventually(SOON, &format!("{name} reaches its store in time"), async || {
-            self.restart(name).await;
-            let log = self.process(name).log();
-            let position = |line| log.rfind(line);
-            let reached = position("redis is reachable");
-            ensure(
-                position(": started ") < reached && reached < position("checks are accepted"),
-                || log.clone(),
-            )
-        })
-        .await;
+    /// Gives a stopped node a new name and certificate. It keeps its addresses.
+    pub fn rename(&mut self, old: &str, new: &str) {
+        let mut member = self.members.remove(old).unwrap_or_else(|| panic!("there is no {old}"));
+        assert!(member.running.is_none(), "{old} is still running");
+
+        member.spec.certificate = self.site.spec(&member.spec.region, new).certificate;
+        member.spec.node = new.into();
+        member.config = member.config.replace(old, new);
+        self.members.insert(new.into(), member);
     }
 
     /// Stops all nodes by SIGTERM, and checks that each exits with 0 and that none has panicked.
@@ -335,7 +329,7 @@ impl Cluster {
 
     /// Sends checks to all nodes in turn until `least` are admitted, and then until all nodes refuse.
     ///
-    /// Returns the number of admissions. Under rights, a node may refuse while units are on their way to it.
+    /// Returns the number of admissions. Under `strict`, a node may deny checks while units are on their way to it.
     pub async fn spend_all(&self, attributes: &Attributes<'_>, least: u64) -> u64 {
         /// The rounds of refusals at the end. They give units too many the time to show.
         const REFUSED_ROUNDS: u32 = 10;
@@ -388,6 +382,17 @@ impl Cluster {
             eventually(SOON, &format!("{} reaches its whole store", node.name), async || {
                 let (_, body) = node.readyz().await?;
                 ensure(body["store"] == "ok", || body.to_string())
+            })
+            .await;
+        }
+    }
+
+    /// Waits until no running node reports a recovering store. A new cluster begins with a recovery too.
+    pub async fn wait_until_recovered(&self) {
+        for node in self.nodes() {
+            eventually(SOON, &format!("the store of {} recovers", node.name), async || {
+                let shards = node.metric("tidegate_store_recovering").await?;
+                ensure(shards == 0.0, || format!("{shards} shards are recovering"))
             })
             .await;
         }

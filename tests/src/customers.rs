@@ -139,7 +139,7 @@ async fn send(
         let is_explained =
             allowed || check.remaining < Some(cost) || reason == Some("quota_elsewhere");
         assert!(is_explained, "{check:?}");
-        let blames_store = check.degraded || reason == Some("store_closed");
+        let blames_store = check.degraded || reason == Some("store_recovering");
         answers.push(Answer { sent, cost, is_retry, allowed, blames_store });
         let wait = check.retry_after_ms.map(Duration::from_millis);
         match wait.filter(|wait| retries && !is_retry && *wait <= RETRY_MAX) {

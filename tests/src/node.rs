@@ -192,7 +192,7 @@ impl NodeClient {
         .await;
     }
 
-    /// Waits until its store admits a check. Under rights, all regions must have answered each other before.
+    /// Waits until its store admits a check. Under `strict`, the store must finish its recovery first.
     pub async fn admits(&self, attributes: &Attributes<'_>, within: Duration) {
         eventually(within, &format!("{} admits", self.name), async || {
             let check = self.try_check(attributes).await?;

@@ -83,6 +83,20 @@ impl RedisServer {
         self.child.wait().map(drop)
     }
 
+    /// Stops it cleanly with SIGTERM, and waits for it to exit.
+    ///
+    /// # Panics
+    ///
+    /// If it is not running, or does not exit successfully.
+    pub async fn shut_down(&mut self) {
+        kill_process(self.pid(), Signal::TERM).expect("redis-server is running");
+        let status = eventually(SOON, "redis-server exits", async || {
+            self.child.try_wait().expect("it is our child").ok_or_else(String::new)
+        })
+        .await;
+        assert!(status.success(), "{status}");
+    }
+
     /// Restarts it on the same port, with its data on disk, after [`kill`](Self::kill).
     pub async fn restart(&mut self) -> io::Result<()> {
         self.child = spawn(self.port(), &self.directory, &self.more)?;

@@ -1,22 +1,14 @@
 //! Judges the answers of a real cluster by replaying its requests: in one central meter, and in the simulator.
 
-use std::{cmp::Reverse, collections::BinaryHeap, fmt::Write as _, fs};
+use std::{fmt::Write as _, fs};
 
-use tidegate_core::{
-    policy::{Limit, PolicySet},
-    time::{ClusterTime, Micros},
-};
+use tidegate_core::policy::{Limit, PolicySet};
 use tidegate_sim::{
     meter::{IdealMeter, MeterSpec},
     scenario::Scenario,
 };
 
 use crate::load::{Flow, TimedAnswer};
-
-/// By how much the cluster time of a node may differ from the clock of this machine.
-const CLOCK_ERROR: Micros = Micros::from_millis(10);
-/// The step of time in which admissions are replayed.
-const STEP: Micros = Micros::from_millis(1);
 
 /// A policy with one global limit, for a route of its own.
 #[derive(Debug, Clone)]
@@ -29,14 +21,13 @@ pub struct GlobalPolicy {
 }
 
 impl GlobalPolicy {
-    /// A limit of `quantity` units in a window of `seconds`. `bounded` has an overdraft of 5 %.
+    /// A limit of `quantity` units in a window of `seconds`.
     ///
     /// # Panics
     ///
     /// If there is no such limit.
     pub fn new(algorithm: &str, consistency: &str, quantity: u64, seconds: u64) -> Self {
         let name = format!("{consistency}-{algorithm}-{seconds}s");
-        let overdraft = if consistency == "bounded" { "overdraft = \"5%\"" } else { "" };
         let text = format!(
             r#"
 [[policy]]
@@ -50,7 +41,6 @@ window = "{seconds}s"
 algorithm = "{algorithm}"
 scope = "global"
 consistency = "{consistency}"
-{overdraft}
 "#
         );
         let route = format!("/{name}");
@@ -59,40 +49,19 @@ consistency = "{consistency}"
         Self { route, text, limit }
     }
 
+    /// One policy for each valid combination of a global algorithm and a consistency. The first is the `strict` one.
+    pub fn all(quota: u64, seconds: u64) -> Vec<Self> {
+        let mut policies = vec![Self::new("fixed-window", "strict", quota, seconds)];
+        for algorithm in ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"] {
+            policies.push(Self::new(algorithm, "eventual", quota, seconds));
+        }
+        policies
+    }
+
     /// A caller who requests a multiple of the limit.
     pub fn flow(&self, api_key: &str, multiple: f64) -> Flow {
         let rate = self.limit.quantity as f64 * 1e6 / self.limit.window.usual_length().0 as f64;
         Flow { route: self.route.clone(), api_key: api_key.into(), per_second: multiple * rate }
-    }
-
-    /// The times of the admissions that one central bucket or sliding window could not have made. Empty for fixed
-    /// windows.
-    ///
-    /// A request was decided at some time between being sent and being answered. An earlier charge never leaves less
-    /// room, so the meter takes each as early as it can, the earliest answer first.
-    pub fn over_admissions(&self, answers: &[TimedAnswer]) -> Vec<ClusterTime> {
-        let Some(spec) = MeterSpec::of(&self.limit) else { return Vec::new() };
-        let mut coming = in_order(answers).into_iter().filter(|answer| answer.allowed).peekable();
-        let (mut meter, mut deadlines, mut over) =
-            (IdealMeter::default(), BinaryHeap::new(), Vec::new());
-        let mut now = coming.peek().map_or(ClusterTime(0), |first| first.sent - CLOCK_ERROR);
-        while coming.peek().is_some() || !deadlines.is_empty() {
-            while let Some(answer) = coming.next_if(|answer| answer.sent <= now + CLOCK_ERROR) {
-                deadlines.push(Reverse(answer.answered + CLOCK_ERROR));
-            }
-            while let Some(Reverse(deadline)) = deadlines.peek() {
-                if meter.has_room(&spec, now, 1) {
-                    meter.charge(&spec, now, 1, None);
-                } else if *deadline <= now {
-                    over.push(now);
-                } else {
-                    break;
-                }
-                deadlines.pop();
-            }
-            now += STEP;
-        }
-        over
     }
 
     /// How many of these requests one central limiter admits.
@@ -132,8 +101,8 @@ consistency = "{consistency}"
 
         let mut names = regions.to_vec();
         names.dedup();
-        let (Self { route, text, .. }, term) = (self, self.limit.term());
-        let begin = first.since(term.start(term.id_at(first))).as_millis();
+        let Self { route, text, limit: Limit { window, .. } } = self;
+        let begin = first.since(window.start(window.id_at(first))).as_millis();
         let (duration, nodes) = (last.since(first).as_millis() + 2, regions.len() / names.len());
         let scenario = format!(
             r#"name = "replay"
@@ -154,30 +123,4 @@ fn in_order(answers: &[TimedAnswer]) -> Vec<TimedAnswer> {
     let mut answers = answers.to_vec();
     answers.sort_by_key(|answer| answer.sent);
     answers
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_admission_is_over_unless_its_answer_was_slow_enough() {
-        let over = |algorithm, took_ms| {
-            let sent = ClusterTime(1_000_500_000);
-            let quick = TimedAnswer {
-                node: 0,
-                sent,
-                answered: sent,
-                allowed: true,
-                degraded: false,
-                window_id: 0,
-                delay: Micros(0),
-            };
-            let mut answers = [quick; 11];
-            answers[0].answered = sent + Micros::from_millis(took_ms);
-            GlobalPolicy::new(algorithm, "strict", 10, 1).over_admissions(&answers).len()
-        };
-        assert_eq!([70, 100].map(|took| over("token-bucket", took)), [1, 0]);
-        assert_eq!([570, 600].map(|took| over("sliding-window", took)), [1, 0]);
-    }
 }

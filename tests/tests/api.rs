@@ -25,7 +25,6 @@ name = "long"
 quantity = 40
 window = "400d"
 scope = "global"
-consistency = "plain"
 
 [[policy]]
 name = "tenant"
@@ -116,7 +115,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
     assert_eq!((&body["limit"], &body["remaining"]), (&json!("burst"), &json!(7)));
     assert_eq!(
         (&body["consistency"], &body["limits"][1]["consistency"]),
-        (&json!(null), &json!("plain"))
+        (&json!(null), &json!("eventual"))
     );
     let resets =
         |limit: usize| body["limits"][limit]["reset_after_ms"].as_u64().unwrap().div_ceil(1000);

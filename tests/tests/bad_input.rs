@@ -57,7 +57,7 @@ async fn every_mistake_in_a_policy_file_is_reported_at_once() {
 #[tokio::test]
 async fn limits_that_cannot_work_are_refused_by_name() {
     let site = Site::new(POLICIES);
-    let limit = "scope = \"global\"\nconsistency = \"plain\"\n";
+    let limit = "scope = \"global\"\n";
     for (more, named) in [
         (&format!("{limit}algorithm = \"concurrency\"\n"), "concurrency"),
         (&format!("{limit}algorithm = \"sliding-log\"\n"), "sliding-log"),

@@ -19,7 +19,7 @@ const NEITHER: u8 = 0;
 
 /// A frame with changes for a region that does not exist, written by hand as specified in `docs/how-it-works/wire.md`.
 fn misdirected_frame() -> Vec<u8> {
-    let (version, number, sent, no_echo, changes) = (4, 1, 0, 0, 1);
+    let (version, number, sent, no_echo, changes) = (5, 1, 0, 0, 1);
     let (region, time, caller) = (7, 0, [0; 17]);
     let header = [version, number, sent, no_echo];
     [&header[..], &[changes, 2 + caller.len() as u8, region, time], &caller].concat()
@@ -33,7 +33,6 @@ name = "quota"
 quantity = 1000
 window = "400d"
 scope = "global"
-consistency = "plain"
 "#;
 
 /// Two regions, `eu` and `us`, that are connected.

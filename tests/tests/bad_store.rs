@@ -6,20 +6,17 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use tidegate_tests::{
-    SOON, binary, child, ensure, eventually,
+    SOON, binary, ensure, eventually,
     node::NodeClient,
     redis_server::RedisServer,
     sentinel::Sentinel,
-    site::{Site, TestNode, redis_store, store_with_long_timeout},
+    site::{Site, TestNode, store_with_long_timeout},
 };
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
-/// How soon a node must notice a changed setting of Redis. It checks them every 10 s.
-const LOOKED: Duration = Duration::from_secs(25);
 const POLICIES: &str = r#"
 [[policy]]
 name = "degrade"
@@ -55,6 +52,18 @@ window = "400d"
 scope = "region"
 "#;
 
+const STRICT: &str = "[[policy]]\nname = 'api'\nkey = ['api_key']\n\
+    limit = [{ name = 'quota', quantity = 10, window = '400d', consistency = 'strict' }]";
+
+/// Starts a node of a single-region cluster without seeds, and waits until it serves [`STRICT`].
+async fn serve_strict(site: &Site, name: &str, redis: &RedisServer) -> TestNode {
+    let spec = site.spec("eu", name);
+    let config = site.config_with(&spec, &[], &store_with_long_timeout(&redis.url()));
+    let served = site.serve_ready(&spec, &(config + "regions = { eu = 1 }")).await;
+    served.node.admits(&[("api_key", name)], SOON).await;
+    served
+}
+
 /// Sends 8 checks for one unit, and returns how many were admitted without the store.
 async fn admitted_without_store(node: &NodeClient, route: &str) -> u64 {
     let mut admitted = 0;
@@ -67,54 +76,18 @@ async fn admitted_without_store(node: &NodeClient, route: &str) -> u64 {
     admitted
 }
 
-/// Nodes without seeds stand for a firewall, or an expired certificate. They must not remove each other in turns.
+/// Nodes without seeds stand for a firewall, or an expired certificate.
 #[tokio::test]
-async fn of_two_nodes_that_reach_only_their_redis_one_stays_open_and_the_other_is_not_ready() {
-    const RECLAIM_AFTER: Duration = Duration::from_secs(2);
-    let site = Site::new(
-        "[[policy]]\nname = 'api'\nkey = []\n\
-         limit = [{ name = 'l', quantity = 1_000_000, window = '400d', scope = 'global', consistency = 'strict' }]",
-    );
+async fn nodes_that_reach_only_their_redis_share_a_strict_limit() {
+    let site = Site::new(STRICT);
     let redis = RedisServer::start().await.unwrap();
-    let store =
-        format!("kind = 'redis'\nurl = '{}'\ntimeout = '2s'\nbreaker.p95 = 'off'", redis.url());
-    let start = async |name| {
-        let spec = site.spec("eu", name);
-        let cluster =
-            format!("[cluster]\nregions = {{ eu = 1 }}\nreclaim_after = '{RECLAIM_AFTER:?}'\n");
-        site.serve_ready(
-            &spec,
-            &site.config_with(&spec, &[], &store).replace("[cluster]\n", &cluster),
-        )
-        .await
-    };
-    let first = start("eu-0").await;
-    first.node.admits(&[], SOON).await;
-    let second = start("eu-1").await;
-    let (open, shut_out) = eventually(SOON, "one node is not ready", async || {
-        // A node notices that it was removed when the store refuses it.
-        for served in [&first, &second] {
-            served.node.check(&[], 1).await;
-        }
-        match (first.node.readyz().await?.0, second.node.readyz().await?.0) {
-            (200, 503) => Ok((&first, &second)),
-            (503, 200) => Ok((&second, &first)),
-            statuses => Err(format!("{statuses:?}")),
-        }
-    })
-    .await;
-    let mut turn = tokio::time::interval(RECLAIM_AFTER / 10);
-    // A member reads the roster every 10 s. The other node waits for twice the time between two removals.
-    let wait_max = 2 * (RECLAIM_AFTER + Duration::from_secs(10));
-    let end = turn.tick().await + wait_max + RECLAIM_AFTER;
-    while turn.tick().await < end {
-        let check = open.node.check(&[], 1).await;
-        assert!(check.allowed, "{check:?}");
-    }
+    let first = serve_strict(&site, "eu-0", &redis).await;
+    let second = serve_strict(&site, "eu-1", &redis).await;
 
-    child::kill(open.process.pid());
-    shut_out.node.admits(&[], 2 * wait_max).await;
-    shut_out.node.ready(SOON).await;
+    let caller = [("api_key", "k")];
+    assert_eq!(first.node.spend(&caller, 4).await, 4);
+    assert_eq!(second.node.spend(&caller, 10).await, 6);
+    assert_eq!(first.node.spend(&caller, 1).await, 0);
 }
 
 /// A full Redis answers `PING`, so its operator needs the reason.
@@ -221,55 +194,22 @@ async fn redis_errors_about_a_record_are_logged_and_hidden_from_callers() {
 }
 
 #[tokio::test]
-async fn a_redis_that_may_evict_spends_no_rights_until_it_may_not() {
-    let rights = r#"
-[[policy]]
-name = "all"
-key = ["api_key"]
-[[policy.limit]]
-name = "quota"
-quantity = 100
-window = "1s"
-scope = "global"
-consistency = "strict"
-"#;
-    let site = Site::new(rights);
-    let spec = site.spec("eu", "eu-0");
-    let redis = RedisServer::start().await.unwrap();
-    let set_policy = async |policy: &str| {
+async fn an_eviction_policy_warns_until_it_is_fixed_and_denies_nothing() {
+    let site = Site::new(STRICT);
+    let redis = RedisServer::start_with(&["--maxmemory", "1gb"]).await.unwrap();
+    let served = serve_strict(&site, "eu-0", &redis).await;
+
+    for (policy, expected) in [("allkeys-lru", 1.0), ("noeviction", 0.0)] {
         redis.command::<()>(&["CONFIG", "SET", "maxmemory-policy", policy]).await.unwrap();
-    };
-    // No other server needs time to notice a replacement: the fence is as short as possible.
-    let url = redis.url();
-    let store = redis_store(&url, "timeout = '1s'\nfence = '1s'\nbreaker.p95 = 'off'");
-    let config = site.config_with(&spec, &[], &store);
-    let config = config.replace("[cluster]\n", "[cluster]\nregions = { eu = 1 }\n");
-    set_policy("allkeys-lru").await;
-    let served = site.serve_ready(&spec, &config).await;
-    let node = &served.node;
-    let key = [("api_key", "k")];
-    let until_evictable = async |expected: f64| {
-        eventually(LOOKED, &format!("tidegate_store_may_evict is {expected}"), async || {
-            let evictable = node.metric("tidegate_store_may_evict").await?;
-            let suspended = node.metric("tidegate_rights_suspended").await?;
-            ensure([evictable, suspended] == [expected; 2], || format!("{evictable}, {suspended}"))
+        eventually(SOON, &format!("the warning reflects {policy}"), async || {
+            let warning = served.node.metric(r#"tidegate_store_warning{kind="eviction"}"#).await?;
+            ensure(warning == expected, || warning.to_string())
         })
         .await;
-    };
-    until_evictable(1.0).await;
-    let check = node.check(&key, 1).await;
-    assert!(!check.allowed, "{check:?}");
-    assert_eq!(check.reason.as_deref(), Some("store_unavailable"), "{check:?}");
 
-    set_policy("noeviction").await;
-    until_evictable(0.0).await;
-    // Not before a window that the store has from its beginning.
-    eventually(SOON, "rights are spent again", async || {
-        let check = node.check(&key, 1).await;
-        ensure(check.allowed, || format!("{check:?}"))
-    })
-    .await;
-    assert_eq!(ready(&served, 0), "ready\n");
+        assert_eq!(served.node.spend(&[("api_key", policy)], 11).await, 10);
+        assert_eq!(ready(&served, 0), "ready\n");
+    }
     served.stop().await;
 }
 

@@ -184,8 +184,8 @@ async fn assert_exact_sums(cluster: &Cluster, route: &str, key: &str) {
     cluster.wait_for_usage(&caller, &by_region).await;
 }
 
-/// Spends a whole `strict` quota in one node, which needs the rights of both other regions.
-async fn assert_takes_all_rights(cluster: &Cluster, node: &str, caller: &Attributes<'_>) {
+/// Spends a whole `strict` quota in one node, which needs the shares of both other regions.
+async fn assert_takes_whole_quota(cluster: &Cluster, node: &str, caller: &Attributes<'_>) {
     let (node, mut admitted) = (cluster.node(node), 0);
     eventually(SOON, &format!("{} admits the whole quota", node.name), async || {
         admitted += node.spend(caller, 10).await;
@@ -196,13 +196,13 @@ async fn assert_takes_all_rights(cluster: &Cluster, node: &str, caller: &Attribu
     cluster.wait_for_usage(caller, &[(&node.region, QUOTA)]).await;
 }
 
-/// Checks the sums of both limits, and the transfers of rights to each of these nodes, with new callers.
+/// Checks the sums of both limits, and the transfers to each of these nodes, with new callers.
 async fn assert_counts(cluster: &Cluster, key: &str, nodes: &[&str]) {
     assert_exact_sums(cluster, "/eventual", key).await;
     assert_exact_sums(cluster, "/strict", key).await;
     for node in nodes {
         let caller = [("api_key", &*format!("{key}-{node}")), ("route", "/strict")];
-        assert_takes_all_rights(cluster, node, &caller).await;
+        assert_takes_whole_quota(cluster, node, &caller).await;
     }
 }
 
@@ -222,7 +222,7 @@ async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed(
     wait_for_states(&cluster, ["connected", "indirect"]).await;
     assert_counts(&cluster, "start", &["eu-0", "us-1"]).await;
 
-    // `ap-1` has no link with `eu-0`, whose region holds all rights of this caller.
+    // `ap-1` has no link with `eu-0`, whose region holds all units of this caller.
     let caller = [("api_key", "start-eu-0"), ("route", "/strict")];
     let body = json!({ "attributes": { "api_key": "start-eu-0", "route": "/strict" } });
     let reset = cluster.node("ap-1").request_admin(Method::POST, "/v1/reset", body.to_string());

@@ -75,13 +75,7 @@ async fn cluster(policies: &str) -> Cluster {
 
 #[tokio::test]
 async fn a_report_beyond_the_limit_closes_every_region_also_after_a_cut() {
-    let policies: Vec<_> = ["fixed-window", "sliding-window", "token-bucket"]
-        .into_iter()
-        .flat_map(|algorithm| {
-            ["plain", "eventual", "bounded", "strict"]
-                .map(|mode| GlobalPolicy::new(algorithm, mode, 600, 400 * 86_400))
-        })
-        .collect();
+    let policies = GlobalPolicy::all(600, 400 * 86_400);
     let cluster = cluster(&policies.iter().map(|policy| &*policy.text).collect::<String>()).await;
     let request = |policy: &GlobalPolicy, cost: u64| json!({ "attributes": { "api_key": "k", "route": policy.route }, "cost": cost });
     for policy in &policies {

@@ -199,7 +199,6 @@ quantity = 10
 window = "day"
 time_zone = "Asia/Beirut"
 scope = "global"
-consistency = "plain"
 "#;
 
 const ABOUT: [(&str, &str); 2] = [("api_key", "k"), ("route", "/about")];
@@ -224,14 +223,12 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     for _ in 0..2 {
         stores.push(SkewedRedis::start().await.expect("redis-server"));
     }
-    // Cluster time follows the stores' clocks. They must agree, or no rights are spent.
+    // Cluster time follows the stores' clocks. They must agree, or `strict` is suspended.
     let ahead = CHANGE - 40 - stores[0].true_time().await;
     for store in &stores {
         store.set_ahead(ahead).await;
     }
-    let store = |at: usize| {
-        redis_store(&stores[at].url(), "timeout = '1s'\nfence = '2s'\nbreaker.p95 = 'off'")
-    };
+    let store = |at: usize| redis_store(&stores[at].url(), "timeout = '1s'\nbreaker.p95 = 'off'");
     let builder = ClusterBuilder::new(&["eu", "us"], OVER_MIDNIGHT);
     let cluster = builder.store("eu", 1, &store(0)).store("us", 1, &store(1)).start().await;
     let of = |at: usize| cluster.node(["eu-0", "us-0"][at]);
@@ -244,7 +241,7 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     assert_eq!((label, window), (LAST_DAY, 86_400_000));
     assert!(left < 40_000, "{left}");
     assert!(!of(1).check(&ABOUT, 1).await.allowed, "ten are used");
-    eventually(SOON, "rights are open", async || {
+    eventually(SOON, "strict serves", async || {
         let other = of(0).try_check(&[("api_key", "other"), ("route", "/exact")]).await?;
         ensure(other.allowed, || format!("{other:?}"))
     })
@@ -265,9 +262,9 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     let answer = of(0).check_raw(&ABOUT, 1).await;
     assert_eq!(answer.header("ratelimit-policy"), Some("\"day\";q=10;w=82800"));
 
-    // The new day's rights are spent to the last unit, and no more, most of them in a region that had none at first.
+    // The new day's quota is spent to the last unit, and no more, most of it in a region that had none at first.
     let mut admitted = of(1).spend(&EXACT, 20).await;
-    eventually(SOON, "all rights are transferred and spent", async || {
+    eventually(SOON, "all units are transferred and spent", async || {
         admitted += of(0).spend(&EXACT, 5).await;
         ensure(admitted >= 200, || format!("{admitted}"))
     })

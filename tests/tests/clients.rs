@@ -29,10 +29,10 @@ key = []
 limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global", consistency = "strict" }]
 
 [[policy]]
-name = "plain"
-match = { route = "/plain" }
+name = "eventual"
+match = { route = "/eventual" }
 key = []
-limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global", consistency = "plain" }]
+limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global" }]
 
 [[policy]]
 name = "bucket"
@@ -89,8 +89,8 @@ async fn leases_admit_most_requests_and_all_regions_count_them_exactly() {
     assert!(by_node < 1_000, "{by_node}");
     until_used(&cluster, "/strict", 1 + by_node + 5_000).await;
 
-    let used = spend(&client, "/plain", 1).await + 2;
-    let leased = client.check(&[("route", "/plain")]).await;
+    let used = spend(&client, "/eventual", 1).await + 2;
+    let leased = client.check(&[("route", "/eventual")]).await;
     let headers = leased.headers();
     let remaining: u64 = headers["x-ratelimit-remaining"].to_str().unwrap().parse().unwrap();
     // The lease's answer lacks the checks that overtook it.
@@ -99,15 +99,15 @@ async fn leases_admit_most_requests_and_all_regions_count_them_exactly() {
         headers["ratelimit"].to_str().unwrap().starts_with(&format!("\"quota\";r={remaining};t="))
     );
     client.close().await;
-    let usage = client.usage(&[("route", "/plain")]).await.unwrap();
+    let usage = client.usage(&[("route", "/eventual")]).await.unwrap();
     assert_eq!(usage.policies[0].limits[0].used, used, "closing settles at once");
 }
 
 #[tokio::test]
-async fn the_lease_of_a_dead_client_stays_charged_only_under_a_bound() {
+async fn the_lease_of_a_dead_client_stays_charged_only_under_strict() {
     let cluster = cluster().await;
     let mut by_node = Vec::new();
-    for route in ["/strict", "/plain"] {
+    for route in ["/strict", "/eventual"] {
         let client = client(&cluster, LeaseSettings::default());
         // Its tasks end with its runtime, as if its process were killed.
         let live = move || {
@@ -117,7 +117,7 @@ async fn the_lease_of_a_dead_client_stays_charged_only_under_a_bound() {
         by_node.push(task::spawn_blocking(live).await.unwrap());
     }
     // This lease expires last.
-    until_used(&cluster, "/plain", by_node[1]).await;
+    until_used(&cluster, "/eventual", by_node[1]).await;
     until_used(&cluster, "/strict", 1 + by_node[0] + 16).await;
 }
 
@@ -128,7 +128,7 @@ async fn a_renewed_reservation_keeps_its_estimate_whether_it_settles_or_its_clie
     let ttl = Duration::from_millis(1_500);
     let work = async move {
         let options = ReserveOptions { ttl, ..ReserveOptions::default() };
-        let charge = Charge::new(&[("route", "/plain")]);
+        let charge = Charge::new(&[("route", "/eventual")]);
         let settled = client.reserve(charge.cost(7), options).await.unwrap();
         let abandoned = client.reserve(charge.cost(80), options).await.unwrap();
         sleep(ttl / 2).await;
@@ -140,7 +140,7 @@ async fn a_renewed_reservation_keeps_its_estimate_whether_it_settles_or_its_clie
     task::spawn_blocking(run).await.unwrap();
 
     sleep(ttl * 2).await;
-    until_used(&cluster, "/plain", 87).await;
+    until_used(&cluster, "/eventual", 87).await;
 }
 
 #[tokio::test]
@@ -166,12 +166,12 @@ async fn the_layer_settles_with_the_response_and_a_batch_sees_it() {
         Ok::<_, Infallible>(response)
     }));
     for actual in [Some(7), None, Some(500)] {
-        service.clone().oneshot(Request::get("/plain").body(actual).unwrap()).await.unwrap();
+        service.clone().oneshot(Request::get("/eventual").body(actual).unwrap()).await.unwrap();
     }
     client.close().await;
-    let plain = [("route", "/plain")];
+    let eventual = [("route", "/eventual")];
     let checks =
-        client.batch(&[Charge::new(&plain), Charge::new(&plain).cost(99_999)]).await.unwrap();
+        client.batch(&[Charge::new(&eventual), Charge::new(&eventual).cost(99_999)]).await.unwrap();
     let found: Vec<_> = checks.iter().map(|check| (check.allowed, check.limits[0].used)).collect();
     assert_eq!(found, [(true, 608), (false, 608)], "7, the reserved 100, 500, and this check");
 }

@@ -81,42 +81,23 @@ async fn wait_until_replicated(cluster: &Cluster) {
     }
 }
 
-/// Returns a caller who has used 30 units of a route in each region, and has no rights left.
+/// Returns a caller who has used 30 units of a route in each region.
 async fn spend_in_thirds<'a>(cluster: &Cluster, route: &'a str) -> [(&'a str, &'a str); 2] {
-    for api_key in ["k", "l", "m", "n"] {
-        let caller = [("api_key", api_key), ("route", route)];
-        let nodes = REGIONS.map(|region| cluster.nodes_in(region)[0]);
-        for node in nodes {
-            eventually(
-                SOON,
-                &format!("{} admits its third of {caller:?}", node.name),
-                async || {
-                    let check = node.check(&caller, 30).await;
-                    ensure(check.allowed, || format!("{check:?}"))
-                },
-            )
-            .await;
-        }
-        cluster.wait_for_usage(&caller, &REGIONS.map(|region| (region, 30))).await;
-        // Rarely, a `bounded` region has lent a unit and used its overdraft instead. The borrower may still spend it.
-        let usages = join_all(nodes.map(|node| node.usage(&caller))).await;
-        let mut held =
-            usages.into_iter().filter_map(|one| one.expect("usage")["rights"]["held"].as_u64());
-        if held.all(|held| held == 30) {
-            return caller;
-        }
+    let caller = [("api_key", "k"), ("route", route)];
+    for region in REGIONS {
+        eventually(SOON, &format!("{region} admits its third of {caller:?}"), async || {
+            let check = cluster.nodes_in(region)[0].check(&caller, 30).await;
+            ensure(check.allowed, || format!("{check:?}"))
+        })
+        .await;
     }
-    panic!("each caller of {route} has used an overdraft");
+    cluster.wait_for_usage(&caller, &REGIONS.map(|region| (region, 30))).await;
+    caller
 }
 
 #[tokio::test]
 async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
-    let mut policies = Vec::new();
-    for algorithm in ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"] {
-        for consistency in ["plain", "eventual", "bounded", "strict"] {
-            policies.push(GlobalPolicy::new(algorithm, consistency, 90, 400 * 86_400));
-        }
-    }
+    let policies = GlobalPolicy::all(90, 400 * 86_400);
     let file: String = policies.iter().map(|policy| &*policy.text).collect();
     let mut cluster = ClusterBuilder::new(&REGIONS, &file).redis(2).start().await;
     let callers =
@@ -131,11 +112,11 @@ async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
         }))
         .await;
     };
-    // Limits under rights must be open, so that they refuse by their counts.
+    // The `strict` limit must be serving, so that its denials are due to usage.
     let start_and_open = async |cluster: &mut Cluster| {
         cluster.start_all().await;
         for node in cluster.nodes() {
-            node.admits(&[("api_key", "other"), callers[3][1]], SOON).await;
+            node.admits(&[("api_key", "other"), callers[0][1]], SOON).await;
         }
     };
     cluster.stop_all().await;

@@ -21,11 +21,11 @@ async fn start(trials: &[CustomerTrial]) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_redis_a_burst_waits_and_rights_follow_a_login() {
+async fn on_redis_a_burst_waits_and_units_follow_a_login() {
     let customers = [
         (Customer::Bursts, 2, format!("quantity = 60, {WAITING}")),
-        (Customer::Bursts, 1, format!("quantity = 30, algorithm = 'sliding-window', {WAITING}")),
-        (Customer::Bursts, 0, format!("quantity = 30, algorithm = 'token-bucket', {WAITING}")),
+        (Customer::Bursts, 1, format!("quantity = 30, {WAITING}")),
+        (Customer::Bursts, 0, format!("quantity = 30, {WAITING}")),
         (Customer::LogsIn, 2, "quantity = 5, consistency = 'strict'".into()),
         (Customer::LogsIn, 0, format!("quantity = 1, {WAITING}")),
         (Customer::LogsIn, 1, format!("quantity = 1, {WAITING}")),

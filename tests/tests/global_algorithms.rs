@@ -17,15 +17,8 @@ const CALLER: (&str, &str) = ("api_key", "k");
 
 /// Each mechanism, with 60 units in a window.
 fn policies(seconds: u64) -> Vec<GlobalPolicy> {
-    let kinds = [
-        ("token-bucket", "eventual"),
-        ("token-bucket", "strict"),
-        ("leaky-bucket", "plain"),
-        ("sliding-window", "eventual"),
-        ("sliding-window", "strict"),
-    ];
-    kinds
-        .map(|(algorithm, consistency)| GlobalPolicy::new(algorithm, consistency, 60, seconds))
+    ["token-bucket", "leaky-bucket", "sliding-window"]
+        .map(|algorithm| GlobalPolicy::new(algorithm, "eventual", 60, seconds))
         .into()
 }
 
@@ -48,16 +41,10 @@ async fn limits_renew(nodes: &[&NodeClient], policies: &[GlobalPolicy]) {
     load.wait_until("every limit is renewed twice", is_reached).await;
     let results = load.stop().await;
     assert_eq!(results.errors, 0, "{:?}", results.first_error);
-    for policy in policies {
-        let (route, answers) = (&policy.route, &results.answers[&policy.route]);
-        if route.contains("strict") {
-            assert_eq!(policy.over_admissions(answers), [], "{route}");
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn global_limits_renew_and_strict_ones_hold_in_memory_and_on_redis() {
+async fn global_limits_renew_in_memory_and_on_redis() {
     let policies = policies(2);
     let builder = || ClusterBuilder::new(&REGIONS, &file(&policies));
     for builder in [builder(), builder().redis(1)] {
@@ -68,10 +55,10 @@ async fn global_limits_renew_and_strict_ones_hold_in_memory_and_on_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn global_limits_renew_and_strict_ones_hold_on_redis_clusters() {
+async fn global_limits_renew_on_redis_clusters() {
     let policies = policies(2);
     let (eu, us) = (RedisCluster::start(3, 0).await, RedisCluster::start(3, 0).await);
-    let cluster = crate::rights_in_cluster::regions_on(&eu, &us, &file(&policies)).start().await;
+    let cluster = crate::strict_resharding::regions_on(&eu, &us, &file(&policies)).start().await;
     let nodes = ["us-0", "eu-0", "eu-1"].map(|name| cluster.node(name));
     limits_renew(&nodes, &policies).await;
     cluster.stop().await;

@@ -14,7 +14,6 @@ name = "quota"
 quantity = 60
 window = "400d"
 scope = "global"
-consistency = "plain"
 "#;
 
 const GLOBAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/global")];
@@ -41,7 +40,7 @@ async fn a_healed_cut_converges_to_the_exact_sum() {
     let (in_eu, in_us, in_ap) =
         tokio::join!(spend(&eu, &GLOBAL, 20), spend(&us, &GLOBAL, 10), spend(&ap, &GLOBAL, 100));
     assert_eq!((in_eu, in_us), (20, 10));
-    // A region that is cut off admits the remaining quota by its own view: that is `plain`.
+    // A region that is cut off admits the remaining quota by its own view.
     assert_eq!(in_ap, QUOTA - before);
     eventually(SOON, "both sides notice the cut", async || {
         for node in eu.iter().chain(&us) {

@@ -1,5 +1,5 @@
-//! The guarantees of global limits, on real clusters with concurrent clients. `strict` admits exactly its quantity,
-//! and `bounded` no more than its bound. Settings that would break the guarantee are refused at load.
+//! The guarantees of global limits, on real clusters with concurrent clients. `strict` admits exactly its quota.
+//! Settings that would break the guarantee are refused at load.
 
 use tidegate_tests::{
     SOON,
@@ -39,7 +39,7 @@ fn builder(consistency: &str) -> ClusterBuilder {
     ClusterBuilder::new(&REGIONS, &policies(QUANTITY, LONG, consistency))
 }
 
-/// A cluster in which every region spends rights already: all must have answered each other before.
+/// A cluster that has finished its initial recovery.
 async fn open(builder: ClusterBuilder) -> Cluster {
     let cluster = builder.start().await;
     for node in cluster.nodes() {
@@ -94,7 +94,7 @@ async fn strict_admits_the_whole_quantity_in_one_region_and_then_nothing() {
     cluster.stop().await;
 }
 
-/// INV-13 and INV-14 from outside: while rights move on one side of a cut, none are spent on both.
+/// INV-13 and INV-14 from outside: while units move on one side of a cut, none are spent on both.
 #[tokio::test]
 async fn strict_is_kept_by_both_sides_of_a_cut_and_spent_whole_after_it() {
     let cluster = open(builder(STRICT)).await;
@@ -104,7 +104,7 @@ async fn strict_is_kept_by_both_sides_of_a_cut_and_spent_whole_after_it() {
         sum += node.spend(&CALLER, 1).await;
     }
     cluster.cut_off("ap").await;
-    // Clients on both sides request the whole quantity. On one side, regions transfer rights.
+    // Clients on both sides request the whole quantity. On one side, regions transfer units.
     let load = crowd(cluster.nodes_in("eu"));
     let (us, ap) = (cluster.nodes_in("us"), cluster.nodes_in("ap"));
     let (in_us, in_ap) = tokio::join!(spend_until_refused(&us), spend_until_refused(&ap));
@@ -120,45 +120,18 @@ async fn strict_is_kept_by_both_sides_of_a_cut_and_spent_whole_after_it() {
     cluster.stop().await;
 }
 
-/// INV-15.
 #[tokio::test]
-async fn strict_admits_nothing_twice_in_a_region_that_lost_its_counts() {
+async fn strict_recovers_a_lost_memory_store_from_other_regions() {
     let mut cluster = open(builder(STRICT)).await;
-    // More than its share: some was transferred to it.
+    // More than its share, so the recovery must include transfers.
     let load = crowd(cluster.nodes_in("eu"));
     wait_for_admitted(&load, 150).await;
-    cluster.kill("eu-0").await;
-    let mut sum = load.stop().await.admitted();
-    cluster.start_regions(&["eu"]).await;
-    // It has lost what it has spent, so it spends nothing until the window ends.
-    let eu = cluster.node("eu-0");
-    assert_eq!(eu.spend(&CALLER, 50).await, 0);
-    cluster.wait_connected().await;
-    let others: Vec<_> = cluster.nodes().filter(|node| node.region != "eu").collect();
-    sum += spend_until_refused(&others).await;
-    assert!(sum <= QUANTITY, "{sum}");
-    // The same once it has received counts from all regions.
-    assert_eq!(eu.spend(&CALLER, 50).await, 0);
-    assert_eq!(spend_until_refused(&others).await, 0);
-    cluster.stop().await;
-}
+    let spent = load.stop().await.admitted();
+    cluster.wait_for_usage(&CALLER, &[("eu", spent)]).await;
 
-/// INV-13 from outside: only the overdraft is admitted beyond the quantity.
-#[tokio::test]
-async fn bounded_goes_over_by_no_more_than_each_region_may() {
-    let cluster = open(builder("consistency = \"bounded\"\noverdraft = \"10%\"")).await;
-    // All regions are cut off: each spends its rights, and its overdraft.
-    for region in REGIONS {
-        cluster.cut_off(region).await;
-    }
-    let load = crowd(cluster.nodes());
-    let mut sum = spend_until_refused(&all(&cluster)).await;
-    cluster.heal().await;
-    cluster.wait_connected().await;
-    wait_for_admitted(&load, QUANTITY.saturating_sub(sum)).await;
-    sum += spend_until_refused(&all(&cluster)).await + load.stop().await.admitted();
-    let most = QUANTITY + QUANTITY / 10 / 3 * 3;
-    assert!((QUANTITY..=most).contains(&sum), "{sum} of at most {most}");
+    cluster.kill_and_restart("eu-0").await;
+    cluster.node("eu-0").admits(&[("api_key", "other")], SOON).await;
+    assert_eq!(spent + cluster.spend_all(&CALLER, QUANTITY - spent).await, QUANTITY);
     cluster.stop().await;
 }
 

@@ -9,7 +9,7 @@ use std::{fs, path::Path, time::Duration};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tidegate_tests::{
-    SOON, binary,
+    SOON,
     cluster::wait_connected,
     ensure, eventually,
     prometheus::{Alert, Prometheus},
@@ -51,7 +51,6 @@ name = "per-second"
 quantity = 20
 window = "1s"
 scope = "global"
-consistency = "plain"
 
 [[policy]]
 name = "shaped"
@@ -130,7 +129,6 @@ struct Lab {
 struct RegionToLose {
     node: TestNode,
     spec: TestNodeSpec,
-    config: String,
 }
 
 /// The configuration of a node of the cluster.
@@ -190,7 +188,7 @@ impl Lab {
             fired,
             site,
         };
-        (lab, RegionToLose { node: ap, spec: ap_spec, config: ap_config })
+        (lab, RegionToLose { node: ap, spec: ap_spec })
     }
 
     /// Sends checks, so that all counters have values.
@@ -230,6 +228,8 @@ impl Lab {
             let mut firing = self.prometheus.firing().await?;
             // On a busy machine they are.
             firing.retain(|alert| alert.name != "TidegateChecksSlow");
+            // Test servers run without persistence.
+            firing.retain(|alert| alert.labels["kind"] != "no_persistence");
             ensure(rules.len() == 5 && firing.is_empty(), || format!("{rules:?}, {firing:?}"))
         })
         .await;
@@ -270,14 +270,17 @@ impl Lab {
         }
     }
 
-    /// Redis may evict records, so that strict limits are closed.
+    /// Redis may evict records.
     async fn redis_may_evict(&self) {
         let since = Instant::now();
         let set = ["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"];
         self.eu_redis.command::<()>(&set).await.expect("it is set");
-        let (eu, fault) = ([("tidegate_region", "eu")], "Redis gets `allkeys-lru`");
-        self.fires("TidegateStoreMayEvict", &eu, fault, since).await;
-        self.fires("TidegateStrictLimitsClosed", &eu, fault, since).await;
+        let eu = [("tidegate_region", "eu"), ("kind", "eviction")];
+        let fault = "Redis gets `allkeys-lru`";
+        self.fires("TidegateStoreSettings", &eu, fault, since).await;
+        let status = self.eu.node.request_admin(hyper::Method::GET, "/v1/status", "").await;
+        let warnings = status.expect("it responds").json()["warnings"].to_string();
+        assert!(warnings.contains("noeviction"), "{warnings}");
     }
 
     /// Other data fills most of a Redis, which still takes checks.
@@ -418,7 +421,7 @@ impl Lab {
         self.fires("TidegateSnapshotFailed", &alone, fault, since).await;
     }
 
-    /// A plain limit is used in two regions at the same time, and refuses most requests.
+    /// An eventual limit is used in two regions at the same time, and refuses most requests.
     async fn a_burst_comes(&self) {
         let since = Instant::now();
         let check = json!({ "attributes": { "route": "/burst", "api_key": "k" } });
@@ -441,8 +444,18 @@ impl Lab {
         }
     }
 
-    /// The region `ap` has transferred its part of a strict limit to `eu`. It is lost, returns without its counts, and
-    /// an operator opens it: so its part is spent twice.
+    /// Region `sa` has given its share of a strict limit to `eu`. An eviction makes it spend that share again.
+    async fn evict_and_overspend(&self) {
+        eventually(SOON, "sa spends its share again", async || {
+            for record in self.sa_redis.records().await {
+                self.sa_redis.command::<()>(&["DEL", &record.hash]).await.expect("it is deleted");
+            }
+            ensure(self.sa.node.check(&PAID, 10).await.allowed, || "denied".into())
+        })
+        .await;
+    }
+
+    /// Region `ap` is lost, and returns empty and partitioned, so its recovery runs into the deadline.
     async fn a_region_is_lost(&self, mut ap: RegionToLose) -> TestNode {
         let region = [("tidegate_region", "ap")];
         let since = Instant::now();
@@ -454,20 +467,24 @@ impl Lab {
         self.fires("TidegateRegionCutOff", &seen, fault, since).await;
 
         let since = Instant::now();
-        let ap = self.site.serve_ready(&ap.spec, &ap.config).await;
-        let fault = "the node returns without its counts";
-        self.fires("TidegateStrictLimitsClosed", &region, fault, since).await;
+        let spec = TestNodeSpec { cluster: self.site.port(), ..ap.spec };
+        let config = config(&self.site, &spec, &[], "kind = \"memory\"");
+        let ap = self.site.serve_ready(&spec, &config).await;
+        let denial = ap.node.check_raw(&PAID, 1).await;
+        assert_eq!(denial.json()["reason"], "store_recovering");
+        assert_eq!(denial.headers["retry-after"], "1");
+        assert_eq!(denial.headers["ratelimit"], "\"quota\";r=0;t=1");
 
-        let since = Instant::now();
-        let url = format!("http://{}", ap.node.admin);
-        let opened = binary::run(["cluster", "open", "--region", "ap", "--url", &url]);
-        assert!(opened.status.success(), "{}", String::from_utf8_lossy(&opened.stderr));
-        eventually(SOON, "the region spends its part again", async || {
-            ensure(ap.node.check(&PAID, 10).await.allowed, || "refused".into())
+        let fault = "the node returns empty and partitioned";
+        self.fires("TidegateStrictLimitsClosed", &region, fault, since).await;
+        self.fires("TidegateRecoveryIncomplete", &region, fault, since).await;
+        assert!(ap.node.check(&PAID, 1).await.allowed);
+        eventually(SOON, "the log names the missing regions", async || {
+            let log = ap.process.log();
+            let line = log.lines().find(|line| line.contains("recovery timed out"));
+            ensure(line.is_some_and(|line| line.contains("region eu")), || log.clone())
         })
         .await;
-        let fault = "an operator opens the region, and the window ends";
-        self.fires("TidegateStrictLimitExceeded", &[("policy", "paid")], fault, since).await;
         ap
     }
 }
@@ -495,6 +512,8 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
     .await;
     let left = lab.eu.node.metric(r#"tidegate_rights_left{policy="paid",limit="quota"}"#).await;
     assert!(left.as_ref().is_ok_and(|left| *left <= 3.0), "{left:?}");
+    let evicted_at = Instant::now();
+    lab.evict_and_overspend().await;
     lab.dashboard_has_data().await;
 
     let (ap, misconfigured, ..) = tokio::join!(
@@ -511,6 +530,8 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         lab.snapshots_fail(),
         lab.a_burst_comes(),
     );
+    let fault = "a record is evicted, and the window ends";
+    lab.fires("TidegateStrictLimitExceeded", &[("policy", "paid")], fault, evicted_at).await;
     drop((ap, misconfigured));
 
     let since = Instant::now();

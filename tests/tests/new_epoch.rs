@@ -21,7 +21,6 @@ name = "quota"
 quantity = 60
 window = "400d"
 scope = "global"
-consistency = "plain"
 "#;
 
 #[tokio::test]

@@ -21,7 +21,6 @@ name = "quota"
 quantity = 3
 window = "400d"
 scope = "global"
-consistency = "plain"
 "#;
 const CLUSTER_SECRET: &str = "8f14e45fceea167a5a36dedd4bea2543";
 /// The same bytes in Base64.

@@ -26,7 +26,6 @@ name = "quota"
 quantity = 1000
 window = "400d"
 scope = "global"
-consistency = "plain"
 "#;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 

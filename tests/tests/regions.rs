@@ -18,8 +18,6 @@ use tokio::{net::UdpSocket, task, time};
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const QUANTITY: u64 = 120;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
-/// A short fence, so that new weights hold soon.
-const FENCE: &str = "fence = '2s'";
 
 fn policies(window: &str) -> String {
     format!(
@@ -39,9 +37,7 @@ async fn found(builder: ClusterBuilder, regions: &[&str]) -> Cluster {
 }
 
 fn on_redis(policies: &str) -> ClusterBuilder {
-    ClusterBuilder::new(&REGIONS, policies)
-        .redis(2)
-        .redis_settings(&format!("{LONG_TIMEOUT}\n{FENCE}"))
+    ClusterBuilder::new(&REGIONS, policies).redis(2)
 }
 
 /// Waits until every running node admits a request of a caller. Returns the number of admissions.
@@ -92,7 +88,7 @@ async fn holds(node: &NodeClient, cost: u64) {
 async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded() {
     // The store of `eu` adopts a change bucket by bucket.
     let spread = RedisCluster::start(1, 0).await;
-    let store = redis_store(&spread.url(), &format!("{LONG_TIMEOUT}\n{FENCE}"));
+    let store = redis_store(&spread.url(), LONG_TIMEOUT);
     let mut cluster = found(on_redis(&policies("2s")).store("eu", 2, &store), &["eu", "us"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
     cluster.start_regions(&["ap"]).await;
@@ -161,20 +157,15 @@ async fn two_operators_at_once_both_get_their_change() {
 
 #[tokio::test]
 async fn a_running_window_is_spent_exactly_by_a_region_that_joins_and_one_that_leaves() {
-    for algorithm in ["fixed-window", "sliding-window"] {
-        let policies = format!("{}algorithm = '{algorithm}'\n", policies("400d"));
-        let mut cluster = found(on_redis(&policies), &["eu", "us"]).await;
-        let mut sum = all_admit(&cluster, "k").await;
-        cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
-        cluster.start_regions(&["ap"]).await;
-        let table = change(cluster.node("eu-0"), "--add ap --remove us").await;
-        assert_eq!(table, ["ap 1 50 % ready", "eu 1 50 % ready", "us - - removed"]);
-        wait_for_reason(cluster.node("us-0"), "was removed").await;
-        sum += all_admit(&cluster, "k").await;
-        if algorithm == "fixed-window" {
-            assert_eq!(sum + cluster.spend_all(&KEY, QUANTITY - sum).await, QUANTITY);
-        }
-    }
+    let mut cluster = found(on_redis(&policies("400d")), &["eu", "us"]).await;
+    let mut sum = all_admit(&cluster, "k").await;
+    cluster.set_regions("regions = { eu = 1, us = 1, ap = 1 }");
+    cluster.start_regions(&["ap"]).await;
+    let table = change(cluster.node("eu-0"), "--add ap --remove us").await;
+    assert_eq!(table, ["ap 1 50 % ready", "eu 1 50 % ready", "us - - removed"]);
+    wait_for_reason(cluster.node("us-0"), "was removed").await;
+    sum += all_admit(&cluster, "k").await;
+    assert_eq!(sum + cluster.spend_all(&KEY, QUANTITY - sum).await, QUANTITY);
 }
 
 #[tokio::test]
@@ -203,13 +194,13 @@ async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
 }
 
 #[tokio::test]
-async fn a_region_that_begins_anew_by_outdated_settings_gives_up_its_part_when_it_meets_the_others()
-{
+async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
     let mut cluster = found(ClusterBuilder::new(&["eu", "us"], &policies("400d")), &["eu"]).await;
     cluster.set_regions("regions = { eu = 1, us = 1 }");
     cluster.start_regions(&["us"]).await;
     change(cluster.node("eu-0"), "--add us").await;
-    all_admit(&cluster, "warm").await;
+    let spent = all_admit(&cluster, "k").await;
+    cluster.wait_for_usage(&KEY, &[("eu", 1), ("us", 1)]).await;
     // It has a memory store, and cannot know of `us` at its start.
     cluster.kill("eu-0").await;
     child::pause(cluster.process("us-0").pid());
@@ -218,8 +209,11 @@ async fn a_region_that_begins_anew_by_outdated_settings_gives_up_its_part_when_i
     cluster.node("eu-0").ready(SOON).await;
     holds(cluster.node("eu-0"), QUANTITY).await;
     child::resume(cluster.process("us-0").pid());
-    change(cluster.node("us-0"), "--weight us=1").await;
-    assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
+
+    let table = change(cluster.node("us-0"), "--weight us=1").await;
+    assert_eq!(table, ["eu 1 50 % ready", "us 1 50 % ready"]);
+    cluster.wait_for_usage(&KEY, &[("eu", 1), ("us", 1)]).await;
+    assert_eq!(spent + cluster.spend_all(&KEY, QUANTITY - spent).await, QUANTITY);
 }
 
 #[tokio::test]

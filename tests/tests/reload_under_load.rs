@@ -35,7 +35,7 @@ fn policies(quantity: u64, further: bool, window: &str) -> String {
     let mut text = format!(
         "[[policy]]\nname = \"load\"\nmatch = {{ route = \"/load\" }}\nkey = [\"api_key\"]\n\
          [[policy.limit]]\nname = \"room\"\nquantity = {room}\nwindow = \"400d\"\n\
-         scope = \"global\"\nconsistency = \"plain\"\n\n"
+         scope = \"global\"\n\n"
     );
     if further {
         text.push_str(

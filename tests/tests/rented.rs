@@ -24,7 +24,7 @@ limit = [{ name = "quota", quantity = 10, window = "400d", scope = "region" }]
 name = "wide"
 match = { route = "/wide" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 100_000_000, window = "400d", scope = "global", consistency = "plain" }]
+limit = [{ name = "quota", quantity = 100_000_000, window = "400d", scope = "global" }]
 "#;
 const NODES: [&str; 2] = ["eu-0", "eu-1"];
 /// Enough callers that each of three servers has some.

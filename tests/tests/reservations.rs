@@ -34,7 +34,6 @@ name = "quota"
 quantity = 100000
 window = "400d"
 scope = "global"
-consistency = "plain"
 
 [[policy]]
 name = "places"

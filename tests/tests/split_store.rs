@@ -1,5 +1,5 @@
 //! Split brain: one node of a region goes on using a Redis that was replaced, while its sibling uses the new one.
-//! Neither server has the other's counts, and yet no window of a `strict` limit exceeds its quantity.
+//! Both servers can spend the region's units of a `strict` limit. Once the nodes share a server, it is exact again.
 
 use tidegate_tests::{
     SOON,
@@ -25,8 +25,7 @@ consistency = "strict"
 "#;
 /// How often the Redis is replaced.
 const TIMES: usize = 2;
-/// How long a replaced server may stay in use. Here it does for a little more than two windows.
-const SETTINGS: &str = "fence = \"3s\"\ntimeout = \"1s\"\nbreaker.p95 = \"off\"";
+const SETTINGS: &str = "timeout = \"1s\"\nbreaker.p95 = \"off\"";
 
 /// Waits until a window that begins from now on has admitted its whole quantity.
 async fn wait_for_a_whole_window(load: &CheckLoad) {
@@ -39,7 +38,7 @@ async fn wait_for_a_whole_window(load: &CheckLoad) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
+async fn strict_is_exact_again_after_a_split_brain() {
     let mut current = RedisServer::start().await.unwrap();
     let (slow, prompt) = (
         Forwarder::start(current.port()).await.unwrap(),
@@ -59,7 +58,6 @@ async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
     for _ in 0..TIMES {
         let next = RedisServer::start().await.unwrap();
         prompt.forward_to(next.port());
-        // The fence begins with the epoch. Records may come only after it, when the limit is open again.
         eventually(SOON, "the new server has begun an epoch", async || {
             let keys: u64 = next.command(&["DBSIZE"]).await.map_err(|e| e.to_string())?;
             ensure(keys > 0, || format!("{keys} keys"))
@@ -71,10 +69,16 @@ async fn a_redis_that_goes_on_after_it_was_replaced_admits_nothing_twice() {
         wait_for_a_whole_window(&load).await;
         current = next;
     }
-    drop(current);
+    let healed = load.read(|results| results.windows.len());
+    wait_for_a_whole_window(&load).await;
+    load.wait_for_windows(1).await;
+
     let results = load.stop().await;
-    let over = results.over(0);
-    assert!(over.is_empty(), "of {} windows {over:?}", results.windows.len());
+    for (index, sum) in results.windows.values().enumerate() {
+        let bound = if index < healed { 2 * QUANTITY } else { QUANTITY };
+        assert!(sum.admitted <= bound, "window {index}, healed from {healed}: {sum:?}");
+    }
+    drop(current);
     assert_eq!((results.errors, results.interrupted), (0, 0), "{:?}", results.first_error);
     cluster.stop().await;
 }

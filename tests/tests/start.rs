@@ -23,7 +23,6 @@ name = "quota"
 quantity = 60
 window = "400d"
 scope = "global"
-consistency = "plain"
 "#;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 

@@ -38,9 +38,8 @@ async fn it_reports_what_works_and_leaves_only_the_keys_of_others() {
 
     redis.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]).await.unwrap();
     let (code, text) = check(&[&url, "--namespace", "shop"]).await;
-    assert!(code == 1 && text.contains("NO  strict") && text.contains("store.trust"), "{text}");
-    let (code, text) = check(&[&url, "--namespace", "shop", "--trust", "assumed"]).await;
-    assert_eq!(code, 0, "{text}");
+    assert!(code == 0 && text.contains("ok  strict"), "{text}");
+    assert!(text.contains("!!  settings") && text.contains("maxmemory-policy"), "{text}");
 
     let (code, text) = check(&[&url.replace("redis:", "rides:")]).await;
     assert!(code == 2 && text.contains("store.url"), "{text}");
@@ -53,8 +52,7 @@ async fn it_finds_timeouts_that_are_too_short_for_a_distant_proxy() {
     let proxy = Forwarder::start(redis.port()).await.unwrap();
     proxy.delay(Duration::from_millis(25));
     let url = format!("redis-proxy://127.0.0.1:{}", proxy.port());
-    let store =
-        format!("[store]\nkind = 'redis'\nurl = '{url}'\ntrust = 'assumed'\ntimeout = '30ms'");
+    let store = format!("[store]\nkind = 'redis'\nurl = '{url}'\ntimeout = '30ms'");
     let file = site.write("node.toml", &store);
 
     let (code, text) = check(&["--config", file.to_str().unwrap()]).await;

@@ -27,7 +27,6 @@ name = "some-minutes"
 quantity = 60
 window = "300s"
 scope = "global"
-consistency = "plain"
 "#;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];

@@ -6,16 +6,16 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
     breaker::BreakerSettings,
     ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
-    rights::RosterChange,
     store::{
         BUCKETS, Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
-        Operation, OperationReply, RightsState, StoreCommand, StoreReply, Work,
+        Operation, OperationReply, PageRequest, ShardCall, ShardChange, ShardReply, StoreCommand,
+        StoreReply, Work,
     },
     store_guard::{CallAdmissionSettings, StoreFailure},
     time::{Micros, StoreTime, WindowId},
 };
 use tidegate_store::{
-    MemoryStore, RedisSettings, RedisUrl, Store, StoreError, UnsafeForRights, hash_tag,
+    MemoryStore, RedisSettings, RedisUrl, Store, StoreError, StoreWarning, hash_tag,
 };
 use tidegate_system::clock::SystemClock;
 use tidegate_tests::{
@@ -33,8 +33,6 @@ use tokio::{
     task::JoinHandle,
 };
 
-#[path = "store_contract/accounts.rs"]
-mod accounts;
 #[path = "store_contract/acl.rs"]
 mod acl;
 #[path = "store_contract/batches.rs"]
@@ -45,6 +43,8 @@ mod cluster;
 mod directory;
 #[path = "store_contract/epochs.rs"]
 mod epochs;
+#[path = "store_contract/escrow.rs"]
+mod escrow;
 #[path = "store_contract/holds.rs"]
 mod holds;
 #[path = "store_contract/long_lists.rs"]
@@ -307,7 +307,7 @@ impl Drop for StoreFixture {
 #[derive(Debug, PartialEq)]
 enum CommandOutcome {
     Relabel(Vec<WindowId>),
-    Done { admitted: bool, operations: Vec<(bool, Counts)>, rights: Vec<Option<RightsState>> },
+    Done { admitted: bool, operations: Vec<(bool, Counts)> },
 }
 
 impl CommandOutcome {
@@ -317,7 +317,6 @@ impl CommandOutcome {
             StoreReply::Done { admitted, operations, .. } => Self::Done {
                 admitted,
                 operations: operations.iter().map(|o| (o.passes, o.counts)).collect(),
-                rights: operations.into_iter().map(|o| o.rights.map(|state| *state)).collect(),
             },
             other => panic!("the command has no idempotency key: {other:?}"),
         }
@@ -462,7 +461,7 @@ async fn every_store_keeps_the_contract() {
         for bucket in if kind == "cluster" { &ON_THREE_SERVERS[..] } else { &[0] } {
             subject = subject.in_bucket(*bucket);
             contract(&subject).await;
-            accounts::contract(&subject).await;
+            escrow::contract(&subject).await;
         }
     }
 }
@@ -564,7 +563,7 @@ async fn a_record_of_another_version_or_type_is_an_error_and_nothing_is_charged(
     // Records of a later version, of none, and of ours with other content: each is an error of one record, also where
     // the answer would have been another window.
     for foreign in
-        [&b"\x09\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x08\xcd", b"\x08\xa1x\x01\x01\x01\x01"]
+        [&b"\x09\x05\x01\x00\x00\x00"[..], b"hello", b"", b"\x0d\xcd", b"\x0d\xa1x\x01\x01\x01\x01"]
     {
         redis.command::<()>(&[b"HSET", hash.as_bytes(), field, foreign]).await.expect("set");
         let late = Operation {

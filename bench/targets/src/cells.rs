@@ -76,12 +76,8 @@ impl CellSettings {
     }
 
     /// Sets the mode of every global limit.
-    pub(crate) fn set_mode(&mut self, consistency: &str, overdraft: Option<&str>) {
+    pub(crate) fn set_mode(&mut self, consistency: &str) {
         self.limits.insert("consistency".into(), consistency.into());
-        self.limits.remove("overdraft");
-        if let Some(overdraft) = overdraft {
-            self.limits.insert("overdraft".into(), overdraft.into());
-        }
     }
 
     /// Builds the scenario with the current settings.
@@ -142,8 +138,8 @@ mod tests {
             "gossip = \"1s\"\nload = { split = { shape = \"one\" } }\nlimit = { quantity = 7 }",
         );
         settings.set(given, "here").expect("good");
-        settings.set_mode("bounded", Some("2%"));
-        settings.set_mode("strict", None);
+        settings.set_mode("eventual");
+        settings.set_mode("strict");
         assert_eq!(settings.table["gossip"].as_str(), Some("1s"));
         let loads = settings.table["load"].as_array().expect("loads");
         assert_eq!(loads[0]["split"], Value::Table(table("shape = \"one\"")));

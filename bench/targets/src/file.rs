@@ -67,7 +67,6 @@ struct GridTable {
     #[serde(default)]
     what: String,
     mode: String,
-    overdraft: Option<String>,
     #[serde(default)]
     cells: Vec<Vec<Vec<String>>>,
     worlds: Option<WorldRanges>,
@@ -258,10 +257,6 @@ impl TargetBuilder<'_> {
                 self.note(location, &format!("{}: must be 0 or more", measure.name()));
             }
         }
-        let mode = match &rows.overdraft {
-            None => rows.mode.clone(),
-            Some(overdraft) => format!("{} {overdraft}", rows.mode),
-        };
         let cells = match (&rows.worlds, rows.cells.is_empty()) {
             (Some(worlds), true) => self.worlds(location, rows, worlds, base, seeds)?,
             (None, false) => self.cells(location, rows, base, options, seeds)?,
@@ -270,7 +265,7 @@ impl TargetBuilder<'_> {
                 Ok(Vec::new())
             }
         };
-        Ok(Grid { what: rows.what.clone(), mode, wanted, cells })
+        Ok(Grid { what: rows.what.clone(), mode: rows.mode.clone(), wanted, cells })
     }
 
     /// A scenario in the grid's mode: the outer error is a mistake, the inner one a mode that is refused.
@@ -280,11 +275,9 @@ impl TargetBuilder<'_> {
         settings: &CellSettings,
         location: &str,
     ) -> Result<Result<(CellSettings, Scenario), String>, ScenarioError> {
-        let mut plain = settings.clone();
-        plain.set_mode("plain", None);
-        plain.scenario(location, self.folder)?;
+        settings.scenario(location, self.folder)?;
         let mut settings = settings.clone();
-        settings.set_mode(&rows.mode, rows.overdraft.as_deref());
+        settings.set_mode(&rows.mode);
         Ok(match settings.scenario(location, self.folder) {
             Ok(scenario) => Ok((settings, scenario)),
             Err(error) => {
@@ -361,7 +354,7 @@ impl TargetBuilder<'_> {
             return Ok(Err(refused));
         }
         let mut base = base.clone();
-        base.set_mode(&rows.mode, rows.overdraft.as_deref());
+        base.set_mode(&rows.mode);
         let cell = |seed: u64| GridCell {
             name: format!("world {seed}"),
             plan: CellScenario::Drawn { worlds: worlds.clone(), base: base.clone(), seed },

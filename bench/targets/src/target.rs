@@ -20,7 +20,7 @@ pub(crate) struct Requirement {
 pub(crate) struct Grid {
     /// Its description; may be empty.
     pub(crate) what: String,
-    /// The mode of its global limits, with the overdraft if there is one.
+    /// The mode of its global limits.
     pub(crate) mode: String,
     /// Its requirements.
     pub(crate) wanted: Vec<Requirement>,
@@ -102,8 +102,7 @@ mod tests {
         let read = |short| load(&folder, &[], short).unwrap_or_else(|error| panic!("{error}"));
         let (whole, short) = (read(false), read(true));
         let ids: Vec<_> = whole.iter().map(|target| target.id.as_str()).collect();
-        let expected =
-            "T1 T2 T3 T4 T5 T6 T6b T7 T8 T9 T10 T11 T12 T13 T14 T15 T16 T17 T18 T19 T20 T21 T22";
+        let expected = "T1 T2 T3 T4 T6 T6b T7 T8 T9 T10 T11 T12 T13 T16 T18 T19 T21 T22";
         assert_eq!(ids.join(" "), expected);
         for (whole, short) in whole.iter().zip(&short) {
             assert_eq!((&whole.id, whole.grids.len()), (&short.id, short.grids.len()));

@@ -23,7 +23,7 @@ quantity = 100
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 """
 [topology]
 regions = ["eu", "us"]
@@ -69,10 +69,10 @@ fn last_line(output: &Output) -> &str {
 
 /// A load far below the limit: nothing is over-admitted or refused. A request at a window's edge may count in the next.
 const MET: &str =
-    "[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\"]]]\nover_worst = 0.0\nunder_mean = 5.0\n";
+    "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\nover_worst = 0.0\nunder_mean = 5.0\n";
 /// A load between continents: more requests pass than should.
 const MISSED: &str =
-    "[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\", \"hot\"]]]\nover_mean = 0.5\n";
+    "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\", \"hot\"]]]\nover_mean = 0.5\n";
 
 #[test]
 fn all_met_is_exit_zero() {
@@ -96,7 +96,7 @@ fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
     let line = text(&output.stdout).lines().find(|line| line.contains("| B ")).expect("a row");
     assert!(line.contains(" hot |") && line.contains("|  NO |"), "{line}");
 
-    let scenario = kept.join("b-plain-hot-over-mean.toml");
+    let scenario = kept.join("b-eventual-hot-over-mean.toml");
     let scenario = Scenario::load(&scenario).expect("a good scenario");
     let again = run(&scenario, scenario.seed).expect("little to measure");
     assert!(again.holds() && again.over.mean_pct > 0.5, "{again}");
@@ -116,9 +116,9 @@ fn a_measure_without_a_target_is_shown_and_misses_nothing() {
 fn mistakes_are_exit_two_and_all_reported() {
     let negative = MISSED.replace("0.5", "-1.0");
     let unknown = MET.replace("calm", "wild");
-    let none = "[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\"]]]\n";
-    let both = "[[grid]]\nmode = \"plain\"\nover_mean = 1.0\n";
-    let wrong = "set = { gossip = \"0ms\" }\n[[grid]]\nmode = \"plain\"\ncells = [[[\"calm\"]]]\nover_mean = 1.0\n";
+    let none = "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\n";
+    let both = "[[grid]]\nmode = \"eventual\"\nover_mean = 1.0\n";
+    let wrong = "set = { gossip = \"0ms\" }\n[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\nover_mean = 1.0\n";
     let all = [
         ("negative", &*negative),
         ("unknown", &*unknown),
@@ -161,7 +161,7 @@ fn folder_without_targets() -> PathBuf {
 
 #[test]
 fn a_mode_that_is_refused_is_a_row_and_a_miss() {
-    let unknown = MET.replace("\"plain\"", "\"perfect\"");
+    let unknown = MET.replace("\"eventual\"", "\"perfect\"");
     let folder = targets_in("refused", &[("A", &unknown)]);
     let output = measure(&folder, &[]);
     assert_eq!((output.status.code(), last_line(&output)), (Some(1), "0 of 1 targets met"));

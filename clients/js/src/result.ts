@@ -10,7 +10,7 @@ export const HEADERS = [
   "x-ratelimit-reset",
   "retry-after",
 ];
-export const STORE_REASONS: unknown[] = ["store_unavailable", "store_closed", "overload"];
+export const STORE_REASONS: unknown[] = ["store_unavailable", "store_recovering", "overload"];
 
 export type OnFailure = "open" | "closed";
 

@@ -51,7 +51,7 @@ test("TidegateStore", async (t) => {
   });
 
   await t.test("`passOnStoreError` does not override a node that fails closed", async (t) => {
-    const denial = JSON.stringify({ allowed: false, limits: [], reason: "store_closed" });
+    const denial = JSON.stringify({ allowed: false, limits: [], reason: "store_recovering" });
     const { url } = await fakeNode(t, (response) => response.writeHead(429).end(denial));
     assert.equal(await (await start("k", {}, { url })).status(), 503);
     assert.equal(await (await start("k", { passOnStoreError: true }, { url })).status(), 429);

@@ -107,7 +107,7 @@ def test_the_throttle_identifies_token_users(fake):
     ("script", "status", "retry_after"),
     [
         ({**answer(False), "headers": {"retry-after": "7"}}, 429, "7"),
-        (answer(False, reason="store_closed"), 503, "1"),
+        (answer(False, reason="store_recovering"), 503, "1"),
         (problem(400), 500, None),
     ],
 )

@@ -97,7 +97,7 @@ def test_a_dead_node(fake, url):
 
 
 def test_a_refusal_because_of_the_store(fake):
-    body = {"allowed": False, "limits": [], "reason": "store_closed"}
+    body = {"allowed": False, "limits": [], "reason": "store_recovering"}
     url = fake({"status": 429, "headers": {"retry-after": "7"}, "body": body}).url
     with pytest.raises(tidegate.UnavailableError):
         limiter_for(url).hit(parse("2/hour"))

@@ -42,7 +42,8 @@ impl Answer {
     /// Whether the node has refused the request because of its store.
     pub(crate) fn is_store_failure(&self) -> bool {
         let reason = self.check.reason.as_deref();
-        !self.allowed && matches!(reason, Some("store_unavailable" | "store_closed" | "overload"))
+        !self.allowed
+            && matches!(reason, Some("store_unavailable" | "store_recovering" | "overload"))
     }
 }
 
@@ -74,13 +75,13 @@ pub struct Check {
     /// Why the request was refused, or decided without the store. Otherwise `None`.
     ///
     /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `reserve_max`, `blocked`, `banned`,
-    /// `store_closed`, `store_unavailable` and `overload`.
+    /// `store_recovering`, `store_unavailable` and `overload`.
     pub reason: Option<String>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
     pub shadow: bool,
     /// Whether the node decided without its store, by the policy's `on_store_failure`.
     pub degraded: bool,
-    /// The consistency of a global limit: `plain`, `eventual`, `bounded` or `strict`. `None` for a regional limit.
+    /// The consistency of a global limit: `eventual` or `strict`. `None` for a regional limit.
     pub consistency: Option<String>,
     /// The age of the oldest counts from another region, in milliseconds.
     ///
@@ -132,7 +133,7 @@ pub struct Verdict {
     pub unit: Option<String>,
     /// Where use is counted: `region` or `global`.
     pub scope: String,
-    /// The consistency of a global limit: `plain`, `eventual`, `bounded` or `strict`. `None` for a regional limit.
+    /// The consistency of a global limit: `eventual` or `strict`. `None` for a regional limit.
     pub consistency: Option<String>,
     /// Whether the limit had room for the request.
     pub allowed: bool,

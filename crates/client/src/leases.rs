@@ -222,7 +222,7 @@ impl Leases {
             window: Duration::from_millis(limit.window_ms),
             ends_after: (limit.algorithm == "fixed-window")
                 .then(|| Duration::from_millis(limit.reset_after_ms)),
-            has_bound: matches!(limit.consistency.as_deref(), Some("strict" | "bounded")),
+            has_bound: limit.consistency.as_deref() == Some("strict"),
         });
         Headroom::of(sent, limits)
     }

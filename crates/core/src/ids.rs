@@ -94,13 +94,22 @@ impl fmt::Display for NodeId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Boot(pub u64);
 
-/// One run of one node. It numbers its own frames, and is one member of its store's roster.
+/// One run of one node. It numbers its own frames.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Session {
     /// The node.
     pub id: NodeId,
     /// Which run.
     pub boot: Boot,
+}
+
+impl Session {
+    /// A 53-bit hash of the node's name and run.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let node = u64::from(LimitId::of(&["node", self.id.node.as_str()]).0) >> 11;
+        let run = CallerHasher::new(&Secret([0; 16])).numbers(&[self.boot.0]).finish();
+        node << 32 | run.0[0] >> 32
+    }
 }
 
 impl fmt::Display for Session {
@@ -125,8 +134,7 @@ impl ConfigEpoch {
     }
 }
 
-/// One unbroken history of one store: larger whenever a store may have lost data. It is a fencing token: a request for
-/// another epoch spends no rights.
+/// One unbroken history of one store: larger whenever a store may have lost data.
 ///
 /// A store gives it a number from its clock (microseconds since 1970); see [`next_at`](Self::next_at).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -260,7 +268,7 @@ impl RequestIdHasher {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HoldId(pub u64);
 
-/// A limit's name and shape (policy, limit, algorithm, window, scope, whether it is spent by rights) as a 32-bit
+/// A limit's name and shape (policy, limit, algorithm, window, scope, whether it is `strict`) as a 32-bit
 /// number.
 ///
 /// Not secret and equal on every node: another shape is another number, another quantity is not.
@@ -283,7 +291,7 @@ impl LimitId {
     }
 }
 
-/// A region's name as a 32-bit number, equal on every node, for records and rights accounts. Two configured regions
+/// A region's name as a 32-bit number, equal on every node, for records. Two configured regions
 /// with the same number are a configuration error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RegionNumber(pub u32);
@@ -303,30 +311,6 @@ impl RegionNumber {
     /// What the region is called where its name is unknown.
     pub fn placeholder_name(self) -> String {
         format!("region-{:08x}", self.0)
-    }
-}
-
-/// A session as a 53-bit number, equal on every node, for a store's roster. Sessions of one node share the upper 21
-/// bits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SessionNumber(pub u64);
-
-impl SessionNumber {
-    /// The number of a session.
-    pub fn of(session: &Session) -> Self {
-        let node = u64::from(LimitId::of(&["node", session.id.node.as_str()]).0) >> 11;
-        let run = CallerHasher::new(&Secret([0; 16])).numbers(&[session.boot.0]).finish();
-        Self(node << 32 | run.0[0] >> 32)
-    }
-
-    /// Another number of the same node, so that its siblings see which session it replaces.
-    pub(crate) const fn with_new_suffix(self, random: u64) -> Self {
-        Self(self.0 >> 32 << 32 | random >> 32)
-    }
-
-    /// Whether both are sessions of one node.
-    pub const fn is_of_same_node(self, other: Self) -> bool {
-        self.0 >> 32 == other.0 >> 32
     }
 }
 

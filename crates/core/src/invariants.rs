@@ -18,10 +18,6 @@ pub enum Invariant {
     AllOrNothing,
     /// INV-5: counts outlive their window by no more than one window and the grace period.
     Forgotten,
-    /// INV-6: only the nodes of a region report its transfers of rights.
-    SpeaksForItself,
-    /// INV-7: after a step, a record under rights is at least its floor.
-    Floored,
     /// INV-8: a node acknowledges only what its store has merged.
     Acknowledged,
     /// INV-9: once a window is in use, cluster time never runs backwards on a node.
@@ -30,22 +26,20 @@ pub enum Invariant {
     Together,
     /// INV-11: the record of the new epoch holds what a heal has written.
     Healed,
-    /// INV-13: units spent and given of an account are at most its base, the units received, and the overdraft.
+    /// INV-13: a region spends or gives only units that its base share and its incoming transfers cover.
     Covered,
-    /// INV-15: no rights are spent in windows for which a store may lack usage.
+    /// INV-15: a store admits no `strict` charge while it is recovering.
     Forfeited,
 }
 
 impl Invariant {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 11] = [
         Self::Counted,
         Self::Monotone,
         Self::Sound,
         Self::AllOrNothing,
         Self::Forgotten,
-        Self::SpeaksForItself,
-        Self::Floored,
         Self::Acknowledged,
         Self::Forward,
         Self::Together,
@@ -62,8 +56,6 @@ impl Invariant {
             Self::Sound => "INV-3",
             Self::AllOrNothing => "INV-4",
             Self::Forgotten => "INV-5",
-            Self::SpeaksForItself => "INV-6",
-            Self::Floored => "INV-7",
             Self::Acknowledged => "INV-8",
             Self::Forward => "INV-9",
             Self::Together => "INV-10",

@@ -12,7 +12,7 @@ use crate::ids::Session;
 /// Memory usage of a node's tables, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MemoryUsage {
-    /// Cached records, hot keys, sums that wait for the store, and rights accounts.
+    /// Cached records, hot keys, and sums that wait for the store.
     pub counts: usize,
     /// Peers, the outboxes, and changes that wait for the store.
     pub peers: usize,

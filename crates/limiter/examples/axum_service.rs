@@ -76,7 +76,7 @@ async fn limit(
         return next.run(request).await;
     }
     let status = match decision.reason {
-        Some(Reason::StoreUnavailable | Reason::StoreClosed | Reason::Overload) => {
+        Some(Reason::StoreUnavailable | Reason::StoreRecovering | Reason::Overload) => {
             StatusCode::SERVICE_UNAVAILABLE
         }
         _ => StatusCode::TOO_MANY_REQUESTS,

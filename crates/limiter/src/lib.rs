@@ -37,10 +37,7 @@ pub use tasks::LimiterTasks;
 /// What a trial of a store shares with the start of a limiter.
 #[doc(hidden)]
 pub mod trial {
-    pub use crate::background::{
-        rights::OR_ASSUME_TRUST,
-        round_trip::{CALL_MAX, connect_and_measure},
-    };
+    pub use crate::background::round_trip::{CALL_MAX, connect_and_measure};
 }
 
 mod background;

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     background::{
         advertise, clocks, departed, directory, heal, invariants, mismatch, policy_drift, regions,
-        replication::ReplicationDriver, resets, rights, round_trip::LateMeasurement, siblings,
-        start, store_calls, until,
+        replication::ReplicationDriver, resets, round_trip::LateMeasurement, siblings, start,
+        store_calls, store_warnings, strict, until,
     },
     control::LimiterControl,
     error::LimiterError,
@@ -143,12 +143,12 @@ async fn upkeep(
             limiter.store().maintain(),
             clocks::watch(limiter),
             heal::watch(limiter),
+            store_warnings::watch(limiter),
             invariants::watch(limiter),
             regions::watch(limiter, config, network),
             queries.keep_reviewing(),
             queries.send_resets(),
-            rights::suspend_if_unsafe(limiter, config),
-            rights::watch(limiter, config),
+            strict::watch(limiter),
             until::keep_time(limiter),
         );
     };

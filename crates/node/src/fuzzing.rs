@@ -78,8 +78,8 @@ fn receive_frame(bytes: &[u8]) -> u64 {
                         let reply = table.apply(&command, StoreTime(START.0 + now.0));
                         reply.map(StoreAnswer::Command).map_err(|_| StoreFailure::Full)
                     }
-                    // Without policies there is no roster, and nothing to sweep.
-                    StoreRequest::Roster(..) | StoreRequest::Page(_) => {
+                    // Frames reach the store only as commands.
+                    StoreRequest::Shard(..) | StoreRequest::Page(_) => {
                         Err(StoreFailure::Unreachable)
                     }
                 };
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn the_corpus_has_frames_that_reach_the_store() {
         let frames = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/frame");
-        for name in ["own-use", "bucket", "entries", "calendar", "rights"] {
+        for name in ["own-use", "bucket", "entries", "calendar", "transfers"] {
             assert!(receive_frame(&fs::read(frames.join(name)).unwrap()) > 0, "{name}");
         }
     }

@@ -161,11 +161,6 @@ fn run(command: Command) -> Result<Exit, CliError> {
             policy::check(&file, merge_domains)
         }
         Command::Policy(PolicyCommand::Import { file }) => policy::import(&file),
-        Command::Cluster(ClusterCommand::Open { region, url, access }) => {
-            runtime()?.block_on(commands::open(&url, &region, &access))?;
-            output::line(&format!("the running windows of `{region}` are open"));
-            Ok(Exit::Done)
-        }
         Command::Policy(PolicyCommand::Explain { file, attributes }) => {
             policy::explain(&file, &attributes)
         }

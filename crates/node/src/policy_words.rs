@@ -163,8 +163,6 @@ fn limit_text(limit: &Limit) -> String {
         (Scope::Global, consistency) => details.push(consistency.as_str().into()),
         (Scope::Region, _) => details.push("in each region".into()),
     }
-    let overdraft = limit.consistency.overdraft();
-    details.extend((overdraft > 0).then(|| format!("overdraft {}%", f64::from(overdraft) / 1e4)));
     let details =
         if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) };
     let unit = limit.unit.as_ref().map_or_else(String::new, |unit| format!(" {unit}"));

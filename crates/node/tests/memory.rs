@@ -8,10 +8,10 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     check::{CheckSubject, CheckTicket, Purpose},
     engine::{CheckPlan, Completion, Engine, EngineSettings, StoreAnswer, StoreCall, StoreRequest},
+    escrow::{RegionWeights, Regions},
     guard::OneThread,
     ids::{Boot, NodeId, RegionNumber, Secret, Session, StoreEpoch},
     policy::PolicySet,
-    rights::{RegionWeights, Regions},
     store::{Counts, EpochTag, OperationReply, RecordTable, StoreCommand, StoreReply, Work},
     time::{ClusterTime, MonoTime, StoreTime},
 };
@@ -95,22 +95,23 @@ fn restart_without_caches() {
 #[test]
 fn all_tables_count_what_the_allocator_counts() {
     restart_without_caches();
-    records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts();
+    strict_records_and_keys_in_demand_count_what_the_allocator_counts();
     tables_count_what_the_allocator_counts();
 }
 
-fn records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts() {
-    let strict = POLICIES.replace("consistency = \"plain\"", "consistency = \"strict\"");
+fn strict_records_and_keys_in_demand_count_what_the_allocator_counts() {
+    let strict = POLICIES.replace("consistency = \"eventual\"", "consistency = \"strict\"");
     let policies = PolicySet::parse(&strict).expect("good policies");
     let engine = engine();
     let mut table = RecordTable::new(10_000, StoreEpoch(START.0));
     engine.handle_store_clock(MonoTime(0), MonoTime(0), StoreTime(START.0));
-    // Its clock settles between two looks at the roster.
+    // Strict checks are denied until the node has read the region weights from its store.
     for round in 0..3 {
         let now = MonoTime(round * 1_000_000);
         while let Some(StoreCall { request, ticket }) = engine.poll_store(&policies, now) {
-            let StoreRequest::Roster(_, call) = request else { panic!("there are no records") };
-            let answer = Ok(StoreAnswer::Roster(table.answer_roster(&call)));
+            let StoreRequest::Shard(_, call) = request else { panic!("there are no records") };
+            let answer =
+                Ok(StoreAnswer::Shard(table.call_shard(&call, StoreTime(START.0 + now.0))));
             engine.handle_store(&policies, now, ticket, answer);
         }
     }
@@ -125,17 +126,7 @@ fn records_with_accounts_and_keys_in_demand_count_what_the_allocator_counts() {
     });
     assert_eq!(table.len(), 10_000);
     let records = table.memory_bytes() - bare;
-    close(
-        "records, accounts and cache",
-        records + engine.stats().memory.counts - counts,
-        allocated,
-    );
-    // Expired records are freed, accounts and all.
-    let after = START.0 + 10 * 86_400_000_000;
-    table.sweep(StoreTime(after), usize::MAX);
-    assert!(table.is_empty());
-    let left = table.memory_bytes();
-    assert!(left + 10_000 * 32 <= records + bare, "{left} of {}", records + bare);
+    close("records and cache", records + engine.stats().memory.counts - counts, allocated);
 }
 
 fn tables_count_what_the_allocator_counts() {

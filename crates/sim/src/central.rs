@@ -21,7 +21,7 @@ struct CentralUse {
 
 impl CentralUse {
     fn has_room(&mut self, facts: &CountedKey, now: ClusterTime, cost: u64) -> bool {
-        let window_id = facts.quantity_window().id_at(now);
+        let window_id = facts.window.id_at(now);
         if self.window_id != window_id {
             (self.window_id, self.used) = (window_id, 0);
         }

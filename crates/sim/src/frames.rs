@@ -11,7 +11,7 @@ use tidegate_core::{
 use crate::{meter::MeterKind, scenario::Claims, subjects::CountedKey};
 
 /// The version of the format that it supports.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// The section with changes.
 const KIND_CHANGES: u8 = 1;
 /// The items of that section.
@@ -71,25 +71,33 @@ impl Forgery<'_> {
         section.extend(facts.key.caller.to_bytes());
         section.push(ITEM_LIMIT);
         limit(&mut section, facts, window_id);
-        let epoch = if facts.has_rights() { EpochTag::ALL } else { self.epoch };
-        let mut others: Vec<_> =
-            self.regions.iter().filter(|region| **region != self.from).collect();
-        others.sort_unstable();
-        let (used, given) = if claims == Claims::Used { (COUNT_MAX, 0) } else { (0, COUNT_MAX) };
-        // The first limit, fresh, its weight, no level, and one entry.
         section.push(ITEM_ENTRIES);
-        numbers(&mut section, &[0, 1, used, 0, 1]);
-        numbers(&mut section, &[self.from.0.into(), epoch.0.into(), used, 0, 0, 0, given, 0, 0]);
-        number(&mut section, others.len() as u64);
-        for region in &others {
-            numbers(&mut section, &[region.0.into(), given / others.len() as u64]);
-        }
+        self.change(&mut section, claims);
 
         let mut frame = vec![VERSION];
         // No number and no echo.
         numbers(&mut frame, &[0, self.sent, 0, KIND_CHANGES.into(), section.len() as u64]);
         frame.extend(section);
         frame
+    }
+
+    fn change(&self, section: &mut Vec<u8>, claims: Claims) {
+        let from = self.from.0.into();
+        let epoch = self.epoch.0.into();
+        // The first limit, fresh, its weight, and no level.
+        numbers(section, &[0, 1, COUNT_MAX, 0]);
+
+        match claims {
+            Claims::Used => numbers(section, &[1, from, epoch, COUNT_MAX, 0, 0, 0, 0]),
+            Claims::Granted => {
+                let recipients = self.regions.len() as u64 - 1;
+                number(section, recipients);
+                for to in self.regions.iter().filter(|region| **region != self.from) {
+                    numbers(section, &[from, epoch, 0, 0, 0, 0]);
+                    numbers(section, &[1, to.0.into(), COUNT_MAX / recipients]);
+                }
+            }
+        }
     }
 }
 
@@ -111,7 +119,7 @@ fn limit(section: &mut Vec<u8>, facts: &CountedKey, window_id: WindowId) {
         }
     }
     let (counting, burst) = match facts.meters.first() {
-        _ if facts.has_rights() => (3 + u64::from(facts.renews()), 0),
+        _ if facts.is_strict() => (3, 0),
         None => (0, 0),
         Some(meter) if meter.kind == MeterKind::Bucket => (2, meter.capacity),
         Some(_) => (1, 0),
@@ -171,7 +179,7 @@ mod tests {
     #[test]
     fn a_frame_cut_short_is_none() {
         // Number 7, stamp 300 and no echo; an unknown section; a section with changes.
-        let whole = [4, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
+        let whole = [VERSION, 7, 251, 44, 1, 0, 99, 2, 0xff, 0xff, 1, 1, 0];
         assert_eq!(outline(&whole), Some(FrameOutline { sent: 300, has_changes: true }));
         for length in 0..whole.len() {
             let expected =

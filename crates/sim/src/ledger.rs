@@ -123,7 +123,7 @@ impl AdmissionLedger {
     ) -> Result<Self, TooManyWindowsError> {
         let (mut rows, mut total) = (Vec::new(), 0_u64);
         for key in &subjects.keys {
-            let measured = measured_windows(key.quantity_window(), schedule);
+            let measured = measured_windows(key.window, schedule);
             rows.push((measured, total as usize));
             total = total.saturating_add(measured.count);
         }
@@ -173,19 +173,18 @@ impl AdmissionLedger {
         charge: &Charge,
         held: Option<Micros>,
     ) {
-        let window_id = window_of(facts, now, charge.window_id);
+        let window_id = charge.window_id;
         self.record_admission(charge.key, window_id, charge.cost);
         let over = facts
             .meter(now)
             .map(|spec| self.meters[charge.key].charge(spec, now, charge.cost, held));
-        // Where rights renew, the promise is by the nodes' clocks, and their checker measures it.
-        if let Some(over) = over.filter(|_| !facts.renews() || facts.steady_meter().is_none()) {
+        if let Some(over) = over {
             self.record_peak(charge.key, window_id, (over + ROUNDING) as u64);
         }
     }
 
     /// Records by how much a meter exceeded its capacity at some time in a window.
-    pub(crate) fn record_peak(&mut self, key: usize, window_id: WindowId, over: u64) {
+    fn record_peak(&mut self, key: usize, window_id: WindowId, over: u64) {
         if let Some(cell) = self.cell(key, window_id) {
             cell.peak = cell.peak.max(over);
         }
@@ -193,7 +192,7 @@ impl AdmissionLedger {
 
     /// Records a refund under any algorithm, at true time.
     pub(crate) fn take_back(&mut self, facts: &CountedKey, now: ClusterTime, refund: &Charge) {
-        let window_id = window_of(facts, now, refund.window_id);
+        let window_id = refund.window_id;
         if let Some(cell) = self.cell(refund.key, window_id) {
             cell.admitted = cell.admitted.saturating_sub(refund.cost);
         }
@@ -281,7 +280,7 @@ impl AdmissionLedger {
         let windows = enforced
             .flat_map(|(key, facts)| self.deviations(key, facts).map(move |window| (key, window)));
         let (key, worst) = windows.max_by(|(_, a), (_, b)| a.over_pct.total_cmp(&b.over_pct))?;
-        Some((key, subjects.keys[key].quantity_window().id_at(worst.begins)))
+        Some((key, subjects.keys[key].window.id_at(worst.begins)))
     }
 
     /// The measured windows of one key.
@@ -292,7 +291,7 @@ impl AdmissionLedger {
         let central: u64 = cells.iter().map(|cell| cell.central).sum();
         let peak = cells.iter().map(|cell| cell.peak).max().unwrap_or(0);
         cells.iter().zip(row.first.0..).map(move |(cell, window_id)| {
-            let begins = facts.quantity_window().start(WindowId(window_id));
+            let begins = facts.window.start(WindowId(window_id));
             let meter = facts.meter(begins);
             let quantity = meter
                 .map_or_else(|| facts.max_quantity(WindowId(window_id)), |meter| meter.quantity);
@@ -346,11 +345,6 @@ pub struct WindowDeviation {
     /// Its part in the mean of `under_pct`. A meter may admit in one window what it has saved in another, so there it
     /// is the shortfall of the whole run.
     pub mean_under_pct: f64,
-}
-
-/// The window of the ledger for a charge that a node has counted in `window_id`.
-pub(crate) fn window_of(facts: &CountedKey, now: ClusterTime, window_id: WindowId) -> WindowId {
-    if facts.renews() { facts.quantity_window().id_at(now) } else { window_id }
 }
 
 impl Deviation {

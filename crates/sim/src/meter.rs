@@ -30,7 +30,7 @@ pub enum MeterKind {
 pub struct MeterSpec {
     /// Its algorithm.
     pub kind: MeterKind,
-    /// Its window, which may be shorter than its term.
+    /// Its window.
     pub window: Window,
     /// Units per window.
     pub quantity: u64,

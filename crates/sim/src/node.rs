@@ -3,9 +3,9 @@
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, Purpose, WaitingRoom},
     engine::{CheckPlan, Engine, EngineSettings},
+    escrow::Regions,
     ids::{Boot, NodeId, Session},
     policy::{ATTRIBUTES_MAX, PolicySet},
-    rights::Regions,
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -117,7 +117,6 @@ impl SimNode {
             call_max: Some(store.timeout),
             shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(SHARDS_MAX) as usize,
             regions: Regions::first(topology.split()),
-            fence: store.fence,
             cached_max: scenario.node.cached_max,
             outbox_max: scenario.node.outbox_max,
             ..EngineSettings::new(session.clone())

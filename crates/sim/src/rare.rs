@@ -15,14 +15,14 @@ pub enum RareState {
     OutboxOverflow,
     /// A check has begun to wait for units.
     Wait,
-    /// A closed limit has refused a check.
-    ClosedLimit,
+    /// A recovering store has denied a check.
+    Recovery,
 }
 
 impl RareState {
     /// All rare states.
     pub const ALL: [Self; 5] =
-        [Self::Sweep, Self::ReadRepair, Self::OutboxOverflow, Self::Wait, Self::ClosedLimit];
+        [Self::Sweep, Self::ReadRepair, Self::OutboxOverflow, Self::Wait, Self::Recovery];
 
     /// What is counted, in words.
     pub const fn description(self) -> &'static str {
@@ -31,7 +31,7 @@ impl RareState {
             Self::ReadRepair => "records sent by read repair",
             Self::OutboxOverflow => "changes that overflowed an outbox",
             Self::Wait => "checks that waited",
-            Self::ClosedLimit => "checks refused by a closed limit",
+            Self::Recovery => "checks denied during recovery",
         }
     }
 }

@@ -59,7 +59,10 @@ impl SimStore {
         now: StoreTime,
         random: RandomStream,
     ) -> Self {
-        let table = RecordTable::new(settings.records, StoreEpoch(now.0));
+        let epoch = StoreEpoch(now.0);
+        let mut table = RecordTable::new(settings.records, epoch);
+        // A new store cannot be told from a wiped one, so it starts by recovering.
+        table.begin_epoch(epoch, now);
         let (saved, busy_until) = (BTreeMap::new(), SimTime(0));
         Self { table, replaced: None, settings, faults, saved, busy_until, random }
     }
@@ -164,7 +167,7 @@ impl SimStore {
         let next = self.table.epoch().next_at(now);
         let saved = loss.and_then(|loss| self.saved.remove(&loss));
         let mut table = saved.unwrap_or_else(|| RecordTable::new(self.settings.records, next));
-        table.begin_epoch(next);
+        table.begin_epoch(next, now);
         let replaced = std::mem::replace(&mut self.table, table);
         self.replaced = lingers.map(|until| (replaced, until));
     }

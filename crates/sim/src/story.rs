@@ -4,9 +4,7 @@ use std::collections::VecDeque;
 
 use tidegate_core::{check::Decision, time::WindowId};
 
-use crate::{
-    ledger::window_of, queue::SimTime, scenario::Scenario, subjects::Subjects, workload::Arrival,
-};
+use crate::{queue::SimTime, scenario::Scenario, subjects::Subjects, workload::Arrival};
 
 /// The decisions that a story has, at most.
 const DECISIONS_MAX: usize = 10;
@@ -52,8 +50,7 @@ impl StoryRecorder {
             }
             StoryEnd::Refusal { .. } => None,
         };
-        let Some((key, verdict)) = found else { return };
-        let (facts, time) = (&subjects.keys[key], scenario.schedule.cluster_time(now));
+        let Some((_, verdict)) = found else { return };
         let mut parts = vec![format!(
             "{:.3} s: {} {} a cost of {}",
             scenario.schedule.seconds_of_load(now),
@@ -75,7 +72,7 @@ impl StoryRecorder {
         self.recent.push_back(parts.join(", "));
         let is_end = match self.end {
             StoryEnd::Admission { window_id, .. } => {
-                decision.allowed && window_of(facts, time, verdict.window_id) == window_id
+                decision.allowed && verdict.window_id == window_id
             }
             StoryEnd::Refusal { .. } => !decision.allowed,
         };

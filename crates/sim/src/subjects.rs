@@ -39,7 +39,7 @@ pub(crate) struct CountedKey {
     pub credits: Vec<(ClusterTime, u64)>,
     /// For how long a caller who exceeds it is refused.
     pub ban: Option<Micros>,
-    /// The windows that its counts belong to: terms, where rights renew.
+    /// The windows that its counts belong to.
     pub window: Window,
     /// Its meter by the first policies, and by each of the `later` ones. Empty for fixed windows.
     pub meters: Vec<MeterSpec>,
@@ -54,14 +54,9 @@ pub(crate) struct CountedKey {
 }
 
 impl CountedKey {
-    /// Whether the limit is under rights: a region admits no more than its rights and an overdraft.
-    pub(crate) const fn has_rights(&self) -> bool {
-        self.consistency.has_rights()
-    }
-
-    /// Whether it is under rights that renew.
-    pub(crate) const fn renews(&self) -> bool {
-        self.has_rights() && !self.is_fixed()
+    /// Whether the limit is `strict`: a region admits no more than its allocation.
+    pub(crate) const fn is_strict(&self) -> bool {
+        matches!(self.consistency, Consistency::Strict)
     }
 
     /// Whether it has fixed windows.
@@ -82,11 +77,6 @@ impl CountedKey {
     /// Its meter, if that never changes.
     pub(crate) fn steady_meter(&self) -> Option<MeterSpec> {
         self.meters.first().copied().filter(|first| self.meters.iter().all(|meter| meter == first))
-    }
-
-    /// The windows that its quantity is for.
-    pub(crate) fn quantity_window(&self) -> Window {
-        self.meters.first().map_or(self.window, |meter| meter.window)
     }
 
     /// The quantities that some node may apply in a window, with clocks that may be off.
@@ -272,7 +262,7 @@ impl Subjects {
                         later: Vec::new(),
                         credits: Vec::new(),
                         ban: limit.ban.map(Window::usual_length),
-                        window: limit.term().at_anchor(policy.anchor_of(limit, &attributes)),
+                        window: limit.window.at_anchor(policy.anchor_of(limit, &attributes)),
                         meters: MeterSpec::of(limit).into_iter().collect(),
                         region,
                         consistency: limit.consistency,
@@ -321,7 +311,7 @@ pub(crate) mod testing {
             window = "1s"
             algorithm = "fixed-window"
             scope = "global"
-            consistency = "plain"
+            consistency = "eventual"
 
             [[policy]]
             name = "writes"

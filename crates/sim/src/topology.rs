@@ -1,8 +1,8 @@
 //! The topology: regions, their nodes, and the distances between them.
 
 use tidegate_core::{
+    escrow::RegionWeights,
     ids::{NodeId, RegionName, RegionNumber},
-    rights::RegionWeights,
     time::Micros,
     wan::typical_round_trip,
 };
@@ -27,7 +27,7 @@ pub struct RegionSpec {
     pub name: RegionName,
     /// How many nodes share its store, 1 or more.
     pub nodes: usize,
-    /// Its weight for limits under rights.
+    /// Its weight for `strict` limits.
     pub weight: u32,
 }
 
@@ -146,7 +146,7 @@ impl Topology {
         }
     }
 
-    /// The weights of the regions for limits under rights.
+    /// The weights of the regions for `strict` limits.
     ///
     /// # Panics
     ///

@@ -7,7 +7,9 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use tidegate_core::{
     ids::{Caller, CallerHasher, Secret, Session, StoreEpoch},
-    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{
+        CallerBucket, PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply,
+    },
     store_guard::{CallAdmissionStatus, CallPriority},
     time::StoreTime,
 };
@@ -23,20 +25,19 @@ pub use redis::{
     LuaScript, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, ServerFindings,
     SideConnection, StaticScript, hash_tag,
 };
-pub use rights_safety::UnsafeForRights;
 pub use throttled_log::ThrottledLog;
+pub use warning::StoreWarning;
 
 mod any_directory;
 pub mod directory;
 mod error;
 mod fill;
 mod guard;
-mod marker;
 mod memory;
 mod redis;
-mod rights_safety;
 pub mod snapshot;
 mod throttled_log;
+mod warning;
 
 /// A regional store of any kind.
 pub enum Store {
@@ -125,27 +126,31 @@ impl Store {
         }
     }
 
-    /// Answers a node's call about the roster, the sessions that may spend rights.
-    pub async fn answer_roster(
+    /// Reads or changes a shard's recovery state and region weights.
+    ///
+    /// # Errors
+    ///
+    /// If its server does not respond. The change may have been applied, and is safe to retry.
+    pub async fn call_shard(
         &self,
         bucket: CallerBucket,
-        call: &RosterCall,
-    ) -> Result<RosterReply, StoreError> {
+        call: &ShardCall,
+    ) -> Result<ShardReply, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.answer_roster(call)),
-            Self::Redis(redis) => Box::pin(redis.answer_roster(bucket, call)).await,
+            Self::Memory(memory) => Ok(memory.call_shard(call)),
+            Self::Redis(redis) => Box::pin(redis.call_shard(bucket, call)).await,
         }
     }
 
-    /// Reads a page of the records under global limits, for the sweep. The first page has the cursor 0.
+    /// Reads a page of the records under one or all global limits. The first page has the cursor 0.
     ///
     /// # Errors
     ///
     /// If a server does not answer. The caller may retry with the same cursor.
-    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+    pub async fn read_page(&self, request: PageRequest) -> Result<RecordPage, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.read_page(cursor)),
-            Self::Redis(redis) => redis.read_page(cursor).await,
+            Self::Memory(memory) => Ok(memory.read_page(request)),
+            Self::Redis(redis) => redis.read_page(request).await,
         }
     }
 
@@ -202,9 +207,9 @@ impl Store {
         self.redis().map(RedisStore::unavailable).unwrap_or_default()
     }
 
-    /// Why it is unsafe for limits under rights, as far as was seen.
-    pub fn unsafe_for_rights(&self) -> Option<UnsafeForRights> {
-        *self.redis()?.unsafe_for_rights().borrow()
+    /// The risky settings of its servers, sorted and without duplicates. Empty before the first probe.
+    pub fn warnings(&self) -> Vec<StoreWarning> {
+        self.redis().map(RedisStore::warnings).unwrap_or_default()
     }
 
     /// How full it is; `None` if Redis has not reported that.
@@ -217,7 +222,7 @@ impl Store {
 
     /// Whether it may evict records when memory runs out.
     pub fn may_evict(&self) -> bool {
-        self.unsafe_for_rights() == Some(UnsafeForRights::Evicts)
+        self.warnings().contains(&StoreWarning::Eviction)
     }
 
     /// Whether it could be used at any time since this node started.

@@ -3,28 +3,20 @@
 //! A full store takes no new key, and never evicts a live one. Merges leave an eighth of it free, which keeps room
 //! for this region's own callers. It has one epoch for as long as the process runs.
 
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
-
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
     PrefetchStep,
     check::CheckLimits,
     ids::{Caller, Key, LimitId, StoreEpoch},
-    rights::{Roster, RosterChange},
     store::{
-        Basis, IdempotencyRecord, Operation, Record, RecordPage, RecordTable, Records, RequestId,
-        RosterCall, RosterReply, StoreCommand, StoreReply, TableFull, Work, step,
+        IdempotencyRecord, Operation, PageRequest, Record, RecordPage, RecordTable, Records,
+        RequestId, ShardCall, ShardReply, ShardState, StoreCommand, StoreReply, TableFull, Work,
+        step,
     },
     store_guard::StoreFailure,
     time::{IDLE_TICK, Micros, StoreTime},
 };
-use tidegate_system::{clock::SystemClock, files};
+use tidegate_system::clock::SystemClock;
 use tokio::{task, time};
 
 use super::{
@@ -40,6 +32,8 @@ const SWEEP_EVERY: Micros = Micros::from_millis(100);
 const SWEEP_SLOTS: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
 const COPY_SLOTS: u32 = 2_048;
+/// The most table entries examined for one page, which matters when few belong to the requested limit.
+const MAX_PAGE_SLOTS: usize = 4_096;
 /// One part in this many of each shard takes no record that only a merge brings.
 const KEPT_FROM_MERGES: usize = 8;
 
@@ -52,12 +46,6 @@ pub struct MemoryStore {
     epoch: StoreEpoch,
     /// The records in a shard from which merges add none.
     merged_max: usize,
-    /// Until when a client may repeat a refund under rights that was carried out, in µs of the store's clock.
-    refunds_repeat_until: AtomicU64,
-    /// The sessions that may spend rights; each table has a copy.
-    roster: Mutex<Arc<Roster>>,
-    /// The file that marks a snapshot as complete. It is removed before anything is spent.
-    complete: Mutex<Option<PathBuf>>,
     pub(crate) directory: Box<MemoryDirectory>,
 }
 
@@ -66,15 +54,10 @@ pub struct MemoryStore {
 struct LockedShards<'a> {
     tables: Vec<(usize, MutexGuard<'a, RecordTable>)>,
     epoch: StoreEpoch,
-    roster: Arc<Roster>,
 }
 
 fn shard_of(key: &Key) -> usize {
     CallerSlice::of(key.caller).index()
-}
-
-fn is_refund_under_rights(operation: &Operation) -> bool {
-    matches!((operation.work, &operation.basis), (Work::Refund { .. }, Basis::Rights(_)))
 }
 
 /// Splits a cursor into a shard and a slot in its table. A cursor is `slot * SHARDS + shard`.
@@ -90,23 +73,32 @@ fn next_cursor(shard: usize, slot: Option<u64>) -> Option<u64> {
 
 impl MemoryStore {
     /// An empty store for at most `records_max` records. Its epoch is the time of its creation.
+    ///
+    /// It starts out recovering, like a wiped store. That only affects `strict` limits in a cluster.
     pub fn new(records_max: usize, clock: SystemClock) -> Self {
-        Self::in_epoch(StoreEpoch(clock.store_time().0), records_max, clock)
+        let now = clock.store_time();
+        let mut state = ShardState::default();
+        state.begin_epoch(now, None);
+        Self::in_epoch(StoreEpoch(now.0), &state, records_max, clock)
     }
 
     /// An empty store in an epoch.
-    pub(super) fn in_epoch(epoch: StoreEpoch, records_max: usize, clock: SystemClock) -> Self {
+    pub(super) fn in_epoch(
+        epoch: StoreEpoch,
+        state: &ShardState,
+        records_max: usize,
+        clock: SystemClock,
+    ) -> Self {
         let per_shard = records_max.div_ceil(SHARDS);
-        let shards = (0..SHARDS).map(|_| Mutex::new(RecordTable::new(per_shard, epoch))).collect();
+        let mut table = RecordTable::new(per_shard, epoch);
+        table.set_shard_state(state.clone());
+        let shards = (0..SHARDS).map(|_| Mutex::new(table.clone())).collect();
         Self {
             shards,
             records_max,
             clock,
             epoch,
             merged_max: per_shard - per_shard / KEPT_FROM_MERGES,
-            refunds_repeat_until: AtomicU64::new(0),
-            roster: Mutex::default(),
-            complete: Mutex::default(),
             directory: MemoryDirectory::new(records_max, clock).into(),
         }
     }
@@ -128,26 +120,18 @@ impl MemoryStore {
         if command.operations.first().is_some_and(|first| first.work == Work::Merge) {
             return self.merge(&command.operations);
         }
-        if let Some(idempotency) = command.idempotency
-            && command.operations.iter().any(is_refund_under_rights)
-        {
-            let until = self.clock.store_time() + idempotency.ttl;
-            self.refunds_repeat_until.fetch_max(until.0, Ordering::Relaxed);
-        }
         let mut shards = command.operations.iter().map(|operation| shard_of(&operation.key));
         // Nearly every check has one caller.
-        if let Some(only) = shards.next()
-            && shards.all(|shard| shard == only)
-        {
-            return self.apply_in(&mut *self.shards[only].lock(), command);
+        let first = shards.next().unwrap_or(0);
+        if shards.all(|shard| shard == first) {
+            return self.apply_in(&mut *self.shards[first].lock(), command);
         }
         let mut needed: Vec<usize> = command.operations.iter().map(|o| shard_of(&o.key)).collect();
         needed.sort_unstable();
         needed.dedup();
         let locked = needed.into_iter().map(|at| (at, self.shards[at].lock()));
         let tables: Vec<_> = locked.collect();
-        let roster = Arc::clone(&self.roster.lock());
-        self.apply_in(&mut LockedShards { tables, epoch: self.epoch, roster }, command)
+        self.apply_in(&mut LockedShards { tables, epoch: self.epoch }, command)
     }
 
     /// Carries out merges one by one, so that checks wait for one shard only. After an error, the earlier ones stay
@@ -180,46 +164,39 @@ impl MemoryStore {
         reply.map_err(|TableFull| StoreFailure::Full.into())
     }
 
-    /// Answers a call about the roster.
-    pub fn answer_roster(&self, call: &RosterCall) -> RosterReply {
-        let epoch = self.epoch;
-        let (made_for, change) = match call {
-            RosterCall::Change(made_for, change) => (made_for, change),
-            RosterCall::ReadAccounts(page) => return self.read_accounts(*page),
-        };
-        let mut shared = self.roster.lock();
-        if !matches!(change, RosterChange::Read)
-            && let Some(file) = self.complete.lock().take()
-            && files::remove(&file).is_err()
-        {
-            // The next start would find the file, and not what was spent since.
-            *shared = Arc::default();
-        }
-        let allowed = *made_for == epoch && Arc::make_mut(&mut shared).apply(change);
-        let roster = Arc::clone(&shared);
-        drop(shared);
-        self.share_roster(&roster);
-        RosterReply::Roster { epoch, allowed, roster: (*roster).clone() }
-    }
-
-    fn read_accounts(&self, cursor: u64) -> RosterReply {
-        let (shard, slot) = split_cursor(cursor);
-        let mut reply = self.shards[shard].lock().answer_roster(&RosterCall::ReadAccounts(slot));
-        if let RosterReply::Accounts { next, .. } = &mut reply {
-            *next = next_cursor(shard, *next);
+    /// Reads or changes the recovery state and region weights, of which every table has a copy.
+    pub fn call_shard(&self, call: &ShardCall) -> ShardReply {
+        // The first table stays locked, so that no other call sees a change before all tables have it.
+        let mut first = self.shards[0].lock();
+        let before = first.shard_state().clone();
+        let reply = first.call_shard(call, self.clock.store_time());
+        if reply.state != before {
+            for table in &self.shards[1..] {
+                table.lock().set_shard_state(reply.state.clone());
+            }
         }
         reply
     }
 
-    /// Reads a page of the records under global limits.
-    pub fn read_page(&self, cursor: u64) -> RecordPage {
-        let (mut page, mut examined) = (RecordPage { records: Vec::new(), next: Some(cursor) }, 0);
+    pub(super) fn shard_state(&self) -> ShardState {
+        self.shards[0].lock().shard_state().clone()
+    }
+
+    /// Reads a page of the records under one or all global limits.
+    pub fn read_page(&self, request: PageRequest) -> RecordPage {
+        let max_records = RecordPage::KEYS as usize;
+        let max_slots = if request.limit.is_some() { MAX_PAGE_SLOTS } else { max_records };
+        let mut page = RecordPage { records: Vec::new(), next: Some(request.cursor) };
+        let mut examined = 0;
+
         // Small shards share a page. Otherwise a slow sweep of a few records would take more than a minute.
         while let Some((shard, slot)) = page.next.map(split_cursor)
-            && examined < RecordPage::KEYS as usize
+            && examined < max_slots
+            && page.records.len() < max_records
         {
             let table = self.shards[shard].lock();
-            let RecordPage { records, next } = table.read_page(slot, self.clock.store_time());
+            let RecordPage { records, next } =
+                table.read_page(PageRequest { cursor: slot, ..request }, self.clock.store_time());
             examined += if next.is_some() { RecordPage::KEYS as usize } else { table.len() };
             page.records.extend(records);
             page.next = next_cursor(shard, next);
@@ -242,28 +219,6 @@ impl MemoryStore {
             task::yield_now().await;
         }
         records
-    }
-
-    /// Whether a client may still repeat a refund under rights. Only its idempotency key prevents a second refund.
-    pub(super) fn may_repeat_refunds(&self) -> bool {
-        self.refunds_repeat_until.load(Ordering::Relaxed) > self.clock.store_time().0
-    }
-
-    fn share_roster(&self, roster: &Arc<Roster>) {
-        self.shards.iter().for_each(|shard| shard.lock().set_roster(Arc::clone(roster)));
-    }
-
-    /// The sessions that may spend rights.
-    pub(super) fn roster(&self) -> Arc<Roster> {
-        Arc::clone(&self.roster.lock())
-    }
-
-    /// Restores the roster of a complete snapshot. `file` marks the snapshot as complete.
-    pub(super) fn restore_roster(&self, roster: Roster, file: PathBuf) {
-        *self.complete.lock() = Some(file);
-        let roster = Arc::new(roster);
-        *self.roster.lock() = Arc::clone(&roster);
-        self.share_roster(&roster);
     }
 
     /// Passes every live record to `show`, in batches, so that checks go on meanwhile. Each record is as it was at some
@@ -359,8 +314,8 @@ impl Records for LockedShards<'_> {
         self.epoch
     }
 
-    fn roster(&self) -> &Roster {
-        &self.roster
+    fn shard_state(&self) -> &ShardState {
+        self.tables[0].1.shard_state()
     }
 
     /// Whether every shard concerned has room for all new records. Almost full, this is stricter than necessary.

@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: Redis in region {{ $labels.tidegate_region }} does not answer, or is too slow
           description: >-
-            `strict` and `bounded` limits refuse everything. All others follow `on_store_failure`, and may admit too
+            `strict` limits refuse everything. All others follow `on_store_failure`, and may admit too
             much. Check that Redis runs and is not overloaded. /readyz on a node has the error.
           runbook_url: docs/reference/runbook.md#tidegatestoredown
 
@@ -178,18 +178,19 @@ groups:
           severity: page
         annotations: *filling
 
-      - alert: TidegateStoreMayEvict
-        expr: max by (tidegate_region) (tidegate_store_may_evict) == 1
+      - alert: TidegateStoreSettings
+        # Proxies and some managed services hide their settings, which an operator cannot change.
+        expr: max by (tidegate_region, kind) (tidegate_store_warning{kind!="settings_unknown"}) == 1
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: Redis in region {{ $labels.tidegate_region }} may delete counts
+          summary: Redis in region {{ $labels.tidegate_region }} has a risky setting ({{ $labels.kind }})
           description: >-
-            When its memory is full, customers can use more than their limits, and nothing shows it. `strict` and
-            `bounded` limits refuse everything, unless `store.trust` is `assumed`. Set `maxmemory-policy noeviction` in
-            Redis.
-          runbook_url: docs/reference/runbook.md#tidegatestoremayevict
+            {{ if eq $labels.kind "read_only_after_failover" }}After a failover, Redis will reject writes and `strict`
+            limits will deny every request.{{ else }}Redis can lose counts, and customers can then spend that usage again,
+            even under `strict` limits.{{ end }} `tidegate store check` names the setting to change.
+          runbook_url: docs/reference/runbook.md#tidegatestoresettings
 
       - alert: TidegateWrongStore
         expr: max by (tidegate_region) (tidegate_store_shared + tidegate_store_split) > 0
@@ -241,31 +242,43 @@ groups:
 
       - alert: TidegateStrictLimitsClosed
         expr: |
-          max by (tidegate_region) (tidegate_rights_closed + tidegate_rights_suspended) > 0
+          max by (tidegate_region) (tidegate_store_recovering + tidegate_rights_suspended) > 0
             and on (tidegate_region) tidegate_rights_held
         for: 2m
         labels:
           severity: page
         annotations:
-          summary: Region {{ $labels.tidegate_region }} refuses all requests under `strict` and `bounded` limits
+          summary: Region {{ $labels.tidegate_region }} refuses all requests under `strict` limits
           description: >-
-            Customers are refused although they have units left, since the region cannot be sure what was used. After a
-            lost store, each limit opens when its window ends.
-            /readyz on a node has the reason, and says what opens these limits.
+            Customers are denied although they have quota left. A clock or the region weights are wrong, or Redis keeps
+            losing data. /readyz on a node has the reason.
           runbook_url: docs/reference/runbook.md#tidegatestrictlimitsclosed
 
+      - alert: TidegateRecoveryIncomplete
+        expr: |
+          max by (tidegate_region) (increase(tidegate_recovery_timeouts_total[1h])) > 0
+            and on (tidegate_region) tidegate_rights_held
+        labels:
+          severity: ticket
+        annotations:
+          summary: Region {{ $labels.tidegate_region }} resumed `strict` limits without all of its counts
+          description: >-
+            Redis lost data, and a node or region did not send its copy in time. Until it does, customers can spend the
+            lost usage again. The nodes' logs say who was missing.
+          runbook_url: docs/reference/runbook.md#tidegaterecoveryincomplete
+
       - alert: TidegateStrictLimitExceeded
-        # A `strict` limit has no overdraft. A `bounded` one may be exceeded by its own.
+        # Only `strict` limits have an allocation.
         expr: |
           max by (policy, limit) (increase(tidegate_over_admitted_total[1h])) > 0
-            and on (policy, limit) (max by (policy, limit) (tidegate_rights_overdraft) == 0)
+            and on (policy, limit) tidegate_rights_held
         labels:
           severity: page
         annotations:
           summary: The strict limit {{ $labels.policy }}/{{ $labels.limit }} was exceeded
           description: >-
             All regions together admitted {{ $value | humanize }} units more than the limit allows, and it promises
-            none. Did someone run `tidegate cluster open`, or delete keys in Redis? If not, it may go on: check that
+            none. Did Redis lose data, or did someone delete keys? If not, it may go on: check that
             Redis evicts nothing, and that its clocks are right.
           runbook_url: docs/reference/runbook.md#tidegatestrictlimitexceeded
 
@@ -282,8 +295,7 @@ groups:
           summary: The global limit {{ $labels.policy }}/{{ $labels.limit }} does not hold
           description: >-
             In the last day, {{ $value | humanizePercentage }} of what it admitted was above the limit. Normal is less
-            than 1 % for `eventual`, and at most the overdraft for `bounded`. Were regions cut off from each other? If
-            the limit is `plain`, use `eventual`.
+            than 1 % for `eventual`. Check for a partition between regions. For a hard cap, use `strict`.
           runbook_url: docs/reference/runbook.md#tidegatelimitexceeded
 
   - name: tidegate-regions
@@ -346,7 +358,7 @@ groups:
           description: >-
             {{ with printf "tidegate_clock_error_seconds{tidegate_region='%s'}" $labels.tidegate_region | query }}It is
             {{ . | first | value | humanizeDuration }} ahead of the other regions. {{ end }}In a cluster,
-            the region refuses all requests under `strict` and `bounded` limits until that is mended. Synchronize the
+            the region refuses all requests under `strict` limits until that is mended. Synchronize the
             clock of the machine that Redis runs on (NTP).
           runbook_url: docs/reference/runbook.md#tidegateclockwrong
 

@@ -191,7 +191,7 @@ impl Cluster {
     }
 
     /// Waits until every region is connected to the others, and allows a request under this policy.
-    async fn wait_until_serving(&self, policy: &str) -> Result<(), String> {
+    pub(crate) async fn wait_until_serving(&self, policy: &str) -> Result<(), String> {
         let all_serving = async {
             for region in REGIONS {
                 while !(self.sees_all_others(region).await && self.allows(region, policy).await) {

@@ -177,6 +177,7 @@ impl Story {
         let action = cluster.wipe_store(WIPED_REGION).await?;
         say::line(&format!("   {action}."));
         self.verify_convergence(cluster, used, "after the store was lost").await?;
+        cluster.wait_until_serving(DAILY_POLICY).await?;
 
         let quota = self.daily_quota;
         let used = used + self.spend(cluster, 3 * quota.saturating_sub(used)).await?;
@@ -188,14 +189,8 @@ impl Story {
             ),
         );
 
-        if cluster.node(WIPED_REGION).store == "memory" {
-            say::line(
-                "   eu denies this quota for the rest of the day, because its only node was lost with its store.",
-            );
-        } else {
-            self.verdict
-                .record(used * 100 >= quota * 99, "at least 99% of the daily quota was allowed");
-        }
+        self.verdict
+            .record(used * 100 >= quota * 99, "at least 99% of the daily quota was allowed");
         Ok(())
     }
 

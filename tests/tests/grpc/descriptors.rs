@@ -257,7 +257,7 @@ async fn regions_share_the_limits_of_a_global_domain() {
         };
         let overridden =
             Descriptor { limit: Some(limit), ..descriptor("partner", "acme", Some(1)) };
-        // One region uses the whole quantity, which needs the other's rights too.
+        // One region uses the whole quantity, which needs the other's share too.
         for (hit, quantity) in [(descriptor("tokens", "ann", Some(1)), 100), (overridden, 300)] {
             let mut admitted = 0;
             eventually(SOON, "the quantity is admitted", async || {

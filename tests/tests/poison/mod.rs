@@ -45,7 +45,6 @@ secret_file = 'notify-secret'
 [envoy]
 descriptors = 'descriptors.yaml'
 domain.eventual = { scope = 'global' }
-domain.bounded = { scope = 'global', consistency = 'bounded', overdraft = '100%' }
 domain.strict = { scope = 'global', consistency = 'strict' }
 ";
 
@@ -228,7 +227,7 @@ async fn policies_and_descriptors_end_no_node() {
         world.finish(&mut all);
     }
     assert_accepted(&all, 2, &Algorithm::NAMES);
-    assert_accepted(&all, 5, &["region", "plain", "eventual", "bounded", "strict", "grpc"]);
+    assert_accepted(&all, 5, &["region", "eventual", "strict", "grpc"]);
     assert_accepted(&all, 2, &["/v1/check", "/v1/check/batch", "/v1/reserve", "/v1/settle"]);
     assert_accepted(&all, 2, &["/v1/refund", "/v1/report", "/v1/reset", "/v1/credit", "/v1/top"]);
 }

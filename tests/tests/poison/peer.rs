@@ -5,9 +5,9 @@
 use bincode::Encode;
 use quinn::Connection;
 use tidegate_core::{
+    escrow::WEIGHT_MAX,
     ids::{RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
-    rights::WEIGHT_MAX,
     store::COUNT_MAX,
     time::{CalendarUnit, ClusterTime},
 };
@@ -79,7 +79,7 @@ impl Forger<'_> {
 
     /// A limit with its own or another size, in a window that is mostly the current one.
     fn limit(&mut self, limit: &Limit) -> Vec<u8> {
-        let (current, any) = (limit.term().id_at(ClusterTime(self.now)).0, self.dice.count());
+        let (current, any) = (limit.window.id_at(ClusterTime(self.now)).0, self.dice.count());
         let window_id = self.dice.pick(&[current, current, current, current - 1, current + 1, any]);
         let sizes = [limit.quantity, limit.capacity()];
         wire_limit(
@@ -92,29 +92,30 @@ impl Forger<'_> {
     fn changes(&mut self) -> Vec<u8> {
         let (caller, _, limit) = self.subject();
         let head = bytes((number_of(self.to), self.time(), 0_u8, caller, 1_u8));
-        let [used, given] = [(); 2].map(|()| self.dice.around(limit.capacity()));
+        let used = self.dice.around(limit.capacity());
         let (weight, drains) = (self.dice.wide(), self.dice.wide());
         let change = match self.dice.below(4) {
             0 => bytes(([2, self.epoch_tag(), 3, 0, 0], used, weight)),
             1 => bytes(([2, self.epoch_tag(), 4, 0, 0], used, weight, drains)),
             _ => {
                 let entries: Vec<_> = (0..self.dice.below(5)).map(|_| self.entry(&limit)).collect();
-                let transfers = Vec::from_iter(self.dice.one_in(2).then(|| (self.region(), given)));
-                bytes(([5_u8, 0], self.dice.one_in(2), weight, drains, entries, transfers))
+                bytes(([5_u8, 0], self.dice.one_in(2), weight, drains, entries))
             }
         };
         [head, self.limit(&limit), change].concat()
     }
 
-    fn entry(&mut self, limit: &Limit) -> (u32, u32, [u64; 7]) {
-        let [used, refunded, refused, given, received, rest] = [(); 6]
+    fn entry(&mut self, limit: &Limit) -> (u32, u32, [u64; 4], Option<(u32, u64)>) {
+        let [used, refunded, denied, given] = [(); 4]
             .map(|()| if self.dice.one_in(3) { 0 } else { self.dice.around(limit.capacity()) });
+        let region = self.region();
+        let recipient = self.region();
+
+        if given > 0 && recipient != region {
+            return (region, self.epoch_tag(), [0; 4], Some((recipient, given)));
+        }
         let at = self.time().min(COUNT_MAX);
-        (
-            self.region(),
-            self.epoch_tag(),
-            [used, refunded.min(used), refused, at, given, received, rest],
-        )
+        (region, self.epoch_tag(), [used, refunded.min(used), denied, at], None)
     }
 
     fn node_report(&mut self) -> Vec<u8> {
@@ -127,23 +128,29 @@ impl Forger<'_> {
 
     fn announcement(&mut self) -> Vec<u8> {
         let config = (self.dice.wide(), self.dice.one_in(2), self.dice.wide(), self.dice.wide());
-        let agreed = self.dice.one_in(2).then(|| self.time());
-        let adopted = self.dice.one_in(2).then(|| (self.dice.wide(), self.time(), agreed));
-        let rest = [self.epoch(), self.epoch(), self.time(), self.epoch(), self.epoch()];
-        bytes((config, self.dice.wide(), adopted, rest))
+        let [stored, requested, confirmed] =
+            [(); 3].map(|()| self.dice.one_in(2).then(|| self.dice.wide()));
+        let unused_from = self.dice.one_in(2).then(|| self.time());
+        let write_back = (self.dice.narrow() as u16, self.epoch(), self.dice.one_in(2));
+
+        let store = (self.dice.below(3), stored, unused_from, vec![write_back]);
+        bytes((config, store, requested, confirmed))
     }
 
     fn regions(&mut self) -> Vec<u8> {
-        let regions = REGIONS.map(|name| {
-            let [now, before] = [(); 2].map(|()| self.dice.pick(&[1, WEIGHT_MAX]));
-            format!(
-                ",{}:{name}:{now}:{before}:{}",
-                number_of(name),
-                self.dice.pick(&["", "", "gone"])
-            )
-        });
-        let known = regions[..=self.dice.below(3)].concat();
-        bytes(format!("{}:{}{known}", self.dice.wide(), self.time()))
+        let names = &REGIONS[..=self.dice.below(3)];
+        let gone = if self.dice.one_in(3) { self.region().to_string() } else { String::new() };
+        let oldest_share = format!("{}={}", self.region(), self.dice.pick(&[0, 1, 1_000_000]));
+        let mut fields = vec![self.dice.wide().to_string(), names.join(","), gone, oldest_share];
+
+        for _ in 0..=self.dice.below(3) {
+            let weight =
+                |name: &&str| format!("{}={}", number_of(name), self.dice.pick(&[1, WEIGHT_MAX]));
+            let weights: Vec<_> = names.iter().map(weight).collect();
+            let agreed = if self.dice.one_in(2) { self.time().to_string() } else { String::new() };
+            fields.push(format!("{}:{agreed}:{}", self.time(), weights.join(",")));
+        }
+        bytes(fields.join(";"))
     }
 
     /// A frame with a section of any kind.
@@ -198,13 +205,13 @@ impl Forger<'_> {
 /// A message with a frame of one section. The header has the frame's number, its stamp and an echo.
 fn frame(header: (u64, u32, Option<[u32; 2]>), kind: u8, payload: &[u8]) -> Vec<u8> {
     const FRAME: u8 = 1;
-    const VERSION: u8 = 4;
+    const VERSION: u8 = 5;
     bytes((FRAME, VERSION, header, kind, payload))
 }
 
 fn wire_limit(limit: &Limit, window_id: u64, [quantity, burst]: [u64; 2]) -> Vec<u8> {
     let window = match limit.window.unit() {
-        None => bytes((0_u8, limit.term().usual_length().0)),
+        None => bytes((0_u8, limit.window.usual_length().0)),
         Some((unit, zone)) => {
             let index =
                 CalendarUnit::ALL.iter().position(|one| *one == unit).expect("it is a unit");
@@ -212,7 +219,7 @@ fn wire_limit(limit: &Limit, window_id: u64, [quantity, burst]: [u64; 2]) -> Vec
         }
     };
     let counting: u8 = match limit.algorithm {
-        _ if limit.has_rights() => 3 + u8::from(limit.renews),
+        _ if limit.is_strict() => 3,
         Algorithm::SlidingWindow => 1,
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => 2,
         _ => 0,

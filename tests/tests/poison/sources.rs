@@ -17,7 +17,7 @@ pub(super) const PROBE_QUANTITY: u64 = 1_000_000;
 /// The callers of all requests.
 pub(super) const USERS: [&str; 4] = ["ann", "bob", "", "é'\\\"\n*\u{10ffff}"];
 /// Envoy's domains. Each is named after its consistency or scope.
-pub(super) const DOMAINS: [&str; 4] = ["region", "eventual", "bounded", "strict"];
+pub(super) const DOMAINS: [&str; 3] = ["region", "eventual", "strict"];
 
 const LENGTHS: [&str; 9] =
     ["1ms", "2ms", "7ms", "999ms", "1s", "1m", "1h", "34559999999ms", "400d"];
@@ -54,7 +54,7 @@ pub(super) fn policies(dice: &mut Dice, version: u64) -> String {
     let mut text = format!(
         "[[policy]]\nname = 'probe'\nmatch.probe = '*'\nkey = ['probe']\nlimit = [\n\
          {{ name = 'clock', quantity = 1_000_000, window = '1ms', scope = 'region' }},\n\
-         {{ name = 'count', quantity = {}, window = '400d', consistency = 'plain' }}]\n",
+         {{ name = 'count', quantity = {}, window = '400d' }}]\n",
         PROBE_QUANTITY + version
     );
     let longest = "z".repeat(64);
@@ -115,16 +115,17 @@ fn limit(dice: &mut Dice, name: &str) -> String {
     if algorithm.ends_with("bucket") && !dice.one_in(3) {
         lines.set("burst", dice.around(quantity));
     }
-    let consistency = dice.pick(&["", "plain", "eventual", "bounded", "strict"]);
+    let consistency = if algorithm == "fixed-window" && dice.one_in(2) {
+        "strict"
+    } else {
+        dice.pick(&["", "eventual", "eventual"])
+    };
     if is_list || consistency.is_empty() {
         lines.set("scope", "region");
         lines.maybe(dice, if algorithm == "leaky-bucket" { 2 } else { 100 }, "shaper", &[true]);
     } else {
         lines.set("consistency", consistency);
-        if consistency == "bounded" {
-            lines.set("overdraft", dice.pick(&PERCENTAGES));
-        }
-        if matches!(consistency, "bounded" | "strict") {
+        if consistency == "strict" {
             lines.maybe(dice, 4, "wait", &["0s", "1ms", "50ms"]);
         }
     }

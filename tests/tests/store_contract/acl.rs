@@ -118,52 +118,28 @@ async fn a_wrong_password_is_reported() {
 }
 
 #[tokio::test]
-async fn a_server_that_may_evict_is_noticed_and_one_that_may_not_is_not() {
-    let redis = RedisServer::start().await.expect("redis-server");
-    let mut connection = redis.connection().await.expect("connected");
-    let set = ["SET", "maxmemory-policy", "allkeys-lru"];
-    redis::cmd("CONFIG").arg(&set).query_async::<()>(&mut connection).await.expect("set");
-    assert!(StoreFixture::redis_at(redis).await.store.may_evict());
-    assert!(!StoreFixture::redis().await.store.may_evict());
-}
-
-/// Strict and bounded limits are unsafe on a server that keeps writing while a replica is promoted.
-#[tokio::test]
-async fn a_server_that_writes_without_its_replicas_is_unsafe_for_rights() {
+async fn risky_settings_only_cause_warnings() {
+    use StoreWarning::{Eviction, NoPersistence, ReadOnlyAfterFailover};
     let s = StoreFixture::redis().await;
-    assert_eq!(s.store.unsafe_for_rights(), None);
-    let port = s.redis.as_ref().expect("a server").port().to_string();
-    let replica = RedisServer::start().await.expect("redis-server");
-    replica.command::<()>(&["REPLICAOF", "127.0.0.1", &port]).await.expect("done");
-    let until_probed = async |expected: Option<UnsafeForRights>| {
-        eventually(SEEN, "a probe has found it", async || {
-            ensure(s.store.unsafe_for_rights() == expected, || {
-                format!("{:?}", s.store.unsafe_for_rights())
-            })
-        })
-        .await;
-    };
-    until_probed(Some(UnsafeForRights::WritesWithoutReplicas)).await;
-    // A replica that is gone may have been promoted behind a cut: the server stays unsafe.
-    replica.command::<()>(&["REPLICAOF", "NO", "ONE"]).await.expect("done");
-    let server = s.redis.as_ref().expect("a server");
-    let until_info_has = async |section: &str, line: &str| {
-        eventually(SEEN, line, async || {
-            let info =
-                server.command::<String>(&["INFO", section]).await.map_err(|e| e.to_string())?;
-            ensure(info.contains(line), || info)
-        })
-        .await;
-    };
-    until_info_has("replication", "connected_slaves:0").await;
-    server.command::<()>(&["CONFIG", "RESETSTAT"]).await.expect("reset");
-    // Each probe is a step, after a check of the replicas.
-    until_info_has("commandstats", "cmdstat_evalsha:calls=2").await;
-    assert_eq!(s.store.unsafe_for_rights(), Some(UnsafeForRights::WritesWithoutReplicas));
-    let mut connection = s.connection().await;
-    let set = ["SET", "min-replicas-to-write", "1"];
-    redis::cmd("CONFIG").arg(&set).query_async::<()>(&mut connection).await.expect("set");
-    until_probed(None).await;
+    let before = s.change(ShardChange::FinishRecovery).await;
+    assert_eq!(s.store.warnings(), [NoPersistence]);
+
+    for (name, value) in [
+        ("appendonly", "yes"),
+        ("maxmemory-policy", "volatile-lru"),
+        ("min-replicas-to-write", "1"),
+    ] {
+        epochs::run::<()>(&s, &["CONFIG", "SET", name, value]).await;
+    }
+    eventually(SEEN, "a probe reads the settings", async || {
+        let warnings = s.store.warnings();
+        ensure(warnings == [Eviction, ReadOnlyAfterFailover], || format!("{warnings:?}"))
+    })
+    .await;
+
+    let after = s.change(ShardChange::Read).await;
+    assert_eq!((after.epoch, after.state), (before.epoch, before.state));
+    assert_eq!(StoreFixture::restricted().await.store.warnings(), [StoreWarning::SettingsUnknown]);
 }
 
 #[tokio::test]

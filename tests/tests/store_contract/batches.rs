@@ -3,10 +3,8 @@
 use futures_util::future::join_all;
 use tidegate_core::{
     algorithm::{Bucket, Level, Rule, WindowBounds},
-    ids::{ConfigEpoch, SessionNumber},
-    rights::RightsAccount,
-    store::{RecordTable, RightsRequest, RosterCall},
-    time::{ClusterTime, Window},
+    store::{AllocationRequest, RecordTable},
+    time::Window,
 };
 
 use super::*;
@@ -20,7 +18,7 @@ fn bucket() -> Bucket {
     Bucket::new(QUANTITY, Window::new(WINDOW).expect("in range"), QUANTITY).expect("it fits")
 }
 
-/// A charge under the limit with this number: a fixed window, a sliding window, a bucket, or rights.
+/// A charge under the limit with this number: a fixed window, a sliding window, a bucket, or `strict`.
 fn charge(
     s: &StoreFixture,
     random: &mut Xoshiro256PlusPlus,
@@ -36,18 +34,11 @@ fn charge(
         0 => Basis::Count,
         1 => Basis::Meter(Rule::SlidingWindow(bounds)),
         2 => Basis::Meter(Rule::Bucket(bounds, bucket())),
-        _ => Basis::Rights(Box::new(RightsRequest {
-            session: SessionNumber(1 + u64::from(random.random_bool(0.02))),
-            epoch: s.seen_epoch().expect("it was probed"),
-            is_first_epoch: true,
-            config: ConfigEpoch(0),
-            quantity: QUANTITY,
+        _ => Basis::Strict(AllocationRequest {
+            quota: QUANTITY,
             base: random.random_range(5..15),
-            allowance: random.random_range(0..2),
-            window_start: ClusterTime(window_id),
-            account: RightsAccount::default(),
-            renewal: None,
-        })),
+            ..escrow::request(window_id)
+        }),
     };
     // Now and then a count outgrows a plain record.
     let (cost, max_used) = if limit == 0 && random.random_bool(0.02) {
@@ -61,17 +52,16 @@ fn charge(
         basis,
         quantity: QUANTITY,
         enforce: random.random_bool(0.9),
-        floor: Counts { used: random.random_range(0..12_u64).saturating_sub(9), refunded: 0 },
         ..charge
     }
 }
 
-/// Turns a charge into the merge of one entry of another region, perhaps of a window beside its own.
+/// Turns a charge into the merge of one entry of another region or epoch, perhaps of a window beside its own.
 fn merging(random: &mut Xoshiro256PlusPlus, charge: Operation) -> Operation {
     let window_id =
         WindowId(charge.window_id.0 + [2, 2, 2, 2, 1, 3, 0][random.random_range(0..7)] - 2);
     let counts = Counts { used: random.random_range(1..4), refunded: 0 };
-    let entry = Entry::new(RegionNumber(random.random_range(1..4)), EpochTag(1), window_id, counts);
+    let entry = Entry::new(RegionNumber(random.random_range(0..4)), EpochTag(1), window_id, counts);
     let Bucket { unit, .. } = bucket();
     let level = Level { units: random.random_range(0..3 * unit), unit, debt: 0 };
     let merge =
@@ -94,9 +84,7 @@ async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
     let (epoch, seed) = (s.epoch().await, rand::random());
     let (mut table, mut random) =
         (RecordTable::new(1_000, epoch), Xoshiro256PlusPlus::seed_from_u64(seed));
-    let begin = accounts::begin(Some(epoch), 0);
-    assert!(s.change_in(epoch, &begin).await.0);
-    table.answer_roster(&RosterCall::Change(epoch, begin));
+    s.change(ShardChange::FinishRecovery).await;
     let (mut admitted, mut refused) = (0, 0);
     for round in 0..ROUNDS {
         let (window_id, has_merges) = (100 + round / 12 + round / 100, random.random_bool(0.15));
@@ -126,7 +114,7 @@ async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
     let calls = script_calls(redis).await;
     assert!(calls < ROUNDS * CALLERS / 2, "{calls} calls");
     let records = redis.records().await;
-    let plain = records.iter().filter(|record| record.value[0] > 8).count();
+    let plain = records.iter().filter(|record| matches!(record.value[0], 9 | 10)).count();
     assert!(plain > records.len() / 2, "{plain} of {} records are plain", records.len());
 }
 

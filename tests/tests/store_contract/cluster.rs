@@ -292,7 +292,7 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
         "its record has not moved"
     );
     let there = s.apply(vec![s.charge(1, 5, 1, 10)]).await;
-    assert!(there.epoch() > before, "the other server's history is another one");
+    assert!(there.epoch() > before, "the other server has another run_id");
     let after = there.epoch();
     assert!(admitted(&CommandOutcome::of(there)));
 

@@ -1,6 +1,7 @@
 //! When a store begins a new epoch, and when it does not.
 
 use tidegate_core::ids::{Boot, NodeId, Secret, Session};
+use tokio::io::AsyncWriteExt as _;
 
 use super::*;
 
@@ -24,6 +25,144 @@ pub(super) async fn restart(s: &mut StoreFixture) {
         answer.map(drop).map_err(|error| error.to_string())
     })
     .await;
+}
+
+impl StoreFixture {
+    fn server(&self) -> &RedisServer {
+        self.redis.as_ref().expect("a server")
+    }
+
+    /// Stops its probes, as if the node had been killed.
+    pub(super) async fn stop_probes(&mut self) {
+        let keeper = self.keeper.take().expect("running probes");
+        keeper.abort();
+        keeper.await.expect_err("cancelled");
+    }
+}
+
+async fn start_replica(primary: &RedisServer) -> RedisServer {
+    primary.command::<()>(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]).await.expect("set");
+    let port = primary.port().to_string();
+    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &port]).await;
+    let replica = replica.expect("redis-server");
+    replica.wait_for_replication_info("master_link_status:up").await;
+    replica
+}
+
+/// `redis-cli --rdb` takes a backup by acting as a replica for a moment.
+#[tokio::test]
+async fn backups_replicas_and_an_expired_backlog_start_no_epoch() {
+    let s = StoreFixture::redis().await;
+    let epoch = s.epoch().await;
+    let replication_id = async || {
+        let info: String = run(&s, &["INFO", "replication"]).await;
+        info.lines().find(|line| line.starts_with("master_replid:")).expect("an ID").to_owned()
+    };
+    let assert_same_epoch = async || {
+        assert_eq!(StoreFixture::at(&s.server().url()).epoch_of_a_peek().await, epoch);
+        assert_eq!(s.epoch().await, epoch);
+    };
+
+    let alone = replication_id().await;
+    let replica = start_replica(s.server()).await;
+    let replicated = replication_id().await;
+    assert_ne!(replicated, alone);
+    assert_same_epoch().await;
+
+    drop(replica);
+    run::<()>(&s, &["CONFIG", "SET", "repl-backlog-ttl", "1"]).await;
+    s.server().wait_for_replication_info("repl_backlog_active:0").await;
+    let expired = replication_id().await;
+    assert_ne!(expired, replicated);
+    assert_same_epoch().await;
+
+    let mut backup = TcpStream::connect(("127.0.0.1", s.server().port())).await.expect("connected");
+    backup.write_all(b"SYNC\r\n").await.expect("sent");
+    s.server().wait_for_replication_info("repl_backlog_active:1").await;
+    assert_ne!(replication_id().await, expired);
+    assert_same_epoch().await;
+}
+
+#[tokio::test]
+async fn the_first_call_after_a_reconnect_starts_the_epoch() {
+    let mut s = StoreFixture::redis().await;
+    // Without probes or lost calls, only the `run_id` in the call itself can reveal the restart.
+    s.stop_probes().await;
+    s.change(escrow::store_weights(1, 6)).await;
+    let before = s.change(ShardChange::FinishRecovery).await;
+
+    for is_recovered in [true, false] {
+        let written = s.apply(vec![s.charge(1, 5, 1, 10)]).await;
+        run::<()>(&s, &["SAVE"]).await;
+        s.redis.as_mut().expect("a server").kill_and_restart().await;
+        assert!(s.epoch_of_a_peek().await > written.epoch());
+
+        let state = s.change(ShardChange::Read).await.state;
+        assert_eq!(state.regions, before.state.regions);
+        let last_write = state.recovery.expect("a recovery").last_write;
+        assert_eq!(last_write, is_recovered.then_some(written.now()));
+    }
+
+    s.change(ShardChange::FinishRecovery).await;
+    s.server().wipe().await;
+    let wiped = s.change(ShardChange::Read).await.state;
+    assert_eq!((wiped.regions, wiped.recovery.expect("a recovery").last_write), (None, None));
+}
+
+#[tokio::test]
+async fn an_old_dump_starts_one_epoch_even_if_all_nodes_are_new() {
+    for mut old in [StoreFixture::redis().await, StoreFixture::restricted().await] {
+        let before = old.change(ShardChange::FinishRecovery).await.epoch;
+        old.reply(old.charge(1, 5, 3, 99)).await;
+        run::<()>(&old, &["SAVE"]).await;
+        let lost = old.reply(old.charge(1, 5, 4, 99)).await;
+        old.stop_probes().await;
+        old.redis.as_mut().expect("a server").kill_and_restart().await;
+
+        // The dump's heartbeat is still fresh, but nobody is left to confirm it.
+        let [new, sibling] = [(); 2].map(|()| StoreFixture::at(&old.server().url()));
+        let after = new.epoch_of_a_peek().await;
+        assert!(after > before);
+        assert_eq!(sibling.epoch_of_a_peek().await, after);
+
+        new.reply(new.charge(1, 5, 2, 99)).await;
+        let recovered = Entry::new(RegionNumber::OWN, lost.epoch, WindowId(5), lost.counts);
+        assert_eq!(new.reply(new.merge(1, &[recovered])).await.total(), 3 + 4 + 2);
+    }
+}
+
+#[tokio::test]
+async fn without_info_a_heartbeat_detects_a_demotion() {
+    let s = StoreFixture::restricted().await;
+    run::<()>(&s, &["REPLICAOF", "127.0.0.1", "1"]).await;
+    eventually(SEEN, "the replica is rejected", async || {
+        let error = s.store.last_error().map(|error| error.to_string()).unwrap_or_default();
+        ensure(error.contains("read-only replica"), || error)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_follows_sentinel_away_from_a_hanging_primary() {
+    let primary = RedisServer::start().await.expect("redis-server");
+    let replica = start_replica(&primary).await;
+    let sentinel = Sentinel::of(primary.port());
+    let s = StoreFixture::at(&sentinel.url());
+    let before = s.epoch_of_a_peek().await;
+    eventually(SEEN, "the sentinel knows the replica", async || {
+        let replicas: Vec<redis::Value> = sentinel.command(&["replicas", "main"]).await?;
+        ensure(!replicas.is_empty(), || "not yet".into())
+    })
+    .await;
+
+    primary.pause().expect("paused");
+    replica.wait_for_replication_info("role:master").await;
+    let promoted = tokio::time::Instant::now();
+    eventually(SEEN, "the node uses the new primary", async || {
+        ensure(s.seen_epoch() > Some(before), || format!("{:?}", s.store.last_error()))
+    })
+    .await;
+    eprintln!("found the new primary {:?} after its promotion", promoted.elapsed());
 }
 
 #[tokio::test]
@@ -59,7 +198,7 @@ async fn a_restarted_redis_is_in_a_new_epoch_also_where_it_kept_its_records() {
     run::<()>(&s, &["SAVE"]).await;
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 2, 10)]).await));
     restart(&mut s).await;
-    // The marker was saved too, but the server's replication ID has changed: it lacks the last writes.
+    // The marker was saved too, but the server's `run_id` has changed: it lacks the last writes.
     assert_eq!(s.used(1, 5).await, 7);
     let after = s.epoch().await;
     assert!(after > before, "{after} after {before}");
@@ -106,7 +245,6 @@ async fn a_replica_is_refused_and_is_in_a_new_epoch_once_it_is_promoted() {
 async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch() {
     let s = StoreFixture::redis().await;
     let before = s.epoch().await;
-    // Another node, whose connection was made under the old replication ID.
     run::<()>(&s, &["REPLICAOF", "NO", "ONE"]).await;
     assert_eq!(s.epoch().await, before, "REPLICAOF NO ONE on a primary changes nothing");
     let port = s.redis.as_ref().expect("a server").port().to_string();
@@ -117,7 +255,6 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
         ensure(info.contains("master_link_status:up"), || info)
     })
     .await;
-    // The marker remembers one earlier ID. A node that has missed two changes would begin a further epoch.
     eventually(SEEN, "a probe finds the replica", async || {
         ensure(!other.store.is_reachable(), || "it is still used".into())
     })

@@ -205,7 +205,7 @@ async fn idempotency_keys(s: &StoreFixture) {
     let now = first.now();
     let stored = |others| {
         let reply = OperationReply::new(true, Counts { used: 6, refunded: 0 });
-        (WindowId(5), OperationReply { others, ..reply })
+        (WindowId(5), OperationReply { others, epoch: EpochTag::of(first.epoch()), ..reply })
     };
     for _ in 0..3 {
         let again = repeated(1, 4, charge(6)).await;

@@ -1,11 +1,8 @@
 //! Many holds and long logs, which Redis keeps in pages.
 
 use tidegate_core::{
-    algorithm::{LOG_QUANTITY_MAX, Renewal, Rule, WindowBounds},
-    ids::{ConfigEpoch, SessionNumber},
-    rights::RightsAccount,
-    store::{COUNT_MAX, ENDED_HOLDS_MAX, HOLDS_MAX, RenewalRequest, RightsRequest},
-    time::ClusterTime,
+    algorithm::{LOG_QUANTITY_MAX, Rule, WindowBounds},
+    store::{AllocationRequest, COUNT_MAX, ENDED_HOLDS_MAX, HOLDS_MAX},
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
 
@@ -20,7 +17,6 @@ const WINDOW: Micros = Micros::from_secs(100);
 struct Traffic {
     random: Xoshiro256PlusPlus,
     now: StoreTime,
-    epoch: StoreEpoch,
     is_filling: bool,
 }
 
@@ -34,25 +30,14 @@ impl Traffic {
         };
     }
 
-    fn basis(&mut self, kind: u32, starts: StoreTime) -> Basis {
-        let at = ClusterTime(self.now.0.max(starts.0));
-        let renewing = |rule| RightsRequest {
-            session: SessionNumber(1),
-            epoch: self.epoch,
-            is_first_epoch: true,
-            config: ConfigEpoch(0),
-            quantity: 9_000,
-            base: 4_000,
-            allowance: 0,
-            window_start: ClusterTime(starts.0),
-            account: RightsAccount::default(),
-            renewal: Some(RenewalRequest { rule, term: WINDOW, at, kept: 0, in_debt: false }),
-        };
+    fn basis(kind: u32, starts: StoreTime) -> Basis {
         match kind {
             0 => Basis::Count,
             1 => Basis::Places,
             2 => Basis::Meter(Rule::SlidingLog(WindowBounds { starts, length: WINDOW })),
-            _ => Basis::Rights(renewing(Renewal::Bucket(Micros::from_secs(200))).into()),
+            _ => {
+                Basis::Strict(AllocationRequest { quota: 9_000, base: 4_000, ..escrow::request(0) })
+            }
         }
     }
 
@@ -83,7 +68,7 @@ impl Traffic {
     fn operation(&mut self, kind: u32) -> Operation {
         let window_id = self.now.0 / WINDOW.0;
         let key = Key { caller: Caller([1, 0]), limit: LimitId(kind) };
-        let (basis, work) = (self.basis(kind, StoreTime(window_id * WINDOW.0)), self.work());
+        let (basis, work) = (Self::basis(kind, StoreTime(window_id * WINDOW.0)), self.work());
         let is_large = matches!(work, Work::Charge { cost: 100.., .. });
         Operation {
             // A large charge is refused, and waits for some hold in the middle.
@@ -108,10 +93,9 @@ async fn long_lists_are_as_in_memory() {
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
     let (mut twins, random) = Twins::new(&redis).await;
-    twins.change(accounts::begin(None, 0)).await;
-    twins.change(RosterChange::Open).await;
+    twins.change(ShardChange::FinishRecovery).await;
     let (epoch, mut clock, mut most_pages) = (twins.epoch(), server.clock().await, [0; 2]);
-    let mut traffic = Traffic { random, now: StoreTime(epoch.0), epoch, is_filling: true };
+    let mut traffic = Traffic { random, now: StoreTime(epoch.0), is_filling: true };
     for round in 0..random_rounds(1_000) {
         traffic.is_filling = round % 1_000 < 600;
         traffic.pass();

@@ -21,7 +21,7 @@ fn entry(region: RegionNumber, epoch: u32, used: u64, refunded: u64) -> Entry {
 
 impl StoreFixture {
     /// The reply to a command's only operation.
-    async fn reply(&self, operation: Operation) -> OperationReply {
+    pub(super) async fn reply(&self, operation: Operation) -> OperationReply {
         match self.apply(vec![operation]).await {
             StoreReply::Done { mut operations, .. } => operations.remove(0),
             other => panic!("{other:?}"),
@@ -30,9 +30,13 @@ impl StoreFixture {
 
     /// The records of all pages, and how many came more than once.
     pub(super) async fn swept(&self) -> (BTreeMap<Key, Record>, usize) {
+        self.scan(None).await
+    }
+
+    async fn scan(&self, limit: Option<LimitId>) -> (BTreeMap<Key, Record>, usize) {
         let (mut all, mut repeated, mut next) = (BTreeMap::new(), 0, Some(0));
         while let Some(cursor) = next {
-            let page = self.store.read_page(cursor).await.expect("a page");
+            let page = self.store.read_page(PageRequest { cursor, limit }).await.expect("a page");
             for (key, record) in page.records {
                 repeated += usize::from(all.insert(key, record).is_some());
             }
@@ -182,6 +186,19 @@ pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
         records.iter().map(|(key, record)| (*key, (record.quantity, record.total(WindowId(5)))));
     assert!(found.eq(expected), "{} records", records.len());
     assert_eq!(repeated, 0);
+
+    for limit in [0, 1, 2, u32::MAX].map(LimitId) {
+        let (found, repeated) = s.scan(Some(limit)).await;
+        assert!(found.keys().eq(records.keys().filter(|key| key.limit == limit)), "{limit:?}");
+        assert_eq!(repeated, 0);
+    }
+
+    // The 3,000 records of another limit cost no pages.
+    let request = PageRequest { cursor: 0, limit: Some(LimitId(2)) };
+    let page = s.store.read_page(request).await.expect("a page");
+    if matches!(*s.store, Store::Redis(_)) {
+        assert_eq!((page.records.len(), page.next), (4, None));
+    }
     s
 }
 
@@ -218,10 +235,10 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
     let mut connection = s.connection().await;
     let mut commands = redis::pipe();
     commands.cmd("DEL").arg(&other).cmd("LPUSH").arg(&other).arg("x");
-    let lives_long = b"\x08\xce\xff\xff\xff\xff";
+    let lives_long = b"\x0d\xce\xff\xff\xff\xff";
     let long = [&lives_long[..], &b"\xc1".repeat(2_000)].concat();
     commands.cmd("HSET").arg(&hash).arg("a text, 16 bytes").arg(long);
-    commands.cmd("HSET").arg(&hash).arg("a word, 16 bytes").arg(b"\x08\xa1x");
+    commands.cmd("HSET").arg(&hash).arg("a word, 16 bytes").arg(b"\x0d\xa1x");
     commands.cmd("HSET").arg(&hash).arg("no caller").arg(lives_long);
     commands.query_async::<()>(&mut connection).await.expect("written");
     let (records, _) = s.swept().await;

@@ -262,7 +262,6 @@ impl RandomCommands {
         };
         let work = match random.random_range(0..15) {
             0 => Work::Peek,
-            1 if random.random_bool(0.2) => Work::Lift,
             1 => Work::Refresh,
             2 if random.random_bool(0.1) => Work::Refund { amount: COUNT_MAX },
             2 => Work::Refund { amount },

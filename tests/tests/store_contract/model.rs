@@ -1,8 +1,8 @@
 //! The differential test: Redis' script against the core's step, on random commands.
 
 use tidegate_core::{
-    algorithm::{Level, MeterState, Renewal, Rule},
-    store::{ENTRIES_MAX, Idempotency, Record, RecordTable, RequestId, RosterCall, RosterReply},
+    algorithm::{Level, MeterState, Rule},
+    store::{Idempotency, Record, RecordTable, Records as _, RequestId},
     time::ClusterTime,
 };
 
@@ -20,10 +20,11 @@ pub(super) struct Twins<'a> {
 impl<'a> Twins<'a> {
     /// The twins, and the random numbers for them. The environment variable `RANDOM_SEED` repeats a run.
     pub(super) async fn new(redis: &'a StoreFixture) -> (Self, Xoshiro256PlusPlus) {
-        let epoch = redis.epoch_of_a_peek().await;
+        let ShardReply { epoch, state, .. } = redis.change(ShardChange::Read).await;
+        let mut table = RecordTable::new(10_000, epoch);
+        table.set_shard_state(state);
         let seed = from_environment("RANDOM_SEED", rand::random());
-        let twins =
-            Self { redis, table: RecordTable::new(10_000, epoch), epochs: vec![epoch], seed };
+        let twins = Self { redis, table, epochs: vec![epoch], seed };
         (twins, Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
@@ -45,28 +46,34 @@ impl<'a> Twins<'a> {
         found
     }
 
-    pub(super) async fn change(&mut self, change: RosterChange) {
-        let (allowed, roster) = self.redis.change_in(self.epoch(), &change).await;
-        let expected = self.table.answer_roster(&RosterCall::Change(self.epoch(), change));
-        let found = RosterReply::Roster { epoch: self.epoch(), allowed, roster };
+    pub(super) async fn change(&mut self, change: ShardChange) {
+        let found = self.redis.change_in(self.epoch(), change.clone()).await;
+        let expected = self.table.call_shard(&ShardCall { epoch: self.epoch(), change }, found.now);
         assert_eq!(found, expected, "seed {}", self.seed);
     }
 
-    /// Begins an epoch, as after a failover: the marker gets another replication ID, and loses its counts of calls.
+    /// Starts an epoch as a failover does: the marker loses its call counts, and with them the time of the last write.
     pub(super) async fn begin_epoch(&mut self, server: &RedisServer) {
-        let script = "local text = string.gsub(redis.call('HGET', KEYS[1], 'marker'), '^2 %x+', '2 0') \
-                      redis.call('DEL', KEYS[1]) redis.call('HSET', KEYS[1], 'marker', text)";
+        let script = "for _, field in ipairs(redis.call('HKEYS', KEYS[1])) do \
+                      if #field == 8 then redis.call('HDEL', KEYS[1], field) end end";
         server.command::<()>(&["EVAL", script, "1", &self.redis.marker()]).await.expect("changed");
-        let epoch = self.redis.epoch_of_a_peek().await;
+        let ShardReply { epoch, state, .. } = self.redis.change(ShardChange::Read).await;
         assert!(epoch > self.epoch());
+
+        let started = state.recovery.expect("a recovery").started;
+        let mut expected = self.table.shard_state().clone();
+        expected.begin_epoch(started, None);
+        assert_eq!(state, expected, "seed {}", self.seed);
+
         self.epochs.push(epoch);
-        self.table.begin_epoch(epoch);
+        self.table.begin_epoch(epoch, started);
+        self.table.set_shard_state(expected);
     }
 
     /// Compares the records that a sweep reads.
     pub(super) async fn compare_pages(&self) {
         let (found, _) = self.redis.swept().await;
-        let expected = self.table.read_page(0, StoreTime(0));
+        let expected = self.table.read_page(PageRequest::default(), StoreTime(0));
         assert_eq!(
             (found.len(), expected.next),
             (expected.records.len(), None),
@@ -76,7 +83,8 @@ impl<'a> Twins<'a> {
         for (key, record) in expected.records {
             // Redis has no expiry in a record, and shortens long holds and logs.
             let comparable = |record: &Record| {
-                let first_hold = record.holds.as_ref().map(|holds| holds.all()[0]);
+                let first_hold =
+                    record.holds.as_ref().map(|holds| (holds.all()[0], holds.recovered_refunds));
                 let (mut meter, mut last_use) = (record.meter.clone(), None);
                 if let Some(MeterState::Log(log)) = record.meter.as_ref().map(|meter| &meter.held) {
                     (meter, last_use) = (None, log.entries().last().copied());
@@ -103,16 +111,17 @@ impl<'a> Twins<'a> {
             operation.window_id.0 + [2, 2, 2, 2, 1, 1, 3, 0][random.random_range(0..8)] - 2,
         );
         let is_flood = random.random_bool(0.01);
-        let count = if is_flood { ENTRIES_MAX } else { random.random_range(0..4) };
+        let count = if is_flood { 64 } else { random.random_range(0..4) };
         let entries = (0..count).map(|_| {
             let region = random.random_range(0..if is_flood { 99 } else { 3 });
             let recent = self.epochs.len().saturating_sub(random.random_range(1..3));
-            let epoch = if random.random_bool(0.1) {
-                EpochTag::ALL
-            } else {
-                EpochTag::of(self.epochs[recent])
-            };
+            let epoch = EpochTag::of(self.epochs[recent]);
             let used = random.random_range(0..if is_flood { 3 } else { 9 });
+            let recipient = random.random_range(0..3);
+            if recipient != region && random.random_bool(0.3) {
+                let [from, to] = [region, recipient].map(RegionNumber);
+                return Entry::transfer(from, epoch, to, window_id, used);
+            }
             let counts = Counts {
                 used,
                 refunded: random.random_range(0..=used) * random.random_range(0..2),
@@ -121,9 +130,6 @@ impl<'a> Twins<'a> {
             Entry {
                 refused: seldom(),
                 at: ClusterTime(if seldom() > 0 { window_id.0 * 10 + 3 * seldom() } else { 0 }),
-                given: seldom(),
-                received: seldom(),
-                rest: seldom(),
                 ..Entry::new(
                     RegionNumber(region),
                     epoch,
@@ -160,24 +166,13 @@ pub(super) fn random_rounds(usual: u64) -> u64 {
 }
 
 /// Random commands over few keys and windows, so that they collide.
-fn random_command(
-    s: &StoreFixture,
-    random: &mut Xoshiro256PlusPlus,
-    base: u64,
-    epoch: StoreEpoch,
-) -> Vec<Operation> {
+fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) -> Vec<Operation> {
     let operations = random.random_range(1..=4);
     (0..operations)
         .map(|_| {
             let window_id = base + random.random_range(0..4);
             let caller = random.random_range(0..9);
             let charge = s.charge(caller, window_id, 1, 20);
-            let rule = match caller {
-                0 | 1 => Some(Renewal::Bucket(Micros(7))),
-                2 | 3 => Some(Renewal::SlidingWindow(Micros(5))),
-                _ => None,
-            };
-            let used = random.random_range(0..6) * if random.random_bool(0.05) { 4_000 } else { 1 };
             let hold = HoldTerms {
                 id: HoldId(random.random_range(1..20)),
                 lasts: Micros::from_secs(3_600),
@@ -187,9 +182,8 @@ fn random_command(
             Operation {
                 work: match random.random_range(0..19) {
                     0 => Work::Peek,
-                    1 | 2 => Work::Lift,
-                    3 | 4 => Work::Transfer {
-                        to: RegionNumber(random.random_range(1..4)),
+                    1..5 => Work::Transfer {
+                        to: RegionNumber(random.random_range(0..4)),
                         total: random.random_range(0..12),
                     },
                     5 => Work::Refund { amount: random.random_range(1..8) },
@@ -203,18 +197,13 @@ fn random_command(
                         hold: random.random_bool(0.3).then_some(hold),
                     },
                 },
-                basis: if rule.is_some() || random.random_bool(0.5) {
-                    Basis::Rights(accounts::random_request(random, window_id, epoch, rule).into())
+                basis: if caller < 4 || random.random_bool(0.5) {
+                    Basis::Strict(escrow::random_request(random, window_id))
                 } else {
                     Basis::Count
                 },
                 max_used: random.random_range(0..40)
                     * if random.random_bool(0.1) { 1_000 } else { 1 },
-                floor: if random.random_bool(0.2) {
-                    Counts { used, refunded: random.random_range(0..=used) }
-                } else {
-                    Counts::default()
-                },
                 quantity: random.random_range(0..3),
                 refused: random.random_range(0..9_u64).saturating_sub(6),
                 shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
@@ -253,17 +242,16 @@ pub(super) async fn answers_as_memory_does(
     for round in 0..random_rounds(rounds) {
         let base = 100 + round / 40;
         match round % 1_000 {
-            // In each epoch, windows from some point on are open, and later all are.
-            0 => twins.change(accounts::begin(None, (base + 3) * 10)).await,
-            400 => twins.change(RosterChange::Open).await,
+            100 => twins.change(ShardChange::FinishRecovery).await,
             999 => twins.begin_epoch(server).await,
             _ if random.random_bool(0.02) => {
-                twins.change(accounts::random_change(&mut random, base)).await;
+                let changes = (round / 400).min(4) as u32;
+                twins.change(escrow::store_weights(changes, base + 3)).await;
             }
             _ if random.random_bool(0.02) => twins.compare_pages().await,
             _ => {}
         }
-        let mut operations = random_command(redis, &mut random, base, twins.epoch());
+        let mut operations = random_command(redis, &mut random, base);
         if random.random_bool(0.35) {
             as_usual_charges(&mut operations, &mut random);
         }
@@ -285,7 +273,6 @@ pub(super) async fn answers_as_memory_does(
 /// never have more than counts.
 fn as_usual_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
     for operation in operations {
-        operation.basis = Basis::Count;
         operation.work = Work::Charge { cost: random.random_range(0..8), hold: None };
         if random.random_bool(0.8) {
             operation.key.limit = LimitId(u32::MAX);

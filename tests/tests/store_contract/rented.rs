@@ -7,14 +7,15 @@ const ROUNDS: u64 = 1_200;
 
 /// Runs the contracts of every store. Each has a bucket of its own, since their callers are the same.
 async fn behind(program: ProxyProgram) {
-    let mut s = merges::contract_of_pages(StoreFixture::proxy(program).await).await;
+    let mut s = StoreFixture::proxy(program).await.in_bucket(9);
+    escrow::contract(&s).await;
+    s = merges::contract_of_pages(s).await;
     for server in &s.proxy.as_ref().expect("a proxy").servers {
         let markers: Vec<String> = server.command(&["KEYS", "*epoch"]).await.expect("answered");
         assert!(markers.len() >= 5, "the buckets are not spread evenly: {markers:?}");
     }
     s = s.in_bucket(10);
     contract(&s).await;
-    accounts::contract(&s).await;
     s = s.in_bucket(11);
     holds::contract(&s).await;
     s = s.in_bucket(12);
@@ -51,7 +52,7 @@ async fn a_restricted_server_answers_as_memory_does() {
     model::answers_as_memory_does(&s, s.redis.as_ref().expect("a server"), ROUNDS).await;
 }
 
-/// The server goes back to an earlier state, and neither a replication ID nor a broken connection shows it.
+/// The server goes back to an earlier state, and neither a `run_id` nor a broken connection shows it.
 #[tokio::test]
 async fn lost_calls_begin_a_new_epoch_without_any_check() {
     let s = StoreFixture::restricted().await;
@@ -68,4 +69,24 @@ async fn lost_calls_begin_a_new_epoch_without_any_check() {
     .await;
     eprintln!("an idle store has noticed the loss after {:?}", lost.elapsed());
     assert_eq!(s.epoch().await, after, "it begins once");
+}
+
+#[tokio::test]
+async fn without_a_run_id_only_replacing_all_nodes_at_once_starts_an_epoch() {
+    let managed = RedisServer::start_restricted().await.expect("redis-server");
+    let proxy = RedisProxy::start(ProxyProgram::Twemproxy).await;
+    for url in [managed.url(), proxy.url()] {
+        let mut running = StoreFixture::at(&url);
+        let epoch = running.epoch_of_a_peek().await;
+        for _ in 0..2 {
+            let successor = StoreFixture::at(&url);
+            assert_eq!(successor.epoch_of_a_peek().await, epoch, "{url}");
+            running = successor;
+        }
+
+        running.stop_probes().await;
+        // Let a probe that was already sent arrive.
+        running.epoch_of_a_peek().await;
+        assert!(StoreFixture::at(&url).epoch_of_a_peek().await > epoch, "{url}");
+    }
 }

@@ -18,7 +18,7 @@ HEADERS = (
     "x-ratelimit-reset",
     "retry-after",
 )
-STORE_REASONS = ("store_unavailable", "store_closed", "overload")
+STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
 MISTAKES = (400, 401, 403, 409, 413, 422)
 PROBLEM_TYPE = "application/problem+json"
 

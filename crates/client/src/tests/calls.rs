@@ -16,9 +16,9 @@ use crate::{Charge, Client, Error, OnExpiry, ReserveOptions};
 const REFUSAL: &str = concat!(
     r#"{"allowed":false,"policy":"public-api","limit":"hourly","quantity":5000,"cost":2,"#,
     r#""remaining":0,"reset_after_ms":123000,"retry_after_ms":122300,"reason":"limit","#,
-    r#""shadow":false,"degraded":false,"consistency":"plain","staleness_ms":140,"limits":["#,
+    r#""shadow":false,"degraded":false,"consistency":"eventual","staleness_ms":140,"limits":["#,
     r#"{"policy":"public-api","name":"hourly","quantity":5000,"window_ms":3600000,"#,
-    r#""label":480211,"algorithm":"fixed-window","scope":"global","consistency":"plain","#,
+    r#""label":480211,"algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
     r#""allowed":false,"used":5000,"remaining":0,"reset_after_ms":123000,"#,
     r#""retry_after_ms":122300,"staleness_ms":140}]}"#
 );

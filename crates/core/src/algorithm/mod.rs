@@ -12,11 +12,9 @@
 use crate::time::{Micros, StoreTime};
 
 pub use bucket::{Bucket, DRAINS_MAX, Level};
-pub use renewal::{Renewal, RenewalMark};
 pub use sliding_log::{QUANTITY_MAX as LOG_QUANTITY_MAX, SlidingLog};
 
 pub(crate) mod bucket;
-pub(crate) mod renewal;
 pub(crate) mod sliding_log;
 pub(crate) mod sliding_window;
 
@@ -63,8 +61,6 @@ pub enum MeterState {
     Level(Level),
     /// Times and amounts of usage.
     Log(SlidingLog),
-    /// How far the use of rights has been renewed. The counts have the level.
-    Renewal(RenewalMark),
 }
 
 impl Rule {
@@ -137,7 +133,7 @@ impl Meter {
     /// Heap bytes that it owns.
     pub(crate) fn memory_bytes(&self) -> usize {
         match &self.held {
-            MeterState::Level(_) | MeterState::Renewal(_) => 0,
+            MeterState::Level(_) => 0,
             MeterState::Log(log) => log.memory_bytes(),
         }
     }
@@ -190,7 +186,7 @@ impl<'a> MeterReading<'a> {
         match self.held.as_deref_mut() {
             Some(MeterState::Level(level)) => (level.units, level.debt) = (0, 0),
             Some(MeterState::Log(log)) => *log = SlidingLog::default(),
-            Some(MeterState::Renewal(_)) | None => {}
+            None => {}
         }
     }
 

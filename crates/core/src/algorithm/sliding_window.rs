@@ -12,10 +12,16 @@
 //! quantity in the next whole window; see `docs/how-it-works/algorithm.md`.
 
 use super::WindowBounds;
-use crate::time::{Micros, StoreTime};
+use crate::time::{ClusterTime, Micros, StoreTime};
 
 /// The most steps that a window is divided into.
 const STEPS: u64 = 1 << 20;
+
+/// The part of the previous window's usage that still counts at a cluster time.
+pub(crate) fn still_counts(previous: u64, length: Micros, at: ClusterTime) -> u64 {
+    let window = WindowBounds { starts: StoreTime(0), length };
+    weight(previous, window, StoreTime(at.0 % length.0))
+}
 
 fn tick(length: Micros) -> u64 {
     length.0.div_ceil(STEPS)

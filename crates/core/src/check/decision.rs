@@ -29,8 +29,8 @@ pub enum Reason {
     StoreUnavailable,
     /// Load shedding: too many calls were waiting for the store already, so nothing was sent.
     Overload,
-    /// The store may have lost usage of a limit under rights, or has not admitted this node yet.
-    StoreClosed,
+    /// The store may have lost usage of a `strict` limit, and is recovering it.
+    StoreRecovering,
 }
 
 /// What becomes of the units that a refused request needs, while other regions hold them.
@@ -53,10 +53,10 @@ pub struct RegionUse {
     pub staleness: Option<Micros>,
 }
 
-/// A region's rights to a key in one window.
+/// A region's allocation of a `strict` limit for one key in one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct RightsUse {
-    /// Units that the region may spend in all: 0 while its store may have lost usage of the window.
+pub struct AllocationUsage {
+    /// Units that the region may spend in all: 0 while its store is recovering.
     pub held: u64,
     /// Units of these that it has not spent.
     pub left: u64,
@@ -67,7 +67,7 @@ pub struct RightsUse {
     pub stranded: u64,
 }
 
-impl RightsUse {
+impl AllocationUsage {
     pub(crate) fn add(&mut self, more: Self) {
         self.held = self.held.saturating_add(more.held);
         self.left = self.left.saturating_add(more.left);
@@ -91,7 +91,7 @@ pub struct LimitVerdict {
     pub is_anonymous: bool,
     /// What the request costs.
     pub cost: u64,
-    /// The window that the request counts in, or its [term](Limit::term).
+    /// The window that the request counts in.
     pub window_id: WindowId,
     /// The caller's anchor. `None` if the limit has no `anchor`, or the request has no valid date.
     pub anchor: Option<Anchor>,
@@ -104,8 +104,8 @@ pub struct LimitVerdict {
     pub remaining: u64,
     /// Time until the window ends; unless it is fixed, until nothing counts as used any more.
     pub reset_after: Micros,
-    /// Time until the same request passes without other requests. `None` if it is allowed, if it never will pass, or if
-    /// that depends on when the store returns.
+    /// Time until the same request passes without other requests. `None` if it is allowed or can never pass. At most
+    /// 5 s if the store is unavailable or recovering.
     pub retry_after: Option<Micros>,
     /// Set if the limit refuses only because other regions hold the units that are left.
     pub elsewhere: Option<UnitsElsewhere>,
@@ -120,8 +120,8 @@ pub struct LimitVerdict {
     /// replicated yet. Only for a global limit if usage was requested; `None` while peers are expected and none ever
     /// connected.
     pub worst_over_admission: Option<u64>,
-    /// Only for a limit under rights, if usage was requested and the store replied.
-    pub rights: Option<RightsUse>,
+    /// Only for a `strict` limit, if usage was requested and the store replied.
+    pub allocation: Option<AllocationUsage>,
 }
 
 impl LimitVerdict {
@@ -187,6 +187,24 @@ impl Decision {
         let own = self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));
         let has_room = own.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
         self.limits.get(binding(own, has_room)?)
+    }
+
+    /// The retry delay of a limit that denied the request during a store failure or recovery.
+    ///
+    /// Headers advertise it instead of [`LimitVerdict::reset_after`]. Many clients sleep until the reset when nothing
+    /// remains, which would turn a short outage into the rest of the month.
+    pub fn outage_retry_after(&self, verdict: &LimitVerdict) -> Option<Micros> {
+        match self.reason? {
+            Reason::StoreUnavailable | Reason::StoreRecovering | Reason::Overload => {
+                verdict.retry_after
+            }
+            _ => None,
+        }
+    }
+
+    /// The time until a limit resets, as headers and Envoy's statuses advertise it.
+    pub fn advertised_reset(&self, verdict: &LimitVerdict) -> Micros {
+        self.outage_retry_after(verdict).unwrap_or(verdict.reset_after)
     }
 }
 

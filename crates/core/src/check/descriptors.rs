@@ -1,7 +1,7 @@
 //! A call of Envoy's rate-limit service to a domain of descriptors: what it refunds, what it charges, and its answer.
 //!
 //! There, a cost is counted even if the call is refused. So a call is a check, and then a report of what the check has
-//! not charged. Only the check admits requests, so forecasts and rights work as for any other check.
+//! not charged. Only the check admits requests, so forecasts and allocations work as for any other check.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
@@ -105,7 +105,7 @@ pub struct DescriptorUse {
     pub used_before: u64,
     /// Units that are left.
     pub remaining: u64,
-    /// The time until the window ends.
+    /// The time until the window ends, or until a retry if a store failure caused the denial.
     pub reset_after: Micros,
 }
 
@@ -252,7 +252,7 @@ impl LimitTarget<'_> {
 
     fn state(&self, decision: &Decision, count_refused: bool, is_explained: bool) -> DescriptorUse {
         let verdict = &decision.limits[self.charge];
-        // Rights, a forecast or a failed store may refuse what the counts have room for. Then all descriptors of the
+        // An allocation, a forecast or a failed store may refuse what the counts have room for. Then all descriptors of the
         // counter are over, so that no call passes which the check has refused.
         let is_over =
             !verdict.allowed && !self.is_refund && (!is_explained || self.exceeds(decision));
@@ -274,7 +274,7 @@ impl LimitTarget<'_> {
             cost: self.cost,
             used_before: self.used_before(decision),
             remaining: if is_over { 0 } else { left },
-            reset_after: verdict.reset_after,
+            reset_after: decision.advertised_reset(verdict),
         }
     }
 }

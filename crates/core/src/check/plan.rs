@@ -14,15 +14,14 @@ use super::{
 use crate::{
     algorithm::LimitStatus,
     clock::StoreClockOffset,
-    counts::RegionLevel,
     ids::{Caller, Key, Secret},
     policy::{
         Algorithm, Attributes, CheckBudget, Costs, Limit, OnStoreFailure, Policy, PolicySet,
         RequestLimit, RequestLimitError, Scope,
     },
     store::{
-        Basis, COUNT_MAX, Counts, HoldId, HoldTerms, Idempotency, Operation, RightsRequest,
-        UNITS_MAX, Work,
+        AllocationRequest, Basis, COUNT_MAX, HoldId, HoldTerms, Idempotency, Operation, UNITS_MAX,
+        Work,
     },
     store_guard::{CallPriority, StoreFailure},
     time::{Anchor, ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
@@ -33,9 +32,9 @@ pub const LIMITS_MAX: usize = 16;
 /// The most limits of all subjects of a check together.
 pub const CALL_LIMITS_MAX: usize = 256;
 
-/// How much longer records of limits under rights are kept. Only the record has all that was spent and transferred, and
+/// How much longer records of `strict` limits are kept. Only the record has all that was spent and transferred, and
 /// a store whose clock is set ahead by no more than this drops none.
-const RIGHTS_KEPT: Micros = Micros::from_secs(600);
+const STRICT_RETENTION: Micros = Micros::from_secs(600);
 
 /// How far a store's clock may be outside the planned window before the store requests another one.
 const WINDOW_TOLERANCE: Micros = Micros::from_millis(500);
@@ -80,8 +79,8 @@ impl WindowValidity {
     }
 
     /// Extends the expiry for a limit whose records are kept longer.
-    pub(crate) fn with_rights(self, has_rights: bool) -> Self {
-        let kept = if has_rights { RIGHTS_KEPT } else { Micros::ZERO };
+    pub(crate) fn with_retention(self, is_strict: bool) -> Self {
+        let kept = if is_strict { STRICT_RETENTION } else { Micros::ZERO };
         Self { expires: self.expires + kept, ..self }
     }
 
@@ -90,7 +89,7 @@ impl WindowValidity {
         Self { not_after: self.not_after.min(deadline), ..self }
     }
 
-    /// How a limit counts in this window, unless it does so by rights.
+    /// How a limit counts in this window, without regard to allocations.
     pub(crate) fn basis(self, limit: &Limit) -> Basis {
         match limit.rule(self.starts) {
             Some(rule) => Basis::Meter(rule),
@@ -389,22 +388,18 @@ pub(crate) struct PlannedLimit {
     pub(crate) anchor: Option<Anchor>,
     /// Under a limit with `anchor`: a later window that the store requires, since the record has moved there. Else 0.
     pub(crate) required_window: WindowId,
-    /// Under rights: the record's counts from an earlier reply.
-    pub(crate) floor: Counts,
     /// The most that may count as used after the request: [`Operation::max_used`].
     pub(crate) ceiling: u64,
     /// Earlier refusals of a hot caller that the operation takes to the store.
     pub(crate) refused: u64,
     /// As in [`Operation::shares_last`].
     pub(crate) shares_last: Micros,
-    /// The rights request to the store, for a limit under rights.
-    pub(crate) rights: Option<Box<RightsRequest>>,
-    /// The own region's level in the reply to a usage query, if its rights renew. It is for the answer only.
-    pub(crate) peeked: Option<Box<RegionLevel>>,
-    /// Whether the node had room for its account when it was planned, if it is under rights.
-    pub(crate) countable: bool,
-    /// Whether it is a limit under rights that must not be spent, since the store is not reliable now.
+    /// The region's share, if the limit is `strict` and the node is part of a cluster.
+    pub(crate) allocation: Option<AllocationRequest>,
+    /// Whether it is a `strict` limit that must not be spent, because a clock or the weights are wrong or unknown.
     pub(crate) suspended: bool,
+    /// Whether the suspension is because the node has yet to read the weights from its store.
+    pub(crate) awaits_weights: bool,
     /// Whether the node's cache shows its fixed window as spent. The store then refuses, also if it has lost the record.
     pub(crate) is_spent: bool,
     /// The terms under which its charge is held, if it is.
@@ -429,14 +424,12 @@ impl PlannedLimit {
             window_id: WindowId(0),
             anchor: None,
             required_window: WindowId(0),
-            floor: Counts::default(),
             ceiling: 0,
             refused: 0,
             shares_last: Micros::ZERO,
-            rights: None,
-            peeked: None,
-            countable: true,
+            allocation: None,
             suspended: false,
+            awaits_weights: false,
             is_spent: false,
             hold: None,
         }
@@ -449,10 +442,10 @@ impl PlannedLimit {
         self
     }
 
-    /// The [term](Limit::term) of its limit, by the caller's anchor.
+    /// The windows of its limit, by the caller's anchor.
     #[inline]
-    pub(crate) fn term(&self) -> Window {
-        self.limit().term().at_anchor(self.anchor)
+    pub(crate) fn window(&self) -> Window {
+        self.limit().window.at_anchor(self.anchor)
     }
 
     /// Adds a subject's limit. Subjects describe one request, so a key that they share is charged once: the largest
@@ -529,9 +522,14 @@ impl PlannedLimit {
         }
     }
 
-    /// Whether it is a limit under rights.
-    pub(crate) fn has_rights(&self) -> bool {
-        self.limit().has_rights()
+    /// Whether it is a `strict` limit.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.limit().is_strict()
+    }
+
+    /// Whether the request is denied unless the region's allocation covers it.
+    pub(crate) fn enforces_allocation(&self) -> bool {
+        self.allocation.is_some() && !self.policy.shadow
     }
 
     /// The operation, which the store carries out before `until` or not at all.
@@ -543,11 +541,12 @@ impl PlannedLimit {
     ) -> Operation {
         let limit = self.limit();
         // A required window may not have begun by the caller's anchor.
-        let term = if self.window_id == self.required_window { limit.term() } else { self.term() };
+        let window =
+            if self.window_id == self.required_window { limit.window } else { self.window() };
         let bounds =
-            WindowValidity::of(term, self.window_id, clock).with_rights(limit.has_rights());
-        let rights = self.rights.clone().filter(|_| !self.suspended);
-        let basis = rights.map_or_else(|| bounds.basis(limit), Basis::Rights);
+            WindowValidity::of(window, self.window_id, clock).with_retention(limit.is_strict());
+        let allocation = self.allocation.filter(|_| !self.suspended);
+        let basis = allocation.map_or_else(|| bounds.basis(limit), Basis::Strict);
         let work = match purpose {
             Purpose::Charge => Work::Charge { cost: self.cost, hold: self.hold },
             Purpose::Report if basis != Basis::Places => Work::Report { cost: self.cost },
@@ -555,14 +554,12 @@ impl PlannedLimit {
         };
         Operation {
             max_used: if self.suspended || self.is_spent { 0 } else { self.ceiling },
-            floor: self.floor,
             quantity: if limit.scope == Scope::Global { limit.quantity } else { 0 },
             refused: self.refused,
             shares_last: self.shares_last,
             // A two-phase commit holds other charges too.
             max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
-            // A settlement without further use needs no open store.
-            enforce: !self.policy.shadow && work != Work::Report { cost: 0 },
+            enforce: !self.policy.shadow,
             ..bounds.until(until).operation(self.key, basis, work)
         }
     }
@@ -578,7 +575,7 @@ impl PlannedLimit {
     ) -> LimitVerdict {
         let limit = self.limit();
         let used = status.map_or(total, |status| status.used).min(COUNT_MAX);
-        let window_ends = self.term().end(self.window_id).since(now);
+        let window_ends = self.window().end(self.window_id).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = status.filter(|_| !by_window).map_or(window_ends, |status| status.reset);
         let retry_after = match status {
@@ -613,7 +610,7 @@ impl PlannedLimit {
             staleness: None,
             regions: Vec::new(),
             worst_over_admission: None,
-            rights: None,
+            allocation: None,
         }
     }
 }
@@ -699,7 +696,7 @@ impl CheckTicket {
     pub fn priority(&self) -> CallPriority {
         let fails_closed = |plan: &PlannedLimit| {
             !plan.policy.shadow
-                && (plan.has_rights() || plan.policy.on_store_failure == OnStoreFailure::Closed)
+                && (plan.is_strict() || plan.policy.on_store_failure == OnStoreFailure::Closed)
         };
         if self.purpose == Purpose::Charge && self.planned.iter().any(fails_closed) {
             CallPriority::FailsClosed
@@ -716,8 +713,8 @@ pub(crate) fn decide_without_store(
     mut take: impl FnMut(&PlannedLimit) -> bool,
 ) -> (bool, Vec<bool>) {
     let passes = planned.iter().map(|plan| match plan.policy.on_store_failure {
-        // Only the store can spend rights. A blocked caller stays blocked.
-        _ if plan.has_rights() || plan.limit().capacity() == 0 => false,
+        // Only the store can spend an allocation. A blocked caller stays blocked.
+        _ if plan.is_strict() || plan.limit().capacity() == 0 => false,
         OnStoreFailure::Open => true,
         OnStoreFailure::Closed => false,
         OnStoreFailure::Degrade => take(plan),
@@ -762,7 +759,7 @@ pub(crate) fn decision(
         allowed: admitted,
         reason,
         shadow: admitted && limits.iter().any(refused),
-        degraded: unanswered.is_some_and(|why| why != Reason::StoreClosed),
+        degraded: unanswered.is_some_and(|why| why != Reason::StoreRecovering),
         binding,
         limits,
         hidden,

@@ -164,7 +164,7 @@ impl HybridClock {
         sure && self.leapt.is_none_or(|at| now.since(at) > LEAP_SETTLES)
     }
 
-    /// Whether it may divide time into windows of limits under rights. The own store's clock must be within the allowed
+    /// Whether it may divide time into windows of `strict` limits. The own store's clock must be within the allowed
     /// error of the others, and this clock within it of its target. Without other clocks a node cannot detect that its
     /// own is wrong.
     pub(crate) fn is_trusted(&self, now: MonoTime) -> bool {
@@ -173,7 +173,7 @@ impl HybridClock {
     }
 
     /// A time from which on no window is in use yet, in any known region; `None` while that is unknown. `alone`:
-    /// whether there is no other region, or the own windows in use are known.
+    /// whether there is no other region.
     ///
     /// A node that is new in its region can only infer from other clocks how far its region has been: trusted clocks of
     /// regions do not differ by much.
@@ -181,7 +181,7 @@ impl HybridClock {
         let shown =
             (self.settled && (alone || !self.others.is_empty())).then(|| self.cluster_time(now))?;
         let received = self.furthest.map(|offset| ClusterTime(now.0.saturating_add_signed(offset)));
-        // A peer that reports an impossible time closes a region for an hour at most.
+        // A peer that reports an impossible time delays new weights by an hour at most.
         let received = received.filter(|received| received.since(shown) <= FOLLOW_MAX);
         Some(received.map_or(shown, |received| received.max(shown)))
     }

@@ -20,6 +20,8 @@ use crate::{
 const RESTORE_APART: Micros = Micros::from_millis(500);
 /// How long after its end a window is measured, so that its last changes have arrived.
 const MEASURE_AFTER: Micros = Micros::from_secs(2);
+/// How long after its end a `strict` window is still copied.
+const CLOCK_MARGIN: Micros = Micros::from_secs(1);
 
 /// By how much a global limit was exceeded in ended windows, among the callers that this node has cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -42,38 +44,23 @@ impl OverAdmission {
 pub(crate) enum Extent {
     /// The one that the store charges.
     Present,
-    /// All of the own region: a refund may have raised one of an earlier epoch.
+    /// All of the local region, including its transfers and its usage in earlier epochs.
     Region,
     /// Those of all regions, after a reset.
     All,
 }
 
 /// All entries that a reply about a window shows, the store's own ones too.
-pub(crate) fn entries_of(
-    shape: &LimitShape,
-    window_id: WindowId,
-    reply: &OperationReply,
-) -> Entries {
+pub(crate) fn entries_of(window_id: WindowId, reply: &OperationReply) -> Entries {
     let mut entries = reply.entries.clone();
-    own_entries(shape, window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
+    own_entries(window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
     entries
 }
 
 /// The store's own entries in a reply, of its window and of the one before.
-pub(crate) fn own_entries(
-    shape: &LimitShape,
-    window_id: WindowId,
-    reply: &OperationReply,
-) -> [Entry; 2] {
-    let epoch = if shape.has_rights() { EpochTag::ALL } else { reply.epoch };
-    let own = |window_id, counts| Entry::new(RegionNumber::OWN, epoch, window_id, counts);
-    let mut current = Entry { refused: reply.refused, ..own(window_id, reply.counts) };
-    if let Some(rights) = &reply.rights {
-        (current.given, current.received) =
-            (rights.account.given.sum(), rights.account.received.sum());
-        (current.at, current.rest) =
-            rights.mark.map_or_else(Default::default, |mark| (mark.at, mark.rest));
-    }
+pub(crate) fn own_entries(window_id: WindowId, reply: &OperationReply) -> [Entry; 2] {
+    let own = |window_id, counts| Entry::new(RegionNumber::OWN, reply.epoch, window_id, counts);
+    let current = Entry { refused: reply.refused, ..own(window_id, reply.counts) };
     [current, own(window_id.previous(), reply.previous)]
 }
 
@@ -98,12 +85,14 @@ pub(crate) struct CachedRecord {
     pub(super) unsent: Option<(WindowId, Extent)>,
     /// Whether it was used since the last search for a record to evict passed it.
     was_used: bool,
+    /// How many of its entries are included in [`RecordCache::transfers`].
+    transfers: u16,
 }
 
 impl CachedRecord {
     /// The own region's entry that the store charges in a window.
     pub(crate) fn present(&self, window_id: WindowId) -> Option<&Entry> {
-        self.entries.of(window_id).find(|entry| entry.is_own() && entry.epoch == self.epoch)
+        self.entries.of(window_id).find(|entry| entry.is_local_usage_in(self.epoch))
     }
 
     /// Whether a reply shows that the store has lost something that this record has. `own` is the reply's own entry.
@@ -116,18 +105,20 @@ impl CachedRecord {
         // A store that has counted in a later window no longer has the one before the reply's.
         let has_previous =
             self.entries.all().last().is_some_and(|last| last.window_id <= own.window_id);
+        // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
+        let is_comparable = self.seen_at < sent_at;
         let is_lost = |known: &Entry| {
-            if known.is_own() && known.epoch == own.epoch {
-                // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
-                let is_comparable = own.epoch != EpochTag::ALL && self.seen_at < sent_at;
+            if known.is_local_usage_in(own.epoch) {
                 let stored =
                     if known.window_id == own.window_id { own.counts } else { reply.previous };
                 return is_comparable
                     && (known.window_id == own.window_id || has_previous)
                     && stored.used < known.counts.used;
             }
-            let stored = reply.entries.all().iter().find(|entry| entry.name() == known.name());
-            stored.is_none_or(|stored| known.is_own() && stored.counts.used < known.counts.used)
+            reply.entries.find(known).is_none_or(|stored| {
+                (known.is_own() && stored.counts.used < known.counts.used)
+                    || (is_comparable && stored.given < known.given)
+            })
         };
         let oldest = self.shape.oldest(own.window_id);
         self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
@@ -145,13 +136,19 @@ impl CachedRecord {
         Change::copies(caller, self.shape, &self.entries, self.empty_at, now)
     }
 
+    /// Updates its contribution to the cache's count of transfer entries.
+    fn recount_transfers(&mut self, total: &mut usize) {
+        let count = self.entries.all().iter().filter(|entry| entry.is_transfer()).count();
+        *total -= usize::from(self.transfers);
+        self.transfers = u16::try_from(count).unwrap_or(u16::MAX);
+        *total += usize::from(self.transfers);
+    }
+
     /// Measures the windows before `window_id`, and drops the entries that no longer count in it.
     fn end_windows(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
         let most = match self.shape.counting {
             _ if !self.shape.is_global() => None,
             Counting::Bucket { burst } => Some(self.quantity_max.saturating_add(burst)),
-            // Their net use is a level, and no sum of a window.
-            Counting::RenewingRights => None,
             _ => Some(self.quantity_max),
         };
         let windows = self.entries.all().chunk_by(|a, b| a.window_id == b.window_id);
@@ -178,8 +175,12 @@ impl Change {
         now: ClusterTime,
     ) -> impl Iterator<Item = Self> {
         let current = shape.window.id_at(now);
-        let windows = (shape.oldest_at(now).0..=current.0).map(WindowId);
-        let copies = windows.map(move |window_id| Self {
+        let mut windows = shape.oldest_at(now).0..=current.0;
+        if shape.is_strict() {
+            // Nodes whose clocks differ slightly may be spending in a neighboring window.
+            windows = shape.oldest_at(now - CLOCK_MARGIN).0..=current.next().0;
+        }
+        let copies = windows.map(WindowId).map(move |window_id| Self {
             empty_at: if window_id == current { empty_at } else { ClusterTime(0) },
             ..Self::copy(caller, shape, window_id, entries)
         });
@@ -191,6 +192,11 @@ impl Change {
 #[derive(Debug)]
 pub(crate) struct RecordCache {
     table: KeyTable<CachedRecord>,
+    /// The bound on records and transfer entries together.
+    capacity: usize,
+    /// The number of cached transfer entries. Each displaces a record, so `strict` needs no more memory than `eventual`.
+    transfers: usize,
+    evicted_strict_at: Option<MonoTime>,
     /// What is to be sent to other regions, in the order of the checks.
     unsent: Vec<(Key, WindowId, Extent)>,
     /// Whether a record of that list was evicted. It may be cached again by now, but without its change.
@@ -203,6 +209,9 @@ impl RecordCache {
     pub(super) const fn new(records_max: usize) -> Self {
         Self {
             table: KeyTable::new(records_max),
+            capacity: records_max,
+            transfers: 0,
+            evicted_strict_at: None,
             unsent: Vec::new(),
             has_lost_unsent: false,
             over_admitted: BTreeMap::new(),
@@ -224,6 +233,11 @@ impl RecordCache {
 
     pub(crate) fn get(&self, key: &Key) -> Option<&CachedRecord> {
         self.table.get(key)
+    }
+
+    /// All cached records, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Key, CachedRecord)> {
+        (0..self.table.slots()).filter_map(|slot| self.table.at(slot))
     }
 
     /// The entries of a key in a window.
@@ -254,23 +268,20 @@ impl RecordCache {
         window_id: WindowId,
     ) -> Option<&mut CachedRecord> {
         if self.table.is_full() && self.table.get(key).is_none() {
-            // The loss of an unsent change costs a sweep of the whole store.
-            let evicted = self.table.evict(|record| {
-                u8::from(mem::take(&mut record.was_used)) + 2 * u8::from(record.unsent.is_some())
-            });
-            self.has_lost_unsent |= evicted.is_some_and(|record| record.unsent.is_some());
+            self.evict();
         }
         let record = self.table.entry(key, || CachedRecord {
             shape,
             entries: Entries::new(),
             empty_at: ClusterTime(0),
-            epoch: EpochTag::ALL,
+            epoch: EpochTag::NONE,
             seen_at: MonoTime(0),
             restored_at: None,
             quantity_max: 0,
             measured_before: WindowId(0),
             unsent: None,
             was_used: false,
+            transfers: 0,
         })?;
         // A caller that comes once, such as an invented key, is evicted before those that return.
         record.was_used = !record.entries.is_empty();
@@ -279,6 +290,38 @@ impl RecordCache {
             record.end_windows(window_id.previous(), &mut self.over_admitted);
         }
         Some(record)
+    }
+
+    /// Accounts for the transfers of a record that was just updated, and evicts records until the cache is within bounds.
+    pub(super) fn trim(&mut self, updated: &Key, shape: &LimitShape) {
+        if shape.is_strict()
+            && let Some(record) = self.table.get_mut(updated)
+        {
+            record.recount_transfers(&mut self.transfers);
+        }
+        while self.len() > 1 && self.len() + self.transfers > self.capacity {
+            self.evict();
+        }
+    }
+
+    /// Evicts the least valuable record in the next few slots, unless they are all free.
+    fn evict(&mut self) {
+        // The loss of an unsent change costs a sweep of the whole store.
+        let evicted = self.table.evict(|record| {
+            u8::from(mem::take(&mut record.was_used)) + 2 * u8::from(record.unsent.is_some())
+        });
+        let Some(record) = evicted else { return };
+
+        self.has_lost_unsent |= record.unsent.is_some();
+        self.transfers -= usize::from(record.transfers);
+        if record.shape.is_strict() {
+            self.evicted_strict_at = self.evicted_strict_at.max(Some(record.seen_at));
+        }
+    }
+
+    /// The time of the newest `strict` reply that was evicted. A write-back restores all later ones.
+    pub(crate) const fn evicted_strict_at(&self) -> Option<MonoTime> {
+        self.evicted_strict_at
     }
 
     /// Notes that entries of a cached record are to be sent.
@@ -291,12 +334,12 @@ impl RecordCache {
     }
 
     /// Appends the changes that are to be sent to `out`. Returns false if one was evicted before.
-    pub(super) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
+    pub(crate) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
         for (key, window_id, extent) in self.unsent.drain(..) {
             let Some(record) = self.table.get_mut(&key) else { continue };
             record.unsent = None;
             let is_sent = |entry: &&Entry| match extent {
-                Extent::Present => entry.is_own() && entry.epoch == record.epoch,
+                Extent::Present => entry.is_local_usage_in(record.epoch),
                 Extent::Region => entry.is_own(),
                 Extent::All => true,
             };
@@ -312,20 +355,21 @@ impl RecordCache {
         !mem::take(&mut self.has_lost_unsent)
     }
 
-    /// Appends copies of the records of wanted callers to `out`, from slot `from` on. Stops after `full` records, or
+    /// Appends copies of the wanted records to `out`, from slot `from` on. Stops after `full` records, or
     /// when `slots`, which is lowered by each slot read, is 0. Returns where to continue, or `None` at the end.
     pub(crate) fn collect(
         &self,
         from: u32,
         slots: &mut u32,
         now: ClusterTime,
-        wanted: impl Fn(Caller) -> bool,
+        wanted: impl Fn(Caller, &LimitShape) -> bool,
         full: usize,
         out: &mut Vec<Vec<Change>>,
     ) -> Option<u32> {
         let (mut at, end) = (from, self.table.slots());
         while at < end && *slots > 0 && out.len() < full {
-            let record = self.table.at(at).filter(|(key, _)| wanted(key.caller));
+            let record =
+                self.table.at(at).filter(|(key, record)| wanted(key.caller, &record.shape));
             let copies =
                 record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
             out.extend(copies.filter(|copies| !copies.is_empty()));
@@ -339,6 +383,7 @@ impl RecordCache {
         let over = &mut self.over_admitted;
         self.table.sweep(|record| {
             record.end_windows(record.shape.window.latest().id_at(now - MEASURE_AFTER), over);
+            record.recount_transfers(&mut self.transfers);
             record.entries.is_empty() && record.empty_at <= now && record.unsent.is_none()
         });
     }

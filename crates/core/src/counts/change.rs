@@ -6,7 +6,6 @@ use super::RecordWindow;
 use crate::{
     ids::{Caller, Key},
     policy::LimitShape,
-    rights::RegionTotals,
     store::{COUNT_MAX, Entries, Entry},
     time::{ClusterTime, Micros, WindowId},
 };
@@ -35,8 +34,6 @@ pub(crate) struct Change {
     pub(crate) weight: u64,
     /// Of a bucket: when the sender's level has drained.
     pub(crate) empty_at: ClusterTime,
-    /// Under rights: what the sender's region has given to each region.
-    pub(crate) given: RegionTotals,
 }
 
 impl Change {
@@ -55,7 +52,6 @@ impl Change {
             entries: all.of(window_id).copied().collect(),
             weight: Self::weigh(Self::weighed(&shape, window_id), all.all()),
             empty_at: ClusterTime(0),
-            given: RegionTotals::default(),
         }
     }
 
@@ -64,17 +60,17 @@ impl Change {
         shape: &LimitShape,
         window_id: WindowId,
     ) -> RangeInclusive<WindowId> {
-        (if shape.has_rights() { window_id } else { shape.oldest(window_id) })..=window_id
+        shape.oldest(window_id)..=window_id
     }
 
-    /// A sum that grows with each charge and each refund in some windows. A store with a smaller one lacks something.
+    /// A sum that grows with each charge, refund and transfer in some windows. A store with a smaller one lacks something.
     pub(crate) fn weigh<'a>(
         windows: RangeInclusive<WindowId>,
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> u64 {
         let entries = entries.into_iter().filter(|entry| windows.contains(&entry.window_id));
-        entries
-            .fold(0, |sum, entry| (sum + entry.counts.used + entry.counts.refunded).min(COUNT_MAX))
+        let weights = entries.map(|entry| entry.counts.used + entry.counts.refunded + entry.given);
+        weights.fold(0, |sum, weight| (sum + weight).min(COUNT_MAX))
     }
 
     pub(crate) const fn record(&self) -> RecordWindow {
@@ -98,8 +94,13 @@ impl Change {
         let capacity = self.shape.bucket().map_or(u64::MAX, |bucket| bucket.capacity);
         self.weight == 1
             && self.shape.quantity.min(capacity) >= 2 * regions
-            && !self.shape.has_rights()
+            && !self.shape.is_strict()
             && self.shape.window.usual_length() <= SHORT_WINDOW
+    }
+
+    /// Keeps the first `count` entries, and returns a change with the rest.
+    pub(crate) fn split_off(&mut self, count: usize) -> Self {
+        Self { entries: self.entries.split_off(count), ..*self }
     }
 
     /// Takes in an earlier change of the same key and window.
@@ -107,6 +108,5 @@ impl Change {
         earlier.entries.all().iter().for_each(|entry| self.entries.merge(*entry));
         self.weight = self.weight.max(earlier.weight);
         self.kind = self.kind.max(earlier.kind);
-        self.given.merge(&earlier.given);
     }
 }

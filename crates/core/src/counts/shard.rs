@@ -3,20 +3,16 @@
 use alloc::vec::Vec;
 
 use super::{
-    Change, Extent, RegionLevel,
-    accounts::Accounts,
+    Change, Extent,
     cache::{RecordCache, own_entries},
     fallback::FallbackShares,
-    levels::RegionLevels,
     unwritten::UnwrittenSums,
 };
 use crate::{
-    algorithm::{RenewalMark, renewal::RenewingUse},
     forecast::HotKeys,
-    ids::{Key, RegionNumber},
-    key_table::KeyTable,
+    ids::Key,
     policy::{Counting, LimitShape},
-    store::{Counts, Entry, EpochTag, OperationReply},
+    store::{EpochTag, OperationReply},
     time::{ClusterTime, MonoTime, WindowId},
 };
 
@@ -30,8 +26,10 @@ const FALLBACK_KEYS_MIN: usize = 1_024;
 pub(crate) enum ReplySource {
     /// A peek. The store has not written the own counts that it shows.
     Peek,
-    /// A merge. Most are of callers that this node never sees.
+    /// A merge of recent usage. Most are of callers that this node never sees.
     Merge,
+    /// A merge from anti-entropy, read repair or a write-back, which says nothing about current demand.
+    Repair,
     /// An operation that has changed no count, except by ending expired holds.
     Refusal,
     /// An operation that has changed these entries.
@@ -63,6 +61,14 @@ pub(crate) struct Observation<'a> {
     pub(crate) time: CallTime,
 }
 
+impl Observation<'_> {
+    /// Whether the reply comes from another epoch than the newest one that the node has seen.
+    pub(crate) fn is_late(&self, newest: Option<EpochTag>) -> bool {
+        self.reply.epoch != EpochTag::NONE
+            && newest.is_some_and(|newest| newest != self.reply.epoch)
+    }
+}
+
 /// What follows from an observation.
 #[derive(Debug, Default)]
 pub(crate) struct FollowUp {
@@ -82,22 +88,16 @@ pub(crate) struct Shard {
     pub(crate) degraded: FallbackShares,
     /// What was admitted by those shares.
     pub(crate) unwritten: UnwrittenSums,
-    /// The region's rights accounts.
-    pub(crate) accounts: Accounts,
-    /// The regions' levels of keys whose rights renew.
-    pub(crate) levels: KeyTable<RegionLevels>,
 }
 
 impl Shard {
-    /// An empty shard that caches `cached_max` records, and holds `accounts_max` accounts.
-    pub(crate) fn new(cached_max: usize, accounts_max: usize) -> Self {
+    /// An empty shard that caches `cached_max` records.
+    pub(crate) fn new(cached_max: usize) -> Self {
         Self {
             cache: RecordCache::new(cached_max),
             hot_keys: HotKeys::new(cached_max.div_ceil(RECORDS_PER_HOT_KEY)),
             degraded: FallbackShares::new(cached_max.max(FALLBACK_KEYS_MIN)),
             unwritten: UnwrittenSums::new(4 * cached_max.max(FALLBACK_KEYS_MIN)),
-            accounts: Accounts::new(accounts_max),
-            levels: KeyTable::new(accounts_max),
         }
     }
 
@@ -106,14 +106,6 @@ impl Shard {
             + self.hot_keys.memory_bytes()
             + self.degraded.memory_bytes()
             + self.unwritten.memory_bytes()
-            + self.accounts.memory_bytes()
-            + self.levels.memory_bytes(RegionLevels::memory_bytes)
-    }
-
-    /// The entry of a region under rights, which has one for all epochs. It is empty if none is cached.
-    pub(crate) fn rights_entry(&self, key: &Key, region: RegionNumber, id: WindowId) -> Entry {
-        let mut entries = self.cache.entries(key, id);
-        entries.find(|entry| entry.region == region).copied().unwrap_or_default()
     }
 
     /// Takes a reply into the cache. `epoch` is the newest of the record's store, and `has_peers` whether changes are
@@ -127,16 +119,19 @@ impl Shard {
         let Observation { record: RecordWindow { key, shape, window_id }, reply, source, .. } =
             *seen;
         let CallTime { sent_at, now, cluster } = seen.time;
-        let [mut own, previous] = own_entries(&shape, window_id, reply);
+        let [mut own, previous] = own_entries(window_id, reply);
         let is_hot = self.hot_keys.get(&key).is_some();
         let is_unused =
             reply.total() == 0 && previous.counts.net() == 0 && reply.entries.is_empty();
         let is_worth_room = match source {
             ReplySource::Change(_) => !own.is_empty() || !is_unused,
             // A client that is refused could otherwise push honest callers out with invented keys.
-            ReplySource::Refusal => !is_unused || own.counts.used + own.given + own.received > 0,
-            ReplySource::Peek => shape.has_rights() && !reply.entries.is_empty(),
-            ReplySource::Merge => shape.has_rights() || reply.total() > shape.quantity,
+            ReplySource::Refusal => !is_unused || own.counts.used > 0,
+            ReplySource::Peek => false,
+            // Rebalancing a hot key needs the other regions' entries, even without local requests.
+            ReplySource::Merge | ReplySource::Repair => {
+                (is_hot && shape.is_strict()) || reply.total() > shape.quantity
+            }
         };
         if !is_worth_room && self.cache.get(&key).is_none() {
             return FollowUp::default();
@@ -145,18 +140,14 @@ impl Shard {
             return FollowUp::default();
         };
         // A late reply of the epoch before has counts that the write-back may have passed already.
-        let is_late = own.epoch != EpochTag::ALL && epoch.is_some_and(|newest| newest != own.epoch);
-        let is_lost = is_late || record.is_lost_in(reply, &own, sent_at);
+        let is_lost = seen.is_late(epoch) || record.is_lost_in(reply, &own, sent_at);
         let mut extent = if let ReplySource::Change(extent) = source { Some(extent) } else { None };
         reply.entries.all().iter().for_each(|entry| record.entries.merge(*entry));
         if source != ReplySource::Peek {
             if source == ReplySource::Refusal {
                 let known = record.present(window_id).map(|known| known.counts).unwrap_or_default();
-                // A refusal also renews rights, and carries use into a new term. Another reply may have shown that first.
-                let may_have_renewed = shape.counting == Counting::RenewingRights
-                    && (own.counts.used > known.used || record.seen_at > sent_at);
                 // Other regions forecast a hot caller by its refusals too.
-                let is_sent = is_hot || may_have_renewed || own.counts.refunded > known.refunded;
+                let is_sent = is_hot || own.counts.refunded > known.refunded;
                 extent = is_sent.then_some(Extent::Present);
             }
             if record.epoch != own.epoch && !record.entries.is_empty() {
@@ -164,7 +155,7 @@ impl Shard {
                 extent = extent.or(record.unsent.map(|(_, waiting)| waiting));
                 extent = extent.map(|extent| extent.max(Extent::Region));
             }
-            if is_hot && extent.is_some() && shape.counting != Counting::RenewingRights {
+            if is_hot && extent.is_some() {
                 own.at = cluster;
             }
             record.entries.merge(own);
@@ -190,52 +181,24 @@ impl Shard {
             self.cache.mark_unsent(&key, window_id, extent);
             follow_up.has_unsent = true;
         }
-        if shape.counting == Counting::RenewingRights {
-            self.note_levels(&key, &shape, reply.entries.all());
-        }
+        self.cache.trim(&key, &shape);
         follow_up
     }
 
-    /// Notes the levels of other regions, from their entries of a key whose rights renew.
-    fn note_levels(&mut self, key: &Key, shape: &LimitShape, entries: &[Entry]) {
-        for entry in entries.iter().filter(|entry| !entry.is_own()) {
-            let Entry { region, window_id, counts, at, rest, given, received, .. } = *entry;
-            let at = at.clamp(shape.window.start(window_id), shape.window.end(window_id));
-            let level = RenewingUse { used: counts.net(), mark: RenewalMark::new(at, rest) };
-            let balance = received as i64 - given as i64;
-            self.note_level(key, shape.window, RegionLevel { region, window_id, balance, level });
+    /// Caches the local usage in a stored response, which has none of the record's other entries.
+    pub(crate) fn observe_replay(
+        &mut self,
+        now: MonoTime,
+        record: RecordWindow,
+        reply: &OperationReply,
+    ) {
+        let RecordWindow { key, shape, window_id } = record;
+        let [usage, _] = own_entries(window_id, reply);
+        if let Some(cached) = self.cache.entry(&key, shape, window_id) {
+            cached.entries.merge(usage);
+            cached.seen_at = now;
         }
-    }
-
-    /// Sends the own region's entry under rights again, as this node's account has it.
-    pub(crate) fn report_account(&mut self, key: &Key, shape: LimitShape, window_id: WindowId) {
-        let known = self.accounts.get(key, window_id);
-        let (counts, account) =
-            known.map(|known| (known.counts, known.account())).unwrap_or_default();
-        let own = Entry::new(RegionNumber::OWN, EpochTag::ALL, window_id, counts);
-        let own = Entry { given: account.given.sum(), received: account.received.sum(), ..own };
-        if let Some(record) = self.cache.entry(key, shape, window_id) {
-            record.entries.merge(own);
-            self.cache.mark_unsent(key, window_id, Extent::Present);
-        }
-    }
-
-    /// The own region's counts under rights, by the newest reply.
-    pub(crate) fn own_counts(&self, key: &Key, window_id: WindowId) -> Counts {
-        let known = self.accounts.counts(key, window_id);
-        known.max(self.rights_entry(key, RegionNumber::OWN, window_id).counts)
-    }
-
-    /// Appends the changes that are to be sent to `out`. Returns false if one was lost.
-    pub(crate) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
-        let from = out.len();
-        let is_whole = self.cache.take_unsent(out);
-        // Only transfers that this node's account has may leave the region: it restores them after a loss.
-        for change in out[from..].iter_mut().filter(|change| change.shape.has_rights()) {
-            let account = self.accounts.transfers(&change.key(), change.window_id);
-            change.given = account.unwrap_or_default().given;
-        }
-        is_whole
+        self.cache.trim(&key, &shape);
     }
 
     /// Removes what is over from the next part of each table. `may_forget`: the clock is reliable enough for that.
@@ -244,8 +207,6 @@ impl Shard {
         if may_forget {
             self.cache.sweep(cluster);
             self.degraded.sweep(now, cluster);
-            self.accounts.sweep(cluster);
-            self.levels.sweep(|levels| levels.ends <= cluster);
         }
     }
 }

@@ -1,18 +1,20 @@
-//! The engine's background calls to its store, one way for all of its tasks: healing, the roster of sessions that may
-//! spend rights, queued updates and sums, reservations, resets, transfers of rights, merges, and the sweep.
+//! The engine's background calls to its store, one way for all of its tasks: healing, recovery,
+//! queued updates and sums, reservations, resets, transfers, merges, and the sweep.
 //!
 //! [`Engine::poll_store`] returns the next call that is due. The caller sends it to the store, and passes the result to
 //! [`Engine::handle_store`]. Each task is a part of the engine that plans its own calls and handles their results.
 
 use alloc::boxed::Box;
+use core::sync::atomic::Ordering;
 
 use super::{
     Engine, StoreResult, UpdateTicket,
+    escrow::transfer::TransferTicket,
     heal::HealTicket,
     records::{merge::MergeTicket, refresh::RefreshTicket},
+    recovery::resync::ResyncTicket,
     reservations::places::PlacesTicket,
     reset::ResetTicket,
-    rights::{roster::RosterTicket, transfer::TransferTicket},
     sums::SumBatch,
 };
 use crate::{
@@ -20,9 +22,11 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::{Key, StoreEpoch},
     policy::PolicySet,
-    store::{CallerBucket, RecordPage, RosterCall, RosterReply, StoreCommand, StoreReply},
+    store::{
+        CallerBucket, PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply,
+    },
     store_guard::StoreFailure,
-    time::{MonoTime, StoreTime},
+    time::{IDLE_TICK, MonoTime, StoreTime},
 };
 
 /// A background call to the store.
@@ -39,10 +43,10 @@ pub struct StoreCall {
 pub enum StoreRequest {
     /// A command, under the same guard as the commands of checks.
     Command(StoreCommand),
-    /// A call about the roster of one bucket of callers.
-    Roster(CallerBucket, RosterCall),
-    /// A read of the page of records at this cursor.
-    Page(u64),
+    /// A call that reads or changes the state of one shard.
+    Shard(CallerBucket, ShardCall),
+    /// A read of one page of records.
+    Page(PageRequest),
 }
 
 /// The store's answer to a [`StoreRequest`], of the same kind.
@@ -50,8 +54,8 @@ pub enum StoreRequest {
 pub enum StoreAnswer {
     /// To a command.
     Command(StoreReply),
-    /// To a call about the roster.
-    Roster(RosterReply),
+    /// To a shard call.
+    Shard(ShardReply),
     /// To a read of a page.
     Page(RecordPage),
 }
@@ -61,8 +65,8 @@ pub enum StoreAnswer {
 pub enum StoreTask {
     /// Writes records back into a store that has lost them.
     Heal,
-    /// Keeps this session on the roster of those that may spend rights.
-    Roster,
+    /// Tracks and finishes the recovery of a shard, and stores the region weights in it.
+    Recovery,
     /// Restores held places of concurrency limits in a store that has lost them.
     Places,
     /// Merges changes of other regions, or what the store has lost of a record.
@@ -75,7 +79,7 @@ pub enum StoreTask {
     Sweep,
     /// Writes a report or a settlement that has waited for the store.
     Update,
-    /// Gives rights to other regions.
+    /// Gives units to other regions.
     Transfer,
     /// Refunds what a caller has used, since an operator has reset it.
     Reset,
@@ -93,7 +97,8 @@ pub struct TaskTicket {
 #[derive(Debug)]
 enum TaskState {
     Heal(HealTicket),
-    Roster(RosterTicket),
+    Recovery,
+    Resync(ResyncTicket),
     Places(PlacesTicket),
     Merge(MergeTicket),
     Refresh(RefreshTicket),
@@ -114,16 +119,21 @@ pub(crate) struct SentCall {
 }
 
 impl StoreCall {
+    const fn page(now: MonoTime, request: PageRequest, state: TaskState) -> Self {
+        let sent = SentCall { sent_at: now, bucket: CallerBucket::ALL };
+        Self { request: StoreRequest::Page(request), ticket: TaskTicket { sent, state } }
+    }
+
     /// What it is for.
     pub const fn task(&self) -> StoreTask {
         match self.ticket.state {
             TaskState::Heal(_) => StoreTask::Heal,
-            TaskState::Roster(_) => StoreTask::Roster,
+            TaskState::Recovery => StoreTask::Recovery,
             TaskState::Places(_) => StoreTask::Places,
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
             TaskState::Sums(_) => StoreTask::Sums,
-            TaskState::Sweep(_) => StoreTask::Sweep,
+            TaskState::Sweep(_) | TaskState::Resync(_) => StoreTask::Sweep,
             TaskState::Update(_) => StoreTask::Update,
             TaskState::Transfer(_) => StoreTask::Transfer,
             TaskState::Reset(_) => StoreTask::Reset,
@@ -135,7 +145,7 @@ impl StoreAnswer {
     const fn epoch(&self) -> StoreEpoch {
         match self {
             Self::Command(reply) => reply.epoch(),
-            Self::Roster(reply) => reply.epoch(),
+            Self::Shard(reply) => reply.epoch,
             // Its records have their own epochs.
             Self::Page(_) => StoreEpoch(0),
         }
@@ -144,7 +154,8 @@ impl StoreAnswer {
     const fn clock(&self) -> Option<StoreTime> {
         match self {
             Self::Command(reply) => Some(reply.now()),
-            Self::Roster(_) | Self::Page(_) => None,
+            Self::Shard(reply) => Some(reply.now),
+            Self::Page(_) => None,
         }
     }
 
@@ -152,7 +163,7 @@ impl StoreAnswer {
     fn into_reply(self) -> StoreResult {
         match self {
             Self::Command(reply) => Ok(reply),
-            Self::Roster(_) | Self::Page(_) => Err(StoreFailure::Broken),
+            Self::Shard(_) | Self::Page(_) => Err(StoreFailure::Broken),
         }
     }
 }
@@ -162,18 +173,17 @@ impl<G: GuardFamily> Engine<G> {
     /// [`handle_store`](Self::handle_store). Call until `None`, without waiting for answers in between. Bounded, and
     /// harmless when early.
     pub fn poll_store(&self, policies: &PolicySet, now: MonoTime) -> Option<StoreCall> {
-        let leaves = self.membership.is_leaving();
-        if !leaves && let Some((command, ticket)) = self.healing.poll(policies, now) {
+        if self.is_leaving.load(Ordering::Relaxed) {
+            // Nobody would handle the result.
+            return None;
+        }
+        if let Some((command, ticket)) = self.healing.poll(now) {
             return Some(self.command_call(now, command, TaskState::Heal(ticket)));
         }
-        if let Some((bucket, call, ticket)) = self.membership.poll(policies, now) {
+        if let Some((bucket, call)) = self.recovery.poll(now) {
             let sent = SentCall { sent_at: now, bucket };
-            let ticket = TaskTicket { sent, state: TaskState::Roster(ticket) };
-            return Some(StoreCall { request: StoreRequest::Roster(bucket, call), ticket });
-        }
-        if leaves {
-            // Nobody would handle the results of other calls.
-            return None;
+            let ticket = TaskTicket { sent, state: TaskState::Recovery };
+            return Some(StoreCall { request: StoreRequest::Shard(bucket, call), ticket });
         }
         if let Some((command, ticket)) = self.poll_updates(now) {
             return Some(self.command_call(now, command, TaskState::Update(ticket)));
@@ -197,11 +207,12 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((command, ticket)) = self.records.poll_merges(policies, now) {
             return Some(self.command_call(now, command, TaskState::Merge(ticket)));
         }
+        if let Some((request, ticket)) = self.recovery.poll_resync(policies, now) {
+            return Some(StoreCall::page(now, request, TaskState::Resync(ticket)));
+        }
         let (pass, cursor) =
             self.peers.replication.with(|replication| replication.poll_sweep(now))?;
-        let sent = SentCall { sent_at: now, bucket: CallerBucket::ALL };
-        let ticket = TaskTicket { sent, state: TaskState::Sweep(pass) };
-        Some(StoreCall { request: StoreRequest::Page(cursor), ticket })
+        Some(StoreCall::page(now, PageRequest { cursor, limit: None }, TaskState::Sweep(pass)))
     }
 
     /// Handles the result of a background call.
@@ -220,15 +231,24 @@ impl<G: GuardFamily> Engine<G> {
         let reply = |result: Result<StoreAnswer, _>| result.and_then(StoreAnswer::into_reply);
         match state {
             TaskState::Heal(ticket) => self.healing.handle(now, &ticket, &reply(result)),
-            TaskState::Roster(ticket) => {
+            TaskState::Recovery => {
                 let reply =
-                    if let Ok(StoreAnswer::Roster(reply)) = result { Some(reply) } else { None };
-                self.membership.handle(policies, now, &ticket, reply);
+                    if let Ok(StoreAnswer::Shard(reply)) = result { Some(reply) } else { None };
+                self.recovery.handle(now, sent.bucket, reply);
+            }
+            TaskState::Resync(ticket) => {
+                let page = if let Ok(StoreAnswer::Page(page)) = result { Some(page) } else { None };
+                self.recovery.handle_resync(policies, now, &ticket, page);
             }
             TaskState::Places(ticket) => {
                 self.reservations.handle_places(now, ticket, &reply(result));
             }
-            TaskState::Merge(ticket) => self.records.handle_merged(time(), ticket, &reply(result)),
+            TaskState::Merge(ticket) => {
+                if matches!(result, Err(StoreFailure::Full)) && ticket.has_strict() {
+                    self.recovery.handle_store_full(now, sent.bucket);
+                }
+                self.records.handle_merged(time(), ticket, &reply(result));
+            }
             TaskState::Refresh(ticket) => {
                 self.records.handle_refreshed(time(), ticket, &reply(result));
             }
@@ -249,8 +269,8 @@ impl<G: GuardFamily> Engine<G> {
     /// When to call [`poll_store`](Self::poll_store) again. It may be sooner after an answer, or if
     /// [`wants_store`](Self::wants_store).
     pub fn next_store(&self, now: MonoTime) -> MonoTime {
-        if self.membership.is_leaving() {
-            return self.membership.next_look(now).max(now);
+        if self.is_leaving.load(Ordering::Relaxed) {
+            return now + IDLE_TICK;
         }
         if self.peers.pacing.are_transfers_wanted() {
             return now;
@@ -267,17 +287,17 @@ impl<G: GuardFamily> Engine<G> {
             self.records.merges.with(|queue| queue.next_call()),
             self.peers.replication.with(|replication| replication.next_page()),
         ];
-        others.into_iter().flatten().fold(self.membership.next_look(now), MonoTime::min).max(now)
+        others.into_iter().flatten().fold(self.recovery.next_call(), MonoTime::min).max(now)
     }
 
-    /// Whether to call [`poll_store`](Self::poll_store) at once: a frame has brought changes or requests for rights, or a
+    /// Whether to call [`poll_store`](Self::poll_store) at once: a frame has brought changes or transfer requests, or a
     /// reply has shown a loss. Read it after each frame and each check. Reading clears it.
     pub fn wants_store(&self) -> bool {
         self.peers.pacing.take_store_wanted()
     }
 
-    /// Takes this session off all rosters: the node stops in order. Go on with [`poll_store`](Self::poll_store) until
-    /// [`has_left`](super::Membership::has_left).
+    /// Begins a graceful shutdown, which ends background calls to the store. Keep sending frames until
+    /// [`has_handed_over`](Self::has_handed_over).
     pub fn leave(&self) {
         let is_global = |key: Key| {
             self.node.with_shard(key, |shard| {
@@ -290,7 +310,7 @@ impl<G: GuardFamily> Engine<G> {
         {
             self.peers.replication.with(|replication| replication.handle_lost_changes());
         }
-        self.membership.leave();
+        self.is_leaving.store(true, Ordering::Relaxed);
     }
 
     /// Records the epoch of a store's reply about one bucket of callers. A newer epoch than all before begins healing.
@@ -325,9 +345,12 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Drops what other regions have sent and the store has not taken, because it cannot be reached. They send their
-    /// changes again, and request rights again if they still need them.
+    /// changes again, and repeat the transfer requests that they still need.
+    ///
+    /// Call it whenever the store is unreachable, so that recovering regions ask another node for its records.
     pub fn drop_received(&self) {
         self.records.merges.with(|queue| queue.drop_received());
         self.transfers.drop_requests();
+        self.recovery.handle_store_down();
     }
 }

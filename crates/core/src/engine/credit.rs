@@ -132,14 +132,14 @@ impl<G: GuardFamily> Credits<G> {
                 CreditError::Algorithm
             }));
         };
-        let window_id = plan.term().id_at(self.node.cluster_time(now));
+        let window_id = plan.window().id_at(self.node.cluster_time(now));
         let entry = Entry::of_no_region(
             EpochTag(credit.number),
             window_id,
             credit.amount.min(QUANTITY_MAX),
         );
         let (record, until) =
-            (RecordWindow { key: plan.key, shape, window_id }, plan.term().end(window_id));
+            (RecordWindow { key: plan.key, shape, window_id }, plan.window().end(window_id));
         self.send(CreditTicket { record, entry, until, sent_at: now, is_read: false })
     }
 
@@ -174,7 +174,9 @@ impl<G: GuardFamily> Credits<G> {
             None => return self.send(CreditTicket { sent_at: now, is_read: true, ..ticket }),
         }
         let (source, time) = (ReplySource::Change(Extent::All), self.node.call_time(sent_at, now));
-        self.records.observe(&Observation { record, reply, source, time }, None);
+        if !self.records.observe_if_current(&Observation { record, reply, source, time }) {
+            return CreditStep::Done(Err(CreditError::NoReply));
+        }
         self.refunds.end_refusals(now, &record.key);
         self.is_in_use.store(true, Relaxed);
         let credit = reply.entries.credit(record.window_id);

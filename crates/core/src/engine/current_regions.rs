@@ -1,11 +1,11 @@
 //! The configuration of regions for the request path. Replication owns it, and publishes each change here.
 
 use alloc::sync::Arc;
-use core::sync::atomic::{AtomicUsize, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::{
+    escrow::Regions,
     guard::{Guard, GuardFamily},
-    rights::Regions,
 };
 
 /// The newest configuration of regions that a node knows. Its lock is the last in the order of locks.
@@ -14,6 +14,7 @@ pub(crate) struct CurrentRegions<G: GuardFamily> {
     /// How many regions take part. Every check reads it, so it needs no lock.
     count: AtomicUsize,
     share_limits: bool,
+    is_loaded: AtomicBool,
 }
 
 impl<G: GuardFamily> CurrentRegions<G> {
@@ -21,6 +22,7 @@ impl<G: GuardFamily> CurrentRegions<G> {
         Self {
             count: AtomicUsize::new(regions.iter().count()),
             share_limits: regions.share_limits(),
+            is_loaded: AtomicBool::new(!regions.share_limits()),
             regions: Guard::new(Arc::new(regions)),
         }
     }
@@ -34,6 +36,16 @@ impl<G: GuardFamily> CurrentRegions<G> {
         self.count.store(new.iter().count(), Ordering::Relaxed);
     }
 
+    /// Whether the weights may be used for spending. Until the store has been read, they only come from the node's
+    /// file. Read this before [`get`](Self::get).
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.is_loaded.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_loaded(&self, is_loaded: bool) {
+        self.is_loaded.store(is_loaded, Ordering::Release);
+    }
+
     /// How many regions take part: 1 or more.
     pub(crate) fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
@@ -44,7 +56,7 @@ impl<G: GuardFamily> CurrentRegions<G> {
         self.count() == 1
     }
 
-    /// Whether the node's settings name regions that share limits under rights. That never changes while it runs.
+    /// Whether the node's settings name regions that share `strict` limits. That never changes while it runs.
     pub(crate) const fn share_limits(&self) -> bool {
         self.share_limits
     }

@@ -50,17 +50,17 @@ impl GossipPacing {
         take(&self.store_wanted) || self.are_transfers_wanted()
     }
 
-    /// Records that another region has requested rights.
+    /// Records that another region has requested a transfer.
     pub(crate) fn want_transfers(&self) {
         self.transfers_wanted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether another region has requested rights. Clears the mark.
+    /// Whether another region has requested a transfer. Clears the mark.
     pub(crate) fn take_transfers_wanted(&self) -> bool {
         take(&self.transfers_wanted)
     }
 
-    /// Whether another region has requested rights.
+    /// Whether another region has requested a transfer.
     pub(crate) fn are_transfers_wanted(&self) -> bool {
         self.transfers_wanted.load(Ordering::Relaxed)
     }

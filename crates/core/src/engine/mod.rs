@@ -7,13 +7,13 @@ use rand::Rng;
 
 use self::{
     check::{idempotency::LocalAnswers, refusals::Refusals},
+    escrow::transfer::Transfers,
     heal::Healing,
     node::NodeState,
     peers::Peers,
     records::Records,
     refund::Refunds,
     reservations::Reservations,
-    rights::transfer::Transfers,
     sums::SumWriter,
     update::queue::UpdateQueue,
 };
@@ -30,18 +30,17 @@ pub use check::{CheckPlan, complete::Completion};
 pub use credit::{
     CREDITS_MAX, Credit, CreditAnswer, CreditError, CreditStep, CreditTicket, Credits,
 };
+pub use escrow::Escrow;
 pub use heal::HealStatus;
 pub use records::merge::MergeStats;
+pub use recovery::{RecoveryStatus, StoreRecovery};
 pub use refund::{CallerRefundResult, CallerRefundTicket};
 pub use reservations::{RESERVATIONS_MAX, ReserveStats};
 pub use reset::{CallerReset, DirectReset, DirectResetTicket, LIFT_BAN_AFTER, RESET_KEPT, Resets};
-pub use rights::{
-    Rights,
-    roster::{Membership, RosterStatus, config::ConfigStatus},
-};
 pub use settings::{EngineSettings, InvalidSettings};
 pub use status::{EngineStats, EngineStatus};
 pub use update::{UPDATES_MAX, UpdateAnswer, UpdateError, UpdateStats, UpdateStep, UpdateTicket};
+pub use weights::{ConfigStatus, Weights};
 
 mod background;
 mod check;
@@ -49,22 +48,24 @@ mod check;
 mod clock_tests;
 mod credit;
 mod current_regions;
+mod escrow;
 mod gossip_pacing;
 mod heal;
 mod node;
 mod peers;
 mod records;
+mod recovery;
 mod refund;
 mod replicate;
 mod reservations;
 mod reset;
-mod rights;
 mod settings;
 mod status;
 mod sums;
 #[cfg(test)]
 mod tests;
 mod update;
+mod weights;
 
 /// The store's reply to a command, or why there is none.
 pub type StoreResult = Result<StoreReply, StoreFailure>;
@@ -105,17 +106,18 @@ pub(crate) struct StepTime {
 /// # Order of locks
 ///
 /// All methods take `&self`: each part has its own lock (see [`GuardFamily`]), held for a short, bounded time. Code that
-/// holds one lock may take only those behind it in this order: work on the store (healing, rosters, transfers,
+/// holds one lock may take only those behind it in this order: work on the store (recovery, healing, transfers,
 /// reservations, resets, merges), replication, its view for the request path, one shard, the links, the clock, the regions. The simulator fails if
 /// two parts are ever locked in both orders.
 pub struct Engine<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
-    membership: Arc<Membership<G>>,
-    rights: Arc<Rights<G>>,
+    weights: Arc<Weights<G>>,
+    escrow: Arc<Escrow<G>>,
     transfers: Arc<Transfers<G>>,
     records: Arc<Records<G>>,
     healing: Arc<Healing<G>>,
+    recovery: StoreRecovery<G>,
     reservations: Arc<Reservations<G>>,
     refusals: Arc<Refusals<G>>,
     refunds: Arc<Refunds<G>>,
@@ -130,6 +132,8 @@ pub struct Engine<G: GuardFamily> {
     has_fallen_back: AtomicBool,
     /// Checks that were sent again for another window.
     window_retries: AtomicU64,
+    /// Whether the node is shutting down gracefully.
+    is_leaving: AtomicBool,
 }
 
 impl<G: GuardFamily> Engine<G> {
@@ -144,18 +148,22 @@ impl<G: GuardFamily> Engine<G> {
         // A part can only call those that are made before it.
         let node = Arc::new(NodeState::new(settings, now, clock, random.next_u64()));
         let peers = Arc::new(Peers::new(node.clone(), random));
-        let membership = Arc::new(Membership::new(node.clone(), peers.clone()));
-        let rights = Arc::new(Rights::new(node.clone(), peers.clone(), membership.clone()));
-        let transfers = Arc::new(Transfers::new(rights.clone()));
-        let records =
-            Arc::new(Records::new(node.clone(), peers.clone(), rights.clone(), transfers.clone()));
-        let healing = Arc::new(Healing::new(node.clone(), rights.clone(), records.clone()));
+        let weights = Arc::new(Weights::new(node.clone(), peers.clone()));
+        let escrow = Arc::new(Escrow::new(node.clone(), peers.clone()));
+        let transfers = Arc::new(Transfers::new(escrow.clone()));
+        let records = Arc::new(Records::new(node.clone(), peers.clone(), transfers.clone()));
+        let healing = Arc::new(Healing::new(node.clone(), records.clone()));
         let reservations =
             Arc::new(Reservations::new(node.clone(), records.clone(), healing.clone()));
         let refusals = Arc::new(Refusals::new(node.clone(), peers.clone(), records.clone()));
-        let refunds =
-            Arc::new(Refunds::new(node.clone(), rights.clone(), records.clone(), refusals.clone()));
+        let refunds = Arc::new(Refunds::new(node.clone(), records.clone(), refusals.clone()));
         Ok(Self {
+            recovery: StoreRecovery::new(
+                node.clone(),
+                peers.clone(),
+                weights.clone(),
+                records.clone(),
+            ),
             resets: Resets::new(
                 node.clone(),
                 records.clone(),
@@ -170,10 +178,11 @@ impl<G: GuardFamily> Engine<G> {
             next_upkeep: Guard::new(now),
             has_fallen_back: AtomicBool::new(false),
             window_retries: AtomicU64::new(0),
+            is_leaving: AtomicBool::new(false),
             node,
             peers,
-            membership,
-            rights,
+            weights,
+            escrow,
             transfers,
             records,
             healing,
@@ -183,9 +192,9 @@ impl<G: GuardFamily> Engine<G> {
         })
     }
 
-    /// The region's rights to `strict` and `bounded` limits.
-    pub fn rights(&self) -> &Rights<G> {
-        &self.rights
+    /// The region's allocations of `strict` limits.
+    pub fn escrow(&self) -> &Escrow<G> {
+        &self.escrow
     }
 
     /// Grants credits.
@@ -198,9 +207,14 @@ impl<G: GuardFamily> Engine<G> {
         &self.resets
     }
 
-    /// This session's membership among those that may spend rights.
-    pub fn membership(&self) -> &Membership<G> {
-        &self.membership
+    /// The regions that share `strict` limits, and their weights.
+    pub fn weights(&self) -> &Weights<G> {
+        &self.weights
+    }
+
+    /// The store's recovery from a loss of data.
+    pub const fn recovery(&self) -> &StoreRecovery<G> {
+        &self.recovery
     }
 
     /// The cluster time, which determines the current windows.

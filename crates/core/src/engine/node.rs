@@ -24,7 +24,7 @@ pub(crate) struct BucketEpoch {
     pub(crate) epoch: AtomicU64,
     /// Whether it is not the first.
     pub(crate) anew: AtomicBool,
-    /// The epoch that has all of this session's records under rights.
+    /// The epoch that has all of this node's cached `strict` records.
     pub(crate) restored: AtomicU64,
 }
 
@@ -53,14 +53,11 @@ impl<G: GuardFamily> NodeState<G> {
         seed: u64,
     ) -> Self {
         let cached = settings.cached_max.div_ceil(settings.shards);
-        let accounts = settings.accounts_max.div_ceil(settings.shards).max(16);
         Self {
             regions: CurrentRegions::new(settings.regions.clone()),
             own_region: RegionNumber::of(&settings.session.id.region),
             began: now,
-            shards: (0..settings.shards)
-                .map(|_| Guard::new(Shard::new(cached, accounts)))
-                .collect(),
+            shards: (0..settings.shards).map(|_| Guard::new(Shard::new(cached))).collect(),
             clock: Guard::new(HybridClock::new(now, clock, settings.clock_error)),
             epochs: (0..settings.buckets).map(|_| BucketEpoch::default()).collect(),
             broken: Guard::new(BTreeMap::new()),
@@ -99,12 +96,17 @@ impl<G: GuardFamily> NodeState<G> {
         (epoch > 0).then_some(StoreEpoch(epoch))
     }
 
+    /// Whether this node has seen a later epoch of the shard that stores `key`.
+    pub(crate) fn is_superseded(&self, key: Key, epoch: StoreEpoch) -> bool {
+        self.epoch_of(self.bucket_of(key.caller)).is_some_and(|newest| epoch < newest)
+    }
+
     /// Whether a bucket has begun another epoch since this run began.
     pub(crate) fn has_new_epoch(&self, bucket: CallerBucket) -> bool {
         self.epochs.get(bucket.index()).is_some_and(|seen| seen.anew.load(Ordering::Acquire))
     }
 
-    /// Whether all of this session's records under rights were written into an epoch.
+    /// Whether all of this node's cached `strict` records were written into an epoch.
     pub(crate) fn is_restored(&self, bucket: CallerBucket, epoch: StoreEpoch) -> bool {
         let seen = self.epochs.get(bucket.index());
         seen.is_some_and(|seen| seen.restored.load(Ordering::Acquire) == epoch.0)
@@ -131,7 +133,7 @@ impl<G: GuardFamily> NodeState<G> {
         let RecordWindow { key, shape, window_id } = record;
         let clock = self.clock.with(|clock| clock.store_offset(now));
         let bounds =
-            WindowValidity::of(shape.window, window_id, clock).with_rights(shape.has_rights());
+            WindowValidity::of(shape.window, window_id, clock).with_retention(shape.is_strict());
         let basis = shape.meter_rule(bounds.starts).map_or(Basis::Count, Basis::Meter);
         let quantity = if shape.is_global() { shape.quantity } else { 0 };
         Operation { quantity, ..bounds.operation(key, basis, work) }

@@ -10,7 +10,7 @@ use crate::{
     forecast::RegionLink,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
-    policy::{Consistency, Limit, Scope},
+    policy::Limit,
     replication::{RegionFreshness, Replication},
     time::{ClusterTime, Micros, MonoTime},
 };
@@ -133,9 +133,7 @@ impl<G: GuardFamily> Peers<G> {
 
     /// How long a limit's shares by demand last after their first refusal; zero if it has none.
     pub(crate) fn shares_last(&self, limit: &Limit) -> Micros {
-        let has_shares = (limit.scope, limit.consistency) == (Scope::Global, Consistency::Eventual)
-            && self.has_any()
-            && self.stalest.has_regions();
+        let has_shares = limit.is_eventual() && self.has_any() && self.stalest.has_regions();
         if has_shares { CROSSING + self.node.settings.gossip.times(2) } else { Micros::ZERO }
     }
 
@@ -184,7 +182,7 @@ impl<G: GuardFamily> Peers<G> {
         }
         let (mut changes, mut is_whole) = (Vec::new(), true);
         for shard in &self.node.shards {
-            is_whole &= shard.with(|shard| shard.take_unsent(&mut changes));
+            is_whole &= shard.with(|shard| shard.cache.take_unsent(&mut changes));
         }
         replication.queue(changes, is_whole);
     }

@@ -3,12 +3,12 @@
 //! Refunds make each count a PN-counter. Any node accepts them. The store refunds at most what its region has
 //! used, and the refund is replicated like any change.
 //!
-//! A refund transfers no rights: the region holds the refunded units, and has not spent them.
+//! A refund transfers no allocation: the region holds the refunded units, and has not spent them.
 
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    Engine, Rights, StoreResult, background::SentCall, check::refusals::Refusals, node::NodeState,
+    Engine, StoreResult, background::SentCall, check::refusals::Refusals, node::NodeState,
     records::Records,
 };
 use crate::{
@@ -20,9 +20,7 @@ use crate::{
     guard::GuardFamily,
     ids::{CallerHasher, Key, RequestIdHasher, Secret},
     policy::{Algorithm, Limit, PolicySet, Scope},
-    store::{
-        Basis, Counts, Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work,
-    },
+    store::{Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work},
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
@@ -81,7 +79,7 @@ impl<G: GuardFamily> Engine<G> {
             for (policy, index) in applying.chain(policy.unlimited_for(subject.attributes)) {
                 let limit = policy.limit(index);
                 let limit = &*limit.at_anchor(anchor_of(limit));
-                let current = limit.term().id_at(cluster);
+                let current = limit.window.id_at(cluster);
                 let is_known = current == window_id || current == window_id.next();
                 if limit.unit.is_some() {
                     // The cost is not in its unit.
@@ -124,7 +122,7 @@ impl<G: GuardFamily> Engine<G> {
         let (mut records, mut operations) = (Vec::new(), Vec::new());
         for matched @ MatchedLimit { policy, cost, .. } in limits {
             let (key, limit) = (matched.key(), policy.limit(0));
-            let window_id = limit.term().id_at(cluster);
+            let window_id = limit.window.id_at(cluster);
             operations.push(self.refunds.operation(now, limit, key, window_id, *cost));
             let shape = self.node.shape_of(limit);
             records.extend(shape.map(|shape| RecordWindow { key, shape, window_id }));
@@ -195,7 +193,6 @@ fn retain_meant<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
 /// Builds refunds for the store, and takes their replies.
 pub(crate) struct Refunds<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    rights: Arc<Rights<G>>,
     records: Arc<Records<G>>,
     refusals: Arc<Refusals<G>>,
 }
@@ -203,11 +200,10 @@ pub(crate) struct Refunds<G: GuardFamily> {
 impl<G: GuardFamily> Refunds<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        rights: Arc<Rights<G>>,
         records: Arc<Records<G>>,
         refusals: Arc<Refusals<G>>,
     ) -> Self {
-        Self { node, rights, records, refusals }
+        Self { node, records, refusals }
     }
 
     /// The deadline of a refund that is planned now.
@@ -226,20 +222,16 @@ impl<G: GuardFamily> Refunds<G> {
     ) -> Operation {
         let (clock, _) = self.node.store_clock(now);
         let mut bounds =
-            WindowValidity::of(limit.term(), window_id, clock).with_rights(limit.has_rights());
+            WindowValidity::of(limit.window, window_id, clock).with_retention(limit.is_strict());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
         // and would refund the entry of another request.
-        if !limit.has_rights() && limit.algorithm != Algorithm::SlidingLog {
-            bounds.not_after = WindowValidity::of(limit.term(), window_id.next(), clock).not_after;
+        if limit.algorithm != Algorithm::SlidingLog {
+            bounds.not_after = WindowValidity::of(limit.window, window_id.next(), clock).not_after;
         }
-        let (mut floor, mut basis) = (Counts::default(), bounds.basis(limit));
-        if limit.has_rights() && self.node.regions.share_limits() {
-            let (request, known) = self.rights.refund_request(now, key, limit, window_id);
-            (floor, basis) = (known, Basis::Rights(request.into()));
-        }
+        let basis = bounds.basis(limit);
         let bounds = bounds.until(self.deadline(now));
         let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
-        Operation { floor, quantity, ..bounds.operation(key, basis, Work::Refund { amount }) }
+        Operation { quantity, ..bounds.operation(key, basis, Work::Refund { amount }) }
     }
 
     /// Ends the remembered refusals of a key that is being refunded.
@@ -247,13 +239,18 @@ impl<G: GuardFamily> Refunds<G> {
         self.refusals.note_refund(now, key);
     }
 
-    /// Takes the reply to an operation that may have refunded something.
-    pub(crate) fn observe(&self, time: CallTime, record: RecordWindow, reply: &OperationReply) {
+    /// Takes the reply to an operation that may have refunded something. Returns false if it is
+    /// [outdated](Records::observe).
+    pub(crate) fn observe(
+        &self,
+        time: CallTime,
+        record: RecordWindow,
+        reply: &OperationReply,
+    ) -> bool {
         self.end_refusals(time.now, &record.key);
-        if self.rights.note_reply(record, reply) && reply.passes {
-            let source = ReplySource::Change(Extent::Region);
-            self.records.observe(&Observation { record, reply, source, time }, None);
-        }
+        let source = ReplySource::Change(Extent::Region);
+        !reply.passes
+            || self.records.observe_if_current(&Observation { record, reply, source, time })
     }
 }
 

@@ -58,6 +58,7 @@ impl<G: GuardFamily> Engine<G> {
         bytes: &[u8],
     ) -> Result<(), FrameError> {
         let clock = self.node.clock.with(|clock| clock.reading(now));
+        let mut wakes_recovery = false;
         let (received, result) = self.peers.replication.with(|replication| {
             let handled = replication.handle_frame(now, clock, from, bytes);
             if replication.has_requests() {
@@ -68,8 +69,12 @@ impl<G: GuardFamily> Engine<G> {
             }
             self.peers.refresh_view(now, replication);
             self.peers.follow_clocks(now, replication);
+            wakes_recovery = replication.take_announcement_changed();
             handled
         });
+        if wakes_recovery {
+            self.recovery.wake();
+        }
         received.into_iter().for_each(|received| self.records.queue_merges(received));
         result
     }
@@ -85,7 +90,8 @@ impl<G: GuardFamily> Engine<G> {
     /// Maintains the tables, and sends unacknowledged changes again. Bounded, and harmless when early.
     pub fn handle_timeout(&self, now: MonoTime) {
         let is_due = self.next_upkeep.with(|next| *next <= now);
-        let (epoch, is_leaving) = (self.healing.status().epoch, self.membership.is_leaving());
+        let epoch = self.healing.status().epoch;
+        let is_leaving = self.is_leaving.load(Ordering::Relaxed);
         let is_quiet = self.peers.replication.with(|replication| {
             if is_due || is_leaving {
                 // Changes for a region without a route wait in its outbox too, and not in the cache.
@@ -111,7 +117,7 @@ impl<G: GuardFamily> Engine<G> {
         let next = if is_quiet { now.next_tick(UPKEEP) } else { now + UPKEEP };
         self.next_upkeep.with(|due| *due = next);
         self.node.clock.with(|clock| clock.handle_timeout(now));
-        self.transfers.collect_debts(now);
+        self.recovery.handle_timeout(now);
         let (cluster, may_forget) =
             self.node.clock.with(|clock| (clock.cluster_time(now), clock.may_forget(now)));
         for shard in &self.node.shards {

@@ -31,8 +31,7 @@ use crate::{
 const RESETS_MAX: usize = 1_024;
 /// How long a reset is remembered. A region that is cut off for no longer still carries it out.
 pub const RESET_KEPT: Micros = Micros::from_secs(86_400);
-/// How long a store remembers it: longer than the nodes of a region take to hear of it. A store in a newer epoch refunds
-/// no rights for as long, since it may have lost the record.
+/// How long a store remembers it: longer than the nodes of a region take to hear of it.
 const STORE_REMEMBERS: Micros = Micros::from_secs(60);
 /// The furthest ahead that the time of a request may be, since clocks differ.
 const AHEAD_MAX: Micros = Micros::from_secs(60);
@@ -94,7 +93,7 @@ impl ResetStep {
     /// Whether a limit has something to refund in this window.
     fn applies_to(self, limit: &Limit) -> bool {
         match limit.algorithm {
-            Algorithm::SlidingWindow if limit.renewal().is_none() => true,
+            Algorithm::SlidingWindow => true,
             // A refund of everything also empties the meters of buckets and logs, and places.
             _ => !self.is_previous,
         }
@@ -291,13 +290,13 @@ impl<G: GuardFamily> Resets<G> {
         step: ResetStep,
         limit: &Limit,
     ) -> (StoreCommand, ResetTicket) {
-        let current = limit.term().id_at(self.node.cluster_time(now));
+        let current = limit.window.id_at(self.node.cluster_time(now));
         let window_id = if step.is_previous { current.previous() } else { current };
         let key = Key { caller: reset.caller, limit: limit.id };
         let refund = self.refunds.operation(now, limit, key, window_id, COUNT_MAX);
         let (clock, shows) = self.node.store_clock(now);
         // The previous window takes no more requests, but still counts.
-        let validity = WindowValidity::of(limit.term(), current, clock);
+        let validity = WindowValidity::of(limit.window, current, clock);
         let not_after = validity.until(self.node.command_deadline(shows)).not_after;
         let step_number = 2 * step.limit as u64 + u64::from(step.is_previous);
         let request = RequestIdHasher::for_reset(reset.id, step_number, reset.caller);
@@ -314,7 +313,7 @@ impl<G: GuardFamily> Resets<G> {
     }
 
     /// Handles the result of a reset's command. One that refunded nothing although something is used is sent again: the
-    /// store was not reached in time, or cannot refund rights yet.
+    /// store was not reached in time.
     pub(crate) fn handle(&self, time: CallTime, ticket: &ResetTicket, result: &StoreResult) {
         let (&ResetTicket { key, window_id, shape, .. }, now) = (ticket, time.now);
         let is_done = match result {
@@ -323,7 +322,7 @@ impl<G: GuardFamily> Resets<G> {
             }
             Ok(StoreReply::Repeated { .. })
                 if ticket.is_origin
-                    && shape.is_some_and(|shape| shape.is_global() && !shape.has_rights()) =>
+                    && shape.is_some_and(|shape| shape.is_global() && !shape.is_strict()) =>
             {
                 let read = ResetStep { only_reads: true, ..ticket.step };
                 return self.end_step(ticket.id, Some(read), now);
@@ -359,8 +358,11 @@ impl<G: GuardFamily> Resets<G> {
             let shape = self.node.with_shard(key, |shard| {
                 shard.cache.get(&key).map_or(shape, |record| record.shape)
             });
-            self.refunds.observe(time, RecordWindow { key, shape, window_id }, reply);
-            if ticket.is_origin && !shape.has_rights() {
+            if !self.refunds.observe(time, RecordWindow { key, shape, window_id }, reply) {
+                return false;
+            }
+            // Under `strict`, a refund frees units for the region that spent them, so each region makes its own.
+            if ticket.is_origin && !shape.is_strict() {
                 self.reset_other_regions(ticket, shape, &reply.entries);
             }
         }

@@ -1,8 +1,8 @@
 //! The settings of an engine.
 
 use crate::{
+    escrow::Regions,
     ids::{RegionNumber, Session},
-    rights::Regions,
     time::Micros,
 };
 
@@ -22,29 +22,21 @@ pub struct EngineSettings {
     /// several servers. A power of two, 1 to 1,024.
     pub buckets: usize,
     /// The most records that the node caches. A full cache evicts. 0 for a node without peers whose store is its own
-    /// memory, which needs none.
+    /// memory, which needs none. Each transfer entry of a `strict` record counts as one more record.
     pub cached_max: usize,
     /// The most checks whose refusal the node remembers, to spare its store. A full table evicts. With 0, the default,
     /// the store decides every check.
     pub refusals_max: usize,
     /// The most changes that wait for one other region. A sweep brings those that found no room.
     pub outbox_max: usize,
-    /// The most accounts of `strict` and `bounded` limits, one for each key and live window. They are never evicted, so
-    /// beyond that such limits refuse new keys.
-    pub accounts_max: usize,
     /// Timeout of a store call. The store does not execute a command after that, if its clock is known. `None`: no
     /// timeout.
     pub call_max: Option<Micros>,
     /// Whether peers are expected. Until the first one connects, the staleness of global counts is unknown.
     pub expects_peers: bool,
-    /// The regions that share limits under rights, with their weights; only the own one, if there is no
+    /// The regions that share `strict` limits, with their weights; only the own one, if there is no
     /// cluster. The configuration in the own store, or in that of any other region, replaces it.
     pub regions: Regions,
-    /// Whether running windows reopen in the end if the region has lost its store together with sessions that had
-    /// spent. What these had spent can then be spent again.
-    pub opens_unproven: bool,
-    /// Fencing time: how long a replaced store server may go on before it notices.
-    pub fence: Micros,
     /// How long a node may be silent before it counts as dead. What it might use then goes to the others.
     pub reclaim_after: Micros,
     /// The largest difference between the own store's clock and the median of all regions' before an alarm.
@@ -60,8 +52,6 @@ impl EngineSettings {
         let region = RegionNumber::of(&session.id.region);
         Self {
             regions: Regions::alone(region),
-            opens_unproven: false,
-            fence: Micros::ZERO,
             session,
             gossip: Micros::from_millis(50),
             shards: 64,
@@ -69,7 +59,6 @@ impl EngineSettings {
             cached_max: 262_144,
             refusals_max: 0,
             outbox_max: 65_536,
-            accounts_max: 4_000_000,
             call_max: None,
             expects_peers: false,
             reclaim_after: Micros::from_secs(30),

@@ -4,7 +4,7 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use core::sync::atomic::Ordering;
 
 use super::{
-    ConfigStatus, Engine, HealStatus, MergeStats, ReserveStats, RosterStatus, UpdateStats,
+    ConfigStatus, Engine, HealStatus, MergeStats, RecoveryStatus, ReserveStats, UpdateStats,
 };
 use crate::{
     clock::ClockStatus,
@@ -26,8 +26,8 @@ pub struct EngineStatus {
     pub config: ConfigStatus,
     /// The store's epochs, and their healing.
     pub heal: HealStatus,
-    /// The node's membership in its store's rosters.
-    pub roster: RosterStatus,
+    /// The store's recovery from a loss of data.
+    pub recovery: RecoveryStatus,
     /// Reservations that the node tracks.
     pub reservations: ReserveStats,
     /// Reports and settlements that wait for the store.
@@ -42,8 +42,8 @@ pub struct EngineStatus {
     pub has_unwritten: bool,
     /// Units that were admitted without the store, and that it will never count.
     pub lost_units: u64,
-    /// Whether spending of `strict` and `bounded` limits is suspended.
-    pub rights_suspended: bool,
+    /// Whether a wrong clock or configuration suspends `strict` limits.
+    pub strict_suspended: bool,
     /// Nodes that are quarantined, and how much longer.
     pub quarantined: Vec<(NodeId, Micros)>,
     /// Broken invariants, by invariant; empty as long as there is no bug.
@@ -55,8 +55,6 @@ pub struct EngineStatus {
 pub struct EngineStats {
     /// Records in the cache.
     pub cached: usize,
-    /// Accounts of limits under rights.
-    pub accounts: usize,
     /// Sums of admissions that wait for the store.
     pub unwritten: usize,
     /// Memory that the tables use.
@@ -65,7 +63,7 @@ pub struct EngineStats {
     pub replication: ReplicationStats,
     /// Checks that were sent again for another window, since the store's clock differed.
     pub window_retries: u64,
-    /// How often there was no room for a key's forecast, so that its limit was decided as `plain`.
+    /// How often there was no room for a key's forecast, so that its limit was decided by the known counts alone.
     pub unforecast: u64,
     /// By how much global limits were exceeded in windows that have ended.
     pub over_admitted: BTreeMap<LimitId, OverAdmission>,
@@ -82,9 +80,9 @@ impl<G: GuardFamily> Engine<G> {
     pub fn status(&self, now: MonoTime) -> EngineStatus {
         EngineStatus {
             clock: self.node.clock.with(|clock| clock.status(now)),
-            config: self.membership.config_status(),
+            config: self.weights.config_status(),
             heal: self.healing.status(),
-            roster: self.membership.status(),
+            recovery: self.recovery.status(),
             reservations: self.reservations.stats(),
             updates: self.updates.with(|updates| updates.stats()),
             merges: self.records.merges.with(|queue| queue.stats()),
@@ -92,7 +90,7 @@ impl<G: GuardFamily> Engine<G> {
             needs_sweep: self.peers.replication.with(|replication| replication.needs_sweep()),
             has_unwritten: self.sums.queue.with(|queue| queue.has_work()),
             lost_units: self.sums.queue.with(|queue| queue.lost()),
-            rights_suspended: self.rights.are_suspended(now),
+            strict_suspended: self.escrow.is_suspended(now),
             quarantined: self.peers.replication.with(|replication| replication.quarantined(now)),
             broken: self.node.broken.with(|broken| broken.clone()),
         }
@@ -106,7 +104,6 @@ impl<G: GuardFamily> Engine<G> {
         for shard in &self.node.shards {
             shard.with(|shard| {
                 stats.cached += shard.cache.len();
-                stats.accounts += shard.accounts.len();
                 stats.unwritten += shard.unwritten.len();
                 memory.counts += size_of::<Shard>() + shard.memory_bytes();
                 stats.unforecast += shard.hot_keys.refused();

@@ -145,7 +145,7 @@ impl<G: GuardFamily> SumWriter<G> {
         let (cluster, nodes) = (self.node.cluster_time(now), self.peers.live_nodes());
         let sums = ticket.planned.iter().zip(passes).filter_map(|(plan, passes)| {
             let shape =
-                self.node.shape_of(plan.limit()).filter(|shape| *passes && !shape.has_rights())?;
+                self.node.shape_of(plan.limit()).filter(|shape| *passes && !shape.is_strict())?;
             let (key, window_id, units) = (plan.key, plan.window_id, plan.cost);
             let sum = UnwrittenSum { key, shape, window_id, units, empty_at: cluster, nodes };
             (units > 0).then_some(sum)

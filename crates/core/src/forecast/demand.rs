@@ -42,12 +42,6 @@ impl EwmaRate {
         self.watched += (1.0 - self.watched) * news;
     }
 
-    /// Changes the time constant. The rate stays, and a longer time has no more units than were observed.
-    fn set_memory(&mut self, memory: Micros) {
-        let part = (seconds(self.memory) / seconds(memory)).min(1.0);
-        *self = Self { memory, sum: self.sum * part, watched: self.watched * part };
-    }
-
     fn per_second(&self) -> f64 {
         if self.watched > 0.0 { self.sum / self.watched } else { 0.0 }
     }
@@ -84,13 +78,6 @@ impl Demand {
             slow: part(2, 500, 5_000),
             at,
         }
-    }
-
-    /// Goes on as for a limit with windows of this length.
-    pub(super) fn set_window(&mut self, window: Micros) {
-        let Self { usual, slow, .. } = Self::new(window, self.at);
-        self.usual.set_memory(usual.memory);
-        self.slow.set_memory(slow.memory);
     }
 
     /// Observes `units` that were requested since the last observation, until the later time `at`.

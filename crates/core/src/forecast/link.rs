@@ -2,7 +2,7 @@
 
 use crate::{
     ids::RegionNumber,
-    time::{ClusterTime, Micros, MonoTime},
+    time::{Micros, MonoTime},
 };
 
 /// A node's link to another region, as replication knows it.
@@ -19,8 +19,8 @@ pub(crate) struct RegionLink {
     pub(crate) echoed: Option<MonoTime>,
     /// Since when it has not acknowledged changes; `None`: it has acknowledged all.
     pub(crate) unanswered: Option<MonoTime>,
-    /// It transfers no rights to this node in windows that begin earlier.
-    pub(crate) closed_before: ClusterTime,
+    /// Whether transfer requests can reach it. They are not relayed.
+    pub(crate) accepts_requests: bool,
 }
 
 impl RegionLink {

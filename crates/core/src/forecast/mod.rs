@@ -16,7 +16,7 @@ use alloc::{collections::VecDeque, vec::Vec};
 use core::mem;
 
 use crate::{
-    algorithm::renewal::still_counts,
+    algorithm::sliding_window::still_counts,
     ids::{Key, RegionNumber},
     key_table::KeyTable,
     memory,
@@ -53,7 +53,7 @@ const STEADY_APART: Micros = Micros::from_millis(100);
 const PAUSE_MAX: Micros = Micros::from_secs(1);
 /// The least rate of a busy caller's limit, in units per second.
 const BUSY_PER_SECOND: f64 = 100.0;
-/// Refusals for lack of rights count as one burst for this long.
+/// Refusals for lack of local units count as one burst for this long.
 const BURST_LASTS: Micros = Micros::from_secs(1);
 /// Entries that a full table examines for idle keys.
 const ROOM_SWEEP_SLOTS: u32 = 64;
@@ -95,12 +95,12 @@ struct RegionSample {
     demand: Demand,
 }
 
-/// The requests that a node has just refused for lack of rights.
+/// The requests that a node has just refused for lack of local units.
 #[derive(Debug, Clone, Copy, Default)]
 struct RefusedBurst {
     began: MonoTime,
     units: u64,
-    /// `units` when the node last requested rights.
+    /// `units` when the node last requested units.
     requested: u64,
 }
 
@@ -108,7 +108,7 @@ struct RefusedBurst {
 #[derive(Debug)]
 pub(crate) struct Forecast {
     shape: LimitShape,
-    /// The length of the limit's window, which may be shorter than its term.
+    /// The length of the limit's window.
     length: Micros,
     regions: Vec<RegionSample>,
     /// The own region's use since the key is hot, at its last samples.
@@ -119,7 +119,7 @@ pub(crate) struct Forecast {
     unit: f64,
     /// Units that this node has refused, and not yet sent to its store.
     refused: u64,
-    /// When this node last requested rights.
+    /// When this node last requested units.
     requested_at: Option<MonoTime>,
     lacking: RefusedBurst,
     /// When it was last requested, or merged.
@@ -132,13 +132,6 @@ impl Forecast {
     /// The cost of a recent large request.
     pub(crate) const fn unit(&self) -> u64 {
         self.unit as u64
-    }
-
-    /// Corrects the length of the limit's window, which is a guess if a merge has made the key hot.
-    pub(crate) fn set_length(&mut self, length: Micros) {
-        if mem::replace(&mut self.length, length) != length {
-            self.regions.iter_mut().for_each(|sample| sample.demand.set_window(length));
-        }
     }
 
     /// Notes a request. Returns the refusals that its operation takes to the store.
@@ -175,7 +168,7 @@ impl Forecast {
         }
     }
 
-    /// Notes a refusal for lack of rights. Returns the units of all such refusals within the last second.
+    /// Notes a refusal for lack of local units. Returns the units of all such refusals within the last second.
     pub(crate) fn handle_lack(&mut self, now: MonoTime, cost: u64) -> u64 {
         if self.lacking.units == 0 || now.since(self.lacking.began) >= BURST_LASTS {
             self.lacking = RefusedBurst { began: now, ..RefusedBurst::default() };
@@ -184,7 +177,7 @@ impl Forecast {
         self.lacking.units
     }
 
-    /// Whether rights may be requested from another region: not again within `apart`, unless the request is for a
+    /// Whether units may be requested from another region: not again within `apart`, unless the request is for a
     /// burst that has doubled since. If so, this counts as a request.
     pub(crate) fn may_request_transfer(
         &mut self,
@@ -238,8 +231,6 @@ impl Forecast {
         let (before, used_before) = match window_id.cmp(&sample.window_id) {
             core::cmp::Ordering::Less => return,
             core::cmp::Ordering::Equal => (sample.offered, sample.used),
-            // What is carried over into a new term was not requested in it.
-            _ if self.shape.counting == Counting::RenewingRights => (offered, used),
             core::cmp::Ordering::Greater => (0, 0),
         };
         let at = stamp.filter(|at| *at > sample.demand.at).unwrap_or(unstamped).min(now).min(end);
@@ -303,7 +294,7 @@ impl Forecast {
         let ForecastQuery { now, cluster, cost, chance, .. } = *query;
         let (window, counting) = (self.shape.window.at_anchor(query.anchor), self.shape.counting);
         let window_id = window.id_at(cluster);
-        let is_fixed = matches!(counting, Counting::FixedWindow | Counting::Rights);
+        let is_fixed = matches!(counting, Counting::FixedWindow | Counting::Strict);
         // Use before a fixed window began does not count in it.
         let span_max = if is_fixed { cluster.since(window.start(window_id)) } else { self.length };
         let own = self.demand_of(RegionNumber::OWN);
@@ -343,7 +334,7 @@ impl Forecast {
         let kept = match counting {
             // Less than one request is under way: nothing to forecast.
             _ if possible < 1.0 => 0.0,
-            Counting::FixedWindow | Counting::Rights => {
+            Counting::FixedWindow | Counting::Strict => {
                 // The margin shrinks as the time runs out in which it could still be used.
                 let correctable = seconds(window.end(window_id).since(cluster)) / seconds(round);
                 expected + MARGIN * deviation * correctable.min(1.0)
@@ -386,7 +377,6 @@ impl Forecast {
                     .is_some_and(|used| used >= allowed.max(1.0));
                 return if is_ahead { burst as f64 } else { 0.0 };
             }
-            Counting::RenewingRights => return 0.0,
             Counting::SlidingWindow => {
                 known(window_id)
                     + still_counts(known(window_id.previous()), self.length, query.cluster)
@@ -406,7 +396,7 @@ impl Forecast {
     }
 }
 
-/// A bounded table of hot keys. A key without room is decided as under `plain`.
+/// A bounded table of hot keys. A key without room is decided without a forecast.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     table: KeyTable<Forecast>,

@@ -83,11 +83,10 @@ impl Limit {
             anchor: None,
             algorithm: Algorithm::TokenBucket(Bucket::new(1, window, 1)?),
             scope: self.scope,
-            consistency: Consistency::Plain,
+            consistency: Consistency::Eventual,
             wait: Micros::ZERO,
             ban: None,
             notify: [].into(),
-            renews: false,
             id: LimitId::of(&[&policy.name, &self.name, &terms, self.scope.as_str()]),
         })
     }

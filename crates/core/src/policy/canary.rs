@@ -147,7 +147,7 @@ impl PolicySet {
             let mut policy = Policy::clone(&policy);
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
             for limit in policy.limits.iter_mut().chain(adjusted) {
-                limit.drop_rights();
+                limit.consistency = Consistency::Eventual;
                 if limit.algorithm == Algorithm::Concurrency && limit.quantity > 0 {
                     (limit.algorithm, limit.quantity) = (Algorithm::FixedWindow, QUANTITY_MAX);
                 }
@@ -155,7 +155,7 @@ impl PolicySet {
             Arc::new(policy)
         };
         let policies = self.policies.into_iter().map(simplified).collect();
-        Self::with_parts(policies, self.descriptors).without_cluster()
+        Self::with_parts(policies, self.descriptors)
     }
 }
 
@@ -189,22 +189,12 @@ impl Policy {
         })
     }
 
-    /// A policy with a copy of one limit that has counts of its own, and needs no rights. A check by it shows what the
+    /// A policy with a copy of one limit that has counts of its own, and is never strict. A check by it shows what the
     /// limit would have decided.
     pub fn baseline_of(&self, limit: &Limit) -> Self {
         let id = LimitId::of(&[&limit.id.0.to_string(), "baseline"]);
-        let mut copy = Limit { id, ..limit.clone() };
-        copy.drop_rights();
+        let copy = Limit { id, consistency: Consistency::Eventual, ..limit.clone() };
         Self::new(&self.name, Vec::from([copy]))
-    }
-}
-
-impl Limit {
-    fn drop_rights(&mut self) {
-        if self.has_rights() {
-            self.consistency = Consistency::Plain;
-            self.renews = false;
-        }
     }
 }
 

@@ -54,8 +54,16 @@ impl<'a> Fields<'a> {
 
     /// Notes every field that is not known, and says which are.
     pub(super) fn allow(&self, known: &[&str]) {
+        self.allow_with_removed(known, &[]);
+    }
+
+    /// Like [`Self::allow`], but reports each `(name, message)` in `removed` with its own message.
+    pub(super) fn allow_with_removed(&self, known: &[&str], removed: &[(&str, &str)]) {
         for (name, (at, _)) in self.table.iter().filter(|(name, _)| !known.contains(&&***name)) {
-            self.refuse_unknown(name, *at, known);
+            match removed.iter().find(|(removed, _)| *removed == &**name) {
+                Some((_, message)) => self.notes.add(*at, &self.field_location(name), message),
+                None => self.refuse_unknown(name, *at, known),
+            }
         }
     }
 

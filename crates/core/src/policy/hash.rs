@@ -99,7 +99,7 @@ fn quantities(hash: CallerHasher, policy: &Policy, quantities: &Adjustments) -> 
 }
 
 fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
-    // The mechanism and the number follow from the other fields.
+    // The ID follows from the other fields.
     let Limit {
         name,
         quantity,
@@ -112,7 +112,6 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
         wait,
         ban,
         notify,
-        renews: _,
         id: _,
     } = limit;
     let mut hash = hash.part(name).number(*quantity).part(&window.shape());
@@ -134,7 +133,6 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
         .part(if limit.shapes() { "shaper" } else { "" })
         .part(scope.as_str())
         .part(consistency.as_str())
-        .number(u64::from(consistency.overdraft()))
 }
 
 /// Numbers as parts.

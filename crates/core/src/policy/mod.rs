@@ -60,7 +60,6 @@ mod explain;
 mod fields;
 mod fingerprint;
 mod glob;
-mod global;
 mod hash;
 mod load;
 mod match_index;
@@ -167,16 +166,9 @@ impl Scope {
 /// How a global limit treats usage in other regions that has not been replicated yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Consistency {
-    /// Admit while the known usage leaves room.
-    Plain,
     /// Admit while the known usage, plus what others are expected to have admitted since, leaves room.
     Eventual,
-    /// Admit what the own region has rights to, and beyond that at most a part of the quantity.
-    Bounded {
-        /// The part, in millionths of the quantity: 1 to 1,000,000.
-        overdraft_per_million: u32,
-    },
-    /// Admit what the own region has rights to, and nothing else.
+    /// Admit only from the local region's share of the quota. Requires a fixed window.
     Strict,
 }
 
@@ -184,24 +176,14 @@ impl Consistency {
     /// The word for it in policy files and answers.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Plain => "plain",
             Self::Eventual => "eventual",
-            Self::Bounded { .. } => "bounded",
             Self::Strict => "strict",
         }
     }
 
-    /// Whether regions need rights to spend it, so that together they exceed it by no more than the overdraft.
-    pub const fn has_rights(self) -> bool {
-        matches!(self, Self::Bounded { .. } | Self::Strict)
-    }
-
-    /// What a region may spend beyond its rights, in millionths of its part of the quantity.
-    pub const fn overdraft(self) -> u32 {
-        match self {
-            Self::Bounded { overdraft_per_million } => overdraft_per_million,
-            _ => 0,
-        }
+    /// Whether the quota is split among the regions.
+    pub const fn is_strict(self) -> bool {
+        matches!(self, Self::Strict)
     }
 }
 
@@ -245,7 +227,7 @@ pub struct Limit {
     pub algorithm: Algorithm,
     /// Where counts add up.
     pub scope: Scope,
-    /// What a global limit promises; `Plain` (and without meaning) for a regional one.
+    /// The guarantee of a global limit. Regional limits are exact, and leave this at `Eventual`.
     pub consistency: Consistency,
     /// How long a check may wait for units that another region holds, up to [`WAIT_MAX`].
     pub wait: Micros,
@@ -253,8 +235,6 @@ pub struct Limit {
     pub ban: Option<Window>,
     /// The parts of its capacity at which an event is sent, in millionths and in ascending order.
     pub notify: Box<[u32]>,
-    /// Whether its rights renew: it is a `strict` or `bounded` bucket or sliding window, and there is a cluster.
-    pub renews: bool,
     /// Number of its name and shape; see [`LimitId`].
     pub id: LimitId,
 }
@@ -290,11 +270,8 @@ impl Limit {
     }
 
     /// The store's rule for a window that starts at `starts` by the store's clock. `None` for fixed windows and
-    /// concurrency limits, which need no more than counts and holds, and where rights decide.
+    /// concurrency limits, which need no more than counts and holds.
     pub const fn rule(&self, starts: StoreTime) -> Option<Rule> {
-        if self.renews {
-            return None;
-        }
         let window = WindowBounds { starts, length: self.window.usual_length() };
         match self.algorithm {
             Algorithm::FixedWindow | Algorithm::Concurrency => None,
@@ -306,9 +283,28 @@ impl Limit {
         }
     }
 
-    /// Whether regions need rights to spend it: `bounded` and `strict`.
-    pub const fn has_rights(&self) -> bool {
-        self.consistency.has_rights()
+    /// The time it takes for the whole capacity to become available again, rounded up: a bucket's drain time, or else
+    /// the window length.
+    pub fn refill_time(&self) -> Micros {
+        let length = self.window.usual_length();
+        match self.bucket() {
+            // A blocked caller has no rate to divide by.
+            Some(bucket) if self.quantity > 0 => {
+                let time = u128::from(length.0) * u128::from(bucket.capacity);
+                Micros(time.div_ceil(u128::from(self.quantity)) as u64)
+            }
+            _ => length,
+        }
+    }
+
+    /// Whether this is a global `eventual` limit, whose decisions include a forecast of other regions' usage.
+    pub const fn is_eventual(&self) -> bool {
+        matches!((self.scope, self.consistency), (Scope::Global, Consistency::Eventual))
+    }
+
+    /// Whether the quota is split among the regions. A strict limit is always a global fixed window.
+    pub const fn is_strict(&self) -> bool {
+        self.consistency.is_strict()
     }
 }
 

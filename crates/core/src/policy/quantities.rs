@@ -89,7 +89,6 @@ impl Limit {
             Algorithm::LeakyBucket(bucket) => Algorithm::LeakyBucket(adjusted(bucket)?),
             other => other,
         };
-        let limit = Self { quantity, algorithm, ..self.clone() };
-        limit.check_term().map(|()| limit)
+        Ok(Self { quantity, algorithm, ..self.clone() })
     }
 }

@@ -197,11 +197,10 @@ impl RequestLimit {
             anchor: None,
             algorithm,
             scope: Scope::Region,
-            consistency: Consistency::Plain,
+            consistency: Consistency::Eventual,
             wait: Micros::ZERO,
             ban: None,
             notify: [].into(),
-            renews: false,
             id: LimitId::of(&[policy, &self.name, word, &window.shape(), Scope::Region.as_str()]),
         })
     }
@@ -221,9 +220,6 @@ impl RequestLimit {
     fn with_burst(&self, mut limit: Limit) -> Result<Limit, FieldMistake> {
         let Some(burst) = self.burst.filter(|_| self.quantity > 0) else { return Ok(limit) };
         let wrong = |message: &str| ("burst", message.to_owned());
-        if limit.has_rights() && burst != limit.capacity() {
-            return Err(wrong("follows the quantity in a strict or bounded limit: leave it out"));
-        }
         let (Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket)) =
             &mut limit.algorithm
         else {

@@ -16,17 +16,15 @@ pub(crate) enum Counting {
     Bucket {
         burst: u64,
     },
-    /// A fixed window whose quantity regions share by rights.
-    Rights,
-    /// A bucket or a sliding window whose capacity regions share by rights.
-    RenewingRights,
+    /// A fixed window whose quota is split among the regions.
+    Strict,
 }
 
 /// A limit as it applies to one caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LimitShape {
     pub(crate) limit: LimitId,
-    /// Its [term](Limit::term), without the caller's anchor.
+    /// Its window, without the caller's anchor.
     pub(crate) window: Window,
     pub(crate) scope: Scope,
     /// The caller's quantity, which a tier or an override may have changed.
@@ -36,12 +34,11 @@ pub(crate) struct LimitShape {
 
 impl LimitShape {
     /// The shape of a limit; `None` for a concurrency limit, which has no counts. `has_regions`: several regions share
-    /// `strict` and `bounded` limits.
+    /// `strict` limits.
     pub(crate) fn of(limit: &Limit, has_regions: bool) -> Option<Self> {
         let counting = match limit.algorithm {
             Algorithm::Concurrency => return None,
-            _ if limit.renews => Counting::RenewingRights,
-            _ if has_regions && limit.has_rights() => Counting::Rights,
+            _ if has_regions && limit.is_strict() => Counting::Strict,
             Algorithm::FixedWindow => Counting::FixedWindow,
             Algorithm::SlidingWindow => Counting::SlidingWindow,
             Algorithm::SlidingLog => Counting::SlidingLog,
@@ -50,15 +47,15 @@ impl LimitShape {
             }
         };
         let Limit { id, scope, quantity, .. } = *limit;
-        Some(Self { limit: id, window: limit.term().for_any_anchor(), scope, quantity, counting })
+        Some(Self { limit: id, window: limit.window.for_any_anchor(), scope, quantity, counting })
     }
 
     pub(crate) fn is_global(&self) -> bool {
         self.scope == Scope::Global
     }
 
-    pub(crate) const fn has_rights(&self) -> bool {
-        matches!(self.counting, Counting::Rights | Counting::RenewingRights)
+    pub(crate) const fn is_strict(&self) -> bool {
+        matches!(self.counting, Counting::Strict)
     }
 
     /// Its bucket, if it has one with a rate.
@@ -84,7 +81,7 @@ impl LimitShape {
     /// The oldest window whose counts decide about requests in the window `current`.
     pub(crate) const fn oldest(&self, current: WindowId) -> WindowId {
         match self.counting {
-            Counting::FixedWindow | Counting::Rights => current,
+            Counting::FixedWindow | Counting::Strict => current,
             _ => current.previous(),
         }
     }

@@ -90,11 +90,10 @@ impl Limit {
             // A larger one would keep its records from the short path of the script. Checks ignore it.
             quantity: u32::MAX.into(),
             algorithm: Algorithm::FixedWindow,
-            consistency: Consistency::Plain,
+            consistency: Consistency::Eventual,
             wait: Micros::ZERO,
             ban: None,
             notify: Box::default(),
-            renews: false,
             id: self.id.unlimited(),
             ..self.clone()
         }

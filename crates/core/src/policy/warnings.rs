@@ -7,14 +7,13 @@ use alloc::{
 };
 
 use super::{
-    Condition, Limit, Policy, PolicySet, Scope, ValuePattern, error::QuotedText, suggest::nearest,
+    Algorithm, Condition, Limit, Policy, PolicySet, ValuePattern, error::QuotedText,
+    suggest::nearest,
 };
 use crate::time::Micros;
 
 /// Number of warnings that are reported; a generated file may repeat one for each of its overrides.
 const WARNINGS_MAX: usize = 100;
-/// A caller may well send this many units at once.
-const BURST_MAX: u64 = 1_000;
 /// A limit of at most this many units in at least this time probably guards something, such as logins.
 const GUARD: (u64, Micros) = (10, Micros::from_secs(60));
 
@@ -94,17 +93,25 @@ fn notify_warning(policy: &Policy, limit: &Limit) -> Option<&'static str> {
     }
 }
 
-/// What a caller who bursts or sprays gets of a global limit, if that is probably not meant.
+/// Warns if the consistency of a global limit handles bursts in a way that is probably unintended.
 fn global_warning(limit: &Limit) -> Option<String> {
-    let (consistency, capacity) = (limit.consistency.as_str(), limit.capacity());
-    if limit.has_rights() {
-        return (limit.wait == Micros::ZERO && capacity <= BURST_MAX).then(|| format!(
-            "under {consistency}, a caller who sends {capacity} at once gets only its region's part, until it retries: write wait = \"500ms\""
-        ));
+    if limit.is_strict() && limit.wait == Micros::ZERO {
+        return Some(
+            "strict without `wait` denies a request that exceeds its region's share, even if other regions have quota \
+             left: write wait = \"500ms\""
+                .into(),
+        );
     }
-    (limit.scope == Scope::Global && limit.is_guard()).then(|| format!(
-        "under {consistency}, an attacker who sends to all regions at once gets {capacity} in each: write consistency = \"strict\", wait = \"500ms\" and algorithm = \"sliding-window\""
-    ))
+
+    (limit.is_eventual() && limit.is_guard()).then(|| {
+        let capacity = limit.capacity();
+        let is_fixed = limit.algorithm == Algorithm::FixedWindow;
+        let algorithm = if is_fixed { "" } else { "algorithm = \"fixed-window\", " };
+        format!(
+            "under eventual, an attacker who sends to all regions at once gets {capacity} in each: write \
+             {algorithm}consistency = \"strict\" and wait = \"500ms\""
+        )
+    })
 }
 
 /// Warnings about names of attributes and their patterns.

@@ -3,12 +3,12 @@
 use alloc::vec::Vec;
 use core::mem;
 
-use super::{Replication, peer::ReplicationPeer, routes::round_of};
+use super::{Replication, peer::ReplicationPeer, regions::MAX_WEIGHTS_AHEAD, routes::round_of};
 use crate::{
     clock::{ClockSnapshot, UNSETTLED_MAX},
     counts::Change,
-    ids::{NodeId, RegionNumber, Session},
-    store::{COUNT_MAX, Entry},
+    ids::{NodeId, Session},
+    store::Entry,
     time::{Micros, MonoTime},
     wire::{
         ChangeWriter, Frame, FrameError, FrameHeader, RegionAnnouncement, Section, read_changes,
@@ -79,8 +79,8 @@ impl Replication {
         for section in sections {
             match section {
                 Section::Acknowledged(numbers) => self.handle_acknowledged(now, &from.id, &numbers),
-                Section::Region(reading) => {
-                    self.handle_announcement(&from.id, region, reading, clock);
+                Section::Region(announcement) => {
+                    self.handle_announcement(&from.id, &header, announcement, clock);
                 }
                 Section::Regions(theirs) => self.receive_regions(region, &theirs, clock.cluster),
                 Section::Node(report) => self.handle_report(now, &from.id, report),
@@ -130,23 +130,18 @@ impl Replication {
     fn handle_announcement(
         &mut self,
         from: &NodeId,
-        region: RegionNumber,
-        reading: RegionAnnouncement,
+        header: &FrameHeader,
+        mut announcement: RegionAnnouncement,
         clock: ClockSnapshot,
     ) {
-        if let Some(peer) = self.peers.get_mut(from) {
-            peer.reading = Some(reading);
-        }
-        if !self.regions.has(region) {
+        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.is_newest(header)) else {
             return;
-        }
-        if let Some(adopted) = reading.adopted(clock.cluster) {
-            self.configs.note(region, &adopted);
-        }
-        for (region, epoch) in [(region, reading.epoch), (self.own_number, reading.your_epoch)] {
-            let known = self.epochs.entry(region).or_default();
-            *known = epoch.min(COUNT_MAX).max(*known);
-        }
+        };
+        // Stores would keep a bogus time even after the peer that reported it is gone.
+        announcement.store.unused_from.take_if(|from| *from > clock.cluster + MAX_WEIGHTS_AHEAD);
+
+        self.has_announcement_changed |= peer.announcement.as_ref() != Some(&announcement);
+        peer.announcement = Some(announcement);
     }
 
     /// Acknowledges a peer's frame with the next one to it: the store has merged its changes (INV-8).
@@ -230,25 +225,9 @@ impl Replication {
         if self.regions.share_limits() {
             // In this order: a node that starts must have the configuration before it acts on the report.
             sections.extend(self.regions_for(peer));
-            sections.push(Section::Region(self.announcement_for(peer.region)));
+            sections.push(Section::Region(self.announcement_for(peer, now)));
         }
         sections
-    }
-
-    /// The report about the own region for a node of the region `theirs`.
-    fn announcement_for(&self, theirs: RegionNumber) -> RegionAnnouncement {
-        let own = &self.own_region;
-        let founded = |region| own.founded.get(&region).map_or(0, |epoch| epoch.0);
-        RegionAnnouncement {
-            configured: self.config_summary(),
-            member: own.member,
-            adopted: own.adopted.map(|a| (a.epoch.0, a.from.0, a.agreed.map(|at| at.0))),
-            epoch: own.epoch.min(COUNT_MAX),
-            your_epoch: self.epochs.get(&theirs).copied().unwrap_or(0),
-            closed_before: own.closed_before.0,
-            founded: founded(self.own_number),
-            yours: founded(theirs),
-        }
     }
 
     /// Adds a section with changes that go by a node. Returns how many it has, and whether more may follow at once.
@@ -262,6 +241,10 @@ impl Replication {
         let all = self.destinations.iter_mut();
         let mut ready = all.filter(|(_, of)| of.route.as_ref() == Some(to) && of.outbox.is_ready());
         let Some((region, destination)) = ready.next() else { return (0, false) };
+        if sections.iter().any(|section| matches!(section, Section::Regions(_))) {
+            // A long history of weights leaves too little space, so the changes follow in a frame of their own.
+            return (0, true);
+        }
         let mut writer = ChangeWriter::new(self.own_number, *region, clock.cluster);
         self.last_number += 1;
         let changes =

@@ -13,11 +13,11 @@ use rand::Rng;
 
 use crate::{
     clock::ClockSnapshot,
-    ids::{NodeId, RegionNumber, Session, SessionNumber, StoreEpoch},
+    escrow::Regions,
+    ids::{NodeId, RegionNumber, Session, StoreEpoch},
     memory,
-    rights::{RegionConfigs, Regions, StoreConfig},
-    time::{ClusterTime, IDLE_TICK, Micros, MonoTime},
-    wire::{FrameError, RegionAnnouncement},
+    time::{IDLE_TICK, Micros, MonoTime},
+    wire::{FrameError, StoreReport},
 };
 
 use clocks::RegionClocks;
@@ -30,17 +30,19 @@ pub use peer::TrafficTotals;
 pub use routes::RegionStatus;
 
 pub(crate) use clocks::ClockUpdate;
+pub(crate) use escrow::TransferRequest;
 pub(crate) use frames::ReceivedChanges;
-pub(crate) use rights::TransferRequest;
+pub(crate) use recovery::ResyncRequest;
 pub(crate) use routes::RegionFreshness;
 
 mod clocks;
+mod escrow;
 mod frames;
 mod outbox;
 mod peer;
 mod quarantine;
+mod recovery;
 mod regions;
-mod rights;
 mod routes;
 mod sweep;
 
@@ -100,29 +102,12 @@ pub struct ReplicationStats {
     pub swept: u64,
 }
 
-/// A node's report about its region, and the epochs of others that its store has.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct OwnRegion {
-    /// The node's number in the store's roster.
-    pub(crate) member: u64,
-    /// The newest configuration that the store has adopted; `None` before it was read.
-    pub(crate) adopted: Option<StoreConfig>,
-    /// The newest epoch of the store; 0 before the first.
-    pub(crate) epoch: u64,
-    /// The store may lack use of windows that begin earlier, and no running session knows it: these stay closed.
-    pub(crate) closed_before: ClusterTime,
-    /// The first store epoch of each region; of the own one also if it is only about to begin.
-    pub(crate) founded: BTreeMap<RegionNumber, StoreEpoch>,
-}
-
 /// Replication with all peers of one node.
 pub(crate) struct Replication {
-    /// The regions that share limits under rights. Reports of other regions about them are ignored.
+    /// The regions that share `strict` limits. Reports of other regions about them are ignored.
     regions: Arc<Regions>,
     /// Whether they have come from a store, and not from this node's settings.
     are_regions_stored: bool,
-    /// The configuration of regions that each region's store has adopted.
-    configs: RegionConfigs,
     own: Session,
     own_number: RegionNumber,
     peers: BTreeMap<NodeId, ReplicationPeer>,
@@ -151,11 +136,12 @@ pub(crate) struct Replication {
     stats: ReplicationStats,
     clocks: RegionClocks,
     quarantine: NodeQuarantine,
-    /// The report about the own region.
-    own_region: OwnRegion,
-    /// The newest reported store epoch of each region, the own one included.
-    epochs: BTreeMap<RegionNumber, u64>,
-    /// Other regions' requests for rights.
+    store_report: StoreReport,
+    /// The resync that this node is waiting for.
+    resync_request: Option<u64>,
+    sibling_lost_at: Option<MonoTime>,
+    has_announcement_changed: bool,
+    /// Other regions' transfer requests.
     requests: Vec<TransferRequest>,
     /// Quarantine notices for the driver, at most one for each peer that was connected.
     notices: Vec<QuarantineNotice>,
@@ -172,7 +158,6 @@ impl Replication {
         Self {
             regions,
             are_regions_stored: false,
-            configs: RegionConfigs::default(),
             own_number: RegionNumber::of(&own.id.region),
             own,
             peers: BTreeMap::new(),
@@ -193,8 +178,10 @@ impl Replication {
             stats: ReplicationStats::default(),
             clocks: RegionClocks::default(),
             quarantine: NodeQuarantine::default(),
-            own_region: OwnRegion::default(),
-            epochs: BTreeMap::new(),
+            store_report: StoreReport::default(),
+            resync_request: None,
+            sibling_lost_at: None,
+            has_announcement_changed: false,
             requests: Vec::new(),
             notices: Vec::new(),
         }
@@ -256,54 +243,8 @@ impl Replication {
     pub(crate) fn unmet_regions(&self) -> usize {
         let met = |region: RegionNumber| self.destinations.contains_key(&region);
         let own = self.own_number;
-        let is_agreed = self.configs.agreed(&self.regions, self.regions.epoch()).is_some();
-        let has_left = |region: RegionNumber| is_agreed && !self.regions.has_now(region);
         let others = self.regions.iter().filter(|region| *region != own);
-        others.filter(|region| !met(*region) && !has_left(*region)).count()
-    }
-
-    /// The configuration that each region has adopted, as far as is known.
-    pub(crate) const fn region_configs(&self) -> &RegionConfigs {
-        &self.configs
-    }
-
-    /// Sets the report about the own region. All peers receive a change at once. Returns whether there was one.
-    pub(crate) fn set_own_region(&mut self, own: OwnRegion) -> bool {
-        if self.own_region == own {
-            return false;
-        }
-        if let Some(adopted) = &own.adopted {
-            self.configs.note(self.own_number, adopted);
-        }
-        self.own_region = own;
-        self.is_report_due = true;
-        true
-    }
-
-    /// The newest epoch of the own store that any other node knows; 0: none.
-    pub(crate) fn own_epoch(&self) -> StoreEpoch {
-        StoreEpoch(self.epochs.get(&self.own_number).copied().unwrap_or(0))
-    }
-
-    /// The last reports of connected nodes about their regions.
-    pub(crate) fn readings(&self) -> impl Iterator<Item = (&Session, &RegionAnnouncement)> {
-        let connected = self.peers.values().filter(|peer| peer.connected);
-        connected.filter_map(|peer| Some((&peer.session, peer.reading.as_ref()?)))
-    }
-
-    /// Connected nodes of this region, as its store's roster names them.
-    pub(crate) fn siblings(&self) -> impl Iterator<Item = SessionNumber> {
-        let own = &self.own.id.region;
-        let siblings = self.readings().filter(move |(session, _)| session.id.region == *own);
-        // A node has the number 0 until it has looked at its roster.
-        siblings.map(|(_, reading)| SessionNumber(reading.member)).filter(|member| member.0 > 0)
-    }
-
-    /// Whether every other configured region has a connected node that has sent a frame.
-    pub(crate) fn has_met_all_regions(&self) -> bool {
-        let has_sent = |peer: &ReplicationPeer| peer.connected && peer.newest_at().is_some();
-        let is_met = |region| self.peers_in(region).any(has_sent);
-        self.regions.iter().filter(|region| *region != self.own_number).all(is_met)
+        others.filter(|region| !met(*region) && !self.regions.has_left(*region)).count()
     }
 
     /// Nodes of this region that are connected, this one included.
@@ -414,6 +355,9 @@ impl Replication {
         let peer = self.peers.get_mut(&session.id).filter(|peer| peer.session == *session);
         let Some(peer) = peer.filter(|peer| peer.connected) else { return };
         (peer.connected, peer.gone_since) = (false, Some(now));
+        if peer.region == self.own_number {
+            self.sibling_lost_at = Some(now);
+        }
         self.destinations.values_mut().for_each(|to| to.outbox.handle_disconnected(&session.id));
         self.review_at = now;
         self.review_routes(now);

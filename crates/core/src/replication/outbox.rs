@@ -5,7 +5,7 @@
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
-use hashbrown::{HashMap, hash_map};
+use hashbrown::{HashMap, HashSet, hash_map};
 
 use crate::{
     counts::{Change, ChangeKind},
@@ -32,6 +32,8 @@ struct SentFrame {
     to: NodeId,
     sent: MonoTime,
     changes: Vec<Arc<Change>>,
+    /// The changes among them that a resync is waiting for.
+    tracked: HashSet<(Key, WindowId)>,
 }
 
 /// The changes for one region.
@@ -41,6 +43,8 @@ pub(super) struct Outbox {
     waiting: HashMap<(Key, WindowId), Arc<Change>>,
     /// The keys of `waiting`, the oldest first. A caller's limits are neighbours.
     order: VecDeque<(Key, WindowId)>,
+    /// The keys of `waiting` that a resync is waiting for.
+    tracked: HashSet<(Key, WindowId)>,
     changes_max: usize,
     frames: VecDeque<SentFrame>,
     /// Changes in `frames`.
@@ -64,6 +68,7 @@ impl Outbox {
         Self {
             waiting: HashMap::new(),
             order: VecDeque::new(),
+            tracked: HashSet::new(),
             changes_max,
             frames: VecDeque::new(),
             in_flight: 0,
@@ -142,6 +147,17 @@ impl Outbox {
         self.changes_max = changes_max;
     }
 
+    /// Adds a change of a resync. It is never dropped, and is [tracked](Self::has_tracked) until it is acknowledged.
+    pub(super) fn push_tracked(&mut self, change: Arc<Change>) {
+        self.tracked.insert((change.key(), change.window_id));
+        self.push_swept(change);
+    }
+
+    /// Whether a change of a resync is unacknowledged. Under load, the outbox as a whole is never empty.
+    pub(super) fn has_tracked(&self) -> bool {
+        !self.tracked.is_empty() || self.frames.iter().any(|frame| !frame.tracked.is_empty())
+    }
+
     /// Fills a frame with the oldest changes that are still of use. Returns how many it has.
     pub(super) fn fill(
         &mut self,
@@ -152,14 +168,23 @@ impl Outbox {
         cluster: ClusterTime,
     ) -> usize {
         let mut changes = Vec::new();
+        let mut tracked = HashSet::new();
         while writer.has_room()
             && let Some(record) = self.order.pop_front()
         {
-            if let Some(change) =
+            let tracked_record = self.tracked.take(&record);
+            if let Some(mut change) =
                 self.waiting.remove(&record).filter(|change| change.is_of_use(cluster))
             {
+                if change.entries.all().len() > ChangeWriter::MAX_ENTRIES {
+                    let rest = Arc::make_mut(&mut change).split_off(ChangeWriter::MAX_ENTRIES);
+                    self.waiting.insert(record, Arc::new(rest));
+                    self.order.push_front(record);
+                    self.tracked.extend(tracked_record);
+                }
                 writer.push(&change);
                 changes.push(change);
+                tracked.extend(tracked_record);
             }
         }
         if self.order.is_empty() && self.order.capacity() > 16 * CHANGES_MAX {
@@ -170,7 +195,13 @@ impl Outbox {
         if count > 0 {
             self.in_flight += count;
             self.unanswered.get_or_insert(now);
-            self.frames.push_back(SentFrame { number, to: to.clone(), sent: now, changes });
+            self.frames.push_back(SentFrame {
+                number,
+                to: to.clone(),
+                sent: now,
+                changes,
+                tracked,
+            });
         }
         count
     }
@@ -249,7 +280,11 @@ impl Outbox {
     fn take_back(&mut self, frame: SentFrame) {
         self.in_flight -= frame.changes.len();
         for change in frame.changes {
-            self.push(change, true);
+            if frame.tracked.contains(&(change.key(), change.window_id)) {
+                self.push_tracked(change);
+            } else {
+                self.push(change, true);
+            }
         }
     }
 }

@@ -3,10 +3,11 @@
 use alloc::{collections::VecDeque, vec::Vec};
 
 use crate::{
+    escrow::ConfigSummary,
     ids::{RegionNumber, Session},
     memory,
     time::{Micros, MonoTime},
-    wire::{Echo, FrameHeader, NodeReport, RegionAnnouncement, Section},
+    wire::{Echo, FrameHeader, NodeReport, RegionAnnouncement, Section, StoreReport},
 };
 
 /// A running peer is never silent for this long: it sends a frame every second.
@@ -110,11 +111,13 @@ pub(super) struct ReplicationPeer {
     pub(super) last_sent: Option<MonoTime>,
     /// When the last reading of this node's clock was sent, with the reports.
     pub(super) last_clock: Option<MonoTime>,
-    /// Its last report about its region, if that shares limits under rights.
-    pub(super) reading: Option<RegionAnnouncement>,
+    /// Its last report on weights and recovery.
+    pub(super) announcement: Option<RegionAnnouncement>,
+    /// Its newest resync request that this node has served.
+    pub(super) resync_confirmed: Option<u64>,
     /// Its last report about itself.
     pub(super) report: Option<NodeReport>,
-    /// Requests for rights that the next frame carries.
+    /// Transfer requests that the next frame carries.
     pub(super) requests: Vec<Section>,
     /// Numbers of its frames that the next frame acknowledges.
     pub(super) acknowledgements: Vec<u64>,
@@ -139,7 +142,8 @@ impl ReplicationPeer {
             is_urgent: false,
             last_sent: None,
             last_clock: None,
-            reading: None,
+            announcement: None,
+            resync_confirmed: None,
             report: None,
             requests: Vec::new(),
             acknowledgements: Vec::new(),
@@ -180,6 +184,24 @@ impl ReplicationPeer {
         self.distance.handle_echo(trip);
         self.echoed = self.echoed.max(Some(now - (trip + echo.held())));
         Some(trip)
+    }
+
+    /// Whether no later frame has overtaken this one.
+    pub(super) fn is_newest(&self, header: &FrameHeader) -> bool {
+        self.newest.is_some_and(|(stamp, _)| stamp == header.sent)
+    }
+
+    pub(super) fn config_summary(&self) -> Option<ConfigSummary> {
+        Some(self.announcement.as_ref()?.configured)
+    }
+
+    pub(super) fn store_report(&self) -> Option<&StoreReport> {
+        Some(&self.announcement.as_ref()?.store)
+    }
+
+    /// The ID of the resync that it is waiting for.
+    pub(super) fn pending_resync(&self) -> Option<u64> {
+        self.announcement.as_ref()?.resync_requested.filter(|id| Some(*id) > self.resync_confirmed)
     }
 
     /// When its newest frame arrived.

@@ -4,11 +4,15 @@ use alloc::sync::Arc;
 
 use super::{Replication, peer::ReplicationPeer};
 use crate::{
+    escrow::{ConfigSummary, Regions},
     ids::{RegionNumber, Session},
-    rights::{ConfigSummary, Regions},
-    time::ClusterTime,
-    wire::{SPLIT_AHEAD_MAX, Section},
+    store::CallerBucket,
+    time::{ClusterTime, Micros},
+    wire::Section,
 };
+
+/// The furthest in the future that a peer may schedule new weights. Its clock may be up to an hour ahead.
+pub(super) const MAX_WEIGHTS_AHEAD: Micros = Micros::from_secs(2 * 3_600);
 
 impl Replication {
     /// The newest configuration that this node knows.
@@ -27,7 +31,7 @@ impl Replication {
 
     /// The section with this node's configuration, if a peer may lack it.
     pub(super) fn regions_for(&self, peer: &ReplicationPeer) -> Option<Section> {
-        let has_it = peer.reading.is_some_and(|of| of.configured == self.config_summary());
+        let has_it = peer.config_summary() == Some(self.config_summary());
         (self.are_regions_stored && !has_it).then(|| Section::Regions((*self.regions).clone()))
     }
 
@@ -40,16 +44,62 @@ impl Replication {
     ) {
         // A region that was started alone by mistake has a configuration too. It must not replace the cluster's.
         let concerns_us = self.regions.has(from) || theirs.has(self.own_number);
-        let is_possible = theirs.is_possible(self.regions.epoch(), now + SPLIT_AHEAD_MAX);
+        let is_possible = theirs.is_possible(self.regions.epoch(), now + MAX_WEIGHTS_AHEAD);
         if concerns_us && is_possible && self.regions.share_limits() {
             self.merge_regions(theirs);
         }
     }
 
-    /// Takes the configuration of the own store. Returns whether anything changed.
-    pub(crate) fn follow_store(&mut self, stored: &Regions) -> bool {
-        // The store's parts are by its own weights, whatever another region has under that number.
-        if stored.epoch() == self.regions.epoch() && !stored.has_splits_of(&self.regions) {
+    /// The weights that the local store should have, if they are known.
+    ///
+    /// Those in the file qualify only once every other region has read its store and reports the same ones. A wiped
+    /// region that stored them on its own could contradict the cluster forever.
+    pub(crate) fn weights_to_store(&self) -> Option<&Arc<Regions>> {
+        if self.are_regions_stored {
+            return Some(&self.regions);
+        }
+
+        let summary = self.config_summary();
+        let confirms = |peer: &ReplicationPeer| {
+            peer.connected
+                && peer.config_summary() == Some(summary)
+                && peer.store_report().is_some_and(|report| report.is_ready)
+        };
+        let mut others = self.regions.iter().filter(|region| *region != self.own_number);
+        let is_confirmed = self.store_report.is_ready
+            && !self.is_misconfigured()
+            && others.all(|region| self.peers_in(region).any(confirms));
+        is_confirmed.then_some(&self.regions)
+    }
+
+    /// The time from which a region reports windows as unused, once it has stored the proposed weights.
+    pub(crate) fn unused_from(&self, region: RegionNumber) -> Option<ClusterTime> {
+        let splits = self.regions.fingerprint();
+        self.peers_in(region)
+            .filter(|peer| peer.config_summary().is_some_and(|theirs| theirs.splits == splits))
+            .filter_map(ReplicationPeer::store_report)
+            .chain((region == self.own_number).then_some(&self.store_report))
+            .filter(|report| report.config == Some(self.regions.epoch()))
+            .filter_map(|report| report.unused_from)
+            .max()
+    }
+
+    /// Marks the proposed weights as agreed if every region has stored them. Returns whether it did.
+    pub(crate) fn try_agree(&mut self) -> bool {
+        if self.regions.agreed_from().is_some() {
+            return false;
+        }
+        let latest = |latest: ClusterTime, region| Some(latest.max(self.unused_from(region)?));
+        let Some(from) = self.regions.iter().try_fold(ClusterTime(0), latest) else { return false };
+        self.merge_regions(&Regions::clone(&self.regions).agreed(from))
+    }
+
+    /// Takes the configuration from a shard of the local store. Returns whether anything changed.
+    pub(crate) fn follow_store(&mut self, bucket: CallerBucket, stored: &Regions) -> bool {
+        // The region has spent under its store's weights, so a conflict with a peer's must become visible.
+        let is_conflict =
+            stored.epoch() == self.regions.epoch() && !stored.has_splits_of(&self.regions);
+        if is_conflict && bucket == CallerBucket::ALL {
             self.are_regions_stored = false;
         }
         self.merge_regions(stored)
@@ -69,7 +119,7 @@ impl Replication {
     pub(crate) fn misconfigured_peers(&self) -> impl Iterator<Item = &Session> {
         let ours = self.config_summary();
         let differs = move |peer: &&ReplicationPeer| {
-            let contradicts = peer.reading.is_some_and(|of| ours.contradicts(&of.configured));
+            let contradicts = peer.config_summary().is_some_and(|theirs| ours.contradicts(&theirs));
             contradicts
                 && peer.connected
                 && self.regions.share_limits()

@@ -5,10 +5,10 @@ use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use super::{MISSED_MAX, Replication, outbox::Outbox, peer::ReplicationPeer, sweep::Intake};
 use crate::{
     counts::Change,
+    escrow::REGIONS_MAX,
     forecast::RegionLink,
-    ids::{NodeId, RegionName, RegionNumber, SessionNumber, StoreEpoch},
-    rights::REGIONS_MAX,
-    time::{ClusterTime, Micros, MonoTime},
+    ids::{NodeId, RegionName, RegionNumber, StoreEpoch},
+    time::{Micros, MonoTime},
     wire::{LinkReport, NodeReport},
 };
 
@@ -42,6 +42,13 @@ pub(super) struct Destination {
     pub(super) has_merged: bool,
     /// Whether its outbox was stalled, or had copies, when the own store lost its memory.
     may_hold_lost: bool,
+}
+
+impl Destination {
+    /// Whether its changes go through a sibling.
+    pub(super) fn is_relayed(&self) -> bool {
+        self.route.as_ref().is_some_and(|node| node.region != self.name)
+    }
 }
 
 /// The status of replication to another region, for operators and metrics.
@@ -200,7 +207,7 @@ impl Replication {
                 nodes.extend(direct);
             }
             // The nodes of a region begin at different nodes, so that these share the merges.
-            let turn = SessionNumber::of(&self.own).0 + self.destinations[&region].attempt;
+            let turn = self.own.fingerprint() + self.destinations[&region].attempt;
             let index = (turn % nodes.len().max(1) as u64) as usize;
             let route = nodes.get(index).map(|peer| peer.session.id.clone());
             if route.is_none() && self.peers_in(region).next().is_none() {
@@ -374,6 +381,8 @@ impl Replication {
         let intake = |to: &Destination| match to.outbox.unanswered() {
             _ if to.route.is_none() => Intake::Unreachable,
             Some(since) if now.since(since) > super::DEPARTED_AFTER => Intake::Unreachable,
+            // A resync goes first, because the region denies `strict` checks until it ends.
+            _ if to.outbox.has_tracked() => Intake::Busy,
             _ if to.outbox.has_spare_room() && !to.outbox.is_failing() => Intake::Ready,
             _ => Intake::Busy,
         };
@@ -418,10 +427,16 @@ impl Replication {
         let (gossip, unanswered) =
             (self.gossip, self.destinations.get(&region)?.outbox.unanswered());
         let direct = self.peers_in(region).filter_map(|peer| {
-            let closed_before =
-                ClusterTime(peer.reading.map_or(0, |reading| reading.closed_before));
             let (as_of, delay, echoed) = (peer.as_of()?, peer.distance.delay(), peer.echoed);
-            Some(RegionLink { region, as_of, delay, gossip, echoed, unanswered, closed_before })
+            Some(RegionLink {
+                region,
+                as_of,
+                delay,
+                gossip,
+                echoed,
+                unanswered,
+                accepts_requests: true,
+            })
         });
         let newest = direct.reduce(|a, b| RegionLink {
             echoed: a.echoed.max(b.echoed),
@@ -430,9 +445,17 @@ impl Replication {
         let relayed = || {
             let (peer, link) = self.relays_to(region).next()?;
             let (as_of, delay) = (peer.as_of()?, Micros(link.delay?).min(MISSED_MAX) + gossip);
-            // Requests for rights are not relayed.
-            let (closed_before, echoed) = (ClusterTime(u64::MAX), peer.echoed);
-            Some(RegionLink { region, as_of, delay, gossip, echoed, unanswered, closed_before })
+            // Transfer requests are not relayed.
+            let echoed = peer.echoed;
+            Some(RegionLink {
+                region,
+                as_of,
+                delay,
+                gossip,
+                echoed,
+                unanswered,
+                accepts_requests: false,
+            })
         };
         newest.filter(|link| link.is_reachable(now)).or_else(relayed).or(newest)
     }
@@ -448,7 +471,7 @@ impl Replication {
         let status = |to: &Destination| RegionStatus {
             name: to.name.clone(),
             has_route: to.route.is_some(),
-            is_relayed: to.route.as_ref().is_some_and(|node| node.region != to.name),
+            is_relayed: to.is_relayed(),
             unacknowledged: to.outbox.len(),
             unanswered: to.outbox.unanswered().map_or(Micros::ZERO, |since| now.since(since)),
         };

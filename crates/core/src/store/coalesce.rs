@@ -6,10 +6,7 @@
 
 use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 
-use super::{
-    Access, Basis, COUNT_MAX, Counts, Operation, OperationReply, RightsRequest, StoreCommand,
-    StoreReply, Work,
-};
+use super::{Access, Basis, COUNT_MAX, Operation, OperationReply, StoreCommand, StoreReply, Work};
 use crate::{
     algorithm::{Bucket, Rule},
     time::Micros,
@@ -109,16 +106,8 @@ impl<T> CoalescedCommands<T> {
             let cost = sent().map(cost_of).sum();
             operation.work = Work::Charge { cost, hold: None };
             operation.max_used = sent().map(|o| o.max_used).min().unwrap_or(operation.max_used);
-            // A floor is a fact, also from commands that are not sent now.
-            operation.floor = each().fold(Counts::default(), |floor, o| floor.max(o.floor));
             // Further calls must not add the same refusals again.
             operation.refused = if self.calls == 1 { each().map(|o| o.refused).sum() } else { 0 };
-            if let Basis::Rights(request) = &mut operation.basis
-                && let Some(renewal) = &mut request.renewal
-            {
-                let renewals = each().filter_map(|o| o.basis.rights()?.renewal);
-                renewal.at = renewals.fold(renewal.at, |at, other| at.max(other.at));
-            }
             operation.expires = each().fold(operation.expires, |at, o| at.max(o.expires));
             // The command that was planned last has the latest deadline.
             operation.not_after = each().fold(operation.not_after, |at, o| at.max(o.not_after));
@@ -174,8 +163,11 @@ impl<T> CoalescedCommands<T> {
         replies.iter().enumerate().filter(|(_, reply)| !reply.passes).any(|(at, reply)| {
             let sent = self.waiting.iter().take(self.size);
             let mut sent = sent.filter_map(|(command, _)| command.operations.get(at));
-            let after = sent.clone().map(cost_of).fold(used(reply), u64::saturating_add);
-            sent.all(|one| one.shares_last > Micros::ZERO && after <= one.max_used)
+            let cost = sent.clone().map(cost_of).fold(0, u64::saturating_add);
+            sent.all(|one| {
+                one.shares_last > Micros::ZERO
+                    && used(one, reply).saturating_add(cost) <= one.max_used
+            })
         })
     }
 
@@ -203,8 +195,11 @@ impl<T> CoalescedCommands<T> {
     /// Moves those commands to the front that seem to fit together, by the limits' state in the replies. Each must have
     /// room beside those before it. Returns how many they are.
     fn put_first_what_fits(&mut self, replies: &[OperationReply]) -> usize {
+        let Some((first, _)) = self.waiting.front() else { return 0 };
+        let limits = first.operations.iter().zip(replies);
         // For each limit: what is used, and the lowest ceiling so far.
-        let mut stands: Vec<(u64, u64)> = replies.iter().map(|r| (used(r), u64::MAX)).collect();
+        let mut stands: Vec<(u64, u64)> =
+            limits.map(|(operation, reply)| (used(operation, reply), u64::MAX)).collect();
         let mut fits = |command: &StoreCommand| {
             let each = command.operations.iter().zip(replies).zip(&stands);
             let after = each.map(|((operation, reply), (used, lowest))| {
@@ -233,7 +228,7 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
     let may_join = |operation: &Operation| {
         let by_amount = match operation.basis {
             Basis::Places | Basis::Meter(Rule::Bucket(_, Bucket { shapes: true, .. })) => false,
-            Basis::Count | Basis::Meter(_) | Basis::Rights(_) => true,
+            Basis::Count | Basis::Meter(_) | Basis::Strict(_) => true,
         };
         let charges = matches!(operation.work, Work::Charge { hold: None, cost: 1..=COST_MAX });
         by_amount && charges && operation.enforce
@@ -247,7 +242,7 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
         && !operations.iter().enumerate().any(twice)
 }
 
-/// Whether two operations on one record count by the same rule, and under rights up to the same bounds, since each node
+/// Whether two operations on one record count by the same rule, and under `strict` up to the same bounds, since each node
 /// checks the reply against its own.
 fn is_like(one: &Operation, other: &Operation) -> bool {
     match (&one.basis, &other.basis) {
@@ -263,10 +258,7 @@ fn is_like(one: &Operation, other: &Operation) -> bool {
                 _ => false,
             }
         }
-        (Basis::Rights(one), Basis::Rights(other)) => {
-            let terms = |r: &RightsRequest| (r.epoch, r.config, r.quantity, r.base, r.allowance);
-            terms(one) == terms(other)
-        }
+        (Basis::Strict(one), Basis::Strict(other)) => one == other,
         _ => false,
     }
 }
@@ -279,16 +271,18 @@ fn cost_of(operation: &Operation) -> u64 {
 }
 
 /// What counts as used, by a limit's reply.
-fn used(reply: &OperationReply) -> u64 {
-    let counted = if reply.rights.is_some() { reply.counts.net() } else { reply.total() };
-    reply.status.map_or(counted, |status| status.used)
+fn used(operation: &Operation, reply: &OperationReply) -> u64 {
+    match operation.basis {
+        Basis::Strict(_) => reply.local_usage(operation.window_id),
+        _ => reply.status.map_or(reply.total(), |status| status.used),
+    }
 }
 
 /// The most that may be used.
 fn most(operation: &Operation, reply: &OperationReply) -> u64 {
-    match (&reply.rights, operation.basis.rights()) {
+    match (reply.allocation, operation.basis.allocation()) {
         (Some(state), Some(request)) if state.access == Access::Open => {
-            request.spendable(&state.account, request.allowance)
+            request.max_usage(&reply.entries, operation.window_id)
         }
         (Some(_), Some(_)) => 0,
         _ => operation.max_used,
@@ -317,11 +311,8 @@ fn refused_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<Stor
 fn needs_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
     let mut pairs = first.operations.iter().zip(&other.operations);
     pairs.all(|(a, b)| {
-        let has_same_room = match (a.basis.rights(), b.basis.rights()) {
-            // Their times differ, and their estimates for an overdraft. The call was made with the latest time.
-            (Some(one), Some(other)) if one.renewal.is_some() => one.account == other.account,
-            (one, other) => a.max_used == b.max_used && one == other,
-        };
+        let has_same_room =
+            a.max_used == b.max_used && a.basis.allocation() == b.basis.allocation();
         cost_of(a) == cost_of(b) && has_same_room
     })
 }

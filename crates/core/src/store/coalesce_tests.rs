@@ -239,8 +239,7 @@ fn a_share_is_found_in_a_few_calls() {
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let before =
             Operation { window_id: WindowId(4), refused: 3 * share, ..charge(kind, 0, 60) };
-        let other =
-            Entry::new(crate::ids::RegionNumber(1), EpochTag(1), WindowId(4), Counts::default());
+        let other = Entry::new(RegionNumber(1), EpochTag(1), WindowId(4), Counts::default());
         let entries = vec![Entry { refused: 3 * (60 - share), ..other }];
         for operation in [before.clone().merging(Merge { entries, ..Merge::default() }), before] {
             table.apply(&StoreCommand::new(vec![operation]), NOW).expect("room");

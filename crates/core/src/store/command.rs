@@ -5,7 +5,7 @@
 use alloc::{boxed::Box, vec::Vec};
 
 use super::{
-    COUNT_MAX, CommandAnswer, Counts, HoldTerms, Idempotency, Merge, ProgressChange, RightsRequest,
+    AllocationRequest, COUNT_MAX, CommandAnswer, HoldTerms, Idempotency, Merge, ProgressChange,
 };
 use crate::{
     algorithm::Rule,
@@ -22,8 +22,8 @@ pub enum Basis {
     Meter(Rule),
     /// By the holds that last: concurrency limits.
     Places,
-    /// By the counts of the window, against the region's rights (bounded counter).
-    Rights(Box<RightsRequest>),
+    /// By the counts of the window, against the region's allocation. Only charges and transfers differ from `Count`.
+    Strict(AllocationRequest),
 }
 
 impl Basis {
@@ -31,22 +31,22 @@ impl Basis {
     pub(super) const fn rule(&self) -> Option<&Rule> {
         match self {
             Self::Meter(rule) => Some(rule),
-            Self::Count | Self::Places | Self::Rights(_) => None,
+            Self::Count | Self::Places | Self::Strict(_) => None,
         }
     }
 
-    /// The request of a limit under rights.
-    pub(super) fn rights(&self) -> Option<&RightsRequest> {
+    /// The request of a `strict` limit.
+    pub const fn allocation(&self) -> Option<&AllocationRequest> {
         match self {
-            Self::Rights(request) => Some(request),
+            Self::Strict(request) => Some(request),
             Self::Count | Self::Meter(_) | Self::Places => None,
         }
     }
 
-    /// The basis for ending a hold, which spends no rights.
+    /// The basis for ending a hold, which needs no allocation.
     pub(super) fn for_ended_hold(&self) -> Self {
         match self {
-            Self::Count | Self::Rights(_) => Self::Count,
+            Self::Count | Self::Strict(_) => Self::Count,
             Self::Meter(rule) => Self::Meter(*rule),
             Self::Places => Self::Places,
         }
@@ -63,8 +63,8 @@ pub enum Work {
         /// Terms under which the charge is held, if it is. A place of a concurrency limit always is.
         hold: Option<HoldTerms>,
     },
-    /// Charge use that has happened, with or without room. Under rights, it passes only while the store is open. Its
-    /// status has the wait until there is room for one more unit.
+    /// Charge use that has happened, with or without room. Its status has the wait until there is room for one more
+    /// unit.
     Report {
         /// 0 or more. Counts end at [`COUNT_MAX`].
         cost: u64,
@@ -76,16 +76,13 @@ pub enum Work {
     /// End the record's expired holds, and read it. It passes if no expired hold is left, whatever the operation's
     /// window and its bounds.
     Refresh,
-    /// Under rights: raise the record to the floor only. If the window does not fit the store's clock, or the record has moved on, it
-    /// is skipped and the rest of the command is carried out.
-    Lift,
-    /// Refund a charge, up to what the own region has used; under rights in the record's newest window only. If the window does not
-    /// fit, it is skipped, like [`Lift`](Self::Lift).
+    /// Refund a charge, up to the local region's usage. If the window does not match the store's clock, or the record
+    /// has moved on, it is skipped and the rest of the command is carried out.
     Refund {
         /// 1 or more. [`COUNT_MAX`] resets the caller, and also empties its reservations and places.
         amount: u64,
     },
-    /// Transfer units that are left to a region. Only a limit under rights can.
+    /// Give unspent units of a `strict` limit to another region. It passes if access is open, even if none are left.
     Transfer {
         /// The region.
         to: RegionNumber,
@@ -115,7 +112,7 @@ pub enum Work {
         hold: HoldTerms,
     },
     /// Restore a hold that the store has lost, without a charge and whatever the limit. If the hold exists, or there is
-    /// no room for it, nothing is done. If the window does not fit, it is skipped, like [`Lift`](Self::Lift).
+    /// no room for it, nothing is done. If the window does not fit, it is skipped, like [`Refund`](Self::Refund).
     Restore {
         /// Its terms from now on.
         hold: HoldTerms,
@@ -137,7 +134,6 @@ impl Work {
             | Self::Peek
             | Self::Merge
             | Self::Refresh
-            | Self::Lift
             | Self::Refund { .. }
             | Self::Transfer { .. } => None,
         }
@@ -153,7 +149,7 @@ impl Work {
 
     /// Whether it is skipped if its window does not fit, and the rest of the command carried out.
     pub(super) const fn may_be_skipped(&self) -> bool {
-        matches!(self, Self::Lift | Self::Refund { .. } | Self::Restore { .. })
+        matches!(self, Self::Refund { .. } | Self::Restore { .. })
     }
 }
 
@@ -165,7 +161,7 @@ pub struct Operation {
     /// How its limit counts usage.
     pub basis: Basis,
     /// The most that may count as used after a charge, in all entries together. For a bucket, it is the highest
-    /// level in tokens. Under rights, it bounds only an overdraft.
+    /// level in tokens. `strict` limits ignore it.
     pub max_used: u64,
     /// The most that the record's holds may amount to after a charge with a hold.
     pub max_held: u64,
@@ -178,8 +174,6 @@ pub struct Operation {
     /// … until just before this one, or until clients stop waiting for the reply. Outside, the reply is
     /// [`StoreReply::WrongWindow`](super::StoreReply::WrongWindow).
     pub not_after: StoreTime,
-    /// Under rights: the record's counts from an earlier reply. The record is raised to them first.
-    pub floor: Counts,
     /// The caller's quantity under a global limit, which the record keeps for the sweep; 0 leaves it as it is.
     pub quantity: u64,
     /// Units that the node has refused the caller since its last operation. The record adds them to its newest
@@ -197,7 +191,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// An enforced operation in a window that is always valid. It has no floor, leaves no room for a charge, and does
+    /// An enforced operation in a window that is always valid. It leaves no room for a charge, and does
     /// not make the record last longer.
     pub fn new(key: Key, window_id: WindowId, basis: Basis, work: Work) -> Self {
         Self {
@@ -209,7 +203,6 @@ impl Operation {
             window_id,
             not_before: StoreTime(0),
             not_after: StoreTime(u64::MAX),
-            floor: Counts::default(),
             quantity: 0,
             refused: 0,
             shares_last: Micros::ZERO,

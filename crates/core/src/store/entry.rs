@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! record (limit, caller, window):  { (region, epoch) -> used, refunded }     merge: the larger of each number
+//!                                  { (region, epoch, recipient) -> given }   transfers, under `strict` only
 //! total = Σ used - Σ refunded
 //! ```
 //!
@@ -16,50 +17,86 @@ use crate::{
     time::{ClusterTime, WindowId},
 };
 
-/// The most entries of a record in one window: 32 regions, and as many losses of their stores.
-pub const ENTRIES_MAX: usize = 64;
+/// The maximum number of entries of a record in one window. Ten regions that all transfer to each other have 100, and
+/// each new epoch of a store adds up to 10.
+pub const MAX_ENTRIES: usize = 4_096;
 
 /// A store's epoch in 32 bits, as entries name it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EpochTag(pub u32);
 
 impl EpochTag {
-    /// The tag of a limit under rights. Nodes write its use back after a loss, so a region has one entry for all epochs.
-    pub const ALL: Self = Self(0);
+    /// Stands for an unknown epoch, as in the reply to a skipped operation. No store counts under it.
+    pub const NONE: Self = Self(0);
 
-    /// The tag of an epoch; never [`ALL`](Self::ALL). Two epochs share one with a chance of 1 in 4 billion.
+    /// The tag of an epoch; never [`NONE`](Self::NONE). Two epochs share one with a chance of 1 in 4 billion.
     pub const fn of(epoch: StoreEpoch) -> Self {
         Self((epoch.0 % u32::MAX as u64) as u32 + 1)
     }
 }
 
-/// What one region's store has counted of a key, in one epoch and one window.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+/// One region's usage of a key, or its transfers to one recipient, in one epoch and one window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Entry {
     /// The region. A store and its nodes call their own one [`RegionNumber::OWN`].
     pub region: RegionNumber,
     /// The epoch of that region's store.
     pub epoch: EpochTag,
+    /// The region that receives a transfer; [`RegionNumber::NONE`] for usage and credits.
+    pub recipient: RegionNumber,
     /// The window.
     pub window_id: WindowId,
     /// Units that were charged and refunded.
     pub counts: Counts,
     /// Units that were refused, under `eventual` or while the caller was hot. With `used`, they are the region's demand.
     pub refused: u64,
-    /// When the region had these counts; 0 unless the caller is hot. Where rights renew, the time of the record's mark.
+    /// When the region had these counts; 0 unless the caller is hot.
     pub at: ClusterTime,
-    /// Under rights: units given to all other regions.
+    /// Units given to `recipient`. A transfer has no other numbers.
     pub given: u64,
-    /// Under rights: units received from all other regions.
-    pub received: u64,
-    /// Where rights renew: the rest of the mark at `at`. It is the only number that may fall.
-    pub rest: u64,
+}
+
+impl Default for Entry {
+    fn default() -> Self {
+        Self::new(RegionNumber::OWN, EpochTag::NONE, WindowId(0), Counts::default())
+    }
 }
 
 impl Entry {
     /// An entry with nothing but counts.
     pub fn new(region: RegionNumber, epoch: EpochTag, window_id: WindowId, counts: Counts) -> Self {
-        Self { region, epoch, window_id, counts, ..Self::default() }
+        let recipient = RegionNumber::NONE;
+        Self {
+            region,
+            epoch,
+            recipient,
+            window_id,
+            counts,
+            refused: 0,
+            at: ClusterTime(0),
+            given: 0,
+        }
+    }
+
+    /// The total that `from` has given to `to` during one epoch of its store.
+    pub fn transfer(
+        from: RegionNumber,
+        epoch: EpochTag,
+        to: RegionNumber,
+        window_id: WindowId,
+        units: u64,
+    ) -> Self {
+        Self { recipient: to, given: units, ..Self::new(from, epoch, window_id, Counts::default()) }
+    }
+
+    /// Whether it records a transfer rather than usage or a credit.
+    pub fn is_transfer(&self) -> bool {
+        self.recipient != RegionNumber::NONE
+    }
+
+    /// Whether it is the local region's usage in `epoch`.
+    pub fn is_local_usage_in(&self, epoch: EpochTag) -> bool {
+        self.is_own() && self.epoch == epoch && !self.is_transfer()
     }
 
     /// An entry of [no region](RegionNumber::NONE), with a number of units. Those with the same tag count once.
@@ -73,8 +110,8 @@ impl Entry {
     }
 
     /// What names it in a record, and orders the entries there.
-    pub const fn name(&self) -> (WindowId, RegionNumber, EpochTag) {
-        (self.window_id, self.region, self.epoch)
+    pub const fn name(&self) -> (WindowId, RegionNumber, EpochTag, RegionNumber) {
+        (self.window_id, self.region, self.epoch, self.recipient)
     }
 
     /// Whether it is of the store's own region.
@@ -84,27 +121,31 @@ impl Entry {
 
     /// Whether it has counted nothing, and is not worth keeping.
     pub const fn is_empty(&self) -> bool {
-        self.counts.used == 0 && self.refused == 0 && self.given == 0 && self.received == 0
+        self.counts.used == 0 && self.refused == 0 && self.given == 0
     }
 
     /// Whether a store can have written it (INV-3).
     pub fn is_sound(&self) -> bool {
-        let numbers =
-            [self.counts.used, self.refused, self.at.0, self.given, self.received, self.rest];
-        self.counts.refunded <= self.counts.used && numbers.iter().all(|n| *n <= COUNT_MAX)
+        let numbers = [self.counts.used, self.refused, self.at.0];
+        let is_well_formed = if self.is_transfer() {
+            self.has_region()
+                && self.recipient != self.region
+                && self.given <= COUNT_MAX
+                && numbers == [0; 3]
+        } else {
+            self.given == 0 && numbers.iter().all(|n| *n <= COUNT_MAX)
+        };
+        is_well_formed && self.counts.refunded <= self.counts.used
     }
 
     /// The CRDT's merge of two copies: commutative, associative and idempotent (INV-2).
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
-        let (at, rest) = (self.at, self.rest).max((other.at, other.rest));
         Self {
             counts: self.counts.max(other.counts),
             refused: self.refused.max(other.refused),
             given: self.given.max(other.given),
-            received: self.received.max(other.received),
-            at,
-            rest,
+            at: self.at.max(other.at),
             ..self
         }
     }
@@ -151,31 +192,81 @@ impl Entries {
     }
 
     /// The net use of one region in a window, over all epochs of its store.
-    pub(crate) fn net_of(&self, region: RegionNumber, window_id: WindowId) -> u64 {
+    pub fn net_of(&self, region: RegionNumber, window_id: WindowId) -> u64 {
         let entries = self.of(window_id).filter(|entry| entry.region == region);
         entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
     }
 
-    /// Merges an entry, unless it is empty. In a window with [`ENTRIES_MAX`] entries, a new one replaces the first with
-    /// the least net use, if it has more.
+    /// Units that `from` has given to `to` in a window, over all epochs; at most [`COUNT_MAX`].
+    pub fn given(&self, from: RegionNumber, to: RegionNumber, window_id: WindowId) -> u64 {
+        self.sum_given(window_id, |entry| entry.region == from && entry.recipient == to)
+    }
+
+    /// Units that a region has given to all others in a window; at most [`COUNT_MAX`].
+    pub fn given_by(&self, region: RegionNumber, window_id: WindowId) -> u64 {
+        self.sum_given(window_id, |entry| entry.region == region)
+    }
+
+    /// Units that a region has received from all others in a window; at most [`COUNT_MAX`].
+    pub fn given_to(&self, region: RegionNumber, window_id: WindowId) -> u64 {
+        self.sum_given(window_id, |entry| entry.recipient == region)
+    }
+
+    /// A region's allocation in a window: its `base` share, plus incoming transfers, minus outgoing ones.
+    pub fn held(&self, region: RegionNumber, base: u64, window_id: WindowId) -> u64 {
+        let acquired = base.saturating_add(self.given_to(region, window_id)).min(COUNT_MAX);
+        acquired.saturating_sub(self.given_by(region, window_id))
+    }
+
+    fn sum_given(&self, window_id: WindowId, matches: impl Fn(&Entry) -> bool) -> u64 {
+        let entries = self.of(window_id).filter(|entry| matches(entry));
+        entries.fold(0, |sum, entry| (sum + entry.given).min(COUNT_MAX))
+    }
+
+    /// The entry with the same [name](Entry::name) as `other`.
+    pub fn find(&self, other: &Entry) -> Option<&Entry> {
+        let at = self.0.binary_search_by_key(&other.name(), Entry::name).ok()?;
+        self.0.get(at)
+    }
+
+    /// Merges an entry, unless it is empty.
+    ///
+    /// In a window with [`MAX_ENTRIES`] entries, a new one replaces the smallest entry of another region, provided that
+    /// it is larger or local. Local entries are never dropped, because the region would spend those units again.
     pub fn merge(&mut self, new: Entry) {
         match self.0.binary_search_by_key(&new.name(), Entry::name) {
             Ok(at) => self.0[at] = self.0[at].merge(new),
             Err(_) if new.is_empty() => {}
-            Err(at) if self.of(new.window_id).count() < ENTRIES_MAX => {
+            Err(at) if !self.is_full(new.window_id) => {
                 // Most records have a few entries for a long time, so spare room would be most of their memory.
                 self.0.reserve_exact(1);
                 self.0.insert(at, new);
             }
-            Err(_) => {
-                let of_window = self.0.iter_mut().filter(|entry| entry.window_id == new.window_id);
-                let least = of_window.min_by_key(|entry| entry.counts.net());
-                if let Some(least) = least.filter(|least| least.counts.net() < new.counts.net()) {
-                    *least = new;
-                    self.0.sort_unstable_by_key(Entry::name);
-                }
-            }
+            Err(_) => self.replace_smallest(new),
         }
+    }
+
+    fn is_full(&self, window_id: WindowId) -> bool {
+        self.0.len() >= MAX_ENTRIES && self.of(window_id).count() >= MAX_ENTRIES
+    }
+
+    fn replace_smallest(&mut self, new: Entry) {
+        let size = |entry: &Entry| entry.counts.net() + entry.given;
+        let remote =
+            self.0.iter_mut().filter(|entry| entry.window_id == new.window_id && !entry.is_own());
+        if let Some(smallest) = remote.min_by_key(|entry| size(entry))
+            && (new.is_own() || size(smallest) < size(&new))
+        {
+            *smallest = new;
+            self.0.sort_by_key(Entry::name);
+        }
+    }
+
+    /// Keeps the first `count` entries, and returns the rest.
+    pub(crate) fn split_off(&mut self, count: usize) -> Self {
+        let rest = self.0.split_off(count.min(self.0.len()));
+        self.0.shrink_to_fit();
+        Self(rest)
     }
 
     /// Drops the entries of windows before `window_id`.

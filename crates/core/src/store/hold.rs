@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 
 use crate::{
     amount::{COUNT_MAX, HOLDS_MAX},
-    ids::HoldId,
+    ids::{HoldId, StoreEpoch},
     memory,
     time::{Micros, StoreTime, WindowId},
 };
@@ -72,62 +72,55 @@ pub struct HoldStatus {
 
 /// Holds of one record, those that end first at the front.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Holds(Vec<Hold>);
+pub struct Holds {
+    list: Vec<Hold>,
+    /// Refunded units that the store lost and a merge restored, in the record's current and previous window.
+    ///
+    /// They may come from settlements of holds that the loss reopened, so holds from earlier epochs use them up before
+    /// they refund anything. At most [`COUNT_MAX`] each.
+    pub recovered_refunds: [u64; 2],
+}
 
 impl Holds {
     /// Takes holds that are sorted.
     pub fn from_sorted(holds: Vec<Hold>) -> Self {
-        Self(holds)
+        Self { list: holds, recovered_refunds: [0; 2] }
     }
 
     /// All, those that end first at the front.
     pub fn all(&self) -> &[Hold] {
-        &self.0
+        &self.list
     }
 
     /// Whether there is none.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.list.is_empty()
     }
 
     /// Heap bytes that it owns.
     pub(super) fn memory_bytes(&self) -> usize {
-        memory::of_vec(&self.0)
+        memory::of_vec(&self.list)
+    }
+
+    /// Whether a window has a hold from before `epoch`.
+    pub(super) fn has_older_than(&self, epoch: StoreEpoch, window_id: WindowId) -> bool {
+        self.list.iter().any(|hold| hold.window_id == window_id && hold.made.0 < epoch.0)
     }
 
     /// When the last one ends.
     pub(super) fn last_ends(&self) -> Option<StoreTime> {
-        self.0.last().map(|hold| hold.ends)
+        self.list.last().map(|hold| hold.ends)
     }
 
     /// Starts the time of each hold again that was made later than `now`: the store's clock was set back.
     pub(super) fn follow_clock(&mut self, now: StoreTime) {
-        if self.0.iter().all(|hold| hold.made <= now) {
+        if self.list.iter().all(|hold| hold.made <= now) {
             return;
         }
-        for hold in self.0.iter_mut().filter(|hold| hold.made > now) {
+        for hold in self.list.iter_mut().filter(|hold| hold.made > now) {
             (hold.ends, hold.made) = (now + hold.ends.since(hold.made), now);
         }
-        self.0.sort_unstable();
-    }
-
-    /// The amount held in a window by two-phase commits that are not decided.
-    pub(super) fn undecided(&self, window_id: WindowId) -> u64 {
-        let of_window =
-            |hold: &&Hold| hold.window_id == window_id && hold.on_expiry == OnExpiry::Rollback;
-        let held = self.0.iter().filter(of_window);
-        held.fold(0, |sum, hold| sum.saturating_add(hold.amount))
-    }
-
-    /// Shrinks the reservations of a window to `most` units together. Those that end first shrink first.
-    pub(super) fn shrink(&mut self, window_id: WindowId, mut most: u64) {
-        let is_reserved =
-            |hold: &&mut Hold| hold.window_id == window_id && hold.on_expiry != OnExpiry::Rollback;
-        for hold in self.0.iter_mut().rev().filter(is_reserved) {
-            hold.amount = hold.amount.min(most);
-            most -= hold.amount;
-        }
-        self.0.sort_unstable();
+        self.list.sort_unstable();
     }
 
     /// Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
@@ -135,7 +128,7 @@ impl Holds {
     /// They stay until they are settled: a settlement that misses one hold would fail under its other limits too.
     pub(super) fn empty_through(&mut self, window_id: WindowId) -> bool {
         let mut has_emptied = false;
-        for hold in &mut self.0 {
+        for hold in &mut self.list {
             if hold.window_id <= window_id
                 && hold.on_expiry != OnExpiry::Rollback
                 && hold.amount > 0
@@ -143,21 +136,21 @@ impl Holds {
                 (hold.amount, has_emptied) = (0, true);
             }
         }
-        self.0.sort_unstable();
+        self.list.sort_unstable();
         has_emptied
     }
 
     pub(super) fn sum(&self) -> u64 {
-        self.0.iter().fold(0, |sum, hold| sum.saturating_add(hold.amount))
+        self.list.iter().fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }
 
     /// Adds one; `false` if there are [`HOLDS_MAX`].
     pub(super) fn add(&mut self, hold: Hold) -> bool {
-        if self.0.len() >= HOLDS_MAX {
+        if self.list.len() >= HOLDS_MAX {
             return false;
         }
-        let index = self.0.partition_point(|known| *known < hold);
-        self.0.insert(index, hold);
+        let index = self.list.partition_point(|known| *known < hold);
+        self.list.insert(index, hold);
         true
     }
 
@@ -165,14 +158,14 @@ impl Holds {
     pub(super) fn take(&mut self, id: HoldId, undone: bool) -> Option<Hold> {
         let is_it =
             |hold: &Hold| hold.id == id && (!undone || hold.on_expiry == OnExpiry::Rollback);
-        let at = self.0.iter().position(is_it)?;
-        Some(self.0.remove(at))
+        let at = self.list.iter().position(is_it)?;
+        Some(self.list.remove(at))
     }
 
     /// The status of the reservations, if there are any, for a charge that lacks `missing` units.
     pub(super) fn status(&self, now: StoreTime, missing: u64) -> Option<HoldStatus> {
         let mut status = HoldStatus { amount: 0, wait: Micros::ZERO };
-        for hold in self.0.iter().filter(|hold| hold.on_expiry != OnExpiry::Rollback) {
+        for hold in self.list.iter().filter(|hold| hold.on_expiry != OnExpiry::Rollback) {
             if status.amount < missing {
                 status.wait = hold.ends.since(now);
             }
@@ -183,15 +176,15 @@ impl Holds {
 
     /// Removes the first expired holds, up to [`ENDED_HOLDS_MAX`].
     pub(super) fn take_expired(&mut self, now: StoreTime) -> Vec<Hold> {
-        let over = self.0.partition_point(|hold| hold.ends <= now);
-        self.0.drain(..over.min(ENDED_HOLDS_MAX)).collect()
+        let over = self.list.partition_point(|hold| hold.ends <= now);
+        self.list.drain(..over.min(ENDED_HOLDS_MAX)).collect()
     }
 
     /// Time until enough holds have ended for `cost` to fit under `ceiling`, and for one more hold.
     pub(super) fn wait(&self, now: StoreTime, cost: u64, ceiling: u64) -> Micros {
         let mut over = self.sum().saturating_add(cost).saturating_sub(ceiling);
-        let mut too_many = (self.0.len() + 1).saturating_sub(HOLDS_MAX);
-        let enough = self.0.iter().find(|hold| {
+        let mut too_many = (self.list.len() + 1).saturating_sub(HOLDS_MAX);
+        let enough = self.list.iter().find(|hold| {
             over = over.saturating_sub(hold.amount);
             too_many = too_many.saturating_sub(1);
             over == 0 && too_many == 0

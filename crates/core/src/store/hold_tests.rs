@@ -7,9 +7,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     algorithm::{Bucket, Rule, WindowBounds},
-    ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
-    rights::{RegionShares, Regions, RightsAccount, RosterChange},
-    time::{ClusterTime, Micros, StoreTime, Window, WindowId},
+    ids::{Caller, Key, LimitId, StoreEpoch},
+    time::{Micros, StoreTime, Window, WindowId},
 };
 
 const START: StoreTime = StoreTime(1_700_000_000_000_000);
@@ -207,58 +206,4 @@ fn a_fixed_window_without_a_place_states_when_there_is_one() {
     assert!(!admitted);
     assert_eq!((weighed.wait, weighed.used), (Micros::from_secs(11), HOLDS_MAX as u64));
     assert!(ask(&mut table, START + weighed.wait, charge(9_999, Micros::from_secs(60))).0);
-}
-
-/// An old state is restored, with a hold that was rolled back since.
-#[test]
-fn what_is_held_and_undone_takes_nothing_from_what_was_reported_to_a_new_epoch() {
-    let (session, region) = (SessionNumber(1), RegionNumber(1));
-    let charge = |epoch, cost, hold| Operation {
-        max_used: u64::MAX >> 12,
-        ..operation(
-            Work::Charge { cost, hold },
-            Basis::Rights(Box::new(RightsRequest {
-                session,
-                epoch: StoreEpoch(epoch),
-                is_first_epoch: false,
-                config: ConfigEpoch(0),
-                quantity: 1_000,
-                base: 100,
-                allowance: 0,
-                window_start: ClusterTime(1_000),
-                account: RightsAccount::default(),
-                renewal: None,
-            })),
-        )
-    };
-    let (regions, opens) = (Regions::alone(region), ClusterTime(0));
-    let shares = RegionShares::begin(&regions, region, opens);
-    let founds = Some((region, StoreEpoch(1)));
-    let begin = RosterChange::Begin {
-        by: session,
-        stopped: vec![],
-        founds,
-        shares,
-        regions: regions.into(),
-        opens,
-    };
-    // The store holds 30 for a two-phase commit; an old state of it has that hold.
-    let mut store = RecordTable::new(10, StoreEpoch(1));
-    store.answer_roster(&RosterCall::Change(StoreEpoch(1), begin));
-    let terms =
-        HoldTerms { id: HoldId(9), lasts: Micros::from_secs(10), on_expiry: OnExpiry::Rollback };
-    assert!(ask(&mut store, START, charge(1, 30, Some(terms))).0);
-    let mut old = store.clone();
-    // After that state, the hold is rolled back, and all is spent.
-    let undo = operation(Work::Settle { hold: terms, keep: 0 }, Basis::Count);
-    assert!(ask(&mut store, START, undo).0);
-    assert!(ask(&mut store, START, charge(1, 100, None)).0);
-    // The old state is restored, and receives that usage as a floor.
-    old.begin_epoch(StoreEpoch(2));
-    let floor = Counts { used: 100, refunded: 0 };
-    ask(&mut old, START, Operation { floor, ..charge(2, 0, None) });
-    for after in [1, 11] {
-        let (admitted, reply) = ask(&mut old, START + Micros::from_secs(after), charge(2, 1, None));
-        assert!(!admitted, "{:?} after {after} s: 101 of 100 were admitted", reply.counts);
-    }
 }

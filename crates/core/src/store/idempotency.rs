@@ -100,7 +100,7 @@ impl Progress {
 pub struct CommandAnswer {
     /// Whether it was admitted.
     pub admitted: bool,
-    /// In order: each operation's window and its reply, without accounts.
+    /// In order: each operation's window and its reply, without entries.
     pub operations: Vec<(WindowId, OperationReply)>,
 }
 

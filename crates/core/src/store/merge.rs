@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     algorithm::{Level, LimitStatus, Rule},
-    ids::Key,
+    ids::{Key, StoreEpoch},
     time::{StoreTime, WindowId},
 };
 
@@ -57,7 +57,7 @@ pub(super) fn merge_all<R: Records>(
             drafts.len() - 1
         });
         let (_, found, record) = &mut drafts[at];
-        operations.push(record.merge(operation, now));
+        operations.push(record.merge(operation, now, epoch));
         // As in Redis, which carries out each merge by itself, the next one does not see what is not worth a record.
         // But a record that an earlier merge has made stays.
         let is_new = known.is_none() && found.is_none();
@@ -77,13 +77,19 @@ pub(super) fn merge_all<R: Records>(
 }
 
 impl Record {
-    fn merge(&mut self, operation: &Operation, now: StoreTime) -> OperationReply {
+    fn merge(
+        &mut self,
+        operation: &Operation,
+        now: StoreTime,
+        epoch: StoreEpoch,
+    ) -> OperationReply {
         let (window_id, none) = (operation.window_id, Merge::default());
         let merge = operation.merge.as_deref().unwrap_or(&none);
         let before = self.total(window_id);
         // A record that only receives keeps three windows: the sender's clock may be ahead.
         self.entries.drop_before(window_id.previous().previous());
         for entry in merge.entries.iter().filter(|entry| entry.window_id == window_id) {
+            self.track_recovered_refunds(entry, epoch);
             self.merge_entry(*entry);
         }
         let after = self.total(window_id);
@@ -127,22 +133,11 @@ impl Record {
         if entry.window_id.next() < self.window_id {
             return;
         }
-        if !entry.is_own() {
-            self.entries.merge(entry);
-        } else if entry.epoch == EpochTag::ALL {
-            // Under rights, the region's own use returns as a floor does. A merge leaves the account alone, so it must
-            // not end the account's window.
-            if entry.counts.used > 0
-                && (entry.window_id <= self.window_id || self.window_id == WindowId(0))
-            {
-                self.enter_epoch(EpochTag::ALL);
-                self.raise_own(entry);
-            }
-        } else if entry.epoch == self.epoch {
+        if entry.is_local_usage_in(self.epoch) {
             // An eviction begins no epoch, so the store's present entry may return too. Its refunds may also have
             // grown elsewhere, by a reset.
             self.raise_own(entry);
-        } else if self.epoch != EpochTag::ALL {
+        } else {
             self.entries.merge(entry);
         }
     }

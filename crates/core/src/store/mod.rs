@@ -7,7 +7,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use crate::{
     algorithm::LimitStatus,
-    ids::StoreEpoch,
+    ids::{RegionNumber, StoreEpoch},
     time::{StoreTime, WindowId},
 };
 
@@ -18,12 +18,13 @@ pub use crate::{
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{Basis, Operation, StoreCommand, Work};
-pub use entry::{ENTRIES_MAX, Entries, Entry, EpochTag};
+pub use entry::{Entries, Entry, EpochTag, MAX_ENTRIES};
+pub use escrow::{Access, AllocationRequest, AllocationState};
 pub use hold::{ENDED_HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
 pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord, Progress, ProgressChange};
 pub use merge::Merge;
-pub use record::{Record, RecordPage};
-pub use rights::{Access, RenewalRequest, RightsRequest, RightsState, RosterCall, RosterReply};
+pub use record::{PageRequest, Record, RecordPage};
+pub use shard_state::{RECOVERY_TIMEOUT, Recovery, ShardCall, ShardChange, ShardReply, ShardState};
 pub use step::{Records, TableFull, step};
 pub use table::RecordTable;
 pub use two_phase::{TwoPhaseCommit, TwoPhaseStep};
@@ -34,6 +35,7 @@ mod coalesce_tests;
 mod command;
 mod demand_shares;
 mod entry;
+mod escrow;
 mod hold;
 #[cfg(test)]
 mod hold_tests;
@@ -42,11 +44,12 @@ mod merge;
 #[cfg(test)]
 mod meter_tests;
 mod record;
-mod renewal;
 #[cfg(test)]
 mod report_tests;
-mod rights;
+mod shard_state;
 mod step;
+#[cfg(test)]
+mod strict_tests;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -69,12 +72,12 @@ pub struct OperationReply {
     pub previous: Counts,
     /// Units that hot callers were refused in the window; zero unless that is the record's newest.
     pub refused: u64,
-    /// The record's other entries, of all its windows.
+    /// The record's other entries, of all its windows, including all transfers.
     pub entries: Entries,
     /// How much an [`Work::Refund`] has refunded: its amount, or less if less was used.
     pub refund: u64,
-    /// The rights after the step, if the record is under rights.
-    pub rights: Option<Box<RightsState>>,
+    /// Set for [`Basis::Strict`], except in merges, skipped operations and stored responses.
+    pub allocation: Option<AllocationState>,
     /// The limit's status after the step, unless the counts alone show it.
     pub status: Option<LimitStatus>,
     /// The record's reservations, if it has any and has refused a charge.
@@ -88,12 +91,12 @@ impl OperationReply {
             passes,
             counts,
             others: 0,
-            epoch: EpochTag::ALL,
+            epoch: EpochTag::NONE,
             previous: Counts { used: 0, refunded: 0 },
             refused: 0,
             entries: Entries::new(),
             refund: 0,
-            rights: None,
+            allocation: None,
             status: None,
             holds: None,
         }
@@ -104,10 +107,16 @@ impl OperationReply {
         self.counts.net().saturating_add(self.others).min(COUNT_MAX)
     }
 
+    /// The local region's net usage over all epochs. `window_id` must be the operation's window.
+    pub fn local_usage(&self, window_id: WindowId) -> u64 {
+        let earlier_epochs = self.entries.net_of(RegionNumber::OWN, window_id);
+        self.counts.net().saturating_add(earlier_epochs).min(COUNT_MAX)
+    }
+
     /// The part of it that is stored under an idempotency key.
     fn to_stored(&self) -> Self {
-        let Self { passes, counts, others, refund, status, .. } = *self;
-        Self { others, refund, status, ..Self::new(passes, counts) }
+        let Self { passes, counts, epoch, others, refund, status, .. } = *self;
+        Self { epoch, others, refund, status, ..Self::new(passes, counts) }
     }
 }
 
@@ -142,8 +151,6 @@ pub enum StoreReply {
         epoch: StoreEpoch,
         /// Its first answer.
         first: Box<IdempotencyRecord>,
-        /// The present records, in the order of the operations; empty if none is under rights.
-        current: Vec<OperationReply>,
     },
     /// Another command was carried out with this idempotency key; nothing was done.
     IdempotencyMismatch {

@@ -8,9 +8,8 @@ use super::{
     Operation, OperationReply, Work,
 };
 use crate::{
-    algorithm::{Meter, MeterReading, MeterState, RenewalMark, Rule},
-    ids::{Key, RegionNumber, StoreEpoch},
-    rights::RightsAccount,
+    algorithm::{Meter, MeterReading, MeterState, Rule},
+    ids::{Key, LimitId, RegionNumber, StoreEpoch},
     time::{Micros, StoreTime, WindowId},
 };
 
@@ -31,18 +30,25 @@ pub struct Record {
     pub previous_refused: u64,
     /// When the region stops keeping to its [share](Operation::shares_last) in `window_id`; 0 until that refuses a charge.
     pub shares_end: StoreTime,
-    /// The entries of other regions, and of earlier epochs of this one.
+    /// The entries of other regions and of earlier epochs of this one, and all transfers.
     pub entries: Entries,
     /// The caller's quantity, if the limit is global; else 0.
     pub quantity: u64,
     /// May be dropped from then on.
     pub expires: StoreTime,
-    /// Transfers of rights to it in `window_id`, if it is under rights.
-    pub account: Option<Box<RightsAccount>>,
     /// Its meter, if the counts do not decide alone.
     pub meter: Option<Box<Meter>>,
     /// Its temporary charges, if there are any.
     pub holds: Option<Box<Holds>>,
+}
+
+/// A request for one [`RecordPage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PageRequest {
+    /// 0 for the first page, then [`RecordPage::next`].
+    pub cursor: u64,
+    /// Restricts the scan to the records of one limit.
+    pub limit: Option<LimitId>,
 }
 
 /// A part of a store's records under global limits, as the sweep reads them.
@@ -74,7 +80,6 @@ impl Record {
             entries: Entries::new(),
             quantity: 0,
             expires,
-            account: None,
             meter: None,
             holds: None,
         }
@@ -82,11 +87,9 @@ impl Record {
 
     /// Heap bytes that it owns.
     pub(super) fn memory_bytes(&self) -> usize {
-        let account = self.account.as_ref();
         let meter = self.meter.as_ref();
         let holds = self.holds.as_ref();
-        account.map_or(0, |account| size_of::<RightsAccount>() + account.memory_bytes())
-            + meter.map_or(0, |meter| size_of::<Meter>() + meter.memory_bytes())
+        meter.map_or(0, |meter| size_of::<Meter>() + meter.memory_bytes())
             + holds.map_or(0, |holds| size_of::<Holds>() + holds.memory_bytes())
             + self.entries.memory_bytes()
     }
@@ -99,7 +102,6 @@ impl Record {
             && self.previous.used == 0
             && self.entries.is_empty()
             && self.holds.is_none()
-            && self.account.as_deref().is_none_or(RightsAccount::is_empty)
             && !self.meter.as_deref().is_some_and(has_level)
     }
 
@@ -118,13 +120,11 @@ impl Record {
     /// Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
     /// them, which other regions have. So it must not count on from there.
     pub(super) fn enter_epoch(&mut self, epoch: EpochTag) {
-        if self.epoch == epoch || self.epoch == EpochTag::ALL {
+        if self.epoch == epoch {
             return;
         }
-        if epoch != EpochTag::ALL {
-            self.own_entries().into_iter().for_each(|entry| self.entries.merge(entry));
-            (self.current, self.previous, self.refused, self.previous_refused) = Default::default();
-        }
+        self.own_entries().into_iter().for_each(|entry| self.entries.merge(entry));
+        (self.current, self.previous, self.refused, self.previous_refused) = Default::default();
         self.epoch = epoch;
     }
 
@@ -145,16 +145,10 @@ impl Record {
     /// The reply to an operation in a window, as far as the counts make it.
     pub fn reply(&self, window_id: WindowId, passes: bool) -> OperationReply {
         let is_newest = window_id == self.window_id;
-        // A merge may be in a later window. Under rights, counts are of no use there without their transfers.
-        let has_previous = is_newest || self.epoch != EpochTag::ALL;
         OperationReply {
             others: self.entries.net(window_id),
             epoch: self.epoch,
-            previous: if has_previous {
-                self.counts_in(window_id.previous())
-            } else {
-                Counts::default()
-            },
+            previous: self.counts_in(window_id.previous()),
             refused: if is_newest { self.refused } else { 0 },
             entries: self.entries.clone(),
             ..OperationReply::new(passes, self.counts_in(window_id))
@@ -170,7 +164,7 @@ impl Record {
         present + self.entries.refund_own(window_id, amount - present)
     }
 
-    /// Makes `window_id` its current or previous window; `false` if it is older than both. An account ends with its window.
+    /// Makes `window_id` its current or previous window; `false` if it is older than both.
     pub(super) fn enter_window(&mut self, window_id: WindowId) -> bool {
         if window_id < self.window_id {
             return window_id.next() == self.window_id;
@@ -181,14 +175,10 @@ impl Record {
             self.previous = if follows { ended } else { Counts::default() };
             self.previous_refused = if follows { self.refused } else { 0 };
             (self.refused, self.shares_end) = (0, StoreTime(0));
-            self.entries.drop_before(window_id.previous());
-            if let Some(mark) = self.mark() {
-                let account = self.account.take().filter(|_| follows).unwrap_or_default();
-                self.current.used = account.carried(self.previous.net());
-                // A mark before the term says that the use was carried over.
-                self.set_mark(RenewalMark { in_debt: mark.in_debt, ..RenewalMark::default() });
+            if let Some(holds) = &mut self.holds {
+                holds.recovered_refunds = [0, if follows { holds.recovered_refunds[0] } else { 0 }];
             }
-            self.account = self.mark().map(|_| Box::default());
+            self.entries.drop_before(window_id.previous());
             self.window_id = window_id;
         }
         true
@@ -196,11 +186,6 @@ impl Record {
 
     pub(super) fn counts_of(&mut self, window_id: WindowId) -> &mut Counts {
         if window_id == self.window_id { &mut self.current } else { &mut self.previous }
-    }
-
-    /// The transfers in a window, if it is under rights.
-    pub fn account_of(&self, window_id: WindowId) -> Option<&RightsAccount> {
-        self.account.as_deref().filter(|_| window_id == self.window_id)
     }
 
     /// Its state at `now` by a rule.
@@ -234,10 +219,6 @@ impl Record {
         }
         if operation.window_id == self.window_id {
             self.refused = self.refused.saturating_add(operation.refused).min(COUNT_MAX);
-        }
-        if operation.basis.rights().is_some() {
-            let counts = self.counts_of(operation.window_id);
-            *counts = counts.max(operation.floor);
         }
     }
 
@@ -277,8 +258,7 @@ impl Record {
     pub(super) fn weigh(&mut self, basis: &Basis, now: StoreTime) -> (u64, Micros) {
         match basis {
             // The store does not know when the window ends.
-            Basis::Count => (self.total(self.window_id), Micros::ZERO),
-            Basis::Rights(_) => (self.current.net(), Micros::ZERO),
+            Basis::Count | Basis::Strict(_) => (self.total(self.window_id), Micros::ZERO),
             Basis::Places => self.holds.as_ref().map_or((0, Micros::ZERO), |holds| {
                 let last_ends = holds.last_ends().map_or(Micros::ZERO, |ends| ends.since(now));
                 (holds.sum(), last_ends)
@@ -306,11 +286,13 @@ impl Record {
                 self.refund_hold(rule, hold, hold.amount, now, epoch);
             }
         }
+        if !over.is_empty() {
+            self.prune_recovered_refunds(epoch);
+        }
         !over.is_empty()
     }
 
-    /// Ends the hold that the terms name, and keeps `keep` of it charged. Returns whether there is one. Under rights, a
-    /// hold from before this epoch stays charged in full, since the store may have lost its settlement.
+    /// Ends the hold that the terms name, and keeps `keep` of it charged. Returns whether there is one.
     pub(super) fn settle(
         &mut self,
         rule: Option<&Rule>,
@@ -323,10 +305,9 @@ impl Record {
         let Some(hold) = holds.take(terms.id, terms.on_expiry == OnExpiry::Rollback) else {
             return false;
         };
+        self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now, epoch);
         self.forget_no_holds();
-        if self.account.is_none() || hold.made.0 >= epoch.0 {
-            self.refund_hold(rule, &hold, hold.amount.saturating_sub(keep), now, epoch);
-        }
+        self.prune_recovered_refunds(epoch);
         true
     }
 
@@ -343,6 +324,46 @@ impl Record {
         self.holds.take_if(|holds| holds.is_empty());
     }
 
+    /// Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
+    pub(super) fn track_recovered_refunds(&mut self, entry: &Entry, epoch: StoreEpoch) {
+        let Some(holds) = &self.holds else { return };
+        if !entry.is_own() || entry.epoch == self.epoch {
+            return;
+        }
+
+        let known = self.entries.find(entry).map_or(0, |known| known.counts.refunded);
+        if entry.counts.refunded > known
+            && holds.has_older_than(epoch, entry.window_id)
+            && let Some(recovered) = self.recovered_refunds_mut(entry.window_id)
+        {
+            *recovered = recovered.saturating_add(entry.counts.refunded - known).min(COUNT_MAX);
+        }
+    }
+
+    fn recovered_refunds_mut(&mut self, window_id: WindowId) -> Option<&mut u64> {
+        let age = usize::try_from(self.window_id.0.checked_sub(window_id.0)?).ok()?;
+        self.holds.as_mut()?.recovered_refunds.get_mut(age)
+    }
+
+    /// Uses up to `amount` of a window's recovered refunds, and returns what is left of `amount`.
+    fn deduct_recovered_refunds(&mut self, window_id: WindowId, amount: u64) -> u64 {
+        let Some(recovered) = self.recovered_refunds_mut(window_id) else { return amount };
+        let repeated = amount.min(*recovered);
+        *recovered -= repeated;
+        amount - repeated
+    }
+
+    /// Drops recovered refunds that no hold can repeat, so that they do not reduce refunds after the next loss.
+    fn prune_recovered_refunds(&mut self, epoch: StoreEpoch) {
+        let Some(holds) = &mut self.holds else { return };
+        for (age, window_id) in [self.window_id, self.window_id.previous()].into_iter().enumerate()
+        {
+            if holds.recovered_refunds[age] > 0 && !holds.has_older_than(epoch, window_id) {
+                holds.recovered_refunds[age] = 0;
+            }
+        }
+    }
+
     /// Refunds a part of a hold, if the record still has its window.
     fn refund_hold(
         &mut self,
@@ -356,10 +377,11 @@ impl Record {
             return;
         }
         // A rollback is a refund too: a sibling may have sent the charge to other regions already.
-        let amount = if hold.made.0 >= epoch.0 || self.epoch == EpochTag::ALL {
+        let amount = if hold.made.0 >= epoch.0 {
             self.refund(hold.window_id, amount)
         } else {
-            // A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
+            // A replica may have a hold that was settled. Its second refund must not free other usage.
+            let amount = self.deduct_recovered_refunds(hold.window_id, amount);
             self.entries.refund_own(hold.window_id, amount)
         };
         if amount > 0

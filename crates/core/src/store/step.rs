@@ -7,14 +7,14 @@ use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
 use super::{
-    Access, Basis, COUNT_MAX, CommandAnswer, Counts, EpochTag, HOLDS_MAX, Hold, HoldStatus,
-    HoldTerms, Holds, Idempotency, IdempotencyRecord, OnExpiry, Operation, OperationReply, Record,
-    RequestId, RightsRequest, RightsState, StoreCommand, StoreReply, Work, merge::merge_all,
+    Access, AllocationRequest, AllocationState, Basis, COUNT_MAX, CommandAnswer, Counts, EpochTag,
+    HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds, Idempotency, IdempotencyRecord, OnExpiry,
+    Operation, OperationReply, Record, RequestId, ShardState, StoreCommand, StoreReply, Work,
+    merge::merge_all,
 };
 use crate::{
     algorithm::{LimitStatus, Rule},
     ids::{Key, StoreEpoch},
-    rights::Roster,
     time::{Micros, StoreTime, WindowId},
 };
 
@@ -24,8 +24,8 @@ pub trait Records {
     fn get(&self, key: &Key, now: StoreTime) -> Option<Record>;
     /// The epoch of these records.
     fn epoch(&self) -> StoreEpoch;
-    /// The sessions that may spend by rights.
-    fn roster(&self) -> &Roster;
+    /// The recovery state and region weights of these records' shard.
+    fn shard_state(&self) -> &ShardState;
     /// Whether `more` keys that are not there yet fit, after forgetting some of what has expired at
     /// `now` if they would not.
     fn make_room(&mut self, more: usize, now: StoreTime) -> bool;
@@ -75,15 +75,13 @@ struct Outcome {
     moved: bool,
     /// How long to wait, where only the record shows it.
     wait: Option<Micros>,
-    /// Whether the store lets the request spend, under rights.
-    access: Option<Access>,
     /// Units that a [`Work::Refund`] has refunded.
     refund: u64,
 }
 
 impl Outcome {
     const fn new(passes: bool) -> Self {
-        Self { passes, moved: false, wait: None, access: None, refund: 0 }
+        Self { passes, moved: false, wait: None, refund: 0 }
     }
 
     const fn with_wait(passes: bool, wait: Micros) -> Self {
@@ -101,7 +99,7 @@ impl Record {
         now: StoreTime,
         epoch: StoreEpoch,
     ) -> Option<OperationReply> {
-        if operation.window_id < self.window_id || self.holds.is_some() || self.account.is_some() {
+        if operation.window_id < self.window_id || self.holds.is_some() {
             return None;
         }
         let rule = operation.basis.rule();
@@ -153,10 +151,34 @@ impl Record {
                 let refund = self.refund(operation.window_id, amount);
                 return Outcome { refund, ..Outcome::new(true) };
             }
-            Work::Peek | Work::Lift => true,
+            Work::Peek => true,
             _ => false,
         };
         Outcome::new(passes)
+    }
+
+    /// Applies an operation to a `strict` limit.
+    fn strict(
+        &mut self,
+        operation: &Operation,
+        request: &AllocationRequest,
+        is_open: bool,
+        now: StoreTime,
+    ) -> Outcome {
+        match operation.work {
+            Work::Charge { .. } | Work::Transfer { .. } if !is_open => Outcome::new(false),
+            Work::Charge { .. } if !self.can_hold(operation) => {
+                Outcome::with_wait(false, self.hold_wait(operation, now))
+            }
+            Work::Charge { cost, .. } => {
+                Outcome::new(self.spend(request, operation.window_id, cost))
+            }
+            Work::Transfer { to, total } => {
+                self.transfer(request, operation.window_id, to, total);
+                Outcome::new(true)
+            }
+            _ => self.count(operation, now),
+        }
     }
 
     /// Carries out an operation on a limit whose counts do not decide alone.
@@ -201,7 +223,7 @@ impl Record {
                 }
                 (true, 0, amount, Micros::ZERO)
             }
-            Work::Peek | Work::Lift => (true, 0, 0, Micros::ZERO),
+            Work::Peek => (true, 0, 0, Micros::ZERO),
             _ => (false, 0, 0, Micros::ZERO),
         };
         let counts = self.counts_of(operation.window_id);
@@ -237,7 +259,7 @@ impl Record {
                     Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
                 }
             }
-            Work::Peek | Work::Lift | Work::Refund { amount: COUNT_MAX } => {
+            Work::Peek | Work::Refund { amount: COUNT_MAX } => {
                 Outcome::with_wait(true, Micros::ZERO)
             }
             _ => Outcome::with_wait(false, Micros::ZERO),
@@ -266,12 +288,16 @@ impl Record {
         now: StoreTime,
     ) -> Option<HoldStatus> {
         let held = self.holds.as_ref()?.sum();
-        let ceiling = match &operation.basis {
+        let window_id = operation.window_id;
+        let (used, ceiling) = match &operation.basis {
             Basis::Places => return None,
-            Basis::Rights(request) => request.most(self.account.as_deref()?),
-            Basis::Count | Basis::Meter(_) => operation.max_used,
+            Basis::Strict(request) => {
+                (self.local_usage(window_id), request.max_usage(&self.entries, window_id))
+            }
+            Basis::Count | Basis::Meter(_) => {
+                (self.weigh(&operation.basis, now).0, operation.max_used)
+            }
         };
-        let (used, _) = self.weigh(&operation.basis, now);
         let over_limit = used.saturating_add(cost.max(1)).saturating_sub(ceiling);
         let over_cap = held.saturating_add(cost).saturating_sub(operation.max_held);
         let over_cap = if operation.work.hold().is_some() { over_cap } else { 0 };
@@ -333,18 +359,11 @@ impl RecordDraft {
         operation: &Operation,
         reply: &mut OperationReply,
         now: StoreTime,
-        epoch: StoreEpoch,
     ) {
-        let (refund, status) = (reply.refund, reply.status);
-        let (rights, holds) = (reply.rights.take(), reply.holds.take());
-        let counted = self.lifted.reply(operation.window_id, reply.passes);
-        *reply = OperationReply { refund, rights, status, holds, ..counted };
-        // A reply has a status or an account, never both.
-        if let (None, Some(account)) = (reply.status, self.lifted.account_of(operation.window_id)) {
-            let none = || RightsState { epoch, ..RightsState::default() }.into();
-            let state = reply.rights.get_or_insert_with(none);
-            (state.account, state.mark) = (account.clone(), self.lifted.mark());
-        }
+        let OperationReply { passes, refund, allocation, status, .. } = *reply;
+        let holds = reply.holds.take();
+        let counted = self.lifted.reply(operation.window_id, passes);
+        *reply = OperationReply { refund, allocation, status, holds, ..counted };
         let Some(status) = &mut reply.status else { return };
         (status.used, status.reset) = self.lifted.weigh(&operation.basis, now);
     }
@@ -357,7 +376,7 @@ impl RecordDraft {
 
 /// Carries out `command` at `now`: all enforced operations pass, or nothing is charged (INV-4).
 ///
-/// Records take the command's floors and refusals whether it is admitted or not, since these are facts and no requests.
+/// Records take the command's denial counts whether it is admitted or not, since these are facts and no requests.
 /// In the same way expired holds are ended. A command of peeks alone writes only that, but its reply is as if it had.
 /// A command with an idempotency key gets its first answer again, if that is still stored.
 pub fn step<R: Records>(
@@ -395,7 +414,7 @@ pub fn step<R: Records>(
             }
             return Ok(wrong_window(records, command, now));
         };
-        let reply = carry_out(draft, records, command, operation, now);
+        let reply = carry_out(draft, records, operation, now);
         // A shadow limit is charged if it has room, and refuses nothing.
         admitted &= reply.passes || !operation.enforce;
         has_emptied_holds |= reply.passes && draft.empty_holds_if_reset(operation);
@@ -410,12 +429,9 @@ pub fn step<R: Records>(
         }
         mem::swap(&mut draft.lifted, &mut draft.charged);
     }
-    // A peek that has ended holds is written, or each further peek would end them again. Under rights it would also write
-    // a renewal, and there a refresh ends them.
-    let has_ended_holds = |draft: &RecordDraft| draft.moved && draft.lifted.epoch != EpochTag::ALL;
-    let changed = || {
-        drafts.iter().filter(|draft| (writes || has_ended_holds(draft)) && draft.is_worth_writing())
-    };
+    // A peek that has ended holds is written, or each further peek would end them again.
+    let changed =
+        || drafts.iter().filter(|draft| (writes || draft.moved) && draft.is_worth_writing());
     // A command that changed nothing may be carried out again. If its answer were stored, a refused client could fill
     // the store with idempotency keys.
     let changed_something = |(operation, reply): (&Operation, &OperationReply)| {
@@ -450,7 +466,7 @@ pub fn step<R: Records>(
         }
         let draft = drafts.iter_mut().find(|draft| draft.key == operation.key);
         let Some(draft) = draft else { continue };
-        draft.complete_reply(operation, reply, now, epoch);
+        draft.complete_reply(operation, reply, now);
     }
     if let Some((idempotency, key)) = remembers {
         let of_then = |(operation, reply): (&Operation, &OperationReply)| {
@@ -480,8 +496,7 @@ fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> 
             if both.is_some_and(|(stored, expected)| stored.is_replaced_from(expected)) {
                 return None;
             }
-            let current = current(records, command, now);
-            Some(StoreReply::Repeated { now, epoch, first: Box::new(first), current })
+            Some(StoreReply::Repeated { now, epoch, first: Box::new(first) })
         }
         None if expected.is_none() => None,
         // The key is of another request, or the expected progress is lost.
@@ -493,7 +508,6 @@ fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> 
 fn carry_out<R: Records>(
     draft: &mut RecordDraft,
     records: &R,
-    command: &StoreCommand,
     operation: &Operation,
     now: StoreTime,
 ) -> OperationReply {
@@ -501,6 +515,8 @@ fn carry_out<R: Records>(
     draft.lifted.take_facts(operation);
     draft.charged.take_facts(operation);
     draft.charged.expires = draft.lifted.expires;
+    let access =
+        operation.basis.allocation().map(|request| records.shard_state().access(request, now));
     let outcome = match (operation.work, &operation.basis) {
         (Work::Settle { hold, keep }, basis) => {
             Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
@@ -517,18 +533,11 @@ fn carry_out<R: Records>(
         (_, Basis::Count) => draft.charged.count(operation, now),
         (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
         (_, Basis::Places) => draft.charged.places(operation, now),
-        (_, Basis::Rights(request)) => {
-            let access = request.access(epoch, records.roster());
-            draft.bring_up(operation, request, access);
-            // What was renewed is no refund.
-            let refunded = draft.charged.counts_of(operation.window_id).refunded;
-            let repeats = command.idempotency.map(|idempotency| idempotency.ttl);
-            let passes = spend(draft, operation, request, access, now, repeats);
-            let refund = draft.charged.counts_of(operation.window_id).refunded - refunded;
-            Outcome { access: Some(access), refund, ..Outcome::new(passes) }
+        (_, Basis::Strict(request)) => {
+            draft.charged.strict(operation, request, access == Some(Access::Open), now)
         }
     };
-    let Outcome { passes, moved, wait, access, refund } = outcome;
+    let Outcome { passes, moved, wait, refund } = outcome;
     draft.moved |= moved;
     // Expiry and shares by demand are facts too, which a refusal must keep.
     draft.lifted.expires = draft.charged.expires;
@@ -547,10 +556,9 @@ fn carry_out<R: Records>(
         Work::Refund { .. } => reply.refund = refund,
         _ => {}
     }
-    // The rest of the status and of the rights is known when the command is decided.
+    // The rest of the status is known when the command is decided.
     reply.status = wait.map(|wait| LimitStatus { wait, ..LimitStatus::default() });
-    reply.rights =
-        access.map(|access| RightsState { epoch, access, ..RightsState::default() }.into());
+    reply.allocation = access.map(|access| AllocationState { epoch, access });
     reply
 }
 
@@ -573,87 +581,6 @@ fn charge_one<R: Records>(
     });
     let admitted = operations.first()?.passes || !operation.enforce;
     Some(StoreReply::Done { admitted, now, epoch, operations })
-}
-
-/// The present records of a command that is not carried out again; empty if none is under rights. A node that acts on a
-/// repeated answer must first note what the region has used.
-fn current<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> Vec<OperationReply> {
-    if command.operations.iter().all(|operation| operation.basis.rights().is_none()) {
-        return Vec::new();
-    }
-    let reply = |operation: &Operation| {
-        let found = records.get(&operation.key, now).filter(|r| r.window_id == operation.window_id);
-        let Some(record) = found else { return OperationReply::new(true, Counts::default()) };
-        let account = record.account_of(operation.window_id).cloned().unwrap_or_default();
-        let (epoch, mark) = (records.epoch(), record.mark());
-        let rights = Some(RightsState { epoch, access: Access::Open, account, mark }.into());
-        OperationReply { rights, ..OperationReply::new(true, record.current) }
-    };
-    command.operations.iter().map(reply).collect()
-}
-
-/// Carries out an operation on a limit under rights. `repeats` is how long the command's answer is stored, if it has an
-/// idempotency key. Transfers are recorded whether the command is admitted or not. The record no longer has the window
-/// before its newest, so nothing is spent in that.
-fn spend(
-    draft: &mut RecordDraft,
-    operation: &Operation,
-    request: &RightsRequest,
-    access: Access,
-    now: StoreTime,
-    repeats: Option<Micros>,
-) -> bool {
-    let is_open = access == Access::Open;
-    if operation.window_id != draft.charged.window_id {
-        return matches!(operation.work, Work::Peek | Work::Lift);
-    }
-    let can_hold = draft.charged.can_hold(operation);
-    let net = draft.charged.current.net();
-    // Only an overdraft depends on the other regions' use.
-    let others = if request.allowance > 0 { draft.charged.used_elsewhere(request) } else { 0 };
-    let account = draft.charged.account.get_or_insert_default();
-    account.merge(&request.account);
-    let held = account.held(request.base);
-    let passes = match operation.work {
-        Work::Charge { cost, .. } => {
-            let after = net.saturating_add(cost.max(1));
-            // Own rights need no look at other regions. An overdraft does, and ends when the whole limit is used.
-            let has_room = after.saturating_add(others) <= operation.max_used;
-            let allowance = if has_room { request.allowance } else { 0 };
-            is_open && can_hold && after <= request.spendable(account, allowance)
-        }
-        Work::Report { cost } => {
-            if is_open && cost > 0 && net.saturating_add(cost) > held.min(request.quantity) {
-                draft.note_debt();
-            }
-            // Healing takes the maximum of counts, and would swallow a report into a closed store.
-            is_open
-        }
-        Work::Transfer { to, total } => {
-            if is_open {
-                // Only unspent units are given. `total` counts all gifts to that region, so repeats never give more than that.
-                account.give(to, total, held.saturating_sub(net));
-            }
-            is_open
-        }
-        Work::Refund { amount } => {
-            // A store that has lost an idempotency key may receive the same refund twice.
-            let epoch_lasts = now.since(StoreTime(request.epoch.0));
-            let may_be_repeated =
-                !request.is_first_epoch && repeats.is_some_and(|kept| epoch_lasts < kept);
-            if is_open && !may_be_repeated {
-                draft.refund_rights(request, amount);
-            }
-            true
-        }
-        Work::Peek | Work::Lift => true,
-        _ => false,
-    };
-    draft.lifted.account.clone_from(&draft.charged.account);
-    if let (true, Work::Charge { cost, .. } | Work::Report { cost }) = (passes, operation.work) {
-        draft.charged.current.charge(cost);
-    }
-    passes
 }
 
 /// The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough for a
@@ -692,23 +619,10 @@ fn draft_for<'a, R: Records>(
         }
     };
     let draft = &mut drafts[at];
-    // Counts under rights go on through epochs, since sessions restore them. Other counts begin an entry in each
-    // epoch, so that what other regions send back adds to them.
-    let is_under_rights = operation.basis.rights().is_some();
-    let tag = if is_under_rights { EpochTag::ALL } else { EpochTag::of(records.epoch()) };
+    // Each epoch starts a new entry, so that recovered usage adds to new usage.
+    let tag = EpochTag::of(records.epoch());
     draft.lifted.enter_epoch(tag);
     draft.charged.enter_epoch(tag);
-    if let Some(request) = operation.basis.rights()
-        && let Some(renewal) = request.renewal
-        && operation.window_id == draft.lifted.window_id.next()
-        && draft.lifted.mark().is_some()
-        && operation.work != Work::Lift
-        && !changes_hold
-        && request.access(records.epoch(), records.roster()) == Access::Open
-    {
-        // Only what is still used at the end of the old term is carried over.
-        draft.renew(request, request.window_start - renewal.term, request.window_start);
-    }
     let fits = changes_hold
         || draft.lifted.enter_window(operation.window_id)
             && draft.charged.enter_window(operation.window_id);

@@ -1,12 +1,12 @@
 //! A regional store in memory: the records of a step, bounded, with exact accounting.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::vec::Vec;
 use core::mem;
 
 use super::{
-    IdempotencyRecord, RequestId, RosterCall, RosterReply, StoreCommand, StoreReply,
+    IdempotencyRecord, RequestId, ShardCall, ShardReply, ShardState, StoreCommand, StoreReply,
     idempotency::IdempotencyTable,
-    record::{Record, RecordPage},
+    record::{PageRequest, Record, RecordPage},
     step::{Records, TableFull, step},
 };
 use crate::{
@@ -14,7 +14,6 @@ use crate::{
     index::Index,
     partition::key_hash,
     prefetch::PrefetchStep,
-    rights::Roster,
     slab::Slab,
     time::StoreTime,
 };
@@ -25,9 +24,6 @@ const ROOM_SWEEP_SLOTS: usize = 256;
 /// How many slots a lazy sweep may visit for each record that is new or has expired. So about one slot in this many
 /// holds an expired record, at most.
 const SLOTS_PER_RECORD: usize = 8;
-
-/// Slots that one page of accounts looks at.
-const ACCOUNT_SLOTS: u32 = 1_024;
 
 /// A table of records. When it is full, it drops expired records. If that is not enough, it takes no new key; it never
 /// drops a live one.
@@ -41,7 +37,9 @@ pub struct RecordTable {
     /// Heap bytes that the records own.
     beside: usize,
     epoch: StoreEpoch,
-    roster: Arc<Roster>,
+    shard_state: ShardState,
+    /// When the last command or shard call ran. The table has every write up to then.
+    last_write: Option<StoreTime>,
     /// Where the next sweep begins.
     hand: u32,
     /// New records since the last lazy sweep.
@@ -49,7 +47,8 @@ pub struct RecordTable {
 }
 
 impl RecordTable {
-    /// An empty table for at most `records_max` records. A table that replaces another one needs a larger epoch.
+    /// An empty table for at most `records_max` records. It is not recovering: if it replaces lost data, call
+    /// [`begin_epoch`](Self::begin_epoch) with a larger epoch.
     pub fn new(records_max: usize, epoch: StoreEpoch) -> Self {
         Self {
             slab: Slab::new(),
@@ -58,48 +57,41 @@ impl RecordTable {
             records_max,
             beside: 0,
             epoch,
-            roster: Arc::default(),
+            shard_state: ShardState::default(),
+            last_write: None,
             hand: 0,
             inserted: 0,
         }
     }
 
-    /// Begins another epoch, after the records were restored from an older state.
-    pub fn begin_epoch(&mut self, epoch: StoreEpoch) {
-        let facts = self.roster.facts.clone();
-        (self.epoch, self.roster) = (epoch, Roster { facts, ..Roster::default() }.into());
+    /// Starts another epoch and its recovery, after the records were wiped or restored from an older state.
+    pub fn begin_epoch(&mut self, epoch: StoreEpoch, now: StoreTime) {
+        self.epoch = epoch;
+        self.shard_state.begin_epoch(now, self.last_write);
     }
 
-    /// Replaces the roster, for a table that is a part of a store.
-    pub fn set_roster(&mut self, roster: Arc<Roster>) {
-        self.roster = roster;
+    /// Replaces the shard state, for a table that is a part of a store.
+    pub fn set_shard_state(&mut self, state: ShardState) {
+        self.shard_state = state;
     }
 
-    /// Carries out a call about the roster.
-    pub fn answer_roster(&mut self, call: &RosterCall) -> RosterReply {
-        let epoch = self.epoch;
-        match call {
-            RosterCall::Change(of, change) => {
-                let allowed = *of == epoch && Arc::make_mut(&mut self.roster).apply(change);
-                RosterReply::Roster { epoch, allowed, roster: (*self.roster).clone() }
-            }
-            RosterCall::ReadAccounts(from) => {
-                let mut records = Vec::new();
-                let next = self.copy_from(*from as u32, ACCOUNT_SLOTS, &mut records);
-                let account = |(key, record): (Key, Record)| {
-                    Some((key, record.window_id, record.current, *record.account?))
-                };
-                let accounts = records.into_iter().filter_map(account).collect();
-                RosterReply::Accounts { epoch, accounts, next: next.map(u64::from) }
-            }
+    /// Reads the shard state, and changes it if the call is for the current epoch.
+    pub fn call_shard(&mut self, call: &ShardCall, now: StoreTime) -> ShardReply {
+        self.last_write = Some(now);
+        if call.epoch == self.epoch {
+            self.shard_state.apply(&call.change);
         }
+        ShardReply { epoch: self.epoch, now, state: self.shard_state.clone() }
     }
 
     /// Reads a page of the records under global limits.
-    pub fn read_page(&self, cursor: u64, now: StoreTime) -> RecordPage {
+    pub fn read_page(&self, request: PageRequest, now: StoreTime) -> RecordPage {
         let mut records = Vec::new();
-        let next = self.copy_from(cursor as u32, RecordPage::KEYS, &mut records);
-        records.retain(|(_, record)| record.quantity > 0 && record.expires > now);
+        let next = self.copy_from(request.cursor as u32, RecordPage::KEYS, &mut records);
+        records.retain(|(key, record)| {
+            let is_wanted = request.limit.is_none_or(|limit| limit == key.limit);
+            is_wanted && record.quantity > 0 && record.expires > now
+        });
         RecordPage { records, next: next.map(u64::from) }
     }
 
@@ -127,6 +119,7 @@ impl RecordTable {
         command: &StoreCommand,
         now: StoreTime,
     ) -> Result<StoreReply, TableFull> {
+        self.last_write = Some(now);
         step(self, command, now)
     }
 
@@ -199,8 +192,8 @@ impl Records for RecordTable {
         self.epoch
     }
 
-    fn roster(&self) -> &Roster {
-        &self.roster
+    fn shard_state(&self) -> &ShardState {
+        &self.shard_state
     }
 
     fn make_room(&mut self, more: usize, now: StoreTime) -> bool {

@@ -6,8 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
-    rights::RightsAccount,
+    ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
     time::{ClusterTime, StoreTime, WindowId},
 };
 
@@ -91,14 +90,6 @@ fn a_window_outside_its_bounds_is_a_wrong_window() {
         );
     }
     assert!(table.is_empty());
-}
-
-#[test]
-fn under_rights_a_floor_lifts_the_record_even_when_the_command_is_refused() {
-    let mut table = RecordTable::new(10, StoreEpoch(1));
-    let work = Work::Charge { cost: 3, hold: None };
-    assert!(!ask(&mut table, vec![Operation { work, enforce: true, ..heal(1, 5, 9) }]).0);
-    assert_eq!(used(&mut table, 1, 5), 9);
 }
 
 #[test]
@@ -188,45 +179,18 @@ fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
     }
 }
 
-fn heal(n: u64, window_id: u64, used: u64) -> Operation {
-    let floor = Counts { used, refunded: 0 };
-    let basis = Basis::Rights(Box::new(RightsRequest {
-        session: SessionNumber(1),
-        epoch: StoreEpoch(1),
-        is_first_epoch: false,
-        config: ConfigEpoch(0),
-        quantity: 0,
-        base: 0,
-        allowance: 0,
-        window_start: ClusterTime(0),
-        account: RightsAccount::default(),
-        renewal: None,
-    }));
-    Operation { work: Work::Lift, basis, floor, enforce: false, ..charge(n, window_id, 1, 0) }
-}
-
 #[test]
-fn healing_lifts_and_charges_nothing() {
-    let mut table = RecordTable::new(10, StoreEpoch(1));
-    ask(&mut table, vec![charge(1, 5, 7, 10)]);
-    let (admitted, replies) = ask(&mut table, vec![heal(1, 5, 4), heal(2, 6, 9), heal(2, 5, 3)]);
-    assert!(admitted && replies.iter().all(|reply| reply.passes));
-    assert_eq!(replies.iter().map(|r| r.counts.used).collect::<Vec<_>>(), [7, 9, 3]);
-    assert_eq!((used(&mut table, 1, 5), used(&mut table, 2, 5), used(&mut table, 2, 6)), (7, 3, 9));
-}
-
-#[test]
-fn what_can_be_asked_for_no_more_is_left_out_of_a_heal() {
+fn refunds_in_ended_windows_are_skipped() {
+    let refund =
+        |window_id| Operation { work: Work::Refund { amount: 1 }, ..charge(1, window_id, 1, 0) };
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 8, 1, 10)]);
-    let ended = Operation { not_after: NOW, ..heal(3, 5, 6) };
-    let (admitted, replies) =
-        ask(&mut table, vec![heal(1, 6, 5), ended, heal(2, 5, 4), charge(1, 8, 2, 10)]);
+
+    let late = Operation { not_after: NOW, ..refund(8) };
+    let (admitted, replies) = ask(&mut table, vec![refund(6), late, charge(1, 8, 2, 10)]);
     assert!(admitted);
-    assert_eq!(replies.iter().map(|r| r.passes).collect::<Vec<_>>(), [false, false, true, true]);
-    assert_eq!(replies[0].counts, Counts::default());
-    assert_eq!((used(&mut table, 1, 8), used(&mut table, 2, 5)), (3, 4));
-    assert_eq!(table.len(), 2);
+    assert_eq!(replies.iter().map(|r| r.passes).collect::<Vec<_>>(), [false, false, true]);
+    assert_eq!(used(&mut table, 1, 8), 3);
 }
 
 #[test]
@@ -243,7 +207,7 @@ fn every_answer_states_in_which_epoch_it_was_given() {
 fn a_table_that_begins_an_epoch_keeps_its_records() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 5, 7, 10)]);
-    table.begin_epoch(StoreEpoch(2));
+    table.begin_epoch(StoreEpoch(2), NOW);
     let reply = table.apply(&StoreCommand::default(), NOW).expect("room");
     assert_eq!((reply.epoch(), used(&mut table, 1, 5)), (StoreEpoch(2), 7));
 }
@@ -307,17 +271,27 @@ proptest! {
     }
 }
 
-/// An entry of the own region or of two others, in one of three epochs and two windows.
+/// Usage or a transfer of the local region or of two others, in one of three epochs and two windows.
 fn entry() -> impl Strategy<Value = Entry> {
-    (0..3_u32, 1..4_u32, 5..7_u64, prop::array::uniform7(0..9_u64)).prop_map(
-        |(region, epoch, window_id, numbers)| {
-            let [used, refunded, refused, at, given, received, rest] = numbers;
-            let counts = Counts { used: used + 1, refunded: refunded.min(used + 1) };
-            let counted =
-                Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(window_id), counts);
-            Entry { refused, at: ClusterTime(at), given, received, rest, ..counted }
+    let region = || (0..3_u32).prop_map(RegionNumber);
+    let name = (region(), region(), (1..4_u32).prop_map(EpochTag), (5..7_u64).prop_map(WindowId));
+    (name, 1..9_u64, prop::array::uniform3(0..9_u64)).prop_map(
+        |((from, to, epoch, window_id), units, [refunded, refused, at])| {
+            if from != to {
+                return Entry::transfer(from, epoch, to, window_id, units);
+            }
+            let counts = Counts { used: units, refunded: refunded.min(units) };
+            Entry { refused, at: ClusterTime(at), ..Entry::new(from, epoch, window_id, counts) }
         },
     )
+}
+
+fn entries() -> impl Strategy<Value = Entries> {
+    prop::collection::vec(entry(), 0..40).prop_map(Entries::from_iter)
+}
+
+fn union(one: &Entries, other: &Entries) -> Entries {
+    one.all().iter().chain(other.all()).copied().collect()
 }
 
 fn merge(table: &mut RecordTable, entries: &[Entry]) {
@@ -331,10 +305,15 @@ fn merge(table: &mut RecordTable, entries: &[Entry]) {
 proptest! {
     /// INV-2 and INV-3.
     #[test]
-    fn the_merge_of_entries_is_commutative_associative_and_idempotent([a, b, c] in prop::array::uniform3(entry())) {
-        let [b, c] = [b, c].map(|other| Entry { region: a.region, epoch: a.epoch, window_id: a.window_id, ..other });
-        prop_assert_eq!((a.merge(b), a.merge(b).merge(c), a.merge(a)), (b.merge(a), a.merge(b.merge(c)), a));
-        prop_assert!(a.merge(b).is_sound() && a.merge(b).counts.used >= a.counts.used);
+    fn the_merge_of_entries_is_commutative_associative_and_idempotent([a, b, c] in prop::array::uniform3(entries())) {
+        let merged = union(&a, &b);
+        prop_assert_eq!(&merged, &union(&b, &a));
+        prop_assert_eq!(union(&merged, &c), union(&a, &union(&b, &c)));
+        prop_assert_eq!(&union(&a, &a), &a);
+        for before in a.all() {
+            let after = merged.find(before).expect("no entry is lost");
+            prop_assert!(after.is_sound() && after.counts.used >= before.counts.used && after.given >= before.given);
+        }
     }
 
     /// The store's present entry is among them, as after an eviction.
@@ -350,6 +329,10 @@ proptest! {
         for window_id in [5, 6] {
             let expected = all.net(WindowId(window_id));
             prop_assert_eq!((used(&mut at_once, 1, window_id), used(&mut one_by_one, 1, window_id)), (expected, expected));
+            let held = |entries: &Entries| entries.held(RegionNumber::OWN, 200, WindowId(window_id));
+            for table in [&at_once, &one_by_one] {
+                prop_assert_eq!(held(&table.get(&key(1), NOW).expect("a record").entries), held(&all));
+            }
         }
     }
 }
@@ -375,12 +358,20 @@ fn a_window_has_a_bounded_number_of_entries_and_keeps_the_largest() {
             Counts { used: n.into(), refunded: 0 },
         )
     };
-    for entries in
-        [(1..=100).map(of_epoch).collect::<Entries>(), (1..=100).rev().map(of_epoch).collect()]
-    {
+    let local =
+        |n| Entry::transfer(RegionNumber::OWN, EpochTag(n), RegionNumber(1), WindowId(5), 1);
+    let last = MAX_ENTRIES as u32 + 10;
+    let ascending: Vec<_> =
+        [local(1)].into_iter().chain((1..=last).map(of_epoch)).chain([local(2)]).collect();
+    let descending = ascending.iter().rev().copied().collect();
+
+    for entries in [ascending, descending].map(Entries::from_iter) {
+        assert_eq!(entries.all().len(), MAX_ENTRIES);
+        assert_eq!(entries.net(WindowId(5)), (13..=u64::from(last)).sum());
         assert_eq!(
-            (entries.all().len(), entries.net(WindowId(5))),
-            (ENTRIES_MAX, (37..=100).sum())
+            entries.given_by(RegionNumber::OWN, WindowId(5)),
+            2,
+            "local entries always stay"
         );
     }
 }

@@ -14,7 +14,7 @@
 use alloc::{boxed::Box, vec, vec::Vec};
 
 use super::{
-    CommandAnswer, Counts, HoldId, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
+    CommandAnswer, HoldId, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
     OperationReply, StoreCommand, StoreReply, Work,
 };
 use crate::{
@@ -81,8 +81,6 @@ enum TwoPhaseStage {
     Deciding(StoreReply),
     /// All servers confirm their holds.
     Committing(CommitState),
-    /// All servers show their present records, for this repeated reply.
-    Reading(StoreReply),
 }
 
 /// The state of a commit while all servers confirm their holds.
@@ -157,7 +155,7 @@ impl TwoPhaseCommit {
             TwoPhaseStage::Preparing => self.handle_prepared(reply),
             TwoPhaseStage::Deciding(whole) => self.handle_decision(whole, reply),
             // Replies to parallel calls come together, by `handle_all`.
-            ending @ (TwoPhaseStage::Committing(_) | TwoPhaseStage::Reading(_)) => {
+            ending @ TwoPhaseStage::Committing(_) => {
                 self.stage = ending;
                 TwoPhaseStep::Unknown(Vec::new())
             }
@@ -190,8 +188,8 @@ impl TwoPhaseCommit {
                 let reply = StoreReply::WrongWindow { now, epoch, newest: all };
                 TwoPhaseStep::Done(reply, self.rollback())
             }
-            reply @ StoreReply::Repeated { .. } if charges => self.repeated(of_all(reply)),
-            StoreReply::Repeated { now, epoch, first, .. } => {
+            reply @ StoreReply::Repeated { .. } if charges => self.repeated(reply),
+            StoreReply::Repeated { now, epoch, first } => {
                 if part.is_home() {
                     self.first = Some((now, epoch));
                 }
@@ -228,7 +226,7 @@ impl TwoPhaseCommit {
                 }
                 self.commit(whole, Vec::new())
             }
-            reply @ StoreReply::Repeated { .. } => self.repeated(of_all(reply)),
+            reply @ StoreReply::Repeated { .. } => self.repeated(reply),
             reply @ StoreReply::IdempotencyMismatch { .. } => {
                 TwoPhaseStep::Done(reply, self.rollback())
             }
@@ -282,7 +280,6 @@ impl TwoPhaseCommit {
     pub fn handle_all(&mut self, answers: Vec<Option<StoreReply>>) -> TwoPhaseStep {
         match core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing) {
             TwoPhaseStage::Committing(ending) => self.handle_confirmed(ending, answers),
-            TwoPhaseStage::Reading(reply) => self.handle_read(reply, answers),
             TwoPhaseStage::Preparing | TwoPhaseStage::Deciding(_) => {
                 TwoPhaseStep::Unknown(Vec::new())
             }
@@ -324,7 +321,7 @@ impl TwoPhaseCommit {
             return TwoPhaseStep::Unknown(ending.undo);
         }
         if lost.is_empty() {
-            return self.finish(ending.reply, ending.undo);
+            return TwoPhaseStep::Done(ending.reply, ending.undo);
         }
         let idempotency = self.elsewhere(true);
         let charge = |at: &usize| {
@@ -339,42 +336,6 @@ impl TwoPhaseCommit {
         self.stage =
             TwoPhaseStage::Committing(CommitState { called: lost, charges: true, ..ending });
         TwoPhaseStep::SendAll(commands)
-    }
-
-    /// Ends a confirmed command. A node acts on a repeated reply under rights only if it has the present records.
-    fn finish(&mut self, reply: StoreReply, undo: Vec<(Key, StoreCommand)>) -> TwoPhaseStep {
-        let has_rights = self.operations.iter().any(|o| o.basis.rights().is_some());
-        if !has_rights || !matches!(reply, StoreReply::Repeated { .. }) {
-            return TwoPhaseStep::Done(reply, undo);
-        }
-        let read = |part: &TwoPhasePart| {
-            let refresh = |at: &usize| Operation { work: Work::Refresh, ..self.ended(*at, false) };
-            let mut operations = operations_for(self.key(part), &undo);
-            operations.extend(part.operations.iter().map(refresh));
-            (self.key(part), StoreCommand::new(operations))
-        };
-        let commands = self.parts.iter().map(read).collect();
-        self.stage = TwoPhaseStage::Reading(reply);
-        TwoPhaseStep::SendAll(commands)
-    }
-
-    fn handle_read(&self, mut reply: StoreReply, answers: Vec<Option<StoreReply>>) -> TwoPhaseStep {
-        let mut read = Vec::new();
-        for (part, answer) in self.parts.iter().zip(answers) {
-            // A server that has begun a new epoch meanwhile may have lost the charge.
-            let is_same =
-                |reply: &StoreReply| part.charged_in.is_none_or(|epoch| epoch == reply.epoch());
-            let Some(StoreReply::Done { operations, .. }) = answer.filter(is_same) else {
-                return TwoPhaseStep::Done(reply, Vec::new());
-            };
-            // The replies to rollbacks come first.
-            read.extend(part.operations.iter().rev().zip(operations.into_iter().rev()));
-        }
-        read.sort_by_key(|(at, _)| **at);
-        if let StoreReply::Repeated { current, .. } = &mut reply {
-            *current = read.into_iter().map(|(_, reply)| reply).collect();
-        }
-        TwoPhaseStep::Done(reply, Vec::new())
     }
 
     /// The rollbacks before the operations of the next server. A command with an idempotency key may be sent again after
@@ -412,9 +373,7 @@ impl TwoPhaseCommit {
             TwoPhaseStage::Preparing => (self.replied > 0 && !self.charges(), self.rollback()),
             TwoPhaseStage::Deciding(_) if !done => (false, self.rollback()),
             // It may have been decided, and a repeated command finds the holds.
-            TwoPhaseStage::Deciding(_)
-            | TwoPhaseStage::Committing(_)
-            | TwoPhaseStage::Reading(_) => (true, Vec::new()),
+            TwoPhaseStage::Deciding(_) | TwoPhaseStage::Committing(_) => (true, Vec::new()),
         }
     }
 
@@ -436,7 +395,7 @@ impl TwoPhaseCommit {
         if let Some(mut first) = self.remembered.take() {
             // One server's stored answer says nothing about the others, which may have left their part out.
             first.answer.operations = self.with_windows(&self.answered());
-            let reply = StoreReply::Repeated { now, epoch, first, current: Vec::new() };
+            let reply = StoreReply::Repeated { now, epoch, first };
             return TwoPhaseStep::Done(reply, Vec::new());
         }
         let admitted = !self.refused;
@@ -555,8 +514,7 @@ impl TwoPhaseCommit {
         Operation {
             work,
             enforce: confirmed,
-            // The first phase has brought these facts.
-            floor: Counts::default(),
+            // The first phase has recorded the denials.
             refused: 0,
             basis: operation.basis.for_ended_hold(),
             ..operation.clone()
@@ -601,10 +559,4 @@ fn without(mut reply: OperationReply, taken: u64) -> OperationReply {
         status.used = status.used.saturating_sub(taken);
     }
     reply
-}
-
-/// A repeated reply without the present records, which are those of one server only.
-fn of_all(reply: StoreReply) -> StoreReply {
-    let StoreReply::Repeated { now, epoch, first, .. } = reply else { return reply };
-    StoreReply::Repeated { now, epoch, first, current: Vec::new() }
 }

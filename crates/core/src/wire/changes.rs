@@ -12,8 +12,7 @@ use crate::{
     counts::{Change, ChangeKind},
     ids::{Caller, LimitId, RegionNumber},
     policy::{Counting, LimitShape, Scope},
-    rights::REGIONS_MAX,
-    store::{COUNT_MAX, Counts, ENTRIES_MAX, Entry, EpochTag},
+    store::{COUNT_MAX, Counts, Entry, EpochTag},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},
 };
 
@@ -43,7 +42,7 @@ pub(crate) struct WireLimit {
     window: WireWindow,
     window_id: u64,
     quantity: u64,
-    /// 0: a fixed window; 1: a sliding window; 2: a bucket; 3: rights; 4: rights that renew.
+    /// 0: a fixed window; 1: a sliding window; 2: a bucket; 3: a `strict` fixed window.
     counting: u8,
     burst: u64,
 }
@@ -69,8 +68,7 @@ impl WireLimit {
             Counting::FixedWindow | Counting::SlidingLog => (0, 0),
             Counting::SlidingWindow => (1, 0),
             Counting::Bucket { burst } => (2, burst),
-            Counting::Rights => (3, 0),
-            Counting::RenewingRights => (4, 0),
+            Counting::Strict => (3, 0),
         };
         let (limit, quantity) = (shape.limit.0, shape.quantity);
         Self { limit, window, window_id: window_id.0, quantity, counting, burst }
@@ -102,8 +100,7 @@ impl WireLimit {
             0 => Counting::FixedWindow,
             1 if has_length => Counting::SlidingWindow,
             2 if has_length => Counting::Bucket { burst: self.burst },
-            3 if !window.is_some_and(Window::is_anchored) => Counting::Rights,
-            4 if has_length => Counting::RenewingRights,
+            3 => Counting::Strict,
             _ => return Err(FrameError::Unsound),
         };
         let (limit, quantity) = (LimitId(self.limit), self.quantity);
@@ -120,9 +117,46 @@ struct WireEntry {
     refunded: u64,
     refused: u64,
     at: u64,
-    given: u64,
-    received: u64,
-    rest: u64,
+    /// The recipient of a transfer, and the units given to it.
+    transfer: Option<(u32, u64)>,
+}
+
+impl WireEntry {
+    /// Encodes an entry, replacing [`RegionNumber::OWN`] with the local region's number, `own`.
+    fn of(entry: &Entry, own: RegionNumber) -> Self {
+        let number =
+            |region: RegionNumber| if region == RegionNumber::OWN { own.0 } else { region.0 };
+        Self {
+            region: number(entry.region),
+            epoch: entry.epoch.0,
+            used: entry.counts.used,
+            refunded: entry.counts.refunded,
+            refused: entry.refused,
+            at: entry.at.0,
+            transfer: entry.is_transfer().then(|| (number(entry.recipient), entry.given)),
+        }
+    }
+
+    /// Decodes an entry for the region `own`; `None` if no store can have written it (INV-3).
+    fn read(&self, window_id: WindowId, own: RegionNumber) -> Option<Entry> {
+        let local = |number| match RegionNumber(number) {
+            RegionNumber::OWN => None,
+            region if region == own => Some(RegionNumber::OWN),
+            region => Some(region),
+        };
+        let (recipient, given) = self.transfer.unwrap_or((RegionNumber::NONE.0, 0));
+        let entry = Entry {
+            region: local(self.region)?,
+            epoch: EpochTag(self.epoch),
+            recipient: local(recipient)?,
+            window_id,
+            counts: Counts { used: self.used, refunded: self.refunded },
+            refused: self.refused,
+            at: ClusterTime(self.at),
+            given,
+        };
+        entry.is_sound().then_some(entry)
+    }
 }
 
 /// The numbers of a change that has nothing but the sender's own use.
@@ -145,7 +179,6 @@ struct WireChange {
     /// Milliseconds from the section's time until a bucket has drained.
     drains: u64,
     entries: Vec<WireEntry>,
-    given: Vec<(u32, u64)>,
 }
 
 #[derive(Debug, Encode, Decode)]
@@ -187,6 +220,9 @@ fn index_in<T: PartialEq>(list: &mut Vec<T>, item: T, announce: impl FnOnce()) -
 }
 
 impl ChangeWriter {
+    /// The maximum number of entries in one change, so that it fits in a frame. The outbox splits larger changes.
+    pub(crate) const MAX_ENTRIES: usize = 64;
+
     /// Begins a section from the region `own` for the region `to`, at a time.
     pub(crate) fn new(own: RegionNumber, to: RegionNumber, at: ClusterTime) -> Self {
         let mut bytes = Vec::new();
@@ -215,7 +251,7 @@ impl ChangeWriter {
             *entry == Entry::new(RegionNumber::OWN, entry.epoch, window_id, used)
         };
         let item = match change.entries.all() {
-            [only] if is_fresh && change.given.is_empty() && has_only_use(only) => {
+            [only] if is_fresh && has_only_use(only) => {
                 let announce = || codec::encode(&Item::Epoch(only.epoch.0), bytes);
                 let (epoch, used) =
                     (index_in(&mut self.epochs, only.epoch, announce), only.counts.used);
@@ -223,16 +259,8 @@ impl ChangeWriter {
                 if drains == 0 { Item::Own(own) } else { Item::OwnLevel(own, drains) }
             }
             entries => {
-                let entry = |entry: &Entry| {
-                    let Entry { refused, given, received, rest, .. } = *entry;
-                    let Counts { used, refunded } = entry.counts;
-                    let region = if entry.is_own() { self.own.0 } else { entry.region.0 };
-                    let (epoch, at) = (entry.epoch.0, entry.at.0);
-                    WireEntry { region, epoch, used, refunded, refused, at, given, received, rest }
-                };
-                let given = change.given.iter().map(|(to, units)| (to.0, units)).collect();
-                let entries = entries.iter().map(entry).collect();
-                Item::Entries(WireChange { limit, is_fresh, weight, drains, entries, given })
+                let entries = entries.iter().map(|entry| WireEntry::of(entry, self.own)).collect();
+                Item::Entries(WireChange { limit, is_fresh, weight, drains, entries })
             }
         };
         codec::encode(&item, bytes);
@@ -251,7 +279,6 @@ pub(crate) fn read_changes(
     own: RegionNumber,
 ) -> Result<(RegionNumber, Vec<Change>), FrameError> {
     let ((to, at), mut rest) = codec::decode::<(u32, u64)>(bytes)?;
-    let local = |region: RegionNumber| if region == own { RegionNumber::OWN } else { region };
     let (mut caller, mut limits, mut epochs, mut changes) =
         (None, Vec::new(), Vec::new(), Vec::new());
     while !rest.is_empty() {
@@ -260,11 +287,10 @@ pub(crate) fn read_changes(
         let of_own = |OwnUse { limit, epoch, used, others }, drains| {
             let epoch = *epochs.get(usize::from(epoch))?;
             let entry = WireEntry { region: from.0, epoch, used, ..WireEntry::default() };
-            let (weight, entries, given) =
-                (used.saturating_add(others), [entry].into(), Vec::new());
-            Some(WireChange { limit, is_fresh: true, weight, drains, entries, given })
+            let weight = used.saturating_add(others);
+            Some(WireChange { limit, is_fresh: true, weight, drains, entries: [entry].into() })
         };
-        let WireChange { limit, is_fresh, weight, drains, entries, given } = match item {
+        let WireChange { limit, is_fresh, weight, drains, entries } = match item {
             Item::Caller(bytes) => {
                 caller = Some(Caller::from_bytes(bytes));
                 continue;
@@ -284,22 +310,11 @@ pub(crate) fn read_changes(
         let caller = caller.filter(|_| changes.len() < CHANGES_MAX).ok_or(FrameError::Malformed)?;
         let limit = *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?;
         let Some((shape, window_id)) = limit else { continue };
-        let entry = |entry: &WireEntry| {
-            let WireEntry { used, refunded, refused, given, received, rest, .. } = *entry;
-            let (region, epoch) = (local(RegionNumber(entry.region)), EpochTag(entry.epoch));
-            let counted = Entry::new(region, epoch, window_id, Counts { used, refunded });
-            Entry { refused, at: ClusterTime(entry.at), given, received, rest, ..counted }
-        };
-        let can_be =
-            |wire: &WireEntry| wire.region != RegionNumber::OWN.0 && entry(wire).is_sound();
-        let is_sound = entries.len() <= ENTRIES_MAX
-            && entries.iter().all(can_be)
-            && given.len() <= REGIONS_MAX
-            && given.windows(2).all(|pair| pair[0].0 < pair[1].0)
-            && given.iter().all(|(_, units)| *units <= COUNT_MAX);
-        if !is_sound {
-            return Err(FrameError::Unsound); // INV-3
+        if entries.len() > ChangeWriter::MAX_ENTRIES {
+            return Err(FrameError::Unsound);
         }
+        let entries = entries.iter().map(|entry| entry.read(window_id, own));
+        let entries = entries.collect::<Option<_>>().ok_or(FrameError::Unsound)?;
         let is_bucket = matches!(shape.counting, Counting::Bucket { .. });
         let empty_at = ClusterTime(at) + Micros::from_millis(drains);
         changes.push(Change {
@@ -307,10 +322,9 @@ pub(crate) fn read_changes(
             shape,
             window_id,
             kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
-            entries: entries.iter().map(entry).collect(),
+            entries,
             weight,
             empty_at: if is_bucket { empty_at } else { ClusterTime(0) },
-            given: given.into_iter().map(|(to, units)| (RegionNumber(to), units)).collect(),
         });
     }
     Ok((RegionNumber(to), changes))

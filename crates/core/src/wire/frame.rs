@@ -9,15 +9,14 @@ use super::{
     codec::{self, FRAME_BYTES_MAX},
 };
 use crate::{
-    amount::COUNT_MAX,
     clock::ClockSnapshot,
+    escrow::{ConfigSummary, Regions},
     ids::ConfigEpoch,
-    rights::{ConfigSummary, Regions, StoreConfig},
     time::{ClusterTime, Micros, MonoTime},
 };
 
 /// The version of this format.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// Sections per frame, so that a frame of empty sections is refused.
 const SECTIONS_MAX: usize = 4_096;
@@ -76,7 +75,7 @@ pub(crate) struct FrameHeader {
     pub(crate) echo: Option<Echo>,
 }
 
-/// Requests rights of one caller from the receiver's region.
+/// Requests units for one caller from the receiver's region.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct WireRequest {
     pub(crate) caller: [u8; 16],
@@ -85,7 +84,7 @@ pub(crate) struct WireRequest {
     pub(crate) total: u64,
     /// The cost of a recent large request.
     pub(crate) unit: u64,
-    /// Whether a request was refused for want of rights.
+    /// Whether a request was denied because the allocation was exhausted.
     pub(crate) refused: bool,
 }
 
@@ -117,42 +116,38 @@ pub(crate) struct LinkReport {
     pub(crate) needs_sweep: bool,
 }
 
-/// The configuration and store epochs of the sender's region, and what it knows of the receiver's. Sent by regions that
-/// share limits under rights.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+/// A node's report on weights and recovery. Only nodes with configured regions send it.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct RegionAnnouncement {
     /// The sender's configuration of regions.
     pub(crate) configured: ConfigSummary,
-    /// The sender's number in its store's roster.
-    pub(crate) member: u64,
-    /// Number of the configuration that its store has adopted, for windows that begin at which time, and from when on
-    /// it is agreed; times in µs since 1970. `None`: the store was not read yet.
-    pub(crate) adopted: Option<(u64, u64, Option<u64>)>,
-    /// The newest epoch of its store that it knows, and the newest of the receiver's; 0 before the first.
-    pub(crate) epoch: u64,
-    pub(crate) your_epoch: u64,
-    /// Windows of its region that begin earlier stay closed until they end, in µs since 1970; 0: none.
-    pub(crate) closed_before: u64,
-    /// The first epoch of its store in which it spent rights, or will begin to; 0: none.
-    pub(crate) founded: u64,
-    /// The first epoch of the receiver's region that the sender's store knows; 0: none.
-    pub(crate) yours: u64,
+    pub(crate) store: StoreReport,
+    /// Asks the receiver for its region's `strict` records. IDs grow within the sender's session.
+    pub(crate) resync_requested: Option<u64>,
+    /// The receiver's newest request whose records have all been acknowledged.
+    pub(crate) resync_confirmed: Option<u64>,
 }
 
-/// The furthest ahead that a region reports how windows are split: a fence of an hour at most, by a clock that is an
-/// hour ahead at most.
-pub(crate) const SPLIT_AHEAD_MAX: Micros = Micros::from_secs(2 * 3_600);
+/// A node's view of its store.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+pub(crate) struct StoreReport {
+    /// Whether the node reaches its store and has read every shard in its current epoch, so it knows any stored weights.
+    pub(crate) is_ready: bool,
+    /// The newest configuration of regions that every shard has.
+    pub(crate) config: Option<ConfigEpoch>,
+    /// Until `config` is agreed: no window that starts then or later was used under older weights.
+    pub(crate) unused_from: Option<ClusterTime>,
+    /// For siblings: the recovering shards that the node has written its cache back into.
+    pub(crate) written_back: Vec<WriteBack>,
+}
 
-impl RegionAnnouncement {
-    /// The configuration that the store has adopted, if it is possible at cluster time `cluster`. Stores would keep a
-    /// false one even after the peer that reported it has gone.
-    pub(crate) fn adopted(&self, cluster: ClusterTime) -> Option<StoreConfig> {
-        let (epoch, from, agreed) = self.adopted?;
-        let latest = from.max(agreed.unwrap_or(0));
-        let can_be = epoch <= COUNT_MAX && latest <= (cluster + SPLIT_AHEAD_MAX).0;
-        let (from, agreed) = (ClusterTime(from), agreed.map(ClusterTime));
-        can_be.then_some(StoreConfig { epoch: ConfigEpoch(epoch), from, agreed })
-    }
+/// A node's completed write-back into one epoch of a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct WriteBack {
+    pub(crate) shard: u16,
+    pub(crate) epoch: u64,
+    /// Whether its cache still had every `strict` write of its own that the shard may have lost.
+    pub(crate) is_cache_complete: bool,
 }
 
 /// A section of a frame.

@@ -12,8 +12,8 @@ pub(crate) use changes::{CHANGES_MAX, ChangeWriter, WireLimit, read_changes};
 pub use codec::FRAME_BYTES_MAX;
 pub use frame::FrameError;
 pub(crate) use frame::{
-    Echo, Frame, FrameHeader, LinkReport, NodeReport, RegionAnnouncement, SPLIT_AHEAD_MAX, Section,
-    WireRequest, stamp_of,
+    Echo, Frame, FrameHeader, LinkReport, NodeReport, RegionAnnouncement, Section, StoreReport,
+    WireRequest, WriteBack, stamp_of,
 };
 pub use hello::{Hello, HelloError};
 

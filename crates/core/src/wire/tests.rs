@@ -5,19 +5,37 @@ use alloc::{format, vec, vec::Vec};
 use proptest::prelude::*;
 
 use super::{codec, *};
-use crate::{clock::ClockSnapshot, ids::ConfigEpoch, rights::ConfigSummary, time::StoreTime};
+use crate::{clock::ClockSnapshot, escrow::ConfigSummary, ids::ConfigEpoch, time::StoreTime};
 use crate::{
     counts::{Change, ChangeKind},
     ids::{Caller, LimitId, RegionNumber},
     policy::{Counting, LimitShape, Scope},
-    rights::{REGIONS_MAX, RegionTotals},
-    store::{COUNT_MAX, Counts, ENTRIES_MAX, Entries, Entry, EpochTag},
+    store::{COUNT_MAX, Counts, Entries, Entry, EpochTag},
     time::{CalendarUnit, ClusterTime, Micros, MonoTime, Window, WindowId, Zone},
 };
 
 const AT: ClusterTime = ClusterTime(1_700_000_000_000_000);
 const SENDER: RegionNumber = RegionNumber(1);
 const RECEIVER: RegionNumber = RegionNumber(2);
+
+fn announcement() -> RegionAnnouncement {
+    RegionAnnouncement {
+        configured: ConfigSummary {
+            epoch: ConfigEpoch(8),
+            is_stored: true,
+            splits: 9,
+            progress: 10,
+        },
+        store: StoreReport {
+            is_ready: true,
+            config: Some(ConfigEpoch(11)),
+            unused_from: Some(ClusterTime(12)),
+            written_back: vec![WriteBack { shard: 13, epoch: 14, is_cache_complete: true }],
+        },
+        resync_requested: Some(15),
+        resync_confirmed: Some(16),
+    }
+}
 
 fn header() -> impl Strategy<Value = FrameHeader> {
     any::<(u64, u32, Option<(u32, u32)>)>().prop_map(|(number, sent, echo)| FrameHeader {
@@ -39,17 +57,16 @@ fn shape(counting: Counting) -> LimitShape {
 
 /// Changes as a sender has them. Most numbers are 0, so that the short forms occur.
 fn changes() -> impl Strategy<Value = Vec<Change>> {
-    use Counting::{Bucket, FixedWindow, RenewingRights, Rights, SlidingWindow};
+    use Counting::{Bucket, FixedWindow, SlidingWindow, Strict};
     let rare = || prop_oneof![12 => Just(0), 1 => 0..=COUNT_MAX];
     let entry = (
         prop::sample::select(&[0, 0, 0, 2, 3][..]),
         0..3_u32,
         1..=COUNT_MAX,
-        prop::array::uniform6(rare()),
+        prop::array::uniform3(rare()),
     );
-    let counting = prop::sample::select(
-        &[FixedWindow, SlidingWindow, Bucket { burst: 7 }, Rights, RenewingRights][..],
-    );
+    let counting =
+        prop::sample::select(&[FixedWindow, SlidingWindow, Bucket { burst: 7 }, Strict][..]);
     let change = (
         0..3_u64,
         counting,
@@ -60,27 +77,21 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
     );
     let change = change.prop_map(
         |(caller, counting, window_id, is_fresh, entries, (others, gift, drains))| {
-            let entry =
-                |(region, epoch, used, [refunded, refused, at, given, received, rest]): (
-                    _,
-                    _,
-                    _,
-                    [u64; 6],
-                )| {
-                    let counts = Counts { used, refunded: refunded.min(used) };
-                    let counted = Entry::new(
-                        RegionNumber(region),
-                        EpochTag(epoch),
-                        WindowId(window_id),
-                        counts,
-                    );
-                    Entry { refused, at: ClusterTime(at), given, received, rest, ..counted }
-                };
+            let entry = |(region, epoch, used, [refunded, refused, at]): (_, _, _, [u64; 3])| {
+                let counts = Counts { used, refunded: refunded.min(used) };
+                let counted =
+                    Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(window_id), counts);
+                Entry { refused, at: ClusterTime(at), ..counted }
+            };
+            let transfers =
+                [(RegionNumber::OWN, RECEIVER), (RECEIVER, RegionNumber::OWN)].map(|(from, to)| {
+                    Entry::transfer(from, EpochTag(1), to, WindowId(window_id), gift)
+                });
             let copy = Change::copy(
                 Caller([caller, 1]),
                 shape(counting),
                 WindowId(window_id),
-                &entries.into_iter().map(entry).collect(),
+                &entries.into_iter().map(entry).chain(transfers).collect(),
             );
             Change {
                 kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
@@ -90,7 +101,6 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
                 } else {
                     ClusterTime(0)
                 },
-                given: (gift > 0).then_some((RECEIVER, gift)).into_iter().collect(),
                 ..copy
             }
         },
@@ -128,30 +138,17 @@ fn section() -> impl Strategy<Value = Section> {
         ),
         any::<([u8; 16], [u64; 3], bool)>().prop_map(
             |(caller, [window_id, total, unit], refused)| {
-                let limit = WireLimit::of(&shape(Counting::Rights), WindowId(window_id));
+                let limit = WireLimit::of(&shape(Counting::Strict), WindowId(window_id));
                 Section::TransferRequest(WireRequest { caller, limit, total, unit, refused })
             }
         ),
-        any::<((bool, u64, u64), [u64; 7], Option<(u64, u64, Option<u64>)>)>().prop_map(
-            |(
-                (is_stored, splits, gone),
-                [number, member, epoch, your_epoch, closed_before, founded, yours],
-                adopted,
-            )| {
-                let configured =
-                    ConfigSummary { epoch: ConfigEpoch(number), is_stored, splits, gone };
-                Section::Region(RegionAnnouncement {
-                    configured,
-                    member,
-                    adopted,
-                    epoch,
-                    your_epoch,
-                    closed_before,
-                    founded,
-                    yours,
-                })
-            }
-        ),
+        any::<[Option<u64>; 2]>().prop_map(|[resync_requested, resync_confirmed]| {
+            Section::Region(RegionAnnouncement {
+                resync_requested,
+                resync_confirmed,
+                ..announcement()
+            })
+        }),
         any::<(u64, bool, Option<(u64, u64)>)>().prop_map(|(cluster, settled, store)| {
             let store = store.map(|(shows, error)| (StoreTime(shows), Micros(error)));
             Section::Clock(ClockSnapshot { cluster: ClusterTime(cluster), settled, store })
@@ -167,11 +164,12 @@ fn frame() -> impl Strategy<Value = Frame> {
 proptest! {
     #[test]
     fn changes_survive_their_bytes_and_each_region_calls_itself_its_own(changes in changes()) {
-        let seen_there = |entry: &Entry| match entry.region {
-            RegionNumber::OWN => Entry { region: SENDER, ..*entry },
-            RECEIVER => Entry { region: RegionNumber::OWN, ..*entry },
-            _ => *entry,
+        let rename = |region| match region {
+            RegionNumber::OWN => SENDER,
+            RECEIVER => RegionNumber::OWN,
+            other => other,
         };
+        let seen_there = |entry: &Entry| Entry { region: rename(entry.region), recipient: rename(entry.recipient), ..*entry };
         let received = |change: &Change| Change { entries: change.entries.all().iter().map(seen_there).collect(), ..change.clone() };
         let bytes = write(&changes);
         prop_assert_eq!(read_changes(&bytes, SENDER, RECEIVER), Ok((RECEIVER, changes.iter().map(received).collect())));
@@ -249,41 +247,24 @@ fn usual(caller: u64, counting: Counting) -> Change {
 
 /// Nodes of two versions run together, so these bytes must stay readable.
 #[test]
-fn a_frame_of_version_0_2_has_these_bytes() {
+fn a_frame_of_version_0_3_has_these_bytes() {
     let link =
         LinkReport { region: 2, name: "us".into(), delay: Some(3), losses: 4, needs_sweep: true };
     let links = vec![link];
     let report = NodeReport { epoch: 5, has_left: false, sweep_requests: 6, slow_cursor: 7, links };
-    let announcement = RegionAnnouncement {
-        configured: ConfigSummary { epoch: ConfigEpoch(8), is_stored: true, splits: 9, gone: 10 },
-        member: 11,
-        adopted: Some((12, 13, Some(14))),
-        epoch: 15,
-        your_epoch: 16,
-        closed_before: 17,
-        founded: 18,
-        yours: 19,
-    };
-    let limit = WireLimit::of(&shape(Counting::Rights), WindowId(20));
+    let limit = WireLimit::of(&shape(Counting::Strict), WindowId(20));
     let request = WireRequest { caller: [21; 16], limit, total: 22, unit: 23, refused: true };
     let clock =
         ClockSnapshot { cluster: AT, settled: true, store: Some((StoreTime(24), Micros(25))) };
-    let mut rare = usual(2, Counting::RenewingRights);
+    let mut rare = usual(2, Counting::Strict);
     let (region, window_id, counts) =
         (RegionNumber(3), WindowId(5), Counts { used: 27, refunded: 26 });
-    let (epoch, at) = (EpochTag::ALL, AT);
     rare.entries.merge(Entry {
-        region,
-        epoch,
-        window_id,
-        counts,
         refused: 28,
-        at,
-        given: 29,
-        received: 30,
-        rest: 31,
+        at: AT,
+        ..Entry::new(region, EpochTag(29), window_id, counts)
     });
-    rare.given = [(RECEIVER, 32)].into_iter().collect();
+    rare.entries.merge(Entry::transfer(region, EpochTag(30), RECEIVER, window_id, 32));
     let bucket =
         Change { empty_at: AT + Micros::from_secs(1), ..usual(1, Counting::Bucket { burst: 7 }) };
     let sections = vec![
@@ -291,17 +272,17 @@ fn a_frame_of_version_0_2_has_these_bytes() {
         Section::Acknowledged(vec![33, 300]),
         Section::Clock(clock),
         Section::Node(report),
-        Section::Region(announcement),
+        Section::Region(announcement()),
         Section::TransferRequest(request),
     ];
     let header = FrameHeader { number: 34, sent: 35, echo: Some(Echo { stamp: 36, held: 37 }) };
     let bytes = Frame { header, sections }.encode();
     let expected = "\
-        042223012425019302fd00401e18240a060000010000000000000001000000000000000109010d4575726f70652f5a7572696368\
+        052223012425019502fd00401e18240a060000010000000000000001000000000000000109010d4575726f70652f5a7572696368\
         0564000002fcffffffff0300000300010900fc40420f00056402070401000300fbe8030002000000000000000100000000000000\
-        010900fc40420f000564040005020103000201fcffffffff0300000000000003001b1a1cfd00401e18240a06001d1e1f01022002\
-        050221fb2c01030dfd00401e18240a060001011819040d05000607010202757301030401050f0801090a0b010c0d010e0f101112\
-        13061e151515151515151515151515151515150900fc40420f0014640300161701";
+        010900fc40420f000564030005020103000301fcffffffff0300000000031d1b1a1cfd00401e18240a060000031e000000000102\
+        2002050221fb2c01030dfd00401e18240a060001011819040d0500060701020275730103040105110801090a01010b010c010d0e\
+        01010f0110061e151515151515151515151515151515150900fc40420f0014640300161701";
     assert_eq!(
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
         expected
@@ -335,22 +316,11 @@ fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused()
     let entry = |n| {
         let counted =
             Entry::new(RegionNumber(u32::MAX), EpochTag(u32::MAX - n), WindowId(5), counts);
-        Entry {
-            refused: most,
-            at: ClusterTime(most),
-            given: most,
-            received: most,
-            rest: most,
-            ..counted
-        }
+        Entry { refused: most, at: ClusterTime(most), ..counted }
     };
-    let entries: Entries = (0..ENTRIES_MAX as u32).map(entry).collect();
-    let given: RegionTotals =
-        (0..REGIONS_MAX as u32).map(|n| (RegionNumber(u32::MAX - n), most)).collect();
-    let (largest, mut writer) = (
-        Change { entries, given, ..usual(1, Counting::Rights) },
-        ChangeWriter::new(SENDER, RECEIVER, AT),
-    );
+    let entries: Entries = (0..ChangeWriter::MAX_ENTRIES as u32).map(entry).collect();
+    let (largest, mut writer) =
+        (Change { entries, ..usual(1, Counting::Strict) }, ChangeWriter::new(SENDER, RECEIVER, AT));
     while writer.has_room() {
         writer.push(&largest);
     }
@@ -360,14 +330,14 @@ fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused()
         "{}",
         bytes.len()
     );
-    let too_many = write(&vec![usual(1, Counting::Rights); CHANGES_MAX + 1]);
+    let too_many = write(&vec![usual(1, Counting::Strict); CHANGES_MAX + 1]);
     assert_eq!(read_changes(&too_many, SENDER, RECEIVER), Err(FrameError::Malformed));
 }
 
 #[test]
 fn a_length_that_claims_too_much_claims_no_memory() {
     // The version, the header, and a section with 2^60 acknowledgements.
-    let bytes = [4, 0, 0, 0, 2, 9, 253, 0, 0, 0, 0, 0, 0, 0, 16];
+    let bytes = [5, 0, 0, 0, 2, 9, 253, 0, 0, 0, 0, 0, 0, 0, 16];
     assert_eq!(Frame::decode(&bytes), Err(FrameError::Malformed));
 }
 
@@ -393,7 +363,7 @@ fn clocks_and_fingerprints_are_sent_as_plain_numbers() {
     let mut bytes = Vec::new();
     codec::encode(&ClockSnapshot { cluster: ClusterTime(9), settled: true, store }, &mut bytes);
     codec::encode(
-        &ConfigSummary { epoch: ConfigEpoch(4), is_stored: true, splits: 6, gone: 7 },
+        &ConfigSummary { epoch: ConfigEpoch(4), is_stored: true, splits: 6, progress: 7 },
         &mut bytes,
     );
     assert_eq!(bytes, [9, 1, 1, 2, 3, 4, 1, 6, 7]);

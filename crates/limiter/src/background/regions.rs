@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tidegate_core::{
     engine::ConfigStatus,
+    escrow::Regions,
     ids::{ConfigEpoch, RegionNumber},
-    rights::Regions,
 };
 use tracing::{info, warn};
 
@@ -18,12 +18,12 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig, network: &C
     let (Some(in_settings), Some(membership)) = (config.regions(), network.membership()) else {
         return;
     };
-    let mut known = limiter.engine().membership().config_status();
+    let mut known = limiter.engine().weights().config_status();
     let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
     let mut logged = in_settings.weights().clone();
     loop {
         every.tick().await;
-        let status = limiter.engine().membership().config_status();
+        let status = limiter.engine().weights().config_status();
         if *status.regions.weights() != logged {
             logged = status.regions.weights().clone();
             log_regions(&status.regions, in_settings);

@@ -86,7 +86,7 @@ fn warn_if_short(timeouts: Timeouts, round_trip: Duration) {
 
 /// Measures on a connection of its own. It logs nothing, since the node's store reports the same events.
 async fn measure(settings: &RedisSettings) -> Option<Duration> {
-    let store = Store::on_redis(settings.clone(), SystemClock::start());
+    let store = Store::passive_on_redis(settings.clone(), SystemClock::start());
     let measuring = async {
         tokio::select! {
             () = store.maintain() => None,

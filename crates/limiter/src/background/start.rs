@@ -15,6 +15,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::strict;
 use crate::{
     config::{LimiterConfig, NodeAddress},
     network::ClusterNetwork,
@@ -25,10 +26,9 @@ use crate::{
 const START_MAX: Duration = Duration::from_secs(2);
 /// How long it waits for its seeds. Their clocks determine its windows, and they take its first changes.
 const SEEDS_MAX: Duration = Duration::from_millis(500);
-/// How long it then waits until it may spend `strict` and `bounded` limits.
-const ADMISSION_MAX: Duration = Duration::from_secs(1);
-/// How long it waits for that while a sibling serves the region. In a Redis Cluster, admission takes seconds.
-const ADMISSION_BY_SIBLING_MAX: Duration = Duration::from_secs(15);
+/// How long it then waits for `strict` limits. This covers loading the region weights, and a recovery in which every
+/// region responds. A longer recovery affects all nodes of the region alike, and must not hold up the other limits.
+const MAX_STRICT_WAIT: Duration = Duration::from_secs(3);
 /// How often the seeds, the secret and the store are checked.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// How often the node checks that Redis still has the secret.
@@ -75,7 +75,7 @@ pub(crate) async fn run(
     limiter.start();
     if agreed.is_ok() {
         let _ = time::timeout_at(open_at_last, wait_until_available(store)).await;
-        wait_until_admitted(limiter, store).await;
+        let _ = time::timeout(MAX_STRICT_WAIT, wait_for_strict(limiter)).await;
         progress.due.cancel();
     }
     keep_secret(limiter, store, config).await;
@@ -127,14 +127,13 @@ async fn wait_until_available(store: &Store) {
     }
 }
 
-/// Waits a short while for the store to admit this node. Before that, it would refuse callers that its siblings admit.
-async fn wait_until_admitted(limiter: &Limiter, store: &Store) {
-    let (engine, began) = (limiter.engine(), Instant::now());
-    while store.is_reachable() && engine.membership().awaits_admission(&limiter.policies()) {
-        let is_served = engine.membership().has_admitted_sibling();
-        if began.elapsed() >= if is_served { ADMISSION_BY_SIBLING_MAX } else { ADMISSION_MAX } {
-            return;
-        }
+/// Waits until `strict` limits serve, so that a new node does not deny callers that its siblings admit.
+async fn wait_for_strict(limiter: &Limiter) {
+    // An unreachable store reports no outage, and a Redis without a `run_id` takes a while to count as reachable.
+    if strict::has_strict_limits(limiter) && !limiter.status().recovery.is_serving() {
+        wait_until_available(limiter.store()).await;
+    }
+    while strict::outage(limiter, &limiter.status()).is_some() {
         time::sleep(LOOK_EVERY).await;
     }
 }

@@ -1,5 +1,4 @@
-//! Carries out the background calls of the engine to its store: merges, the sweep, healing, rosters, and transfers of
-//! rights.
+//! Carries out the background calls of the engine to its store: merges, the sweep, healing, recovery and transfers.
 
 use std::time::Duration;
 
@@ -24,16 +23,14 @@ const PAUSE_MIN: Micros = Micros::from_millis(2);
 const CALLS_MAX: usize = 256;
 /// How long a node that stops tries to write what it has admitted without its store.
 const WRITE_MAX: Duration = Duration::from_secs(2);
-/// How long it then tries to leave the roster.
-const LEAVE_MAX: Duration = Duration::from_millis(500);
 
 /// A call's ticket and result.
 type CallResult = (TaskTicket, Result<StoreAnswer, StoreFailure>);
 
-/// Carries out calls until `stop` completes. Then writes what waits for the store, and leaves the roster, so that the
-/// store does not wait for this node.
+/// Carries out calls until `stop` completes. Then writes what waits for the store, and tells peers that this
+/// node is leaving.
 pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
-    let (engine, store) = (limiter.engine(), limiter.store());
+    let engine = limiter.engine();
     let mut caller = StoreCaller { limiter, under_way: FuturesUnordered::new() };
     tokio::select! {
         () = caller.run_until(|| false) => {}
@@ -52,12 +49,8 @@ pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
             "usage is lost: the node stops before its store has taken what was admitted and reported without it"
         );
     }
-    // An engine that leaves expects no answers to earlier calls.
-    caller.under_way.clear();
     engine.leave();
     limiter.wake_frames();
-    let has_left = || engine.membership().has_left() || !store.is_reachable();
-    let _ = time::timeout(LEAVE_MAX, caller.run_until(has_left)).await;
 }
 
 /// A node that has not started may not have met its siblings. A call to an unreachable store would only count as a
@@ -117,7 +110,7 @@ impl StoreCaller<'_> {
     }
 }
 
-/// Sends frames at once if other regions wait for rights, or for news of this region.
+/// Sends frames at once if other regions wait for a transfer, or for news of this region.
 fn send_news(limiter: &Limiter) {
     if limiter.engine().is_urgent() {
         limiter.wake_frames();
@@ -130,12 +123,12 @@ async fn carry_out(limiter: &Limiter, call: StoreCall) -> CallResult {
         StoreRequest::Command(command) => {
             limiter.run_upkeep(op, command).await.map(StoreAnswer::Command)
         }
-        StoreRequest::Roster(bucket, call) => {
-            limiter.store().answer_roster(*bucket, call).await.map(StoreAnswer::Roster)
+        StoreRequest::Shard(bucket, call) => {
+            limiter.store().call_shard(*bucket, call).await.map(StoreAnswer::Shard)
         }
-        StoreRequest::Page(cursor) => {
+        StoreRequest::Page(request) => {
             let (metrics, sent_at) = (limiter.metrics(), limiter.clock().now());
-            let page = limiter.store().read_page(*cursor).await;
+            let page = limiter.store().read_page(*request).await;
             metrics.store_answered(op, clock::duration(limiter.clock().now().since(sent_at)));
             page.inspect_err(|error| metrics.store_failed(error.kind)).map(StoreAnswer::Page)
         }
@@ -143,11 +136,11 @@ async fn carry_out(limiter: &Limiter, call: StoreCall) -> CallResult {
     (call.ticket, answer.map_err(|error| error.kind))
 }
 
-/// The name of a call in metrics. Calls about the roster are not counted.
+/// The name of a call in metrics. Shard calls are not counted.
 const fn name(task: StoreTask) -> &'static str {
     match task {
         StoreTask::Heal => "heal",
-        StoreTask::Roster => "roster",
+        StoreTask::Recovery => "recovery",
         StoreTask::Places => "places",
         StoreTask::Merge => "merge",
         StoreTask::Refresh => "refresh",

@@ -178,9 +178,7 @@ impl Thresholds {
             None => used,
         };
         let limit = verdict.limit();
-        // Where rights renew, the verdict names a term of many windows.
-        let window_id =
-            if limit.renews { limit.window.id_at((request.cluster)()) } else { verdict.window_id };
+        let window_id = verdict.window_id;
         let Some((hash, slot)) = self.slot(limit, *caller, window_id, *used) else { return };
         if slot.load(Relaxed) == hash || slot.swap(hash, Relaxed) == hash {
             return;

@@ -16,8 +16,8 @@ use std::{
 use rustls::pki_types::ServerName;
 use tidegate_core::{
     breaker,
+    escrow::Regions,
     ids::{NodeId, Secret},
-    rights::Regions,
 };
 use tidegate_store::RedisUrl;
 
@@ -45,9 +45,6 @@ pub struct LimiterConfig {
     pub id: NodeId,
     /// How long a check may wait for the store: 1 ms to 10 s.
     pub deadline: Duration,
-    /// The most accounts of `strict` and `bounded` limits in memory: one for each caller, limit and live window. 1,000
-    /// to 100,000,000.
-    pub counts_max: usize,
     /// Its region's store.
     pub store: StoreBackend,
     /// The timeouts that follow the round trip to Redis.
@@ -98,20 +95,8 @@ pub struct RedisConfig {
     pub namespace: String,
     /// Calls that may wait for it at a time, at most: 1 to 65,536.
     pub calls_max: u32,
-    /// The fence: how long a server that another has replaced can go on without noticing. 0 to 1 h.
-    pub fence: Duration,
     /// When the circuit breaker opens, since the store fails or is slow.
     pub breaker: breaker::BreakerSettings,
-    /// `store.trust = "assumed"`: the operator accepts that an eviction or a failover can make `strict` and `bounded`
-    /// limits go over. Otherwise the server must show that it evicts nothing, and writes nothing without its replicas.
-    pub is_trust_assumed: bool,
-}
-
-impl StoreBackend {
-    /// Whether `store.trust` is `assumed`.
-    pub fn is_trust_assumed(&self) -> bool {
-        matches!(self, Self::Redis(redis) if redis.is_trust_assumed)
-    }
 }
 
 /// Certificate files (PEM) for TLS with a Redis server.
@@ -150,12 +135,9 @@ pub struct ClusterConfig {
     pub clock_error: Duration,
     /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
     pub reclaim_after: Duration,
-    /// The regions that share limits under rights, with their weights, until a store has them. Without them there are no
+    /// The regions that share `strict` limits, with their weights, until a store has them. Without them there are no
     /// such limits.
     pub regions: Option<Regions>,
-    /// Whether running windows are opened after a region has lost its store together with all nodes that had spent
-    /// rights.
-    pub opens_unproven: bool,
 }
 
 /// Where a node can be dialled.
@@ -206,7 +188,7 @@ impl fmt::Display for NodeAddress {
 }
 
 impl LimiterConfig {
-    /// Reads a file with a node's `region`, `node`, `counts_max`, `listen.deadline`, `[store]` and `[cluster]`.
+    /// Reads a file with a node's `region`, `node`, `listen.deadline`, `[store]` and `[cluster]`.
     ///
     /// # Errors
     ///

@@ -18,7 +18,6 @@ impl LimiterConfig {
     /// The settings of the engine of this session.
     pub fn engine_settings(&self, session: &Session) -> EngineSettings {
         let mut settings = EngineSettings::new(session.clone());
-        settings.accounts_max = self.counts_max;
         if matches!(self.store, StoreBackend::Memory(_)) && self.cluster.is_none() {
             // Such a store cannot fail or lose records while the node runs, and no changes are sent.
             settings.cached_max = 0;
@@ -26,7 +25,6 @@ impl LimiterConfig {
         if let StoreBackend::Redis(redis) = &self.store {
             settings.refusals_max = REFUSALS_MAX;
             settings.call_max = Some(clock::span(redis.timeout));
-            settings.fence = clock::span(redis.fence);
             if redis.url.is_spread() {
                 settings.buckets = BUCKETS;
             }
@@ -37,7 +35,6 @@ impl LimiterConfig {
             settings.reclaim_after = clock::span(cluster.reclaim_after);
             settings.expects_peers = !cluster.seeds.is_empty();
             settings.regions = cluster.regions.clone().unwrap_or(settings.regions);
-            settings.opens_unproven = cluster.opens_unproven;
         }
         settings
     }

@@ -21,7 +21,6 @@ impl LimiterConfig {
         let policies = PolicySet::parse(&text).map_err(|mistakes| {
             LimiterError::Policies(mistakes.iter().map(|one| one.in_source(&source)).collect())
         })?;
-        let policies = self.fit(policies);
         let unsupported = self.unsupported_limits(&policies, &source);
         if !unsupported.is_empty() {
             return Err(LimiterError::Policies(unsupported));
@@ -32,20 +31,15 @@ impl LimiterConfig {
         Ok(policies)
     }
 
-    /// Without a cluster, the one region holds all of each global limit.
-    pub fn fit(&self, policies: PolicySet) -> PolicySet {
-        if self.cluster.is_some() { policies } else { policies.without_cluster() }
-    }
-
     /// The limits that this configuration cannot serve, each as a line that begins with `source`.
     pub fn unsupported_limits(&self, policies: &PolicySet, source: &dyn Display) -> Vec<String> {
-        let Some(obstacle) = self.rights_obstacle() else { return Vec::new() };
+        let Some(obstacle) = self.strict_obstacle() else { return Vec::new() };
         let mut lines = Vec::new();
         for policy in &policies.policies {
-            for limit in policy.limits.iter().filter(|limit| limit.has_rights()) {
-                let (policy, consistency) = (&policy.name, limit.consistency.as_str());
+            for limit in policy.limits.iter().filter(|limit| limit.is_strict()) {
+                let policy = &policy.name;
                 lines.push(format!(
-                    "{source}: policy \"{policy}\", limit \"{}\", field \"consistency\": {consistency} {obstacle}",
+                    "{source}: policy \"{policy}\", limit \"{}\", field \"consistency\": strict {obstacle}",
                     limit.name,
                 ));
             }
@@ -53,8 +47,8 @@ impl LimiterConfig {
         lines
     }
 
-    /// Why a node with this configuration cannot serve `strict` and `bounded` limits, as the end of a sentence.
-    pub fn rights_obstacle(&self) -> Option<&'static str> {
+    /// Why a node with this configuration cannot serve `strict` limits, as the end of a sentence.
+    pub fn strict_obstacle(&self) -> Option<&'static str> {
         self.cluster.as_ref()?.regions.is_none().then_some(
             "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",
         )

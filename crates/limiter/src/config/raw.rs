@@ -17,7 +17,6 @@ pub type SpannedText = Spanned<String>;
 pub struct LimiterTables<'a> {
     pub region: &'a Option<SpannedText>,
     pub node: &'a Option<SpannedText>,
-    pub counts_max: &'a Option<Spanned<u64>>,
     pub deadline: &'a Option<SpannedText>,
     pub store: &'a StoreTable,
     pub cluster: &'a Option<Spanned<ClusterTable>>,
@@ -29,7 +28,6 @@ pub struct LimiterTables<'a> {
 pub(super) struct LimiterFile {
     region: Option<SpannedText>,
     node: Option<SpannedText>,
-    counts_max: Option<Spanned<u64>>,
     #[serde(default)]
     listen: ListenTable,
     #[serde(default)]
@@ -39,8 +37,8 @@ pub(super) struct LimiterFile {
 
 impl LimiterFile {
     pub(super) fn tables(&self) -> LimiterTables<'_> {
-        let Self { region, node, counts_max, listen, store, cluster } = self;
-        LimiterTables { region, node, counts_max, deadline: &listen.deadline, store, cluster }
+        let Self { region, node, listen, store, cluster } = self;
+        LimiterTables { region, node, deadline: &listen.deadline, store, cluster }
     }
 }
 
@@ -66,8 +64,6 @@ pub struct StoreTable {
     pub remember: Option<SpannedText>,
     pub namespace: Option<SpannedText>,
     pub calls_max: Option<Spanned<u64>>,
-    pub fence: Option<SpannedText>,
-    pub trust: Option<SpannedText>,
     pub records_max: Option<Spanned<u64>>,
     pub snapshot: Option<SpannedText>,
     pub snapshot_every: Option<SpannedText>,
@@ -97,21 +93,28 @@ pub struct ClusterTable {
     pub clock_error: Option<SpannedText>,
     pub reclaim_after: Option<SpannedText>,
     pub regions: Option<Spanned<BTreeMap<String, u32>>>,
-    pub unproven: Option<SpannedText>,
 }
 
-/// Settings that no longer exist: the table, the key, and what to do instead.
-const REMOVED_SETTINGS: &[(&str, &str, &str)] = &[(
-    "identity",
-    "ignore_trailing_slash",
-    "delete this line, since a trailing slash is now always ignored",
-)];
+/// Settings that no longer exist, each with what to do instead.
+const REMOVED_SETTINGS: &[(&str, &str)] = &[
+    ("counts_max", "delete this line, since nodes no longer keep every `strict` caller in memory"),
+    ("cluster.unproven", "delete this line, since `strict` limits now always resume automatically"),
+    (
+        "identity.ignore_trailing_slash",
+        "delete this line, since a trailing slash is now always ignored",
+    ),
+    ("store.fence", "delete this line, since recovery from a failover no longer needs a delay"),
+    ("store.trust", "delete this line, since `strict` limits now work with any Redis settings"),
+];
 
 fn removed_settings(text: &str, root: &DeTable<'_>) -> impl Iterator<Item = ConfigProblem> {
-    REMOVED_SETTINGS.iter().filter_map(|(table, key, advice)| {
-        let value = root.get(*table)?.get_ref().as_table()?.get(*key)?;
+    REMOVED_SETTINGS.iter().filter_map(|(path, advice)| {
+        let value = match path.split_once('.') {
+            Some((table, key)) => root.get(table)?.get_ref().as_table()?.get(key)?,
+            None => root.get(*path)?,
+        };
         let message = format!("was removed: {advice}");
-        Some(ConfigProblem::at(text, Some(value.span()), &format!("{table}.{key}"), message))
+        Some(ConfigProblem::at(text, Some(value.span()), path, message))
     })
 }
 

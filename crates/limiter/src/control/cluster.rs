@@ -52,9 +52,9 @@ impl RemoteNode {
 }
 
 impl LimiterControl {
-    /// The regions that share `strict` and `bounded` limits now; none without `cluster.regions`.
+    /// The regions that share `strict` limits now; none without `cluster.regions`.
     pub(crate) fn present_regions(&self) -> Vec<ids::RegionName> {
-        self.limiter.engine().membership().regions().present_names().cloned().collect()
+        self.limiter.engine().weights().regions().present_names().cloned().collect()
     }
 
     /// Whether each other region is connected to this node, or to a sibling that relays its changes.

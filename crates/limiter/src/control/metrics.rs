@@ -11,19 +11,19 @@ use tidegate_cluster::{
 use tidegate_core::{
     FrameError, MemoryUsage, PeerStatus, RegionStatus, TrafficTotals,
     breaker::BreakerState,
-    check::RightsUse,
+    check::AllocationUsage,
     engine::{EngineStats, EngineStatus},
     ids::NodeId,
     invariants::Invariant,
     policy::{Limit, Scope},
     store_guard::CallAdmissionStatus,
 };
-use tidegate_store::{Store, StoreFill};
+use tidegate_store::{Store, StoreFill, StoreWarning};
 use tidegate_system::clock;
 
 use super::{ConnectionState, LimiterControl};
 use crate::{
-    background::{mismatch::Mismatch, policy_drift, rights},
+    background::{mismatch::Mismatch, policy_drift},
     telemetry::{LabelPair, MetricsSample},
 };
 
@@ -90,7 +90,7 @@ impl LimiterControl {
         );
     }
 
-    /// By how much each global limit in force was exceeded, and the region's rights.
+    /// By how much each global limit in force was exceeded, and the region's allocations.
     fn add_global_limits(&self, out: &mut MetricsSample, stats: &EngineStats) {
         let policies = self.limiter.policies();
         // In a canary, a limit has two versions. The first one counts.
@@ -106,43 +106,32 @@ impl LimiterControl {
             "Units admitted above a global limit in all regions, in past windows. Take the maximum over nodes, not the sum",
             limits.iter().map(|(labels, limit)| (*labels, over(limit).admitted)),
         );
-        limits.retain(|_, limit| limit.has_rights());
+        limits.retain(|_, limit| limit.is_strict());
         let engine = self.limiter.engine();
-        out.gauges(
-            "tidegate_rights_overdraft",
-            "The most units that all regions together may admit above the limit for one caller; 0 if it is strict",
-            limits.iter().map(|(labels, limit)| (*labels, engine.max_over_admission(limit, 0))),
-        );
-        out.gauge(
-            "tidegate_rights_accounts",
-            "Accounts of strict and bounded limits in memory, at most counts_max",
-            stats.accounts,
-        );
-
-        let uses = engine.rights().in_use(&policies, self.limiter.clock().now());
+        let uses = engine.escrow().in_use(&policies, self.limiter.clock().now());
         let use_of = &|limit: &Limit| uses.get(&limit.id).copied().unwrap_or_default();
-        let rights = |units: fn(RightsUse) -> u64| {
+        let allocations = |units: fn(AllocationUsage) -> u64| {
             limits.iter().map(move |(labels, limit)| (*labels, units(use_of(limit))))
         };
         out.gauges(
             "tidegate_rights_held",
-            "Units of a limit that this region has rights to in current windows, used or not, for all active callers",
-            rights(|r| r.held),
+            "Units of a limit allocated to this region in current windows, used or not, for all active callers",
+            allocations(|r| r.held),
         );
         out.gauges(
             "tidegate_rights_left",
-            "Units of those rights that this region has not used",
-            rights(|r| r.left),
+            "Units of that allocation that this region has not used",
+            allocations(|r| r.left),
         );
         out.gauges(
             "tidegate_rights_transferred",
-            "Units of those rights that this region has transferred to other regions",
-            rights(|r| r.transferred),
+            "Units of that allocation that this region has transferred to other regions",
+            allocations(|r| r.transferred),
         );
         out.gauges(
             "tidegate_rights_stranded",
-            "Unused units of other regions that cannot be transferred, because the regions are unreachable or closed",
-            rights(|r| r.stranded),
+            "Unused units of other regions that cannot be transferred, because the regions are unreachable or recovering",
+            allocations(|r| r.stranded),
         );
     }
 
@@ -164,10 +153,11 @@ impl LimiterControl {
             "Records that this node restored in new epochs of the store",
             status.heal.healed,
         );
-        out.gauge(
-            "tidegate_store_may_evict",
-            "Whether the store may evict counts when its memory is full (1) or not (0)",
-            self.limiter.store().may_evict(),
+        let warnings = self.limiter.store().warnings();
+        out.gauges(
+            "tidegate_store_warning",
+            "Whether Redis has a setting of this kind that puts counts at risk (1) or not (0)",
+            StoreWarning::ALL.iter().map(|kind| ([("kind", kind.name())], warnings.contains(kind))),
         );
         match self.limiter.store().fill() {
             Some(StoreFill::Bytes { used, max }) => {
@@ -301,7 +291,7 @@ fn add_network(
     );
 }
 
-/// Clocks, rights and the configuration of regions.
+/// Clocks, recovery and the configuration of regions.
 fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
     if let Some(micros) = status.clock.error {
         out.gauge(
@@ -317,23 +307,23 @@ fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
     );
     out.gauge(
         "tidegate_rights_suspended",
-        "Whether all strict and bounded limits are closed on this node (1) or not (0)",
-        status.rights_suspended,
+        "Whether a wrong clock or conflicting region weights suspend strict limits on this node (1) or not (0)",
+        status.strict_suspended,
     );
     out.gauge(
-        "tidegate_rights_closed",
-        "Parts of the store where strict and bounded limits are closed, at least in current windows",
-        rights::closed_parts(&status.roster),
+        "tidegate_store_recovering",
+        "Shards of the store that are recovering lost counts, and deny strict checks meanwhile",
+        status.recovery.recovering,
+    );
+    out.counter(
+        "tidegate_recovery_timeouts",
+        "Recoveries that reached their deadline before all nodes and regions had sent their counts",
+        status.recovery.timeouts,
     );
     out.gauge(
         "tidegate_config_epoch",
         "Epoch of the configuration of regions that this node uses",
         status.config.regions.epoch().0,
-    );
-    out.gauge(
-        "tidegate_config_adopted",
-        "Epoch of the configuration of regions that this region's store has adopted",
-        status.config.own.map_or(0, |own| own.epoch.0),
     );
     out.gauge(
         "tidegate_config_agreed",

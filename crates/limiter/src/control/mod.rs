@@ -12,8 +12,8 @@ use tracing::info;
 
 use crate::{
     background::{
-        certificates::PeerCertificate, mismatch::Mismatches, resets::AnnouncedResets, rights,
-        snapshots::Snapshots, start::StartProgress,
+        certificates::PeerCertificate, mismatch::Mismatches, resets::AnnouncedResets,
+        snapshots::Snapshots, start::StartProgress, strict,
     },
     config::LimiterConfig,
     network::ClusterNetwork,
@@ -97,8 +97,6 @@ impl LimiterControl {
         let limiter = &self.limiter;
         // Each node would admit the whole limit, so a rollout with a wrong address or password must not go on.
         limiter.store().has_worked() && limiter.has_started()
-            // Such a node refuses what another node of its region would admit.
-            && !limiter.status().roster.is_shut_out
     }
 
     /// Replaces the policies in force by what `change` makes of them, and returns their hash.
@@ -134,9 +132,11 @@ impl LimiterControl {
         true
     }
 
-    /// Whether the store lets this node spend `strict` and `bounded` limits in all windows.
-    pub fn rights_are_open(&self) -> bool {
-        rights::closed_parts(&self.limiter.status().roster) == 0
+    /// Risks that cause no denials, each with its possible cost and its fix: Redis settings, and an incomplete recovery.
+    pub fn warnings(&self) -> Vec<String> {
+        let settings = self.limiter.store().warnings();
+        let recovery = strict::incomplete_recovery(&self.limiter);
+        settings.iter().map(ToString::to_string).chain(recovery).collect()
     }
 
     /// Reloads the certificates of `[cluster]` soon. Changed files are reloaded without this too.

@@ -7,7 +7,7 @@ use super::{ConnectionState, LimiterControl, NodeProblem, ProblemKind};
 use crate::background::{
     certificates,
     policy_drift::{self, DriftedNode},
-    rights,
+    strict::{self, StrictOutage},
 };
 
 /// A region that acknowledges no changes for longer is cut off, or without its store.
@@ -95,8 +95,10 @@ impl LimiterControl {
         for (node, mismatch) in self.mismatches.lock().reported() {
             add(ProblemKind::Mismatch, mismatch.reason(node));
         }
-        if let Some(why) = rights::reason(&self.limiter, &self.config, &status) {
-            add(ProblemKind::LimitsClosed, why);
+        match strict::outage(&self.limiter, &status) {
+            Some(StrictOutage::Recovering(text)) => add(ProblemKind::Recovering, text),
+            Some(StrictOutage::Suspended(text)) => add(ProblemKind::LimitsClosed, text),
+            None => {}
         }
         if let Some(why) = self.certificate.state.reason() {
             add(ProblemKind::RejectedFile, why);

@@ -58,7 +58,9 @@ pub enum ProblemKind {
     PolicyDrift,
     /// The secret or the store of another node does not fit this node's.
     Mismatch,
-    /// `strict` and `bounded` limits are closed.
+    /// `strict` limits are paused while the store recovers lost counts. This ends without intervention.
+    Recovering,
+    /// `strict` limits are suspended until an operator corrects a clock or the list of regions.
     LimitsClosed,
     /// The last reload of a file was rejected.
     RejectedFile,

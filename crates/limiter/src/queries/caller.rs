@@ -251,8 +251,7 @@ impl ClusterQueries {
 fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<CallerLimit> {
     let (_, newest) = readings.last()?;
     let is_regional = limit.scope == Scope::Region;
-    let has_one_level =
-        !is_regional && limit.bucket().is_some() && !limit.renews && newest.capacity.is_some();
+    let has_one_level = !is_regional && limit.bucket().is_some() && newest.capacity.is_some();
     // A node that has not met a region calls it by its number. That must not count beside the region's name.
     let all = readings.iter().flat_map(|(_, reading)| &reading.regions);
     let names: HashMap<_, _> = all

@@ -127,13 +127,9 @@ pub struct Export {
 fn why_no_sums(policies: &PolicySet, policy: &Policy, limit: &Limit) -> Option<String> {
     let versions = policies.policies.iter().filter(|version| version.name == policy.name);
     let mut limits = versions.clone().flat_map(|version| &version.limits);
-    Some(if limit.renews || limit.algorithm == Algorithm::Concurrency {
-        let consistency = if limit.renews { limit.consistency.as_str() } else { "" };
-        let kind = format!("{consistency} {}", limit.algorithm.as_str());
-        format!(
-            "a {} limit stores only what is in use now: export a fixed window of the policy",
-            kind.trim()
-        )
+    Some(if limit.algorithm == Algorithm::Concurrency {
+        "a concurrency limit stores only what is in use now: export a fixed window of the policy"
+            .into()
     } else if versions.clone().any(|version| version.shadow) {
         "a limit in shadow mode stops counting at its quantity: to count without refusing, make a tier \"unlimited\"".into()
     } else if limits.any(|other| other.name == limit.name && other.id != limit.id) {
@@ -249,7 +245,7 @@ impl ClusterQueries {
                 (hold.ends.0 <= now.0).then_some((*caller, hold.id))
             };
             let expired: Vec<_> = records.iter().filter_map(first_expired).collect();
-            // Under rights a peek writes nothing. There the node that reserved, or the sweep, ends the holds.
+            // Stop without progress, too: the store's clock may not have reached the expiry yet.
             if expired.is_empty() || expired == before {
                 return Ok(records);
             }

@@ -1,4 +1,4 @@
-//! Changes the regions that share `strict` and `bounded` limits, for an operator.
+//! Changes the regions that share `strict` limits, for an operator.
 //!
 //! A call takes the next step that is safe, and reports what is still awaited. So an operator repeats it until nothing
 //! is, through any node. No node remembers a change that has not begun.
@@ -11,8 +11,8 @@ use std::{
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
+    escrow::{RegionWeights, Regions},
     ids::{ConfigEpoch, RegionName, RegionNumber},
-    rights::{RegionWeights, Regions},
 };
 
 use super::{
@@ -37,7 +37,7 @@ pub struct RegionChange {
     pub gone: BTreeSet<String>,
 }
 
-/// The regions that share `strict` and `bounded` limits, and how far a change has come.
+/// The regions that share `strict` limits, and how far a change has come.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RegionsReport {
     /// The number of the configuration; 0 until the first change.
@@ -70,8 +70,10 @@ pub(super) struct ConfigProgress {
     fingerprint: Option<u64>,
     /// From when on its store splits windows by it, in µs since 1970; `None` while that is not agreed.
     agreed: Option<u64>,
-    /// Whether it has limits under rights. Without them, its store keeps no configuration.
-    has_rights: bool,
+    /// Whether it has `strict` limits.
+    is_strict: bool,
+    /// Whether its store has yet to finish a recovery. The coordinator rejects proposals until then.
+    is_recovering: bool,
 }
 
 type Weights = BTreeMap<RegionName, u32>;
@@ -126,12 +128,15 @@ impl RegionResponses<ConfigProgress> {
         let Some(progress) = self.of(region.as_str()) else {
             return Some(format!("region {region} does not answer"));
         };
-        let why = if !progress.has_rights {
-            "has no `strict` or `bounded` limit: give it the same policies"
+        let why = if !progress.is_strict {
+            "has no `strict` limit: give it the same policies"
         } else if progress.fingerprint.is_none() {
             "has not received the regions yet"
         } else if progress.fingerprint != Some(regions.fingerprint()) {
             "has other regions than this node. If that lasts, it has run on its own: start it with an empty store"
+        } else if progress.is_recovering && regions.coordinator() == Some(RegionNumber::of(region))
+        {
+            "is still recovering its store"
         } else if progress.agreed.is_none() && regions.present_names().any(|name| name == region) {
             "has not finished the change"
         } else {
@@ -156,16 +161,19 @@ impl ClusterQueries {
 
     async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, String> {
         let (limiter, own) = (self.limiter(), self.own_progress());
-        if self.control.config().regions().is_none() || !own.has_rights {
-            return Err("no `strict` or `bounded` limit is shared with other regions, so there is nothing to change: \
-                        a region joins when it starts, and leaves when it stops".into());
+        if self.control.config().regions().is_none() || !own.is_strict {
+            return Err(
+                "no `strict` limit is shared with other regions, so there is nothing to change: \
+                        a region joins when it starts, and leaves when it stops"
+                    .into(),
+            );
         }
         if own.fingerprint.is_none() {
             return Err("no store has the regions yet, so `cluster.regions` still decides: `tidegate ready` says what \
                         this node waits for".into());
         }
-        let membership = limiter.engine().membership();
-        let regions = membership.regions();
+        let history = limiter.engine().weights();
+        let regions = history.regions();
         let weights = change.cloned().unwrap_or_default().apply_to(&regions)?;
         let split = split_of(&weights)?;
         let names: BTreeSet<_> =
@@ -185,13 +193,13 @@ impl ClusterQueries {
         // If a further region is silent, this node may be the one that is cut off.
         if needed.iter().all(|name| progress.of(name.as_str()).is_some()) {
             let gone: Vec<_> = regions.names().filter(is_gone).map(RegionNumber::of).collect();
-            membership.declare_gone(limiter.clock().now(), &gone);
+            history.declare_gone(limiter.clock().now(), &gone);
         }
 
-        let regions = membership.regions();
+        let regions = history.regions();
         let mut waiting_for: Vec<_> =
             needed.iter().filter_map(|name| progress.obstacle(name, &regions)).collect();
-        let missing = membership.config_status().missing;
+        let missing = history.config_status().missing;
         let left = regions
             .names()
             .filter(|name| !needed.contains(name) && missing.contains(&RegionNumber::of(name)));
@@ -225,14 +233,16 @@ impl ClusterQueries {
     }
 
     pub(super) fn own_progress(&self) -> ConfigProgress {
-        let status = self.limiter().engine().membership().config_status();
-        let own = status.own.filter(|own| own.epoch == status.regions.epoch());
+        let status = self.limiter().engine().weights().config_status();
+        let is_current = status.stored_epoch == Some(status.regions.epoch());
         let policies = self.limiter().policies();
         let mut limits = policies.with_domains().flat_map(|policy| &policy.limits);
+        let recovery = self.limiter().engine().recovery().status();
         ConfigProgress {
             fingerprint: status.is_stored.then(|| status.regions.fingerprint()),
-            agreed: own.and_then(|own| own.agreed).map(|agreed| agreed.0),
-            has_rights: limits.any(tidegate_core::policy::Limit::has_rights),
+            agreed: status.regions.agreed_from().filter(|_| is_current).map(|agreed| agreed.0),
+            is_strict: limits.any(tidegate_core::policy::Limit::is_strict),
+            is_recovering: recovery.recovering + recovery.incomplete > 0,
         }
     }
 
@@ -251,7 +261,7 @@ impl ClusterQueries {
             .map_err(|error| error.to_string())?;
         let (limiter, split) = (self.limiter(), split_of(&weights)?);
         let (now, names) = (limiter.clock().now(), weights.into_keys().collect());
-        Ok(limiter.engine().membership().propose_regions(now, ConfigEpoch(after), split, names))
+        Ok(limiter.engine().weights().propose_regions(now, ConfigEpoch(after), split, names))
     }
 }
 

@@ -245,7 +245,7 @@ mod tests {
             staleness: None,
             regions: Vec::new(),
             worst_over_admission: None,
-            rights: None,
+            allocation: None,
             elsewhere: None,
         };
         let reason = (!allowed).then_some(Reason::Limit);

@@ -365,20 +365,8 @@ pub(crate) enum Certs {
 /// `tidegate cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show or change the regions that share `strict` and `bounded` limits. A change needs no restart.
+    /// Show or change the regions that share `strict` limits. A change needs no restart.
     Regions(Box<super::regions::Regions>),
-    /// Open the current windows of `strict` and `bounded` limits in a region that has lost its store's counts and the
-    /// nodes that could restore them. These limits may then be exceeded.
-    Open {
-        /// The region.
-        #[arg(long)]
-        region: String,
-        /// `listen.admin` of one of its nodes. Without a token it has to be on this machine.
-        #[arg(long, default_value = "http://127.0.0.1:9090")]
-        url: String,
-        #[command(flatten)]
-        access: AdminAccess,
-    },
 }
 
 /// `tidegate store`.
@@ -400,9 +388,6 @@ pub(crate) struct StoreCheck {
     /// The prefix of keys that the user may write. Default: tidegate.
     #[arg(long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
-    /// `assumed` accepts a server that may evict, or whose settings cannot be verified.
-    #[arg(long, value_name = "verified|assumed")]
-    pub(crate) trust: Option<String>,
     /// The file with the password, if the URL has none.
     #[arg(long, value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,

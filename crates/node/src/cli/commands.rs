@@ -1,8 +1,7 @@
-//! The commands `serve`, `check` and `cluster open`.
+//! The commands `serve` and `check`.
 
 use std::{path::Path, time::Duration};
 
-use hyper::Method;
 use tidegate_client::Error as ClientError;
 use tidegate_listener::runtime_builder;
 use tidegate_node::{
@@ -13,11 +12,10 @@ use tidegate_node::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    arguments::{AdminAccess, Check, Serve},
+    arguments::{Check, Serve},
     connect,
     exit::{CliError, Exit},
     open_files, output,
-    request::NodeListener,
 };
 
 /// How long threads that read files may take to end, once all else has ended.
@@ -134,10 +132,4 @@ pub(crate) async fn check(args: &Check) -> Result<Exit, CliError> {
         })?;
     output::line(String::from_utf8_lossy(&answer.raw).trim_end());
     Ok(if answer.allowed { Exit::Done } else { Exit::No })
-}
-
-/// Opens the `strict` and `bounded` limits of a region, through the node whose `listen.admin` is at `url`.
-pub(crate) async fn open(url: &str, region: &str, access: &AdminAccess) -> Result<(), CliError> {
-    let (node, body) = (NodeListener::admin(url, access), serde_json::json!({ "region": region }));
-    node.send(Method::POST, "/v1/cluster/open", Some(body)).await.map(drop)
 }

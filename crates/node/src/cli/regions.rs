@@ -1,4 +1,4 @@
-//! `tidegate cluster regions`: shows or changes the regions that share `strict` and `bounded` limits.
+//! `tidegate cluster regions`: shows or changes the regions that share `strict` limits.
 
 use std::time::Duration;
 

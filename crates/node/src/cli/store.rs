@@ -33,7 +33,16 @@ pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
         }
     };
     let report = Box::pin(check_store(config, stop)).await.map_err(stopped_by)?;
-    report.findings.iter().for_each(print);
+    for StoreFinding { subject, result, .. } in &report.findings {
+        match result {
+            Ok(text) => print("ok", subject, text),
+            Err(text) => print("NO", subject, text),
+        }
+    }
+    for warning in &report.warnings {
+        print("!!", "settings", &warning.to_string());
+    }
+
     let (summary, exit) = match report.working_limits() {
         WorkingLimits::All => ("All limits work.", Exit::Done),
         WorkingLimits::Some => ("Some limits do not work.", Exit::No),
@@ -44,11 +53,7 @@ pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
 }
 
 /// Prints a finding, with a line for each sentence.
-fn print(StoreFinding { subject, result, .. }: &StoreFinding) {
-    let (mark, text) = match result {
-        Ok(text) => ("ok", text),
-        Err(text) => ("NO", text),
-    };
+fn print(mark: &str, subject: &str, text: &str) {
     let head = format!("{mark}  {subject:SUBJECT_CHARS$} ");
     let next_line = format!(".\n{}", " ".repeat(head.len()));
     output::line(&format!("{head}{}", text.replace(". ", &next_line)));
@@ -61,7 +66,6 @@ fn config_of_options(args: &StoreCheck) -> Result<NodeConfig, CliError> {
         ("kind", Some("redis".to_owned())),
         ("url", args.url.as_ref().map(|url| url.0.clone())),
         ("namespace", args.namespace.clone()),
-        ("trust", args.trust.clone()),
         ("password_file", path(&args.password_file)),
         ("sentinel_password_file", path(&args.sentinel_password_file)),
         ("ca", path(&args.ca)),

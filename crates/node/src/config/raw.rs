@@ -15,7 +15,6 @@ pub(super) struct ConfigFile {
     pub(super) region: Option<SpannedText>,
     pub(super) node: Option<SpannedText>,
     pub(super) policies: Option<Spanned<PoliciesSetting>>,
-    pub(super) counts_max: Option<Spanned<u64>>,
     #[serde(default)]
     pub(super) listen: ListenTable,
     #[serde(default)]
@@ -31,8 +30,8 @@ pub(super) struct ConfigFile {
 
 impl ConfigFile {
     pub(super) fn limiter(&self) -> LimiterTables<'_> {
-        let Self { region, node, counts_max, listen, store, cluster, .. } = self;
-        LimiterTables { region, node, counts_max, deadline: &listen.deadline, store, cluster }
+        let Self { region, node, listen, store, cluster, .. } = self;
+        LimiterTables { region, node, deadline: &listen.deadline, store, cluster }
     }
 }
 

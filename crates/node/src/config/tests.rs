@@ -5,8 +5,8 @@ use std::fs;
 use tempfile::TempDir;
 use tidegate_core::{
     breaker,
+    escrow::{RegionWeights, Regions},
     ids::{NodeId, RegionName, RegionNumber, Secret},
-    rights::{RegionWeights, Regions},
 };
 use tidegate_limiter::config::{
     ClusterConfig, ConfigProblem, DefaultTimeouts, FILE_BYTES_MAX, MemoryStoreConfig, NodeAddress,
@@ -78,7 +78,6 @@ fn the_example_states_what_it_shows() {
         NodeConfig {
             limiter: LimiterConfig {
                 id: NodeId::new("eu", "eu-0").expect("names"),
-                counts_max: 4_000_000,
                 default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
                 store: StoreBackend::Redis(Box::new(RedisConfig {
                     url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
@@ -86,9 +85,7 @@ fn the_example_states_what_it_shows() {
                     timeout: Duration::from_millis(30),
                     namespace: "tidegate".into(),
                     calls_max: 8_192,
-                    fence: Duration::from_secs(10),
                     breaker: breaker::BreakerSettings::default(),
-                    is_trust_assumed: false,
                 })),
                 remember: Duration::from_secs(3_600),
                 cluster: Some(ClusterConfig {
@@ -114,7 +111,6 @@ fn the_example_states_what_it_shows() {
                         ),
                     ),
                     region_address: None,
-                    opens_unproven: false,
                 }),
                 deadline: Duration::from_millis(100),
             },
@@ -155,18 +151,8 @@ fn the_example_names_the_defaults() {
     let full = parse(&example).expect("right");
     let mut tried = 0;
     let breaker = ["p95", "in_a_row"];
-    let others = [
-        "http",
-        "admin",
-        "deadline",
-        "health",
-        "drain",
-        "timeout",
-        "namespace",
-        "calls_max",
-        "fence",
-        "trust",
-    ];
+    let others =
+        ["http", "admin", "deadline", "health", "drain", "timeout", "namespace", "calls_max"];
     let cluster = ["advertise", "gossip", "clock_error", "reclaim_after"];
     for field in others.into_iter().chain(cluster).chain(breaker) {
         let without = |line: &&str| !line.starts_with(&format!("{field} = "));
@@ -187,7 +173,7 @@ fn the_example_names_the_defaults() {
             "{field}"
         );
     }
-    assert_eq!(tried, 16);
+    assert_eq!(tried, 14);
 }
 
 #[test]
@@ -196,7 +182,6 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
     let expected = NodeConfig {
         limiter: LimiterConfig {
             id: NodeId::new("local", "local-0").expect("names"),
-            counts_max: 4_000_000,
             default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
             store: StoreBackend::Memory(MemoryStoreConfig {
                 records_max: 4_000_000,
@@ -698,21 +683,12 @@ fn a_clock_error_has_a_range() {
 }
 
 #[test]
-fn a_fence_is_twice_as_long_as_clocks_may_be_off_where_regions_spend_by_rights() {
-    let file = |fence: &str, regions: &str| {
-        let (ids, table) = ("region = \"eu\"\nnode = \"eu-0\"\n", cluster("gossip", regions));
-        let table = table.split_once("[cluster]").expect("it has one").1;
-        let store = "[store]\nkind = \"redis\"\nurl = \"redis://127.0.0.1:6379/0\"";
-        format!("{ids}{store}\nfence = \"{fence}\"\n[cluster]{table}")
-    };
-    let both = "regions = { eu = 1, us = 1 }";
-    assert!(parse(&file("1s", both)).is_ok());
-    assert!(parse(&file("999ms", "")).is_ok(), "without regions nothing is spent by rights");
-    let message = problem(&file("999ms", both));
-    assert!(
-        message.contains("store.fence") && message.contains("cluster.clock_error"),
-        "{message}"
-    );
+fn removed_settings_say_what_to_do() {
+    for setting in ["counts_max", "store.fence", "store.trust", "cluster.unproven"] {
+        let message = problem(&format!("{setting} = 1"));
+        assert!(message.contains(setting), "{message}");
+        assert!(message.contains("was removed: delete this line"), "{message}");
+    }
 }
 
 #[test]

@@ -144,8 +144,6 @@ impl LocalCluster {
     /// Greets when all nodes are ready, and never returns.
     async fn greet<T>(&self) -> T {
         let _ready = self.announced.acquire_many(self.files.len() as u32).await;
-        let nodes = self.regions.iter().flat_map(|region| &region.nodes);
-        ready::wait_until_limits_open(nodes.map(|node| node.admin)).await;
         greeting::print(&self.regions, &self.policies, self.is_example);
         std::future::pending().await
     }

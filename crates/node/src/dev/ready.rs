@@ -18,26 +18,28 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a message reports that a node is still not ready.
 const REMIND: Duration = Duration::from_secs(10);
 
-/// How long the greeting waits for `strict` limits. With a Redis that may evict, they never open.
-const OPEN_MAX: Duration = Duration::from_secs(5);
+/// Fetches a path from a node's admin listener. The error describes anything but a 200 with JSON.
+async fn get_json(admin: SocketAddrV4, path: &str) -> Result<serde_json::Value, String> {
+    let request = Request::get(format!("http://{admin}{path}"));
+    let request = request.body("".into()).expect("an address makes a valid URL");
+    let response = timeout(TIMEOUT, fetch(HttpConnector::new(), request)).await;
+    let (status, body) = response.map_err(|_| "no response within a second")??;
+    if status != StatusCode::OK {
+        return Err(format!("{status}: {}", String::from_utf8_lossy(&body)));
+    }
+    serde_json::from_slice(&body).map_err(|error| error.to_string())
+}
 
-/// Waits a while until no node refuses under `strict` and `bounded` limits. These open after all regions have met.
-pub(super) async fn wait_until_limits_open(admins: impl Iterator<Item = SocketAddrV4>) {
-    let is_open = async |admin: SocketAddrV4| {
-        let request = Request::get(format!("http://{admin}/v1/status")).body("".into()).ok()?;
-        let (_, body) = fetch(HttpConnector::new(), request).await.ok()?;
-        let status: serde_json::Value = serde_json::from_slice(&body).ok()?;
-        Some(status["problems"].as_array()?.iter().all(|one| one["kind"] != "limits_closed"))
-    };
-    let all_open = async {
-        for admin in admins {
-            while is_open(admin).await != Some(true) {
-                sleep(POLL).await;
-            }
-        }
-    };
-    // The node's log and the console give the reason.
-    let _timed_out = timeout(OPEN_MAX, all_open).await;
+/// Succeeds once the node serves every limit. The error says what it is waiting for.
+async fn check_ready(admin: SocketAddrV4) -> Result<(), String> {
+    get_json(admin, "/readyz").await?;
+
+    // `/readyz` succeeds during recovery too, so that a load balancer keeps the other limits in service.
+    let status = get_json(admin, "/v1/status").await?;
+    let mut problems = status["problems"].as_array().into_iter().flatten();
+    let blocker = problems
+        .find(|problem| matches!(problem["kind"].as_str(), Some("recovering" | "limits_closed")));
+    blocker.map_or(Ok(()), |problem| Err(problem["text"].to_string()))
 }
 
 /// The line on standard output for a node that has become ready.
@@ -60,20 +62,13 @@ pub(super) struct ReadyMessage {
 }
 
 impl ReadyMessage {
-    /// Prints the line when the node's `/readyz` has answered 200.
+    /// Prints the line once the node serves every limit, including `strict` ones.
     pub(super) async fn print_when_ready(self) {
         let mut reminded = Instant::now();
         loop {
-            let request = Request::get(format!("http://{}/readyz", self.admin));
-            let request = request.body("".into()).expect("an address makes a valid URL");
-            let state = match timeout(TIMEOUT, fetch(HttpConnector::new(), request)).await {
-                Ok(Ok((StatusCode::OK, _))) => {
-                    output::json(&self);
-                    return self.announced.add_permits(1);
-                }
-                Ok(Ok((status, body))) => format!("{status}: {}", String::from_utf8_lossy(&body)),
-                Ok(Err(reason)) => reason,
-                Err(_) => "no answer within a second".into(),
+            let Err(state) = check_ready(self.admin).await else {
+                output::json(&self);
+                return self.announced.add_permits(1);
             };
             if reminded.elapsed() >= REMIND {
                 reminded = Instant::now();

@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(quantities(&set, "10.1.2.3", ""), [10, 100], "a name is no network");
         assert_eq!(quantities(&set, "0.0.0.0/0", ""), [50, 100]);
 
-        // Rights and healing find a limit by its quantity.
+        // Transfers and healing find a limit by its quantity.
         let [hourly, daily] = [0, 1].map(|at| set.policies[0].limits[at].id);
         assert_eq!(set.largest_limit(hourly).unwrap().1.quantity, 700);
         assert!(set.limit_with_quantity(daily, 7).is_some());

@@ -32,7 +32,7 @@ pub(crate) fn of(
         let attributes = request.attributes();
         callers.insert(check.caller.0);
         let is_newest = requests.insert(attributes.clone());
-        // An overdraft or a lack of rights decides otherwise than quantities alone. So both sets are judged alike.
+        // A region's share can deny what the quota alone would admit, so judge both sets by their quotas.
         let lacked_room = judge(request, &attributes, [old, old], secret).refusal.is_some();
         let verdict = judge(request, &attributes, [old, new], secret);
         let is_certain = verdict.unknown_limits.is_empty();

@@ -1,4 +1,4 @@
-//! What valid policies need of a node's configuration: `strict` and `bounded` limits need `cluster.regions`.
+//! What valid policies need of a node's configuration: `strict` limits need `cluster.regions`.
 
 use std::fmt::Display;
 
@@ -21,7 +21,6 @@ pub(crate) fn adapt(
     config: &NodeConfig,
 ) -> Result<PolicySet, String> {
     let policies = policies.with_ipv6_prefix(config.identity.ipv6_prefix);
-    let policies = config.limiter.fit(policies);
     let mut refusals = config.limiter.unsupported_limits(&policies, source);
     let lacks_token = policies
         .policies

@@ -113,9 +113,8 @@ pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, String
 /// Validates documents for a node with this configuration.
 fn validate(documents: &[(String, Draft)], config: &NodeConfig) -> Result<Descriptors, String> {
     let settings = &config.envoy.settings;
-    let under_rights = settings.domains.iter().find(|(_, domain)| domain.consistency.has_rights());
-    if let (Some((name, domain)), Some(obstacle)) = (under_rights, config.limiter.rights_obstacle())
-    {
+    let strict = settings.domains.iter().find(|(_, domain)| domain.consistency.is_strict());
+    if let (Some((name, domain)), Some(obstacle)) = (strict, config.limiter.strict_obstacle()) {
         return Err(format!(
             "field \"envoy.domain.{name}.consistency\": {} {obstacle}",
             domain.consistency.as_str()

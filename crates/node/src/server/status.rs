@@ -78,16 +78,12 @@ impl Admin for NodeStatus {
         self.control.config().id.region.to_string()
     }
 
-    fn open_rights(&self) {
-        self.control.limiter().engine().membership().force_open();
-    }
-
     fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
         self.control.reset(attributes, limits)
     }
 
-    fn rights_are_open(&self) -> bool {
-        self.control.rights_are_open()
+    fn warnings(&self) -> Vec<String> {
+        self.control.warnings()
     }
 
     fn ready(&self) -> Readiness {

@@ -7,17 +7,16 @@ use tidegate_core::{
     engine::Engine,
     ids::{Boot, Secret, Session},
     policy::PolicySet,
-    rights::RosterChange,
-    store::RosterCall,
+    store::{PageRequest, ShardCall, ShardChange},
     store_guard::StoreFailure,
 };
 use tidegate_limiter::{
     CheckRequest, Limiter, LimiterConfig, LimiterError, LimiterSettings, RateLimiter as _,
     config::StoreBackend,
     telemetry::Metrics,
-    trial::{CALL_MAX, OR_ASSUME_TRUST, connect_and_measure},
+    trial::{CALL_MAX, connect_and_measure},
 };
-use tidegate_store::{RedisStore, Store, StoreError};
+use tidegate_store::{RedisStore, Store, StoreError, StoreWarning};
 use tidegate_system::clock::{self, SystemClock};
 use tokio::time;
 
@@ -38,7 +37,7 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "trial"
 key = ["user"]
-limit = [{ name = "two", quantity = 2, window = "400d", scope = "global", consistency = "plain" }]
+limit = [{ name = "two", quantity = 2, window = "400d", scope = "global" }]
 "#;
 
 /// Which limits work on a store. The worst is the greatest.
@@ -68,6 +67,8 @@ pub struct StoreFinding {
 pub struct StoreReport {
     /// Trials after one that leaves no limit working are left out.
     pub findings: Vec<StoreFinding>,
+    /// Settings that put counts at risk. All limits work despite them.
+    pub warnings: Vec<StoreWarning>,
 }
 
 impl StoreReport {
@@ -166,7 +167,8 @@ impl Trials<'_> {
         report.add("timeouts", Limits::Some, self.timeouts(round_trip));
         report.add("clock", Limits::Some, self.clock().await.map_err(|error| error.to_string()));
         report.add("lost counts", Limits::Some, Ok(self.losses().to_owned()));
-        report.add("strict, bounded", Limits::Some, self.rights().await);
+        report.add("strict", Limits::Some, self.recovery_state().await);
+        report.warnings = self.store.warnings();
         #[cfg(feature = "webhooks")]
         report.add("webhooks", Limits::All, self.webhooks().await);
         // Last, since it takes a round trip for each bucket.
@@ -268,10 +270,10 @@ impl Trials<'_> {
     }
 
     fn losses(&self) -> &'static str {
-        if self.redis.findings().has_replication_id {
-            "a restart or a failover shows in the replication ID"
+        if self.redis.findings().has_run_id {
+            "a restart or a failover shows in the server's run ID"
         } else {
-            "without a replication ID, a node notices within 250 ms that its own writes are missing"
+            "without a run ID, a node notices within 250 ms that its own writes are missing"
         }
     }
 
@@ -279,7 +281,7 @@ impl Trials<'_> {
     async fn sweep(&self) -> Result<String, String> {
         let mut cursor = Some(0);
         while let Some(at) = cursor {
-            let page = self.store.read_page(at).await;
+            let page = self.store.read_page(PageRequest { cursor: at, limit: None }).await;
             let page = page.map_err(|error| format!("the sweep cannot read records: {error}"))?;
             if !page.records.is_empty() {
                 return Ok("the sweep that repairs other regions can read the records".into());
@@ -289,23 +291,12 @@ impl Trials<'_> {
         Err("the sweep does not find the record that was just written".into())
     }
 
-    async fn rights(&self) -> Result<String, String> {
-        if let Some((bucket, epoch)) = self.store.epochs().first().copied() {
-            let read = RosterCall::Change(epoch, RosterChange::Read);
-            self.store.answer_roster(bucket, &read).await.map_err(|error| error.to_string())?;
+    async fn recovery_state(&self) -> Result<String, String> {
+        if let Some((shard, epoch)) = self.store.epochs().first().copied() {
+            let read = ShardCall { epoch, change: ShardChange::Read };
+            self.store.call_shard(shard, &read).await.map_err(|error| error.to_string())?;
         }
-        match self.store.unsafe_for_rights() {
-            None => Ok("the server evicts nothing, and its replication is safe".into()),
-            Some(_) if self.config.limiter.store.is_trust_assumed() && self.store.fill().is_none() => Ok(
-                "trust is assumed, so an eviction or a failover can make them go over. Nodes cannot see the server's \
-                 memory: monitor it yourself"
-                    .into(),
-            ),
-            Some(_) if self.config.limiter.store.is_trust_assumed() => {
-                Ok("trust is assumed, so an eviction or a failover can make them go over".into())
-            }
-            Some(why) => Err(format!("{why}. {OR_ASSUME_TRUST}")),
-        }
+        Ok("nodes can read the recovery state and the region weights".into())
     }
 
     #[cfg(feature = "webhooks")]

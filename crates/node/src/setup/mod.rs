@@ -14,8 +14,8 @@ use std::{
 
 use clap::Args;
 use tidegate_core::{
+    escrow::RegionWeights,
     ids::{RegionName, RegionNumber},
-    rights::RegionWeights,
 };
 use tidegate_limiter::config::{CLUSTER_PORT, NodeAddress};
 use tidegate_store::RedisUrl;

@@ -138,7 +138,7 @@ pub(super) fn next_steps(
     let last = if is_addition {
         format!(
             "It has the regions of {out}/regions.txt, and the limits of {out}/policies.toml. These must be up to date.\n\
-             With `strict` or `bounded` limits, run this when the nodes have started:\n\n  \
+             With `strict` limits, run this when the nodes have started:\n\n  \
              tidegate cluster regions --add {} --token-file {out}/admin-token --url http://ANY-NODE:9090",
             names.join(" --add ")
         )

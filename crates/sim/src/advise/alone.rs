@@ -102,23 +102,14 @@ impl LimitAlone {
     }
 
     /// The policies with another consistency and `wait`, or why the limit cannot have it.
-    pub(super) fn with(
-        &self,
-        consistency: &str,
-        overdraft_pct: Option<f64>,
-        wait: Option<&str>,
-    ) -> Result<PolicySet, String> {
+    pub(super) fn with(&self, consistency: &str, wait: Option<&str>) -> Result<PolicySet, String> {
         let mut policy = self.policy.clone();
         let limit = policy["limit"][0].as_table_mut().expect("`new` has written this table");
         limit.insert("consistency".into(), consistency.into());
-        limit.remove("overdraft");
         limit.remove("wait");
         limit.extend(wait.map(|wait| ("wait".into(), wait.into())));
-        limit.extend(
-            overdraft_pct.map(|percent| ("overdraft".into(), format!("{percent}%").into())),
-        );
         parse(policy.clone()).or_else(|_| {
-            // Limits under rights cannot fail open.
+            // `strict` limits cannot fail open.
             policy.remove("on_store_failure");
             parse(policy)
         })

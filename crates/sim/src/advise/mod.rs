@@ -5,7 +5,7 @@
 //! Further runs show what each of the [customers](crate::customers) gets, with and without `wait`.
 
 use serde::Serialize;
-use tidegate_core::policy::{Consistency, Scope};
+use tidegate_core::policy::Scope;
 
 pub use runs::{CUT, MEASURED, OUTAGE, Situation};
 
@@ -26,8 +26,6 @@ mod runs;
 pub const CALM_OVER_MAX: f64 = 2.0;
 /// Without `expect.honest_refused`: what honest customers may lose while nothing fails, in percent.
 pub const CALM_REFUSED_MAX: f64 = 0.5;
-/// The overdraft of `bounded` in percent, unless the limit has one or `expect.over_worst` is less.
-const OVERDRAFT: f64 = 5.0;
 
 /// The figures of one consistency in one situation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -59,8 +57,6 @@ pub struct SituationFigures {
 pub struct Candidate {
     /// As in a policy file.
     pub consistency: &'static str,
-    /// The overdraft of `bounded`, in percent.
-    pub overdraft_pct: Option<f64>,
     /// Whether it keeps the threshold for over-admission.
     pub keeps_over: bool,
     /// Whether it keeps the threshold for honest customers.
@@ -104,7 +100,7 @@ pub struct LimitAdvice {
     pub candidates: Vec<Candidate>,
     /// The other consistencies, each with the reason.
     pub impossible: Vec<String>,
-    /// The whole units of a `strict` or `bounded` limit that the region which is cut off has by its weight.
+    /// The whole units of a `strict` limit that the region which is cut off has by its weight.
     pub cut_share: u64,
 }
 
@@ -154,8 +150,7 @@ pub fn advise(
             left_out.push(format!("{name} is regional, and exact in each region"));
             continue;
         }
-        let overdraft = overdraft_pct(alone.limit.consistency, base.expect);
-        match LimitRuns::new(base, &alone, overdraft) {
+        match LimitRuns::new(base, &alone) {
             Some(plan) => plans.push(plan),
             None => left_out.push(format!("{name} applies to no load")),
         }
@@ -175,14 +170,6 @@ pub fn advise(
         left_out,
         expect: base.expect,
     })
-}
-
-fn overdraft_pct(consistency: Consistency, expect: Expectations) -> f64 {
-    let own = f64::from(consistency.overdraft()) / 1e4;
-    let usual = if own > 0.0 { own } else { OVERDRAFT };
-    // A policy file has four decimals.
-    let allowed = expect.over_worst.map(|most| libm::floor(most * 1e4 + 1e-6) / 1e4);
-    allowed.filter(|most| *most > 0.0).map_or(usual, |most| most.min(usual))
 }
 
 /// Takes the reports of a limit's runs, and chooses.
@@ -223,7 +210,6 @@ fn judge(
         };
         candidates.push(Candidate {
             consistency: choice.consistency,
-            overdraft_pct: choice.overdraft_pct,
             keeps_over,
             keeps_honest,
             situations: situations.into(),
@@ -236,10 +222,7 @@ fn judge(
     let honest_comes_first = expect.honest_refused.is_some() && expect.over_worst.is_none();
     let misses = |candidate: &&Candidate| {
         let (over, honest) = (!candidate.keeps_over, !candidate.keeps_honest);
-        // An overdraft of less than one unit is none.
-        let is_strict =
-            candidate.overdraft_pct.is_some_and(|pct| pct * plan.cut_share as f64 + 1e-9 < 100.0);
-        if honest_comes_first { (honest, over, is_strict) } else { (over, honest, is_strict) }
+        if honest_comes_first { (honest, over) } else { (over, honest) }
     };
     let best = candidates.iter().min_by_key(misses).expect("a limit can have its own consistency");
     LimitAdvice {
@@ -289,14 +272,6 @@ impl SituationFigures {
 }
 
 impl Candidate {
-    /// Its name for people, with the overdraft.
-    pub fn name(&self) -> String {
-        match self.overdraft_pct {
-            Some(overdraft) => format!("{}, {overdraft} %", self.consistency),
-            None => self.consistency.to_owned(),
-        }
-    }
-
     /// Whether `wait` gets a customer more of its requests at the first try.
     fn gains_by_wait(&self) -> bool {
         let at_once = |outcome: &Outcome| outcome.admitted[0] - outcome.retried;

@@ -33,7 +33,7 @@ pub(super) const STORE_REGION: usize = 0;
 const RUNS_OUT_AT: u64 = 105;
 /// The length of a recording's peak. A run has its middle at [`RUNS_OUT_AT`], so all of it is measured.
 const PEAK: Micros = Micros::from_secs(60);
-/// The shortest warm-up, in which forecasts and rights settle.
+/// The shortest warm-up, in which forecasts and allocations settle.
 const WARM_UP: Micros = Micros::from_secs(30);
 /// The time of a store call, unless the scenario has one.
 const STORE_DELAY: Micros = Micros::new(500);
@@ -41,7 +41,7 @@ const STORE_DELAY: Micros = Micros::new(500);
 const WAIT_MIN: Micros = Micros::from_millis(500);
 const WAIT_ROUND_TRIPS: u64 = 2;
 /// The consistencies, the preferred ones first.
-const CONSISTENCIES: [&str; 4] = ["eventual", "bounded", "strict", "plain"];
+const CONSISTENCIES: [&str; 2] = ["eventual", "strict"];
 /// The greedy customer asks for this multiple of a limit.
 const GREEDY_MULTIPLE: f64 = 3.0;
 /// The requests per second that it sends at least: against a short window, and against a long one.
@@ -74,10 +74,9 @@ impl Situation {
 /// The runs of one consistency.
 pub(super) struct ConsistencyRuns {
     pub(super) consistency: &'static str,
-    pub(super) overdraft_pct: Option<f64>,
     /// For each situation, the user's traffic and then the greedy customer.
     scenarios: Vec<Scenario>,
-    /// One run for each script without `wait`, and under rights then one with it.
+    /// One run for each script without `wait`, and under `strict` then one with it.
     pub(super) customers: Vec<Scenario>,
 }
 
@@ -105,23 +104,22 @@ pub(super) struct LimitRuns {
 
 impl LimitRuns {
     /// Plans the runs; `None` if no load meets the limit.
-    pub(super) fn new(base: &Scenario, alone: &LimitAlone, overdraft_pct: f64) -> Option<Self> {
+    pub(super) fn new(base: &Scenario, alone: &LimitAlone) -> Option<Self> {
         let needed = base.topology.longest_round_trip().times(WAIT_ROUND_TRIPS);
         let own_wait = Some(alone.limit.wait).filter(|wait| *wait > needed);
         let wait =
             format!("{}ms", own_wait.unwrap_or_else(|| wait_for(&base.topology)).as_millis_ceil());
         let (mut possible, mut impossible) = (Vec::new(), Vec::new());
         for consistency in CONSISTENCIES {
-            let overdraft_pct = (consistency == "bounded").then_some(overdraft_pct);
-            match alone.with(consistency, overdraft_pct, None) {
+            match alone.with(consistency, None) {
                 Ok(policies) => {
-                    let waiting = alone.with(consistency, overdraft_pct, Some(&wait)).ok();
-                    possible.push((consistency, overdraft_pct, policies, waiting));
+                    let waiting = alone.with(consistency, Some(&wait)).ok();
+                    possible.push((consistency, policies, waiting));
                 }
                 Err(why) => impossible.push(format!("`{consistency}`: {why}")),
             }
         }
-        let policies = &possible.first()?.2;
+        let policies = &possible.first()?.1;
         // The greedy customer has the usual quantity if any caller has, and otherwise that of a tier or an override.
         let callers = base.loads.iter().flat_map(|load| limited_callers(load, policies));
         let example = callers.min_by_key(|caller| caller.limit.quantity != alone.limit.quantity)?;
@@ -156,7 +154,7 @@ impl LimitRuns {
         // Without `wait`, the few units of a guard are mostly in the wrong region.
         let is_judged_with_wait = alone.limit.wait > Micros::ZERO || limit.is_guard();
         let mut choices = Vec::new();
-        for &(consistency, overdraft_pct, ref policies, ref waiting) in &possible {
+        for &(consistency, ref policies, ref waiting) in &possible {
             let (mut scenarios, mut customers) = (Vec::new(), Vec::new());
             let judged = waiting.as_ref().filter(|_| is_judged_with_wait).unwrap_or(policies);
             for situation in Situation::ALL {
@@ -172,7 +170,7 @@ impl LimitRuns {
                 let limit = policies.policies[0].limit(0);
                 customers.extend(scripts.iter().map(|one| one.scenario(&base, limit, &customer)));
             }
-            choices.push(ConsistencyRuns { consistency, overdraft_pct, scenarios, customers });
+            choices.push(ConsistencyRuns { consistency, scenarios, customers });
         }
         Some(Self {
             name: alone.name(),
@@ -404,7 +402,7 @@ impl GreedyCustomer {
 
 /// Requests that use `units` at once: what the customer has used earlier in a long window.
 ///
-/// Each region receives requests in proportion to its weight, so that it has the rights.
+/// Each region receives requests in proportion to its weight, so that its share covers them.
 fn earlier_use(units: u64, topology: &Topology) -> Arc<Recording> {
     let mut requests = Vec::new();
     for region in 0..topology.regions.len() as u32 {

@@ -1,15 +1,17 @@
-//! Availability of limits under rights: no client is refused for long while all regions together have enough quota left
-//! for it.
+//! Availability of `strict` limits: no client is denied for long while all regions together have enough quota left.
 //!
-//! Stores may lose their memory, in any order and as often as they like. The checker pauses while anything else is
-//! wrong: a dead node takes along counts that only it had, and an unreachable region cannot transfer rights.
+//! The checker pauses during faults and resumes soon after, also in windows that the faults affected. So it finds units
+//! that a lost transfer has stranded.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use tidegate_core::time::{Micros, WindowId};
+use tidegate_core::{
+    store::Counts,
+    time::{Micros, WindowId},
+};
 
-use super::{Book, Checker, Observation, Violations};
-use crate::{meter::MeterKind, queue::SimTime};
+use super::{Book, Charge, Checker, Observation, RunFacts, Violations};
+use crate::queue::SimTime;
 
 /// How long requests may be refused without a violation.
 const LONG: Micros = Micros::from_secs(5);
@@ -25,93 +27,76 @@ type RequestClass = (usize, usize, u64);
 pub(crate) struct Availability {
     /// When requests of a class were first and last refused in a window, although there was room.
     refused: BTreeMap<RequestClass, (WindowId, SimTime, SimTime)>,
-    /// When a node last died or came back: windows that began until then may stay closed.
-    stopped: Option<SimTime>,
-    /// When another fault was last active.
-    disturbed: Option<SimTime>,
-    /// When a store last lost its memory.
-    lost: Option<SimTime>,
-    /// Lives that cannot reach their store.
-    unreachable: BTreeSet<usize>,
-    /// Regions that have admitted a client.
-    open: BTreeSet<usize>,
     violations: Violations,
+}
+
+/// Whether the stores' records leave room for a charge. They also count charges whose replies were lost.
+fn stores_have_room(book: &Book, charge: &Charge) -> bool {
+    let Some(window) = book.window(charge.key, charge.window_id) else { return true };
+    let usage = window.entries.iter().filter(|entry| entry.id.recipient.is_none());
+    let newest =
+        usage.map(|entry| entry.stored.iter().copied().fold(Counts::default(), Counts::max));
+    let stored = newest.fold(Counts::default(), Counts::plus).net();
+
+    // The denial was reported with a margin for units in transit, which lost replies may have used up.
+    let requests = if stored > window.net_admitted { book.regions as u64 } else { 1 };
+    stored + requests * charge.cost <= book.keys[charge.key].min_quantity(charge.window_id)
+}
+
+/// Whether the regions' shares add up to the quota. They may not in a window that started while weights were changing.
+fn is_fully_allocated(book: &Book, at: SimTime, charge: &Charge) -> bool {
+    let RunFacts { schedule, weights, .. } = &book.facts;
+    let start = book.keys[charge.key].window.start(charge.window_id);
+    let age = schedule.cluster_time(at).since(start);
+
+    let is_settled = start < schedule.epoch || book.healthy_for(at) > age + LONG;
+    let has_all_regions = (0..book.regions).all(|region| book.facts.is_permanent(region));
+    weights.len() == 1 || (is_settled && has_all_regions)
+}
+
+impl Availability {
+    fn check_denial(&mut self, book: &Book, at: SimTime, region: usize, charge: &Charge) {
+        let first_denial = (charge.window_id, at, at);
+        let streak = self.refused.entry((region, charge.key, charge.cost)).or_insert(first_denial);
+        // There may have been no requests in between.
+        if streak.0 != charge.window_id || at.since(streak.2) > REQUEST_GAP_MAX {
+            *streak = first_denial;
+        }
+        streak.2 = at;
+
+        let denied_for = at.since(streak.1);
+        if denied_for > LONG
+            && book.healthy_for(at) > LONG
+            && is_fully_allocated(book, at, charge)
+            && stores_have_room(book, charge)
+        {
+            let window = book.keys[charge.key].show(charge.window_id);
+            let millis = denied_for.as_millis();
+            let message = format_args!(
+                "{window}: {} units fit, but were denied for {millis} ms",
+                charge.cost
+            );
+            self.violations.record(at, message);
+        }
+    }
 }
 
 impl Checker for Availability {
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+        // Wrong clocks suspend `strict` on purpose.
+        if book.facts.has_wrong_clocks {
+            return;
+        }
         match *seen {
-            Observation::Stopped { life } => {
-                self.unreachable.remove(&life);
-                self.stopped = Some(at);
-            }
-            Observation::Started(_) if self.stopped.is_some() => self.stopped = Some(at),
-            // A region that is not open yet cannot prove that it has spent nothing.
-            Observation::StoreLost { region } if !self.open.contains(&region) => {
-                self.stopped = Some(at);
-            }
-            Observation::StoreLost { .. } => self.lost = Some(at),
-            Observation::Connection { life, reachable } => {
-                self.disturbed = Some(at);
-                if reachable {
-                    self.unreachable.remove(&life);
-                } else {
-                    self.unreachable.insert(life);
-                }
-            }
-            Observation::StoreExpired { .. }
-            | Observation::BreakerChanged { .. }
-            | Observation::Answered { store: None, .. } => {
-                self.disturbed = Some(at);
-            }
             Observation::Answered { life, allowed: true, charges, .. } => {
                 let region = book.lives[life].region;
-                self.open.insert(region);
                 for charge in charges {
                     self.refused.remove(&(region, charge.key, charge.cost));
                 }
             }
             Observation::NeedlessRefusal { life, charges } => {
-                let region = book.lives[life].region;
                 for charge in charges.iter().filter(|charge| charge.key < book.facts.followed) {
-                    let begun = (charge.window_id, at, at);
-                    let alike = (region, charge.key, charge.cost);
-                    let refused = self.refused.entry(alike).or_insert(begun);
-                    // There may have been no requests in between.
-                    if refused.0 != charge.window_id || at.since(refused.2) > REQUEST_GAP_MAX {
-                        *refused = begun;
-                    }
-                    refused.2 = at;
-                    let since = refused.1;
-                    let facts = &book.keys[charge.key];
-                    let is_calm = |wrong: Option<SimTime>, for_long: Micros| {
-                        wrong.is_none_or(|wrong| at.since(wrong) > for_long)
-                    };
-                    // Windows that have begun by then may stay closed until they end.
-                    let terms = 1 + u64::from(facts.renews());
-                    let closed_for =
-                        facts.window.usual_length().times(terms) + book.facts.reclaim_after + LONG;
-                    // Healing takes all use as recent. A sliding window frees none of that until its window ends.
-                    let slides = facts.meters.iter().find(|it| it.kind == MeterKind::SlidingWindow);
-                    let is_renewing = slides
-                        .is_none_or(|meter| is_calm(self.lost, meter.window.usual_length() + LONG));
-                    let window = book.window(charge.key, charge.window_id);
-                    let is_violation = at.since(since) > LONG
-                        && is_renewing
-                        && book.facts.steady
-                        && self.unreachable.is_empty()
-                        && is_calm(self.disturbed, LONG)
-                        && is_calm(self.stopped, closed_for)
-                        && window.is_none_or(|window| book.undisturbed(window));
-                    if is_violation {
-                        let for_ms = at.since(since).as_millis();
-                        let of = facts.show(charge.window_id);
-                        let what = format_args!(
-                            "{of}: {} units fit, but were refused for {for_ms} ms",
-                            charge.cost
-                        );
-                        self.violations.record(at, what);
-                    }
+                    self.check_denial(book, at, book.lives[life].region, charge);
                 }
             }
             _ => {}
@@ -126,7 +111,6 @@ impl Checker for Availability {
 #[cfg(test)]
 mod tests {
     use super::{super::testing::*, *};
-    use crate::checker::Charge;
 
     #[test]
     fn a_client_that_is_refused_for_long_without_need_is_reported() {

@@ -4,11 +4,15 @@
 //! windows are open; an older one is closed and judged.
 
 use tidegate_core::{
-    store::{Counts, EpochTag},
+    store::Counts,
     time::{Micros, WindowId},
 };
 
-use super::{Observation, StoredEntry, clocks::ObservedClocks};
+use super::{
+    EntryId, Observation, StoredEntry,
+    clocks::ObservedClocks,
+    losses::{self, RegionLosses},
+};
 use crate::{
     meter::MeterKind,
     queue::SimTime,
@@ -61,13 +65,20 @@ pub(crate) struct RunFacts {
     pub steady: bool,
     /// How many keys, from the first on, are followed through every step. The book has no windows of others.
     pub followed: usize,
-    /// Each region's weight for limits under rights, by configuration.
+    /// Each region's weight for `strict` limits, by configuration.
     pub weights: Vec<Vec<u32>>,
-    /// How long a node may be silent before it counts as dead.
-    pub reclaim_after: Micros,
+    /// The start and end of every fault, and the time of every change of weights.
+    pub fault_periods: Vec<(SimTime, SimTime)>,
+    /// Whether a store's clock is ever set, or is wrong by enough to suspend `strict` limits.
+    pub has_wrong_clocks: bool,
 }
 
 impl RunFacts {
+    /// Whether a region has a share of `strict` limits in every configuration.
+    pub(crate) fn is_permanent(&self, region: usize) -> bool {
+        self.weights.iter().all(|weights| weights[region] > 0)
+    }
+
     /// When everything must be normal again.
     pub(crate) fn recovered(&self) -> SimTime {
         self.healed + self.recover_within
@@ -77,10 +88,7 @@ impl RunFacts {
 /// The book of one entry: the counts of one region's store in one epoch.
 #[derive(Debug, Clone)]
 pub(crate) struct EntryBook {
-    /// The region whose store counts it.
-    pub region: usize,
-    /// The epoch of that store.
-    pub epoch: EpochTag,
+    pub id: EntryId,
     /// Units that the store has charged to it.
     pub charged: u64,
     /// Each store's copy, by region.
@@ -140,9 +148,7 @@ pub(crate) struct WindowBook {
     /// Whether a store has lost its memory since the first use.
     pub has_lost: bool,
     /// Units admitted to clients, less their refunds.
-    now: u64,
-    /// The most that clients ever had at a time.
-    pub peak: u64,
+    pub net_admitted: u64,
 }
 
 fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
@@ -164,16 +170,15 @@ impl WindowBook {
     }
 
     /// The book of an entry.
-    pub(crate) fn entry(&self, region: usize, epoch: EpochTag) -> Option<&EntryBook> {
-        self.entries.iter().find(|entry| (entry.region, entry.epoch) == (region, epoch))
+    pub(crate) fn entry(&self, id: EntryId) -> Option<&EntryBook> {
+        self.entries.iter().find(|entry| entry.id == id)
     }
 
-    fn entry_mut(&mut self, region: usize, epoch: EpochTag, regions: usize) -> &mut EntryBook {
-        let known =
-            self.entries.iter().position(|entry| (entry.region, entry.epoch) == (region, epoch));
+    fn entry_mut(&mut self, id: EntryId, regions: usize) -> &mut EntryBook {
+        let known = self.entries.iter().position(|entry| entry.id == id);
         let at = known.unwrap_or_else(|| {
             let stored = vec![Counts::default(); regions];
-            self.entries.push(EntryBook { region, epoch, charged: 0, stored, cached: Vec::new() });
+            self.entries.push(EntryBook { id, charged: 0, stored, cached: Vec::new() });
             self.entries.len() - 1
         });
         &mut self.entries[at]
@@ -198,8 +203,10 @@ pub(crate) struct Book {
     pub lives: Vec<LifeFacts>,
     /// Whether it is running, by life.
     pub alive: Vec<bool>,
-    /// Whether its store has ever lost memory, by region.
-    pub has_lost: Vec<bool>,
+    /// The loss history of each region.
+    pub losses: Vec<RegionLosses>,
+    /// When a node last failed to use its store. Open circuit breakers outlast the fault that caused them.
+    last_store_failure: SimTime,
     /// Windows whose use begins before this may expire early too.
     expires_until: SimTime,
     /// The entries that had fallen in the last record that was read, although they still count.
@@ -223,7 +230,8 @@ impl Book {
             facts,
             lives: Vec::new(),
             alive: Vec::new(),
-            has_lost: vec![false; regions],
+            losses: vec![RegionLosses::default(); regions],
+            last_store_failure: SimTime(0),
             expires_until: SimTime(0),
             fallen: Vec::new(),
             clocks: ObservedClocks::default(),
@@ -301,16 +309,25 @@ impl Book {
         (is_swept || !self.facts.may_overflow) && !window.has_lies && self.is_live(window, at)
     }
 
-    /// The stores that must have all of an entry. Under rights, a store gets its own use back from its nodes alone. If
-    /// they are lost with it, the window stays closed there.
-    pub(crate) fn holders_of<'a>(
-        &'a self,
-        window: &WindowBook,
-        entry: &EntryBook,
-    ) -> impl Iterator<Item = usize> + Clone + use<'a> {
-        let is_exempt = entry.epoch == EpochTag::ALL && self.has_lost[entry.region];
-        let exempt = is_exempt.then_some(entry.region);
-        self.stores_of(window.key).filter(move |region| Some(*region) != exempt)
+    /// Whether a step of a store's clock may have expired a window's records early.
+    pub(super) fn may_expire_early(&self, window: &WindowBook) -> bool {
+        window.may_expire || window.used.is_some_and(|(first, _)| first < self.expires_until)
+    }
+
+    /// Whether any region may be serving without some of its acknowledged writes.
+    pub(super) fn may_lack_writes(&self) -> bool {
+        self.expires_until > SimTime(0) || self.losses.iter().any(|losses| losses.may_lack_writes())
+    }
+
+    /// How long the cluster has been free of faults, with a running node in every region.
+    pub(super) fn healthy_for(&self, at: SimTime) -> Micros {
+        let has_node = |region| self.living_regions().any(|other| other == region);
+        if !(self.facts.roomy && (0..self.regions).all(has_node)) {
+            return Micros::ZERO;
+        }
+        let started = self.facts.fault_periods.iter().filter(|(start, _)| *start <= at);
+        let healed = started.map(|(_, end)| *end).fold(self.last_store_failure, SimTime::max);
+        at.since(healed.min(at))
     }
 
     /// The oldest window of a key that is not over for every node.
@@ -358,6 +375,12 @@ impl Book {
 
     /// Records an observation. Returns the windows that it closes.
     pub(super) fn record(&mut self, at: SimTime, seen: &Observation<'_>) -> Vec<WindowBook> {
+        losses::track(&mut self.losses, &self.lives, &self.facts, at, seen);
+        if let Observation::BreakerChanged { .. } | Observation::Answered { store: None, .. } = seen
+        {
+            self.last_store_failure = at;
+        }
+
         let (mut closed, regions) = (Vec::new(), self.regions);
         match *seen {
             Observation::Started(life) => {
@@ -369,14 +392,13 @@ impl Book {
                 self.clocks.note(life, &self.facts.schedule, at, shows);
             }
             Observation::Sampled { .. } => self.clocks.compare(&self.alive, at),
-            Observation::StoreExecuted { life, steps, .. } => {
-                let region = self.lives[life].region;
+            Observation::StoreExecuted { steps, .. } => {
                 for step in steps {
                     let Some(window) = self.window_mut(step.key, step.window_id, &mut closed)
                     else {
                         continue;
                     };
-                    window.entry_mut(region, step.epoch, regions).charged += step.cost;
+                    window.entry_mut(step.id, regions).charged += step.cost;
                     window.use_at(at);
                 }
             }
@@ -385,7 +407,7 @@ impl Book {
             }
             Observation::Cached { life, key, entry, total } => {
                 if let Some(window) = self.window_mut(key, entry.window_id, &mut closed) {
-                    let known = window.entry_mut(entry.region, entry.epoch, regions);
+                    let known = window.entry_mut(entry.id, regions);
                     let cached = at_least(&mut known.cached, life);
                     *cached = entry.counts.used.max(*cached);
                     let known = at_least(&mut window.lives, life);
@@ -399,8 +421,7 @@ impl Book {
                         continue;
                     };
                     window.use_at(at);
-                    window.now += charge.cost;
-                    window.peak = window.peak.max(window.now);
+                    window.net_admitted += charge.cost;
                     if store.is_none() {
                         let known = at_least(&mut window.lives, life);
                         known.without_store += charge.cost;
@@ -422,7 +443,7 @@ impl Book {
                         continue;
                     };
                     window.use_at(at);
-                    window.now = window.now.saturating_sub(charge.cost);
+                    window.net_admitted = window.net_admitted.saturating_sub(charge.cost);
                     window.has_refunds = true;
                 }
             }
@@ -436,7 +457,6 @@ impl Book {
                 self.open.iter_mut().flatten().for_each(|window| window.may_expire = true);
             }
             Observation::StoreLost { region } => {
-                self.has_lost[region] = true;
                 for window in self.open.iter_mut().flatten() {
                     window.has_lost = true;
                     for entry in &mut window.entries {
@@ -459,19 +479,12 @@ impl Book {
         closed: &mut Vec<WindowBook>,
     ) {
         let (regions, facts) = (self.regions, &self.keys[key]);
-        let is_renewing = facts.renews();
-        let is_sliding = !is_renewing
-            && facts.meters.first().is_some_and(|meter| meter.kind == MeterKind::SlidingWindow);
+        let is_sliding =
+            facts.meters.first().is_some_and(|meter| meter.kind == MeterKind::SlidingWindow);
         for entry in entries {
             if let Some(window) = self.window_mut(key, entry.window_id, closed) {
-                let stored =
-                    &mut window.entry_mut(entry.region, entry.epoch, regions).stored[store];
-                let has_risen = entry.counts.used > stored.used;
+                let stored = &mut window.entry_mut(entry.id, regions).stored[store];
                 *stored = stored.max(entry.counts);
-                // A term may have no use but what was carried into it.
-                if has_risen && is_renewing && store == entry.region {
-                    window.use_at(at);
-                }
             }
         }
         self.fallen.clear();
@@ -481,18 +494,14 @@ impl Book {
             let last = if is_sliding { window_id.next() } else { window_id };
             for n in 0..self.open[key][index].entries.len() {
                 let window = &self.open[key][index];
-                let EntryBook { region, epoch, .. } = window.entries[n];
-                let is_it = |entry: &&StoredEntry| {
-                    (entry.window_id, entry.region, entry.epoch) == (window_id, region, epoch)
-                };
+                let EntryBook { id, .. } = window.entries[n];
+                let is_it = |entry: &&StoredEntry| entry.window_id == window_id && entry.id == id;
                 let counts =
                     entries.iter().find(is_it).map_or_else(Counts::default, |entry| entry.counts);
                 let before = window.entries[n].stored[store];
                 if counts != before && self.lasts(window, last, at) {
-                    self.fallen.push(FallenEntry {
-                        entry: StoredEntry { window_id, region, epoch, counts },
-                        before,
-                    });
+                    self.fallen
+                        .push(FallenEntry { entry: StoredEntry { window_id, id, counts }, before });
                     self.open[key][index].entries[n].stored[store] = counts;
                 }
             }

@@ -1,6 +1,6 @@
-//! Budgets: the promises for use that is known only afterwards, in fixed windows under rights.
+//! Budgets: the promises for use that is known only afterwards, under `strict` limits.
 //!
-//! > Σ over regions of the use that was written there before the region's last admission ≤ L + overdraft
+//! > Σ over regions of the use that was written there before the region's last admission ≤ quota
 //!
 //! All other use was under way at that admission. And stores that lose nothing count each unit exactly once.
 
@@ -8,10 +8,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::WindowId;
 
-use super::{
-    Book, Checker, Observation, Violations,
-    rights_bound::{ClusterMemory, bound},
-};
+use super::{Book, Checker, Observation, Violations, strict_bound::lossless_bound};
 use crate::queue::SimTime;
 
 /// Use that nodes have confirmed to the gateways of one region.
@@ -25,7 +22,6 @@ struct ConfirmedUse {
 #[derive(Debug, Default)]
 pub(crate) struct BudgetChecker {
     violations: Violations,
-    memory: ClusterMemory,
     /// By key and window, and by region.
     confirmed: BTreeMap<(usize, WindowId), Vec<ConfirmedUse>>,
 }
@@ -40,7 +36,6 @@ impl BudgetChecker {
 
 impl Checker for BudgetChecker {
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
-        self.memory.see(book, at, seen);
         match *seen {
             Observation::UseConfirmed { region, charge } => {
                 self.of(book, charge.key, charge.window_id)[region].now += charge.cost;
@@ -50,8 +45,8 @@ impl Checker for BudgetChecker {
                 regions[region].at_last_admission = regions[region].now;
                 let used: u64 = regions.iter().map(|region| region.at_last_admission).sum();
                 let exceeded =
-                    bound(book, &book.keys[key], window_id).filter(|bound| used > *bound);
-                if let Some(bound) = exceeded.filter(|_| !self.memory.was_lost_before(at)) {
+                    lossless_bound(book, &book.keys[key], window_id).filter(|bound| used > *bound);
+                if let Some(bound) = exceeded.filter(|_| !book.may_lack_writes()) {
                     let of = book.keys[key].show(window_id);
                     let what =
                         format_args!("{of}: admitted after {used} were used; the bound is {bound}");

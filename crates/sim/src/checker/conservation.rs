@@ -23,7 +23,7 @@ pub(crate) struct Conservation {
 /// Whether a node writes all that it has admitted of a key without its store, each unit in its own window.
 pub(super) fn has_exact_sums(book: &Book, key: usize) -> bool {
     let facts = &book.keys[key];
-    !facts.has_rights() && facts.meters.first().is_none_or(|meter| meter.kind != MeterKind::Bucket)
+    !facts.is_strict() && facts.meters.first().is_none_or(|meter| meter.kind != MeterKind::Bucket)
 }
 
 impl Conservation {
@@ -42,7 +42,7 @@ impl Conservation {
         for entry in window.entries.iter().filter(|_| book.facts.caches_all) {
             let cached = entry.cached.iter().zip(&book.alive).filter(|(_, alive)| **alive);
             let cached = cached.map(|(used, _)| *used).max().unwrap_or(0);
-            let (region, stored) = (entry.region, entry.stored[entry.region].used);
+            let (region, stored) = (entry.id.region, entry.stored[entry.id.region].used);
             if stored < cached {
                 let what = format_args!(
                     "{}: store {region} has {stored} of an entry, and a node has {cached}",
@@ -61,15 +61,16 @@ impl Checker for Conservation {
                 let node = book.lives[to].node;
                 self.violations.record(at, format_args!("node {node} accepted a corrupt frame"));
             }
-            // Rights that renew carry use over into the next term, without a charge.
-            Observation::Stored { region, key, entries, .. } if !book.keys[key].renews() => {
+            Observation::Stored { region, key, entries, .. } => {
                 for entry in entries {
                     let Some(window) = book.window(key, entry.window_id) else { continue };
-                    let charged =
-                        window.entry(entry.region, entry.epoch).map_or(0, |known| known.charged);
+                    let charged = window.entry(entry.id).map_or(0, |known| known.charged);
                     if entry.counts.used > charged && !window.has_lies {
-                        let (of, origin, used) =
-                            (book.keys[key].show(entry.window_id), entry.region, entry.counts.used);
+                        let (of, origin, used) = (
+                            book.keys[key].show(entry.window_id),
+                            entry.id.region,
+                            entry.counts.used,
+                        );
                         let what = format_args!(
                             "{of}: store {origin} has charged {charged}, but store {region} has {used}"
                         );
@@ -81,7 +82,8 @@ impl Checker for Conservation {
                 let Some(window) = book.window(charge.key, charge.window_id) else { return };
                 let known = window.lives[life];
                 // A store may lose the idempotency key of a batch, and get its charge back from elsewhere.
-                let may_forget = book.has_lost[book.lives[life].region] || window.may_expire;
+                let may_forget =
+                    book.losses[book.lives[life].region].last_loss.is_some() || window.may_expire;
                 let (admitted, written) = (known.without_store, known.written);
                 if written > admitted + if may_forget { known.unanswered } else { 0 } {
                     let of = book.keys[charge.key].show(charge.window_id);

@@ -49,14 +49,13 @@ impl Convergence {
         if has_exact_sums(book, window.key) {
             self.losses.lost += window.lives.iter().map(|life| life.unwritten()).sum::<u64>();
         }
-        for entry in &window.entries {
+        for entry in window.entries.iter().filter(|entry| entry.id.recipient.is_none()) {
             let used = |region: usize| entry.stored[region].used;
             let least = book.stores_of(window.key).map(used).min().unwrap_or(entry.charged);
             let most = book.stores_of(window.key).map(used).max().unwrap_or(0);
             self.losses.lost += entry.charged.saturating_sub(least);
             if book.must_converge(window, at) {
-                self.losses.though_known +=
-                    most - book.holders_of(window, entry).map(used).min().unwrap_or(most);
+                self.losses.though_known += most - least.min(most);
             }
         }
     }
@@ -74,7 +73,7 @@ fn agree<T: PartialEq>(book: &Book, window: &WindowBook, part: impl Fn(Counts) -
     window.entries.iter().all(|entry| {
         let copies = book.stores_of(window.key).map(|region| entry.stored[region]);
         let largest = part(copies.fold(Counts::default(), Counts::max));
-        book.holders_of(window, entry).all(|region| part(entry.stored[region]) == largest)
+        book.stores_of(window.key).all(|region| part(entry.stored[region]) == largest)
     })
 }
 
@@ -117,16 +116,9 @@ impl Checker for Convergence {
     }
 
     fn finish(&mut self, book: &Book, at: SimTime) {
-        let has_converged = self.since.is_some();
         for window in book.windows().filter(|window| book.is_live(window, at)) {
             self.count_losses(book, at, window);
-            // Background steps renew rights after the load too. So a later renewal may be on its way right now, or wait
-            // for a sweep after an overflow.
-            let is_renewing =
-                (has_converged || book.facts.may_overflow) && book.keys[window.key].renews();
-            let is_done = is_equal(book, window)
-                || (is_renewing && agree(book, window, |counts| counts.used));
-            if book.must_converge(window, at) && !is_done {
+            if book.must_converge(window, at) && !is_equal(book, window) {
                 self.since = None;
                 self.report(book, at, window);
             }

@@ -18,10 +18,9 @@ impl Checker for Durability {
             return;
         };
         for FallenEntry { entry, before } in &book.fallen {
-            let (of, origin, now) =
-                (book.keys[key].show(entry.window_id), entry.region, entry.counts);
+            let (of, origin, now) = (book.keys[key].show(entry.window_id), entry.id, entry.counts);
             let what = format_args!(
-                "{of}: store {region} had {before:?} of region {origin}, and now has {now:?}"
+                "{of}: store {region} had {before:?} of {origin}, and now has {now:?}"
             );
             self.violations.record(at, what);
         }

@@ -1,4 +1,4 @@
-//! The gate: no single decision admits more than the counts at hand allow, in fixed windows without rights.
+//! The gate: no single decision admits more than the counts at hand allow, in fixed windows that are not `strict`.
 //!
 //! After a step that admits a request, all entries of the store's record together are within the quantity. So a window
 //! exceeds its limit only by late or lost counts, and by admissions without a store.
@@ -30,7 +30,7 @@ impl GateChecker {
     ) {
         let facts = &book.keys[key];
         let quantity = facts.max_quantity(window_id);
-        if total > quantity && facts.enforced && facts.is_fixed() && !facts.has_rights() {
+        if total > quantity && facts.enforced && facts.is_fixed() && !facts.is_strict() {
             self.excess += total - quantity;
             let of = facts.show(window_id);
             let what = format_args!("{of}: a {by} admitted up to {total}; the limit is {quantity}");
@@ -64,7 +64,7 @@ impl GateChecker {
 impl Checker for GateChecker {
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         match *seen {
-            Observation::Stored { key, entries, admitted_in: Some(window_id), .. } => {
+            Observation::Stored { key, entries, spent_in: Some(window_id), .. } => {
                 let of_window = entries.iter().filter(|entry| entry.window_id == window_id);
                 let total = of_window.map(|entry| entry.counts.net()).sum();
                 self.judge(book, at, key, window_id, total, "store");

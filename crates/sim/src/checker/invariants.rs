@@ -48,7 +48,7 @@ mod tests {
         let mut bench = CheckerBench::new(book(), Invariants::default());
         bench.observe(Observation::InvariantBroken {
             life: 1,
-            invariant: Invariant::Floored,
+            invariant: Invariant::ALL[0],
             times: 3,
         });
         assert_eq!(bench.finish(), 3);

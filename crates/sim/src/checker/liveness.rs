@@ -83,7 +83,7 @@ fn find_uninformed(book: &Book, at: SimTime, item: &UndeliveredCount) -> Option<
     let window =
         book.window(item.key, item.window_id).filter(|window| book.must_converge(window, at))?;
     let entry = &window.entries[item.entry];
-    book.holders_of(window, entry)
+    book.stores_of(item.key)
         .find(|region| entry.stored[*region].max(item.counts) != entry.stored[*region])
 }
 

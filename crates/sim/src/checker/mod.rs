@@ -3,7 +3,7 @@
 //! A checker watches and never drives: it receives what the world observed, keeps its own books, and records
 //! violations. None of them queries an engine.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
 use tidegate_core::{
     breaker::{BreakerTransition, CallOutcome},
@@ -26,7 +26,8 @@ use heal_time::HealTime;
 use invariants::Invariants;
 use liveness::Liveness;
 use meter_bound::MeterBound;
-use rights_bound::RightsBound;
+use recovery::RecoveryChecker;
+use strict_bound::StrictBound;
 
 use crate::{queue::SimTime, store::ServerChoice};
 
@@ -42,8 +43,10 @@ mod gate;
 mod heal_time;
 mod invariants;
 mod liveness;
+mod losses;
 mod meter_bound;
-mod rights_bound;
+mod recovery;
+mod strict_bound;
 #[cfg(test)]
 mod testing;
 
@@ -58,13 +61,40 @@ pub(crate) struct Charge {
     pub cost: u64,
 }
 
-/// A charge that a store carried out.
+/// Identifies an entry within one window of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EntryId {
+    /// The region whose store wrote it.
+    pub region: usize,
+    /// The epoch of that store.
+    pub epoch: EpochTag,
+    /// The region that receives the units, if the entry is a transfer.
+    pub recipient: Option<usize>,
+}
+
+impl EntryId {
+    /// The entry that holds a region's usage in an epoch.
+    pub(crate) const fn usage(region: usize, epoch: EpochTag) -> Self {
+        Self { region, epoch, recipient: None }
+    }
+}
+
+impl Display for EntryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.recipient {
+            Some(recipient) => write!(f, "transfers from region {} to {recipient}", self.region),
+            None => write!(f, "usage in region {}", self.region),
+        }
+    }
+}
+
+/// A charge or a transfer that a store carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StepOperation {
     pub key: usize,
     pub window_id: WindowId,
-    /// The epoch of the entry that it has raised.
-    pub epoch: EpochTag,
+    /// The entry that it raised.
+    pub id: EntryId,
     pub cost: u64,
 }
 
@@ -72,10 +102,8 @@ pub(crate) struct StepOperation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoredEntry {
     pub window_id: WindowId,
-    /// The region whose store has counted it.
-    pub region: usize,
-    /// The epoch of that store.
-    pub epoch: EpochTag,
+    pub id: EntryId,
+    /// A transfer's units appear as `used`, so that the checkers of replication cover transfers too.
     pub counts: Counts,
 }
 
@@ -86,12 +114,22 @@ pub(crate) enum Observation<'a> {
     Started(LifeFacts),
     /// A node died.
     Stopped { life: usize },
-    /// A session that stops in order begins to leave its store's roster. From now on, it reports to no store.
-    Leaving { life: usize },
-    /// A session's process does not run from now on, and `until` then.
-    Paused { life: usize, until: SimTime },
+    /// A node lost its connection to another node of its region.
+    SiblingLost { life: usize },
+    /// A store transferred units, but its reply did not reach the node.
+    TransferUnacknowledged { life: usize },
     /// A store lost its memory, or a part of it. Its records are read next.
     StoreLost { region: usize },
+    /// A node finished its store's recovery before the deadline.
+    RecoveryFinished {
+        region: usize,
+        /// That node and the siblings connected to it.
+        lives: &'a [usize],
+        /// The regions that it had to wait for.
+        peers: &'a [usize],
+    },
+    /// A working store denied a check because it is recovering, or because `strict` is suspended.
+    StrictUnavailable { region: usize, is_recovering: bool },
     /// A store's clock was set: any record that is written until then may expire early.
     StoreExpired { until: SimTime },
     /// A store's record was read, after a step or as a sample.
@@ -101,10 +139,10 @@ pub(crate) enum Observation<'a> {
         key: usize,
         /// All entries of the record; none if there is no record.
         entries: &'a [StoredEntry],
-        /// The window in which the step has admitted a request, if it has.
-        admitted_in: Option<WindowId>,
+        /// The window in which the step admitted a request or transferred units, if it did.
+        spent_in: Option<WindowId>,
     },
-    /// A node received a reply that admitted a request, with the store's own `entry`, and the net use of all entries.
+    /// A node received the reply to an admission or a transfer: the local `entry`, and the net usage of all entries.
     Cached { life: usize, key: usize, entry: StoredEntry, total: u64 },
     /// A store charged a sum that a node had admitted without it. The reply may not have reached the node.
     SumWritten { life: usize, charge: Charge, is_answered: bool },
@@ -118,11 +156,6 @@ pub(crate) enum Observation<'a> {
     CorruptFrameAccepted { to: usize },
     /// A store carried out a life's command, with these charges.
     StoreExecuted { life: usize, server: ServerChoice, steps: &'a [StepOperation] },
-    /// An open store carried out an operation on rights that renew. `shows` is the time in the command, and `request`
-    /// the number of the request that it charged, or 0.
-    Renewed { key: usize, shows: ClusterTime, request: u64 },
-    /// The request with this number was admitted.
-    Admitted { request: u64, charges: &'a [Charge] },
     /// A request was answered.
     Answered {
         life: usize,
@@ -134,7 +167,7 @@ pub(crate) enum Observation<'a> {
         charges: &'a [Charge],
     },
     /// A request was refused although all regions together had enough quota for it. `charges` are what the limits
-    /// without room would have charged, as far as they are under rights.
+    /// without room would have charged, as far as they are `strict`.
     NeedlessRefusal { life: usize, charges: &'a [Charge] },
     /// A client's refund was carried out, or may have been.
     Refunded { charges: &'a [Charge] },
@@ -209,8 +242,9 @@ pub(crate) struct Checkers {
     durability: Durability,
     conservation: Conservation,
     gate: GateChecker,
-    rights_bound: RightsBound,
-    pub meter_bound: MeterBound,
+    strict_bound: StrictBound,
+    recovery: RecoveryChecker,
+    meter_bound: MeterBound,
     availability: Availability,
     pub liveness: Liveness,
     pub convergence: Convergence,
@@ -228,7 +262,8 @@ impl Checkers {
             durability: Durability::default(),
             conservation: Conservation::default(),
             gate: GateChecker::default(),
-            rights_bound: RightsBound::default(),
+            strict_bound: StrictBound::default(),
+            recovery: RecoveryChecker::default(),
             meter_bound: MeterBound::default(),
             availability: Availability::default(),
             liveness: Liveness::default(),
@@ -242,16 +277,17 @@ impl Checkers {
 
     /// Units admitted beyond what the limit's mode allows.
     pub(crate) const fn wrongly_admitted(&self) -> u64 {
-        self.gate.excess + self.rights_bound.excess + self.meter_bound.excess
+        self.gate.excess + self.strict_bound.excess + self.meter_bound.excess
     }
 
     /// The book, and every checker with its name, in the order of reports.
-    pub(crate) fn all(&mut self) -> (&mut Book, [(&'static str, &mut dyn Checker); 11]) {
-        let checkers: [(_, &mut dyn Checker); 11] = [
+    pub(crate) fn all(&mut self) -> (&mut Book, [(&'static str, &mut dyn Checker); 12]) {
+        let checkers: [(_, &mut dyn Checker); 12] = [
             ("durability", &mut self.durability),
             ("conservation", &mut self.conservation),
             ("gate", &mut self.gate),
-            ("rights-bound", &mut self.rights_bound),
+            ("strict-bound", &mut self.strict_bound),
+            ("recovery", &mut self.recovery),
             ("meter-bound", &mut self.meter_bound),
             ("availability", &mut self.availability),
             ("liveness", &mut self.liveness),
@@ -278,26 +314,20 @@ impl Checkers {
             Observation::Clock { shows, .. } => {
                 return self.meter_bound.note_clock(book, at, *shows);
             }
-            Observation::Cached { .. } => return,
+            Observation::Cached { .. } | Observation::StoreExecuted { .. } => return,
             Observation::StreamAdmitted { .. } | Observation::UseConfirmed { .. } => {
                 return self.budget.observe(book, at, seen);
             }
             Observation::Refunded { .. } => {
-                self.rights_bound.observe(book, at, seen);
-                return self.meter_bound.observe(book, at, seen);
-            }
-            Observation::Renewed { .. } | Observation::Admitted { .. } => {
+                self.strict_bound.observe(book, at, seen);
                 return self.meter_bound.observe(book, at, seen);
             }
             Observation::Delivered { .. } => return self.heal_time.observe(book, at, seen),
-            Observation::StoreExecuted { .. } => {
-                self.meter_bound.observe(book, at, seen);
-                self.budget.observe(book, at, seen);
-                return self.rights_bound.observe(book, at, seen);
-            }
             Observation::Stored { .. } => {
                 self.durability.observe(book, at, seen);
                 self.conservation.observe(book, at, seen);
+                self.strict_bound.observe(book, at, seen);
+                self.recovery.observe(book, at, seen);
                 return self.gate.observe(book, at, seen);
             }
             Observation::CallStarted { .. } | Observation::CallEnded { .. } => {
@@ -311,7 +341,7 @@ impl Checkers {
                 self.conservation.observe(book, at, seen);
                 self.gate.observe(book, at, seen);
                 self.meter_bound.observe(book, at, seen);
-                self.rights_bound.observe(book, at, seen);
+                self.strict_bound.observe(book, at, seen);
                 return self.liveness.observe(book, at, seen);
             }
             _ => {}

@@ -7,7 +7,9 @@ use tidegate_core::{
     time::{ClusterTime, Micros, Window, WindowId},
 };
 
-use super::{Book, Charge, Checker, LifeFacts, Observation, RunFacts, StepOperation, StoredEntry};
+use super::{
+    Book, Charge, Checker, EntryId, LifeFacts, Observation, RunFacts, StepOperation, StoredEntry,
+};
 use crate::{
     queue::SimTime,
     scenario::{RunSchedule, StoreSettings},
@@ -34,7 +36,7 @@ pub(super) fn book() -> Book {
         window,
         meters: Vec::new(),
         region: None,
-        consistency: Consistency::Plain,
+        consistency: Consistency::Eventual,
         enforced: true,
         on_store_failure: OnStoreFailure::Degrade,
     };
@@ -60,9 +62,17 @@ pub(super) fn book() -> Book {
         steady: true,
         followed: usize::MAX,
         weights: vec![vec![1; 2]],
-        reclaim_after: Micros::from_secs(30),
+        fault_periods: Vec::new(),
+        has_wrong_clocks: false,
     };
     Book::new(vec![key], 2, facts)
+}
+
+/// Like [`book`], with a `strict` limit.
+pub(super) fn strict_book() -> Book {
+    let mut book = book();
+    book.keys[0].consistency = Consistency::Strict;
+    book
 }
 
 /// Feeds a checker as in a real run, from two lives that have started.
@@ -125,7 +135,12 @@ impl<C: Checker> CheckerBench<C> {
     /// A store charges a request.
     pub(super) fn step(&mut self, life: usize, cost: u64) {
         let region = self.book.lives[life].region;
-        let steps = &[StepOperation { key: 0, window_id: WINDOW_ID, epoch: EPOCH, cost }];
+        let steps = &[StepOperation {
+            key: 0,
+            window_id: WINDOW_ID,
+            id: EntryId::usage(region, EPOCH),
+            cost,
+        }];
         self.observe(Observation::StoreExecuted { life, server: ServerChoice::Current, steps });
         self.stored[region][region] += cost;
         self.read(AT, region, Some(WINDOW_ID));
@@ -137,7 +152,7 @@ impl<C: Checker> CheckerBench<C> {
         self.read(at, region, None);
     }
 
-    fn read(&mut self, at: SimTime, region: usize, admitted_in: Option<WindowId>) {
+    fn read(&mut self, at: SimTime, region: usize, spent_in: Option<WindowId>) {
         let entries = (0..2).map(|origin| entry(origin, self.stored[region][origin]));
         let entries = &entries.filter(|entry| entry.counts.used > 0).collect::<Vec<_>>();
         self.observe_at(
@@ -147,7 +162,7 @@ impl<C: Checker> CheckerBench<C> {
                 server: ServerChoice::Current,
                 key: 0,
                 entries,
-                admitted_in,
+                spent_in,
             },
         );
     }
@@ -169,5 +184,9 @@ impl<C: Checker> CheckerBench<C> {
 const EPOCH: EpochTag = EpochTag(7);
 
 const fn entry(region: usize, used: u64) -> StoredEntry {
-    StoredEntry { window_id: WINDOW_ID, region, epoch: EPOCH, counts: Counts { used, refunded: 0 } }
+    StoredEntry {
+        window_id: WINDOW_ID,
+        id: EntryId::usage(region, EPOCH),
+        counts: Counts { used, refunded: 0 },
+    }
 }

@@ -145,8 +145,8 @@ impl Script {
 
     /// The script as a scenario with the policies, regions and stores of `base`. `like` has the caller's attributes.
     pub fn scenario(&self, base: &Scenario, limit: &Limit, like: &ScenarioLoad) -> Scenario {
-        let (term, load_start) = (limit.term(), SimTime(0) + LEAD_IN);
-        let first = term.id_at(base.schedule.cluster_time(base.schedule.load_start)).next();
+        let load_start = SimTime(0) + LEAD_IN;
+        let first = limit.window.id_at(base.schedule.cluster_time(base.schedule.load_start)).next();
         let healed = load_start + self.length() + LAST_RETRY;
         let load_end = healed + base.recover_within;
         let schedule = RunSchedule {
@@ -155,7 +155,7 @@ impl Script {
             measured_to: load_end,
             load_end,
             end: load_end + base.schedule.converge_within(),
-            epoch: term.start(first) - LEAD_IN,
+            epoch: limit.window.start(first) - LEAD_IN,
         };
         let recording = Recording { requests: self.requests.clone(), ..Recording::default() };
         let load =

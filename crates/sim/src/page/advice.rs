@@ -95,7 +95,7 @@ fn worst_over(limit: &LimitAdvice, run: &SituationFigures) -> String {
 /// How the choice is made.
 fn rule(advice: &Advice) -> String {
     format!(
-        "the first of eventual, bounded, strict and plain that {}, and {}. `expect` in the scenario can set each",
+        "the first of eventual and strict that {}, and {}. `expect` in the scenario can set each",
         over_rule(advice),
         honest_rule(advice)
     )
@@ -137,7 +137,8 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
     let timelines = |of: fn(&SituationFigures) -> &Option<Timeline>| {
         let others = limit.candidates.iter().filter(|other| other.consistency != limit.take);
         let all = [chosen].into_iter().chain(others);
-        all.filter_map(|each| Some((each.name(), of(each.when(Cut)).as_ref()?))).collect::<Vec<_>>()
+        all.filter_map(|each| Some((each.consistency.to_owned(), of(each.when(Cut)).as_ref()?)))
+            .collect::<Vec<_>>()
     };
     let usage = charts::usage(
         "What the greedy customer got while a region was cut off",
@@ -149,7 +150,8 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
         charts::refusals(&timelines(|run| &run.timeline)),
     ];
     let verdict = if chosen.keeps_over && chosen.keeps_honest { "Take" } else { "Closest is" };
-    let choice = chosen.name() + if limit.take_wait.is_some() { " with wait" } else { "" };
+    let choice =
+        chosen.consistency.to_owned() + if limit.take_wait.is_some() { " with wait" } else { "" };
     let spray = customers::spray(chosen).map(|text| format!("But the limit {text}. "));
     let spray = spray.unwrap_or_default();
     PagePart {
@@ -165,7 +167,6 @@ fn part(advice: &Advice, limit: &LimitAdvice) -> PagePart {
             customers::wait(limit),
             trade_off(advice, limit),
             small_share(advice, limit),
-            bounded_or_strict(limit),
         ]
         .into_iter()
         .flatten()
@@ -219,7 +220,7 @@ fn misses(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
         shortcomings(advice, limit.chosen())?,
         if limit.chosen().keeps_over { "honest_refused" } else { "over_worst" }
     );
-    if !limit.chosen().keeps_honest && matches!(limit.take, "bounded" | "strict") {
+    if !limit.chosen().keeps_honest && limit.take == "strict" {
         text += " A request that is refused while its share is transferred passes soon after: give the limit a `wait`, or set `retries = 1` if your clients retry.";
     }
     Some(Caution { title: "No consistency keeps both thresholds".into(), text, is_failure: true })
@@ -234,7 +235,7 @@ fn impossible(limit: &LimitAdvice) -> Option<Caution> {
 /// A user who allows no over-admission has a hard cap, such as a partner's. Its owner may count in other windows.
 fn window_edge(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let text = format!(
-        "The limit holds in each fixed window. Across a window's end, {} units may pass within {}. For a cap in every interval, take a `strict` token bucket whose quantity and burst add up to the cap. The burst must not exceed the quantity.",
+        "The limit holds in each fixed window. Across a window's end, {} units may pass within {}. For a cap in every interval, set the quota to half of the cap, or give each region a regional limit with a share of the rate.",
         number(2.0 * limit.quantity as f64),
         limit.window
     );
@@ -258,7 +259,7 @@ fn reason(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
 /// What the choice costs when something fails.
 fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let (chosen, cut_s) = (limit.chosen(), CUT.end - CUT.start);
-    if matches!(limit.take, "bounded" | "strict") {
+    if limit.take == "strict" {
         let mut text = format!(
             "While the store of a region is down, that region refuses every request. While {} is cut off, each side has only the units that it holds.",
             advice.cut_region,
@@ -274,12 +275,10 @@ fn trade_off(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
         }
         return Some(Caution { title: "The price".into(), text, is_failure: false });
     }
-    let bounded = limit.candidate("bounded")?;
     let text = format!(
-        "When {} is cut off for {cut_s} s, that customer gets up to {} above the limit. It may get more if it is faster, or if the region stays cut off for longer. `bounded` allows {} whatever fails, but a region refuses every request while its store is down.",
+        "When {} is cut off for {cut_s} s, that customer gets up to {} above the limit. It may get more if it is faster, or if the region stays cut off for longer. A `strict` fixed window allows no excess during a partition, but a region refuses every request while its store is down.",
         advice.cut_region,
         worst_over(limit, chosen.when(Cut)),
-        percent(bounded.overdraft_pct?),
     );
     Some(Caution { title: "If a region is cut off for long".into(), text, is_failure: false })
 }
@@ -290,18 +289,8 @@ fn small_share(advice: &Advice, limit: &LimitAdvice) -> Option<Caution> {
     let text = format!(
         "The share of {region} is less than one unit. So while that region is cut off, a customer who calls only {region} may get nothing at all. To prevent that, give the regions more equal weights."
     );
-    let matters = matches!(limit.take, "bounded" | "strict") && limit.cut_share == 0;
+    let matters = limit.take == "strict" && limit.cut_share == 0;
     matters.then_some(Caution { title: "Customers of one region".into(), text, is_failure: false })
-}
-
-/// The difference between the two consistencies with shares, if one of them is the choice.
-fn bounded_or_strict(limit: &LimitAdvice) -> Option<Caution> {
-    let text = format!(
-        "`strict` never exceeds the limit. `bounded` may exceed it by {}: a region whose share is used up admits from this overdraft, where `strict` refuses.",
-        percent(limit.candidate("bounded")?.overdraft_pct?)
-    );
-    let title = "Bounded or strict".into();
-    matches!(limit.take, "bounded" | "strict").then_some(Caution { title, text, is_failure: false })
 }
 
 fn situation_title(advice: &Advice, situation: Situation) -> String {
@@ -314,12 +303,10 @@ fn situation_title(advice: &Advice, situation: Situation) -> String {
 
 fn rows(limit: &LimitAdvice, cells: impl Fn(&Candidate) -> Vec<PageCell>) -> Vec<PageRow> {
     let row = |candidate: &Candidate| PageRow {
-        name: candidate.name(),
+        name: candidate.consistency.to_owned(),
         note: match candidate.consistency {
             "eventual" => "forecasts what other regions admit",
-            "bounded" => "like strict, but may exceed by its overdraft",
-            "strict" => "each region has a share, and never exceeds it",
-            _ => "counts only what it has received",
+            _ => "each region has a share, and never exceeds it",
         }
         .into(),
         is_chosen: candidate.consistency == limit.take,

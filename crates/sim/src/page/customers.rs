@@ -44,7 +44,11 @@ pub(super) fn table(advice: &Advice, limit: &LimitAdvice) -> PageTable {
             cell(libm::round(got) as u64, limit.requests, String::new())
         };
         PageRow {
-            name: if waits { format!("{} with wait", candidate.name()) } else { candidate.name() },
+            name: if waits {
+                format!("{} with wait", candidate.consistency)
+            } else {
+                candidate.consistency.into()
+            },
             note: String::new(),
             is_chosen: candidate.consistency == limit.take && waits == limit.take_wait.is_some(),
             cells: scripted.into_iter().chain([busy]).collect(),

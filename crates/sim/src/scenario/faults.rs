@@ -1,9 +1,12 @@
 //! The faults of a scenario, and when they end.
 
 use serde::Deserialize;
-use tidegate_core::{ids::RegionNumber, rights::RegionWeights, time::Micros};
+use tidegate_core::{escrow::RegionWeights, ids::RegionNumber, time::Micros};
 
 use crate::{queue::SimTime, topology::Topology};
+
+/// A store clock error that never suspends `strict` limits, even if another store is off the other way.
+const MAX_CLOCK_SKEW: Micros = Micros::from_millis(200);
 
 /// The fate of a region's store when a node restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -204,6 +207,17 @@ impl ScenarioFaults {
             _ => 0,
         };
         self.clocks.iter().map(of).sum()
+    }
+
+    /// Whether a store's clock is ever set, or starts further off than nodes tolerate.
+    pub(crate) fn has_wrong_clocks(&self) -> bool {
+        self.clocks.iter().any(|fault| match *fault {
+            ClockFault::Store { region, at, .. } => {
+                at > SimTime(0)
+                    || self.store_clock_error(region, at).unsigned_abs() > MAX_CLOCK_SKEW.0
+            }
+            ClockFault::Node { .. } => false,
+        })
     }
 
     /// Every fault's beginning and end. A wrong clock that stays wrong ends with its last step, since nodes adapt to

@@ -98,10 +98,6 @@ pub struct StoreSettings {
     pub per_second: Option<u32>,
     /// Calls of a node that may wait for it at a time, at most; fewer while answers are late.
     pub calls_max: u32,
-    /// The fence: how long a server that another has replaced can go on without noticing. Windows that began sooner
-    /// after a store lost its memory are closed to limits under rights.
-    #[serde(with = "duration")]
-    pub fence: Micros,
     /// Settings of the circuit breaker.
     #[serde(with = "BreakerTable")]
     pub breaker: BreakerSettings,
@@ -135,7 +131,6 @@ impl Default for StoreSettings {
             records: 1_000_000,
             per_second: None,
             calls_max: 8_192,
-            fence: Micros::ZERO,
             breaker: BreakerSettings::default(),
         }
     }

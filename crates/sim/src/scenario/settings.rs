@@ -63,7 +63,7 @@ pub fn with_inline_policies(
     Ok(table)
 }
 
-/// The policies with some keys of every global limit replaced. A new mode removes the overdraft of the old one.
+/// The policies with some keys of every global limit replaced.
 fn change_limits(policies: &str, given: &Table, location: &str) -> Result<String, ScenarioError> {
     // Policies that are no TOML have no global limit either.
     let mut table: Table = policies.parse().unwrap_or_default();
@@ -81,9 +81,6 @@ fn change_limits(policies: &str, given: &Table, location: &str) -> Result<String
     }
     let algorithm = given.get("algorithm").and_then(Value::as_str);
     for limit in global {
-        if given.contains_key("consistency") {
-            limit.remove("overdraft");
-        }
         if algorithm.is_some_and(|name| !name.ends_with("-bucket")) {
             limit.remove("burst");
         }

@@ -18,7 +18,7 @@ const VARIANTS_MAX: usize = 16;
 const SAME_FOR_ALL: [&str; 8] =
     ["seed", "load", "windows", "duration", "begin", "warm_up", "tail", "variant"];
 /// Keys of a variant that change every global limit.
-const OF_LIMITS: [&str; 4] = ["consistency", "overdraft", "algorithm", "burst"];
+const OF_LIMITS: [&str; 3] = ["consistency", "algorithm", "burst"];
 
 /// One variant of a scenario.
 #[derive(Debug, Clone)]

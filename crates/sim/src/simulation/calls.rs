@@ -10,7 +10,7 @@ use tidegate_core::{
 
 use super::{CallInFlight, PendingCheck, Request, SimEvent, Simulation};
 use crate::{
-    checker::{Charge, Observation, StoredEntry},
+    checker::{Charge, EntryId, Observation, StoredEntry},
     guard::SimCallPermit,
     queue::SimTime,
 };
@@ -105,9 +105,7 @@ impl Simulation<'_> {
 
     /// Carries out the command of a check that has arrived at the store.
     fn apply(&mut self, now: SimTime, request: Request, command: &StoreCommand) -> StoreResult {
-        let reply = self
-            .run_step(now, request.life, command, request.number)
-            .map_err(|_| StoreFailure::Full)?;
+        let reply = self.run_step(now, request.life, command).map_err(|_| StoreFailure::Full)?;
         if let StoreReply::Done { admitted, .. } = reply {
             self.trace_event(2, request.spec.subject() as u64, u64::from(admitted));
             let mut counted =
@@ -178,7 +176,11 @@ impl Simulation<'_> {
         let keys = self.subjects.keys_of(request.spec.subject(), region).zip(&decision.limits);
         for ((key, verdict), &(epoch, counts, total)) in keys.zip(&self.replies) {
             if is_admitted && verdict.allowed && self.subjects.keys[key].has_counts() {
-                let entry = StoredEntry { window_id: verdict.window_id, region, epoch, counts };
+                let entry = StoredEntry {
+                    window_id: verdict.window_id,
+                    id: EntryId::usage(region, epoch),
+                    counts,
+                };
                 self.panel.observe(now, &Observation::Cached { life, key, entry, total });
             }
         }

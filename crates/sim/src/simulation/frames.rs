@@ -111,12 +111,10 @@ impl Simulation<'_> {
             for (key, facts) in self.subjects.keys[..self.panel.book.followed()].iter().enumerate()
             {
                 let is_global = facts.region.is_none() && facts.has_counts();
-                if is_global && (claims == Claims::Used || facts.has_rights()) {
+                if is_global && (claims == Claims::Used || facts.is_strict()) {
                     let window_id = facts.window.id_at(self.scenario.schedule.cluster_time(now));
                     forged.push(forgery.frame(claims, facts, window_id));
-                    if claims == Claims::Used {
-                        self.panel.observe(now, &Observation::Lied { key, window_id });
-                    }
+                    self.panel.observe(now, &Observation::Lied { key, window_id });
                 }
             }
         }

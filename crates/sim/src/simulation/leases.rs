@@ -215,7 +215,7 @@ fn headroom(sent: Duration, decision: &Decision) -> Option<Headroom> {
         remaining: verdict.remaining,
         window: Duration::from_millis(verdict.window_length().as_millis()),
         ends_after: Some(Duration::from_millis(verdict.reset_after.as_millis_ceil())),
-        has_bound: verdict.limit().consistency.has_rights(),
+        has_bound: verdict.limit().consistency.is_strict(),
     });
     Headroom::of(sent, limits)
         .filter(|_| decision.allowed && !decision.degraded && !decision.shadow)

@@ -63,8 +63,6 @@ impl Simulation<'_> {
         self.trace_event(12, pause.node as u64, pause.lasts.0);
         let Some(life) = &mut self.nodes[pause.node].life else { return };
         life.paused_until = now + pause.lasts;
-        let paused = Observation::Paused { life: life.number, until: life.paused_until };
-        self.panel.observe(now, &paused);
         // Its timer fires as soon as it can.
         life.wake_at = life.paused_until;
         self.queue.push(life.wake_at, SimEvent::Wake { node: pause.node, life: life.number });
@@ -131,11 +129,8 @@ impl Simulation<'_> {
             {
                 life.engine.leave();
                 life.stop = Some(StopStage::HandingOver);
-                self.panel.observe(now, &Observation::Leaving { life: life.number });
             }
-            Some(StopStage::HandingOver)
-                if life.engine.membership().has_left() && life.engine.has_handed_over() =>
-            {
+            Some(StopStage::HandingOver) if life.engine.has_handed_over() => {
                 life.stop = Some(StopStage::Closing);
                 self.queue.push(now + CLOSING, SimEvent::End { node, life: life.number });
             }

@@ -135,6 +135,9 @@ impl Simulation<'_> {
     /// Reports to a node that a peer's session is gone, once it can receive that.
     pub(super) fn lose_peer(&mut self, now: SimTime, node: usize, life: usize, peer: usize) {
         let Some(here) = self.nodes[node].living(life) else { return };
+        if self.panel.book.lives[peer].region == self.nodes[node].region {
+            self.panel.observe(now, &Observation::SiblingLost { life });
+        }
         if now < here.paused_until {
             self.queue.push(here.paused_until, SimEvent::PeerLost { node, life, peer });
             return;

@@ -46,6 +46,7 @@ mod lifecycle;
 mod links;
 mod recording;
 mod records;
+mod recovery;
 mod refunds;
 mod regions;
 mod report;
@@ -65,7 +66,7 @@ const IDEMPOTENCY_KEYS_MAX: usize = 500_000;
 const SUM_BATCHES_MAX: usize = 10_000;
 
 /// Following a key through every step costs more than simulating it. A run with more requests than this follows only
-/// some keys. Accuracy, and the bounds of limits under rights, are always measured for all.
+/// some keys. Accuracy, and the bounds of `strict` limits, are always measured for all.
 const LARGE_RUN: f64 = 100_000.0;
 const FOLLOWED_IN_LARGE_RUN: usize = 64;
 
@@ -142,8 +143,6 @@ impl RequestSpec {
 /// A request at its node.
 #[derive(Debug, Clone, Copy)]
 struct Request {
-    /// Its number among all checks, from 1.
-    number: u64,
     spec: RequestSpec,
     node: usize,
     life: usize,
@@ -198,7 +197,6 @@ pub struct Simulation<'a> {
     queue: EventQueue<SimEvent>,
     trace: TraceHash,
     events: u64,
-    checks: u64,
     /// How records name each region.
     region_numbers: Vec<RegionNumber>,
     subjects: Subjects,
@@ -291,7 +289,6 @@ impl<'a> Simulation<'a> {
             queue: EventQueue::new(),
             trace: TraceHash::new(),
             events: 0,
-            checks: 0,
             region_numbers: region_numbers.collect(),
             nodes: topology.nodes().into_iter().map(|(r, id)| SimNode::new(id, r)).collect(),
             stores: stores.collect(),
@@ -424,9 +421,6 @@ impl<'a> Simulation<'a> {
             }
         }
         self.panel.finish(end);
-        for ((key, window_id), peak) in &self.panel.meter_bound.peaks {
-            self.ledger.record_peak(*key, *window_id, *peak);
-        }
         self.report()
     }
 
@@ -536,6 +530,15 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
         faults.delays(topology)
     };
     let mut store_failures = faults.store_failures();
+    let weight_changes = faults.configs.iter().map(|change| (change.at, change.at));
+    let lies = faults.lies.iter().map(|lie| (lie.start, lie.end));
+    let fault_periods = disturbed
+        .iter()
+        .chain(&store_failures)
+        .copied()
+        .chain(weight_changes)
+        .chain(lies)
+        .collect();
     disturbed.iter_mut().chain(&mut store_failures).for_each(|(_, to)| *to = *to + RECOVERY);
     let healed = scenario.healed();
     // A store without room for every key refuses some for good.
@@ -576,7 +579,8 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
             < 2 * subjects.keys.len(),
         store: scenario.store,
         weights: weights_of(scenario),
-        reclaim_after: scenario.reclaim_after,
+        fault_periods,
+        has_wrong_clocks: faults.has_wrong_clocks(),
     }
 }
 

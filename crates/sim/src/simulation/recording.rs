@@ -4,7 +4,10 @@ use tidegate_core::check::{Decision, Reason};
 
 use super::Simulation;
 use crate::{
-    checker::Charge, ledger::window_of, queue::SimTime, rare::RareState, workload::Arrival,
+    checker::{Charge, Observation},
+    queue::SimTime,
+    rare::RareState,
+    workload::Arrival,
 };
 
 impl Simulation<'_> {
@@ -15,13 +18,24 @@ impl Simulation<'_> {
     }
 
     pub(super) fn record_decision(&mut self, now: SimTime, request: Arrival, decision: &Decision) {
-        let is_closed = !decision.allowed && decision.reason == Some(Reason::StoreClosed);
-        self.count_rare(RareState::ClosedLimit, is_closed.into());
+        let is_recovering = !decision.allowed && decision.reason == Some(Reason::StoreRecovering);
+        self.count_rare(RareState::Recovery, is_recovering.into());
         if let Some(timeline) = &mut self.timeline {
             timeline.record_staleness(now, request.region, decision);
         }
         if let Some(story) = &mut self.story {
             story.record(&self.subjects, self.scenario, now, request, decision);
+        }
+    }
+
+    /// Shows the checkers a denial by a working store that is not due to the caller's usage.
+    pub(super) fn show_unavailability(&mut self, now: SimTime, region: usize, decision: &Decision) {
+        let is_recovering = decision.reason == Some(Reason::StoreRecovering);
+        // A region that has been removed is suspended on purpose.
+        let is_suspended = decision.reason == Some(Reason::StoreUnavailable)
+            && self.panel.book.facts.is_permanent(region);
+        if is_recovering || is_suspended {
+            self.panel.observe(now, &Observation::StrictUnavailable { region, is_recovering });
         }
     }
 
@@ -37,8 +51,6 @@ impl Simulation<'_> {
 
     fn chart_units(&mut self, now: SimTime, region: usize, charge: &Charge, units: f64) {
         let Some(timeline) = &mut self.timeline else { return };
-        let true_time = self.scenario.schedule.cluster_time(now);
-        let window_id = window_of(&self.subjects.keys[charge.key], true_time, charge.window_id);
-        timeline.record_units(now, region, (charge.key, window_id), units);
+        timeline.record_units(now, region, (charge.key, charge.window_id), units);
     }
 }

@@ -2,25 +2,26 @@
 
 use tidegate_core::{
     ids::{Key, RegionNumber},
-    store::{Access, Basis, StoreCommand, StoreReply, TableFull, Work},
+    store::{
+        Counts, Entry, EpochTag, Operation, Records, StoreCommand, StoreReply, TableFull, Work,
+    },
     time::WindowId,
 };
 
 use super::Simulation;
 use crate::{
-    checker::{LifeFacts, Observation, StepOperation, StoredEntry},
+    checker::{EntryId, LifeFacts, Observation, StepOperation, StoredEntry},
     queue::SimTime,
     store::ServerChoice,
 };
 
 impl Simulation<'_> {
-    /// Carries out a command of a life that has arrived at its store. `request` is the number of its check, or 0.
+    /// Carries out a command of a life that has arrived at its store.
     pub(super) fn run_step(
         &mut self,
         now: SimTime,
         life: usize,
         command: &StoreCommand,
-        request: u64,
     ) -> Result<StoreReply, TableFull> {
         let LifeFacts { node, region, .. } = self.panel.book.lives[life];
         // A store without a delay works within the event that may have stepped the node's clock into a new window.
@@ -30,6 +31,7 @@ impl Simulation<'_> {
         }
         let (server, time) = (self.server_of(now, node), self.store_time(region, now));
         self.by_replaced += u64::from(server == ServerChoice::Replaced);
+        let transfers = self.pending_transfers(now, node, command);
         let reply = self.stores[region].table(server).apply(command, time)?;
         self.steps.clear();
         let StoreReply::Done { admitted, operations, .. } = &reply else { return Ok(reply) };
@@ -40,33 +42,87 @@ impl Simulation<'_> {
             let Some(key) = key.filter(|key| self.subjects.keys[*key].has_counts()) else {
                 continue;
             };
-            let (window_id, mut admitted_in) = (operation.window_id, None);
+            let (window_id, mut spent_in) = (operation.window_id, None);
             if let Work::Charge { cost: cost @ 1.., .. } | Work::Report { cost: cost @ 1.. } =
                 operation.work
                 && *admitted
                 && reply.passes
             {
-                self.steps.push(StepOperation { key, window_id, epoch: reply.epoch, cost });
-                admitted_in = matches!(operation.work, Work::Charge { .. }).then_some(window_id);
+                let id = EntryId::usage(region, reply.epoch);
+                self.steps.push(StepOperation { key, window_id, id, cost });
+                spent_in = matches!(operation.work, Work::Charge { .. }).then_some(window_id);
             }
-            records.push((key, admitted_in));
-            if let Basis::Rights(rights) = &operation.basis
-                && let Some(renewal) = rights.renewal
-                && reply.rights.as_ref().is_some_and(|state| state.access == Access::Open)
-                && operation.work != Work::Lift
+            records.push((key, spent_in));
+        }
+        for (operation, before) in transfers {
+            if let Some(after) = self.transferred(now, node, operation)
+                && after.cost > before.cost
             {
-                self.panel.observe(now, &Observation::Renewed { key, shows: renewal.at, request });
+                self.steps.push(StepOperation { cost: after.cost - before.cost, ..after });
+                records.push((after.key, Some(after.window_id)));
             }
         }
         if !self.steps.is_empty() {
             self.panel
                 .observe(now, &Observation::StoreExecuted { life, server, steps: &self.steps });
         }
-        for (key, admitted_in) in records.drain(..) {
-            self.show_record(now, region, server, key, admitted_in);
+        for (key, spent_in) in records.drain(..) {
+            self.show_record(now, region, server, key, spent_in);
         }
         self.records = records;
         Ok(reply)
+    }
+
+    /// The transfers of a command, once for each entry, with the units that the entry holds beforehand.
+    fn pending_transfers<'c>(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        command: &'c StoreCommand,
+    ) -> Vec<(&'c Operation, StepOperation)> {
+        let mut transfers = Vec::new();
+        for operation in &command.operations {
+            if let Some(before) = self.transferred(now, node, operation)
+                && transfers.iter().all(|(_, known)| *known != before)
+            {
+                transfers.push((operation, before));
+            }
+        }
+        transfers
+    }
+
+    /// The entry that a transfer raises in a node's store, with its units so far. `None` for other operations.
+    fn transferred(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        operation: &Operation,
+    ) -> Option<StepOperation> {
+        let Work::Transfer { to, .. } = operation.work else { return None };
+        let region = self.nodes[node].region;
+        let key = self.subjects.key_index(&operation.key, region)?;
+        let window_id = operation.window_id;
+
+        let server = self.server_of(now, node);
+        let epoch = EpochTag::of(self.stores[region].table(server).epoch());
+        let recipient = self.region_numbers.iter().position(|number| *number == to);
+        let id = EntryId { region, epoch, recipient };
+
+        self.read_entries(now, region, server, key);
+        let entry =
+            self.entries.iter().find(|entry| entry.id == id && entry.window_id == window_id);
+        Some(StepOperation { key, window_id, id, cost: entry.map_or(0, |entry| entry.counts.used) })
+    }
+
+    /// Shows the checkers that a life has received the reply to the transfers of the last step.
+    pub(super) fn show_cached_transfers(&mut self, now: SimTime, life: usize) {
+        let transfers = self.steps.iter().filter(|step| step.id.recipient.is_some());
+        for &StepOperation { key, window_id, id, .. } in transfers {
+            let window = self.panel.book.window(key, window_id);
+            let Some(known) = window.and_then(|window| window.entry(id)) else { continue };
+            let entry = StoredEntry { window_id, id, counts: known.stored[id.region] };
+            self.panel.observe(now, &Observation::Cached { life, key, entry, total: 0 });
+        }
     }
 
     /// Shows the checkers all records of a region's store that they follow.
@@ -83,7 +139,7 @@ impl Simulation<'_> {
         region: usize,
         server: ServerChoice,
         key: usize,
-        admitted_in: Option<WindowId>,
+        spent_in: Option<WindowId>,
     ) {
         let facts = &self.subjects.keys[key];
         if key >= self.panel.book.followed()
@@ -92,24 +148,37 @@ impl Simulation<'_> {
         {
             return;
         }
+        self.read_entries(now, region, server, key);
+        let entries = &self.entries;
+        self.panel.observe(now, &Observation::Stored { region, server, key, entries, spent_in });
+    }
+
+    /// Reads the usage and transfers in a server's record into `self.entries`.
+    fn read_entries(&mut self, now: SimTime, region: usize, server: ServerChoice, key: usize) {
         let time = self.store_time(region, now);
-        let Self { stores, entries, region_numbers, panel, .. } = self;
+        let Self { stores, entries, region_numbers, subjects, .. } = self;
+        let index_of = |number: RegionNumber| {
+            let index = region_numbers.iter().position(|known| *known == number);
+            let index = index.or((number == RegionNumber::OWN).then_some(region));
+            index.expect("only regions of the scenario count")
+        };
+        let convert = |entry: &Entry| {
+            let recipient = entry.is_transfer().then(|| index_of(entry.recipient));
+            let id = EntryId { region: index_of(entry.region), epoch: entry.epoch, recipient };
+            let counts = if entry.is_transfer() {
+                Counts { used: entry.given, refunded: 0 }
+            } else {
+                entry.counts
+            };
+            StoredEntry { window_id: entry.window_id, id, counts }
+        };
+
         entries.clear();
-        stores[region].read(server, &facts.key, time, |record| {
-            let own = record.own_entries();
-            for entry in own
-                .iter()
-                .chain(record.entries.all())
-                .filter(|entry| entry.counts.used > 0 && entry.has_region())
-            {
-                let origin = region_numbers.iter().position(|number| *number == entry.region);
-                let origin = origin.or((entry.region == RegionNumber::OWN).then_some(region));
-                let region = origin.expect("only regions of the scenario count");
-                let (window_id, epoch) = (entry.window_id, entry.epoch);
-                entries.push(StoredEntry { window_id, region, epoch, counts: entry.counts });
-            }
+        stores[region].read(server, &subjects.keys[key].key, time, |record| {
+            let local = record.own_entries();
+            let all = local.iter().chain(record.entries.all()).filter(|entry| entry.has_region());
+            entries.extend(all.map(convert).filter(|entry| entry.counts.used > 0));
         });
-        panel.observe(now, &Observation::Stored { region, server, key, entries, admitted_in });
     }
 
     /// What the store of a node has refunded of its own region's use, of each key in a window.

@@ -16,15 +16,16 @@ impl Simulation<'_> {
         let change = &self.scenario.faults.configs[index];
         let mut is_made = false;
         for life in self.nodes.iter().filter_map(|node| node.life.as_ref()) {
-            let (membership, at) = (life.engine.membership(), life.mono(now));
+            let weights = life.engine.weights();
+            let at = life.mono(now);
             if now < life.paused_until {
                 continue;
             }
-            membership.declare_gone(at, &change.gone);
-            let regions = membership.regions();
+            weights.declare_gone(at, &change.gone);
+            let regions = weights.regions();
             is_made |= *regions.weights() == change.weights && regions.epoch().0 > 0;
             if !is_made {
-                membership.propose_regions(at, regions.epoch(), change.weights.clone(), Vec::new());
+                weights.propose_regions(at, regions.epoch(), change.weights.clone(), Vec::new());
             }
         }
         if !is_made && now.since(change.at) < TIMEOUT {

@@ -169,8 +169,7 @@ impl Simulation<'_> {
         let Some(life) = self.nodes[node].serving(life) else {
             return self.record_unanswered(now, region, spec.client);
         };
-        self.checks += 1;
-        let request = Request { number: self.checks, spec, node, life: life.number, region };
+        let request = Request { spec, node, life: life.number, region };
         let key = (spec.idempotency_key > 0).then(|| format!("request-{}", spec.idempotency_key));
         let new_id = || life.engine.hold_id();
         let reserve = match spec.reserve {
@@ -195,9 +194,6 @@ impl Simulation<'_> {
                     self.answer_without_store(now, request, ticket, why);
                 }
             },
-            CheckPlan::Full(ticket) => {
-                self.answer_without_store(now, request, ticket, StoreFailure::Full);
-            }
             // The node has answered the key before, without its store.
             CheckPlan::Replayed(decision) => {
                 if !self.wait_for_units(now, &request, &decision) {
@@ -238,7 +234,8 @@ impl Simulation<'_> {
         let Request { spec, life, region, node, .. } = request;
         let (subject, idempotency_key) = (spec.subject(), spec.idempotency_key);
         // A node that has restored its store uses no answer of an older epoch.
-        let is_too_old = !decision.allowed && decision.reason == Some(Reason::StoreUnavailable);
+        let is_too_old = !decision.allowed
+            && matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::StoreRecovering));
         let store = store.filter(|admitted| !(*admitted && is_too_old));
         // Without its store, a node charges a key once.
         let is_charged = is_charged
@@ -282,9 +279,8 @@ impl Simulation<'_> {
         charges.retain(|charge| self.subjects.keys[charge.key].has_counts());
         let allowed = decision.allowed;
         let is_named = idempotency_key > 0;
-        if allowed {
-            let seen = Observation::Admitted { request: request.number, charges: &charges };
-            self.panel.observe(now, &seen);
+        if store == Some(false) {
+            self.show_unavailability(now, region, decision);
         }
         let seen = Observation::Answered { life, store, allowed, is_named, charges: &charges };
         self.panel.observe(now, &seen);
@@ -320,7 +316,7 @@ impl Simulation<'_> {
                 cost: request.spec.cost(),
                 is_retry: request.spec.again > 0,
                 allowed: decision.allowed,
-                blames_store: decision.degraded || decision.reason == Some(Reason::StoreClosed),
+                blames_store: decision.degraded || decision.reason == Some(Reason::StoreRecovering),
             });
         }
     }
@@ -360,14 +356,14 @@ impl Simulation<'_> {
         let wanted = cost * if scenario.retries > 0 { 1 } else { panel.book.regions as u64 };
         // Leases may hold the units that are left.
         let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
-        let mut under_rights = Vec::new();
+        let mut strict_charges = Vec::new();
         for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
             let (facts, window_id) = (&subjects.keys[key], verdict.window_id);
             let room = ledger.room(key, facts, true_time, window_id).unwrap_or_default();
-            if facts.has_rights() && *refunds_lost + wanted <= room && !has_leases {
-                under_rights.push(Charge { key, window_id, cost });
+            if facts.is_strict() && *refunds_lost + wanted <= room && !has_leases {
+                strict_charges.push(Charge { key, window_id, cost });
             }
         }
-        panel.observe(now, &Observation::NeedlessRefusal { life, charges: &under_rights });
+        panel.observe(now, &Observation::NeedlessRefusal { life, charges: &strict_charges });
     }
 }

@@ -65,11 +65,9 @@ impl Simulation<'_> {
                 StoreRequest::Command(command) => {
                     self.run_command(now, node, command).map(StoreAnswer::Command)
                 }
-                StoreRequest::Roster(_, call) => self.call_unguarded(now, node, |table| {
-                    StoreAnswer::Roster(table.answer_roster(call))
-                }),
-                StoreRequest::Page(cursor) => self.call_unguarded(now, node, |table| {
-                    StoreAnswer::Page(table.read_page(*cursor, time))
+                StoreRequest::Shard(_, call) => self.call_shard(now, node, call),
+                StoreRequest::Page(page) => self.call_unguarded(now, node, |table| {
+                    StoreAnswer::Page(table.read_page(*page, time))
                 }),
             };
             for step in self.steps.iter().filter(|_| task == StoreTask::Sums) {
@@ -78,13 +76,18 @@ impl Simulation<'_> {
                 self.panel
                     .observe(now, &Observation::SumWritten { life: number, charge, is_answered });
             }
+            if answer.is_ok() {
+                self.show_cached_transfers(now, number);
+            } else if self.steps.iter().any(|step| step.id.recipient.is_some()) {
+                self.panel.observe(now, &Observation::TransferUnacknowledged { life: number });
+            }
             let Some(life) = &self.nodes[node].life else { return };
             life.engine.handle_store(policies, life.mono(now), call.ticket, answer);
         }
     }
 
     /// The result of a call that no guard holds back.
-    fn call_unguarded(
+    pub(super) fn call_unguarded(
         &mut self,
         now: SimTime,
         node: usize,
@@ -120,7 +123,7 @@ impl Simulation<'_> {
     ) -> (Micros, StoreResult) {
         let fate = self.stores[self.nodes[node].region].draw_timing(now);
         let life = self.nodes[node].life.as_ref().map(|life| life.number);
-        let reply = fate.step.and(life).map(|life| self.run_step(now, life, command, 0));
+        let reply = fate.step.and(life).map(|life| self.run_step(now, life, command));
         let timeout = self.scenario.store.timeout;
         let took = fate.answers[0].filter(|after| *after <= timeout);
         match (reply, fate.refused) {

@@ -8,7 +8,6 @@ use tidegate_core::{
     engine::{CheckPlan, Completion, UpdateError, UpdateStep},
     ids::Key,
     store::{Basis, Operation, StoreCommand, StoreReply, Work},
-    store_guard::StoreFailure,
     time::Micros,
 };
 
@@ -45,6 +44,7 @@ struct OpenStream {
 #[derive(Default)]
 pub(super) struct SimStreams {
     open: EntryPool<OpenStream>,
+    started: u64,
     /// By key: the use of all its streams, with the window of the first.
     totals: BTreeMap<usize, (Key, Charge)>,
 }
@@ -102,11 +102,12 @@ impl Simulation<'_> {
             self.ledger.record_passed(region);
             self.outcomes.record_admission(subject, now);
         }
-        self.checks += 1;
+        self.streams.started += 1;
         // A reservation that was admitted without the store stays charged in full.
         let accepted =
             if decision.reservation.is_none() { settings.reserve.unwrap_or(0) } else { 0 };
-        let (number, reservation) = (self.checks, decision.reservation.map(|boxed| *boxed));
+        let (number, reservation) =
+            (self.streams.started, decision.reservation.map(|boxed| *boxed));
         let open = OpenStream {
             number,
             arrival,
@@ -143,9 +144,6 @@ impl Simulation<'_> {
         let (subject, cost) = (&self.subjects.all[subject], settings.reserve.unwrap_or(0));
         let mut next = match life.plan(policies, subject, cost, now, &options) {
             CheckPlan::Send(command, ticket) => Completion::Retry(command, ticket),
-            CheckPlan::Full(ticket) => {
-                life.engine.complete(life.mono(now), ticket, Err(StoreFailure::Unreachable))
-            }
             _ => return None,
         };
         // A store refuses suspended limits itself, although the answer is degraded.
@@ -162,6 +160,9 @@ impl Simulation<'_> {
         self.counts[self.nodes[node].region].without_store += u64::from(store.is_none());
         let seen = Observation::Answered { life, store, allowed, is_named: false, charges: &[] };
         self.panel.observe(now, &seen);
+        if has_store_refused {
+            self.show_unavailability(now, self.nodes[node].region, &decision);
+        }
         self.trace_event(27, node as u64, allowed.into());
         self.schedule_wake(now, node);
         Some(decision)
@@ -265,7 +266,7 @@ impl Simulation<'_> {
             let facts = &self.subjects.keys[used.key];
             let is_current =
                 facts.window.id_at(self.scenario.schedule.cluster_time(now)) == used.window_id;
-            if !(is_current && facts.is_fixed() && facts.has_rights() && facts.enforced) {
+            if !(is_current && facts.is_strict() && facts.enforced) {
                 continue;
             }
             let peek = Operation::new(key, used.window_id, Basis::Count, Work::Peek);

@@ -11,7 +11,7 @@ use crate::rng::RandomStream;
 /// accepts no counts of windows that begin later than its next one.
 const NODE_CLOCK_MAX: u64 = 400;
 
-/// A replaced server goes on for less than this, in milliseconds: less than the shortest fence.
+/// A replaced server goes on for less than this, in milliseconds.
 const LINGERS_MAX: u64 = 550;
 
 /// All faults of these kinds, as tables of a scenario file. They end within `safety` of the load's beginning.
@@ -202,7 +202,9 @@ impl<'a> FaultWriter<'a> {
                 }
                 FaultKind::StoreRollback => {
                     let (region, at) = (self.region(), self.pick(self.safety));
-                    let back = 1 + self.pick(2_000);
+                    // A lagging replica, or a dump from any time in the run.
+                    let max_age = if round == 0 { 2_000 } else { 2_000 + at };
+                    let back = 1 + self.pick(max_age);
                     self.line(format_args!(
                         "[[store_loss]]\nregion = {region:?}\nat = \"{at}ms\"\nback = \"{back}ms\""
                     ));

@@ -43,32 +43,26 @@ const PHASE_MAX: Micros = Micros::from_secs(600);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Without forecast.
-    Plain,
-    /// With one.
+    /// Regions forecast each other's usage.
     Eventual,
-    /// Rights and a random overdraft of 1 to 20 %.
-    Bounded,
-    /// Rights alone.
+    /// Regions spend only their allocation.
     Strict,
 }
 
 impl Mode {
     /// All modes.
-    pub const ALL: [Self; 4] = [Self::Plain, Self::Eventual, Self::Bounded, Self::Strict];
+    pub const ALL: [Self; 2] = [Self::Eventual, Self::Strict];
 
     /// Its name in files.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Plain => "plain",
             Self::Eventual => "eventual",
-            Self::Bounded => "bounded",
             Self::Strict => "strict",
         }
     }
 
-    const fn has_rights(self) -> bool {
-        matches!(self, Self::Bounded | Self::Strict)
+    const fn is_strict(self) -> bool {
+        matches!(self, Self::Strict)
     }
 }
 
@@ -104,7 +98,7 @@ struct SwarmRanges {
     /// How soon after the load all stores must have equal totals.
     #[serde(with = "duration")]
     converge_within: Micros,
-    /// The modes that global limits may have.
+    /// The modes that global fixed windows may have.
     modes: Vec<Mode>,
     /// Whether limits are buckets and sliding windows, instead of fixed windows.
     meters: bool,
@@ -277,17 +271,18 @@ mod tests {
         let text = |settings: &str, seed| swarm(settings).draw(seed).text;
         let without = |text: &str| {
             let kept = |line: &&str| {
-                let of_mode =
-                    ["consistency", "overdraft", "wait", "on_store_failure", "fence", "window"];
+                let of_mode = ["consistency", "wait", "on_store_failure"];
                 !of_mode.iter().any(|key| line.starts_with(key))
             };
             text.lines().filter(kept).map(str::to_owned).collect::<Vec<_>>()
         };
         let mut all = String::new();
         for seed in 0..50 {
-            let plain = text("modes = [\"plain\"]", seed);
-            assert!(!plain.contains("strict") && plain.contains("consistency = \"plain\""));
-            assert_eq!(without(&plain), without(&text("", seed)));
+            let eventual = text("modes = [\"eventual\"]", seed);
+            assert!(
+                !eventual.contains("strict") && eventual.contains("consistency = \"eventual\"")
+            );
+            assert_eq!(without(&eventual), without(&text("", seed)));
             all.push_str(&text("", seed));
         }
         for mode in Mode::ALL {

@@ -2,16 +2,14 @@
 
 use std::fmt::Write;
 
-use tidegate_core::policy::PolicySet;
-
 use super::{AFTERWARDS, FaultKind, Mode, SwarmRanges, faults};
 use crate::rng::RandomStream;
 
 /// Regions at their usual distances, and one that is at the same distance from all.
 const REGIONS: [&str; 6] = ["us-east", "eu-west", "ap-south", "us-west", "ap-northeast", "mars"];
 
-/// A window long enough to be recovered after its store has lost it.
-const LONG_SECONDS: u64 = 90;
+/// The attribute that anchors billing months.
+const ANCHOR: &str = "since = \"2024-01-17\"";
 
 /// A random limit: the length of its window, and its share of the load's demand.
 struct RandomLimit {
@@ -77,40 +75,36 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let special = (overrides.below(2) == 1).then_some(percent);
     let mut waits = RandomStream::new(seed, "swarm-waits", 0);
     let mut meters = RandomStream::new(seed, "swarm-meters", 0);
+    // A quarter of the purely `strict` worlds sell a prepaid plan: billing months, and a credit during the faults.
+    let mut billing = RandomStream::new(seed, "swarm-billing", 0);
+    let is_prepaid = swarm.modes == [Mode::Strict] && !swarm.meters && billing.below(4) == 0;
     let mut policy = |name: &str, key: &str, shadow: bool, limits: &[(u64, &RandomLimit)]| {
         let mut mode = |limit: &RandomLimit| match limit.scope {
+            "global" if swarm.meters => Some(Mode::Eventual),
             "global" => Some(swarm.modes[modes.below(swarm.modes.len() as u64) as usize]),
             _ => None,
         };
         let with: Vec<Option<Mode>> = limits.iter().map(|(_, limit)| mode(limit)).collect();
-        let rights = with
-            .iter()
-            .flatten()
-            .any(|mode| mode.has_rights() || (swarm.meters && *mode == Mode::Eventual));
-        // Admissions without the store would break the guarantee of these modes.
-        let failure = if rights && failure == "open" { "closed" } else { failure };
+        let has_strict = with.contains(&Some(Mode::Strict));
+        // Admissions without the store would break the guarantee of `strict`.
+        let failure = if has_strict && failure == "open" { "closed" } else { failure };
         write!(policies, "[[policy]]\nname = \"{name}\"\nkey = {key}\non_store_failure = \"{failure}\"\nshadow = {shadow}\n")
             .expect("text takes all");
         for ((quantity, RandomLimit { name, scope, seconds }), mode) in limits.iter().zip(with) {
-            // Half of the longer ones are long enough to be recovered after their store has lost them.
-            let long = mode.is_some_and(Mode::has_rights) && (30..LONG_SECONDS).contains(seconds);
-            let seconds = if long && modes.below(2) == 0 { LONG_SECONDS } else { *seconds };
             let mut consistency = match mode {
                 None => String::new(),
-                Some(Mode::Bounded) => {
-                    let percent = 1 + modes.below(20);
-                    format!("consistency = \"bounded\"\noverdraft = \"{percent}%\"\n")
-                }
                 Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
             };
-            // Half of the limits under rights let checks wait.
+            // Half of the `strict` limits let checks wait.
             if let Some(ms) = [100, 500, 2_000].get(waits.below(6) as usize)
-                && mode.is_some_and(Mode::has_rights)
+                && mode.is_some_and(Mode::is_strict)
             {
                 writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
             }
             let size = if swarm.meters {
-                draw_meter(&mut meters, *quantity, seconds, mode.is_some() || swarm.streams)
+                draw_meter(&mut meters, *quantity, *seconds, mode.is_some() || swarm.streams)
+            } else if is_prepaid && *name == "all" {
+                format!("quantity = {quantity}\nwindow = \"month\"\nanchor = \"since\"")
             } else {
                 format!(
                     "quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\""
@@ -165,7 +159,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     }
     let mut loads = String::new();
     let mut load = |callers: u64, per_second: u64, split: &str| {
-        write!(loads, "[[load]]\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{streams}{split}\n")
+        write!(loads, "[[load]]\nattributes = {{ {ANCHOR} }}\ncaller = \"user\"\ncallers = {callers}\ncost = {cost}\nper_second = {per_second}.0\nreserve = 0.{reserve:02}\nretries = 0.{retries:02}\n{streams}{split}\n")
             .expect("text takes all");
     };
     let split = match pick(4) {
@@ -181,20 +175,17 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         load(callers, per_second, &split);
     }
 
-    let begin = pick(limits[0].seconds * 1_000);
-    // A term of the first limit ends while faults occur.
-    let begin = if swarm.meters && first_renews(&policies) {
-        limits[0].seconds * 60_000 - 1 - pick(swarm.safety.as_millis().min(60_000))
+    let credit = if is_prepaid {
+        draw_credit(&mut billing, swarm, &regions, with[0].0)
     } else {
-        begin
+        String::new()
     };
+
+    let begin = pick(limits[0].seconds * 1_000);
     let gossip = [10, 30, 50, 50, 100, 150][pick(6) as usize];
     let duplication = ["0.0", "0.0", "0.05"][pick(3) as usize];
     let delay = [0, 0, 1, 3, 8][pick(5) as usize];
     let timeout = [20, 30, 50][pick(3) as usize];
-    // Longer than clocks may differ and still agree. Otherwise a window may have been used before the time at which
-    // it begins for a store that lost its memory.
-    let fence = [600, 1_000, 3_000][modes.below(3) as usize];
     let records = if kinds.contains(&FaultKind::StoreFull) { 1 + pick(6) } else { 1_000_000 };
     // A third of the worlds have refunds.
     let mut refunding = RandomStream::new(seed, "swarm-refunds", 0);
@@ -217,7 +208,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         "name = {name:?}\nseed = {seed}\nduration = \"{duration}ms\"\nrecover_within = \"{recover}ms\"\nconverge_within = \"{converge}ms\"\n\
          begin = \"{begin}ms\"\ngossip = \"{gossip}ms\"\n{refunds}policies = \"\"\"\n{policies}\"\"\"\n\
          [topology]\nregions = {regions:?}\nnodes_per_region = {nodes}\nduplication = {duplication}\n\
-         [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\nfence = \"{fence}ms\"\n{loads}{faults}"
+         [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\n{loads}{credit}{faults}"
     )
 }
 
@@ -234,7 +225,18 @@ fn draw_meter(random: &mut RandomStream, quantity: u64, seconds: u64, is_global:
     format!("quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = {algorithm}")
 }
 
-/// Whether the first limit of some policies has rights that renew.
-fn first_renews(policies: &str) -> bool {
-    PolicySet::parse(policies).is_ok_and(|set| set.policies[0].limits[0].renewal().is_some())
+/// A credit of up to `quota` units for the first caller, as a table of a scenario file.
+fn draw_credit(
+    random: &mut RandomStream,
+    swarm: &SwarmRanges,
+    regions: &[&str],
+    quota: u64,
+) -> String {
+    let at = random.below(swarm.safety.as_millis());
+    let region = regions[random.below(regions.len() as u64) as usize];
+    let amount = 1 + random.below(quota);
+    format!(
+        "[[credit]]\nat = \"{at}ms\"\nregion = {region:?}\nlimit = \"all\"\namount = {amount}\n\
+         attributes = {{ user = \"caller-0\", {ANCHOR} }}\n"
+    )
 }

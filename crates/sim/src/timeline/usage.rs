@@ -96,7 +96,7 @@ impl UsageRecorder {
     }
 
     pub(super) fn finish(&self, scenario: &Scenario, facts: &CountedKey) -> LimitUsage {
-        let (schedule, window) = (&scenario.schedule, facts.quantity_window());
+        let (schedule, window) = (&scenario.schedule, facts.window);
         let measured = measured_windows(window, schedule);
         let window_s = window.usual_length().0 as f64 / 1e6;
         let names = scenario.topology.region_names();

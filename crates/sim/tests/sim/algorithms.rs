@@ -4,14 +4,11 @@ use std::path::Path;
 
 use tidegate_sim::{report::RunReport, run, scenario::Scenario};
 
-const METERS: [&str; 2] = ["token-bucket", "sliding-window"];
-
 /// A limit of 300 units a second in three regions. `rest` has the other keys of the scenario.
 #[track_caller]
 fn simulate(algorithm: &str, consistency: &str, rest: &str) -> RunReport {
     let scope = match consistency {
         "region" => "scope = 'region'".into(),
-        "bounded" => "scope = 'global'\nconsistency = 'bounded'\noverdraft = '5%'".into(),
         _ => format!("scope = 'global'\nconsistency = '{consistency}'"),
     };
     let text = format!(
@@ -55,50 +52,20 @@ fn regional_limits_admit_what_their_textbook_forms_do() {
 }
 
 #[test]
-fn global_limits_follow_the_load_across_the_end_of_a_term() {
-    for (algorithm, consistency) in METERS.into_iter().flat_map(|a| [(a, "bounded"), (a, "strict")])
-    {
-        let load = "begin = '50s'\nduration = '20s'\nload = [{ caller = 'user', multiple = 0.8, split = '80/20' }]";
-        let report = simulate(algorithm, consistency, load);
-        // With fixed shares, 38 % would be refused.
-        assert!(report.under.mean_pct < 4.0, "{report}");
-    }
-}
-
-#[test]
-fn a_bucket_without_rights_repays_what_regions_have_spent_twice() {
-    for consistency in ["plain", "eventual"] {
-        let report = simulate(
-            "token-bucket",
-            consistency,
-            "duration = '30s'\nload = [{ caller = 'user', multiple = 5.0 }]",
-        );
-        assert!(report.admitted.abs_diff(31 * 300) < 150, "{report}");
-    }
+fn a_global_bucket_repays_what_regions_have_spent_twice() {
+    let load = "duration = '30s'\nload = [{ caller = 'user', multiple = 5.0 }]";
+    let report = simulate("token-bucket", "eventual", load);
+    assert!(report.admitted.abs_diff(31 * 300) < 150, "{report}");
 }
 
 #[test]
 fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
     let cut = "duration = '30s'\nload = [{ caller = 'user', multiple = 3.0 }]\n\
                cut = [{ from = 'ap', to = '*', both_ways = true, start = '5s', end = '20s' }]";
-    let [plain, eventual] =
-        ["plain", "eventual"].map(|consistency| simulate("token-bucket", consistency, cut));
-    assert!(plain.admitted > 31 * 300 + 3_000, "{plain}");
+    let eventual = simulate("token-bucket", "eventual", cut);
     // Each side has kept to its rate, so the bucket is empty at the heal. That is one more burst. Another passes
     // while the backlog is forgiven, and a third of one before the cut is noticed.
     assert!(eventual.admitted.abs_diff(31 * 300) < 700, "{eventual}");
-}
-
-#[test]
-fn an_overloaded_region_returns_shares_to_one_that_begins_later() {
-    let loads = "duration = '30s'\nload = [\
-                 { caller = 'user', multiple = 5.0, weights = { eu = 1.0 } },\
-                 { caller = 'user', per_second = 10.0, weights = { ap = 1.0 }, start = '10s' }]";
-    for algorithm in METERS {
-        let report = simulate(algorithm, "strict", loads);
-        // A central limiter admits a fifth of all requests.
-        assert!(report.regions["ap"].admitted > report.regions["ap"].offered / 4, "{report}");
-    }
 }
 
 #[test]
@@ -108,37 +75,28 @@ fn light_use_moves_no_shares_and_is_never_refused() {
                  { caller = 'user', per_second = 30.0, weights = { eu = 1.0 } },\
                  { caller = 'user', per_second = 60.0, weights = { ap = 1.0 }, start = '10s', end = '15s' }]\n\
                  cut = [{ from = 'ap', to = '*', both_ways = true, start = '9s', end = '15s' }]";
-    for algorithm in METERS.into_iter().chain(["fixed-window"]) {
-        let report = simulate(algorithm, "strict", loads);
-        assert_eq!(report.admitted, report.offered, "{report}");
-    }
+    let report = simulate("fixed-window", "strict", loads);
+    assert_eq!(report.admitted, report.offered, "{report}");
 }
 
 #[test]
 fn a_strict_limit_opens_again_after_its_store_is_lost() {
     let loss = "duration = '20s'\nload = [{ caller = 'user', multiple = 3.0 }]\nstore_loss = [{ region = 'eu', at = '5s' }]";
-    for algorithm in METERS {
-        let report = simulate(algorithm, "strict", loss);
-        assert!(report.under.mean_pct < 4.0 && report.over.worst_pct == 0.0, "{report}");
-    }
+    let report = simulate("fixed-window", "strict", loss);
+    assert!(report.under.mean_pct < 4.0 && report.over.worst_pct == 0.0, "{report}");
 }
 
 #[test]
 fn a_cost_beyond_a_share_passes_for_a_client_that_waits_as_advised() {
-    for algorithm in METERS {
-        let part_admitted = |retry: &str| {
-            let load =
-                "duration = '300s'\nload = [{ caller = 'user', per_second = 0.1, cost = 250 }]";
-            let report =
-                simulate(algorithm, "strict", &format!("retries = 3\nretry = '{retry}'\n{load}"));
-            100.0 - report.under.mean_pct
-        };
-        let [soon, header, at_once] = ["if-soon", "retry-after", "at-once"].map(part_admitted);
-        assert!(
-            soon > 90.0 && header > 90.0 && at_once < 60.0,
-            "{algorithm}: {soon}, {header}, {at_once}"
-        );
-    }
+    let part_admitted = |retry: &str| {
+        let load = "duration = '300s'\nload = [{ caller = 'user', per_second = 0.1, cost = 250 }]";
+        let report =
+            simulate("fixed-window", "strict", &format!("retries = 3\nretry = '{retry}'\n{load}"));
+        100.0 * report.admitted as f64 / report.offered as f64
+    };
+    // `Retry-After` has whole seconds, so that client returns in the next window, where the transfer no longer counts.
+    let [soon, header, at_once] = ["if-soon", "retry-after", "at-once"].map(part_admitted);
+    assert!(soon > 80.0 && header < 60.0 && at_once < 60.0, "{soon}, {header}, {at_once}");
 }
 
 #[test]

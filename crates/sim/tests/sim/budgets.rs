@@ -6,10 +6,14 @@ use tidegate_sim::{run, scenario::Scenario};
 
 #[test]
 fn reports_in_one_region_use_the_budget_of_all_and_little_more() {
-    for algorithm in ["fixed-window", "token-bucket", "sliding-window"] {
-        for consistency in ["plain", "eventual", "strict"] {
-            let text = format!(
-                r#"
+    for (algorithm, consistency) in [
+        ("fixed-window", "strict"),
+        ("fixed-window", "eventual"),
+        ("token-bucket", "eventual"),
+        ("sliding-window", "eventual"),
+    ] {
+        let text = format!(
+            r#"
 name = "{consistency} {algorithm}"
 duration = "60s"
 policies = """
@@ -21,13 +25,11 @@ limit = [{{ name = "l", quantity = 100000, window = "10s", algorithm = "{algorit
 topology.regions = ["eu", "us", "ap"]
 load = [{{ multiple = 2.0, split = "80/20", cost = {{ uniform = [100, 900] }}, streams = {{ lasts = "200ms" }} }}]
 "#
-            );
-            let report =
-                run(&Scenario::parse(&text, "s.toml", Path::new(".")).unwrap(), 1).unwrap();
-            assert!(
-                report.holds() && report.over.mean_pct < 8.0 && report.under.mean_pct < 5.0,
-                "{report}"
-            );
-        }
+        );
+        let report = run(&Scenario::parse(&text, "s.toml", Path::new(".")).unwrap(), 1).unwrap();
+        assert!(
+            report.holds() && report.over.mean_pct < 8.0 && report.under.mean_pct < 5.0,
+            "{report}"
+        );
     }
 }

@@ -22,7 +22,7 @@ quantity = 100
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 """
 [topology]
 regions = ["eu", "us"]
@@ -62,7 +62,7 @@ fn json_stands_alone_on_stdout_with_the_promised_fields() {
     }
     assert!(json["regions"]["eu"]["offered"].is_u64());
     let names: Vec<_> = json["checkers"].as_array().expect("a list").iter().collect();
-    assert_eq!(names.len(), 11);
+    assert_eq!(names.len(), 12);
     assert!(names.iter().all(|c| c["name"].is_string() && c["violations"] == 0), "{json}");
 }
 

@@ -5,7 +5,6 @@ use std::{fs, process::Command};
 use tidegate_core::time::Micros;
 use tidegate_sim::{
     compare::{VariantComparison, compare},
-    ledger::Deviation,
     queue::SimTime,
     scenario::{Scenario, ScenarioError, Variants},
     workload::ArrivalSource,
@@ -27,7 +26,7 @@ quantity = 200
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 [[policy.limit]]
 name = "here"
 quantity = 5000
@@ -55,7 +54,7 @@ fn result(variants: &str) -> VariantComparison {
 }
 
 const TWO: &str =
-    "[[variant]]\nname = \"plain\"\n[[variant]]\nname = \"slow\"\ngossip = \"250ms\"\n";
+    "[[variant]]\nname = \"eventual\"\n[[variant]]\nname = \"slow\"\ngossip = \"250ms\"\n";
 
 #[test]
 fn all_variants_see_the_same_requests() {
@@ -92,20 +91,22 @@ fn all_variants_see_the_same_requests() {
 fn a_variant_differs_in_what_it_names_and_repeats() {
     let comparison = result(TWO);
     assert_eq!(comparison, result(TWO));
-    let [plain, slow] = &comparison.variants[..] else { panic!("two") };
-    assert!(slow.report.over.mean_pct > 1.5 * plain.report.over.mean_pct, "{comparison}");
-    assert!(slow.report.bytes_per_admitted < 0.7 * plain.report.bytes_per_admitted, "{comparison}");
-    assert_eq!(plain.report.under, Deviation::default(), "{comparison}");
+    let [eventual, slow] = &comparison.variants[..] else { panic!("two") };
+    assert!(slow.report.under.mean_pct > eventual.report.under.mean_pct, "{comparison}");
+    assert!(
+        slow.report.bytes_per_admitted < 0.7 * eventual.report.bytes_per_admitted,
+        "{comparison}"
+    );
     // By itself it is the same run.
     let alone = BASE.to_owned();
     let scenario = Scenario::parse(&alone, "s.toml", &folder("compare")).expect("good");
-    assert_eq!(tidegate_sim::run(&scenario, 7).expect("little"), plain.report);
+    assert_eq!(tidegate_sim::run(&scenario, 7).expect("little"), eventual.report);
 }
 
 #[test]
 fn policies_may_differ_in_place_and_in_a_file() {
     let wider = "[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquantity = 200\n\
-        window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"plain\"\n";
+        window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"eventual\"\n";
     fs::write(folder("compare").join("wider.toml"), wider).expect("a writable folder");
     let comparison = result(&format!(
         "{TWO}[[variant]]\nname = \"file\"\npolicies = \"wider.toml\"\n[[variant]]\nname = \"here\"\npolicies = '''\n{wider}'''\n"
@@ -120,7 +121,7 @@ fn policies_may_differ_in_place_and_in_a_file() {
 
 #[test]
 fn a_mode_is_set_on_global_limits_and_what_is_not_built_is_refused() {
-    let comparison = result("[[variant]]\nname = \"plain\"\nconsistency = \"plain\"\n");
+    let comparison = result("[[variant]]\nname = \"eventual\"\nconsistency = \"eventual\"\n");
     assert_eq!(comparison.variants[0].report.limits.len(), 2, "the regional one has no mode");
     let message =
         parse("[[variant]]\nname = \"exact\"\nconsistency = \"exactly\"\n").expect_err("no mode");
@@ -135,7 +136,10 @@ fn mistakes_are_reported_with_the_variant() {
     for (variants, parts) in [
         (String::new(), &["nothing to compare", "[[variant]]"] as &[&str]),
         ("[[variant]]\ngossip = \"1s\"\n".into(), &["variant 1: it has no `name`"]),
-        (TWO.replace("slow", "plain"), &["variant \"plain\"", "another variant has the same name"]),
+        (
+            TWO.replace("slow", "eventual"),
+            &["variant \"eventual\"", "another variant has the same name"],
+        ),
         (variant("gosip = \"1s\""), &["variant \"v\"", "gosip"]),
         (
             variant("gossip = \"0ms\"\ntopology.loss = 7.0"),
@@ -147,14 +151,14 @@ fn mistakes_are_reported_with_the_variant() {
         ),
         (variant("load = []"), &["`load` is the same for all"]),
         (variant("policies = \"none.toml\""), &["variant \"v\"", "none.toml"]),
-        (variant("overdraft = 3"), &["variant \"v\"", "overdraft"]),
+        (variant("algorithm = 3"), &["variant \"v\"", "algorithm"]),
         (variant("variant = 3"), &["`variant`"]),
         (
             format!(
                 "{TWO}[[variant]]\nname = \"wider\"\npolicies = '''\n[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquantity = 300\nwindow = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"region\"\n'''\n"
             ),
             &[
-                "variant \"wider\": its requests would differ from those in \"plain\"",
+                "variant \"wider\": its requests would differ from those in \"eventual\"",
                 "`per_second`",
             ],
         ),
@@ -191,13 +195,13 @@ fn the_command_prints_one_table_or_json_and_exits_as_a_run() {
     assert_eq!(code, Some(0));
     let rows: Vec<_> = table.lines().filter(|line| line.starts_with('|')).collect();
     assert_eq!(rows.len(), 4, "{table}");
-    assert!(rows[2].starts_with("| plain ") && rows[3].starts_with("| slow "), "{table}");
+    assert!(rows[2].starts_with("| eventual ") && rows[3].starts_with("| slow "), "{table}");
 
     let (code, json, _) = simulate(&["compare", &path, "--seed", "7", "--json"]);
     assert_eq!(code, Some(0));
     let json: serde_json::Value = serde_json::from_str(&json).expect("only JSON");
     assert_eq!((&json["name"], &json["seed"]), (&"quick".into(), &7.into()));
-    for (n, name) in ["plain", "slow"].into_iter().enumerate() {
+    for (n, name) in ["eventual", "slow"].into_iter().enumerate() {
         let variant = &json["variants"][n];
         assert_eq!(variant["variant"], name);
         for field in ["over", "under"] {

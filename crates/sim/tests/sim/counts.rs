@@ -37,22 +37,25 @@ fn assert_holds(report: &RunReport) {
 
 #[test]
 fn a_spent_quota_stays_spent_when_all_nodes_restart() {
-    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
-        for consistency in ["'plain'", "'eventual'", "'bounded'\noverdraft = '2%'", "'strict'"] {
-            let window = if algorithm == "fixed-window" { "month" } else { "24h" };
-            let limit = [
-                ("fixed-window", algorithm),
-                ("\"eventual\"", consistency),
-                ("month\"", &format!("{window}\"")),
-            ];
-            let report = simulate("all-nodes-restart.toml", &limit);
-            assert_holds(&report);
-            // Only the requests before the restart.
-            let early = [("per_second = 30.0", "per_second = 30.0\nend = '6s'")];
-            let before = simulate("all-nodes-restart.toml", &[&limit[..], &early].concat());
-            assert!(report.offered > before.offered + 100, "{report}");
-            assert_eq!(report.admitted, before.admitted, "{algorithm}, {consistency}: {report}");
-        }
+    for (algorithm, consistency) in [
+        ("fixed-window", "'strict'"),
+        ("fixed-window", "'eventual'"),
+        ("sliding-window", "'eventual'"),
+        ("token-bucket", "'eventual'"),
+    ] {
+        let window = if algorithm == "fixed-window" { "month" } else { "24h" };
+        let limit = [
+            ("fixed-window", algorithm),
+            ("\"eventual\"", consistency),
+            ("month\"", &format!("{window}\"")),
+        ];
+        let report = simulate("all-nodes-restart.toml", &limit);
+        assert_holds(&report);
+        // Only the requests before the restart.
+        let early = [("per_second = 30.0", "per_second = 30.0\nend = '6s'")];
+        let before = simulate("all-nodes-restart.toml", &[&limit[..], &early].concat());
+        assert!(report.offered > before.offered + 100, "{report}");
+        assert_eq!(report.admitted, before.admitted, "{algorithm}, {consistency}: {report}");
     }
 }
 

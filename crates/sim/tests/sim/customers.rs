@@ -12,10 +12,14 @@ const EVENTUAL: &str = "consistency = 'eventual'";
 const STRICT: &str = "consistency = 'strict'";
 const WAITING: &str = "consistency = 'strict', wait = '500ms'";
 
-/// Plays a customer under each algorithm, in each region, with one to three nodes there.
+/// Plays a customer under each algorithm that `mode` supports, in each region, with one to three nodes there.
 fn play(customer: Customer, limit: (u64, &str), mode: &str, holds: impl Fn(&Outcome) -> bool) {
     let (quantity, window) = limit;
-    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+    let algorithms: &[_] = match mode {
+        EVENTUAL => &["fixed-window", "sliding-window", "token-bucket"],
+        _ => &["fixed-window"],
+    };
+    for algorithm in algorithms {
         for home in 0..3 {
             let text = format!(
                 "name = 'n'\nduration = '1s'\nstore.delay = '1ms'\n\
@@ -70,8 +74,7 @@ fn a_spray_pays_only_once() {
         });
     }
     play(Customer::Sprays, (60, "10s"), WAITING, |got| got.most_after(0) == Some(60));
-    // A bucket refills while checks wait: here half a window more in ten. The checker proves its bound.
-    play(Customer::Sprays, (300, "1s"), WAITING, |got| got.percent() <= 105.0);
+    play(Customer::Sprays, (300, "1s"), WAITING, |got| got.percent() <= 100.0);
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn a_few_attempts_are_used_up_quickly_and_a_small_region_has_no_share_of_them() 
     let text = text.replace("quantity = 5", bucket).replace("consistency = \"strict\"", "");
     let (input, advised) = advice(&text);
     let page = Page::of_advice(&input.scenario, &advised, String::new()).to_string();
-    assert!(page.contains("`strict`: a strict bucket of this quantity"), "{page}");
+    assert!(page.contains("`strict`: a token-bucket cannot be strict"), "{page}");
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn a_missed_expectation_has_its_story_its_fewest_faults_and_its_command() {
         last.contains("us refused a cost of 1") && last.ends_with("without its store"),
         "{message}"
     );
-    let (_, message) = simulate("story", &text.replace("strict", "plain"), "run s.toml");
+    let (_, message) = simulate("story", &text.replace("strict", "eventual"), "run s.toml");
     assert!(message.contains("Most affected: user=scraper under api/second"), "{message}");
     assert!(message.lines().last().unwrap().contains("admitted a cost of 1"), "{message}");
 }

@@ -58,7 +58,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
     let slow: Felt = |r| r.normal_ms.is_some_and(|ms| ms > 100.0);
     let unanswered: Felt = |r| r.regions["us-east"].unanswered > 0;
     let any: Felt = |_| true;
-    let expected: [(&str, Felt); 47] = [
+    let expected: [(&str, Felt); 48] = [
         ("answers-after-loss", |r| {
             r.over.worst_pct == 0.0 && r.regions["us-east"].without_store > 0
         }),
@@ -79,19 +79,15 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("link-loss", slow),
         ("link-reordering", slow),
         ("link-slow", slow),
-        // Otherwise its own use during the cut would be lost.
-        ("member-cut-off", |r| r.over.worst_pct == 0.0 && r.under.mean_pct < 5.0),
-        ("members-replaced", |r| r.over.worst_pct == 0.0 && r.under.mean_pct < 1.0),
-        // The newcomer refuses until the paused member is back.
-        ("newcomer-unnoted", |r| r.over.worst_pct == 0.0 && r.under.mean_pct > 5.0),
         ("node-crashed", slow),
         ("node-crashed-with-store", slow),
         ("node-gone", |r| r.lost_though_known == 0),
-        ("node-paused", slow),
-        // The others accept that everything is used, but not that everything was transferred.
+        ("node-paused", |r| r.latency.max_ms > 3_000.0 && r.normal_ms.is_some()),
+        ("nodes-replaced", |r| r.over.worst_pct == 0.0 && r.under.mean_pct < 5.0),
+        // Forged usage denies honest requests, and forged transfers are spent.
         ("peer-lies", |r| {
             let exact = r.limits.iter().find(|(name, _)| name == "exact/budget");
-            r.under.worst_pct > 40.0 && exact.is_some_and(|(_, a)| a.over.worst_pct == 0.0)
+            r.under.worst_pct > 40.0 && exact.is_some_and(|(_, a)| a.over.worst_pct > 0.0)
         }),
         ("quantity-changed", |r| {
             let exact = r.limits.iter().find(|(name, _)| name == "api/exact");
@@ -108,19 +104,23 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("region-gone-eventual", |r| r.under.mean_pct < 8.0 && r.under.worst_pct > 25.0),
         // Each side of the cut spends only its own share.
         ("region-joins", |r| r.over.mean_pct < 1.0 && r.regions["eu-west"].refused > 2_000),
+        // The quota of 400, and the region's share once more.
+        ("region-wiped-partitioned", |r| r.admitted == 600),
         ("reservations", |r| r.refunded > 2_000 && r.normal_ms.is_some()),
+        ("sibling-partitioned", |r| r.under.mean_pct < 5.0 && r.over.mean_pct < 1.0),
         ("store-clock-ahead", slow),
+        ("store-clock-steps", normal),
         // Nothing is spent while the clocks disagree, and by both regions before and after.
-        ("store-clock-rights", |r| {
+        ("store-clock-strict", |r| {
             r.regions.values().all(|of| of.refused > 1_000 && of.admitted > 200)
         }),
-        ("store-clock-steps", normal),
         ("store-failing", |r| opened(r, "in_a_row") > 0 && opened(r, "probe") > 0),
         ("store-full", without_store),
         ("store-gone", |r| {
             r.regions["us-east"].without_store > 20 && opened(r, "unreachable") == 2
         }),
         ("store-late", without_store),
+        ("store-old-dump", |r| r.admitted == 400 && r.regions["us-east"].admitted == 0),
         ("store-overloaded", |r| r.regions["us-east"].shed > 1_000),
         ("store-refusing", |r| {
             r.regions["us-east"].without_store > 20 && opened(r, "in_a_row") > 0
@@ -172,19 +172,20 @@ fn every_fault_by_itself_holds_and_is_felt() {
         let other_traffic = [
             "answers-after-loss",
             "leftovers",
-            "member-cut-off",
-            "members-replaced",
-            "newcomer-unnoted",
+            "nodes-replaced",
             "peer-lies",
             "quantity-changed",
             "refunds",
             "region-gone",
             "region-gone-eventual",
             "region-joins",
+            "region-wiped-partitioned",
             "reservations",
+            "sibling-partitioned",
             "store-clock-ahead",
-            "store-clock-rights",
+            "store-clock-strict",
             "store-failing",
+            "store-old-dump",
             "store-overloaded",
             "store-split",
             "store-too-slow",
@@ -209,23 +210,18 @@ fn every_fault_by_itself_holds_and_is_felt() {
 }
 
 #[test]
-fn every_fault_holds_under_every_mode() {
-    let modes = [
-        ("eventual", "consistency = \"eventual\""),
-        ("bounded", "consistency = \"bounded\"\noverdraft = \"5%\""),
-        ("strict", "consistency = \"strict\""),
-    ];
+fn every_fault_holds_under_strict() {
     let mut looked_at = 0;
     for entry in fs::read_dir(folder()).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
         let text = fs::read_to_string(&path).expect("a readable file");
-        let plain = "consistency = \"plain\"";
-        for (mode, line) in modes.iter().filter(|_| text.contains(plain)) {
-            // Under rights a policy may not admit everything without the store.
+        let eventual = "consistency = \"eventual\"";
+        if text.contains(eventual) {
+            // A `strict` policy cannot fail open.
             let text = text
-                .replace(plain, line)
+                .replace(eventual, "consistency = \"strict\"")
                 .replace("on_store_failure = \"open\"", "on_store_failure = \"closed\"");
-            let name = format!("{} under {mode}", path.display());
+            let name = format!("{} under strict", path.display());
             let scenario = Scenario::parse(&text, &name, &folder());
             let scenario = scenario.unwrap_or_else(|error| panic!("{error}"));
             let report = result(&scenario, 1);
@@ -234,5 +230,5 @@ fn every_fault_holds_under_every_mode() {
             looked_at += 1;
         }
     }
-    assert!(looked_at > 60, "{looked_at}");
+    assert!(looked_at > 20, "{looked_at}");
 }

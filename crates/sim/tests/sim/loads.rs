@@ -27,7 +27,7 @@ quantity = 200
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 """
 [topology]
 regions = ["eu", "us", "ap"]
@@ -154,12 +154,11 @@ fn runs_with_every_load_hold() {
 }
 
 #[test]
-fn plain_refuses_nothing_needlessly_and_is_unfair_to_a_caller_who_is_far_away() {
+fn eventual_shares_an_overloaded_limit_fairly_between_uneven_regions() {
     let report = result("multiple = 3.0\nsplit = \"80/20\"");
     assert_eq!(report.under.worst_pct, 0.0, "{report}");
-    // The prototype measured 5.1 for three other regions.
-    assert!((1.0..12.0).contains(&report.fairness_points), "{report}");
-    assert!((3.0..60.0).contains(&report.bytes_per_admitted), "{report}");
+    assert!(report.fairness_points < 3.0, "{report}");
+    assert!((100.0..250.0).contains(&report.bytes_per_admitted), "{report}");
 }
 
 #[test]

@@ -47,19 +47,6 @@ fn one_seed_is_one_run_and_another_seed_another() {
 }
 
 #[test]
-fn naive_accuracy_is_what_the_prototype_measured() {
-    // Three regions, gossip every 50 ms, uniform load: mean over-admission in percent.
-    for (file, expected) in [("three-regions.toml", 15.4), ("naive-10x.toml", 51.0)] {
-        let scenario = shipped(file, &[("windows = 30", "windows = 12")]);
-        let report = result(&scenario, 3);
-        let ratio = report.over.mean_pct / expected;
-        assert!((0.67..1.33).contains(&ratio), "{file}: {} %", report.over.mean_pct);
-        assert_eq!(report.under.worst_pct, 0.0, "{file}: a plain limit refuses nothing needlessly");
-        assert_holds(&report);
-    }
-}
-
-#[test]
 fn what_is_offered_is_admitted_refused_or_unanswered() {
     let report = result(&shipped("restart.toml", &[]), 5);
     for region in report.regions.values() {
@@ -74,8 +61,8 @@ fn what_is_offered_is_admitted_refused_or_unanswered() {
 fn a_cut_is_paid_for_and_heals() {
     let report = result(&shipped("cut-and-heal.toml", &[]), 5);
     assert_holds(&report);
-    // 5,000 in the Americas and 3,000 in Europe where 6,000 are allowed.
-    assert!((30.0..37.0).contains(&report.over.worst_pct), "{report}");
+    // Each side keeps to its share. Spending the whole remainder would exceed the limit by a third.
+    assert!((0.5..5.0).contains(&report.over.worst_pct), "{report}");
     let converged = report.convergence_ms.expect("it held");
     assert!((100.0..1_000.0).contains(&converged), "a handshake and a gossip period: {report}");
 }
@@ -115,7 +102,7 @@ quantity = 200
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 [[policy.limit]]
 name = "here"
 quantity = 120
@@ -203,11 +190,10 @@ fn every_shipped_scenario_is_good() {
         "cut-and-heal.toml",
         "daylight-saving.toml",
         "leases.toml",
-        "naive-10x.toml",
         "restart.toml",
-        "rights-many.toml",
-        "rights.toml",
         "store-faults.toml",
+        "strict-many.toml",
+        "strict.toml",
         "swarm-large.toml",
         "swarm-meters.toml",
         "swarm-streams.toml",
@@ -342,7 +328,7 @@ fn a_month_that_the_run_cuts_off_is_measured() {
             quantity = 1000
             window = "month"
             scope = "global"
-            consistency = "plain"
+            consistency = "eventual"
         """
         [topology]
         regions = ["us-east", "eu-west"]

@@ -20,7 +20,7 @@ quantity = 100
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 """
 [topology]
 regions = ["eu", "us"]

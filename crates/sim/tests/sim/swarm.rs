@@ -45,41 +45,25 @@ fn worlds_that_once_failed_hold() {
         // Records expired too early while cluster time ran at half speed.
         ("swarm-meters.toml", 17_985_942_542_725),
         // A store was lost before its epoch was reported, and got no sweep.
-        ("rights-many.toml", 17_985_968_816_501),
+        ("strict-many.toml", 17_985_968_816_501),
         // A stalled outbox had the last copy of a count, and delivered it after the receiver's sweep.
         ("swarm.toml", 17_986_126_922_285),
         // Such a copy returned to its own region, but never reached a third one that had lost it too.
-        ("rights-many.toml", 17_987_014_886_368),
+        ("strict-many.toml", 17_987_014_886_368),
         // All reports of a store's first epoch were lost, and then the store.
         ("swarm.toml", 17_990_000_002_352),
         // The checker took the refunds of a sliding log for an excess.
         ("swarm-meters.toml", 17_990_000_002_585),
-        // All regions lost their stores and nodes. The checker expected a report from a node that was killed in a pause.
-        ("swarm.toml", 17_987_534_610_962),
         // An old dump brought back counts that both regions had lost.
-        ("rights-many.toml", 17_990_000_005_982),
+        ("strict-many.toml", 17_990_000_005_982),
         // A count of a replaced server arrived behind the sweep, in one region only.
-        ("rights-many.toml", 17_986_198_405_969),
-        // The checker missed that clocks differed in a term with nothing but carried use.
-        ("swarm-meters.toml", 17_986_198_402_791),
-        // A region measured its demand over too short a time, and never requested the units that were kept for it.
-        ("swarm-meters.toml", 17_986_198_402_774),
+        ("strict-many.toml", 17_986_198_405_969),
         // A copy with the last count of a lost store was on a slow link, and arrived behind the sweep.
         ("swarm.toml", 17_986_440_922_298),
-        // A busy region was left with a share below the cost of one request.
-        ("swarm-meters.toml", 17_986_440_922_874),
-        // The reply to a transfer was lost, and no region learned of it.
-        ("swarm-meters.toml", 17_986_440_923_584),
-        // Nodes that were not admitted yet lost their store, and forgot which regions had spent.
-        ("swarm.toml", 17_986_494_702_187),
         // A sweep read a wiped store before its nodes had healed it.
         ("swarm.toml", 17_986_494_701_466),
         // The checker saw a step of a clock only after the store had begun the next window.
         ("swarm-meters.toml", 17_986_569_353_370),
-        // The checker expected a healed sliding window to free its use on time.
-        ("swarm-meters.toml", 17_986_494_703_241),
-        // All stores and nodes were lost. The checker expected a report from a node that had left its roster.
-        ("rights-many.toml", 17_987_014_888_788),
         // A record was evicted with its change, and cached again. No sweep followed.
         ("swarm.toml", 17_987_236_432_417),
     ] {
@@ -87,11 +71,10 @@ fn worlds_that_once_failed_hold() {
     }
 }
 
-/// Worlds of limits under rights alone. No window exceeds its quantity, whatever happens to stores and however regions
-/// change.
+/// Worlds of `strict` limits alone keep the bound and recover in time, whatever happens to stores and weights.
 #[test]
-fn fifty_worlds_of_rights_hold() {
-    let result = worlds_hold("rights.toml", 150..200);
+fn fifty_strict_worlds_hold() {
+    let result = worlds_hold("strict.toml", 150..200);
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
     assert_eq!(result.never_reached(), [], "{result}");
     assert!(result.worlds.values().all(|n| *n > 5), "{result}");
@@ -100,7 +83,8 @@ fn fifty_worlds_of_rights_hold() {
 #[test]
 fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
     let result = worlds_hold("swarm-meters.toml", 50..100);
-    assert_eq!(result.never_reached(), [], "{result}");
+    let strict_only = [RareState::Wait, RareState::Recovery];
+    assert_eq!(result.never_reached(), strict_only, "{result}");
     assert!(result.without_store > 50, "{result}");
 }
 

@@ -4,12 +4,13 @@ use std::{collections::HashMap, time::Duration};
 
 use futures_util::future::join_all;
 use tidegate_core::store_guard::StoreFailure;
+use tokio::time;
 
 use super::{
     StoreError,
-    cluster::NODES_BYTES_MAX,
     connection::{RedisEndpoint, WANTS_PASSWORD},
     login::RedisLogin,
+    probe::PROBE_EVERY,
     tls::RedisTlsConnector,
 };
 
@@ -59,8 +60,7 @@ impl ClusterSeeds {
 
     /// One of its servers.
     pub(super) fn server(&self, host: &str, port: u16) -> RedisEndpoint {
-        let server = RedisEndpoint::new(host, port, self.login.clone(), self.tls.clone());
-        server.with_answers_of(NODES_BYTES_MAX)
+        RedisEndpoint::new(host, port, self.login.clone(), self.tls.clone())
     }
 }
 
@@ -84,9 +84,14 @@ impl ServerLocator {
         sentinels.primary().await.is_ok_and(is_elsewhere)
     }
 
-    /// Whether it follows the primary through failovers.
-    pub(super) const fn follows(&self) -> bool {
-        matches!(self, Self::Primary(_))
+    /// Completes once the sentinels name another primary. Never completes for a fixed address.
+    pub(super) async fn wait_until_moved(&self, server: &RedisEndpoint) {
+        loop {
+            time::sleep(PROBE_EVERY).await;
+            if self.has_moved(server).await {
+                return;
+            }
+        }
     }
 }
 
@@ -155,10 +160,20 @@ async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, St
     let answer = question.arg("master").arg(name).query_async(&mut sentinel).await;
     let fields: HashMap<String, String> = answer.map_err(|error| StoreError::from_redis(&error))?;
     let number = |field: &str| fields.get(field).and_then(|number| number.parse::<u64>().ok());
+
+    // `SENTINEL master` names the old primary until all replicas are reconfigured, whereas this command names the new
+    // one right after its promotion. An ACL may forbid it.
+    let mut request = redis::cmd("SENTINEL");
+    request.arg("get-master-addr-by-name").arg(name);
+    let current: Option<(String, u16)> = request.query_async(&mut sentinel).await.ok();
+
     let known = || {
-        let (host, port) = (fields.get("ip")?, u16::try_from(number("port")?).ok()?);
-        let host = is_host(host).then(|| host.clone())?;
-        Some(SentinelReply { host, port, failover: number("config-epoch")? })
+        let (host, port) = match current {
+            Some(address) => address,
+            None => (fields.get("ip")?.clone(), u16::try_from(number("port")?).ok()?),
+        };
+        let failover = number("config-epoch")?;
+        is_host(&host).then_some(SentinelReply { host, port, failover })
     };
     known().ok_or_else(|| StoreError::unreadable("it does not report the primary's address".into()))
 }

@@ -11,6 +11,7 @@ use tidegate_core::{
 use super::{
     StoreError,
     link::RedisLink,
+    marker::Marker,
     names::{KeyNames, PartNumber},
     pack::{Packer, Unpacker},
     protocol::{pack_command, read_reply},
@@ -18,7 +19,6 @@ use super::{
     scripts::{FIRST_HASH, STEP},
     usual,
 };
-use crate::marker::Marker;
 
 /// Room for an operation, in bytes. Few need more.
 const OPERATION_BYTES: usize = 96;
@@ -72,6 +72,11 @@ impl<'a> StepCall<'a> {
         Self { commands }
     }
 
+    /// Whether it has no operations, like a probe.
+    pub(super) fn is_empty(&self) -> bool {
+        self.commands.iter().all(|(.., command)| command.operations.is_empty())
+    }
+
     /// Builds the call. `node` names this node in the marker, with its [claim](super::ledger::CallLedger::claim).
     pub(super) fn build(
         &self,
@@ -83,11 +88,11 @@ impl<'a> StepCall<'a> {
         let operations: usize =
             self.commands.iter().map(|(.., command)| command.operations.len()).sum();
         let mut rest = Packer::with_capacity(OPERATION_BYTES);
-        let history = link.history.load();
-        rest.bytes(history.as_bytes());
+        let run_id = link.run_id.load();
+        rest.bytes(run_id.as_bytes());
         rest.bytes(node);
         rest.numbers(&claim);
-        rest.bytes(Marker::start(&history, StoreEpoch(claim[0])).as_bytes());
+        rest.bytes(Marker::prefix(&run_id, StoreEpoch(claim[0])).as_bytes());
         rest.list(self.commands.iter().filter(|(path, ..)| *path == Path::General).count());
         let (mut charges, mut merges) =
             (Packer::with_capacity(operations * OPERATION_BYTES), Packer::with_capacity(0));

@@ -26,8 +26,8 @@ use super::{
     tls::{RedisTlsConnector, speaks_tls},
 };
 
-/// Bytes of an answer, at most. The longest is that of a transfer command: 13,000 numbers with 32 regions.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// The size limit of a response, in bytes. The largest has a batch of records with transfers between all regions.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// Bytes of the answer to the first command, at most. It is one word, or an error.
 const GREETING_BYTES_MAX: u64 = 16 << 10;
 /// Addresses of one host that are tried at a time.
@@ -104,7 +104,7 @@ impl RedisEndpoint {
         tls: Option<RedisTlsConnector>,
     ) -> Self {
         let choice = AddressChoice::Any;
-        Self { host: host.into(), port, login, choice, tls, answer_bytes_max: ANSWER_BYTES_MAX }
+        Self { host: host.into(), port, login, choice, tls, answer_bytes_max: MAX_RESPONSE_BYTES }
     }
 
     /// The primary among the addresses of a host.
@@ -469,7 +469,7 @@ impl ConnectionLike for RedisConnection {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::{rights::REGIONS_MAX, store::COUNT_MAX};
+    use tidegate_core::escrow::REGIONS_MAX;
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
@@ -516,12 +516,12 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_answer_to_a_node_fits() {
-        /// Operations of a command that transfers rights or heals.
-        const OPERATIONS: usize = 64;
-        // All regions were replaced by others within the window.
-        let numbers = 7 + OPERATIONS * (8 + 6 * 2 * REGIONS_MAX);
-        assert!(numbers * format!(":{COUNT_MAX}\r\n").len() < ANSWER_BYTES_MAX);
+    fn a_batch_with_transfers_between_all_regions_fits_in_a_response() {
+        const OPERATIONS: usize = 128;
+        const WINDOWS: usize = 2;
+        const TRANSFER_BYTES: usize = 30;
+        let record_bytes = WINDOWS * REGIONS_MAX * REGIONS_MAX * TRANSFER_BYTES;
+        assert!(OPERATIONS * record_bytes < MAX_RESPONSE_BYTES);
     }
 
     #[tokio::test]

@@ -12,9 +12,9 @@ use super::{
     cluster::is_redirect,
     connection::{RedisConnection, RedisEndpoint},
     error::{is_of_a_proxy, is_permission_denied},
+    info::{field, run_id},
     link::ConnectionManager,
     names::KeyNames,
-    probe::field,
     script::{LuaScript, StaticScript},
 };
 
@@ -47,8 +47,8 @@ pub struct ServerFindings {
     pub has_time: bool,
     /// Whether it answers `INFO`.
     pub has_info: bool,
-    /// Whether `INFO` has a replication ID, which shows a failover before the first answer.
-    pub has_replication_id: bool,
+    /// Whether `INFO` has a `run_id`, which reveals a restart or failover before the first check.
+    pub has_run_id: bool,
     /// Its name and version, such as `Redis 7.0.15`, if it reports them.
     pub version: Option<String>,
 }
@@ -101,7 +101,7 @@ pub(super) async fn connect(
     let findings = ServerFindings {
         has_time: try_commands(&mut connection, role, names).await?,
         has_info: info.is_some(),
-        has_replication_id: reported("master_replid").is_some(),
+        has_run_id: info.as_deref().and_then(run_id).is_some(),
         version,
     };
     Ok(ConnectionManager::new(server, findings, within, connection))

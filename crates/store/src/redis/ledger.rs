@@ -44,6 +44,18 @@ impl CallLedger {
         [counts.epoch, counts.highest]
     }
 
+    /// The time since this node last wrote.
+    pub(super) fn idle_time(&self, now: MonoTime) -> Micros {
+        now.since(self.0.lock().last_write)
+    }
+
+    /// Makes the next call start a new epoch if the shard is still in `epoch`. Nodes that distrust the same epoch start
+    /// only one between them.
+    pub(super) fn distrust(&self, now: MonoTime, epoch: StoreEpoch) {
+        // No marker has this many calls.
+        self.note(now, epoch, COUNT_MAX);
+    }
+
     /// Records a reply. Its `count` is 0 if the call has written nothing.
     pub(super) fn note(&self, now: MonoTime, epoch: StoreEpoch, count: u64) {
         let mut counts = self.0.lock();

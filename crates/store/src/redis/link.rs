@@ -8,36 +8,37 @@ use tokio::sync::Mutex;
 use super::{
     StoreError,
     connection::{RedisConnection, RedisEndpoint},
+    info::{field, run_id},
     inspect::ServerFindings,
-    probe::{field, info},
 };
 
 /// A connection, and what a call must know of its server. A broken one is never used again.
 pub(super) struct RedisLink {
     pub(super) connection: RedisConnection,
-    /// The server's replication ID; empty if it reports none.
-    pub(super) history: ArcSwap<String>,
+    /// The server's `run_id`; empty if it reports none.
+    pub(super) run_id: ArcSwap<String>,
     /// Whether scripts may call `TIME`.
     pub(super) has_time: bool,
 }
 
 impl RedisLink {
-    /// Reads `INFO replication`, and keeps the replication ID.
+    /// Reads `INFO`, and updates the `run_id`.
     ///
     /// # Errors
     ///
     /// Also if the server is a replica. Its address may lead to the primary on the next connection.
-    pub(super) async fn read_replication(&self) -> Result<String, StoreError> {
-        let replication = info(&self.connection, "replication").await?;
-        if field(&replication, "role") == Some("slave") {
+    pub(super) async fn read_info(&self) -> Result<String, StoreError> {
+        let response = redis::cmd("INFO").query_async(&mut self.connection.clone()).await;
+        let info: String = response.map_err(|error| StoreError::from_redis(&error))?;
+        if field(&info, "role") == Some("slave") {
             return Err(StoreError::of_replica());
         }
-        let is_hex = |id: &&str| id.len() <= 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let history = field(&replication, "master_replid").filter(is_hex).unwrap_or_default();
-        if **self.history.load() != history {
-            self.history.store(Arc::new(history.to_owned()));
+
+        let run_id = run_id(&info).unwrap_or_default();
+        if **self.run_id.load() != run_id {
+            self.run_id.store(Arc::new(run_id.to_owned()));
         }
-        Ok(replication)
+        Ok(info)
     }
 }
 
@@ -60,7 +61,7 @@ impl ConnectionManager {
         connection: RedisConnection,
     ) -> Self {
         let link =
-            RedisLink { connection, history: ArcSwap::default(), has_time: findings.has_time };
+            RedisLink { connection, run_id: ArcSwap::default(), has_time: findings.has_time };
         let current = ArcSwapOption::from_pointee(link);
         Self { server, findings, within, current, connecting: Mutex::new(()) }
     }
@@ -86,10 +87,10 @@ impl ConnectionManager {
         }
         let connection = self.server.connect(self.server.database(), self.within).await?;
         let has_time = self.findings.has_time;
-        let made = Arc::new(RedisLink { connection, history: ArcSwap::default(), has_time });
-        // The address may lead to another server now. Its first answer must show that.
-        if self.findings.has_replication_id {
-            made.read_replication().await?;
+        let made = Arc::new(RedisLink { connection, run_id: ArcSwap::default(), has_time });
+        // The address may lead to another server now, so the very first call must carry the new `run_id`.
+        if self.findings.has_run_id {
+            made.read_info().await?;
         }
         self.current.store(Some(Arc::clone(&made)));
         Ok(made)

@@ -24,13 +24,10 @@ use tidegate_core::{
     time::{MonoTime, StoreTime},
 };
 use tidegate_system::clock::{self, SystemClock};
-use tokio::{
-    sync::watch,
-    time::{self, Instant},
-};
+use tokio::time::{self, Instant};
 
 use super::{
-    Store, StoreError, StoreFill, UnsafeForRights,
+    Store, StoreError, StoreFill, StoreWarning,
     guard::{self, StoreAccess, StoreGuard},
     identity_of,
 };
@@ -50,7 +47,7 @@ use names::KeyNames;
 pub use names::hash_tag;
 use probe::PROBE_TIMEOUT;
 pub use script::{LuaScript, StaticScript};
-use scripts::{STEP, UPKEEP};
+use scripts::{NODE_BYTES, STEP, UPKEEP};
 use server::Server;
 pub use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
@@ -64,10 +61,13 @@ mod cluster;
 mod connection;
 mod directory;
 mod error;
+mod heartbeat;
+mod info;
 mod inspect;
 mod ledger;
 mod link;
 mod login;
+mod marker;
 mod names;
 mod pack;
 mod page;
@@ -76,11 +76,11 @@ mod protocol;
 mod record;
 mod renewal;
 mod role;
-mod roster;
 mod script;
 mod scripts;
 mod secret;
 mod server;
+mod shard;
 mod side_connection;
 mod stream;
 mod tls;
@@ -121,13 +121,25 @@ impl RedisSettings {
 impl Store {
     /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it.
     pub fn on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
+        Self::Redis(Arc::new(RedisStore::new(settings, clock)))
+    }
+
+    /// Like [`on_redis`](Self::on_redis), but only for measuring latency. It does not count as a running node and may
+    /// miss a loss of data, so it must not be used for checks.
+    pub fn passive_on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
+        Self::Redis(Arc::new(RedisStore { is_passive: true, ..RedisStore::new(settings, clock) }))
+    }
+}
+
+impl Topology {
+    fn new(settings: &RedisSettings, clock: SystemClock) -> Self {
         let (RedisUrl { servers, login }, tls) = (settings.url.clone(), settings.tls.clone());
         let new_server = |_| Arc::new(Server::new(settings.new_guard(clock)));
         let found_by = |locator| {
-            Topology::At(Box::new(locator), (0..settings.buckets()).map(new_server).collect())
+            Self::At(Box::new(locator), (0..settings.buckets()).map(new_server).collect())
         };
         let at = |server| found_by(ServerLocator::At(server));
-        let topology = match servers {
+        match servers {
             RedisServers::Server { host, port } => {
                 at(RedisEndpoint::primary_of(&host, port, login, tls))
             }
@@ -137,11 +149,10 @@ impl Store {
                 let sentinels = Sentinels::new(&sentinels, &sentinel_login, name, login, tls);
                 found_by(ServerLocator::Primary(sentinels))
             }
-            RedisServers::Cluster(seeds) => Topology::Cluster(Box::new(ClusterRouter::new(
-                ClusterSeeds::new(seeds, login, tls),
-            ))),
-        };
-        Self::Redis(Arc::new(RedisStore::new(settings, topology, clock)))
+            RedisServers::Cluster(seeds) => {
+                Self::Cluster(Box::new(ClusterRouter::new(ClusterSeeds::new(seeds, login, tls))))
+            }
+        }
     }
 }
 
@@ -151,10 +162,10 @@ pub struct RedisStore {
     topology: Topology,
     buckets: Box<[Bucket]>,
     /// Names this run of the node in markers.
-    node: [u8; 8],
+    node: [u8; NODE_BYTES as usize],
     has_worked: AtomicBool,
-    /// Why some server is unsafe for limits under rights.
-    unsafe_for_rights: watch::Sender<Option<UnsafeForRights>>,
+    /// Whether it only measures latency, and so neither sends heartbeats nor waits for them.
+    is_passive: bool,
     /// When the state of a proxy was last logged, and its failure if any.
     last_logged: Mutex<Option<(MonoTime, Option<StoreFailure>)>>,
     clock: SystemClock,
@@ -207,7 +218,7 @@ impl ScriptCall<'_> {
 }
 
 impl RedisStore {
-    fn new(settings: RedisSettings, topology: Topology, clock: SystemClock) -> Self {
+    fn new(settings: RedisSettings, clock: SystemClock) -> Self {
         let bucket = |number| {
             let names = KeyNames::new(&settings.namespace, CallerBucket(number as u16));
             Bucket {
@@ -219,11 +230,11 @@ impl RedisStore {
         };
         Self {
             buckets: (0..settings.buckets()).map(bucket).collect(),
+            topology: Topology::new(&settings, clock),
             settings,
-            topology,
             node: rand::random(),
             has_worked: AtomicBool::new(false),
-            unsafe_for_rights: watch::Sender::new(Some(UnsafeForRights::NotChecked)),
+            is_passive: false,
             last_logged: Mutex::new(None),
             clock,
         }
@@ -296,7 +307,11 @@ impl RedisStore {
 
     fn step_call(&self, bucket: CallerBucket, steps: &StepCall<'_>, link: &RedisLink) -> Cmd {
         let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
-        steps.build(names, link, &self.node, ledger.claim(self.clock.now()))
+        let mut call = steps.build(names, link, &self.node, ledger.claim(self.clock.now()));
+        if steps.is_empty() && self.is_heartbeat_due(bucket, link) {
+            call.arg("heartbeat");
+        }
+        call
     }
 
     fn read_steps(
@@ -328,16 +343,25 @@ impl RedisStore {
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        let names = &self.buckets[bucket.index()].names;
-        let build = |link: &RedisLink| {
-            let mut call = script.call(1 + keys.len() + usize::from(!link.has_time), 0);
-            call.arg(&names.marker).arg(keys).arg((!link.has_time).then_some(&names.clock));
-            call.arg(&arguments);
-            call
-        };
+        let build = |link: &RedisLink| self.script_call(script, bucket, keys, &arguments, link);
         let (call, within) = (ScriptCall { script, build: &build }, self.settings.timeout());
         let answer = self.send(bucket, &call, Instant::now() + PROBE_TIMEOUT.max(within)).await?;
         T::from_redis_value(answer).map_err(|error| StoreError::from_redis(&error.into()))
+    }
+
+    fn script_call(
+        &self,
+        script: &LuaScript,
+        bucket: CallerBucket,
+        keys: &[Vec<u8>],
+        arguments: &impl ToRedisArgs,
+        link: &RedisLink,
+    ) -> Cmd {
+        let names = &self.buckets[bucket.index()].names;
+        let mut call = script.call(1 + keys.len() + usize::from(!link.has_time), 0);
+        call.arg(&names.marker).arg(keys).arg((!link.has_time).then_some(&names.clock));
+        call.arg(arguments);
+        call
     }
 
     /// Sends a call to the server that has a bucket.
@@ -452,9 +476,13 @@ impl RedisStore {
         summary.into_iter().collect()
     }
 
-    /// Why some server is unsafe for limits under rights, as far as was seen.
-    pub fn unsafe_for_rights(&self) -> watch::Receiver<Option<UnsafeForRights>> {
-        self.unsafe_for_rights.subscribe()
+    /// The risky settings of its servers, sorted and without duplicates.
+    pub fn warnings(&self) -> Vec<StoreWarning> {
+        let servers = self.servers();
+        let applies = |warning: &StoreWarning| {
+            servers.iter().any(|server| server.status.lock().warnings.contains(warning))
+        };
+        StoreWarning::ALL.into_iter().filter(applies).collect()
     }
 
     /// What the first reachable server offers; nothing while there is none.
@@ -477,10 +505,9 @@ impl RedisStore {
         Some(identity_of(&[&self.settings.namespace, &epoch.0.to_string()]))
     }
 
-    /// How full its fullest server is, as of the last ten seconds.
+    /// How full its fullest server is, as of the last two seconds.
     pub fn fill(&self) -> Option<StoreFill> {
-        let each =
-            self.servers().into_iter().filter_map(|server| server.status.lock().as_ref()?.fill);
+        let each = self.servers().into_iter().filter_map(|server| server.status.lock().fill);
         each.max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! All keys of a bucket begin with `namespace:{tag}`, so a Redis Cluster or a proxy keeps them on one server.
 
+use std::ops::Range;
+
 use tidegate_core::{
     ids::{Key, LimitId},
     store::{BUCKETS, CallerBucket, RequestId},
@@ -32,6 +34,13 @@ impl PartNumber {
     pub(super) fn of_slice(limit: LimitId, slice: CallerSlice) -> Vec<Self> {
         let parts = (slice.index() as u64..1 << PART_BITS).step_by(CallerSlice::COUNT);
         parts.map(|part| Self(u64::from(limit.0) << PART_BITS | part)).collect()
+    }
+
+    /// The numbers of one limit's hashes, or of all hashes.
+    pub(super) fn range(limit: Option<LimitId>) -> Range<u64> {
+        let Some(limit) = limit else { return 0..1 << Self::BITS };
+        let first = u64::from(limit.0) << PART_BITS;
+        first..first + (1 << PART_BITS)
     }
 
     pub(super) const fn limit(self) -> LimitId {

@@ -1,11 +1,11 @@
-//! Reads records by pages, for the sweep and for vouching: first the numbers of some hashes, then their records.
+//! Reads records by pages, for anti-entropy: first the numbers of some hashes, then their records.
 
 use std::time::Duration;
 
 use redis::Value;
 use tidegate_core::{
-    ids::{Caller, Key},
-    store::{CallerBucket, Record, RecordPage},
+    ids::{Caller, Key, LimitId},
+    store::{CallerBucket, PageRequest, Record, RecordPage},
 };
 use tokio::time;
 
@@ -33,12 +33,13 @@ fn unreadable() -> StoreError {
 
 impl RedisStore {
     /// Reads a page of the records under global limits, bucket after bucket. A cursor means the same on every node.
-    pub async fn read_page(&self, cursor: u64) -> Result<RecordPage, StoreError> {
+    pub async fn read_page(&self, request: PageRequest) -> Result<RecordPage, StoreError> {
+        let PageRequest { cursor, limit } = request;
         let mut page = RecordPage { records: Vec::new(), next: Some(cursor) };
         let mut bucket = (cursor >> WITHIN_BITS) as usize % self.buckets.len();
         let mut seen = 0;
         while let Some(from) = page.next {
-            let found = match Box::pin(self.scan(CallerBucket(bucket as u16), from)).await {
+            let found = match Box::pin(self.scan(CallerBucket(bucket as u16), from, limit)).await {
                 Ok(found) => found,
                 Err(error) if from == cursor => return Err(error),
                 Err(_) => break,
@@ -57,16 +58,17 @@ impl RedisStore {
         Ok(page)
     }
 
-    /// Reads a page of a bucket's records, of any limit.
+    /// Reads a page of a bucket's records, of one limit or of all.
     ///
     /// A record with many holds or a long log has only the hold that ends first, and the latest use.
-    pub(super) async fn scan(
+    async fn scan(
         &self,
         bucket: CallerBucket,
         cursor: u64,
+        limit: Option<LimitId>,
     ) -> Result<RecordPage, StoreError> {
         let first = PartNumber(cursor >> WITHIN_BITS);
-        let parts = self.list_parts(bucket, first).await?;
+        let parts = self.list_parts(bucket, first, limit).await?;
         let Some(last) = parts.last() else { return Ok(RecordPage::default()) };
         let within = if parts[0] == first { cursor % (1 << WITHIN_BITS) } else { 0 };
         let PartRecords { records, finished, within } =
@@ -116,10 +118,13 @@ impl RedisStore {
         &self,
         bucket: CallerBucket,
         first: PartNumber,
+        limit: Option<LimitId>,
     ) -> Result<Vec<PartNumber>, StoreError> {
-        let arguments = ("list_parts", first.0, PARTS_MAX);
+        // The list is sorted by limit, so other limits' hashes cost nothing.
+        let range = PartNumber::range(limit);
+        let arguments = ("list_parts", first.0.max(range.start), range.end - 1, PARTS_MAX);
         let numbers: Vec<u64> = self.upkeep(bucket, &self.keys_of(bucket, &[]), arguments).await?;
-        let is_sound = numbers.iter().all(|number| *number < 1 << PartNumber::BITS);
+        let is_sound = numbers.iter().all(|number| range.contains(number));
         is_sound.then(|| numbers.into_iter().map(PartNumber).collect()).ok_or_else(unreadable)
     }
 
@@ -138,7 +143,7 @@ impl RedisStore {
         loop {
             time::sleep(TIDY_EVERY).await;
             // The probes report a server that fails. It must not hold up the other servers' buckets.
-            let page = self.read_page(cursor).await;
+            let page = self.read_page(PageRequest { cursor, limit: None }).await;
             cursor = page.map_or_else(|_| anywhere(), |page| page.next.unwrap_or(0));
         }
     }
@@ -153,7 +158,7 @@ impl RedisStore {
         let remove = async |bucket: CallerBucket| {
             let mut first = PartNumber(0);
             loop {
-                let parts = self.list_parts(bucket, first).await?;
+                let parts = self.list_parts(bucket, first, None).await?;
                 let Some(last) = parts.last() else { break };
                 first = PartNumber(last.0 + 1);
                 self.upkeep::<u64>(bucket, &self.keys_of(bucket, &parts), ("remove", 2)).await?;

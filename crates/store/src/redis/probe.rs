@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tidegate_core::{
     store::{CallerBucket, StoreCommand},
     store_guard::StoreFailure,
@@ -19,15 +19,11 @@ use super::{
     RedisStore, StoreError, Topology,
     address::ServerLocator,
     call::StepCall,
-    connection::RedisConnection,
+    info::ServerStatus,
     inspect::{self, ServerRole},
     link::{ConnectionManager, RedisLink},
     scripts::STEP,
-    server::{Server, ServerStatus},
-};
-use crate::{
-    StoreFill, UnsafeForRights,
-    rights_safety::{RedisStatus, ReplicaHistory},
+    server::Server,
 };
 
 /// How often an unreachable server is tried, and a reachable one probed.
@@ -36,8 +32,8 @@ pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to connect, to inspect the server and to probe it for the first time: about ten round trips.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// Probes between two readings of the server's memory and its eviction policy.
-const PROBES_PER_LOOK: u32 = 40;
+/// Probes between two readings of the server's memory and settings: about two seconds.
+const PROBES_PER_LOOK: u32 = 8;
 /// Probes between two queries of the sentinels: about a second.
 const PROBES_PER_QUESTION: u32 = 4;
 /// The buckets behind a proxy fail and return together. For this long, one line in the log stands for all.
@@ -47,13 +43,7 @@ const ONE_LINE_FOR: Micros = Micros::from_secs(2);
 #[derive(Default)]
 struct ProbeState {
     probes: u32,
-    /// Its eviction policy, if it reports one.
-    policy: Option<String>,
-    /// The replication ID under which that was read.
-    policy_under: Arc<String>,
-    fill: Option<StoreFill>,
-    replicas: ReplicaHistory,
-    /// The replication ID under which each of its buckets was last read.
+    /// The `run_id` under which each of its buckets was last read.
     read_under: BTreeMap<CallerBucket, Arc<String>>,
 }
 
@@ -85,8 +75,7 @@ impl RedisStore {
                 && state.probes.is_multiple_of(PROBES_PER_QUESTION)
                 && Box::pin(locator.has_moved(&manager.server)).await
             {
-                let reason = "the primary has moved to another server";
-                result = Err(StoreError::new(StoreFailure::Broken, reason.into()));
+                result = Err(primary_moved());
             }
             self.has_worked.fetch_or(result.is_ok(), Ordering::Relaxed);
             let failure = result.as_ref().err().map(|error| error.kind);
@@ -115,16 +104,23 @@ impl RedisStore {
             manager
         } else {
             state.probes = 0;
-            // Calls have a deadline of their own; this one only cleans up after a dropped call.
-            let within = PROBE_TIMEOUT.max(self.settings.timeout());
-            let names = buckets.first().map(|bucket| &self.buckets[bucket.index()].names);
-            Arc::new(inspect::connect(locator.server().await?, self.role(), names, within).await?)
+            Arc::new(Box::pin(self.connect(locator, &buckets)).await?)
         };
         let link = manager.link().await?;
-        // Where sentinels promote replicas there are some, connected or not.
-        let status = state.read_status(&manager, &link, locator.follows()).await?;
-        *server.status.lock() = Some(status);
-        self.update_unsafe_for_rights();
+
+        // A demotion must be noticed at once, whereas settings and memory can wait.
+        let findings = &manager.findings;
+        if state.probes.is_multiple_of(PROBES_PER_LOOK) {
+            let info = if findings.has_info { link.read_info().await? } else { String::new() };
+            *server.status.lock() = ServerStatus::parse(&info);
+        } else if findings.has_run_id {
+            link.read_info().await?;
+        }
+
+        if !server.is_reachable() {
+            try_join_all(buckets.iter().map(|bucket| self.confirm_marker(*bucket, &link))).await?;
+        }
+
         state.probes = state.probes.wrapping_add(1);
         if self.role() == ServerRole::InCluster {
             super::cluster::check_state(&link.connection).await?;
@@ -137,7 +133,25 @@ impl RedisStore {
         Ok(manager)
     }
 
-    /// Reads the epochs of a primary's buckets. It reads all of them if the replication ID has changed or is missing.
+    /// Connects to the server that has these shards, and inspects it.
+    async fn connect(
+        &self,
+        locator: &ServerLocator,
+        buckets: &[CallerBucket],
+    ) -> Result<ConnectionManager, StoreError> {
+        // Calls have a deadline of their own; this one only cleans up after a dropped call.
+        let within = PROBE_TIMEOUT.max(self.settings.timeout());
+        let names = buckets.first().map(|bucket| &self.buckets[bucket.index()].names);
+        let endpoint = locator.server().await?;
+
+        // Waiting for an unresponsive primary must not delay the switch to its successor.
+        tokio::select! {
+            manager = inspect::connect(endpoint.clone(), self.role(), names, within) => manager,
+            () = locator.wait_until_moved(&endpoint) => Err(primary_moved()),
+        }
+    }
+
+    /// Reads the epochs of a primary's buckets. It reads all of them if the `run_id` has changed or is missing.
     /// Each probe also reads one bucket in turn, since a wiped server keeps its ID but loses all markers.
     ///
     /// A bucket that fails may be moving. That says nothing about the server, and the next probe tries again.
@@ -148,17 +162,17 @@ impl RedisStore {
         state: &mut ProbeState,
     ) {
         let Some(turn) = (state.probes as usize).checked_rem(buckets.len()) else { return };
-        let (history, ledger) =
-            (link.history.load_full(), &self.buckets[buckets[turn].index()].ledger);
+        let (run_id, ledger) =
+            (link.run_id.load_full(), &self.buckets[buckets[turn].index()].ledger);
         let before = ledger.epoch();
         let has_begun =
             self.read_epoch(buckets[turn], link).await.is_ok() && ledger.epoch() != before;
         state.read_under.retain(|bucket, under| {
-            !has_begun && !history.is_empty() && *under == history && buckets.contains(bucket)
+            !has_begun && !run_id.is_empty() && *under == run_id && buckets.contains(bucket)
         });
         let unread = buckets.iter().filter(|bucket| !state.read_under.contains_key(bucket));
         let read = join_all(unread.map(async |bucket| {
-            self.read_epoch(*bucket, link).await.map(|()| (*bucket, Arc::clone(&history)))
+            self.read_epoch(*bucket, link).await.map(|()| (*bucket, Arc::clone(&run_id)))
         }));
         let read = read.await;
         state.read_under.extend(read.into_iter().flatten());
@@ -168,8 +182,8 @@ impl RedisStore {
     async fn read_epoch(&self, bucket: CallerBucket, link: &RedisLink) -> Result<(), StoreError> {
         let (command, sent_at) = (StoreCommand::default(), time::Instant::now());
         let steps = StepCall::new(&[&command]);
-        let answer =
-            STEP.send(&link.connection, &self.step_call(bucket, &steps, link), false).await;
+        let call = self.step_call(bucket, &steps, link);
+        let answer = STEP.send(&link.connection, &call, false).await;
         self.read_steps(bucket, &steps, &answer.map_err(|error| StoreError::from_redis(&error))?)?;
         self.buckets[bucket.index()].queue.note_round_trip(sent_at.elapsed());
         Ok(())
@@ -196,75 +210,8 @@ impl RedisStore {
             ),
         }
     }
-
-    /// Updates why some server is unsafe for rights. One that was never probed does not count: it receives no commands.
-    pub(super) fn update_unsafe_for_rights(&self) {
-        let statuses: Vec<_> = self.servers().iter().filter_map(|s| *s.status.lock()).collect();
-        let found = statuses.iter().find_map(|status| status.unsafe_for_rights);
-        let reason = if statuses.is_empty() { Some(UnsafeForRights::NotChecked) } else { found };
-        self.unsafe_for_rights.send_if_modified(|known| std::mem::replace(known, reason) != reason);
-    }
 }
 
-impl ProbeState {
-    /// Reads what `INFO` reports of a server, if anything.
-    async fn read_status(
-        &mut self,
-        manager: &ConnectionManager,
-        link: &RedisLink,
-        has_sentinels: bool,
-    ) -> Result<ServerStatus, StoreError> {
-        let findings = &manager.findings;
-        let replication = if findings.has_replication_id {
-            link.read_replication().await?
-        } else {
-            String::new()
-        };
-        let history = link.history.load_full();
-        if self.probes.is_multiple_of(PROBES_PER_LOOK) || history != self.policy_under {
-            let memory = if findings.has_info {
-                info(&link.connection, "memory").await?
-            } else {
-                String::new()
-            };
-            self.policy_under = Arc::clone(&history);
-            self.fill = StoreFill::of_redis(&memory);
-            self.policy = field(&memory, "maxmemory_policy").map(str::to_owned);
-        }
-        let unsafe_for_rights = self.replicas.unsafe_for_rights(&RedisStatus {
-            policy: self.policy.as_deref(),
-            history: &history,
-            has_replicas: has_sentinels
-                || field(&replication, "connected_slaves").is_some_and(|n| n != "0"),
-            stops_alone: field(&replication, "min_slaves_good_slaves").is_some(),
-        });
-        Ok(ServerStatus { unsafe_for_rights, fill: self.fill })
-    }
-}
-
-/// Reads a section of `INFO`.
-pub(super) async fn info(
-    connection: &RedisConnection,
-    section: &str,
-) -> Result<String, StoreError> {
-    let answer = redis::cmd("INFO").arg(section).query_async(&mut connection.clone()).await;
-    answer.map_err(|error| StoreError::from_redis(&error))
-}
-
-/// The value of a line `name:value`.
-pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    let mut lines = info.lines();
-    lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_field_is_found_by_its_whole_name() {
-        let info = "# Replication\r\nmaster_replid2:00\r\nmaster_replid:ab12\r\n";
-        assert_eq!(field(info, "master_replid"), Some("ab12"));
-        assert_eq!(field(info, "master"), None);
-    }
+fn primary_moved() -> StoreError {
+    StoreError::new(StoreFailure::Broken, "the primary has moved to another server".into())
 }

@@ -1,12 +1,12 @@
 //! Any command as the script's general step takes it, and its reply. `step/general/step.lua` describes both.
 
 use tidegate_core::{
-    algorithm::{Bucket, Level, LimitStatus, Renewal, Rule},
+    algorithm::{Bucket, Level, LimitStatus, Rule},
     ids::{Key, StoreEpoch},
     store::{
-        Access, Amounts, Basis, CommandAnswer, Counts, HoldStatus, HoldTerms, Idempotency,
-        IdempotencyRecord, OnExpiry, Operation, OperationReply, Progress, Record, RenewalRequest,
-        RightsRequest, RightsState, StoreCommand, StoreReply, Work,
+        Access, AllocationRequest, AllocationState, Amounts, Basis, CommandAnswer, Counts,
+        EpochTag, HoldStatus, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
+        OperationReply, Progress, Record, StoreCommand, StoreReply, Work,
     },
     time::{Micros, StoreTime, WindowId},
 };
@@ -79,7 +79,6 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
         Work::Charge { cost, .. } => (CHARGE, cost),
         Work::Report { cost } => (REPORT, cost),
         Work::Extend { keep, .. } => (EXTEND, keep),
-        Work::Lift => (LIFT, 0),
         Work::Transfer { total, .. } => (TRANSFER, total),
         Work::Refund { amount } => (REFUND, amount),
         Work::Settle { keep, .. } => (SETTLE, keep),
@@ -154,7 +153,9 @@ pub(super) fn basis_of(operation: &Operation, write: impl FnOnce(u64, &[u64])) {
     let (basis, parameters): (u64, &[u64]) = match operation.basis {
         Basis::Count => (COUNT, &[]),
         Basis::Places => (PLACES, &[]),
-        Basis::Rights(ref request) => (RIGHTS, &rights_numbers(request, operation.floor)),
+        Basis::Strict(AllocationRequest { quota, base, config, window_start }) => {
+            (STRICT, &[quota, base, config.0, window_start.0])
+        }
         Basis::Meter(Rule::SlidingWindow(at)) => (SLIDING_WINDOW, &[at.starts.0, at.length.0]),
         Basis::Meter(Rule::SlidingLog(at)) => (SLIDING_LOG, &[at.starts.0, at.length.0]),
         Basis::Meter(Rule::Bucket(at, Bucket { capacity, unit, drain, tick, shapes })) => {
@@ -170,7 +171,7 @@ fn answer_numbers(answer: &CommandAnswer) -> Vec<u64> {
     for (window_id, reply) in &answer.operations {
         let (passes, Counts { used, refunded }) =
             (u64::from(reply.passes) + reply.refund, reply.counts);
-        numbers.extend([window_id.0, passes, used, refunded, reply.others]);
+        numbers.extend([window_id.0, passes, used, refunded, reply.epoch.0.into(), reply.others]);
         match reply.status {
             Some(LimitStatus { used, wait, reset }) => {
                 numbers.extend([STATUS, used, wait.0, reset.0]);
@@ -186,23 +187,6 @@ fn progress_numbers(Progress { used, kept, is_final, writer }: Progress) -> Vec<
     let last = used.max(kept).0.iter().rposition(|amount| *amount > 0).unwrap_or(0);
     let of_units = (1..=last).flat_map(|slot| [used.get(slot), kept.get(slot)]);
     [used.get(0), kept.get(0), is_final.into(), writer].into_iter().chain(of_units).collect()
-}
-
-/// Encodes a request under rights, as the numbers that the script reads.
-fn rights_numbers(request: &RightsRequest, floor: Counts) -> Vec<u64> {
-    let RightsRequest { session, epoch, config, base, allowance, window_start, account, .. } =
-        request;
-    let mut numbers = vec![session.0, epoch.0, config.0, *base, *allowance, window_start.0];
-    numbers.extend([request.is_first_epoch.into(), request.quantity, floor.used, floor.refunded]);
-    for row in [&account.given, &account.received] {
-        numbers.push(row.iter().len() as u64);
-        numbers.extend(row.iter().flat_map(|(region, amount)| [u64::from(region.0), amount]));
-    }
-    if let Some(RenewalRequest { rule, term, at, kept, in_debt }) = request.renewal {
-        let kind = if matches!(rule, Renewal::Bucket(_)) { BUCKET } else { SLIDING_WINDOW };
-        numbers.extend([kind, rule.period().0, term.0, at.0, kept, in_debt.into()]);
-    }
-    numbers
 }
 
 /// Parses the two lists of a reply: its numbers, and the records of its operations.
@@ -225,33 +209,19 @@ pub(super) fn read_reply(
             StoreReply::WrongWindow { now, epoch, newest }
         }
         IDEMPOTENCY_MISMATCH if rest.is_empty() => StoreReply::IdempotencyMismatch { now, epoch },
-        REPEATED if records == 0 || records == operations.len() => {
-            let current =
-                |operation: &Operation| Some(current(next_record()?, operation.window_id, epoch));
-            let current = operations[..records].iter().map(current).collect::<Option<_>>()?;
-            StoreReply::Repeated { now, epoch, first: Box::new(read_first(rest)?), current }
+        REPEATED if records == 0 => {
+            StoreReply::Repeated { now, epoch, first: Box::new(read_first(rest)?) }
         }
         0 | 1 if records == operations.len() => {
             let mut replies = Vec::with_capacity(records);
             for operation in operations {
-                replies.push(read_operation(&mut rest, next_record()?, operation, epoch)?);
+                replies.push(read_operation(&mut rest, next_record()?.as_ref(), operation, epoch)?);
             }
             let operations = with_holds(replies, rest)?;
             StoreReply::Done { admitted: kind == 1, now, epoch, operations }
         }
         _ => return None,
     })
-}
-
-/// The present record of an operation whose command is repeated.
-fn current(record: Option<Record>, window_id: WindowId, epoch: StoreEpoch) -> OperationReply {
-    let Some(record) = record.filter(|record| record.window_id == window_id) else {
-        return OperationReply::new(true, Counts::default());
-    };
-    let (account, mark) =
-        (record.account_of(window_id).cloned().unwrap_or_default(), record.mark());
-    let rights = Some(Box::new(RightsState { epoch, access: Access::Open, account, mark }));
-    OperationReply { rights, ..OperationReply::new(true, record.current) }
 }
 
 /// Parses the idempotency record of a repeated command.
@@ -275,13 +245,14 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
     let [nonce, at, admitted @ (0 | 1), ref rest @ ..] = *rest else { return None };
     let (mut rest, mut operations) = (rest, Vec::new());
     while !rest.is_empty() {
-        let &[window_id, passes, used, refunded, others] = rest.split_off(..5)? else {
+        let &[window_id, passes, used, refunded, epoch, others] = rest.split_off(..6)? else {
             return None;
         };
-        let (status, None) = read_detail(&mut rest)? else { return None };
-        let reply = OperationReply::new(passes > 0, Counts { used, refunded });
+        let mut reply = OperationReply::new(passes > 0, Counts { used, refunded });
+        reply.epoch = EpochTag(u32::try_from(epoch).ok()?);
+        read_detail(&mut rest, &mut reply)?;
         let refund = passes.saturating_sub(1);
-        operations.push((WindowId(window_id), OperationReply { others, refund, status, ..reply }));
+        operations.push((WindowId(window_id), OperationReply { others, refund, ..reply }));
     }
     let answer = CommandAnswer { admitted: admitted == 1, operations };
     // The reply does not repeat the fingerprint: it is that of the command.
@@ -299,38 +270,46 @@ fn with_holds(mut replies: Vec<OperationReply>, numbers: &[u64]) -> Option<Vec<O
 }
 
 /// Parses the detail of an operation's reply from the front of `numbers`.
-fn read_detail(numbers: &mut &[u64]) -> Option<(Option<LimitStatus>, Option<Access>)> {
-    Some(match *numbers.split_off_first()? {
-        NO_DETAIL => (None, None),
+fn read_detail(numbers: &mut &[u64], reply: &mut OperationReply) -> Option<()> {
+    reply.status = match *numbers.split_off_first()? {
+        NO_DETAIL => None,
         STATUS => {
             let &[used, wait, reset] = numbers.split_off(..3)? else { return None };
-            (Some(LimitStatus { used, wait: Micros(wait), reset: Micros(reset) }), None)
+            Some(LimitStatus { used, wait: Micros(wait), reset: Micros(reset) })
         }
-        OPEN => (None, Some(Access::Open)),
-        CLOSED => (None, Some(Access::Closed)),
-        NOT_ADMITTED => (None, Some(Access::NotAdmitted)),
         _ => return None,
-    })
+    };
+    Some(())
+}
+
+fn read_access(numbers: &mut &[u64]) -> Option<Access> {
+    match *numbers.split_off_first()? {
+        OPEN => Some(Access::Open),
+        RECOVERING => Some(Access::Recovering),
+        STALE_WEIGHTS => Some(Access::StaleWeights),
+        _ => None,
+    }
 }
 
 /// Parses one operation's reply from the front of `numbers`. An operation that was skipped has no record.
 fn read_operation(
     numbers: &mut &[u64],
-    record: Option<Record>,
-    &Operation { window_id, work, .. }: &Operation,
+    record: Option<&Record>,
+    operation: &Operation,
     epoch: StoreEpoch,
 ) -> Option<OperationReply> {
     let passes = *numbers.split_off_first()?;
-    let (status, access) = read_detail(numbers)?;
-    let Some(record) = record else { return Some(OperationReply::new(false, Counts::default())) };
-    // A merge reads no account, and a reply has a status or an account, never both.
-    let account = record.account_of(window_id).filter(|_| work != Work::Merge && status.is_none());
-    let rights = (access.is_some() || account.is_some()).then(|| {
-        let (access, mark) = (access.unwrap_or_default(), account.and(record.mark()));
-        Box::new(RightsState { epoch, access, account: account.cloned().unwrap_or_default(), mark })
-    });
-    let refund = passes.saturating_sub(1);
-    Some(OperationReply { refund, rights, status, ..record.reply(window_id, passes > 0) })
+    let mut reply = match record {
+        Some(record) => record.reply(operation.window_id, passes > 0),
+        None => OperationReply::new(false, Counts::default()),
+    };
+    reply.refund = passes.saturating_sub(1);
+    read_detail(numbers, &mut reply)?;
+
+    if record.is_some() && operation.work != Work::Merge && operation.basis.allocation().is_some() {
+        reply.allocation = Some(AllocationState { epoch, access: read_access(numbers)? });
+    }
+    Some(reply)
 }
 
 #[cfg(test)]
@@ -338,13 +317,13 @@ mod tests {
     use proptest::prelude::*;
     use tidegate_core::{
         ids::{Caller, LimitId, RegionNumber},
-        store::{Entry, EpochTag},
+        store::Entry,
     };
 
     use super::*;
 
     /// Expiry 100, window 5, epoch 9, used 3 and before that 2, the quantity 10, and region 8 with 6 in window 4.
-    const RECORD: &[u8] = b"\x08\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
+    const RECORD: &[u8] = b"\x0d\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
 
     fn read(numbers: &[u8], record: &[u8]) -> Option<StoreReply> {
         let key = Key { caller: Caller([1, 2]), limit: LimitId(4) };
@@ -386,7 +365,7 @@ mod tests {
             ("a negative number", &[1, 0xff, 0], RECORD),
             ("a record that is cut", &numbers, &RECORD[..12]),
             ("another version", &numbers, b"\x06\x05"),
-            ("more refunded than used", &numbers, b"\x08\x64\x05\x09\x03\0\0\0\x04"),
+            ("more refunded than used", &numbers, b"\x0d\x64\x05\x09\x03\0\0\0\x04"),
         ] {
             assert_eq!(read(numbers, record), None, "{mistake}");
         }

@@ -3,9 +3,8 @@
 //! The pages of holds and logs stay in Redis. A reply has neither, and a sweep gets what `upkeep.lua` shows of them.
 
 use tidegate_core::{
-    algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
+    algorithm::{Level, Meter, MeterState, SlidingLog},
     ids::RegionNumber,
-    rights::{RegionTotals, RightsAccount},
     store::{COUNT_MAX, Counts, Entries, Entry, EpochTag, Hold, HoldId, Holds, OnExpiry, Record},
     time::{ClusterTime, Micros, StoreTime, WindowId},
 };
@@ -14,21 +13,28 @@ use super::{
     pack::Unpacker,
     scripts::{
         BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK, PLAIN, PLAIN_BUCKET,
-        PLAIN_COUNT_MAX, PLAIN_RIGHTS, PLAIN_WINDOW_ID_MAX, RECORD_VERSION, RENEWAL, SLIDING_LOG,
+        PLAIN_COUNT_MAX, PLAIN_WINDOW_ID_MAX, RECORD_VERSION, SLIDING_LOG,
     },
 };
 
 /// The most numbers of an entry.
-const ENTRY_NUMBERS: usize = 10;
+const ENTRY_NUMBERS: usize = 9;
+/// The index of the last number, which only transfers have.
+const RECIPIENT: usize = ENTRY_NUMBERS - 1;
 
 /// The numbers of an entry in the script's order, and how many remain without the zeros at the end.
 pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
-    let Entry { region, epoch, window_id, counts, refused, at, given, received, rest } = *entry;
-    let (region, epoch, Counts { used, refunded }) = (region.0.into(), epoch.0.into(), counts);
-    let numbers =
-        [window_id.0, region, epoch, used, refunded, refused, at.0, given, received, rest];
-    let zeros = numbers[4..].iter().rev().take_while(|number| **number == 0).count();
-    (numbers, ENTRY_NUMBERS - zeros)
+    let Entry { region, epoch, recipient, window_id, counts, refused, at, given } = *entry;
+    let Counts { used, refunded } = counts;
+    let [region, epoch, recipient] = [region.0, epoch.0, recipient.0].map(u64::from);
+    let numbers = [window_id.0, region, epoch, used, refunded, refused, at.0, given, recipient];
+    if entry.is_transfer() {
+        return (numbers, ENTRY_NUMBERS);
+    }
+
+    let zeros =
+        numbers[PLAIN_FIELDS..RECIPIENT].iter().rev().take_while(|number| **number == 0).count();
+    (numbers, RECIPIENT - zeros)
 }
 
 /// The sizes of the fields of a plain record's entry, in bytes: window ID, region, epoch tag and used.
@@ -68,7 +74,6 @@ fn read_plain(mut bytes: &[u8]) -> Option<Record> {
             let [at, unit, units] = read_fields(bytes, [7; 3])?;
             record.meter = Some(Box::new(read_meter(&[BUCKET, at, unit, units])?));
         }
-        PLAIN_RIGHTS => record.account = Some(Box::default()),
         _ => return None,
     }
     while !bytes.is_empty() {
@@ -102,15 +107,15 @@ pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
     (record.current.refunded, record.previous.refunded) = (field(values)?, field(values)?);
     record.refused = field(values)?;
     if has_list(values)? {
-        record.account = Some(Box::new(read_account(&values.list_of_numbers()?)?));
-    }
-    if has_list(values)? {
         record.meter = Some(Box::new(read_meter(&values.list_of_numbers()?)?));
     }
     if has_list(values)? {
         record.holds = Some(Box::new(read_holds(&values.list_of_numbers()?)?));
     }
     (record.previous_refused, record.shares_end) = (field(values)?, StoreTime(field(values)?));
+    if let Some(holds) = &mut record.holds {
+        holds.recovered_refunds = [field(values)?, field(values)?];
+    }
     record.own_entries().iter().all(Entry::is_sound).then_some(record)
 }
 
@@ -128,6 +133,7 @@ fn read_entries(values: &mut Unpacker<'_>, mut window_id: WindowId) -> Option<En
     let mut entries = Entries::new();
     for _ in 0..values.list()? {
         let mut numbers = [0; ENTRY_NUMBERS];
+        numbers[RECIPIENT] = RegionNumber::NONE.0.into();
         let present = numbers.get_mut(1..values.list()?)?;
         window_id.0 = window_id
             .0
@@ -136,23 +142,15 @@ fn read_entries(values: &mut Unpacker<'_>, mut window_id: WindowId) -> Option<En
         for number in present {
             *number = values.number()?;
         }
-        let [_, region, epoch, used, refunded, refused, at, given, received, rest] = numbers;
+        let [_, region, epoch, used, refunded, refused, at, given, recipient] = numbers;
         let (region, epoch) =
             (RegionNumber(region.try_into().ok()?), EpochTag(epoch.try_into().ok()?));
         let (counts, at) = (Counts { used, refunded }, ClusterTime(at));
-        let entry = Entry { region, epoch, window_id, counts, refused, at, given, received, rest };
+        let recipient = RegionNumber(recipient.try_into().ok()?);
+        let entry = Entry { region, epoch, recipient, window_id, counts, refused, at, given };
         entries.merge(entry.is_sound().then_some(entry)?);
     }
     Some(entries)
-}
-
-fn read_account(mut numbers: &[u64]) -> Option<RightsAccount> {
-    let mut next = || numbers.split_off_first().copied();
-    let mut row = || {
-        let region = |number: u64| u32::try_from(number).ok().map(RegionNumber);
-        (0..next()?).map(|_| Some((region(next()?)?, next()?))).collect::<Option<RegionTotals>>()
-    };
-    Some(RightsAccount { given: row()?, received: row()? })
 }
 
 fn read_meter(numbers: &[u64]) -> Option<Meter> {
@@ -166,10 +164,6 @@ fn read_meter(numbers: &[u64]) -> Option<Meter> {
             let (uses, []) = uses.as_chunks() else { return None };
             let uses = uses.iter().map(|&[age, cost]| (StoreTime(at) - Micros(age), cost));
             (at, MeterState::Log(SlidingLog::from_entries(uses.collect())))
-        }
-        [RENEWAL, at, rest, in_debt] => {
-            let mark = RenewalMark { at: ClusterTime(at), rest, in_debt: in_debt == 1 };
-            (0, MeterState::Renewal(mark))
         }
         _ => return None,
     };

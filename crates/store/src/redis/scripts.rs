@@ -20,6 +20,7 @@ pub(super) static DIRECTORY: StaticScript =
 pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
     include_str!("step/arguments.lua"),
+    include_str!("marker.lua"),
     include_str!("step/epoch.lua"),
     include_str!("part.lua"),
     include_str!("step/parts.lua"),
@@ -34,12 +35,12 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/general/sliding_window.lua"),
     include_str!("step/general/sliding_log.lua"),
     include_str!("step/general/meters.lua"),
-    include_str!("step/general/merge.lua"),
     include_str!("step/general/counts.lua"),
     include_str!("step/general/demand_shares.lua"),
     include_str!("step/general/holds.lua"),
+    include_str!("step/general/merge.lua"),
     include_str!("step/general/reservations.lua"),
-    include_str!("step/general/rights.lua"),
+    include_str!("step/general/escrow.lua"),
     include_str!("step/general/drafts.lua"),
     include_str!("step/general/idempotency.lua"),
     include_str!("step/general/operations.lua"),
@@ -51,11 +52,12 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/call.lua"),
 );
 
-/// The script for rosters, pages of records, and the secret.
+/// The script for markers, pages of records, and the secret.
 pub(super) const UPKEEP_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
     include_str!("part.lua"),
     include_str!("pages.lua"),
+    include_str!("marker.lua"),
     include_str!("upkeep.lua")
 );
 
@@ -97,7 +99,7 @@ numbers_of_the_script! {
     // An operation's work.
     PEEK = 0;
     CHARGE = 1;
-    LIFT = 2;
+    REFRESH = 2;
     TRANSFER = 3;
     REFUND = 4;
     SETTLE = 5;
@@ -106,16 +108,14 @@ numbers_of_the_script! {
     REPORT = 8;
     EXTEND = 9;
     MERGE = 10;
-    REFRESH = 11;
 
-    // An operation's basis. A meter in a record begins with SLIDING_LOG, BUCKET or RENEWAL.
+    // An operation's basis. A meter in a record begins with SLIDING_LOG or BUCKET.
     COUNT = 0;
     SLIDING_WINDOW = 1;
     SLIDING_LOG = 2;
     BUCKET = 3;
     PLACES = 4;
-    RIGHTS = 5;
-    RENEWAL = 6;
+    STRICT = 5;
 
     // How a hold ends that is not settled; also in records.
     EXPIRY_REFUND = 0;
@@ -127,18 +127,17 @@ numbers_of_the_script! {
     REPEATED = 3;
     IDEMPOTENCY_MISMATCH = 4;
 
-    // The detail of an operation's reply: none, a status, or whether the store lets a request under rights spend.
+    // The detail of an operation's reply: none, a status, or whether the store lets a `strict` request spend.
     NO_DETAIL = 0;
     STATUS = 1;
     OPEN = 2;
-    CLOSED = 3;
-    NOT_ADMITTED = 4;
+    RECOVERING = 3;
+    STALE_WEIGHTS = 4;
 
     // A record's first byte. It is the version of a general record, or the kind of a plain one.
-    RECORD_VERSION = 8;
+    RECORD_VERSION = 13;
     PLAIN = 9;
     PLAIN_BUCKET = 10;
-    PLAIN_RIGHTS = 11;
     NOTE = 12;
     // The largest count of a plain record, its largest quantity and expiry, and its largest window ID.
     PLAIN_COUNT_MAX = 16_777_215;
@@ -158,6 +157,9 @@ numbers_of_the_script! {
     FIRST_HASH = 3;
     /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
     CALLS_KEPT = 7_200_000_000;
+    // The sizes of a node's field in the marker: of its name, and of its call count and time.
+    NODE_BYTES = 8;
+    CALLS_BYTES = 16;
 
     // The bounds of the directory, and how long its queue outlasts the last event: four days.
     RANKED_MAX = 512;
@@ -166,8 +168,9 @@ numbers_of_the_script! {
 
     // Constants of the core.
     OWN_REGION = 0;
-    ALL_EPOCHS = 0;
-    ENTRIES_MAX = 64;
+    NO_REGION = 4_294_967_295;
+    RECOVERY_TIMEOUT = 25_000_000;
+    MAX_ENTRIES = 4_096;
     HOLDS_MAX = 1_000;
     ENDED_HOLDS_MAX = 16;
     COUNT_MAX = 9_007_199_254_740_991;
@@ -182,8 +185,9 @@ const _: () = assert!(
         && RANKED_MAX == crate::directory::RANKED_MAX as u64
         && EVENTS_MAX == crate::directory::EVENTS_MAX as u64
         && OWN_REGION == RegionNumber::OWN.0 as u64
-        && ALL_EPOCHS == store::EpochTag::ALL.0 as u64
-        && ENTRIES_MAX == store::ENTRIES_MAX as u64
+        && NO_REGION == RegionNumber::NONE.0 as u64
+        && RECOVERY_TIMEOUT == store::RECOVERY_TIMEOUT.0
+        && MAX_ENTRIES == store::MAX_ENTRIES as u64
         && HOLDS_MAX == store::HOLDS_MAX as u64
         && ENDED_HOLDS_MAX == store::ENDED_HOLDS_MAX as u64
         && COUNT_MAX == store::COUNT_MAX

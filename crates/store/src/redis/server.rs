@@ -12,9 +12,12 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::link::{ConnectionManager, RedisLink};
+use super::{
+    info::ServerStatus,
+    link::{ConnectionManager, RedisLink},
+};
 use crate::{
-    StoreError, StoreFill, UnsafeForRights,
+    StoreError,
     guard::{StoreAccess, StoreGuard},
 };
 
@@ -26,18 +29,11 @@ pub(super) struct Server {
     manager: ArcSwapOption<ConnectionManager>,
     /// Why the last probe failed.
     last_error: ArcSwapOption<StoreError>,
-    /// What `INFO` has reported; absent before the first probe.
-    pub(super) status: Mutex<Option<ServerStatus>>,
+    /// What `INFO` has reported; empty before the first probe.
+    pub(super) status: Mutex<ServerStatus>,
     /// Wakes its probes when it is retired.
     pub(super) wake: Notify,
     retired: AtomicBool,
-}
-
-/// The settings and the memory of a server.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ServerStatus {
-    pub(super) unsafe_for_rights: Option<UnsafeForRights>,
-    pub(super) fill: Option<StoreFill>,
 }
 
 impl Server {
@@ -46,7 +42,7 @@ impl Server {
             guard: Arc::new(guard),
             manager: ArcSwapOption::empty(),
             last_error: ArcSwapOption::empty(),
-            status: Mutex::new(None),
+            status: Mutex::default(),
             wake: Notify::new(),
             retired: AtomicBool::new(false),
         }

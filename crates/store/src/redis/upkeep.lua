@@ -9,25 +9,27 @@ function operations.secret(new)
 end
 
 function operations.read_marker()
-  return redis.call('HGET', marker, 'marker')
+  local fields, last_write = read_marker()
+  return {fields.marker or '', fields.regions or '', now, last_write}
 end
 
--- Changes the marker by compare-and-set, and returns 1 or 0. A change may depend on the time, so it has a deadline.
-function operations.change_marker(old, new, deadline)
-  if now > tonumber(deadline) or redis.call('HGET', marker, 'marker') ~= old then return 0 end
-  redis.call('HSET', marker, 'marker', new)
+-- Changes the marker by compare-and-set, and returns 1 or 0.
+function operations.change_marker(old_text, old_regions, text, regions)
+  local fields = read_marker()
+  if fields.marker ~= old_text or (fields.regions or '') ~= old_regions then return 0 end
+  redis.call('HSET', marker, 'marker', text, 'regions', regions)
   return 1
 end
 
--- Returns the numbers of some hashes from `first` on. KEYS[2] is their list.
-function operations.list_parts(first, count)
-  return redis.call('ZRANGEBYSCORE', KEYS[2], first, '+inf', 'LIMIT', 0, count)
+-- Returns the numbers of up to `count` hashes from `first` to `last`. KEYS[2] is their list.
+function operations.list_parts(first, last, count)
+  return redis.call('ZRANGEBYSCORE', KEYS[2], first, last, 'LIMIT', 0, count)
 end
 
 -- A record as the node reads it: in the place of pages, it has the numbers of the holds that end first, and the age and
 -- amount of a log's latest use. The rest could make a reply longer than a node accepts.
 local function shortened(hash, caller, value)
-  local METER, HOLDS, HOLDS_SHOWN = 13, 14, 16
+  local METER, HOLDS, HOLDS_SHOWN = 12, 13, 16
   local function bytes_of(letter, page)
     local content = page[CONTENT]
     return type(content) == 'string' and content or redis.call('HGET', hash, page_field(caller, letter, content))
@@ -75,6 +77,8 @@ function operations.read_parts(count, cursor, wanted, are_listed)
       if is_live then
         local last = #reply
         reply[last + 1], reply[last + 2], reply[last + 3] = finished, fields[i], value
+        -- A record with many transfers counts as several, which bounds the size of the reply.
+        left = left - math.floor(#value / 1024)
       end
     end
     -- After a flood of callers has left, too few writes may come to purge its records.

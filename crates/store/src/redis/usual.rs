@@ -6,10 +6,9 @@
 use tidegate_core::{
     algorithm::Rule,
     ids::{Key, StoreEpoch},
-    rights::Roster,
     store::{
-        self, Basis, Entry, IdempotencyRecord, Operation, Record, Records, RequestId, StoreCommand,
-        StoreReply, Work,
+        self, Basis, Entry, IdempotencyRecord, Operation, Record, Records, RequestId, ShardState,
+        StoreCommand, StoreReply, Work,
     },
     time::StoreTime,
 };
@@ -20,9 +19,6 @@ use super::{
     record::plain_entry,
     scripts::{NAME_BYTES, PLAIN_NUMBER_MAX, PLAIN_WINDOW_ID_MAX},
 };
-
-/// The further parameters of a usual charge under rights are 0.
-const PARAMETERS_MAX: usize = 9;
 
 /// An expiry as a record has it.
 const fn seconds(time: StoreTime) -> u64 {
@@ -39,12 +35,9 @@ pub(super) fn has_usual_charges(command: &StoreCommand) -> bool {
     let operations = &command.operations;
     let is_usual = |(at, operation): (usize, &Operation)| {
         let has_usual_basis = match &operation.basis {
-            Basis::Count | Basis::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
-            Basis::Rights(request) => {
-                request.renewal.is_none()
-                    && request.account.is_empty()
-                    && operation.floor.refunded == 0
-            }
+            Basis::Count
+            | Basis::Strict(_)
+            | Basis::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
             Basis::Meter(Rule::SlidingLog(_)) | Basis::Places => false,
         };
         has_usual_basis
@@ -78,7 +71,7 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
         basis_of(operation, |basis, parameters| {
             // Lua takes long to build a list, so the parameters are in none.
             stream.numbers(&[operation.enforce.into(), operation.shares_last.0, basis]);
-            stream.numbers(&parameters[..parameters.len().min(PARAMETERS_MAX)]);
+            stream.numbers(parameters);
         });
     }
 }
@@ -122,20 +115,16 @@ pub(super) fn replay(
     now: StoreTime,
     epoch: StoreEpoch,
 ) -> Option<StoreReply> {
-    // The script takes the short path only if its roster lets the session spend.
-    let sessions = command.operations.iter().filter_map(|operation| match &operation.basis {
-        Basis::Rights(request) => Some(request.session),
-        _ => None,
-    });
-    let roster = Roster { members: sessions.collect(), knows_all: true, ..Roster::default() };
-    store::step(&mut FoundRecords { found, epoch, roster }, command, now).ok()
+    // The script takes the fast path only if access is open, which it always is in the default state.
+    let state = ShardState::default();
+    store::step(&mut FoundRecords { found, epoch, state }, command, now).ok()
 }
 
 /// Copies of some records. What a step writes is dropped.
 struct FoundRecords {
     found: Vec<(Key, Record)>,
     epoch: StoreEpoch,
-    roster: Roster,
+    state: ShardState,
 }
 
 impl Records for FoundRecords {
@@ -147,8 +136,8 @@ impl Records for FoundRecords {
         self.epoch
     }
 
-    fn roster(&self) -> &Roster {
-        &self.roster
+    fn shard_state(&self) -> &ShardState {
+        &self.state
     }
 
     fn make_room(&mut self, _: usize, _: StoreTime) -> bool {

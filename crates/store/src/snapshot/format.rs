@@ -1,6 +1,6 @@
 //! The bytes of a snapshot: a header, records, and a checksum of all before it.
 //!
-//! Version 6, all numbers little-endian:
+//! Version 7, all numbers little-endian:
 //!
 //! | bytes | what |
 //! |---|---|
@@ -9,16 +9,16 @@
 //! | 8 | epoch that the records are of |
 //! | 1 | 0: the secret of the records is in the file; 1: it is configured, and a fingerprint of it is here |
 //! | 16 | the secret, or the fingerprint |
+//! | 8 | when an unfinished recovery started, or 0 |
+//! | 4, and its bytes | the text of the region weights; empty if there are none |
 //! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, refused, quantity, tag of its epoch; then its meter: |
-//! | 1 or 9 | 0: none; 1: a level, 2: a log, 3: a mark of renewal; and its latest time, unless there is none |
+//! | 1 or 9 | 0: none; 1: a level, 2: a log; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
-//! | 8 | of a level with a debt (kind 4): the debt. Kind 5 is a mark with a debt |
-//! | 16 | of a mark: its cluster time, and its rest |
+//! | 8 | of a level with a debt (kind 3): the debt |
 //! | 4, and 16 each | of a log: how many entries; time and cost of each |
 //! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback, 2: charge |
-//! | 4, and 12 each | sent transfers of rights: how many; region and units of each |
-//! | 4, and 12 each | received transfers, likewise |
-//! | 4, and 72 each | entries: how many; of each region, tag of its epoch, window, used, refunded, refused, time, given, received, rest |
+//! | 16 | if there are holds: recovered refunds of the window, and of the previous one |
+//! | 4, and 60 each | entries: how many; of each region, tag of its epoch, recipient, window, used, refunded, refused, time, given |
 //! | 1 | 0: there is no further record |
 //! | 33 each, and its bytes | a note of the directory: 1, caller, limit, expires, how many bytes |
 //! | 1 | 0: there is no further note |
@@ -31,12 +31,12 @@ use std::{
 
 use siphasher::sip128::{Hasher128, SipHasher24};
 use tidegate_core::{
-    algorithm::{Level, Meter, MeterState, RenewalMark, SlidingLog},
+    algorithm::{Level, Meter, MeterState, SlidingLog},
+    escrow::Regions,
     ids::{Caller, CallerHasher, Key, LimitId, RegionNumber, Secret, StoreEpoch},
-    rights::{REGIONS_MAX, RegionTotals, RightsAccount},
     store::{
         COUNT_MAX, Counts, Entries, Entry, EpochTag, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry,
-        Record,
+        Record, Recovery, ShardState,
     },
     time::{ClusterTime, StoreTime, WindowId},
 };
@@ -44,18 +44,17 @@ use tidegate_core::{
 use crate::directory::MemoryDirectory;
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 const CHECKSUM_BYTES: usize = 16;
 /// Entries of a log or of a record, at most; no record has as many.
 const ENTRIES_MAX: usize = 1 << 20;
 /// Bytes of a note, at most.
 const NOTE_BYTES_MAX: usize = 1 << 16;
+const MAX_REGIONS_BYTES: usize = 1 << 20;
 /// The kinds of meters.
 const LEVEL: u8 = 1;
 const LOG: u8 = 2;
-const MARK: u8 = 3;
-const LEVEL_IN_DEBT: u8 = 4;
-const MARK_IN_DEBT: u8 = 5;
+const LEVEL_IN_DEBT: u8 = 3;
 
 /// The secret that hashes a node's callers, and where it comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,10 +66,11 @@ pub enum Owner {
 }
 
 /// The header of a snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SnapshotHeader {
     pub(super) epoch: StoreEpoch,
     pub(super) secret: SecretNote,
+    pub(super) state: ShardState,
 }
 
 /// The secret, or its fingerprint, in a snapshot.
@@ -110,7 +110,15 @@ impl<W: Write> SnapshotWriter<W> {
         {
             writer.write(part)?;
         }
+        writer.shard_state(&header.state)?;
         Ok(writer)
+    }
+
+    fn shard_state(&mut self, state: &ShardState) -> io::Result<()> {
+        self.numbers(&[state.recovery.map_or(0, |recovery| recovery.started.0)])?;
+        let regions = state.regions.as_deref().map(Regions::to_text).unwrap_or_default();
+        self.count(regions.len())?;
+        self.write(regions.as_bytes())
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -132,7 +140,6 @@ impl<W: Write> SnapshotWriter<W> {
             entries,
             quantity,
             expires,
-            account,
             meter,
             holds,
         } = record;
@@ -141,30 +148,19 @@ impl<W: Write> SnapshotWriter<W> {
         self.write(&epoch.0.to_le_bytes())?;
         self.meter(meter.as_deref())?;
         self.holds(holds.as_ref().map_or(&[], |holds| holds.all()))?;
-        let account = account.as_deref();
-        self.row(account.map(|account| &account.given))?;
-        self.row(account.map(|account| &account.received))?;
+        if let Some(holds) = holds.as_ref().filter(|holds| !holds.is_empty()) {
+            self.numbers(&holds.recovered_refunds)?;
+        }
         self.entries(entries.all())
     }
 
     fn entries(&mut self, entries: &[Entry]) -> io::Result<()> {
         self.count(entries.len())?;
-        for &Entry { region, epoch, window_id, counts, refused, at, given, received, rest } in
-            entries
-        {
+        for &Entry { region, epoch, recipient, window_id, counts, refused, at, given } in entries {
             self.write(&region.0.to_le_bytes())?;
             self.write(&epoch.0.to_le_bytes())?;
-            self.numbers(&[window_id.0, counts.used, counts.refunded, refused])?;
-            self.numbers(&[at.0, given, received, rest])?;
-        }
-        Ok(())
-    }
-
-    fn row(&mut self, row: Option<&RegionTotals>) -> io::Result<()> {
-        self.count(row.map_or(0, |row| row.iter().len()))?;
-        for (region, amount) in row.into_iter().flat_map(RegionTotals::iter) {
-            self.write(&region.0.to_le_bytes())?;
-            self.numbers(&[amount])?;
+            self.write(&recipient.0.to_le_bytes())?;
+            self.numbers(&[window_id.0, counts.used, counts.refunded, refused, at.0, given])?;
         }
         Ok(())
     }
@@ -192,10 +188,6 @@ impl<W: Write> SnapshotWriter<W> {
             MeterState::Level(Level { units, unit, debt }) => {
                 self.write(&[LEVEL_IN_DEBT])?;
                 self.numbers(&[at.0, *units, *unit, *debt])
-            }
-            MeterState::Renewal(mark) => {
-                self.write(&[if mark.in_debt { MARK_IN_DEBT } else { MARK }])?;
-                self.numbers(&[at.0, mark.at.0, mark.rest])
             }
             MeterState::Log(log) => {
                 self.write(&[LOG])?;
@@ -280,7 +272,29 @@ impl<R: Read> SnapshotReader<R> {
             1 => SecretNote::Fingerprint(secret),
             _ => return Err(SnapshotError::Damaged("an unknown kind of secret")),
         };
-        Ok((reader, SnapshotHeader { epoch, secret }))
+        let state = reader.shard_state()?;
+        Ok((reader, SnapshotHeader { epoch, secret, state }))
+    }
+
+    fn shard_state(&mut self) -> Result<ShardState, SnapshotError> {
+        const DAMAGE: &str = "invalid region weights";
+        let started = StoreTime(self.number()?);
+        let recovery = (started.0 > 0).then_some(Recovery { started, last_write: None });
+
+        let text = self.bytes(MAX_REGIONS_BYTES, DAMAGE)?;
+        let regions = str::from_utf8(&text).ok().and_then(Regions::from_text);
+        if regions.is_none() && !text.is_empty() {
+            return Err(SnapshotError::Damaged(DAMAGE));
+        }
+        Ok(ShardState { recovery, regions: regions.map(Into::into) })
+    }
+
+    /// Reads a length of at most `max`, and that many bytes.
+    fn bytes(&mut self, max: usize, damage: &'static str) -> Result<Vec<u8>, SnapshotError> {
+        let mut bytes = vec![0; self.count(max, damage)?];
+        self.from.read_exact(&mut bytes)?;
+        self.hash.write(&bytes);
+        Ok(bytes)
     }
 
     fn read<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
@@ -305,9 +319,7 @@ impl<R: Read> SnapshotReader<R> {
     pub(super) fn notes(&mut self, directory: &MemoryDirectory) -> Result<(), SnapshotError> {
         while let Some(key) = self.key()? {
             let expires = StoreTime(self.number()?);
-            let mut bytes = vec![0; self.count(NOTE_BYTES_MAX, "an impossible note")?];
-            self.from.read_exact(&mut bytes)?;
-            self.hash.write(&bytes);
+            let bytes = self.bytes(NOTE_BYTES_MAX, "an impossible note")?;
             directory.restore(key, expires, bytes);
         }
         Ok(())
@@ -321,9 +333,6 @@ impl<R: Read> SnapshotReader<R> {
         let (expires, refused, quantity) = (self.number()?, self.number()?, self.number()?);
         let epoch = EpochTag(u32::from_le_bytes(self.read()?));
         let (meter, holds) = (self.meter()?.map(Box::new), self.holds()?.map(Box::new));
-        let account = RightsAccount { given: self.row()?, received: self.row()? };
-        let renews =
-            meter.as_ref().is_some_and(|meter| matches!(meter.held, MeterState::Renewal(_)));
         let record = Record {
             window_id,
             current,
@@ -335,7 +344,6 @@ impl<R: Read> SnapshotReader<R> {
             entries: self.entries()?,
             quantity: quantity.min(COUNT_MAX),
             expires: StoreTime(expires),
-            account: (renews || !account.is_empty()).then(|| account.into()),
             meter,
             holds,
         };
@@ -348,13 +356,12 @@ impl<R: Read> SnapshotReader<R> {
             let entry = Entry {
                 region: RegionNumber(u32::from_le_bytes(self.read()?)),
                 epoch: EpochTag(u32::from_le_bytes(self.read()?)),
+                recipient: RegionNumber(u32::from_le_bytes(self.read()?)),
                 window_id: WindowId(self.number()?),
                 counts: Counts { used: self.number()?, refunded: self.number()? },
                 refused: self.number()?,
                 at: ClusterTime(self.number()?),
                 given: self.number()?,
-                received: self.number()?,
-                rest: self.number()?,
             };
             if !entry.is_sound() {
                 return Err(SnapshotError::Damaged("an impossible entry"));
@@ -389,17 +396,6 @@ impl<R: Read> SnapshotReader<R> {
                 }
                 MeterState::Log(SlidingLog::from_entries(entries))
             }
-            MARK | MARK_IN_DEBT => {
-                let (at, rest) = (self.number()?, self.number()?);
-                if at.max(rest) > COUNT_MAX {
-                    return Err(SnapshotError::Damaged("an impossible mark"));
-                }
-                MeterState::Renewal(RenewalMark {
-                    at: ClusterTime(at),
-                    rest,
-                    in_debt: kind == MARK_IN_DEBT,
-                })
-            }
             _ => return Err(SnapshotError::Damaged("an unknown kind of meter")),
         };
         Ok(Some(Meter { at, held }))
@@ -423,16 +419,13 @@ impl<R: Read> SnapshotReader<R> {
         if !sound {
             return Err(SnapshotError::Damaged("impossible holds"));
         }
-        Ok((!holds.is_empty()).then(|| Holds::from_sorted(holds)))
-    }
-
-    fn row(&mut self) -> Result<RegionTotals, SnapshotError> {
-        let mut row = RegionTotals::new();
-        for _ in 0..self.count(REGIONS_MAX, "too many regions")? {
-            let region = RegionNumber(u32::from_le_bytes(self.read()?));
-            row.lift(region, self.number()?.min(COUNT_MAX));
+        if holds.is_empty() {
+            return Ok(None);
         }
-        Ok(row)
+
+        let mut holds = Holds::from_sorted(holds);
+        holds.recovered_refunds = [self.number()?, self.number()?].map(|n| n.min(COUNT_MAX));
+        Ok(Some(holds))
     }
 
     fn counts(&mut self) -> Result<Counts, SnapshotError> {

@@ -3,11 +3,9 @@
 //! A snapshot is one file, replaced as a whole. Checks go on while it is written; each record in it is as
 //! it was at some instant of the writing.
 //!
-//! The last snapshot is written when nothing is spent any more, and a second file marks it as complete. Then the region
-//! has lost nothing, and goes on with its limits under rights. That file is removed before anything is spent.
-//!
-//! The first start after a complete snapshot also keeps the store's epoch, so that a deploy adds no entry to any record.
-//! Every other start begins a new epoch: other regions may have larger counts of the old one.
+//! A clean shutdown writes a last snapshot, and a second file that marks it as complete. The next start removes that
+//! file and keeps the store's epoch, so a deploy needs no recovery and adds no entry to any record. Every other start
+//! begins a new epoch and a recovery, because other regions may have higher counts for the old one.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -16,10 +14,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidegate_core::ids::Secret;
-use tidegate_system::{clock::SystemClock, files::directory_of};
+use tidegate_core::ids::{Secret, StoreEpoch};
+use tidegate_system::{
+    clock::SystemClock,
+    files::{self, directory_of},
+};
 
-use super::{MemoryStore, marker::Marker};
+use super::MemoryStore;
 
 use format::{SecretNote, SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter};
 
@@ -27,10 +28,7 @@ pub use format::Owner;
 pub use lock::{Lock, LockError};
 
 /// The extension of the file beside a complete snapshot.
-const ROSTER: &str = "complete";
-/// The history in that file if the next start may keep the epoch, and if it keeps only the roster.
-const SAME_EPOCH: &str = "stopped";
-const NEW_EPOCH: &str = "snapshot";
+const COMPLETE: &str = "complete";
 
 mod format;
 mod lock;
@@ -67,13 +65,14 @@ pub enum LoadedSnapshot {
 ///
 /// # Errors
 ///
-/// If the file is there and cannot be read, or the file beside a complete one cannot be changed.
+/// If the file is there and cannot be read, or the file beside a complete one cannot be removed.
 pub fn load(
     path: &Path,
     cluster: Option<Secret>,
     records_max: usize,
     clock: SystemClock,
 ) -> io::Result<LoadedSnapshot> {
+    let completed = take_completed_epoch(path)?;
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -81,7 +80,7 @@ pub fn load(
         }
         Err(error) => return Err(error),
     };
-    let reason = match read(&file, cluster, records_max, clock, read_roster(path)) {
+    let reason = match read(&file, cluster, records_max, clock, completed) {
         Ok(loaded) => return Ok(loaded),
         Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             SnapshotError::Damaged("it ends too early").to_string()
@@ -108,18 +107,24 @@ fn read(
     cluster: Option<Secret>,
     records_max: usize,
     clock: SystemClock,
-    roster: Option<(Marker, PathBuf)>,
+    completed: Option<StoreEpoch>,
 ) -> Result<LoadedSnapshot, SnapshotError> {
-    let (mut reader, SnapshotHeader { epoch, secret }) = SnapshotReader::new(BufReader::new(file))?;
+    let (mut reader, SnapshotHeader { mut epoch, secret, mut state }) =
+        SnapshotReader::new(BufReader::new(file))?;
     let secret = match (secret, cluster) {
         (SecretNote::Own(secret), None) => Some(secret),
         (note, Some(secret)) if note == Owner::Cluster(secret).note() => None,
         _ => return Err(SnapshotError::AnotherSecret),
     };
-    let complete = roster.filter(|(marker, _)| marker.epoch == epoch);
-    let keeps_epoch = complete.as_ref().is_some_and(|(marker, _)| marker.history == SAME_EPOCH);
-    let present = if keeps_epoch { epoch } else { epoch.next_at(clock.store_time()) };
-    let store = MemoryStore::in_epoch(present, records_max, clock);
+
+    if completed != Some(epoch) {
+        let now = clock.store_time();
+        epoch = epoch.next_at(now);
+        // The node's cache died with it, so the time of the last write would be of no use.
+        state.begin_epoch(now, None);
+    }
+
+    let store = MemoryStore::in_epoch(epoch, &state, records_max, clock);
     let (mut live, mut left_out) = (0, 0_u64);
     while let Some((key, record)) = reader.record()? {
         live += u64::from(record.expires > clock.store_time());
@@ -129,14 +134,6 @@ fn read(
     reader.finish()?;
     if left_out > 0 {
         return Ok(LoadedSnapshot::TooLarge { records: live });
-    }
-    if let Some((mut marker, file)) = complete {
-        if keeps_epoch {
-            // If this run is killed, the snapshot lacks what it has counted in the epoch.
-            marker.history = NEW_EPOCH.into();
-            write_roster(&file, &marker)?;
-        }
-        store.restore_roster(marker.roster, file);
     }
     Ok(LoadedSnapshot::Store { store, secret })
 }
@@ -169,7 +166,8 @@ pub fn save(path: &Path, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
 }
 
 fn write(file: File, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
-    let header = SnapshotHeader { epoch: store.epoch(), secret: owner.note() };
+    let header =
+        SnapshotHeader { epoch: store.epoch(), secret: owner.note(), state: store.shard_state() };
     let mut writer = SnapshotWriter::new(BufWriter::new(file), &header)?;
     let mut records = 0;
     store.copy(|key, record| {
@@ -186,27 +184,20 @@ fn write(file: File, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
 ///
 /// # Errors
 ///
-/// If the file cannot be written. Then the next start begins an epoch, and closes the running windows of limits under
-/// rights.
+/// If the file cannot be written. Then the next start begins an epoch and a recovery.
 pub fn complete(path: &Path, store: &MemoryStore) -> io::Result<()> {
-    let roster = (*store.roster()).clone();
-    // A snapshot has no idempotency keys. Under rights, only a new epoch keeps a repeated refund from counting twice.
-    let history = if store.may_repeat_refunds() { NEW_EPOCH } else { SAME_EPOCH };
-    let marker = Marker { history: history.into(), epoch: store.epoch(), roster };
-    write_roster(&beside(path, ROSTER), &marker)
-}
-
-fn write_roster(path: &Path, marker: &Marker) -> io::Result<()> {
-    let file = File::create(path)?;
-    (&file).write_all(marker.to_text().as_bytes())?;
+    let mut file = File::create(beside(path, COMPLETE))?;
+    write!(file, "{}", store.epoch().0)?;
     file.sync_all()
 }
 
-/// The roster of a complete snapshot, and its file. The store removes the file before it spends. Otherwise the next
-/// start would take an outdated snapshot for complete.
-fn read_roster(path: &Path) -> Option<(Marker, PathBuf)> {
-    let path = beside(path, ROSTER);
-    Some((Marker::read(&fs::read_to_string(&path).ok()?)?, path))
+/// Returns the epoch whose snapshot is marked as complete, and removes the mark: if this run is killed, the snapshot
+/// will lack its latest counts.
+fn take_completed_epoch(path: &Path) -> io::Result<Option<StoreEpoch>> {
+    let mark = beside(path, COMPLETE);
+    let Ok(text) = fs::read_to_string(&mark) else { return Ok(None) };
+    files::remove(&mark)?;
+    Ok(text.parse().ok().map(StoreEpoch))
 }
 
 /// A path with something behind its name.

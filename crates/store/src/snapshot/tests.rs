@@ -5,12 +5,12 @@ use std::os::unix::fs::PermissionsExt;
 use proptest::prelude::*;
 use tempfile::TempDir;
 use tidegate_core::{
-    algorithm::{Bucket, Renewal, Rule, WindowBounds},
-    ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, SessionNumber, StoreEpoch},
-    rights::RightsAccount,
+    algorithm::{Bucket, Rule, WindowBounds},
+    escrow::{RegionWeights, Regions},
+    ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
     store::{
-        Basis, Counts, Entry, EpochTag, Idempotency, Merge, Operation, RenewalRequest, RequestId,
-        RightsRequest, StoreCommand, StoreReply, Work,
+        Basis, Counts, Entry, EpochTag, Merge, Operation, PageRequest, ShardCall, ShardChange,
+        ShardState, StoreCommand, StoreReply, Work,
     },
     time::{ClusterTime, Micros, StoreTime, Window, WindowId},
 };
@@ -91,21 +91,6 @@ fn operation(now: StoreTime, cost: u64, lives: Micros) -> Operation {
     }
 }
 
-fn rights_request(store: &MemoryStore) -> RightsRequest {
-    RightsRequest {
-        session: SessionNumber(1),
-        epoch: store.epoch(),
-        is_first_epoch: true,
-        config: ConfigEpoch(0),
-        quantity: 10,
-        base: 10,
-        allowance: 0,
-        window_start: ClusterTime(0),
-        account: RightsAccount::default(),
-        renewal: None,
-    }
-}
-
 #[test]
 fn every_live_record_comes_back_in_a_later_epoch() {
     let directory = SnapshotDirectory::new();
@@ -128,15 +113,18 @@ fn entries_and_what_the_sweep_needs_come_back() {
     let charge = operation(directory.clock.store_time(), 1, Micros::from_secs(60));
     let counts = Counts { used: 4, refunded: 3 };
     let entry = Entry::new(RegionNumber(1), EpochTag(2), charge.window_id, counts);
-    let entry = Entry { refused: 6, at: ClusterTime(7), given: 8, received: 9, rest: 10, ..entry };
-    let merge = charge.clone().merging(Merge { entries: vec![entry], ..Merge::default() });
+    let entry = Entry { refused: 6, at: ClusterTime(7), ..entry };
+    let transfer =
+        Entry::transfer(entry.region, entry.epoch, RegionNumber::OWN, entry.window_id, 8);
+    let merge =
+        charge.clone().merging(Merge { entries: vec![transfer, entry], ..Merge::default() });
     for operation in [merge, Operation { quantity: 11, refused: 12, ..charge }] {
         store.apply(&StoreCommand::new(vec![operation])).unwrap();
     }
     save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
-    let page = directory.restored(None).0.read_page(0);
-    assert_eq!(page.records[0].1.entries.all(), [entry]);
-    assert_eq!(page, store.read_page(0));
+    let page = directory.restored(None).0.read_page(PageRequest::default());
+    assert_eq!(page.records[0].1.entries.all(), [transfer, entry]);
+    assert_eq!(page, store.read_page(PageRequest::default()));
 }
 
 #[test]
@@ -151,17 +139,23 @@ fn only_the_first_start_after_an_orderly_stop_keeps_the_epoch() {
 }
 
 #[test]
-fn a_refund_under_rights_that_may_be_repeated_ends_the_epoch() {
+fn weights_survive_and_only_a_crash_starts_a_recovery() {
     let directory = SnapshotDirectory::new();
-    let (store, ttl) = (directory.store(3), Micros::from_secs(60));
-    let (basis, work) = (Basis::Rights(rights_request(&store).into()), Work::Refund { amount: 1 });
-    let refund = Operation { basis, work, ..operation(directory.clock.store_time(), 1, ttl) };
-    let idempotency =
-        Some(Idempotency { id: RequestId([1, 2]), fingerprint: 0, nonce: 0, ttl, refusals: false });
-    store.apply(&StoreCommand { idempotency, ..StoreCommand::new(vec![refund]) }).unwrap();
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
-    complete(&directory.file(), &store).unwrap();
-    assert!(directory.restored(None).0.epoch() > store.epoch());
+    let store = directory.store(3);
+    let regions = Regions::first(RegionWeights::even(&[RegionNumber(1)]).unwrap());
+    assert!(store.shard_state().recovery.is_some(), "a new store may replace a lost one");
+
+    // A clean restart neither finishes a recovery nor starts one.
+    for change in [ShardChange::StoreRegions(regions.into()), ShardChange::FinishRecovery] {
+        let state = store.call_shard(&ShardCall { epoch: store.epoch(), change }).state;
+        save(&directory.file(), Owner::Cluster(OURS), &store).unwrap();
+        complete(&directory.file(), &store).unwrap();
+        assert_eq!(directory.restored(Some(OURS)).0.shard_state(), state);
+    }
+
+    let after_crash = directory.restored(Some(OURS)).0.shard_state();
+    assert!(after_crash.recovery.is_some());
+    assert_eq!(after_crash.regions, store.shard_state().regions);
 }
 
 #[test]
@@ -195,37 +189,10 @@ fn meters_come_back() {
 }
 
 #[test]
-fn the_mark_of_renewal_comes_back() {
-    let directory = SnapshotDirectory::new();
-    let mark_after = |store: &MemoryStore, work, at| {
-        let (rule, at) = (Renewal::Bucket(Micros(100)), ClusterTime(at));
-        let renewal = RenewalRequest { rule, term: Micros(100), at, kept: 0, in_debt: false };
-        let request = RightsRequest { renewal: Some(renewal), ..rights_request(store) };
-        let (basis, floor) = (Basis::Rights(request.into()), Counts { used: 5, refunded: 0 });
-        let operation = Operation {
-            work,
-            basis,
-            floor,
-            ..operation(directory.clock.store_time(), 1, Micros::from_secs(60))
-        };
-        match store.apply(&StoreCommand::new(vec![operation])).unwrap() {
-            StoreReply::Done { operations, .. } => {
-                operations[0].rights.as_ref().unwrap().mark.unwrap()
-            }
-            other => panic!("{other:?}"),
-        }
-    };
-    let store = MemoryStore::new(MAX, directory.clock);
-    let mark = mark_after(&store, Work::Lift, 40);
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
-    assert_eq!(mark_after(&directory.restored(None).0, Work::Peek, 20), mark);
-}
-
-#[test]
 fn a_later_epoch_is_later_whatever_the_clock_shows() {
     let directory = SnapshotDirectory::new();
     let ahead = StoreEpoch(u64::MAX / 2);
-    let store = MemoryStore::in_epoch(ahead, MAX, directory.clock);
+    let store = MemoryStore::in_epoch(ahead, &ShardState::default(), MAX, directory.clock);
     save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
     assert_eq!(directory.restored(None).0.epoch(), StoreEpoch(ahead.0 + StoreEpoch::APART));
 }
@@ -376,7 +343,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), whole: bool) {
         let directory = SnapshotDirectory::new();
-        let mut text = if whole { b"TGSNAP\r\n\x05\0\0\0".to_vec() } else { Vec::new() };
+        let mut text = if whole { b"TGSNAP\r\n\x07\0\0\0".to_vec() } else { Vec::new() };
         text.extend(bytes);
         fs::write(directory.file(), text).unwrap();
         let taken = matches!(directory.load(None), LoadedSnapshot::Store { .. });

@@ -6,7 +6,7 @@ local request = require("kong.plugins.tidegate.request")
 -- Runs after the authentication plugins, and before request-transformer.
 local Tidegate = { PRIORITY = 900, VERSION = "0.2.0" }
 
-local STORE_FAILURES = { store_unavailable = true, store_closed = true, overload = true }
+local STORE_FAILURES = { store_unavailable = true, store_recovering = true, overload = true }
 local LOG_INTERVAL_SECONDS = 10
 
 local last_logged = {}

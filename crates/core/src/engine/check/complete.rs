@@ -16,7 +16,9 @@ use crate::{
     ids::StoreEpoch,
     invariants::Invariant,
     policy::{Algorithm, Scope},
-    store::{HoldId, Idempotency, IdempotencyRecord, OperationReply, StoreCommand, StoreReply},
+    store::{
+        Access, HoldId, Idempotency, IdempotencyRecord, OperationReply, StoreCommand, StoreReply,
+    },
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
@@ -50,14 +52,6 @@ impl<G: GuardFamily> Engine<G> {
         {
             self.healing.handle_epoch(now, self.node.bucket_of(plan.key.caller), reply.epoch());
         }
-        if let (Purpose::Usage, Ok(StoreReply::Done { operations, .. })) = (ticket.purpose, &result)
-        {
-            // The store has not written the renewal that a peek shows. So it stays in the ticket, and out of the tables.
-            for (plan, reply) in ticket.planned.iter_mut().zip(operations) {
-                plan.peeked =
-                    self.rights.own_level(plan.limit().term(), plan.window_id, reply).map(Box::new);
-            }
-        }
         if ticket.purpose == Purpose::Charge
             && !matches!(result, Ok(StoreReply::Done { admitted: true, .. }))
         {
@@ -77,14 +71,14 @@ impl<G: GuardFamily> Engine<G> {
                     }
                     clock.cluster_time(now)
                 });
-                if !self.accept_reply(&ticket, admitted, &operations) {
+                let time = CallTime { sent_at: ticket.sent_at, now, cluster };
+                if !self.accept_reply(&ticket, admitted, &operations)
+                    || !self.observe_check(time, &ticket, admitted, &operations)
+                {
                     return fallback(&ticket, Reason::StoreUnavailable, true);
                 }
-                let time = CallTime { sent_at: ticket.sent_at, now, cluster };
-                self.observe_check(time, &ticket, admitted, &operations);
-                let has_new_credit = self.credits.apply_shown(&mut ticket, &operations)
-                    && !admitted
-                    && !ticket.is_retry;
+                let has_new_credit =
+                    self.apply_credits(&mut ticket, &operations) && !admitted && !ticket.is_retry;
                 if (has_new_credit || !self.confirm_spent(&ticket, &mut operations))
                     && !ticket.is_answered()
                 {
@@ -110,14 +104,8 @@ impl<G: GuardFamily> Engine<G> {
             {
                 Completion::IdempotencyMismatch
             }
-            Ok(StoreReply::Repeated { now: reading, epoch, first, current }) => {
-                // A node that admits a request must first note what the region has used.
-                let is_known = current.len() == ticket.planned.len()
-                    && self.rights.note_replies(&ticket, &current);
-                // A shadow limit would not stop the fallback, which would then charge the other limits again.
-                let is_enforced =
-                    |plan: &PlannedLimit| plan.rights.is_some() && !plan.policy.shadow;
-                if first.answer.admitted && !is_known && ticket.planned.iter().any(is_enforced) {
+            Ok(StoreReply::Repeated { now: reading, epoch, first }) => {
+                if first.answer.admitted && !self.accept_replay(now, &ticket, epoch, &first) {
                     return fallback(&ticket, Reason::StoreUnavailable, true);
                 }
                 let first = aged_to(&first, reading);
@@ -174,7 +162,7 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Whether a reply keeps all invariants, and is of the store's newest epoch. Then its accounts are noted.
+    /// Whether a reply keeps all invariants.
     fn accept_reply(
         &self,
         ticket: &CheckTicket,
@@ -186,15 +174,62 @@ impl<G: GuardFamily> Engine<G> {
         replies.len() == ticket.planned.len()
             && self.node.check_invariant(Invariant::AllOrNothing, admitted == all_pass)
             && each().all(|(plan, op)| {
-                // A suspended operation is not under rights, so the store ignores its floor.
-                let is_floored = plan.suspended || op.counts.max(plan.floor) == op.counts;
                 let is_sound = op.counts.refunded <= op.counts.used;
-                self.node.check_invariant(Invariant::Floored, is_floored)
-                    && self.node.check_invariant(Invariant::Sound, is_sound)
-                    && (ticket.purpose != Purpose::Charge || self.rights.is_within_rights(plan, op))
+                self.node.check_invariant(Invariant::Sound, is_sound)
+                    && (ticket.purpose != Purpose::Charge
+                        || self.escrow.is_within_allocation(plan, op))
             })
-            // Last, so that no account takes numbers from a reply that is wrong.
-            && self.rights.note_replies(ticket, replies)
+    }
+
+    /// Whether a stored response would admit a `strict` request on the word of a server that has been replaced.
+    pub(crate) fn is_replay_outdated(&self, ticket: &CheckTicket, epoch: StoreEpoch) -> bool {
+        ticket.planned.iter().any(PlannedLimit::enforces_allocation)
+            && self.node.is_superseded(ticket.planned[0].key, epoch)
+    }
+
+    /// Whether a stored admission may be repeated to the client. If this check's first reply was lost, no node has
+    /// cached its `strict` usage yet. That happens here, so that a write-back restores it.
+    fn accept_replay(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        epoch: StoreEpoch,
+        first: &IdempotencyRecord,
+    ) -> bool {
+        if self.is_replay_outdated(ticket, epoch) {
+            return false;
+        }
+        // Another attempt may have run under other policies, so its counts may belong to other limits.
+        if ticket.idempotency.is_none_or(|sent| sent.nonce != first.nonce) {
+            return true;
+        }
+
+        for (plan, (window_id, reply)) in ticket.planned.iter().zip(&first.answer.operations) {
+            if plan.enforces_allocation()
+                && let Some(mut record) = self.node.record_of(plan)
+            {
+                record.window_id = *window_id;
+                self.node.with_shard(plan.key, |shard| shard.observe_replay(now, record, reply));
+            }
+        }
+        // A write-back may have passed these records in the meantime.
+        !self.is_replay_outdated(ticket, epoch)
+    }
+
+    /// Applies the credits in the replies, which also raise the region's share. Returns whether one of them makes room
+    /// for a denied check.
+    pub(crate) fn apply_credits(
+        &self,
+        ticket: &mut CheckTicket,
+        replies: &[OperationReply],
+    ) -> bool {
+        let makes_room = self.credits.apply_shown(ticket, replies);
+        for plan in &mut ticket.planned {
+            if plan.allocation.is_some_and(|request| request.quota != plan.limit().capacity()) {
+                plan.allocation = Some(self.escrow.request(plan.limit(), plan.window_id));
+            }
+        }
+        makes_room
     }
 
     /// The decision that the store's replies stand for.
@@ -211,14 +246,14 @@ impl<G: GuardFamily> Engine<G> {
             each().map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
         let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
         if ticket.purpose == Purpose::Usage {
-            self.rights.add_rights(now, ticket, replies, &mut limits);
+            self.escrow.add_allocations(now, ticket, replies, &mut limits);
             for ((plan, reply), verdict) in each().zip(&mut limits) {
                 let shape = self.node.shape_of(plan.limit());
-                let entries = shape.map(|shape| entries_of(&shape, plan.window_id, reply));
+                let entries = shape.map(|_| entries_of(plan.window_id, reply));
                 self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
             }
         }
-        // Also after an admission: rights are requested before they run out.
+        // Also after an admission: units are requested before they run out.
         let failure = self.transfers.update_verdicts(now, ticket, replies, &mut limits);
         if failure.is_none() {
             // Also after an admission: a limit in shadow mode may have been exceeded.
@@ -229,7 +264,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         self.explain_estimates(ticket, &mut limits);
         let decision = match failure {
-            // The store is closed or suspended. The caller is not at fault, and the answer must say so.
+            // The store is recovering, or `strict` is suspended. The caller is not at fault, and the answer must say so.
             Some(_) => plan::decision(false, limits, failure),
             None => refusal::with_holds(ticket, replies, limits),
         };
@@ -271,59 +306,93 @@ impl<G: GuardFamily> Engine<G> {
             clock.handle_store(ticket.sent_at, now, reading);
             for (plan, window_id) in ticket.planned.iter().zip(newest) {
                 // The record may have entered its window by another anchor than this request's.
-                clock.handle_record_time(now, plan.term().for_any_anchor().start(*window_id));
+                clock.handle_record_time(now, plan.window().for_any_anchor().start(*window_id));
             }
         });
     }
 
     /// Takes the store's replies to the operations of a check or a report.
+    ///
+    /// Returns false if an enforced `strict` limit was decided in an epoch that has ended. The command then counts as
+    /// failed, and its other limits are not cached, because a write-back would charge them.
     pub(crate) fn observe_check(
         &self,
         time: CallTime,
         ticket: &CheckTicket,
         admitted: bool,
         replies: &[OperationReply],
-    ) {
-        let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
-        if self.node.settings.cached_max == 0 && !has_fallen_back {
-            return;
+    ) -> bool {
+        if self.node.settings.cached_max == 0 && !self.has_fallen_back.load(Ordering::Relaxed) {
+            return true;
         }
-        let (now, peeks) = (time.now, ticket.purpose == Purpose::Usage);
-        for (plan, reply) in ticket.planned.iter().zip(replies) {
-            let (limit, PlannedLimit { key, window_id, cost, .. }) = (plan.limit(), plan);
-            if has_fallen_back && !peeks {
-                let (has_bucket, settle) = (limit.bucket().is_some(), self.settling_time());
-                self.node.with_shard(*key, |shard| {
-                    shard.degraded.handle_answer(now, *key, *window_id, has_bucket, settle);
-                });
+        let each = || ticket.planned.iter().zip(replies);
+        let observe =
+            |(plan, reply)| self.observe_limit(time, ticket.purpose, admitted, plan, reply);
+
+        if !each().filter(|(plan, _)| plan.enforces_allocation()).all(observe) {
+            return false;
+        }
+        for limit in each().filter(|(plan, _)| !plan.enforces_allocation()) {
+            observe(limit);
+        }
+        true
+    }
+
+    /// Takes the reply about one limit. Returns false if it is outdated.
+    fn observe_limit(
+        &self,
+        time: CallTime,
+        purpose: Purpose,
+        admitted: bool,
+        plan: &PlannedLimit,
+        reply: &OperationReply,
+    ) -> bool {
+        let PlannedLimit { key, window_id, cost, .. } = *plan;
+        let now = time.now;
+        let limit = plan.limit();
+        let source = match purpose {
+            Purpose::Usage => ReplySource::Peek,
+            _ if admitted && reply.passes && cost > 0 => ReplySource::Change(Extent::Present),
+            _ => ReplySource::Refusal,
+        };
+
+        if let Some(state) = reply.allocation {
+            // In a two-phase commit, the command's epoch is only that of its first shard.
+            self.healing.handle_epoch(now, self.node.bucket_of(key.caller), state.epoch);
+            if state.access == Access::StaleWeights {
+                self.recovery.refresh();
             }
-            let Some(record) = self.node.record_of(plan) else {
-                // Places are not replicated, but a node that hands them out is not idle.
-                debug_assert_eq!(limit.algorithm, Algorithm::Concurrency);
-                self.peers.note_change(now);
-                continue;
-            };
-            let is_charged = admitted && reply.passes && *cost > 0;
-            let source = match is_charged {
-                _ if peeks => ReplySource::Peek,
-                true => ReplySource::Change(Extent::Present),
-                false => ReplySource::Refusal,
-            };
-            self.records.observe(&Observation { record, reply, source, time }, Some(limit));
-            if peeks || is_charged || !record.shape.is_global() {
-                continue;
-            }
+        }
+        if source != ReplySource::Peek && self.has_fallen_back.load(Ordering::Relaxed) {
+            let settle = self.settling_time();
+            self.node.with_shard(key, |shard| {
+                shard.degraded.handle_answer(now, key, window_id, limit.bucket().is_some(), settle);
+            });
+        }
+
+        let Some(record) = self.node.record_of(plan) else {
+            // Slots are not replicated, but a node that hands them out is not idle.
+            debug_assert_eq!(limit.algorithm, Algorithm::Concurrency);
+            self.peers.note_change(now);
+            return true;
+        };
+        if !self.records.observe(&Observation { record, reply, source, time }, Some(limit)) {
+            return false;
+        }
+
+        if source == ReplySource::Refusal && record.shape.is_global() {
             if !reply.passes && !plan.suspended {
-                self.records.note_refused_demand(now, plan, *window_id);
+                self.records.note_refused_demand(now, plan, window_id);
             }
             // A sibling may have sent the charge that a two-phase commit now rolls back.
             if reply.passes && reply.total() > 0 && self.node.epochs.len() > 1 {
                 self.records.refresh_at(now + self.node.settings.gossip, record);
             }
         }
+        true
     }
 
-    /// Adds what is known of the other regions to verdicts: staleness, and the levels of rights that renew.
+    /// Adds the staleness of the other regions' counts to verdicts.
     pub(crate) fn with_other_regions(
         &self,
         now: MonoTime,
@@ -334,9 +403,6 @@ impl<G: GuardFamily> Engine<G> {
             let limit = plan.limit();
             if limit.scope == Scope::Global {
                 verdict.staleness = self.peers.stalest.age(now);
-            }
-            if limit.renews {
-                self.rights.add_global_level(now, plan, verdict);
             }
         }
         limits

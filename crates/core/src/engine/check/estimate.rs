@@ -3,14 +3,14 @@
 use alloc::sync::Arc;
 
 use crate::{
-    algorithm::renewal::still_counts,
+    algorithm::sliding_window::still_counts,
     check::{CheckTicket, LimitVerdict, UnitsElsewhere, plan::PlannedLimit},
     counts::Shard,
     engine::Engine,
     forecast::ForecastQuery,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
-    policy::{Algorithm, Consistency, Limit, Scope},
+    policy::{Algorithm, Limit},
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -31,8 +31,8 @@ impl<G: GuardFamily> Engine<G> {
         let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
         let Some(shape) = self.node.shape_of(plan.limit()) else { return };
         let limit = plan.limit();
-        let (capacity, consistency) = (limit.capacity(), limit.consistency);
-        forecast.set_length(limit.window.usual_length());
+        let capacity = limit.capacity();
+        let is_forecast = limit.is_eventual();
         if is_new && plan.cost <= capacity {
             plan.refused = forecast.handle_request(now, shape, plan.cost);
         }
@@ -40,7 +40,6 @@ impl<G: GuardFamily> Engine<G> {
             // The forecast follows a demand that moves, which the last window's shares would hold back.
             plan.shares_last = Micros::ZERO;
         }
-        let is_forecast = consistency == Consistency::Eventual || consistency.overdraft() > 0;
         // Only a cost that can be refused competes with other regions' requests.
         let Some(record) = shard.cache.get(&plan.key).filter(|_| is_forecast && plan.cost > 0)
         else {
@@ -70,7 +69,7 @@ impl<G: GuardFamily> Engine<G> {
     /// outlasts this time would only be used up later, and a part that is kept free does not slow a bucket down.
     pub(crate) fn keeps_for_unmet_regions(&self, limit: &Limit, now: MonoTime) -> bool {
         now.since(self.node.began) < self.node.settings.reclaim_after
-            && (limit.scope, limit.consistency) == (Scope::Global, Consistency::Eventual)
+            && limit.is_eventual()
             && matches!(limit.algorithm, Algorithm::FixedWindow | Algorithm::SlidingWindow)
             && limit.window.usual_length() <= self.node.settings.reclaim_after
             && !self.node.regions.is_one()

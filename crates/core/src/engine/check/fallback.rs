@@ -5,18 +5,21 @@ use core::sync::atomic::Ordering;
 
 use super::ban;
 use crate::{
-    algorithm::{Level, LimitStatus, renewal::still_counts},
+    algorithm::{Level, LimitStatus, sliding_window::still_counts},
     check::{
         CheckTicket, Decision, Purpose, Reason,
         plan::{self, PlannedLimit},
     },
     counts::{FallbackRequest, Shard},
-    engine::{Engine, reservations::LOOK_AFTER},
+    engine::{Engine, escrow::RETRY_SOON, reservations::LOOK_AFTER},
     guard::{Guard, GuardFamily},
     policy::{Algorithm, OnStoreFailure},
     store::COUNT_MAX,
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
+
+/// The longest wait that a denial without the store asks for.
+const MAX_RETRY_AFTER: Micros = Micros::from_secs(5);
 
 impl<G: GuardFamily> Engine<G> {
     /// Answers by the policies' `on_store_failure`. Admitted units are written when the store answers again.
@@ -124,11 +127,11 @@ impl<G: GuardFamily> Engine<G> {
             // Only the store knows how long admitted requests have to wait for each other.
             verdict.delay = None;
             let needs_store =
-                plan.policy.on_store_failure == OnStoreFailure::Closed || plan.limit().has_rights();
-            if never_fits || needs_store {
-                // Only the store can admit the request, and when it will answer again is unknown.
-                verdict.retry_after = None;
-            }
+                plan.policy.on_store_failure == OnStoreFailure::Closed || plan.limit().is_strict();
+            // The store may be back at any moment, so clients must not wait for the window to end.
+            verdict.retry_after = verdict.retry_after.map(|wait| {
+                if never_fits || needs_store { RETRY_SOON } else { wait.min(MAX_RETRY_AFTER) }
+            });
             verdict
         });
         let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
@@ -150,7 +153,7 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         self.has_fallen_back.store(true, Ordering::Relaxed);
         let nodes = self.peers.live_nodes();
-        for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.has_rights()) {
+        for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.is_strict()) {
             let report = self.fallback_request(now, plan, nodes);
             self.node.with_shard(plan.key, |shard| {
                 let used = self.known_use(shard, plan, plan.window_id, cluster);
@@ -161,7 +164,7 @@ impl<G: GuardFamily> Engine<G> {
 
     fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
         let (key, window_id, cluster) = (plan.key, plan.window_id, self.node.cluster_time(now));
-        let bucket = plan.limit().bucket().filter(|_| !plan.limit().renews);
+        let bucket = plan.limit().bucket();
         let (before, level) = self.node.with_shard(key, |shard| {
             let cached = bucket.zip(shard.cache.get(&key));
             let cached = cached.map_or(0, |(bucket, record)| {
@@ -178,7 +181,7 @@ impl<G: GuardFamily> Engine<G> {
             key,
             window_id,
             // The caller's anchor may still move to a later day, which reopens this month.
-            ends: plan.limit().term().latest().end(last_window),
+            ends: plan.limit().window.latest().end(last_window),
             cost: plan.cost,
             ceiling: self.fallback_ceiling(plan, now),
             nodes,
@@ -207,7 +210,7 @@ impl<G: GuardFamily> Engine<G> {
         let (limit, cluster) = (plan.limit(), self.node.cluster_time(now));
         let before = || self.use_in(plan, plan.window_id.previous(), cluster);
         let counts = match limit.algorithm {
-            Algorithm::SlidingWindow if !limit.renews => {
+            Algorithm::SlidingWindow => {
                 still_counts(before(), limit.window.usual_length(), cluster)
             }
             Algorithm::SlidingLog => before(),

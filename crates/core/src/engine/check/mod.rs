@@ -34,9 +34,6 @@ pub enum CheckPlan {
     Unlimited,
     /// Send the command to the store, then [`Engine::complete`] the ticket.
     Send(StoreCommand, CheckTicket),
-    /// No room for the account of a limit under rights: do not call the store, complete the ticket with
-    /// [`Full`](crate::store_guard::StoreFailure::Full).
-    Full(CheckTicket),
     /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
     Replayed(Box<Decision>),
     /// The idempotency key was used before for another request.
@@ -106,16 +103,10 @@ impl<G: GuardFamily> Engine<G> {
             plan.hold = self.reservations.hold_terms(plan, ticket.reserve, &mut slot_id);
         }
         let command = self.build_command(&mut ticket, now, None);
-        // Spent rights need an account in the node, to be restored after a loss.
-        if ticket.planned.iter().all(|plan| plan.countable) {
-            CheckPlan::Send(command, ticket)
-        } else {
-            CheckPlan::Full(ticket)
-        }
+        CheckPlan::Send(command, ticket)
     }
 
-    /// Builds the command for the windows that are current at `now`. The first time, it also checks whether there is
-    /// room for its accounts. `reading` is the newest reading of the store's clock.
+    /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
     ///
     /// A call that timed out is answered without the store, and charged later as a part of a sum. If the store executed
     /// the call after its timeout, it would charge twice. So commands have a deadline.
@@ -130,46 +121,39 @@ impl<G: GuardFamily> Engine<G> {
             (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
         });
         ticket.sent_at = now;
-        let with_rights = ticket.planned.iter().any(PlannedLimit::has_rights);
-        let shares =
-            (with_rights && self.node.regions.share_limits()).then(|| self.membership.shares());
+        let has_strict = ticket.planned.iter().any(PlannedLimit::is_strict);
         let again = ticket.is_retry;
         let charges = ticket.purpose == Purpose::Charge;
-        let suspended = charges && with_rights && self.rights.are_suspended(now);
+        // Read before the weights themselves, which may be loaded in between.
+        let awaits_weights = has_strict && !self.node.regions.is_loaded();
+        let suspended = charges && has_strict && (awaits_weights || self.escrow.is_suspended(now));
         let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
         for plan in &mut ticket.planned {
-            let window_id = plan.term().id_at(cluster).max(plan.required_window);
+            let window_id = plan.window().id_at(cluster).max(plan.required_window);
             let is_same_window = mem::replace(&mut plan.window_id, window_id) == window_id;
             self.credits.apply_known(plan, is_same_window);
             plan.ceiling =
                 if plan.policy.counts_unlimited() { COUNT_MAX } else { plan.limit().capacity() };
-            plan.suspended = suspended && plan.has_rights();
-            let shares = shares.as_deref().filter(|_| plan.has_rights());
+            plan.suspended = suspended && plan.is_strict();
+            plan.awaits_weights = plan.suspended && awaits_weights;
+            plan.allocation = (plan.is_strict() && self.node.regions.share_limits())
+                .then(|| self.escrow.request(plan.limit(), window_id));
             let may_be_hot = charges && self.peers.has_any() && plan.limit().scope == Scope::Global;
             let may_be_spent = charges
                 && !again
                 && self.node.settings.cached_max > 0
                 && plan.limit().algorithm == Algorithm::FixedWindow
-                && shares.is_none()
+                && plan.allocation.is_none()
                 && !plan.policy.shadow;
             plan.is_spent = false;
             plan.shares_last =
                 if may_be_hot { self.peers.shares_last(plan.limit()) } else { Micros::ZERO };
             let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
-            if shares.is_none() && !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting
-            {
+            if !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting {
                 continue;
             }
             self.node.with_shard(plan.key, |shard| {
-                if let Some(shares) = shares {
-                    let (key, window_id) = (&plan.key, plan.window_id);
-                    let request =
-                        self.rights.request(shard, key, plan.limit(), window_id, cluster, shares);
-                    plan.rights = Some(request.into());
-                    // The store's record, as the newest answer showed it. It includes other sessions' use.
-                    plan.floor = shard.accounts.counts(key, window_id);
-                    plan.countable &= !charges || again || shard.accounts.has_room(key, window_id);
-                } else if let Some(shape) = self.node.shape_of(plan.limit()) {
+                if let Some(shape) = self.node.shape_of(plan.limit()) {
                     // The store lacks what this node has admitted without it.
                     let unwritten =
                         shard.unwritten.units(plan.key, &shape, plan.window_id, cluster);

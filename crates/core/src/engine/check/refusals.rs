@@ -203,7 +203,7 @@ impl<G: GuardFamily> Refusals<G> {
         let mut lasts = AGE_MAX;
         for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(&decision.limits) {
             // A verdict names its window.
-            lasts = lasts.min(plan.term().end(plan.window_id).since(time.cluster));
+            lasts = lasts.min(plan.window().end(plan.window_id).since(time.cluster));
             if verdict.allowed {
                 continue;
             }

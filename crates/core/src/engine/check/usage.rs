@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::{
-    algorithm::renewal::still_counts,
+    algorithm::sliding_window::still_counts,
     check::{LimitVerdict, RegionUse, plan::PlannedLimit},
     engine::Engine,
     guard::{Guard, GuardFamily},
@@ -51,22 +51,15 @@ impl<G: GuardFamily> Engine<G> {
             let silent = views.iter().filter(|view| view.as_of.is_none());
             let unnamed = silent.filter(|view| view.name.as_str().starts_with("region-")).count();
             let of_unmet =
-                limit.max_per_term().saturating_mul(unmet.saturating_sub(unnamed) as u64);
+                limit.max_per_window().saturating_mul(unmet.saturating_sub(unnamed) as u64);
             let others = views[1..].iter().map(|view| exposure(limit, entries, view, now, cluster));
             let exposure = others.fold(of_unmet, u64::saturating_add);
             verdict.worst_over_admission =
-                is_known.then(|| self.max_over_admission(limit, exposure));
+                is_known.then_some(if limit.is_strict() { 0 } else { exposure });
         }
-        let shares = self
-            .node
-            .with_shard(plan.key, |shard| self.rights.shares_in_answer(shard, plan, cluster));
         let use_of = |view: &RegionFreshness| {
             let mut counts = counts_of(entries, view.region, window_id);
-            let number =
-                if view.region == RegionNumber::OWN { self.node.own_region } else { view.region };
-            if let Some(share) = shares.iter().find(|share| share.region == number) {
-                counts = Counts { used: share.level.used, refunded: 0 };
-            } else if limit.scope == Scope::Region {
+            if limit.scope == Scope::Region {
                 counts.used = verdict.used.saturating_add(counts.refunded);
             } else if limit.algorithm == Algorithm::SlidingWindow {
                 let before = counts_of(entries, view.region, window_id.previous()).net();
@@ -75,16 +68,6 @@ impl<G: GuardFamily> Engine<G> {
             RegionUse { region: view.name.clone(), counts, staleness: view.staleness(now) }
         };
         verdict.regions = views.iter().map(use_of).collect();
-    }
-
-    /// The most by which all regions together may exceed a limit. Without rights this is `exposure`, the units in
-    /// flight. With rights it is the sum of their overdrafts, since a region spends its rights regardless of the
-    /// others' use.
-    pub fn max_over_admission(&self, limit: &Limit, exposure: u64) -> u64 {
-        if !limit.has_rights() {
-            return exposure;
-        }
-        self.node.regions.get().overdrafts(limit.capacity(), limit.consistency.overdraft())
     }
 }
 
@@ -103,9 +86,9 @@ fn exposure(
     now: MonoTime,
     cluster: ClusterTime,
 ) -> u64 {
-    let (window, region) = (limit.term(), view.region);
+    let (window, region) = (limit.window, view.region);
     let window_id = window.id_at(cluster);
-    let room = limit.max_per_term().saturating_sub(counts_of(entries, region, window_id).net());
+    let room = limit.max_per_window().saturating_sub(counts_of(entries, region, window_id).net());
     let Some(age) = view.staleness(now).filter(|age| *age < OUT_OF_TOUCH) else { return room };
     let in_age = |window_id, over: Micros| {
         let of_region = entries.of(window_id).filter(|entry| entry.region == region);

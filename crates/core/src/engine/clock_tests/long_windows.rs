@@ -1,4 +1,4 @@
-//! Limits under rights with long windows: all of them can be spent wherever the requests are, and no more.
+//! `strict` limits with long windows: all of them can be spent wherever the requests are, and no more.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn spend(world: &mut World, at: usize) -> u64 {
 fn a_region_that_is_alone_spends_all_once_although_its_store_forgets() {
     let mut world = open(1);
     assert_eq!((0..600).filter(|_| world.check(0, "/long").allowed).count(), 600);
-    world.stores[0].table = RecordTable::new(1_000, StoreEpoch(2));
+    world.wipe(0);
     assert_eq!(spend(&mut world, 0), QUANTITY - 600);
 }
 
@@ -37,7 +37,7 @@ fn what_is_asked_for_in_vain_costs_nothing_also_if_the_store_forgets() {
         assert_eq!(world.check_cost(1, "/long", cost).allowed, cost == 1, "{cost}");
         world.run(SECOND);
     }
-    world.stores[1].table = RecordTable::new(1_000, StoreEpoch(2));
+    world.wipe(1);
     assert_eq!(2 + spend(&mut world, 1) + spend(&mut world, 0), QUANTITY);
 }
 

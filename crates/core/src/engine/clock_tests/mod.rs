@@ -5,17 +5,17 @@ use core::mem;
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
+mod escrow;
 mod long_windows;
 mod meters;
-mod rights;
 
 use super::{tests::answer, *};
 use crate::{
     check::{CheckSubject, Decision, Purpose},
+    escrow::{RegionWeights, Regions},
     guard::OneThread,
     ids::{Boot, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
     policy::{Attributes, PolicySet},
-    rights::{RegionWeights, Regions},
     store::RecordTable,
     time::{Micros, WindowId},
 };
@@ -30,7 +30,7 @@ name = "minute"
 quantity = 100
 window = "1m"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 
 [[policy]]
 name = "here"
@@ -160,6 +160,12 @@ impl World {
         self.nodes[at] = self.started(at, self.nodes[at].region, boot + 1, guess);
         let SkewedNode { engine, region, .. } = &self.nodes[at];
         engine.handle_store_clock(MonoTime(0), MonoTime(0), self.store_time(*region));
+    }
+
+    fn wipe(&mut self, region: usize) {
+        let mut table = RecordTable::new(1_000, StoreEpoch(1));
+        table.begin_epoch(StoreEpoch(2), self.store_time(region));
+        self.stores[region].table = table;
     }
 
     fn mono(&self, node: usize) -> MonoTime {

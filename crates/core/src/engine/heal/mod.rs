@@ -1,32 +1,28 @@
 //! Healing: when the store has begun a new epoch, this node writes its records back into it.
 //!
-//! Records under rights come first, since the region's limits under rights are closed until all its sessions have
-//! written theirs.
-//!
-//! The cache follows. That heals active callers, also under regional limits. Other regions' sweeps bring the rest.
+//! `strict` records come first, because recovery waits for them. The rest of the cache follows. That restores active
+//! callers, also under regional limits, and anti-entropy from other regions restores the idle ones.
 //!
 //! A store on several servers has an epoch for each bucket of callers. Each bucket that begins one has its own scan, so
 //! that a bucket whose server is gone delays no other.
 
-use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{ops::Bound, sync::atomic::Ordering};
 
 use self::scan::{HealFailure, HealPass, HealScan};
 use super::{
-    DueCommand, Rights, StoreResult, node::NodeState, records::Records, rights::renewal_request,
+    DueCommand, StoreResult,
+    node::NodeState,
+    records::{Records, merge_window::MergeWindow},
 };
 use crate::{
-    check::plan::WindowValidity,
-    counts::{Change, KnownAccount, RecordWindow},
+    counts::Change,
     guard::{Guard, GuardFamily},
-    ids::{Caller, ConfigEpoch, StoreEpoch},
+    ids::{Caller, StoreEpoch},
     invariants::Invariant,
-    policy::PolicySet,
-    rights::RightsAccount,
-    store::{
-        Basis, CallerBucket, Counts, Operation, OperationReply, RenewalRequest, RightsRequest,
-        StoreCommand, StoreReply, Work,
-    },
+    policy::LimitShape,
+    store::{CallerBucket, OperationReply, StoreCommand, StoreReply},
+    store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime},
 };
 
@@ -50,7 +46,8 @@ pub(super) struct HealTicket {
     from: ScanPosition,
     to: ScanPosition,
     records: usize,
-    floors: Vec<Counts>,
+    operations: usize,
+    sent_at: MonoTime,
 }
 
 /// The status of a store's epochs and their healing.
@@ -75,13 +72,6 @@ pub struct HealStatus {
 /// A position in the tables: shard, and entry in it.
 type ScanPosition = (usize, u32);
 
-/// What is written into a record.
-enum HealWrite {
-    /// A record under rights, with what its transfers are believed to be.
-    Account(KnownAccount, RightsAccount),
-    Cached(Vec<Change>),
-}
-
 #[derive(Debug, Default)]
 struct HealProgress {
     status: HealStatus,
@@ -90,6 +80,9 @@ struct HealProgress {
     turn: CallerBucket,
     /// Commands under way, including those of ended scans.
     in_flight: usize,
+    /// Sizes the commands of the `strict` pass. Records with transfers are slow to merge, and after a timeout the scan
+    /// continues one record at a time while recovery waits for it.
+    window: MergeWindow,
     /// When the tables may be scanned again.
     not_before: MonoTime,
 }
@@ -97,18 +90,13 @@ struct HealProgress {
 /// Writes this node's records back into a store that has begun a new epoch.
 pub(crate) struct Healing<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    rights: Arc<Rights<G>>,
     records: Arc<Records<G>>,
     progress: G::GuardOf<HealProgress>,
 }
 
 impl<G: GuardFamily> Healing<G> {
-    pub(crate) fn new(
-        node: Arc<NodeState<G>>,
-        rights: Arc<Rights<G>>,
-        records: Arc<Records<G>>,
-    ) -> Self {
-        Self { progress: Guard::new(HealProgress::default()), node, rights, records }
+    pub(crate) fn new(node: Arc<NodeState<G>>, records: Arc<Records<G>>) -> Self {
+        Self { progress: Guard::new(HealProgress::default()), node, records }
     }
 
     /// The status of the store's epochs and their healing.
@@ -138,7 +126,7 @@ impl<G: GuardFamily> Healing<G> {
                     seen.anew.store(true, Ordering::Release);
                     status.epochs += 1;
                     let first = self.first_position(bucket);
-                    heal.scans.insert(bucket, HealScan::new(HealPass::Accounts, epoch, now, first));
+                    heal.scans.insert(bucket, HealScan::new(HealPass::Strict, epoch, now, first));
                 }
                 status.epoch = status.epoch.max(Some(epoch));
                 seen.epoch.store(epoch.0, Ordering::Release);
@@ -153,16 +141,16 @@ impl<G: GuardFamily> Healing<G> {
     }
 
     /// The next healing command, if one is due. Its callers are of one bucket.
-    pub(super) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<HealTicket> {
+    pub(super) fn poll(&self, now: MonoTime) -> DueCommand<HealTicket> {
         let cluster = self.node.cluster_time(now);
-        let (writes, mut ticket) = self.progress.with(|heal| {
+        let (copies, ticket) = self.progress.with(|heal| {
             if now < heal.not_before || heal.in_flight >= IN_FLIGHT_MAX {
                 return None;
             }
             let mut slots = SLOTS_MAX;
             for _ in 0..heal.scans.len() {
                 let bucket = heal.next_turn()?;
-                let found = self.scan_bucket(heal, bucket, policies, cluster, now, &mut slots);
+                let found = self.scan_bucket(heal, bucket, cluster, now, &mut slots);
                 if found.is_some() || slots < SLOTS_MAX {
                     heal.not_before = now + EVERY;
                 }
@@ -172,67 +160,8 @@ impl<G: GuardFamily> Healing<G> {
             }
             None
         })?;
-        let mut operations = Vec::new();
-        for write in writes {
-            match write {
-                HealWrite::Account(known, account) => {
-                    let restore =
-                        self.restore_account(policies, now, &known, account, ticket.epoch);
-                    operations.extend(restore);
-                }
-                HealWrite::Cached(copies) => operations.extend(
-                    copies.iter().map(|copy| self.records.merge_operation(copy, false, now)),
-                ),
-            }
-        }
-        ticket.floors = operations.iter().map(|operation| operation.floor).collect();
-        Some((StoreCommand::new(operations), ticket))
-    }
-
-    /// The operation that writes a record under rights back.
-    fn restore_account(
-        &self,
-        policies: &PolicySet,
-        now: MonoTime,
-        known: &KnownAccount,
-        account: RightsAccount,
-        epoch: StoreEpoch,
-    ) -> Option<Operation> {
-        let (cluster, clock) = self.node.clock.with(|c| (c.cluster_time(now), c.store_offset(now)));
-        let KnownAccount { key, window_id, counts, .. } = *known;
-        // A bucket drains at the rate of the caller's own quantity, if this node has decided about it.
-        let (quantity, in_debt) = self.node.with_shard(key, |shard| {
-            let quantity = shard.levels.get(&key).and_then(|levels| levels.quantity);
-            let quantity = quantity.or_else(|| Some(shard.cache.get(&key)?.shape.quantity));
-            (quantity, shard.is_in_debt(&key, self.node.own_region))
-        });
-        let own = quantity.and_then(|own| policies.limit_with_quantity(key.limit, own));
-        let (_, limit) = own.or_else(|| policies.limit(key.limit))?;
-        let window = limit.term();
-        let is_renewing = limit.renews && window_id == window.id_at(cluster);
-        if let Some(shape) = self.node.shape_of(limit).filter(|_| is_renewing) {
-            // The store may carry more use into this term than before. Siblings write back meanwhile.
-            let record = RecordWindow { key, shape, window_id };
-            self.records.refresh_at(now + Micros::from_secs(1), record);
-        }
-        let basis = Basis::Rights(Box::new(RightsRequest {
-            session: self.rights.member(),
-            epoch,
-            is_first_epoch: false,
-            config: ConfigEpoch(0),
-            quantity: 0,
-            base: 0,
-            allowance: 0,
-            window_start: window.start(window_id),
-            account,
-            renewal: renewal_request(limit, window_id, cluster)
-                .map(|renewal| RenewalRequest { in_debt, ..renewal }),
-        }));
-        let bounds = WindowValidity::of(window, window_id, clock).with_rights(true);
-        // The previous window takes no more requests, but may still count.
-        let not_after = WindowValidity::of(window, window_id.next(), clock).not_after;
-        let lift = bounds.operation(key, basis, Work::Lift);
-        Some(Operation { floor: counts, not_after, quantity: limit.quantity, ..lift })
+        let operations = copies.iter().map(|copy| self.records.merge_operation(copy, false, now));
+        Some((StoreCommand::new(operations.collect()), ticket))
     }
 
     /// Handles the result of a healing command. A failed one is retried record by record, which is idempotent. A record
@@ -243,14 +172,20 @@ impl<G: GuardFamily> Healing<G> {
         let healed = match result {
             Ok(reply) if reply.epoch() != ticket.epoch => Err(HealFailure::NoReply),
             Ok(StoreReply::Done { operations, .. }) if self.is_healed(ticket, operations) => {
-                Ok(operations.iter().filter(|operation| operation.passes).count() as u64)
+                Ok(operations.len() as u64)
             }
             Ok(_) => Err(HealFailure::Refused),
+            // Checks can use the record as soon as there is room, so recovery must not finish without it.
+            Err(StoreFailure::Full) if ticket.pass == HealPass::Strict => Err(HealFailure::NotSent),
             Err(failure) => Err(HealFailure::from(*failure)),
         };
         self.progress.with(|heal| {
             heal.in_flight = heal.in_flight.saturating_sub(1);
             heal.status.healed += healed.unwrap_or(0);
+            if ticket.pass == HealPass::Strict {
+                self.resize_window(&mut heal.window, now, ticket, result);
+            }
+
             let same =
                 |scan: &&mut HealScan| scan.epoch == ticket.epoch && scan.pass == ticket.pass;
             let Some(scan) = heal.scans.get_mut(&ticket.bucket).filter(same) else { return };
@@ -261,6 +196,23 @@ impl<G: GuardFamily> Healing<G> {
             }
             self.advance(heal, ticket.bucket, now);
         });
+    }
+
+    fn resize_window(
+        &self,
+        window: &mut MergeWindow,
+        now: MonoTime,
+        ticket: &HealTicket,
+        result: &StoreResult,
+    ) {
+        let elapsed = now.since(ticket.sent_at);
+        match result {
+            Ok(_) => {
+                window.handle_reply(ticket.records, elapsed, self.node.settings.call_max, true)
+            }
+            Err(StoreFailure::Timeout) => window.handle_delay(ticket.records),
+            Err(_) => {}
+        }
     }
 
     /// When the next healing command is due; `None` while there is nothing to heal.
@@ -278,59 +230,51 @@ impl<G: GuardFamily> Healing<G> {
         &self,
         heal: &mut HealProgress,
         bucket: CallerBucket,
-        policies: &PolicySet,
         cluster: ClusterTime,
         now: MonoTime,
         slots: &mut u32,
-    ) -> Option<(Vec<HealWrite>, HealTicket)> {
+    ) -> Option<(Vec<Change>, HealTicket)> {
         let scan = heal.scans.get_mut(&bucket)?;
         let careful = scan.careful_until.is_some();
-        let operations_max = if careful { 1 } else { RECORDS_MAX };
+        let operations_max = match scan.pass {
+            _ if careful => 1,
+            HealPass::Strict => heal.window.command_size(),
+            HealPass::Rest => RECORDS_MAX,
+        };
         if now < scan.not_before || (careful && scan.in_flight > 0) {
             return None;
         }
         let (from, mut writes) = (scan.at, Vec::new());
-        let is_of_bucket = |caller: Caller| self.node.bucket_of(caller) == bucket;
+        let is_strict_pass = scan.pass == HealPass::Strict;
+        let wanted = |caller: Caller, shape: &LimitShape| {
+            shape.is_strict() == is_strict_pass && self.node.bucket_of(caller) == bucket
+        };
         while scan.at.0 < self.node.shards.len() && *slots > 0 && writes.len() < operations_max {
             let (shard, slot) = scan.at;
-            let full = operations_max - writes.len();
             let next = self.node.shards[shard].with(|shard| {
-                if scan.pass == HealPass::Accounts {
-                    let mut known = Vec::new();
-                    let next = shard.accounts.collect(slot, slots, is_of_bucket, full, &mut known);
-                    let lift = |known: KnownAccount| {
-                        let limit = policies.largest_limit(known.key.limit)?.1;
-                        // Windows whose use no longer counts need no healing.
-                        let carry = policies.limit(known.key.limit)?.1.carry_time();
-                        let account = self.rights.capped_account(shard, &known, limit);
-                        (known.window_id >= limit.term().id_at(cluster - carry))
-                            .then_some(HealWrite::Account(known, account))
-                    };
-                    writes.extend(known.into_iter().filter_map(lift));
-                    return next;
-                }
-                let mut live = Vec::new();
-                let next = shard.cache.collect(slot, slots, cluster, is_of_bucket, full, &mut live);
-                writes.extend(live.into_iter().map(HealWrite::Cached));
-                next
+                shard.cache.collect(slot, slots, cluster, wanted, operations_max, &mut writes)
             });
             scan.at = next.map_or((shard + self.node.epochs.len(), 0), |slot| (shard, slot));
         }
         if writes.is_empty() {
-            let pass = scan.pass;
             self.advance(heal, bucket, now);
-            // Without records under rights, the counts follow at once.
-            let had_no_accounts = pass == HealPass::Accounts
-                && heal.scans.get(&bucket).is_some_and(|scan| scan.pass != pass);
-            return had_no_accounts
-                .then(|| self.scan_bucket(heal, bucket, policies, cluster, now, slots))
+            // Without `strict` records, the rest follows at once.
+            let has_next_pass = is_strict_pass
+                && heal.scans.get(&bucket).is_some_and(|scan| scan.pass == HealPass::Rest);
+            return has_next_pass
+                .then(|| self.scan_bucket(heal, bucket, cluster, now, slots))
                 .flatten();
         }
-        let (records, floors) = (writes.len(), Vec::new());
+        let records = writes.len();
+        let copies: Vec<_> = writes.into_iter().flatten().collect();
+        let operations = copies.len();
         let (epoch, pass, to) = (scan.epoch, scan.pass, scan.at);
         scan.in_flight += 1;
         heal.in_flight += 1;
-        Some((writes, HealTicket { bucket, epoch, pass, from, to, records, floors }))
+        Some((
+            copies,
+            HealTicket { bucket, epoch, pass, from, to, records, operations, sent_at: now },
+        ))
     }
 
     /// Ends each finished stage of a bucket's healing: the careful part, a pass, the scan.
@@ -348,26 +292,24 @@ impl<G: GuardFamily> Healing<G> {
         }
         let first = self.first_position(bucket);
         match scan.pass {
-            HealPass::Accounts => {
+            HealPass::Strict => {
                 if let Some(seen) = self.node.epochs.get(bucket.index()) {
                     seen.restored.store(scan.epoch.0, Ordering::Release);
                 }
-                *scan = HealScan::new(HealPass::Cache, scan.epoch, now, first);
+                *scan = HealScan::new(HealPass::Rest, scan.epoch, now, first);
             }
-            HealPass::Cache => {
+            HealPass::Rest => {
                 heal.scans.remove(&bucket);
             }
         }
     }
 
-    /// Whether the store's answer to a healing command has at least its floors (INV-11).
-    fn is_healed(&self, ticket: &HealTicket, operations: &[OperationReply]) -> bool {
-        let lifted = |(operation, floor): (&OperationReply, &Counts)| {
-            !operation.passes || operation.counts.max(*floor) == operation.counts
-        };
-        let are_lifted = operations.iter().zip(&ticket.floors).all(lifted);
-        operations.len() == ticket.floors.len()
-            && self.node.check_invariant(Invariant::Healed, are_lifted)
+    /// Whether the store has applied every merge of a write-back (INV-11).
+    fn is_healed(&self, ticket: &HealTicket, replies: &[OperationReply]) -> bool {
+        replies.len() == ticket.operations
+            && self
+                .node
+                .check_invariant(Invariant::Healed, replies.iter().all(|reply| reply.passes))
     }
 }
 

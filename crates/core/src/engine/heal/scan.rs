@@ -46,10 +46,10 @@ impl From<StoreFailure> for HealFailure {
 /// Which records a scan writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HealPass {
-    /// Those under rights.
-    Accounts,
-    /// Those in the cache.
-    Cache,
+    /// Those of `strict` limits, which recovery waits for.
+    Strict,
+    /// All others.
+    Rest,
 }
 
 #[derive(Debug)]
@@ -108,9 +108,9 @@ impl HealScan {
             return 0;
         }
         *count = count.saturating_add(1);
-        // Checks do not restore a record under rights that is left out. So only a refused one is: checks cannot use it
-        // either.
-        let gives_up = self.unanswered >= UNANSWERED_MAX && self.pass != HealPass::Accounts;
+        // Skipping a `strict` record would let recovery finish without it. That is safe only if the store rejects the
+        // record, since checks cannot use it either.
+        let gives_up = self.unanswered >= UNANSWERED_MAX && self.pass != HealPass::Strict;
         if self.refused < REFUSED_MAX && !gives_up {
             return 0;
         }

@@ -69,6 +69,13 @@ pub(crate) struct MergeTicket {
     merges: Vec<(Change, MergeReason)>,
 }
 
+impl MergeTicket {
+    /// Whether any of its records belongs to a `strict` limit.
+    pub(crate) fn has_strict(&self) -> bool {
+        self.merges.iter().any(|(change, _)| change.shape.is_strict())
+    }
+}
+
 /// A frame whose changes are not all merged yet.
 #[derive(Debug)]
 struct OpenFrame {
@@ -285,12 +292,7 @@ impl<G: GuardFamily> Records<G> {
         };
         let level =
             change.shape.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
-        let mut entries = change.entries.all().to_vec();
-        if change.shape.counting == Counting::RenewingRights {
-            // The own counts mean nothing without the time up to which they have renewed. Only accounts restore both.
-            entries.retain(|entry| !entry.is_own());
-        }
-        let merge = Merge { entries, level, is_recent };
+        let merge = Merge { entries: change.entries.all().to_vec(), level, is_recent };
         self.node.operation_on(change.record(), Work::Merge, now).merging(merge)
     }
 
@@ -326,6 +328,32 @@ impl<G: GuardFamily> Records<G> {
         Some((StoreCommand::new(ticket.merges.iter_mut().map(operation).collect()), ticket))
     }
 
+    /// Takes the reply to one merge. Returns false if it is [outdated](Self::observe).
+    fn observe_merge(
+        &self,
+        time: CallTime,
+        change: &Change,
+        reason: MergeReason,
+        reply: &OperationReply,
+    ) -> bool {
+        let source = match (reason, change.kind) {
+            (MergeReason::ForAll, _) => ReplySource::Change(Extent::All),
+            (_, ChangeKind::Fresh) => ReplySource::Merge,
+            (_, ChangeKind::Copy) => ReplySource::Repair,
+        };
+        let record = change.record();
+        let is_current = self.observe_if_current(&Observation { record, reply, source, time });
+
+        // A copy may carry an outdated quota and so feign a debt. It matters only if it restores an earlier epoch.
+        let is_restored = |entry: &Entry| entry.is_own() && entry.epoch != reply.epoch;
+        let may_reveal_debt =
+            change.kind == ChangeKind::Fresh || change.entries.all().iter().any(is_restored);
+        if is_current && record.shape.is_strict() && may_reveal_debt {
+            self.transfers.detect_debt(time.now, record, reply);
+        }
+        is_current
+    }
+
     /// Handles the result of a command of merges.
     pub(crate) fn handle_merged(&self, time: CallTime, ticket: MergeTicket, result: &StoreResult) {
         let (MergeTicket { bucket, mut merges }, CallTime { now, cluster, .. }) = (ticket, time);
@@ -335,16 +363,9 @@ impl<G: GuardFamily> Records<G> {
             }
             _ => &[],
         };
-        let mut deliveries = Vec::new();
+        let mut is_current = true;
         for ((change, reason), reply) in merges.iter().zip(replies) {
-            let source = match reason {
-                MergeReason::ForAll => ReplySource::Change(Extent::All),
-                MergeReason::Received { .. } | MergeReason::Lost => ReplySource::Merge,
-            };
-            self.observe(&Observation { record: change.record(), reply, source, time }, None);
-            if let MergeReason::Received { from, .. } = reason {
-                deliveries.extend(self.transfers.receive_rights(now, change, *from));
-            }
+            is_current &= self.observe_merge(time, change, *reason, reply);
         }
         let is_of_a_record = matches!(result, Err(StoreFailure::Record | StoreFailure::Full));
         let is_of_a_server = self.node.epochs.len() > 1
@@ -395,7 +416,8 @@ impl<G: GuardFamily> Records<G> {
                 acknowledged.extend(queue.finish(reason, is_done));
                 match (reason, replies.get(at)) {
                     (MergeReason::Received { from, .. }, Some(reply))
-                        if change.kind == ChangeKind::Fresh
+                        if is_current
+                            && change.kind == ChangeKind::Fresh
                             && queue.has_missed(&change, weigh(&change, reply, cluster), now) =>
                     {
                         queue.stats.repairs += 1;
@@ -423,7 +445,6 @@ impl<G: GuardFamily> Records<G> {
         if has_repairs {
             self.peers.pacing.want_frames();
         }
-        self.transfers.queue_requests(deliveries);
     }
 }
 
@@ -436,12 +457,12 @@ fn weigh(change: &Change, reply: &OperationReply, now: ClusterTime) -> u64 {
     } else {
         Change::weighed(shape, *window_id)
     };
-    Change::weigh(windows, reply.entries.all().iter().chain(&own_entries(shape, *window_id, reply)))
+    Change::weigh(windows, reply.entries.all().iter().chain(&own_entries(*window_id, reply)))
 }
 
 /// Copies of all that still counts of the record in the reply to a change.
 fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Change> {
-    let entries = entries_of(&change.shape, change.window_id, reply);
+    let entries = entries_of(change.window_id, reply);
     let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
     Change::copies(change.caller, change.shape, &entries, empty_at, now).collect()
 }

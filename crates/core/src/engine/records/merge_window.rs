@@ -1,6 +1,6 @@
 //! How many merges may be under way at the store: congestion control by delay.
 //!
-//! Checks wait in Redis behind merges, and a record with rights or refunds takes far longer than a plain one. With a
+//! Checks wait in Redis behind merges, and a record with transfers or refunds takes far longer than a plain one. With a
 //! fixed number, a sweep of such records can make calls time out. Their senders repeat them, so the overload lasts.
 
 use crate::time::Micros;
@@ -16,7 +16,7 @@ const LATE_AFTER_PART: u64 = 3;
 
 /// The window of one node.
 #[derive(Debug)]
-pub(super) struct MergeWindow {
+pub(crate) struct MergeWindow {
     size: usize,
 }
 
@@ -28,17 +28,17 @@ impl Default for MergeWindow {
 
 impl MergeWindow {
     /// The most merges under way.
-    pub(super) const fn size(&self) -> usize {
+    pub(crate) const fn size(&self) -> usize {
         self.size
     }
 
     /// The most merges in one command.
-    pub(super) const fn command_size(&self) -> usize {
+    pub(crate) const fn command_size(&self) -> usize {
         self.size / COMMANDS
     }
 
     /// Notes that a command of `count` merges was answered. The window grows only while merges wait for it.
-    pub(super) fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         count: usize,
         took: Micros,
@@ -53,7 +53,7 @@ impl MergeWindow {
     }
 
     /// Notes that a command of `count` merges was slow, or has timed out. A whole window of such halves it.
-    pub(super) fn handle_delay(&mut self, count: usize) {
+    pub(crate) fn handle_delay(&mut self, count: usize) {
         self.size = self.size.saturating_sub(count.div_ceil(2)).max(SIZE_MIN);
     }
 }

@@ -9,18 +9,18 @@ use self::{
     merge::{MergeQueue, MergeReason},
     refresh::RefreshQueue,
 };
-use super::{Rights, node::NodeState, peers::Peers, rights::transfer::Transfers};
+use super::{escrow::transfer::Transfers, node::NodeState, peers::Peers};
 use crate::{
     check::plan::PlannedLimit,
     counts::{Observation, RecordWindow, ReplySource},
     guard::{Guard, GuardFamily},
-    policy::{Consistency, Counting, Limit},
-    store::EpochTag,
+    policy::Limit,
+    store::{Entry, EpochTag},
     time::{Micros, MonoTime, WindowId},
 };
 
 pub(crate) mod merge;
-mod merge_window;
+pub(super) mod merge_window;
 pub(crate) mod refresh;
 mod sweep;
 
@@ -33,7 +33,6 @@ const STALENESS_MAX: Micros = Micros::from_millis(500);
 pub(crate) struct Records<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
-    rights: Arc<Rights<G>>,
     transfers: Arc<Transfers<G>>,
     pub(crate) merges: G::GuardOf<MergeQueue>,
     pub(crate) refreshes: G::GuardOf<RefreshQueue>,
@@ -43,7 +42,6 @@ impl<G: GuardFamily> Records<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         peers: Arc<Peers<G>>,
-        rights: Arc<Rights<G>>,
         transfers: Arc<Transfers<G>>,
     ) -> Self {
         Self {
@@ -51,7 +49,6 @@ impl<G: GuardFamily> Records<G> {
             refreshes: Guard::new(RefreshQueue::default()),
             node,
             peers,
-            rights,
             transfers,
         }
     }
@@ -78,22 +75,39 @@ impl<G: GuardFamily> Records<G> {
     }
 
     /// Takes a reply about a record. `limit` is its limit, if the reply is to a client's request.
-    pub(super) fn observe(&self, seen: &Observation<'_>, limit: Option<&Limit>) {
+    ///
+    /// Returns false, and ignores the reply, if it is about a `strict` record in an epoch that has ended. The region may
+    /// already have recovered without that write, so the node must neither admit a request nor announce a transfer.
+    pub(super) fn observe(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> bool {
         if self.node.settings.cached_max == 0 {
-            return;
+            return true;
         }
         let (RecordWindow { key, shape, .. }, now) = (seen.record, seen.time.now);
         let (bucket, has_peers) = (self.node.bucket_of(key.caller), self.peers.has_any());
-        let epoch = self.node.epoch_of(bucket).map(EpochTag::of);
-        let may_be_hot = has_peers && seen.source != ReplySource::Peek;
+        let may_be_hot =
+            has_peers && !matches!(seen.source, ReplySource::Peek | ReplySource::Repair);
         let hot_window = if may_be_hot { self.hot_window(seen, limit) } else { None };
+
         let follow_up = self.node.with_shard(key, |shard| {
+            // Read under the lock: either the new epoch is visible, or its write-back has yet to scan this shard.
+            let epoch = self.node.epoch_of(bucket).map(EpochTag::of);
+            if shape.is_strict() && seen.is_late(epoch) {
+                return None;
+            }
             if let Some(length) = hot_window {
                 shard.hot_keys.watch(&key, shape, length, now);
             }
             // Changes before the first connection reach no outbox, but make this node request a sweep.
-            shard.observe(seen, epoch, has_peers || self.node.settings.expects_peers)
+            Some(shard.observe(seen, epoch, has_peers || self.node.settings.expects_peers))
         });
+        let Some(follow_up) = follow_up else {
+            if matches!(seen.source, ReplySource::Change(_)) {
+                // If the write has survived, the other regions still need it.
+                self.refresh_at(now, seen.record);
+            }
+            return false;
+        };
+
         if follow_up.has_unsent {
             self.peers.note_change(now);
         }
@@ -105,15 +119,12 @@ impl<G: GuardFamily> Records<G> {
             });
             self.peers.pacing.want_store();
         }
+        true
     }
 
-    /// Takes the reply to a background call, unless it is under rights and of a replaced store. Returns whether it did.
+    /// Like [`observe`](Self::observe), for the reply to a background call.
     pub(crate) fn observe_if_current(&self, seen: &Observation<'_>) -> bool {
-        let is_current = self.rights.note_reply(seen.record, seen.reply);
-        if is_current {
-            self.observe(seen, None);
-        }
-        is_current
+        self.observe(seen, None)
     }
 
     /// If a reply shows that a key needs a forecast: the length of its limit's window. Most callers never do.
@@ -122,27 +133,24 @@ impl<G: GuardFamily> Records<G> {
         let capacity = limit.map_or(shape.quantity, Limit::capacity);
         let length = limit.map_or(shape.window, |limit| limit.window).usual_length();
         let used = reply.status.map_or(reply.total(), |status| status.used);
-        let is_hot = if shape.has_rights() {
-            let own = reply.rights.as_ref().is_some_and(|rights| !rights.account.is_empty());
-            let has_transfers = own
-                || reply.entries.of(window_id).any(|entry| entry.given > 0 || entry.received > 0);
+        let is_hot = if shape.is_strict() {
+            let has_transfers = reply.entries.of(window_id).any(Entry::is_transfer);
             let elapsed = seen.time.cluster.since(shape.window.start(window_id));
             let is_busy = STALENESS_MAX.times(used) >= elapsed;
             let may_run_out =
-                3 * self.node.regions.count() as u64 * (reply.counts.net() + 1) >= capacity;
+                3 * self.node.regions.count() as u64 * (reply.local_usage(window_id) + 1)
+                    >= capacity;
             has_transfers
                 || used >= HOT_USED_MIN.min(capacity / 4).max(1) && (is_busy || may_run_out)
         } else {
             // At the highest rate that the limit allows, more than a unit must be on the way between regions.
             let may_be_under_way =
                 u128::from(shape.quantity) * u128::from(STALENESS_MAX.0) >= u128::from(length.0);
-            limit.is_some_and(|limit| limit.consistency == Consistency::Eventual)
+            limit.is_some_and(Limit::is_eventual)
                 && may_be_under_way
                 && used >= (capacity / 4).max(1)
                 && reply.entries.all().iter().any(|entry| !entry.is_own())
         };
-        // A merge does not show the window of rights that renew. Until a request does, it is taken as short.
-        let is_unknown = limit.is_none() && shape.counting == Counting::RenewingRights;
-        is_hot.then_some(if is_unknown { Micros::from_secs(1) } else { length })
+        is_hot.then_some(length)
     }
 }

@@ -16,9 +16,7 @@ use crate::{
     ids::Key,
     memory,
     policy::LimitShape,
-    store::{
-        Access, COUNT_MAX, CallerBucket, Operation, StoreCommand, StoreReply, TwoPhaseCommit, Work,
-    },
+    store::{COUNT_MAX, CallerBucket, Operation, StoreCommand, StoreReply, TwoPhaseCommit, Work},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, WindowId},
 };
@@ -170,9 +168,6 @@ impl<G: GuardFamily> Records<G> {
                         // More holds have expired than one operation ends.
                         self.refresh_at(time.now, record);
                     }
-                    // The store answers a refresh whether the session is a member or not. Only members send transfers.
-                    let reply = &mut reply.clone();
-                    reply.rights.iter_mut().for_each(|rights| rights.access = Access::NotAdmitted);
                     let source = ReplySource::Change(Extent::Region);
                     self.observe_if_current(&Observation { record, reply, source, time });
                 }

@@ -10,7 +10,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::Key,
     policy::{LimitShape, PolicySet},
-    store::{Entries, Entry, EpochTag, OnExpiry, Record, RecordPage},
+    store::{Entries, OnExpiry, Record, RecordPage},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
@@ -27,28 +27,37 @@ impl<G: GuardFamily> Records<G> {
         pass: u64,
         page: Option<RecordPage>,
     ) {
-        let (cluster, clock) =
-            self.node.clock.with(|clock| (clock.cluster_time(now), clock.store_offset(now)));
-        let changes = page.map(|RecordPage { records, next }| {
-            let mut changes = Vec::new();
-            for (key, record) in records {
-                let Some((_, usual)) = policies.limit(key.limit) else { continue };
-                let Ok(limit) = usual.with_quantity(record.quantity) else { continue };
-                let lasts = limit.refill_time().max(limit.term().usual_length());
-                if lasts >= LASTS_MIN
-                    && let Some(shape) = self.node.shape_of(&limit).filter(LimitShape::is_global)
-                {
-                    let shows = clock.store_time_of(cluster);
-                    changes.extend(self.sweep_record(key, &shape, record, now, cluster, shows));
-                }
-            }
-            (changes, next)
-        });
+        let changes = page.map(|page| (self.page_changes(policies, now, page.records), page.next));
         let has_changes = changes.as_ref().is_some_and(|(changes, _)| !changes.is_empty());
         self.peers.replication.with(|replication| replication.handle_page(now, pass, changes));
         if has_changes {
             self.peers.note_change(now);
         }
+    }
+
+    /// Turns the records of a page into changes for other regions.
+    pub(crate) fn page_changes(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        records: Vec<(Key, Record)>,
+    ) -> Vec<Change> {
+        let (cluster, clock) =
+            self.node.clock.with(|clock| (clock.cluster_time(now), clock.store_offset(now)));
+        let mut changes = Vec::new();
+        for (key, record) in records {
+            let Some((_, usual)) = policies.limit(key.limit) else { continue };
+            let Ok(limit) = usual.with_quantity(record.quantity) else { continue };
+            let lasts = limit.refill_time().max(limit.window.usual_length());
+            // A recovering region waits for all `strict` records, however short their windows.
+            if (lasts >= LASTS_MIN || limit.is_strict())
+                && let Some(shape) = self.node.shape_of(&limit).filter(LimitShape::is_global)
+            {
+                let shows = clock.store_time_of(cluster);
+                changes.extend(self.sweep_record(key, &shape, record, now, cluster, shows));
+            }
+        }
+        changes
     }
 
     fn sweep_record(
@@ -69,33 +78,17 @@ impl<G: GuardFamily> Records<G> {
             self.refresh_at(at, in_window(hold.window_id));
         }
         // Entries of all regions are sent, so that counts survive a region that is gone for good.
-        let [mut current, mut previous] = record.own_entries();
-        if shape.has_rights() {
-            let account = record.account.take().unwrap_or_default();
-            let mark = record.mark().unwrap_or_default();
-            let (given, received) = (account.given.sum(), account.received.sum());
-            // Units that no region has reported as received may have been lost on the way.
-            let balance = |entry: &Entry| entry.received as i64 - entry.given as i64;
-            let others = record.entries.of(record.window_id).map(balance);
-            if given > 0 && others.fold(account.balance(), i64::saturating_add) < 0 {
-                let request = self.transfers.empty_request(in_window(record.window_id));
-                self.transfers.queue_requests([request].into());
-            }
-            let (epoch, at, rest) = (EpochTag::ALL, mark.at, mark.rest);
-            current = Entry { epoch, given, received, at, rest, ..current };
-            // The record no longer has the transfers and the mark that go with these counts.
-            previous = Entry::default();
-        }
         let entries: Entries =
-            record.entries.all().iter().copied().chain([current, previous]).collect();
+            record.entries.all().iter().copied().chain(record.own_entries()).collect();
         let rule = shape.meter_rule(StoreTime(0)).filter(|_| record.meter.is_some());
         let empty_at = rule.map_or(ClusterTime(0), |rule| {
             let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
             cluster + MeterReading::new(&rule, at, record.meter.as_deref_mut(), [0; 2]).reset()
         });
         // The region's clock may have been ahead. Other regions take the next window, but no later one.
+        // The copies of a `strict` record already include it.
         let ahead = Change::copy(key.caller, *shape, shape.window.id_at(cluster).next(), &entries);
-        let ahead = Some(ahead).filter(|change| !change.entries.is_empty());
+        let ahead = Some(ahead).filter(|change| !change.entries.is_empty() && !shape.is_strict());
         Change::copies(key.caller, *shape, &entries, empty_at, cluster).chain(ahead).collect()
     }
 }

@@ -5,17 +5,17 @@ use crate::{check::LimitVerdict, time::Anchor};
 const OCTOBER: WindowId = WindowId(53 * 12 + 9);
 const NOVEMBER: WindowId = OCTOBER.next();
 /// A caller with this date is still in the period of October.
-const LATE: &str = "2020-01-20";
+pub(super) const LATE: &str = "2020-01-20";
 
 fn monthly() -> World {
     let mut world =
-        World::of(&global(100, "plain", "window = 'month'\nanchor = 'since'"), &[EU, US]);
+        World::of(&global(100, "eventual", "window = 'month'\nanchor = 'since'"), &[EU, US]);
     world.run(4_000);
     world
 }
 
 impl World {
-    fn check_since(
+    pub(super) fn check_since(
         &mut self,
         at: usize,
         date: &str,
@@ -83,7 +83,7 @@ fn a_changed_anchor_opens_one_more_period_at_most() {
 
 #[test]
 fn a_later_anchor_gets_no_second_share_without_the_store() {
-    let limit = global(100, "plain", "window = 'month'\nanchor = 'since'");
+    let limit = global(100, "eventual", "window = 'month'\nanchor = 'since'");
     let mut world = World::of(&limit, &[EU, EU]);
     world.run(4_000);
     world.down = Some(EU);

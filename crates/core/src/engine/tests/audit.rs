@@ -2,14 +2,17 @@
 use super::*;
 
 fn each_second() -> String {
-    global(10, "plain", "window = '1s'")
+    global(10, "eventual", "window = '1s'")
 }
 
 #[test]
 fn what_regions_admit_together_above_the_limit_is_measured_once() {
     let mut world = World::of(&each_second(), &[EU, US]);
     for _ in 0..20 {
-        assert!(world.ask(0, "k", 8) && world.ask(1, "k", 8));
+        // Reports, because `eventual` would deny such checks from the second window on.
+        for at in [EU, US] {
+            world.run_update(at, world.report(at, 8, &CheckOptions::default())).expect("accepted");
+        }
         world.run(1_000);
     }
     world.run(20_000);
@@ -55,15 +58,10 @@ fn regions_that_a_new_node_has_not_met_may_admit_anything() {
 }
 
 #[test]
-fn under_rights_only_overdrafts_may_exceed_the_limit() {
-    let world = World::tuned(POLICIES, &[EU], |settings| settings.regions = sharing(3));
-    let possible = |consistency, lines: &str| {
-        let policies = parse(&global(1_000, consistency, &format!("window = '1s'\n{lines}")));
-        world.nodes[0].max_over_admission(&policies.policies[0].limits[0], 7)
-    };
-    // A tenth of 333.3, three times, each rounded down.
-    assert_eq!(
-        [possible("plain", ""), possible("strict", ""), possible("bounded", "overdraft = '10%'")],
-        [7, 0, 99]
-    );
+fn strict_limits_report_no_possible_over_admission() {
+    let policies = global(1_000, "strict", "window = '1h'");
+    let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
+    world.run(3_000);
+    world.run_cut(3_000, |_, _| false);
+    assert_eq!(world.usage(0, "k").limits[0].worst_over_admission, Some(0));
 }

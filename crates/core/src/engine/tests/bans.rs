@@ -56,25 +56,23 @@ fn a_ban_holds_in_all_regions_for_its_time_and_requests_do_not_prolong_it() {
 }
 
 #[test]
-fn under_rights_only_a_limit_that_is_used_up_in_all_regions_bans() {
-    for (consistency, overdraft) in [("strict", ""), ("bounded", "overdraft = '1%'")] {
-        let policies = global(6, consistency, &format!("window = '1h'\nban = '2h'\n{overdraft}"));
-        let mut world =
-            World::tuned(&policies, &[EU, US, AP], |settings| settings.regions = sharing(3));
-        world.run(3_000);
-        assert_eq!(world.check(0, 6).reason, Some(Reason::QuotaElsewhere), "{consistency}");
+fn strict_bans_only_when_the_quota_is_spent_in_all_regions() {
+    let policies = global(6, "strict", "window = '1h'\nban = '2h'");
+    let mut world =
+        World::tuned(&policies, &[EU, US, AP], |settings| settings.regions = sharing(3));
+    world.run(3_000);
+    assert_eq!(world.check(0, 6).reason, Some(Reason::QuotaElsewhere));
+    world.run(1_000);
+    assert!(world.ask(0, "k", 6));
+    for at in 0..3 {
         world.run(1_000);
-        assert!(world.ask(0, "k", 6), "{consistency}");
-        for at in 0..3 {
-            world.run(1_000);
-            assert_eq!(world.check(at, 1).reason, Some(Reason::Banned), "{consistency} in {at}");
-        }
+        assert_eq!(world.check(at, 1).reason, Some(Reason::Banned), "in {at}");
     }
 }
 
 #[test]
 fn regions_that_ban_at_the_same_time_do_not_add_their_bans_up() {
-    let mut world = world("plain", "");
+    let mut world = world("eventual", "");
     (0..3).for_each(|at| world.exceed(at));
     world.run(60_100);
     assert!((0..4).all(|at| world.ask(at, "k", 1)));
@@ -82,7 +80,7 @@ fn regions_that_ban_at_the_same_time_do_not_add_their_bans_up() {
 
 #[test]
 fn a_request_that_is_too_large_or_meets_a_reservation_causes_no_ban() {
-    let mut world = world("plain", "");
+    let mut world = world("eventual", "");
     assert_eq!(world.check(0, 6).reason, Some(Reason::CostExceedsLimit));
     let reservation = world.reserve(0, 5);
     assert_eq!((reservation.charged.len(), world.check(0, 1).reason), (1, Some(Reason::Limit)));
@@ -97,7 +95,7 @@ fn a_request_that_is_too_large_or_meets_a_reservation_causes_no_ban() {
 
 #[test]
 fn a_ban_outlives_a_cut_a_lost_store_and_an_outage() {
-    let mut world = world("plain", "");
+    let mut world = world("eventual", "");
     (0..4).for_each(|at| world.disconnect(2, at));
     world.exceed(0);
     world.run(15_000);

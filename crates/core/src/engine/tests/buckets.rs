@@ -224,25 +224,27 @@ proptest! {
     }
 }
 
-/// A limit under rights, and a store on several servers of which one begins anew.
+/// A `strict` limit, and a store on several servers of which one starts a new epoch.
 #[test]
-fn only_the_bucket_that_began_anew_waits_for_reports() {
+fn only_the_shard_with_a_new_epoch_recovers() {
     let mut spread = ClusterStore::new(BUCKETS);
     let settings = EngineSettings { regions: sharing(1), ..spread.engine.node.settings.clone() };
     spread.engine = engine(settings, MonoTime(0));
     spread.policies = parse(&global(1_000, "strict", "window = '10m'"));
-    // Returns the buckets whose rosters were called about, and the most that were closed at a time.
+    // Returns the shards that were called, and the most that were recovering at a time.
     let run = |spread: &mut ClusterStore, tables: &mut Vec<RecordTable>| {
         spread.now += Micros::from_millis(300);
         let (mut called, mut closed) = (BTreeSet::new(), 0);
         while let Some(call) = spread.engine.poll_store(&spread.policies, spread.now) {
-            let StoreRequest::Roster(bucket, request) = call.request else {
+            let StoreRequest::Shard(bucket, request) = call.request else {
                 panic!("there are no records")
             };
-            let answer = Ok(StoreAnswer::Roster(tables[bucket.index()].answer_roster(&request)));
+            let answer = Ok(StoreAnswer::Shard(
+                tables[bucket.index()].call_shard(&request, wall(spread.now)),
+            ));
             spread.engine.handle_store(&spread.policies, spread.now, call.ticket, answer);
             called.insert(bucket);
-            closed = closed.max(spread.engine.membership.status().closed);
+            closed = closed.max(spread.engine.recovery.status().recovering);
         }
         (called, closed)
     };
@@ -251,12 +253,12 @@ fn only_the_bucket_that_began_anew_waits_for_reports() {
     for _ in 0..20 {
         run(&mut spread, &mut tables);
     }
-    assert_eq!(spread.engine.membership.status(), RosterStatus::default());
-    tables[7].begin_epoch(StoreEpoch(2));
+    assert!(spread.engine.recovery.status().is_serving());
+    tables[7].begin_epoch(StoreEpoch(2), wall(spread.now));
     spread.engine.handle_epoch(spread.now, CallerBucket(7), StoreEpoch(2));
     assert_eq!(run(&mut spread, &mut tables), ([CallerBucket(7)].into(), 1));
     for _ in 0..3 {
         run(&mut spread, &mut tables);
     }
-    assert_eq!(spread.engine.membership.status(), RosterStatus::default());
+    assert!(spread.engine.recovery.status().is_serving());
 }

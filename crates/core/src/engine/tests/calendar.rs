@@ -4,8 +4,10 @@ use super::*;
 #[test]
 fn what_is_used_of_a_day_counts_in_all_regions_until_its_midnight() {
     // It is 22:30 in UTC, so 23:30 in Zurich.
-    let mut world =
-        World::of(&global(100, "plain", "window = 'day'\ntime_zone = 'Europe/Zurich'"), &[EU, US]);
+    let mut world = World::of(
+        &global(100, "eventual", "window = 'day'\ntime_zone = 'Europe/Zurich'"),
+        &[EU, US],
+    );
     assert!(world.ask(0, "k", 60));
     world.run(200);
     let verdict = world.check(1, 41).limits.remove(0);
@@ -19,8 +21,9 @@ fn what_is_used_of_a_day_counts_in_all_regions_until_its_midnight() {
 
     // Half an hour later it is another day there, though not in UTC.
     world.run(1_800_000);
-    let next = world.check(1, 100).limits.remove(0);
+    // The request that was denied yesterday now passes.
+    let next = world.check(1, 41).limits.remove(0);
     assert_eq!((next.allowed, next.window_id), (true, verdict.window_id.next()));
     world.run(200);
-    assert!(!world.ask(0, "k", 1));
+    assert_eq!(world.used_everywhere(), [41; 2]);
 }

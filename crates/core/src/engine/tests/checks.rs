@@ -13,7 +13,8 @@ fn without_the_store_a_policy_states_what_becomes_of_a_check() {
         assert_eq!((decision.allowed, decision.degraded), (allowed, true), "{word}");
         assert_eq!(decision.reason, Some(Reason::StoreUnavailable), "{word}");
         // The store may be back long before the window ends.
-        assert!(decision.limits.iter().all(|limit| limit.retry_after.is_none()), "{word}");
+        let retry_after = (!allowed).then_some(Micros::from_secs(1));
+        assert!(decision.limits.iter().all(|limit| limit.retry_after == retry_after), "{word}");
     }
 }
 
@@ -81,7 +82,7 @@ fn a_sum_whose_reply_was_lost_outlasts_a_failover_after_its_repeat() {
 
 #[test]
 fn without_the_store_each_node_admits_its_part_of_what_was_left() {
-    let mut world = World::of(&global(100, "plain", "window = '1h'"), &[EU, EU, US]);
+    let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, EU, US]);
     assert!(world.ask(2, "k", 58));
     world.run(200);
     assert!(world.ask(0, "k", 2));
@@ -153,7 +154,7 @@ fn a_call_without_a_reply_counts_twice_unless_it_has_an_idempotency_key() {
 #[test]
 fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
     let tune = |settings: &mut EngineSettings| (settings.shards, settings.cached_max) = (1, 16);
-    let mut world = World::tuned(&global(100, "plain", "window = '1h'"), &[EU, US], tune);
+    let mut world = World::tuned(&global(100, "eventual", "window = '1h'"), &[EU, US], tune);
     assert!(world.ask(0, "k", 1));
     for name in names(99) {
         assert!(world.ask(0, "k", 1));
@@ -175,7 +176,7 @@ fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
 #[test]
 fn refused_requests_of_invented_keys_take_no_room() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
-        let each = global(100, "plain", &format!("window = '1h'\nalgorithm = '{algorithm}'"));
+        let each = global(100, "eventual", &format!("window = '1h'\nalgorithm = '{algorithm}'"));
         let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'l', quantity = 1, window = '1h', scope = 'region' }]";
         let mut world = World::of(&(each + all), &[EU]);
         assert!(world.ask(0, "first", 1), "{algorithm}");

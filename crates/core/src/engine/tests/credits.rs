@@ -4,8 +4,23 @@ use crate::check::CheckLimits;
 
 impl World {
     /// Grants `k` a credit under the first limit. Returns its quantity.
-    fn credit(&mut self, at: usize, number: u32, amount: u64) -> Result<u64, CreditError> {
-        let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 1 };
+    pub(super) fn credit(
+        &mut self,
+        at: usize,
+        number: u32,
+        amount: u64,
+    ) -> Result<u64, CreditError> {
+        self.credit_to(&[("api_key", "k")], at, number, amount)
+    }
+
+    pub(super) fn credit_to(
+        &mut self,
+        attributes: &[(&str, &str)],
+        at: usize,
+        number: u32,
+        amount: u64,
+    ) -> Result<u64, CreditError> {
+        let subject = CheckSubject { attributes, cost: 1 };
         let limits =
             CheckLimits::find(&self.policies, &SECRET, &[subject], &CheckOptions::default());
         let credit = Credit { limit: self.key("k", 0).limit, amount, number };
@@ -29,20 +44,18 @@ impl World {
 
 #[test]
 fn a_credit_holds_in_all_regions_until_the_window_ends() {
-    for consistency in ["plain", "eventual"] {
-        let mut world = World::of(&global(100, consistency, "window = '1h'"), &[EU, US, AP, US]);
-        assert_eq!(world.spend(3), 100);
-        assert_eq!(world.credit(0, 1, 30), Ok(130));
-        assert_eq!(world.credit(2, 2, 20), Ok(120), "it has not heard of the first one");
-        world.run(1_000);
-        let usage = &world.usage(1, "k").limits[0];
-        assert_eq!((usage.limit().quantity, usage.remaining, usage.regions.len()), (150, 50, 3));
-        assert_eq!(world.spend(3), 50);
-        assert!(!world.ask(1, "another", 101));
-        world.now += Micros::from_secs(1_800);
-        world.run(2_000);
-        assert_eq!(world.spend(3), 100);
-    }
+    let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, US, AP, US]);
+    assert_eq!(world.spend(3), 100);
+    assert_eq!(world.credit(0, 1, 30), Ok(130));
+    assert_eq!(world.credit(2, 2, 20), Ok(120), "it has not heard of the first one");
+    world.run(1_000);
+    let usage = &world.usage(1, "k").limits[0];
+    assert_eq!((usage.limit().quantity, usage.remaining, usage.regions.len()), (150, 50, 3));
+    assert_eq!(world.spend(3), 50);
+    assert!(!world.ask(1, "another", 101));
+    world.now += Micros::from_secs(1_800);
+    world.run(2_000);
+    assert_eq!(world.spend(3), 100);
 }
 
 #[test]
@@ -75,7 +88,7 @@ fn a_repeated_credit_adds_nothing_in_any_region() {
 
 #[test]
 fn a_credit_outlives_a_lost_store_and_counts_without_one() {
-    let mut world = World::of(&global(100, "plain", "window = '1h'"), &[EU, US]);
+    let mut world = World::of(&global(100, "eventual", "window = '1h'"), &[EU, US]);
     assert_eq!(world.credit(0, 1, 30), Ok(130));
     world.run(1_000);
     world.wipe(US);
@@ -101,6 +114,6 @@ fn a_node_without_a_cache_applies_a_credit_to_checks_and_reservations() {
 #[test]
 fn only_a_fixed_window_takes_a_credit() {
     let mut world =
-        World::of(&global(9, "plain", "window = '1h'\nalgorithm = 'sliding-window'"), &[EU]);
+        World::of(&global(9, "eventual", "window = '1h'\nalgorithm = 'sliding-window'"), &[EU]);
     assert_eq!(world.credit(0, 1, 1), Err(CreditError::Algorithm));
 }

@@ -15,35 +15,30 @@ fn sharing_sixty(lines: &str) -> World {
 
 #[test]
 fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
-    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
-        let mut world = sharing_sixty(&format!("algorithm = '{algorithm}'"));
-        let refusal = world.check(0, 40);
-        assert!(refusal.may_wait() && refusal.limits[0].remaining == 60, "{refusal:?}");
-        world.run(200);
-        assert!(world.ask(0, "k", 40));
-        world.run(200);
+    let mut world = sharing_sixty("");
+    let refusal = world.check(0, 40);
+    assert!(refusal.may_wait() && refusal.limits[0].remaining == 60, "{refusal:?}");
+    world.run(200);
+    assert!(world.ask(0, "k", 40));
+    world.run(200);
 
-        let [eu, us] = [0, 1].map(|at| world.check(at, 21));
-        assert_eq!([eu.reason, us.reason], [Some(Reason::Limit); 2], "{algorithm}");
-        let [eu, us] = [eu, us].map(|used_up| used_up.limits[0].retry_after.expect("a time").0);
-        assert!(eu.abs_diff(us) <= 1_000_000, "{algorithm}: {eu} and {us}");
+    let [eu, us] = [0, 1].map(|at| world.check(at, 21));
+    assert_eq!([eu.reason, us.reason], [Some(Reason::Limit); 2]);
+    let [eu, us] = [eu, us].map(|used_up| used_up.limits[0].retry_after.expect("a time").0);
+    assert!(eu.abs_diff(us) <= 1_000_000, "{eu} and {us}");
 
-        world.run_cut(5_000, |_, _| false);
-        let stranded = world.check(0, 15);
-        let LimitVerdict { elsewhere, retry_after, .. } = stranded.limits[0];
-        assert_eq!(
-            (stranded.reason, elsewhere),
-            (Some(Reason::QuotaElsewhere), Some(UnitsElsewhere::Withheld))
-        );
-        assert!(!stranded.may_wait() && retry_after <= Some(Micros::from_secs(10)), "{stranded:?}");
+    world.run_cut(5_000, |_, _| false);
+    let stranded = world.check(0, 15);
+    let LimitVerdict { elsewhere, retry_after, .. } = stranded.limits[0];
+    assert_eq!(
+        (stranded.reason, elsewhere),
+        (Some(Reason::QuotaElsewhere), Some(UnitsElsewhere::Withheld))
+    );
+    assert!(!stranded.may_wait() && retry_after <= Some(Micros::from_secs(10)), "{stranded:?}");
 
-        world.down = Some(EU);
-        let outage = world.check(0, 1);
-        assert_eq!(
-            (outage.reason, outage.limits[0].remaining),
-            (Some(Reason::StoreUnavailable), 0)
-        );
-    }
+    world.down = Some(EU);
+    let outage = world.check(0, 1);
+    assert_eq!((outage.reason, outage.limits[0].remaining), (Some(Reason::StoreUnavailable), 0));
 }
 
 #[test]
@@ -62,16 +57,14 @@ fn a_limit_that_is_used_up_explains_a_refusal_and_nothing_waits() {
 
 #[test]
 fn all_limits_of_a_burst_request_their_units_together() {
-    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
-        let mut world = sharing_sixty(&format!(
-            "[[policy.limit]]\nname = 'month'\nquantity = 80\nwindow = '30d'\nscope = 'global'\n\
-             consistency = 'strict'\nalgorithm = '{algorithm}'"
-        ));
-        // The region holds 30 of the hour, and 40 of the month.
-        assert_eq!((0..60).filter(|_| world.ask(0, "k", 1)).count(), 30);
-        world.run(200);
-        assert_eq!((0..30).filter(|_| world.ask(0, "k", 1)).count(), 30, "{algorithm}");
-    }
+    let mut world = sharing_sixty(
+        "[[policy.limit]]\nname = 'month'\nquantity = 80\nwindow = '30d'\nscope = 'global'\n\
+         consistency = 'strict'",
+    );
+    // The region holds 30 of the hour, and 40 of the month.
+    assert_eq!((0..60).filter(|_| world.ask(0, "k", 1)).count(), 30);
+    world.run(200);
+    assert_eq!((0..30).filter(|_| world.ask(0, "k", 1)).count(), 30);
 }
 
 #[test]

@@ -3,21 +3,20 @@ use super::*;
 use crate::policy::RequestLimit;
 
 /// One global bucket of 100 tokens, which drains in `window`. Requests may bring another quantity.
-fn bucket(consistency: &str, window: &str) -> String {
+fn bucket(window: &str) -> String {
     let lines = format!("window = '{window}'\nalgorithm = 'token-bucket'");
-    global(100, consistency, &lines).replace("key =", "request_limits = true\nkey =")
+    global(100, "eventual", &lines).replace("key =", "request_limits = true\nkey =")
 }
 
-/// One region with one node, whose store is open for rights.
-fn one_region(consistency: &str) -> World {
-    let mut world =
-        World::tuned(&bucket(consistency, "1s"), &[EU], |settings| settings.regions = sharing(1));
+/// One region with one node.
+fn one_region() -> World {
+    let mut world = World::tuned(&bucket("1s"), &[EU], |settings| settings.regions = sharing(1));
     world.run(6_000);
     world
 }
 
 fn two_regions(window: &str) -> World {
-    let mut world = World::of(&bucket("plain", window), &[EU, US]);
+    let mut world = World::of(&bucket(window), &[EU, US]);
     world.run(5_000);
     world
 }
@@ -112,38 +111,13 @@ fn a_sweep_does_not_refill_a_bucket_whose_quantity_has_changed() {
 #[test]
 fn reading_usage_does_not_refill_a_bucket_of_another_quantity() {
     for quantity in [10, 1_000] {
-        let mut world = one_region("plain");
+        let mut world = one_region();
         assert!(world.passes_with(quantity, quantity));
         world.used(0, "k");
         world.run(200);
         assert!(!world.passes_with(quantity, quantity / 2), "{quantity}");
         assert!(world.passes_with(quantity, quantity / 10), "{quantity}");
     }
-}
-
-#[test]
-fn reading_usage_does_not_renew_rights_of_another_quantity() {
-    // The second run crosses the end of a term.
-    for wait in [0, 53_900] {
-        let mut world = one_region("strict");
-        world.run(wait);
-        assert!(world.passes_with(10, 10), "{wait}");
-        assert_eq!(world.used(0, "k"), 10, "{wait}");
-        world.run(200);
-        world.used(0, "k");
-        assert!(!world.passes_with(10, 3) && world.passes_with(10, 2), "{wait}");
-    }
-}
-
-#[test]
-fn usage_shows_rights_that_the_node_has_not_spent_itself() {
-    let mut world = one_region("strict");
-    // The node never receives the reply, as if a sibling had sent the command.
-    let (command, _) = world.plan(0, 40, &CheckOptions::default());
-    world.apply(0, &command).expect("carried out");
-    world.run(100);
-    let usage = world.usage(0, "k").limits.remove(0);
-    assert_eq!((usage.used, usage.regions[0].counts.used), (30, 30));
 }
 
 #[test]
@@ -167,15 +141,12 @@ fn a_settlement_refunds_only_tokens_that_have_not_drained() {
 
 #[test]
 fn a_healed_store_keeps_the_debt_of_a_bucket() {
-    for (consistency, first) in [("strict", "k"), ("strict", "another"), ("plain", "another")] {
-        let mut world = one_region(consistency);
-        world.run_update(0, world.report(0, 10_000, &CheckOptions::default())).expect("accepted");
-        world.run(100);
-        world.wipe(EU);
-        assert_eq!(world.ask(0, first, 1), consistency == "plain");
-        world.run(10_000);
-        assert!(world.ask(0, "another", 1), "the store is open again");
-        assert!(!world.ask(0, "k", 1), "{consistency}, {first}");
-        assert!((8_900..9_200).contains(&world.used(0, "k")), "{consistency}, {first}");
-    }
+    let mut world = one_region();
+    world.run_update(0, world.report(0, 10_000, &CheckOptions::default())).expect("accepted");
+    world.run(100);
+    world.wipe(EU);
+    assert!(world.ask(0, "another", 1));
+    world.run(10_000);
+    assert!(!world.ask(0, "k", 1));
+    assert!((8_900..9_200).contains(&world.used(0, "k")));
 }

@@ -34,7 +34,7 @@ fn siblings_heal_global_and_regional_limits_from_their_caches() {
 
 #[test]
 fn a_spent_window_stays_spent_before_the_write_back_but_not_after_a_refund() {
-    let mut world = World::of(&global(10, "plain", "window = '1h'"), &[EU, EU]);
+    let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, EU]);
     assert!(world.ask(0, "k", 10));
     world.wipe(EU);
     let refusal = world.check(0, 1);
@@ -101,7 +101,7 @@ fn a_late_reply_of_the_epoch_before_is_counted() {
 
 #[test]
 fn the_last_change_of_an_epoch_is_sent_although_a_refusal_begins_the_next() {
-    let mut world = World::of(&global(10, "plain", "window = '1h'"), &[EU, US]);
+    let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, US]);
     world.run(5_000);
     assert!(world.ask(0, "k", 10));
     world.wipe(EU);
@@ -176,7 +176,7 @@ fn a_record_is_given_up_only_if_it_was_sent_often() {
 #[test]
 fn a_sliding_window_is_healed_with_the_window_before() {
     let mut world =
-        World::of(&global(100, "plain", "window = '10s'\nalgorithm = 'sliding-window'"), &[EU]);
+        World::of(&global(100, "eventual", "window = '10s'\nalgorithm = 'sliding-window'"), &[EU]);
     assert!(world.ask(0, "k", 80));
     world.run(14_000);
     assert!(world.ask(0, "k", 10));
@@ -201,7 +201,7 @@ fn strict(strict_invariants: bool) -> World {
 }
 
 #[test]
-fn a_repeat_under_rights_on_two_servers_gets_the_first_answer() {
+fn a_strict_repeat_on_two_servers_gets_the_first_answer() {
     let all = "[[policy]]\nname = 'all'\nkey = []\n\
         limit = [{ name = 'all', quantity = 90, window = '1h', consistency = 'strict' }]";
     let policies = format!("{}\n{all}", global(90, "strict", "window = '1h'"));
@@ -218,7 +218,7 @@ fn a_repeat_under_rights_on_two_servers_gets_the_first_answer() {
 }
 
 #[test]
-fn use_under_rights_is_one_entry_for_all_epochs() {
+fn strict_usage_adds_up_over_epochs() {
     let mut world = strict(true);
     for used in [31, 32] {
         world.wipe(EU);
@@ -231,13 +231,13 @@ fn use_under_rights_is_one_entry_for_all_epochs() {
         world.run(200);
         world.ask(1, "k", 1)
     };
-    assert_eq!((0..100).filter(spend).count(), 90 - 32, "rights move with the entries");
+    assert_eq!((0..100).filter(spend).count(), 90 - 32, "the rest is transferred");
 }
 
 #[test]
-fn a_region_that_is_opened_after_it_lost_all_does_not_spend_its_use_again() {
+fn a_region_that_loses_its_store_and_nodes_does_not_spend_twice() {
     let mut world = World::tuned(&global(90, "strict", "window = '1h'"), &[EU, US], |settings| {
-        (settings.regions, settings.opens_unproven) = (sharing(2), true);
+        settings.regions = sharing(2);
     });
     let spend = |world: &mut World, name| {
         let is_admitted = |_: &u32| {
@@ -247,7 +247,7 @@ fn a_region_that_is_opened_after_it_lost_all_does_not_spend_its_use_again() {
         (0..100).filter(is_admitted).count()
     };
     world.run(6_000);
-    assert_eq!(spend(&mut world, "k"), 90, "half of these were rights of the other region");
+    assert_eq!(spend(&mut world, "k"), 90, "half of these came from the other region");
     world.wipe(EU);
     world.restart(0);
     world.run(60_000);
@@ -257,18 +257,18 @@ fn a_region_that_is_opened_after_it_lost_all_does_not_spend_its_use_again() {
 }
 
 #[test]
-fn a_store_that_claims_to_have_healed_an_account_and_has_not_is_not_believed() {
+fn a_write_back_that_the_store_skips_is_retried() {
     let mut world = strict(false);
     world.wipe(EU);
     let (engine, epoch) = (&world.nodes[0], world.stores[EU].epoch());
     engine.handle_epoch(world.now, CallerBucket::ALL, epoch);
     let call = engine.poll_store(&world.policies, world.now).expect("due");
     assert!(
-        matches!(&call.request, StoreRequest::Command(command) if command.operations[0].work == Work::Lift)
+        matches!(&call.request, StoreRequest::Command(command) if command.operations[0].work == Work::Merge)
     );
-    let operations = vec![OperationReply::new(true, Counts { used: 29, refunded: 0 })];
-    let lie = StoreReply::Done { admitted: true, now: wall(world.now), epoch, operations };
-    engine.handle_store(&world.policies, world.now, call.ticket, Ok(StoreAnswer::Command(lie)));
+    let operations = vec![OperationReply::new(false, Counts::default())];
+    let reply = StoreReply::Done { admitted: true, now: wall(world.now), epoch, operations };
+    engine.handle_store(&world.policies, world.now, call.ticket, Ok(StoreAnswer::Command(reply)));
     assert_eq!(engine.status(world.now).broken.get(&Invariant::Healed), Some(&1));
     world.run(3_000);
     assert_eq!(world.stored(EU, "k"), 30, "it was tried again");

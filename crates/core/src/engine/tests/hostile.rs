@@ -151,28 +151,29 @@ proptest! {
     /// Each number is possible by itself. The limit is the policy's, so that checks read what was merged.
     #[test]
     fn no_plausible_change_makes_a_node_panic(
-        algorithm in prop::sample::select(&["fixed-window", "sliding-window", "token-bucket"][..]),
-        consistency in prop::sample::select(&["plain", "eventual", "strict"][..]),
-        claims in prop::collection::vec((prop::array::uniform10(number()), 0_usize..3, 0_u64..3, any::<bool>()), 1..6),
+        (algorithm, consistency) in prop::sample::select(&[
+            ("fixed-window", "strict"), ("fixed-window", "eventual"), ("sliding-window", "eventual"), ("token-bucket", "eventual"),
+        ][..]),
+        claims in prop::collection::vec((prop::array::uniform8(number()), 0_usize..3, 0_u64..3, any::<bool>()), 1..6),
     ) {
         let policies = global(100, consistency, &format!("window = '1s'\nalgorithm = '{algorithm}'"));
         let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
         world.run(1_500);
-        for ([used, refunded, refused, at, given, received, rest, quantity, burst, drains], region, window, is_fresh) in claims {
+        for ([used, refunded, refused, at, given, quantity, burst, drains], region, window, is_fresh) in claims {
             let mut shape = world.nodes[0].node.shape_of(&world.policies.policies[0].limits[0]).expect("it has counts");
             shape.quantity = quantity;
             if let Counting::Bucket { burst: claimed } = &mut shape.counting {
                 *claimed = burst;
             }
             let window_id = WindowId(shape.window.id_at(START + Micros(world.now.0)).0 + window - 1);
-            let epoch = [EpochTag::ALL, EpochTag::of(StoreEpoch(1))][usize::from(is_fresh)];
+            let epoch = [EpochTag::NONE, EpochTag::of(StoreEpoch(1))][usize::from(is_fresh)];
             let counted = Entry::new(region_number(region), epoch, window_id, Counts { used, refunded: refunded.min(used) });
-            let entry = Entry { refused, at: ClusterTime(at), given, received, rest, ..counted };
+            let entry = Entry { refused, at: ClusterTime(at), ..counted };
+            let transfer = Entry::transfer(entry.region, epoch, region_number((region + 1) % 3), window_id, given);
             let change = Change {
                 kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
                 empty_at: START + Micros(drains),
-                given: [(region_number(EU), given)].into_iter().collect(),
-                ..Change::copy(world.key("k", 0).caller, shape, window_id, &[entry].into_iter().collect())
+                ..Change::copy(world.key("k", 0).caller, shape, window_id, &[entry, transfer].into_iter().collect())
             };
             let is_ahead = (region, window) == (EU, 2) && !change.entries.is_empty();
             prop_assert_eq!(world.send(1, EU, &change), if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) });

@@ -116,7 +116,10 @@ fn a_cost_above_a_nodes_share_waits_for_the_store() {
     world.nodes[0].peers.view.with(|views| views.live_nodes = 3);
     world.down = Some(EU);
     let refused = world.check(0, 5).limits.remove(0);
-    assert_eq!((refused.allowed, refused.remaining, refused.retry_after), (false, 3, None));
+    assert_eq!(
+        (refused.allowed, refused.remaining, refused.retry_after),
+        (false, 3, Some(Micros::from_secs(1)))
+    );
     assert!(world.check(0, 4).allowed, "a third of 10, rounded up");
 }
 

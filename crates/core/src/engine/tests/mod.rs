@@ -13,11 +13,11 @@ use crate::{
     },
     clock::HybridClock,
     counts::OverAdmission,
+    escrow::{RegionWeights, Regions},
     guard::OneThread,
-    ids::{Boot, Key, NodeId, RegionName, RegionNumber, Secret, SessionNumber, StoreEpoch},
+    ids::{Boot, Key, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
     invariants::Invariant,
     policy::PolicySet,
-    rights::{RegionWeights, Regions},
     store::{
         CallerBucket, HoldId, RecordTable, Records, StoreCommand, StoreReply, TwoPhaseCommit,
         TwoPhaseStep,
@@ -35,17 +35,18 @@ mod checks;
 mod credits;
 mod customers;
 mod early_answer;
-mod founding;
 mod global_buckets;
 mod heal;
 mod hostile;
 mod idle;
 mod meters;
+mod recovery;
 mod refund;
 mod refusals;
 mod replicate;
 mod reserve;
 mod reset;
+mod strict;
 mod transfers;
 mod units;
 mod update;
@@ -59,7 +60,7 @@ name = "hourly"
 quantity = 100
 window = "1h"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 [[policy.limit]]
 name = "burst"
 quantity = 50
@@ -112,7 +113,7 @@ fn region_number(region: usize) -> RegionNumber {
     RegionNumber::of(&RegionName::new(REGIONS[region]).expect("a name"))
 }
 
-/// The first `count` regions, which share limits under rights evenly.
+/// The first `count` regions, which share `strict` limits evenly.
 fn sharing(count: usize) -> Regions {
     let numbers: Vec<_> = (0..count).map(region_number).collect();
     Regions::first(RegionWeights::even(&numbers).expect("a split"))
@@ -123,7 +124,7 @@ fn wall(now: MonoTime) -> StoreTime {
 }
 
 fn engine(settings: EngineSettings, now: MonoTime) -> Engine<OneThread> {
-    let seed = SessionNumber::of(&settings.session).0;
+    let seed = settings.session.fingerprint();
     let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(seed));
     Engine::new(settings, now, ClusterTime(wall(now).0), random).expect("valid settings")
 }
@@ -178,8 +179,8 @@ pub(super) fn answer(
         StoreRequest::Command(command) => {
             StoreAnswer::Command(store.apply(command, now).expect("room"))
         }
-        StoreRequest::Roster(_, call) => StoreAnswer::Roster(store.answer_roster(call)),
-        StoreRequest::Page(cursor) => StoreAnswer::Page(store.read_page(*cursor, now)),
+        StoreRequest::Shard(_, call) => StoreAnswer::Shard(store.call_shard(call, now)),
+        StoreRequest::Page(page) => StoreAnswer::Page(store.read_page(*page, now)),
     }
 }
 
@@ -202,8 +203,8 @@ struct World {
     homes: Vec<usize>,
     timers: Vec<Timers>,
     stores: [RecordTable; 3],
-    /// The rosters of each region's buckets after the first.
-    rosters: BTreeMap<(usize, CallerBucket), RecordTable>,
+    /// The state of each region's shards after the first. Their records are in `stores`.
+    shards: BTreeMap<(usize, CallerBucket), RecordTable>,
     /// The region whose store is unreachable.
     down: Option<usize>,
     /// The node that is killed, until it is restarted.
@@ -240,7 +241,7 @@ impl World {
             homes: homes.into(),
             timers: vec![Timers::default(); homes.len()],
             stores: [(); 3].map(|()| RecordTable::new(100_000, StoreEpoch(1))),
-            rosters: BTreeMap::new(),
+            shards: BTreeMap::new(),
             down: None,
             dead: None,
         }
@@ -267,9 +268,14 @@ impl World {
 
     /// Kills a node, and starts it again. It connects to all others.
     fn restart(&mut self, at: usize) {
+        self.restart_with(at, |_| {});
+    }
+
+    fn restart_with(&mut self, at: usize, tune: impl Fn(&mut EngineSettings)) {
         self.kill(at);
         let mut settings = self.nodes[at].node.settings.clone();
         settings.session.boot.0 += 1;
+        tune(&mut settings);
         (self.nodes[at], self.timers[at], self.dead) =
             (engine(settings, self.now), Timers::default(), None);
         (0..self.nodes.len())
@@ -280,7 +286,8 @@ impl World {
     /// Replaces a region's store by an older state of it, in a new epoch.
     fn fail_over(&mut self, region: usize, mut replica: RecordTable) {
         self.now += Micros(1);
-        replica.begin_epoch(StoreEpoch(wall(self.now).0));
+        replica.begin_epoch(StoreEpoch(wall(self.now).0), wall(self.now));
+        self.shards.retain(|(home, _), _| *home != region);
         self.stores[region] = replica;
     }
 
@@ -336,7 +343,9 @@ impl World {
         let (now, engine, timers) = (self.now, &self.nodes[at], &mut self.timers[at]);
         let (store, is_down) =
             (&mut self.stores[self.homes[at]], self.down == Some(self.homes[at]));
-        if timers.probe <= now && !is_down {
+        if is_down {
+            engine.drop_received();
+        } else if timers.probe <= now {
             engine.handle_epoch(now, CallerBucket::ALL, store.epoch());
             engine.handle_store_clock(now, now, wall(now));
             timers.probe = now.next_tick(IDLE_TICK);
@@ -346,10 +355,9 @@ impl World {
                 let fate =
                     if is_down { Fate::Failed(StoreFailure::Unreachable) } else { fate(&call) };
                 let store = match call.request {
-                    StoreRequest::Roster(bucket, _) if bucket != CallerBucket::ALL => self
-                        .rosters
-                        .entry((self.homes[at], bucket))
-                        .or_insert_with(|| RecordTable::new(0, store.epoch())),
+                    StoreRequest::Shard(bucket, _) if bucket != CallerBucket::ALL => {
+                        self.shards.entry((self.homes[at], bucket)).or_insert_with(|| store.clone())
+                    }
                     _ => &mut *store,
                 };
                 let result = fate.of(|| answer(store, &call.request, wall(now)));
@@ -557,7 +565,7 @@ impl World {
     /// Refunds a cost of `k` in the present window of the first limit.
     fn refund(&mut self, at: usize, cost: u64) -> CallerRefundResult {
         let window_id =
-            self.policies.policies[0].limits[0].term().id_at(self.nodes[at].cluster_time(self.now));
+            self.policies.policies[0].limits[0].window.id_at(self.nodes[at].cluster_time(self.now));
         self.refund_in(at, cost, window_id, None).expect("the window is known")
     }
 }

@@ -6,7 +6,7 @@ use crate::{
 };
 
 fn world() -> World {
-    World::of(&global(100, "plain", "window = '1h'"), &[EU, US, EU])
+    World::of(&global(100, "eventual", "window = '1h'"), &[EU, US, EU])
 }
 
 /// Plans a refund of `k` at the first node, and does not send it.
@@ -95,7 +95,7 @@ fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
 #[test]
 fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
     let timeout = Micros::from_millis(30);
-    let policies = global(100, "plain", "window = '1h'");
+    let policies = global(100, "eventual", "window = '1h'");
     let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
     assert!(world.ask(0, "k", 50));
     let (command, ticket) = plan_refund(&world, 10);
@@ -108,7 +108,7 @@ fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
 #[test]
 fn a_refund_that_only_one_server_has_made_in_time_can_be_retried() {
     let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quantity = 100, window = '1h' }]";
-    let policies = format!("{}\n{all}", global(100, "plain", "window = '1h'"));
+    let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
     let timeout = Micros::from_millis(30);
     let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
     assert!(world.ask(0, "k", 50));

@@ -9,7 +9,7 @@ fn world(policies: &str, homes: &[usize]) -> World {
 
 /// A region with two nodes, in which `k` has used 9 of 10 units, and floods the first node with a cost of 2.
 fn flooded() -> World {
-    let mut world = world(&global(10, "plain", HOURLY), &[EU, EU]);
+    let mut world = world(&global(10, "eventual", HOURLY), &[EU, EU]);
     assert!(world.ask(0, "k", 9));
     assert!(world.flood(2), "the third refusal is remembered");
     world
@@ -76,9 +76,9 @@ fn other_checks_reach_the_store() {
     let mut world = flooded();
     assert!(!world.remembers(2, &named("order")) && !world.remembers(2, &reserving()));
     assert!(world.ask(0, "other", 2) && world.ask(0, "k", 1));
-    world.policies = parse(&global(10, "plain", HOURLY));
+    world.policies = parse(&global(10, "eventual", HOURLY));
     assert!(world.remembers(2, &CheckOptions::default()), "the limit is the same");
-    world.policies = parse(&global(12, "plain", HOURLY));
+    world.policies = parse(&global(12, "eventual", HOURLY));
     assert!(world.ask(0, "k", 2));
 }
 
@@ -101,7 +101,7 @@ fn a_refund_through_the_node_ends_a_refusal_also_one_that_is_on_its_way() {
 
 #[test]
 fn none_is_remembered_while_units_may_return() {
-    let mut reserved = world(&global(10, "plain", HOURLY), &[EU]);
+    let mut reserved = world(&global(10, "eventual", HOURLY), &[EU]);
     assert!(reserved.check_with(0, 10, &reserving()).allowed && !reserved.flood(1));
 
     let places = policy("", "quantity = 1\nwindow = '1m'\nalgorithm = 'concurrency'");

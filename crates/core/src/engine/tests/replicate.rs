@@ -1,16 +1,10 @@
 //! Changes between regions: outboxes, relays, read repair and the sweep.
 use super::{checks::refusing, *};
-use crate::{
-    ids::ConfigEpoch,
-    replication::OwnRegion,
-    rights::StoreConfig,
-    store::{BUCKETS, TwoPhaseStep},
-    wire::{RegionAnnouncement, Section},
-};
+use crate::store::{BUCKETS, TwoPhaseStep};
 
 /// Nodes in these regions, whose first sweeps are over. So the next slow one begins in most of a minute.
 fn swept(homes: &[usize], tune: impl Fn(&mut EngineSettings)) -> World {
-    let mut world = World::tuned(&global(100, "plain", "window = '1h'"), homes, tune);
+    let mut world = World::tuned(&global(100, "eventual", "window = '1h'"), homes, tune);
     world.run(5_000);
     assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
     world
@@ -38,8 +32,10 @@ fn a_global_limit_is_spent_in_all_regions_and_a_regional_one_in_its_own() {
 
 #[test]
 fn a_sliding_window_weighs_what_all_regions_used_in_the_window_before() {
-    let mut world =
-        World::of(&global(100, "plain", "window = '10s'\nalgorithm = 'sliding-window'"), &[EU, US]);
+    let mut world = World::of(
+        &global(100, "eventual", "window = '10s'\nalgorithm = 'sliding-window'"),
+        &[EU, US],
+    );
     assert!(world.ask(0, "k", 80));
     world.run(15_000);
     assert!(!world.ask(1, "k", 61) && world.ask(1, "k", 60));
@@ -132,7 +128,7 @@ fn a_record_that_the_store_refuses_keeps_no_other_change_out() {
 fn a_store_that_was_full_requests_a_sweep_ever_less_often_until_it_has_room() {
     // Only the second node of `eu` has a link, and the first one sweeps.
     let mut world =
-        World::unconnected(&global(100, "plain", "window = '1h'"), &[EU, EU, US], |_| {});
+        World::unconnected(&global(100, "eventual", "window = '1h'"), &[EU, EU, US], |_| {});
     world.connect(0, 1);
     world.connect(1, 2);
     world.run(5_000);
@@ -154,7 +150,6 @@ fn a_region_that_starts_during_a_cut_keeps_to_its_part_of_an_eventual_limit_for_
         ("eventual", "window = '1s'\nalgorithm = 'sliding-window'", 30),
         ("eventual", "window = '30s'", 30),
         ("eventual", "window = '1h'", 90),
-        ("plain", "window = '1s'", 90),
     ] {
         let policies = global(90, consistency, lines);
         let start = || {
@@ -237,8 +232,8 @@ fn a_quick_deploy_needs_no_fast_sweep_and_the_slow_one_goes_on() {
         assert!(world.nodes[at].has_handed_over());
         world.restart(at);
         world.run_with(1_500, |call| {
-            pages.extend(if let StoreRequest::Page(cursor) = call.request {
-                Some(cursor)
+            pages.extend(if let StoreRequest::Page(page) = call.request {
+                Some(page.cursor)
             } else {
                 None
             });
@@ -349,7 +344,7 @@ fn a_sibling_relays_changes_to_a_region_without_a_link() {
 fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep() {
     let all = "[[policy]]\nname = 'all'\nkey = []\non_store_failure = 'closed'\n\
         limit = [{ name = 'all', quantity = 100, window = '1h' }]";
-    let policies = format!("{}\n{all}", global(100, "plain", "window = '1h'"));
+    let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
     // With an open breaker, the second server gets no call, and the first no rollback.
     for failure in [StoreFailure::Timeout, StoreFailure::Open] {
         let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
@@ -392,7 +387,7 @@ fn an_evicted_record_returns_with_the_window_before() {
         // The second node has not cached the caller, and the first one has if it was used there.
         for (used_at, returns_at) in [(0, 1), (2, 1), (0, 0)] {
             let lines = format!("window = '20s'\nalgorithm = '{algorithm}'");
-            let mut world = World::of(&global(100, "plain", &lines), &[EU, EU, US]);
+            let mut world = World::of(&global(100, "eventual", &lines), &[EU, EU, US]);
             world.run(19_000);
             assert!(world.ask(used_at, "k", 100));
             world.run(2_000);
@@ -475,7 +470,6 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
     let split = |count| {
         RegionWeights::even(&(0..count).map(region_number).collect::<Vec<_>>()).expect("a split")
     };
-    let epoch = ConfigEpoch(1);
     let regions = Regions::first(split(3)).next(split(2), ClusterTime(0));
     let mut world =
         World::tuned(POLICIES, &[EU, US, AP], |settings| settings.regions = regions.clone());
@@ -490,20 +484,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
     };
     assert_eq!(unmet_without_ap(&mut world), 1, "`ap` may still run");
     world.connect(0, 2);
-    let reading = RegionAnnouncement {
-        configured: regions.summary(false),
-        member: 1,
-        adopted: Some((epoch.0, 0, None)),
-        epoch: 1,
-        your_epoch: 0,
-        closed_before: 0,
-        founded: 1,
-        yours: 0,
-    };
-    (1..3).for_each(|from| world.deliver(from, Section::Region(reading)).expect("taken"));
-    let adopted = Some(StoreConfig { epoch, from: ClusterTime(0), agreed: None });
-    let own = OwnRegion { member: 2, adopted, epoch: 1, ..OwnRegion::default() };
-    world.nodes[0].peers.replication.with(|replication| replication.set_own_region(own));
+    world.run(2_000);
     assert_eq!(unmet_without_ap(&mut world), 0);
 }
 
@@ -518,7 +499,7 @@ proptest! {
         cached_max in prop::sample::select(&[4, 1_000][..]),
     ) {
         let (homes, names) = ([EU, EU, US, AP], names(3));
-        let mut world = World::tuned(&global(1_000, "plain", "window = '1h'"), &homes, |settings| {
+        let mut world = World::tuned(&global(1_000, "eventual", "window = '1h'"), &homes, |settings| {
             (settings.cached_max, settings.outbox_max) = (cached_max, cached_max / 2);
         });
         world.run(100);

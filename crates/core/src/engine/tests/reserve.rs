@@ -348,7 +348,7 @@ fn a_place_that_shadow_refused_is_not_tracked() {
 
 #[test]
 fn more_expired_reservations_than_one_step_ends_are_refunded_in_all_regions() {
-    let mut world = World::of(&global(1_000, "plain", "window = '1h'"), &[EU, US]);
+    let mut world = World::of(&global(1_000, "eventual", "window = '1h'"), &[EU, US]);
     let count = 3 * crate::store::ENDED_HOLDS_MAX as u64 + 1;
     (0..count).for_each(|_| drop(world.reserve(0, 1)));
     world.run(1_000);

@@ -60,7 +60,7 @@ fn a_region_that_misses_a_reset_takes_it_from_its_own_entry_and_keeps_its_later_
 fn a_reset_frees_every_algorithm_and_the_use_of_a_dead_region() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let mut world = World::of(
-            &global(100, "plain", &format!("window = '1m'\nalgorithm = '{algorithm}'")),
+            &global(100, "eventual", &format!("window = '1m'\nalgorithm = '{algorithm}'")),
             &[EU, US, AP],
         );
         world.run(55_000);

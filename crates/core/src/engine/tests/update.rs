@@ -4,7 +4,7 @@ use super::*;
 
 /// Two nodes of one region, and one of another. They share 1,000 units; `settings` are of the policy.
 fn world(settings: &str) -> World {
-    let limit = "quantity = 1000\nwindow = '1h'\nscope = 'global'\nconsistency = 'plain'";
+    let limit = "quantity = 1000\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
     let mut world = World::of(&policy(settings, limit), &[EU, EU, US]);
     world.run(1_000);
     world

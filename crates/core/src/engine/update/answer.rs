@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl<G: GuardFamily> Engine<G> {
-    /// The verdicts on one more unit, after a part is written. Requests rights if they run short.
+    /// The verdicts on one more unit, after a part is written. Requests units if an allocation runs short.
     pub(super) fn verdicts_after(
         &self,
         now: MonoTime,
@@ -22,7 +22,7 @@ impl<G: GuardFamily> Engine<G> {
         replies: &[OperationReply],
     ) -> Vec<LimitVerdict> {
         check.planned.iter_mut().for_each(|plan| plan.cost = 0);
-        self.credits.apply_shown(check, replies);
+        self.apply_credits(check, replies);
         let peers = self.peers.snapshot(now);
         let each = || check.planned.iter().zip(replies);
         // As refusals, so that they have a waiting time.
@@ -30,12 +30,12 @@ impl<G: GuardFamily> Engine<G> {
             .map(|(plan, reply)| plan.verdict(false, reply.total(), reply.status, peers.cluster));
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
-            if reply.rights.as_ref().is_none_or(|state| state.access == Access::Open) {
+            if reply.allocation.is_none_or(|state| state.access == Access::Open) {
                 self.transfers.request(plan, reply, false, &peers);
             }
             verdict.allowed = reply.passes
                 && verdict.remaining > 0
-                && self.transfers.can_get_rights(plan, &peers);
+                && self.transfers.can_obtain_units(plan, reply, &peers);
         }
         verdicts
     }

@@ -67,7 +67,7 @@ pub enum UpdateError {
     Expired,
     /// The idempotency key was used before for another request.
     IdempotencyMismatch,
-    /// The node has no room to queue the update, or to count its caller under rights.
+    /// The node has no room to queue the update.
     Full,
 }
 
@@ -88,8 +88,6 @@ pub struct UpdateTicket {
     arrived: MonoTime,
     /// The last goal with which it was queued, and its client answered.
     queued: Option<Progress>,
-    /// How often it has found the store closed.
-    closed: u64,
     /// The keys in the order of the answer.
     keys: Vec<Key>,
     parts: Vec<UpdatePart>,
@@ -240,7 +238,7 @@ impl<G: GuardFamily> Engine<G> {
         };
         let mut ticket = self.update_ticket(now, idempotency, check.planned, &units, None);
         ticket.is_repeatable = options.idempotency_key.is_some();
-        Ok(self.begin_report(now, ticket, used))
+        Ok(self.begin_update(now, ticket, used, true))
     }
 
     /// Begins a report of `cost` to each of these limits.
@@ -252,19 +250,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut ticket =
             self.update_ticket(now, self.node.random_idempotency(Micros::ZERO), planned, &[], None);
         ticket.is_repeatable = false;
-        self.begin_report(now, ticket, cost.into())
-    }
-
-    fn begin_report(&self, now: MonoTime, ticket: Box<UpdateTicket>, used: Amounts) -> UpdateStep {
-        let planned = ticket.parts.iter().flat_map(|part| &part.check.planned);
-        for plan in planned.filter(|plan| plan.has_rights()) {
-            let (key, window_id) =
-                (plan.key, plan.limit().term().id_at(self.node.cluster_time(now)));
-            if !self.node.with_shard(key, |shard| shard.accounts.has_room(&key, window_id)) {
-                return UpdateStep::Done(Err(UpdateError::Full));
-            }
-        }
-        self.begin_update(now, ticket, used, true)
+        self.begin_update(now, ticket, cost.into(), true)
     }
 
     /// Begins a settlement: the request has used `actual` units so far, more or less than were reserved. Unless it
@@ -336,7 +322,6 @@ impl<G: GuardFamily> Engine<G> {
             reservation,
             arrived: now,
             queued: None,
-            closed: 0,
             keys,
             parts,
             written: 0,
@@ -423,7 +408,7 @@ impl<G: GuardFamily> Engine<G> {
             let clock = self.node.clock.with(|clock| clock.store_offset(now));
             // The limit may no longer exist.
             let basis = plan.map_or(Basis::Count, |plan| {
-                WindowValidity::of(plan.limit().term(), window_id, clock).basis(plan.limit())
+                WindowValidity::of(plan.limit().window, window_id, clock).basis(plan.limit())
             });
             let enforce = ticket.needs_hold(key);
             Operation { enforce, ..Operation::new(key, window_id, basis, work) }

@@ -19,9 +19,8 @@ use crate::{
 pub const UPDATES_MAX: usize = 65_536;
 /// An update is dropped after it has waited this long.
 const WAIT_MAX: Micros = Micros::from_secs(86_400);
-/// The shortest and the longest time between two tries of an update. It grows while the store stays closed.
-const RETRY_MIN: Micros = Micros::from_millis(20);
-const RETRY_MAX: Micros = Micros::from_secs(10);
+/// The time between two attempts of an update.
+const RETRY_INTERVAL: Micros = Micros::from_millis(20);
 /// The pause of all updates after a call has failed.
 const PAUSE: Micros = Micros::from_millis(20);
 /// The most calls under way at a time.
@@ -138,7 +137,7 @@ impl UpdateQueue {
             return self.note_dropped();
         }
         ticket.tries = 0;
-        self.insert(now + RETRY_MIN.times(ticket.closed).clamp(RETRY_MIN, RETRY_MAX), ticket);
+        self.insert(now + RETRY_INTERVAL, ticket);
     }
 
     /// Lets an update send its next command before all others.

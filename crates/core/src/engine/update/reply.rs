@@ -8,7 +8,7 @@ use crate::{
     counts::RecordWindow,
     engine::{Engine, StepTime, StoreResult, check::idempotency::aged_to, reservations::BRIEF},
     guard::{Guard, GuardFamily},
-    store::{Access, IdempotencyRecord, OperationReply, Progress, StoreReply},
+    store::{IdempotencyRecord, OperationReply, Progress, StoreReply},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime},
 };
@@ -81,9 +81,12 @@ impl<G: GuardFamily> Engine<G> {
             StoreReply::Done { admitted, operations, .. } => {
                 self.handle_done(now, ticket, step, *admitted, operations)
             }
-            StoreReply::Repeated { first, current, .. } => {
+            StoreReply::Repeated { .. } if self.is_replay_outdated(&part.check, step.epoch) => {
+                NextMove::Queue(Reason::StoreUnavailable)
+            }
+            StoreReply::Repeated { first, .. } => {
                 let step_then = StepTime { at: first.at, ..step };
-                self.handle_stored(now, ticket, step_then, &aged_to(first, step.at), current)
+                self.handle_stored(now, ticket, step_then, &aged_to(first, step.at))
             }
             StoreReply::WrongWindow { newest, .. } => {
                 let of_limits = newest.get(part.holds.len()..).unwrap_or_default();
@@ -116,13 +119,14 @@ impl<G: GuardFamily> Engine<G> {
     ) -> NextMove {
         let part = &ticket.parts[ticket.written];
         let (of_holds, of_limits) = replies.split_at(part.holds.len().min(replies.len()));
-        if !self.rights.note_replies(&part.check, of_limits) {
-            // A replaced server has answered. What it has charged under rights is lost with it.
-            return NextMove::Queue(Reason::StoreUnavailable);
-        }
         if admitted {
             self.node.clock.with(|clock| clock.settle());
             let time = self.node.call_time(part.check.sent_at, now);
+            if !self.observe_check(time, &part.check, true, of_limits) {
+                // A replaced server has replied. The stored progress will show whether its write has survived.
+                ticket.parts[ticket.written].is_unanswered = true;
+                return NextMove::Queue(Reason::StoreUnavailable);
+            }
             for (hold, reply) in part.holds.iter().zip(of_holds) {
                 if let Some(record) =
                     part.plan_of(hold.key).and_then(|plan| self.node.record_of(plan))
@@ -131,19 +135,14 @@ impl<G: GuardFamily> Engine<G> {
                     self.refunds.observe(time, record, reply);
                 }
             }
-            self.observe_check(time, &part.check, true, of_limits);
             return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
         }
         let mut holds = part.holds.iter().zip(of_holds);
         if holds.any(|(hold, reply)| !reply.passes && ticket.needs_hold(hold.key)) {
             return ticket.handle_missing_hold(now, step);
         }
-        let mut states = of_limits.iter().filter_map(|reply| reply.rights.as_ref());
-        if states.any(|state| state.access == Access::NotAdmitted) {
-            self.membership.handle_not_admitted(part.bucket);
-        }
-        ticket.closed += 1;
-        NextMove::Queue(Reason::StoreClosed)
+        // Reports always pass, so a working store has no other reason to deny the command.
+        NextMove::Queue(Reason::StoreUnavailable)
     }
 
     /// Handles a reply with another progress than the command expected.
@@ -153,13 +152,8 @@ impl<G: GuardFamily> Engine<G> {
         ticket: &mut UpdateTicket,
         step: StepTime,
         record: &IdempotencyRecord,
-        current: &[OperationReply],
     ) -> NextMove {
         let (stored, part) = (record.settlement(), &mut ticket.parts[ticket.written]);
-        let of_limits = current.get(part.holds.len()..).unwrap_or_default();
-        if !self.rights.note_replies(&part.check, of_limits) {
-            return NextMove::Queue(Reason::StoreUnavailable);
-        }
         // The policies may have changed since, and with them the number of replies.
         let then = record.answer.operations.get(part.holds.len()..);
         let then = then.filter(|then| then.len() == part.check.planned.len()).unwrap_or_default();
@@ -192,7 +186,7 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         ticket: &mut UpdateTicket,
         step: StepTime,
-        mut progress: Progress,
+        progress: Progress,
         replies: &[OperationReply],
     ) -> NextMove {
         // The first part's amount holds everywhere.
@@ -200,14 +194,6 @@ impl<G: GuardFamily> Engine<G> {
         ticket.renew(step.at);
         let part = &mut ticket.parts[ticket.written];
         (part.stored, part.is_unanswered) = (Some(progress), false);
-        if let Some(reservation) = &ticket.reservation
-            && (reservation.made().0 + 1..=step.at.0).contains(&step.epoch.0)
-            && progress.is_final
-            && part.check.planned.iter().any(|plan| plan.rights.is_some())
-        {
-            // Under rights, the store refunds no hold of an earlier epoch.
-            progress.kept = reservation.reserved();
-        }
         part.result = (progress, self.verdicts_after(now, &mut part.check, replies));
         (ticket.written, ticket.tries) = (ticket.written + 1, 0);
         NextMove::Continue

@@ -85,7 +85,7 @@ impl Descriptors {
 }
 
 impl DomainSettings {
-    /// Validates a table with `scope`, `consistency`, `overdraft` and `on_store_failure`, which are as in policies.
+    /// Validates a table with `scope`, `consistency` and `on_store_failure`, which are as in policies.
     ///
     /// # Errors
     ///
@@ -99,16 +99,18 @@ impl DomainSettings {
     }
 
     fn from_fields(fields: &Fields<'_>) -> Option<Self> {
-        fields.allow(&["scope", "consistency", "overdraft", "on_store_failure"]);
+        fields.allow_with_removed(
+            &["scope", "consistency", "on_store_failure"],
+            load::REMOVED_FIELDS,
+        );
         // envoyproxy/ratelimit counts in its own Redis alone, and its files were written for that.
         let scope = load::scope(fields, Scope::Region);
         let on_store_failure = load::on_store_failure(fields);
         let consistency = load::consistency(fields, scope)?;
-        if consistency.has_rights() && on_store_failure? == OnStoreFailure::Open {
-            return fields.get("on_store_failure")?.refuse(format_args!(
-                "must not be \"open\": {} limits could be exceeded without the store; write \"closed\"",
-                consistency.as_str()
-            ));
+        if consistency.is_strict() && on_store_failure? == OnStoreFailure::Open {
+            return fields.get("on_store_failure")?.refuse(
+                "must not be \"open\": strict limits could be exceeded without the store; write \"closed\"",
+            );
         }
         Some(Self { scope: scope?, consistency, on_store_failure: on_store_failure? })
     }
@@ -355,7 +357,7 @@ fn fingerprint(domains: &[Domain], settings: &DescriptorSettings) -> u64 {
         let DomainSettings { scope, consistency, on_store_failure } = settings;
         let (scope, promise, failure) =
             (scope.as_str(), consistency.as_str(), on_store_failure.as_str());
-        hasher.add(&format!("{name} {scope} {promise} {} {failure}", consistency.overdraft()));
+        hasher.add(&format!("{name} {scope} {promise} {failure}"));
         root.visit(&mut Vec::new(), &mut |path| {
             let Some(step) = path.last() else { return };
             let DescriptorNode { key, value, rule, shares_threshold, .. } = step.node;

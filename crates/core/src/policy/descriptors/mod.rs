@@ -59,7 +59,7 @@ impl Default for DomainSettings {
     fn default() -> Self {
         Self {
             scope: Scope::Region,
-            consistency: Consistency::Plain,
+            consistency: Consistency::Eventual,
             on_store_failure: OnStoreFailure::Degrade,
         }
     }
@@ -230,7 +230,7 @@ impl Domain {
 
     /// The policy that decides by a rate; its only limit is at index 0. Unless it `refuses`, it is in shadow.
     ///
-    /// `None` if the limit needs rights and the tree lacks its window: other regions would transfer none.
+    /// `None` if the limit is strict and the tree lacks its window: other regions would transfer none.
     pub(crate) fn policy_for(&self, rate: Rate, refuses: bool) -> Option<Arc<Policy>> {
         if let Some(policy) = self.by_rate.get(&(rate, refuses)) {
             return Some(Arc::clone(policy));
@@ -238,7 +238,7 @@ impl Domain {
         let policy = self.settings.policy(&self.name, rate, refuses)?;
         let limit = policy.limit(0);
         let is_known = self.policy.limits.iter().any(|known| known.id == limit.id);
-        (is_known || !limit.has_rights())
+        (is_known || !limit.is_strict())
             .then(|| Arc::new(Policy { is_ad_hoc: !is_known, ..policy }))
     }
 
@@ -255,22 +255,19 @@ impl DomainSettings {
         let (name, window, algorithm) =
             (rate.window_name(), rate.window()?, Algorithm::FixedWindow);
         let names = [domain, "envoy:", algorithm.as_str(), &window.shape(), scope.as_str()];
-        let id = limit_id(names, consistency.has_rights());
-        let (name, quantity, wait, renews) =
-            (name.into(), rate.quantity.into(), Micros::ZERO, false);
+        let id = limit_id(names, consistency.is_strict());
         let limit = Limit {
-            name,
-            quantity,
+            name: name.into(),
+            quantity: rate.quantity.into(),
             unit: None,
             window,
             anchor: None,
             algorithm,
             scope,
             consistency,
-            wait,
+            wait: Micros::ZERO,
             ban: None,
             notify: [].into(),
-            renews,
             id,
         };
         let policy = Policy::new(&policy_name(domain), [limit].into());

@@ -173,7 +173,7 @@ fn the_hash_follows_what_decides() {
 }
 
 #[test]
-fn under_rights_a_descriptor_can_bring_only_a_window_of_the_files() {
+fn under_strict_a_descriptor_can_bring_only_a_window_of_the_files() {
     let strict = DomainSettings {
         scope: Scope::Global,
         consistency: Consistency::Strict,

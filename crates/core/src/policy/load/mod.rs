@@ -21,6 +21,12 @@ mod adjustments;
 mod conditions;
 mod window;
 
+/// Limit fields of earlier releases, each with its migration advice.
+pub(super) const REMOVED_FIELDS: &[(&str, &str)] = &[(
+    "overdraft",
+    "was removed along with consistency = \"bounded\": delete it, and add the margin to the quantity if you need one",
+)];
+
 /// The longest policy file, in bytes.
 pub const FILE_BYTES_MAX: usize = 4 << 20;
 /// The most policies of one file.
@@ -118,7 +124,7 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
     // A limit with a mistake is missing, and each tier that names it would be reported too.
     let limits_are_whole = fields.notes.count() == mistakes;
     if let (Some(limits), Some(on_store_failure)) = (&limits, on_store_failure) {
-        check_rights(limits, fields, on_store_failure);
+        check_strict_fails_closed(limits, fields, on_store_failure);
     }
     let limits = limits.filter(|_| limits_are_whole)?;
     let mut adjustments = adjustments(fields, &limits)?;
@@ -265,7 +271,7 @@ fn limit<'a>(
     names: &mut BTreeMap<&'a str, TextPosition>,
     ids: &mut BTreeMap<LimitId, String>,
 ) -> Option<Limit> {
-    fields.allow(&[
+    let known = [
         "name",
         "quantity",
         "unit",
@@ -277,11 +283,11 @@ fn limit<'a>(
         "shaper",
         "scope",
         "consistency",
-        "overdraft",
         "wait",
         "ban",
         "notify",
-    ]);
+    ];
+    fields.allow_with_removed(&known, REMOVED_FIELDS);
     let name = name(fields, "\"hourly\"", names);
     let quantity = fields
         .require("quantity", "how much may be used in one window, such as quantity = 5000")
@@ -294,7 +300,7 @@ fn limit<'a>(
         algorithm.and_then(why_not_global).is_some() && fields.get("consistency").is_none();
     let scope = scope(fields, if is_regional { Scope::Region } else { Scope::Global });
     let consistency = consistency(fields, scope);
-    let (window, anchor) = window::with_anchor(fields, window, consistency);
+    let (window, anchor) = window::with_anchor(fields, window);
     let wait = wait(fields, consistency);
     let ban = fields.get("ban").map_or(Some(None), |field| ban::read(&field, algorithm).map(Some));
     let notify = fields.get("notify").map_or(Some([].into()), |field| notify(&field, algorithm));
@@ -302,17 +308,22 @@ fn limit<'a>(
     if scope == Scope::Global {
         check_global(fields, algorithm)?;
     }
-    let has_rights = consistency.is_some_and(Consistency::has_rights);
+    let is_strict = consistency.is_some_and(Consistency::is_strict);
+    if is_strict && algorithm != Algorithm::FixedWindow {
+        return fields.get("algorithm")?.refuse(format_args!(
+            "a {} cannot be strict: write algorithm = \"fixed-window\" for a hard cap, or consistency = \"eventual\" to keep the algorithm",
+            algorithm.as_str()
+        ));
+    }
     let id =
-        limit_id([policy?, name, algorithm.as_str(), &window.shape(), scope.as_str()], has_rights);
+        limit_id([policy?, name, algorithm.as_str(), &window.shape(), scope.as_str()], is_strict);
     if let Some(other) = ids.insert(id, fields.location.clone()) {
         let message = format_args!("has by chance the same number as {other}: rename one of them");
         fields.notes.add(fields.at, &fields.location, message);
     }
     let (quantity, consistency, wait, notify) = (quantity?, consistency?, wait?, notify?);
-    let renews = has_rights && scope == Scope::Global && algorithm != Algorithm::FixedWindow;
     let name = name.into();
-    let limit = Limit {
+    Some(Limit {
         name,
         quantity,
         unit: unit?,
@@ -324,19 +335,14 @@ fn limit<'a>(
         wait,
         ban: ban?,
         notify,
-        renews,
         id,
-    };
-    match limit.check_term() {
-        Ok(()) => Some(limit),
-        Err(wrong) => fields.get("burst").or_else(|| fields.get("quantity"))?.refuse(wrong),
-    }
+    })
 }
 
 /// The number of a limit, from the names of its policy, itself, its algorithm, its window and its scope.
-pub(super) fn limit_id(names: [&str; 5], has_rights: bool) -> LimitId {
-    // Regions do not know their part of usage without rights. So a limit under rights is a new key that starts unused.
-    let shape: Vec<_> = names.into_iter().chain(has_rights.then_some("rights")).collect();
+pub(super) fn limit_id(names: [&str; 5], is_strict: bool) -> LimitId {
+    // Usage admitted under `eventual` may exceed a region's share, so a limit that becomes strict starts from zero.
+    let shape: Vec<_> = names.into_iter().chain(is_strict.then_some("strict")).collect();
     LimitId::of(&shape)
 }
 
@@ -434,43 +440,31 @@ pub(super) fn scope(fields: &Fields<'_>, default: Scope) -> Option<Scope> {
 
 /// A global limit's consistency; `eventual` by default.
 pub(super) fn consistency(fields: &Fields<'_>, scope: Option<Scope>) -> Option<Consistency> {
-    let known = ["plain", "eventual", "bounded", "strict"];
-    let word = fields.get("consistency").filter(|_| scope == Some(Scope::Global));
-    let word = match word {
-        Some(field) => field.choice(&known.map(|word| (word, word)))?,
-        None => "eventual",
-    };
-    let overdraft = fields.get("overdraft");
-    if word != "bounded"
-        && let Some(field) = &overdraft
-    {
-        return field
-            .refuse_key("is for bounded limits: leave it out, or write consistency = \"bounded\"");
-    }
-    match (scope?, fields.get("consistency")) {
-        (Scope::Region, None) => Some(Consistency::Plain),
-        (Scope::Region, Some(field)) => field.refuse_key(
+    let Some(field) = fields.get("consistency") else { return Some(Consistency::Eventual) };
+    if scope? == Scope::Region {
+        return field.refuse_key(
             "is for global limits: leave it out of a regional one, which is exact, or write scope = \"global\"",
+        );
+    }
+
+    match field.text()? {
+        "plain" => field.refuse("\"plain\" was removed: write \"eventual\""),
+        "bounded" => field.refuse(
+            "\"bounded\" was removed: write \"strict\" if the quota must not be exceeded, or else \"eventual\"",
         ),
-        (Scope::Global, _) => Some(match word {
-            "plain" => Consistency::Plain,
-            "strict" => Consistency::Strict,
-            "bounded" => {
-                let example = "overdraft = \"2%\", the most by which a region may exceed its part";
-                let field = fields.require("overdraft", example)?;
-                Consistency::Bounded { overdraft_per_million: percent(&field)? }
-            }
-            _ => Consistency::Eventual,
-        }),
+        _ => {
+            let known = [Consistency::Eventual, Consistency::Strict];
+            field.choice(&known.map(|consistency| (consistency.as_str(), consistency)))
+        }
     }
 }
 
 /// How long a check may wait for units of other regions; by default not at all.
 fn wait(fields: &Fields<'_>, consistency: Option<Consistency>) -> Option<Micros> {
     let Some(field) = fields.get("wait") else { return Some(Micros::ZERO) };
-    if !consistency?.has_rights() {
+    if !consistency?.is_strict() {
         return field.refuse_key(
-            "is for strict and bounded limits, whose units another region may hold: leave it out, or write consistency = \"strict\"",
+            "is for strict limits, whose units another region may hold: leave it out, or write consistency = \"strict\"",
         );
     }
     let text = field.text()?;
@@ -524,15 +518,19 @@ pub fn percent_text(millionths: u32) -> String {
     format!("{}%", f64::from(millionths) / 1e4)
 }
 
-/// Rejects `on_store_failure = "open"` in a policy with limits under rights.
-fn check_rights(limits: &[Limit], policy: &Fields<'_>, on_store_failure: OnStoreFailure) {
+/// Rejects `on_store_failure = "open"` in a policy with a strict limit.
+fn check_strict_fails_closed(
+    limits: &[Limit],
+    policy: &Fields<'_>,
+    on_store_failure: OnStoreFailure,
+) {
     if on_store_failure == OnStoreFailure::Open
-        && let Some(limit) = limits.iter().find(|limit| limit.has_rights())
+        && let Some(limit) = limits.iter().find(|limit| limit.is_strict())
         && let Some(field) = policy.get("on_store_failure")
     {
-        let (name, consistency) = (&limit.name, limit.consistency.as_str());
+        let name = &limit.name;
         field.refuse::<()>(format_args!(
-            "must not be \"open\": limit \"{name}\" is {consistency}, and could be exceeded without the store; write \"closed\""
+            "must not be \"open\": limit \"{name}\" is strict, and could be exceeded without the store; write \"closed\""
         ));
     }
 }

@@ -3,7 +3,6 @@
 use alloc::{boxed::Box, format};
 
 use super::super::{
-    Consistency,
     error::QuotedText,
     fields::{Field, Fields},
     suggest::{any_of, nearest, similar},
@@ -38,7 +37,6 @@ pub(super) fn of(fields: &Fields<'_>) -> Option<Window> {
 pub(super) fn with_anchor(
     fields: &Fields<'_>,
     window: Option<Window>,
-    consistency: Option<Consistency>,
 ) -> (Option<Window>, Option<Box<str>>) {
     let Some(field) = fields.get("anchor") else { return (window, None) };
     let anchored = || {
@@ -48,11 +46,6 @@ pub(super) fn with_anchor(
                 "is for windows of \"month\" and \"year\": leave it out, or write window = \"month\"",
             );
         };
-        if consistency?.has_rights() {
-            return field.refuse_key(
-                "cannot be combined with strict or bounded, since regions must agree on when a window begins to divide its quantity, and only requests have the date: write consistency = \"eventual\", or leave it out",
-            );
-        }
         Some((window, name))
     };
     anchored().unzip()

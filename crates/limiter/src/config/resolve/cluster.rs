@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use tidegate_core::{
+    escrow::{RegionWeights, Regions},
     ids::{RegionName, RegionNumber, Secret},
-    rights::{RegionWeights, Regions},
 };
 use tidegate_system::secret;
 use toml::Spanned;
@@ -20,7 +20,6 @@ impl Resolver<'_> {
         &mut self,
         table: &Spanned<raw::ClusterTable>,
         own: Option<&RegionName>,
-        is_trust_assumed: bool,
     ) -> Option<ClusterConfig> {
         let raw = table.get_ref();
         let listen = self.required("cluster.listen", &raw.listen, table, Self::cluster_listen);
@@ -55,11 +54,6 @@ impl Resolver<'_> {
         let reclaim_after =
             span("cluster.reclaim_after", &raw.reclaim_after, secs(30), secs(1)..=hour);
         let regions = optional(&raw.regions, |written| self.regions(written, own));
-        let opens_unproven = match &raw.unproven {
-            Some(text) => self.word("cluster.unproven", text, &[("closed", false), ("open", true)]),
-            // A rented server fails over without notice, and would close a monthly limit for weeks.
-            None => Some(is_trust_assumed),
-        };
         Some(ClusterConfig {
             listen: listen?,
             advertise: advertise?,
@@ -73,7 +67,6 @@ impl Resolver<'_> {
             clock_error: clock_error?,
             reclaim_after: reclaim_after?,
             regions: regions?,
-            opens_unproven: opens_unproven?,
         })
     }
 

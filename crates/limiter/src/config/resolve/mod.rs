@@ -1,11 +1,6 @@
 //! Turns a parsed file into the settings of a limiter, and reports every contradiction.
 
-use std::{
-    fmt,
-    ops::{Range, RangeInclusive},
-    path::Path,
-    time::Duration,
-};
+use std::{fmt, ops::Range, path::Path, time::Duration};
 
 use tidegate_core::{
     ids::{NodeId, NodeName, RegionName},
@@ -26,9 +21,6 @@ mod values;
 pub use identity::CLUSTER_PORT;
 
 const REGION: &str = "local";
-const COUNTS: usize = 4_000_000;
-/// A shard finds accounts by 32 bits of a hash. With more accounts, too many have the same.
-const COUNTS_RANGE: RangeInclusive<usize> = 1_000..=100_000_000;
 
 /// Collects problems: a method that finds one returns `None`, and the others go on.
 pub struct Resolver<'a> {
@@ -80,26 +72,19 @@ impl Resolver<'_> {
     /// The settings of a limiter.
     pub fn limiter(&mut self, raw: &LimiterTables<'_>) -> Option<LimiterConfig> {
         let region = self.region(raw);
-        let counts_max = self.number("counts_max", raw.counts_max.as_ref(), COUNTS, COUNTS_RANGE);
         let written = raw.deadline.as_ref();
         let deadline = self.span("listen.deadline", written, millis(100), millis(1)..=secs(10));
         let store = self.store(raw.store);
         let written = raw.store.remember.as_ref();
         let remember = self.span("store.remember", written, secs(3_600), secs(1)..=secs(86_400));
-        let is_trust_assumed = store.as_ref().is_some_and(StoreBackend::is_trust_assumed);
-        let cluster =
-            optional(raw.cluster, |table| self.cluster(table, region.as_ref(), is_trust_assumed));
+        let cluster = optional(raw.cluster, |table| self.cluster(table, region.as_ref()));
         let node = self.node(raw, region.as_ref(), cluster.as_ref().and_then(Option::as_ref));
-        if let (Some(StoreBackend::Redis(redis)), Some(Some(cluster))) = (&store, &cluster) {
-            self.fence(raw, redis, cluster);
-        }
         if let (Some(StoreBackend::Redis(redis)), Some(deadline)) = (&store, deadline) {
             self.store_within_deadline(raw, redis, deadline);
         }
         Some(LimiterConfig {
             id: NodeId { region: region?, node: node? },
             deadline: deadline?,
-            counts_max: counts_max?,
             store: store?,
             default_timeouts: DefaultTimeouts {
                 timeout: raw.store.timeout.is_none(),
@@ -127,24 +112,6 @@ impl Resolver<'_> {
             redis.timeout, deadline,
         );
         self.refuse::<()>("store.timeout", written, message);
-    }
-
-    /// Refuses a fence that is shorter than the clocks of a region's former and new nodes may differ. Rights would be
-    /// spent twice where a store loses its memory.
-    fn fence(&mut self, raw: &LimiterTables<'_>, redis: &RedisConfig, cluster: &ClusterConfig) {
-        let apart = cluster.clock_error.saturating_mul(2);
-        if cluster.regions.is_none() || redis.fence >= apart {
-            return;
-        }
-        let clock_error = raw.cluster.as_ref().and_then(|c| c.get_ref().clock_error.as_ref());
-        // By default the fence is twenty times as long, so the file has one of the two.
-        let Some(written) = raw.store.fence.as_ref().or(clock_error) else { return };
-        let message = format_args!(
-            "{:?} is less than twice cluster.clock_error, which is {:?}, so `bounded` and `strict` limits could be \
-             exceeded: raise store.fence, or lower cluster.clock_error",
-            redis.fence, cluster.clock_error,
-        );
-        self.refuse::<()>("store.fence", written, message);
     }
 
     /// The node's region. A node without peers needs none.

@@ -14,8 +14,6 @@ use crate::config::{
     raw::{self, SpannedText},
 };
 
-/// A primary that cannot reach its replicas stops writing after `min-replicas-max-lag`, 10 s by default.
-const FENCE: Micros = Micros::from_secs(10);
 const RECORDS_MAX: usize = 4_000_000;
 const NAMESPACE: &str = "tidegate";
 const NAMESPACE_CHARS_MAX: usize = 32;
@@ -48,8 +46,6 @@ impl Resolver<'_> {
             ("store.key", location(&raw.key)),
             ("store.timeout", location(&raw.timeout)),
             ("store.namespace", location(&raw.namespace)),
-            ("store.fence", location(&raw.fence)),
-            ("store.trust", location(&raw.trust)),
             ("store.calls_max", location(&raw.calls_max)),
             ("store.breaker", location(&raw.breaker)),
         ];
@@ -107,19 +103,14 @@ impl Resolver<'_> {
             let message = "Redis has no such setting: leave it out, or write kind = \"memory\"";
             self.refuse::<()>("store.records_max", number, message);
         }
-        let fence = self.span("store.fence", raw.fence.as_ref(), FENCE, secs(0)..=secs(3_600));
         let breaker = optional(&raw.breaker, |table| self.breaker(table.get_ref()));
-        let choices = [("verified", false), ("assumed", true)];
-        let is_assumed = optional(&raw.trust, |text| self.word("store.trust", text, &choices));
         Some(RedisConfig {
             url: url?,
             tls: tls?,
             timeout: timeout?,
             namespace: namespace?,
             calls_max: calls_max?,
-            fence: fence?,
             breaker: breaker?.unwrap_or_default(),
-            is_trust_assumed: is_assumed?.unwrap_or(false),
         })
     }
 

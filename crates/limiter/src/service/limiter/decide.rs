@@ -89,7 +89,6 @@ impl Limiter {
                 (without_limits(), None)
             }
             CheckPlan::Unlimited => (without_limits(), None),
-            CheckPlan::Full(ticket) => inner.without_store(ticket, StoreFailure::Full.into()),
             CheckPlan::Replayed(decision) => (*decision, None),
             CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
         };
@@ -138,7 +137,7 @@ impl Limiter {
         let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
         Ok(match plan? {
             CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
-            CheckPlan::Full(mut ticket) | CheckPlan::Send(_, mut ticket) => {
+            CheckPlan::Send(_, mut ticket) => {
                 if is_early {
                     ticket.give_early_answer();
                 }

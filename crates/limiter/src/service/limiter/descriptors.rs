@@ -128,9 +128,9 @@ impl Limiter {
         let lost = join_all(reports).await.into_iter().filter(Result::is_err).count();
         inner.metrics.envoy.lost_reports.inc_by(lost as u64);
 
-        // The report may have used up this region's rights. Only a check requests more, and Envoy does not retry one
+        // The report may have used up this region's share. Only a check requests more, and Envoy does not retry one
         // that is refused meanwhile.
-        limits.retain(|limit| limit.cost > 1 && limit.policy.limit(0).consistency.has_rights());
+        limits.retain(|limit| limit.cost > 1 && limit.policy.limit(0).consistency.is_strict());
         if !limits.is_empty() {
             limits.iter_mut().for_each(|limit| limit.cost = 0);
             self.check_matched(&limits, inner.deadline, None).await;

@@ -19,11 +19,10 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             anchor: None,
             algorithm: Algorithm::FixedWindow,
             scope: Scope::Global,
-            consistency: Consistency::Plain,
+            consistency: Consistency::Eventual,
             wait: Micros::ZERO,
             ban: None,
             notify: [].into(),
-            renews: false,
             id: LimitId::of(&[name, "hourly"]),
         };
         let mut policy = Policy::new(name, vec![limit]);
@@ -60,7 +59,7 @@ fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision 
         staleness: None,
         regions: Vec::new(),
         worst_over_admission: None,
-        rights: None,
+        allocation: None,
         elsewhere: None,
     };
     let limits: Vec<_> = set.policies.iter().map(verdict).collect();

@@ -46,7 +46,6 @@ mod callers;
 mod console;
 mod credit;
 mod faults;
-mod open;
 mod page;
 mod policies;
 mod reset;
@@ -63,18 +62,14 @@ pub trait Admin: Send + Sync + 'static {
     /// What is wrong: the `reasons` of [`Admin::ready`], each with its kind.
     fn problems(&self) -> Vec<NodeProblem>;
 
+    /// Risks that cause no denials, such as an eviction policy in Redis.
+    fn warnings(&self) -> Vec<String>;
+
     /// The cluster as this node sees it.
     fn cluster(&self) -> ClusterView;
 
     /// Its region.
     fn region(&self) -> String;
-
-    /// Has the region's store open the running windows of `strict` and `bounded` limits, although counts may be missing
-    /// in them.
-    fn open_rights(&self);
-
-    /// Whether the store lets this node spend rights in all windows.
-    fn rights_are_open(&self) -> bool;
 
     /// Frees the caller of a request under these limits, in all regions. Returns false if there are too many resets.
     fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool;
@@ -126,7 +121,6 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/v1/cluster", get(cluster))
-        .route("/v1/cluster/open", post(open::open))
         .route("/v1/reset", post(reset::reset))
         .route("/v1/faults", get(faults::read).put(faults::set).delete(faults::clear))
         .route("/metrics", get(metrics))

@@ -50,8 +50,6 @@ impl Admin for FakeAdmin {
         "eu".into()
     }
 
-    fn open_rights(&self) {}
-
     fn queries(&self) -> Option<ClusterQueries> {
         None
     }
@@ -70,8 +68,8 @@ impl Admin for FakeAdmin {
         true
     }
 
-    fn rights_are_open(&self) -> bool {
-        true
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
     }
 
     fn ready(&self) -> Readiness {
@@ -278,7 +276,6 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
             request.body(Body::from(body)).unwrap()
         };
         [
-            request("POST", "/v1/cluster/open", r#"{"region":"eu"}"#),
             request("POST", "/v1/reset", r#"{"attributes":{"api_key":"k"}}"#),
             request("POST", "/v1/caller", r#"{"attributes":{"api_key":"k"}}"#),
             request("PUT", "/v1/faults", r#"{"to":"us","cut":true}"#),

@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
 use tidegate_core::{
-    check::{CheckSubject, Decision, LimitVerdict},
+    check::{CheckSubject, Decision},
     policy::{MatchBudget, TimeUnit},
     time::{CalendarUnit, Window},
 };
@@ -196,14 +196,14 @@ fn to_message(decision: &Decision, descriptors: usize) -> RateLimitResponse {
     let header = |(name, value): (&str, &str)| Entry { key: name.into(), value: value.into() };
     RateLimitResponse {
         overall_code: code(decision.allowed),
-        statuses: (0..descriptors).map(|subject| status_of(decision.binding_of(subject))).collect(),
+        statuses: (0..descriptors).map(|subject| status_of(decision, subject)).collect(),
         // Envoy makes `X-RateLimit-*` itself, from the statuses.
         response_headers_to_add: headers::without_legacy(decision).fields().map(header).collect(),
     }
 }
 
-fn status_of(binding: Option<&LimitVerdict>) -> DescriptorStatus {
-    let Some(verdict) = binding else {
+fn status_of(decision: &Decision, subject: usize) -> DescriptorStatus {
+    let Some(verdict) = decision.binding_of(subject) else {
         return DescriptorStatus { code: code(true), ..Default::default() };
     };
     let limit = verdict.limit();
@@ -217,7 +217,7 @@ fn status_of(binding: Option<&LimitVerdict>) -> DescriptorStatus {
             unit_multiplier: None,
         }),
         limit_remaining: capped(verdict.remaining),
-        duration_until_reset: Some(whole_seconds(verdict.reset_after)),
+        duration_until_reset: Some(whole_seconds(decision.advertised_reset(verdict))),
     }
 }
 

@@ -264,6 +264,6 @@ pub(crate) fn reason(reason: Reason) -> &'static str {
         Reason::Blocked => "blocked",
         Reason::StoreUnavailable => "store_unavailable",
         Reason::Overload => "overload",
-        Reason::StoreClosed => "store_closed",
+        Reason::StoreRecovering => "store_recovering",
     }
 }

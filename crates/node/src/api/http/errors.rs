@@ -64,8 +64,7 @@ impl ClientError for SettleError {
         match self {
             Self::Plan(error) => error.into_problem(),
             Self::Full => {
-                let detail = "this node has no room: too many reports wait for its store, or it has `counts_max` \
-                              callers of `strict` and `bounded` limits. Try again later, or at another node";
+                let detail = "too many reports are queued for this node's store: retry later, or on another node";
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
             Self::NotFound => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidegate_core::{
     check::{Decision, LimitVerdict, Reason},
     policy::{Algorithm, Limit},
-    time::{ClusterTime, Micros},
+    time::Micros,
 };
 use tidegate_listener::response::HeaderLines;
 
@@ -44,7 +44,10 @@ pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> He
     if let Some(binding) = binding(decision) {
         lines.append(&LimitText::of(binding).headers.quantity);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
-        let reset = reset_at(binding, unix_now);
+        let reset = match decision.outage_retry_after(binding) {
+            Some(delay) => Micros::new(unix_now().as_micros() as u64) + delay,
+            None => reset_at(binding, unix_now),
+        };
         lines.field("x-ratelimit-reset").number(reset.as_secs_ceil());
     }
     lines
@@ -86,19 +89,12 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
 fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micros {
     let window = verdict.window();
     let end = match verdict.limit().algorithm {
-        // Its id is that of a term, so the nearest end of a window is taken.
-        Algorithm::SlidingWindow if verdict.limit().renewal().is_some() && verdict.used > 0 => {
-            let about = ClusterTime(unix_now().as_micros() as u64) + verdict.reset_after;
-            window.start(window.id_at(about + verdict.window_length().divided_by(2)))
-        }
         Algorithm::FixedWindow => window.end(verdict.window_id),
         // What is used in a sliding window counts until the next one ends.
         Algorithm::SlidingWindow if verdict.reset_after > verdict.window_length() => {
             window.end(verdict.window_id.next())
         }
-        Algorithm::SlidingWindow if verdict.limit().renewal().is_none() => {
-            window.end(verdict.window_id)
-        }
+        Algorithm::SlidingWindow => window.end(verdict.window_id),
         _ => return Micros::new(unix_now().as_micros() as u64) + verdict.reset_after,
     };
     Micros(end.0)
@@ -127,6 +123,6 @@ fn write_states(out: &mut HeaderLines, decision: &Decision) {
         }
         out.append(&LimitText::of(verdict).headers.state)
             .number(verdict.remaining.min(INTEGER_MAX));
-        out.raw(";t=").number(verdict.reset_after.as_secs_ceil());
+        out.raw(";t=").number(decision.advertised_reset(verdict).as_secs_ceil());
     }
 }

@@ -101,7 +101,7 @@ struct LimitUsage<'a> {
     rights: Option<RegionRights>,
 }
 
-/// The region's rights to a `strict` or `bounded` limit.
+/// The region's share of a `strict` limit.
 #[derive(Debug, Serialize)]
 struct RegionRights {
     held: u64,
@@ -183,10 +183,10 @@ fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
         regions: verdict.regions.iter().map(region_usage).collect(),
         staleness_ms: verdict.staleness.map(Micros::as_millis),
         worst_over_admission: verdict.worst_over_admission,
-        rights: verdict.rights.map(|rights| RegionRights {
-            held: rights.held,
-            granted: rights.transferred,
-            stranded: rights.stranded,
+        rights: verdict.allocation.map(|allocation| RegionRights {
+            held: allocation.held,
+            granted: allocation.transferred,
+            stranded: allocation.stranded,
         }),
     }
 }

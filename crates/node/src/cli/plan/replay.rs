@@ -102,7 +102,6 @@ impl ReplayNode {
             self.engine.plan(&self.policies, &Secret([0; 16]), now, &[subject], Purpose::Charge);
         let (mut command, mut ticket) = match plan.map_err(|error| error.to_string())? {
             CheckPlan::Send(command, ticket) => (command, ticket),
-            CheckPlan::Full(_) => return Err(full()),
             _ => return Ok(None),
         };
         // The engine repeats a command once at most.

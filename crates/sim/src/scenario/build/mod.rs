@@ -3,9 +3,9 @@
 use std::{fmt::Display, path::Path};
 
 use tidegate_core::{
+    escrow::RegionWeights,
     ids::{NAME_BYTES_MAX, RegionName},
     policy::{Limit, PolicySet},
-    rights::RegionWeights,
     time::{ClusterTime, Micros},
 };
 
@@ -270,7 +270,7 @@ fn build_schedule(
     longest: Micros,
     multiple: f64,
 ) -> Option<RunSchedule> {
-    let (window, term) = (limit.window, limit.term());
+    let window = limit.window;
     let length = window.usual_length();
     if let (Some(_), Some((unit, _))) = (file.windows, window.unit()) {
         let unit = unit.as_str();
@@ -302,8 +302,8 @@ fn build_schedule(
     let from = file.date.map_or(EPOCH, |date| date.0);
     let window_id = window.id_at(from);
     let first = if window.start(window_id) == from { window_id } else { window_id.next() };
-    if begin >= term.length_of(first) {
-        notes.add("begin", "must be shorter than a window, or than a term (the time for which regions divide a bucket or sliding window): it is how far into one the load begins");
+    if begin >= window.length_of(first) {
+        notes.add("begin", "must be shorter than a window: it is how far into one the load begins");
         return None;
     }
     let load_start = SimTime(0) + LEAD_IN;

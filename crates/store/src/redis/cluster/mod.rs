@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    ScriptCall, address::ClusterSeeds, connection::RedisConnection, probe::field, server::Server,
+    ScriptCall, address::ClusterSeeds, connection::RedisConnection, info::field, server::Server,
 };
 use crate::StoreError;
 
@@ -29,9 +29,6 @@ mod monitor;
 mod redirect;
 mod slot_map;
 
-/// Bytes of an answer, at most. The longest is `CLUSTER NODES`: a thousand servers that share single slots take less
-/// than a quarter of it.
-pub(super) const NODES_BYTES_MAX: usize = 4 << 20;
 /// How often one command is sent at most. Two redirections are usual where a slot moves; each further one follows a
 /// back-off.
 const SENT_MAX: u32 = 16;

@@ -5,16 +5,23 @@ if ARGV[3] ~= '' then merge_all(ARGV[3], key) end
 for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
 
 -- The marker is written last of all.
-if history_before then
+if new_marker then
   redis.call('DEL', KEYS[1])
-  redis.call('HSET', KEYS[1], 'marker', marker, 'before', history_before)
+  redis.call('HSET', KEYS[1], unpack(new_marker))
 end
-if has_written then redis.call('HSET', KEYS[1], node, pack('>dd', calls + 1, now)) end
+if has_written then
+  redis.call('HSET', KEYS[1], node, pack('>dd', calls + 1, now))
+elseif ARGV[4] then
+  -- A full server rejects the heartbeat but still serves reads. A replica must make the node reconnect.
+  local result = redis.pcall('HSET', KEYS[1], node, pack('>dd', calls + 1, now))
+  has_written = type(result) == 'number'
+  if not has_written and string.find(result.err, 'READONLY') then return result end
+end
 if has_written and calls == 0 then
   -- A new node deletes the counts of those that have not written for a long time.
   local fields = redis.call('HGETALL', KEYS[1])
   for i = 1, #fields, 2 do
-    local is_node = fields[i] ~= 'marker' and fields[i] ~= 'before' and #fields[i + 1] == 16
+    local is_node = #fields[i] == NODE_BYTES and #fields[i + 1] == CALLS_BYTES
     if is_node and unpack_bytes('>d', fields[i + 1], 9) + CALLS_KEPT < now then redis.call('HDEL', KEYS[1], fields[i]) end
   end
 end

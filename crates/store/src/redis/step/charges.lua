@@ -1,7 +1,7 @@
 -- The usual command: one charge each of some fixed windows, sliding windows or buckets, without holds.
 --
 -- A charge is 12 values: how many more its command has, caller, window ID, expiry in seconds, quantity, cost, not_before,
--- not_after, max_used, enforce, shares_last and basis. The parameters of its basis follow; of rights, the first nine.
+-- not_after, max_used, enforce, shares_last and basis. The parameters of its basis follow.
 --
 -- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on
 -- these records for the rest of the reply. If any record is not plain, the general step decides instead.
@@ -20,7 +20,7 @@ local function charge_all(stream, key)
     local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
       read_plain(hash, caller, window_id)
     if not found or window_id < own_window_id or kind == PLAIN_BUCKET and basis ~= BUCKET then return end
-    if basis ~= RIGHTS and (tag ~= present_tag or kind == PLAIN_RIGHTS) then return end
+    if tag ~= present_tag then return end
 
     if window_id > own_window_id then
       used, previous = 0, window_id == own_window_id + 1 and used or 0
@@ -49,13 +49,18 @@ local function charge_all(stream, key)
       -- A level is stored until it has drained.
       local drained_at = now + (units / drain + 1) * tick
       if drained_at > expiry * 1000000 then expiry = ceil(drained_at / 1000000) end
-    elseif basis == RIGHTS then
-      local _, session, made_for, config, base, starts, most, floor_used
-      next_offset, session, made_for, config, base, _, starts, _, most, floor_used = read(stream, 9, next_offset)
-      kind, tag, used = PLAIN_RIGHTS, ALL_EPOCHS, floor_used > used and floor_used or used
-      passes = used + needed <= base and used + needed <= most
-      -- Only the general step knows overdrafts, and tells the node why it cannot spend.
-      if not passes or access_of(session, made_for, config, starts, starts) ~= OPEN then return end
+    elseif basis == STRICT then
+      local quota, base, config, starts
+      next_offset, quota, base, config, starts = read(stream, 4, next_offset)
+      -- Only the general step can tell the node why it may not spend.
+      if access_of(config, starts) ~= OPEN then return end
+      -- A plain record has no transfers, but it may have local usage from earlier epochs.
+      local usage = used
+      for at = first_entry, #found, ENTRY_BYTES do
+        local entry_window_id, region, entry_used = unpack_bytes('>I5I4xxxxI3', found, at)
+        if region == OWN_REGION and entry_window_id == window_id then usage = usage + entry_used end
+      end
+      passes = usage + needed <= base and usage + needed <= quota
     else
       local total, total_before = used, previous
       for at = first_entry, #found, ENTRY_BYTES do
@@ -118,14 +123,12 @@ local function charge_all(stream, key)
 
   -- The command at an offset of the stream as the general step takes it, and the next offset.
   local function as_general(key, offset)
-    local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [RIGHTS] = 9}
+    local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [STRICT] = 4}
     repeat
       local next_offset, more, caller, window_id, expiry, quantity, cost, not_before, not_after, max_used, enforce,
         shares_last, basis = read(stream, 12, offset)
       local parameters = basis == COUNT and {next_offset} or {read(stream, counts[basis], next_offset)}
       offset = table.remove(parameters, 1)
-      -- The floor of refunds, and an account without transfers.
-      if basis == RIGHTS then parameters[10], parameters[11], parameters[12] = 0, 0, 0 end
       command[#command + 1] = {
         key + #command - 1, CHARGE, window_id, expiry * 1000000, caller, quantity, cost, not_before, not_after, max_used,
         enforce, 0, shares_last, basis, parameters,

@@ -1,6 +1,6 @@
 -- The epoch. A new one begins when the bucket's records may be incomplete.
 --
--- The marker is a hash. Its field `marker` has the text of marker.rs, and `before` the previous replication ID.
+-- The marker is a hash. ../marker.rs describes its fields `marker` and `regions`, and `before` is the previous run_id.
 -- Each node has a field with how many of its calls have written in this epoch, and when the last one did.
 local marker = redis.pcall('HGET', KEYS[1], 'marker')
 if marker and marker.err then
@@ -9,31 +9,40 @@ if marker and marker.err then
 end
 local own_calls = marker and marker ~= 'another type' and redis.call('HGET', KEYS[1], node)
 local epoch, calls = newest_epoch, own_calls and unpack_bytes('>d', own_calls) or 0
--- Set if an epoch begins: the field `before` of its marker.
-local history_before
+-- Set if an epoch begins: the named fields of the new marker.
+local new_marker
 
 -- Nearly always the marker is as the node expects it, and need not be parsed.
 if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < answered_calls then
-  local history, config, facts
-  history, epoch, config, facts = string.match(marker or '', '^2 (%x+) (%d+) %d+ [01] (%d+ %d+) [%d ]*|[^|]*|(.*)$')
+  local run_id, recovery_started, weights
+  run_id, epoch, recovery_started, weights = string.match(marker or '', '^3 (%x+) (%d+) (%d+) %d+ (%d+ %d+)$')
   if marker and not epoch then
-    return redis.error_reply('TIDEGATE marker ' .. KEYS[1] .. ' was not written by Tidegate: remove it')
+    local problem = string.find(marker, '^2 %x+ %d+ ')
+      and ' was written by an older version of Tidegate: set another `store.namespace`'
+      or ' was not written by Tidegate: remove it'
+    return redis.error_reply('TIDEGATE marker ' .. KEYS[1] .. problem)
   end
   epoch = epoch and tonumber(epoch)
+
+  -- If connections survive a failover, some nodes send the previous run_id until their next probe. They must not start
+  -- further epochs.
+  local STALE_FOR = 2000000
   local before = redis.call('HGET', KEYS[1], 'before') or '0'
-  -- After a promotion, some nodes send the previous ID until their next probe. They must not begin further epochs.
-  local STALE_FOR = 10000000
-  local is_stale = known_history == before and epoch and now - epoch < STALE_FOR
-  local is_other_server = known_history ~= '' and known_history ~= history and not is_stale
-  -- This shows a loss where there is no ID, as behind a proxy. ../ledger.rs has the node's half.
+  local is_stale = known_run_id == before and epoch and math.abs(now - epoch) < STALE_FOR
+  local is_other_server = known_run_id ~= '' and known_run_id ~= run_id and not is_stale
+  -- This reveals a loss where there is no run_id, as behind a proxy. ../ledger.rs has the node's half.
   local has_lost_calls = epoch == newest_epoch and calls < answered_calls
+
   if not epoch or epoch < newest_epoch or is_other_server or has_lost_calls then
     -- A server that was wiped has lost its epochs: they may be ahead of the clock.
     epoch, calls = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now), 0
-    if is_other_server then history, before = known_history, history or '0' end
-    -- The configuration of regions and other facts outlive epochs.
-    marker = string.format('2 %s %d 0 0 %s |0 - - - -|%s', history or '0', epoch, config or '0 0', facts or '- -')
-    history_before = before
+    if is_other_server then run_id, before = known_run_id, run_id or '0' end
+
+    -- `ShardState::begin_epoch`: the weights outlive epochs, and an unfinished recovery leaves gaps before the last write.
+    local old, last_write = read_marker()
+    if recovery_started ~= '0' then last_write = 0 end
+    marker = string.format('3 %s %d %d %d %s', run_id or '0', epoch, now, last_write, weights or '0 0')
+    new_marker = {'marker', marker, 'before', before, 'regions', weights and old.regions or ''}
   end
 end
 
@@ -43,20 +52,21 @@ local present_tag = math.fmod(epoch, 4294967295) + 1
 -- Whether this call has written a record, which a replica may lose.
 local has_written = false
 
--- The fields of the marker that rights need, once they are read.
-local roster
+-- The part of the marker that only `strict` limits need, parsed on first use.
+local shard
 
--- Whether a session may spend rights in a window that begins at `starts`, if use counts from `counts_from` on:
--- `RightsRequest::access`. `claimed` is the configuration of regions that the node has.
-local function access_of(session, made_for, claimed, starts, counts_from)
-  if not roster then
-    local opens, whole, config, from, members = string.match(marker, '^2 %x+ %d+ (%d+) ([01]) (%d+) (%d+)( [%d ]*)|')
-    roster = {opens = opens + 0, is_whole = whole == '1', config = config + 0, from = from + 0, members = members}
+-- `ShardState::access`. `config` is the version of the weights that the node knows.
+local function access_of(config, window_start)
+  if not shard then
+    local started, stored_config, proposed_from = string.match(marker, '^3 %x+ %d+ (%d+) %d+ (%d+) (%d+)$')
+    local elapsed = now - started
+    shard = {
+      is_recovering = started ~= '0' and elapsed >= 0 and elapsed < RECOVERY_TIMEOUT,
+      config = stored_config + 0,
+      proposed_from = proposed_from + 0,
+    }
   end
-  if roster.member ~= session and string.find(roster.members, string.format(' %d ', session), 1, true) then
-    roster.member = session
-  end
-  local is_current = claimed >= roster.config or starts < roster.from and claimed + 1 >= roster.config
-  if made_for ~= epoch or not is_current or roster.member ~= session then return NOT_ADMITTED end
-  return (roster.is_whole or roster.opens > 0 and counts_from >= roster.opens - 1) and OPEN or CLOSED
+  if shard.is_recovering then return RECOVERING end
+  local is_stale = config < shard.config and (config + 1 < shard.config or window_start >= shard.proposed_from)
+  return is_stale and STALE_WEIGHTS or OPEN
 end

@@ -22,9 +22,9 @@ local function merge_all(stream, key)
   local function merge(hash, caller, window_id, needed_expiry, quantity, name, count, of_bucket)
     local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
       read_plain(hash, caller, 0)
-    if not found or tag ~= present_tag and tag ~= ALL_EPOCHS or window_id + 1 < own_window_id then return nil end
+    if not found or tag ~= present_tag or window_id + 1 < own_window_id then return nil end
     -- Only the general step makes room in a window that is full.
-    if #found >= ENTRIES_MAX * ENTRY_BYTES then return nil end
+    if #found >= MAX_ENTRIES * ENTRY_BYTES then return nil end
 
     -- A record that only receives keeps three windows: the sender's clock may be ahead.
     while first_entry < #found and unpack_bytes('>I5', found, first_entry) < window_id - 2 do
@@ -47,7 +47,7 @@ local function merge_all(stream, key)
     local expiry, level = needed_expiry > stored_expiry and needed_expiry or stored_expiry, ''
     if own_quantity == 0 then own_quantity = quantity end
     if of_bucket ~= 0 then
-      if kind == PLAIN_RIGHTS or quantity ~= own_quantity then return nil end
+      if quantity ~= own_quantity then return nil end
       local drained_at
       level, drained_at = raise_level(found, kind, count - known, of_bucket[1], of_bucket[2])
       if not level then return nil end

@@ -5,7 +5,6 @@
 -- head     kind, expiry in seconds, window ID, epoch tag, used, previous used, quantity
 -- level    only of the kind PLAIN_BUCKET: when it was last read, unit, units
 -- entries  each with window ID, region, epoch tag and used, ordered by window ID. The first three are its name.
--- The kind PLAIN_RIGHTS also has an account without transfers.
 local HEAD, LEVEL_FIELDS = '>BI4I5I4I3I3I4', '>I7I7I7'
 
 -- Reads a record. Returns its bytes or '', the offset of its first entry, and its head. An expired record counts as an
@@ -18,7 +17,7 @@ local function read_plain(hash, caller, window_id)
   local kind, expiry, own_window_id, tag, used, previous, quantity, first_entry = unpack_bytes(HEAD, found)
   if kind == PLAIN_BUCKET then
     first_entry = first_entry + LEVEL_BYTES
-  elseif kind ~= PLAIN and kind ~= PLAIN_RIGHTS then
+  elseif kind ~= PLAIN then
     return
   end
   if first_entry > #found + 1 or (#found + 1 - first_entry) % ENTRY_BYTES ~= 0 then return end

@@ -23,9 +23,7 @@ fn a_unit_of_the_calendar_is_a_window() {
         assert_eq!(limit.window.length(), None);
     }
     let everywhere = format!("window = \"month\"\n{zurich}\nscope = \"global\"\nconsistency = ");
-    for consistency in
-        ["\"plain\"", "\"eventual\"", "\"strict\"", "\"bounded\"\noverdraft = \"1%\""]
-    {
+    for consistency in ["'eventual'", "'strict'"] {
         let limit = limit(&format!("{everywhere}{consistency}"));
         assert_eq!(limit.window, window(CalendarUnit::Month, "Europe/Zurich"));
     }
@@ -41,7 +39,7 @@ fn the_example_states_what_it_shows() {
     let expected = [
         ("monthly", window(CalendarUnit::Month, "Europe/Zurich"), Consistency::Strict),
         ("daily", window(CalendarUnit::Day, "Europe/Zurich"), Consistency::Eventual),
-        ("weekly", window(CalendarUnit::Week, "America/Sao_Paulo"), Consistency::Plain),
+        ("weekly", window(CalendarUnit::Week, "America/Sao_Paulo"), Consistency::Eventual),
     ];
     assert_eq!(shown, expected);
 }
@@ -126,18 +124,19 @@ fn only_fixed_windows_go_by_the_calendar() {
 }
 
 #[test]
-fn an_anchor_needs_a_month_or_a_year_without_rights() {
+fn an_anchor_needs_a_month_or_a_year() {
     let (plain, own) = (limit("window = 'year'"), limit("window = 'year'\nanchor = 'since'"));
     assert!(own.window.is_anchored() && !plain.window.is_anchored() && own.id != plain.id);
-    for (lines, why) in [
-        ("window = '30d'", "is for windows of"),
-        ("window = 'week'", "is for windows of"),
-        (
-            "window = 'month'\nscope = 'global'\nconsistency = 'strict'",
-            "cannot be combined with strict",
-        ),
-    ] {
+    for (lines, why) in
+        [("window = '30d'", "is for windows of"), ("window = 'week'", "is for windows of")]
+    {
         let mistake = of_limit(&format!("{lines}\nanchor = 'since'"));
         assert!(mistake.contains(&format!("field \"anchor\": {why}")), "{mistake}");
     }
+}
+
+#[test]
+fn a_strict_limit_can_have_an_anchor() {
+    let limit = limit("window = 'month'\nanchor = 'since'\nconsistency = 'strict'");
+    assert!(limit.is_strict() && limit.window.is_anchored());
 }

@@ -69,24 +69,21 @@ fn the_example_states_what_it_shows() {
         anchor: None,
         algorithm: Algorithm::FixedWindow,
         scope: Scope::Global,
-        consistency: Consistency::Plain,
+        consistency: Consistency::Eventual,
         wait: Micros::ZERO,
         ban: None,
         notify: [].into(),
-        renews: false,
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"]),
     };
     assert_eq!(hourly, &expected);
 }
 
 #[test]
-fn spending_by_rights_is_another_shape_and_other_modes_are_not() {
+fn consistency_is_part_of_the_limit_id() {
     let id = |consistency: &str| {
         let limit = format!("window = \"1h\"\nscope = \"global\"\nconsistency = {consistency}");
         PolicySet::parse(&file("key = []", &limit)).expect("right").policies[0].limits[0].id
     };
-    assert_eq!(id("\"plain\""), id("\"eventual\""));
-    assert_eq!(id("\"strict\""), id("\"bounded\"\noverdraft = \"2%\""));
     assert_ne!(id("\"eventual\""), id("\"strict\""));
 }
 
@@ -134,7 +131,7 @@ name = "hourly"
 quantity = 5000
 windw = "1h"
 scope = "global"
-consistency = "plain"
+consistency = "eventual"
 
 [[policy]]
 name = "public-api"
@@ -150,7 +147,7 @@ window = "1d"
             r#"5: policy "public-api", field "on_store_failure": unknown value "opened"; did you mean "open"? known are "degrade", "open", "closed""#,
             r#"9: policy "public-api", limit "burst", field "quantity": must be a whole number from 1 to 9007199254740991"#,
             r#"12: policy "public-api", limit "hourly", field "window": is missing: write window = "1h""#,
-            r#"15: policy "public-api", limit "hourly", field "windw": unknown; did you mean "window"? known are "name", "quantity", "unit", "window", "time_zone", "anchor", "algorithm", "burst", "shaper", "scope", "consistency", "overdraft", "wait", "ban", "notify""#,
+            r#"15: policy "public-api", limit "hourly", field "windw": unknown; did you mean "window"? known are "name", "quantity", "unit", "window", "time_zone", "anchor", "algorithm", "burst", "shaper", "scope", "consistency", "wait", "ban", "notify""#,
             r#"20: policy "public-api", field "name": line 3 has this name already: names are unique"#,
             r#"21: policy "public-api", field "key": is a string, must be a list of attribute names, or of lists of them, such as ["api_key", ["tenant", "route"]]"#,
         ]
@@ -323,11 +320,6 @@ fn what_cannot_be_global_gives_the_reason_and_what_to_take_instead() {
         ("algorithm = 'sliding-log'", "every request", "sliding-window"),
         ("algorithm = 'concurrency'", "requests end before", "divide the quantity"),
         ("algorithm = 'leaky-bucket'\nshaper = true", "one queue", "leave it out"),
-        (
-            "algorithm = 'token-bucket'\nburst = 61\nconsistency = 'strict'",
-            "60 at most",
-            "longer window",
-        ),
     ] {
         let mistake = of_limit(&format!("window = '1s'\nscope = 'global'\n{lines}"));
         assert!(mistake.contains(why) && mistake.contains(instead), "{mistake}");
@@ -343,7 +335,7 @@ fn a_reservation_always_holds_its_whole_cost() {
 #[test]
 fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
     let (global, regional) =
-        ((Scope::Global, Consistency::Eventual), (Scope::Region, Consistency::Plain));
+        ((Scope::Global, Consistency::Eventual), (Scope::Region, Consistency::Eventual));
     for (lines, expected) in [
         ("", global),
         ("algorithm = 'sliding-window'", global),
@@ -364,38 +356,41 @@ fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
 
 #[test]
 fn only_a_global_limit_has_a_consistency() {
-    let mistake = of_limit("window = '1s'\nconsistency = 'plain'\nscope = 'region'");
+    let mistake = of_limit("window = '1s'\nconsistency = 'eventual'\nscope = 'region'");
     assert!(
         mistake.starts_with("8: policy \"p\", limit \"l\", field \"consistency\": is for global")
     );
-    let mistake = of_limit("window = '1s'\nconsistency = 'plain'\nalgorithm = 'sliding-log'");
+    let mistake = of_limit("window = '1s'\nconsistency = 'eventual'\nalgorithm = 'sliding-log'");
     assert!(mistake.contains("a sliding-log cannot be global"), "{mistake}");
 }
 
 #[test]
-fn a_bounded_limit_states_by_how_much_it_may_be_exceeded() {
-    let of = |lines: &str| {
-        let start = "[[policy]]\nname = \"p\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1s\"\nscope = \"global\"\n";
-        let set = PolicySet::parse(&format!("{start}{lines}"))?;
-        Ok::<_, Vec<PolicyError>>(set.policies[0].limits[0].consistency)
-    };
-    for (part, millionths) in [("2%", 20_000), ("0.25%", 2_500), ("100%", 1_000_000)] {
-        let read = of(&format!("consistency = \"bounded\"\noverdraft = \"{part}\""));
-        assert_eq!(read, Ok(Consistency::Bounded { overdraft_per_million: millionths }));
+fn removed_features_name_their_replacement() {
+    for (lines, advice) in [
+        ("consistency = 'plain'", r#"was removed: write "eventual""#),
+        ("consistency = 'bounded'", r#"was removed: write "strict""#),
+        ("overdraft = '2%'", "add the margin to the quantity"),
+        ("consistency = 'strict'\nalgorithm = 'sliding-window'", "fixed-window"),
+        ("consistency = 'strict'\nalgorithm = 'token-bucket'", "fixed-window"),
+        ("consistency = 'strict'\nalgorithm = 'leaky-bucket'", "fixed-window"),
+    ] {
+        let error = of_limit(&format!("window = '1s'\n{lines}"));
+        assert!(error.contains(advice), "{error}");
     }
-    assert_eq!(of("consistency = \"strict\""), Ok(Consistency::Strict));
-    for part in ["2", "0%", "101%", "-1%", "1.23456%", "%", ".5%", "1e1%"] {
-        let mistakes = of(&format!("consistency = \"bounded\"\noverdraft = \"{part}\""));
-        assert!(mistakes.is_err_and(|m| m[0].message.contains("is not a percentage")), "{part}");
-    }
-    let missing = of("consistency = \"bounded\"").expect_err("no overdraft");
-    assert!(missing[0].message.contains("is missing: write overdraft"), "{}", missing[0]);
-    let stray = of("consistency = \"strict\"\noverdraft = \"2%\"").expect_err("not bounded");
-    assert!(stray[0].message.contains("is for bounded limits"), "{}", stray[0]);
 }
 
 #[test]
-fn what_is_spent_by_rights_is_never_admitted_without_the_store() {
+fn percentages_are_parsed_as_millionths() {
+    for (text, millionths) in [("2%", 20_000), ("0.25%", 2_500), ("100%", 1_000_000)] {
+        assert_eq!(parse_percent(text), Ok(millionths));
+    }
+    for text in ["2", "0%", "101%", "-1%", "1.23456%", "%", ".5%", "1e1%"] {
+        assert!(parse_percent(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn a_strict_limit_cannot_fail_open() {
     let text = "[[policy]]\nname = \"p\"\nkey = []\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1s\"\nscope = \"global\"\nconsistency = \"strict\"\n";
     let mistakes = PolicySet::parse(text).expect_err("open");
     assert!(mistakes[0].to_string().starts_with("4: policy \"p\", field \"on_store_failure\""));
@@ -471,7 +466,7 @@ fn the_hash_is_of_what_decides() {
         assert!(EXAMPLE.contains(from), "{from}");
         let mut text = EXAMPLE.replace(from, to);
         if from.starts_with("scope") {
-            text = text.replace("consistency = \"plain\"", "");
+            text = text.replace("consistency = \"eventual\"", "");
         }
         assert_ne!(hash(&text), base, "{from}");
     }

@@ -189,7 +189,8 @@ fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
         ("quantity = 5, window = '15m', consistency = 'strict', wait = '500ms'", None),
         ("quantity = 60, window = '1m'", None),
         ("quantity = 10, window = '1s'", None),
-        ("quantity = 1_000_000, window = 'month', consistency = 'strict'", None),
+        ("quantity = 1_000_000, window = 'month', consistency = 'strict'", Some("write wait")),
+        ("quantity = 5, window = '15m', algorithm = 'sliding-window'", Some("fixed-window")),
     ] {
         let set = with_limit(lines).expect("right");
         let warning = set.warnings(true).pop();
@@ -200,9 +201,9 @@ fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
 }
 
 #[test]
-fn wait_is_short_and_only_for_limits_under_rights() {
+fn wait_is_short_and_only_for_strict_limits() {
     for (lines, expected) in [
-        ("wait = '500ms'", "is for strict and bounded limits"),
+        ("wait = '500ms'", "is for strict limits"),
         ("consistency = 'strict', wait = '6s'", "is longer than \"5s\""),
         ("consistency = 'strict', wait = 'soon'", "\"soon\" is "),
     ] {

@@ -18,6 +18,7 @@ const OVERRIDES_READ_MAX: usize = 100;
 struct NodeStatus<'a> {
     cluster: ClusterView,
     problems: Vec<NodeProblem>,
+    warnings: Vec<String>,
     /// The limits whose callers can be listed.
     listed: Vec<ListedLimit<'a>>,
     attributes: Vec<&'a str>,
@@ -57,6 +58,7 @@ pub(super) async fn status(State(node): AdminState) -> Response {
     let status = NodeStatus {
         cluster: node.cluster(),
         problems: node.problems().into_iter().take(PROBLEMS_MAX).collect(),
+        warnings: node.warnings(),
         listed: listed.collect(),
         attributes: attribute_names(&in_force),
         release: node.policy_control().map(PolicyControl::status),

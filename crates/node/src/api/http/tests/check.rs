@@ -15,12 +15,12 @@ async fn an_answer_has_exactly_the_fields_of_the_contract_in_their_order() {
     let expected = concat!(
         r#"{"allowed":true,"policy":"public-api","limit":"hourly","quantity":5000,"cost":1,"#,
         r#""remaining":4187,"reset_after_ms":123000,"retry_after_ms":null,"reason":null,"#,
-        r#""shadow":false,"degraded":false,"consistency":"plain","staleness_ms":140,"limits":["#,
+        r#""shadow":false,"degraded":false,"consistency":"eventual","staleness_ms":140,"limits":["#,
         r#"{"policy":"public-api","name":"burst","quantity":10,"window_ms":1000,"label":480211,"#,
         r#""algorithm":"fixed-window","scope":"region","consistency":null,"allowed":true,"#,
         r#""used":1,"remaining":9,"reset_after_ms":400,"retry_after_ms":null,"staleness_ms":null},"#,
         r#"{"policy":"public-api","name":"hourly","quantity":5000,"window_ms":3600000,"#,
-        r#""label":480211,"algorithm":"fixed-window","scope":"global","consistency":"plain","#,
+        r#""label":480211,"algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
         r#""allowed":true,"used":813,"remaining":4187,"reset_after_ms":123000,"#,
         r#""retry_after_ms":null,"staleness_ms":140}]}"#
     );

@@ -202,11 +202,10 @@ fn limit(name: &str, quantity: u64, window: Micros, scope: Scope) -> Limit {
         anchor: None,
         algorithm: Algorithm::FixedWindow,
         scope,
-        consistency: Consistency::Plain,
+        consistency: Consistency::Eventual,
         wait: Micros::ZERO,
         ban: None,
         notify: [].into(),
-        renews: false,
         id: LimitId::of(&[name]),
     }
 }
@@ -244,7 +243,7 @@ fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -
         staleness: (policy.limits[index].scope == Scope::Global).then(|| Micros::from_millis(140)),
         regions: Vec::new(),
         worst_over_admission: None,
-        rights: None,
+        allocation: None,
         elsewhere: None,
     }
 }

@@ -29,7 +29,7 @@ async fn use_is_reported_by_policy_limit_and_region() {
     assert_eq!(reply.header("content-type"), Some("application/json"));
     let hourly = concat!(
         r#"{"name":"hourly","quantity":5000,"window_ms":3600000,"label":480211,"#,
-        r#""algorithm":"fixed-window","scope":"global","consistency":"plain","#,
+        r#""algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
         r#""used":813,"remaining":4187,"reset_after_ms":123000,"#,
         r#""regions":{"eu":{"used":505,"refunded":5,"staleness_ms":0},"#,
         r#""us":{"used":313,"refunded":0,"staleness_ms":140},"#,

@@ -37,8 +37,3 @@ local function refund(record, window_id, amount)
   set_counts(record, window_id, used, refunded + present)
   return present + refund_earlier_epochs(record, window_id, amount - present)
 end
-
--- The net use of the own counts in the newest window. Under rights, only that counts.
-local function own_net(record)
-  return max(record.used - record.refunded, 0)
-end

@@ -7,7 +7,7 @@ local function share_wait(record, operation, used)
   if operation.shares_last == 0 or operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then
     return nil
   end
-  local all, own, refused, own_use = 0, 0, record.previous_refused, own_net(record)
+  local all, own, refused, own_use = 0, 0, record.previous_refused, record.used - record.refunded
   for _, entry in ipairs(record.entries) do
     local is_own = entry[REGION] == OWN_REGION
     if entry[WINDOW_ID] == record.window_id - 1 then

@@ -4,18 +4,16 @@
 -- written if the command is refused. `charged` is written if it is admitted. `moved` says whether anything but time
 -- has moved the meter.
 
-local function operation_of(list, idempotency)
+local function operation_of(list)
   local key, work, window_id, expires, caller, quantity, amount, not_before, not_after, max_used, enforce, refused,
     shares_last, basis, parameters, terms = unpack(list)
   return {
     key = key, work = work, window_id = window_id, expires = expires, caller = caller, quantity = quantity, amount = amount,
     is_valid = not_before <= now and now < not_after, max_used = max_used, enforce = enforce == 1, refused = refused,
     shares_last = shares_last, basis = basis or COUNT, rule = basis and rule_of(basis, parameters),
-    request = basis == RIGHTS and rights().request(parameters),
+    request = basis == STRICT and parameters, access = basis == STRICT and access_of(parameters[3], parameters[4]),
     terms = terms and {id = terms[1], lasts = terms[2], on_expiry = terms[3], max_held = terms[4]},
     changes_hold = work == SETTLE or work == EXTEND or work == CONFIRM or work == REFRESH,
-    -- How long a repetition of its command gets the first answer.
-    repeats_for = idempotency and idempotency.millis * 1000 or 0,
   }
 end
 
@@ -25,7 +23,6 @@ local function unfold(record)
     record.holds = holds_of(record, record.hold_pages)
     Holds.follow_clock(record.holds)
   end
-  if record.account_list then rights().unfold(record) end
 end
 
 -- A draft that has only the outcome `lifted` so far.
@@ -47,29 +44,19 @@ local function copy_of(record)
     tag = record.tag, quantity = record.quantity, entries = entries, used = record.used, refunded = record.refunded,
     refused = record.refused, previous_used = record.previous_used, previous_refunded = record.previous_refunded,
     previous_refused = record.previous_refused, shares_end = record.shares_end,
-    account_list = record.account_list, account = record.account, mark = record.mark, meter_list = record.meter_list,
+    recovered_refunds = record.recovered_refunds, previous_recovered_refunds = record.previous_recovered_refunds,
+    meter_list = record.meter_list,
     holds = record.holds and holds_of(record, record.holds.pages),
   }
 end
 
-local function enter(record, window_id)
-  if not record.account or window_id <= record.window_id then return enter_window(record, window_id) end
-  rights().enter_term(record, window_id)
-  return true
-end
-
 -- Moves a draft to an operation's epoch and window. Returns false if the record has moved on.
 local function move_draft(draft, operation)
-  local request, work, window_id = operation.request, operation.work, operation.window_id
-  for _, record in ipairs(draft.outcomes) do enter_epoch(record, request and ALL_EPOCHS or present_tag) end
+  local work, window_id = operation.work, operation.window_id
+  for _, record in ipairs(draft.outcomes) do enter_epoch(record, present_tag) end
   if operation.changes_hold then return true end
-  local renews = request and request.renewal and request.access == OPEN and work ~= LIFT
-  if renews and draft.lifted.mark and window_id == draft.lifted.window_id + 1 then
-    -- Only what is still used at the end of the old term is carried over.
-    rights().renew(draft, request, max(request.starts - request.renewal.term, 0), request.starts)
-  end
   for _, record in ipairs(draft.outcomes) do
-    if not enter(record, window_id) then return false end
+    if not enter_window(record, window_id) then return false end
   end
   -- The record no longer has what counts against the window before the newest, and holds are made in the newest.
   local newest_only = operation.terms and (work == CHARGE or work == RESTORE)
@@ -79,14 +66,10 @@ end
 
 -- Takes what an operation states, whether its command is admitted or not.
 local function take_facts(record, operation)
-  local request, window_id = operation.request, operation.window_id
+  local window_id = operation.window_id
   record.expires = max(record.expires, operation.expires)
   if operation.quantity > 0 then record.quantity = operation.quantity end
   if window_id == record.window_id then record.refused = min(record.refused + operation.refused, COUNT_MAX) end
-  if request then
-    local used, refunded = counts_of(record, window_id)
-    set_counts(record, window_id, max(used, request.floor_used), max(refunded, request.floor_refunded))
-  end
 end
 
 -- The draft of an operation's record, moved to its window. Returns nil if the window does not fit the store's clock,
@@ -117,6 +100,5 @@ local function outcome_of(draft, admitted)
   if not draft.moved then record.meter_list = draft.lifted.meter_list end
   record.expires, record.shares_end = draft.charged.expires, draft.charged.shares_end
   record.hold_pages = record.holds and record.holds.pages[1] and record.holds.pages
-  if record.account then rights().fold(record) end
   return record
 end

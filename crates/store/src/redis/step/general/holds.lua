@@ -8,8 +8,8 @@ end
 local function make_holds()
   local Holds = {}
   -- Further sums in the row of a page: the number of reservations, their amount, the amount that stays charged on
-  -- expiry, and the amount reserved in the window NEWEST_WINDOW_ID. No hold is of a later window, or made after LAST_MADE.
-  local RESERVATIONS, RESERVED, KEPT, NEWEST_RESERVED, NEWEST_WINDOW_ID, LAST_MADE = 4, 5, 6, 7, 8, 9
+  -- expiry, and a time after which no hold was made.
+  local RESERVATIONS, RESERVED, KEPT, LAST_MADE = 4, 5, 6, 7
   local ID_FIELD, ID_OFFSET = '<I7', 7
 
   local function reservations_of(hold)
@@ -20,7 +20,7 @@ local function make_holds()
     return hold.on_expiry == EXPIRY_ROLLBACK and 0 or hold.amount
   end
 
-  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0, 0, 0}}
+  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0}}
 
   function kind.read(bytes, at)
     return new_hold(unpack_bytes(HOLD_FIELDS, bytes, at))
@@ -37,8 +37,6 @@ local function make_holds()
     if hold.on_expiry == EXPIRY_ROLLBACK then return end
     page[RESERVATIONS], page[RESERVED] = page[RESERVATIONS] + sign, page[RESERVED] + amount
     if hold.on_expiry == EXPIRY_CHARGE then page[KEPT] = page[KEPT] + amount end
-    if hold.window_id > page[NEWEST_WINDOW_ID] then page[NEWEST_WINDOW_ID], page[NEWEST_RESERVED] = hold.window_id, 0 end
-    if hold.window_id == page[NEWEST_WINDOW_ID] then page[NEWEST_RESERVED] = page[NEWEST_RESERVED] + amount end
   end
 
   local function is_before(one, other)
@@ -68,6 +66,15 @@ local function make_holds()
     end)
   end
 
+  -- Whether a window has a hold from before this epoch.
+  function Holds.has_older(holds, window_id)
+    local is_found = false
+    holds:visit_all(function() return not is_found end, function(hold)
+      is_found = hold.window_id == window_id and hold.made < epoch
+    end)
+    return is_found
+  end
+
   -- The wait until enough holds have ended for a cost, and for one more hold.
   function Holds.wait(holds, cost, ceiling)
     -- There are never more than HOLDS_MAX, so the end of any hold makes room for another.
@@ -82,15 +89,6 @@ local function make_holds()
     local hold = holds:reach(RESERVED, missing, reserved_of)
       or holds:reach(RESERVATIONS, holds:total(RESERVATIONS), reservations_of)
     return min(amount, COUNT_MAX), max(hold.ends - now, 0)
-  end
-
-  -- The amount held in a window by two-phase commits that are not decided.
-  function Holds.undecided(holds, window_id)
-    local amount = 0
-    holds:visit_all(function(page) return page[SUM] > page[RESERVED] end, function(hold)
-      if hold.window_id == window_id and hold.on_expiry == EXPIRY_ROLLBACK then amount = amount + hold.amount end
-    end)
-    return amount
   end
 
   -- Removes the first expired holds, and passes those to `refund` that do not stay charged. Returns whether there was any.
@@ -117,15 +115,14 @@ local function make_holds()
     holds:fill(all)
   end
 
-  -- Takes cut(hold) units from each reservation in the wanted pages. Returns whether any has lost some.
-  local function lower(holds, is_wanted, cut)
-    local has_lowered, twins = false, {}
-    holds:visit_all(is_wanted, function(hold, index)
-      local less = reserved_of(hold) > 0 and cut(hold) or 0
-      if less == 0 then return nil end
+  -- Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
+  function Holds.empty_through(holds, window_id)
+    local has_emptied, twins = false, {}
+    holds:visit_all(function(page) return page[RESERVED] > 0 end, function(hold, index)
+      if reserved_of(hold) == 0 or hold.window_id > window_id then return nil end
       if index > 1 and holds:get(index - 1).id == hold.id then twins[#twins + 1] = index end
-      has_lowered = true
-      return new_hold(hold.ends, hold.id, hold.made, hold.window_id, hold.amount - less, hold.on_expiry)
+      has_emptied = true
+      return new_hold(hold.ends, hold.id, hold.made, hold.window_id, 0, hold.on_expiry)
     end)
     -- The amount decides the order only among holds with one ID.
     for _, index in ipairs(twins) do
@@ -136,31 +133,7 @@ local function make_holds()
         holds:replace(index, 1, hold)
       end
     end
-    return has_lowered
-  end
-
-  -- Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
-  function Holds.empty_through(holds, window_id)
-    return lower(holds, function(page) return page[RESERVED] > 0 end, function(hold)
-      return hold.window_id <= window_id and hold.amount
-    end)
-  end
-
-  -- Shrinks the reservations of the record's newest window to `most` units together. Those that end first shrink first.
-  function Holds.shrink(holds, window_id, most)
-    local excess = -most
-    for _, page in ipairs(holds.pages) do
-      if page[NEWEST_WINDOW_ID] == window_id then excess = excess + page[NEWEST_RESERVED] end
-    end
-    if excess <= 0 then return end
-    local function is_wanted(page)
-      return excess > 0 and page[NEWEST_WINDOW_ID] == window_id and page[NEWEST_RESERVED] > 0
-    end
-    lower(holds, is_wanted, function(hold)
-      local less = hold.window_id == window_id and min(hold.amount, excess) or 0
-      excess = excess - less
-      return less
-    end)
+    return has_emptied
   end
 
   return Holds
@@ -172,4 +145,10 @@ local Holds
 local function holds_of(record, pages)
   Holds = Holds or make_holds()
   return Holds.of(record, pages)
+end
+
+-- The name of the record's field with a window's `Holds::recovered_refunds`; nil if it does not have that window.
+local function recovered_field(record, window_id)
+  if window_id == record.window_id then return 'recovered_refunds' end
+  if window_id + 1 == record.window_id then return 'previous_recovered_refunds' end
 end

@@ -1,6 +1,6 @@
 -- Idempotency keys. An idempotency record is a list in MessagePack: ANSWER_VERSION, fingerprint, progress (a list,
 -- perhaps empty), nonce, time of the first run, and the numbers of its answer.
-local ANSWER_VERSION = 3
+local ANSWER_VERSION = 4
 local VERSION, FINGERPRINT, PROGRESS, NONCE = 1, 2, 3, 4
 
 local function append(list, more, first)
@@ -17,7 +17,7 @@ end
 
 -- The reply to a command that was carried out before, or whose key belongs to another. Returns nil if the command is
 -- new, or replaces the stored progress (compare-and-set).
-local function recall(idempotency, operations)
+local function recall(idempotency)
   local expected = idempotency.expected
   local value = redis.call('GET', KEYS[idempotency.key])
   if not value then return expected[1] and {{IDEMPOTENCY_MISMATCH}, {}} end
@@ -34,16 +34,10 @@ local function recall(idempotency, operations)
   end
   if is_expected then return nil end
 
-  local reply, records, is_under_rights = {REPEATED, #stored[PROGRESS]}, {}, false
+  local reply = {REPEATED, #stored[PROGRESS]}
   append(reply, stored[PROGRESS])
   append(reply, stored, NONCE)
-  for _, operation in ipairs(operations) do is_under_rights = is_under_rights or operation.request end
-  -- A node that acts on a repeated answer must first record what the region has used.
-  for i, operation in ipairs(is_under_rights and operations or {}) do
-    local record = read(operation.key, operation.caller, 0)
-    records[i] = record.found and packed_for_reply(record) or ''
-  end
-  return {reply, records}
+  return {reply, {}}
 end
 
 -- Stores the command's answer, or the one that it brings. A command that changed nothing may be carried out again. If

@@ -1,19 +1,24 @@
 -- Any merge: the translation of crates/core/src/store/merge.rs. A merge decides nothing, so it needs no
--- drafts. It leaves a record's account and holds as it has read them.
+-- drafts. It leaves a record's holds as it has read them.
+
+-- Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
+local function track_recovered_refunds(record, entry)
+  if not record.hold_pages or entry[REGION] ~= OWN_REGION or entry[EPOCH] == record.tag then return end
+  local _, known = find_entry(record.entries, entry)
+  local restored = (entry[REFUNDED] or 0) - (known and known[REFUNDED] or 0)
+  local field = recovered_field(record, entry[WINDOW_ID])
+  if restored <= 0 or not field then return end
+
+  local holds = holds_of(record, record.hold_pages)
+  if Holds.has_older(holds, entry[WINDOW_ID]) then record[field] = min(record[field] + restored, COUNT_MAX) end
+end
 
 -- Merges one entry into a record: into its entries, or into its own counts.
 local function merge_into(record, entry)
   local window_id, tag = entry[WINDOW_ID], entry[EPOCH]
   if window_id + 1 < record.window_id then return end
-  if entry[REGION] ~= OWN_REGION then return merge_entry(record.entries, entry) end
-  if tag == ALL_EPOCHS then
-    -- Under rights, the region's own use returns as a floor does. It must not end the window of the account.
-    if entry[USED] == 0 or window_id > record.window_id and record.window_id ~= 0 then return end
-    enter_epoch(record, tag)
-  elseif tag ~= record.tag then
-    if record.tag ~= ALL_EPOCHS then merge_entry(record.entries, entry) end
-    return
-  end
+  local is_present_usage = entry[REGION] == OWN_REGION and tag == record.tag and not entry[RECIPIENT]
+  if not is_present_usage then return merge_entry(record.entries, entry) end
   -- An eviction begins no epoch, so the store's present entry may return too.
   if not has_counted(entry) then return end
   local used, refunded, refused = entry[USED], entry[REFUNDED] or 0, entry[REFUSED] or 0
@@ -45,7 +50,10 @@ local function merge(operation)
   local before = basis and total(record, window_id)
   -- A record that only receives keeps three windows: the sender's clock may be ahead.
   drop_before(record.entries, window_id - 2)
-  for _, entry in ipairs(entries) do merge_into(record, entry) end
+  for _, entry in ipairs(entries) do
+    track_recovered_refunds(record, entry)
+    merge_into(record, entry)
+  end
   record.expires = max(record.expires, expires)
   if record.quantity == 0 then record.quantity = quantity end
 

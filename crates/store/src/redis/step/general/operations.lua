@@ -12,7 +12,7 @@ local function weigh(record, operation)
     return record.holds:total(SUM), last and max(last.ends - now, 0) or 0
   end
   -- The store does not know when the window ends.
-  return operation.request and own_net(record) or total(record, record.window_id), 0
+  return total(record, record.window_id), 0
 end
 
 -- Carries out an operation on a fixed window.
@@ -27,7 +27,7 @@ local function by_counts(record, operation)
     charge(record, window_id, operation.amount)
     return true, 0
   end
-  return work == PEEK or work == LIFT, 0
+  return work == PEEK, 0
 end
 
 local function charge_meter(draft, operation)
@@ -96,7 +96,7 @@ end
 -- Carries out an operation on a concurrency limit.
 local function by_places(record, operation)
   local work, cost = operation.work, operation.amount
-  if work ~= CHARGE then return work == PEEK or work == LIFT or work == REFUND and cost == COUNT_MAX, 0, 0 end
+  if work ~= CHARGE then return work == PEEK or work == REFUND and cost == COUNT_MAX, 0, 0 end
   local fits = record.holds:total(SUM) + max(cost, 1) <= operation.max_used
   if fits and (operation.terms or cost == 0) and can_hold(record, operation) then return true, 0, 0 end
   return false, 0, Holds.wait(record.holds, max(cost, 1), operation.max_used)
@@ -114,17 +114,22 @@ local function carry_out(draft, operation)
   end
   if operation.rule then return by_meter(draft, operation) end
   if operation.basis == PLACES then return by_places(draft.charged, operation) end
-  if not operation.request then return by_counts(draft.charged, operation) end
-  operation.access = operation.request.access
-  return rights().spend(draft, operation)
+  local needs_allocation = operation.request and (operation.work == CHARGE or operation.work == TRANSFER)
+  if needs_allocation then return by_allocation(draft.charged, operation) end
+  return by_counts(draft.charged, operation)
 end
 
 -- The amount of the reservations whose end could make room for a refused charge, and the wait for them.
 local function holds_in_the_way(record, operation)
-  local holds, request = record.holds, operation.request
-  if not holds or operation.basis == PLACES or request and not record.account then return 0 end
-  local ceiling = request and rights().most(request, record.account) or operation.max_used
-  local over_limit = weigh(record, operation) - ceiling + max(operation.amount, 1)
+  local holds = record.holds
+  if not holds or operation.basis == PLACES then return 0 end
+  local used, ceiling
+  if operation.request then
+    used, ceiling = allocation_of(record, operation)
+  else
+    used, ceiling = weigh(record, operation), operation.max_used
+  end
+  local over_limit = used - ceiling + max(operation.amount, 1)
   local over_cap = operation.terms and holds:total(SUM) - operation.terms.max_held + operation.amount or 0
   return Holds.status(holds, max(over_limit, over_cap, 1))
 end

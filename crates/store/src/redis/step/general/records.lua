@@ -3,9 +3,10 @@
 -- A record that is not plain (../plain.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
 -- the end are left out:
 --   RECORD_VERSION, expiry in seconds, window ID, epoch tag, used, previous used, quantity, entries, refunded,
---   previous refunded, refused, account, meter, the pages of its holds, previous refused, the end of shares
+--   previous refunded, refused, meter, the pages of its holds, previous refused, the end of shares, recovered refunds,
+--   previous recovered refunds
 -- Later fields go to the end, where this script ignores them.
--- Account, meter and holds stay lists here, since most commands do not look into them. Their files describe them.
+-- Meter and holds stay lists here, since most commands do not look into them. Their files describe them.
 
 -- Ends the command, since a key holds something else than a record.
 local function fail_at(key, what)
@@ -17,8 +18,8 @@ local function empty_record(key, caller, window_id)
   return {
     key = key, caller = caller, found = false, expires = 0, window_id = window_id, tag = present_tag, quantity = 0,
     entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0, previous_refused = 0,
-    shares_end = 0, account_list = false, account = false, meter_list = false, meter = false, hold_pages = false,
-    holds = false,
+    shares_end = 0, meter_list = false, meter = false, hold_pages = false, holds = false,
+    recovered_refunds = 0, previous_recovered_refunds = 0,
   }
 end
 
@@ -38,7 +39,6 @@ local function parse_plain(record, value, kind)
     local window_id, region, tag, used = unpack_bytes(ENTRY, value, at)
     merge_entry(record.entries, {window_id, region, tag, used})
   end
-  record.account_list = kind == PLAIN_RIGHTS and {0, 0}
   return expiry
 end
 
@@ -50,15 +50,16 @@ end
 -- Fills a record from its bytes, and returns its expiry; nil if it has another version.
 local function parse(record, value)
   local kind = string.byte(value)
-  if kind == PLAIN or kind == PLAIN_BUCKET or kind == PLAIN_RIGHTS then return parse_plain(record, value, kind) end
+  if kind == PLAIN or kind == PLAIN_BUCKET then return parse_plain(record, value, kind) end
   local version, expiry, window_id, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
-    account, meter, holds, previous_refused, shares_end = cmsgpack.unpack(value)
+    meter, holds, previous_refused, shares_end, recovered, previous_recovered = cmsgpack.unpack(value)
   if version ~= RECORD_VERSION then return nil end
   record.window_id, record.tag, record.quantity = number_in(window_id), number_in(tag), number_in(quantity)
   record.used, record.refunded, record.refused = number_in(used), number_in(refunded), number_in(refused)
   record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
   record.previous_refused, record.shares_end = number_in(previous_refused), number_in(shares_end)
-  record.account_list, record.meter_list = account ~= 0 and account, meter ~= 0 and meter
+  record.recovered_refunds, record.previous_recovered_refunds = number_in(recovered), number_in(previous_recovered)
+  record.meter_list = meter ~= 0 and meter
   record.hold_pages = holds ~= 0 and holds
   if entries and entries ~= 0 then record.entries = entries end
   for _, entry in ipairs(record.entries) do
@@ -92,14 +93,13 @@ end
 
 -- The bytes of a record as a plain one; nil if it does not fit that form.
 local function packed_plain(record)
-  local expiry, account, meter = seconds_of(record.expires), record.account_list, record.meter_list
+  local expiry, meter = seconds_of(record.expires), record.meter_list
   if record.hold_pages or record.refunded + record.previous_refunded > 0 then return nil end
   if record.refused + record.previous_refused + record.shares_end > 0 then return nil end
   if record.window_id > PLAIN_WINDOW_ID_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
   if max(expiry, record.quantity) > PLAIN_NUMBER_MAX then return nil end
-  -- An account without transfers is two zeros.
-  if account and (meter or #account > 2) or meter and (meter[KIND] ~= BUCKET or meter[DEBT]) then return nil end
-  local kind = account and PLAIN_RIGHTS or meter and PLAIN_BUCKET or PLAIN
+  if meter and (meter[KIND] ~= BUCKET or meter[DEBT]) then return nil end
+  local kind = meter and PLAIN_BUCKET or PLAIN
   local head = pack(HEAD, kind, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quantity)
   local pieces = {head}
   if meter then pieces[2] = pack(LEVEL_FIELDS, meter[READ_AT], meter[UNIT], meter[LEVEL]) end
@@ -123,7 +123,8 @@ local function packed(record, meter, holds)
   local fields = {
     RECORD_VERSION, seconds_of(record.expires), record.window_id, record.tag, record.used, record.previous_used,
     record.quantity, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.refused,
-    record.account_list or 0, meter or 0, holds or 0, record.previous_refused, record.shares_end,
+    meter or 0, holds or 0, record.previous_refused, record.shares_end,
+    holds and record.recovered_refunds or 0, holds and record.previous_recovered_refunds or 0,
   }
   local count = #fields
   while count > 2 and fields[count] == 0 do count = count - 1 end
@@ -135,12 +136,6 @@ local function packed(record, meter, holds)
     entries[i][WINDOW_ID] = last
   end
   return value
-end
-
--- The bytes of a record for the node, which needs neither a level, nor a log, nor holds.
-local function packed_for_reply(record)
-  local meter = record.meter_list
-  return packed(record, meter and meter[KIND] == RENEWAL and meter)
 end
 
 -- The rows of a long list (lists.lua) as they are stored. Changed pages get the lowest free numbers. `fields` gets
@@ -175,15 +170,15 @@ local function stored_form(record)
     meter[LOG_PAGES] = stow(record, LOG_LETTER, log, found and found.log_pages, fields)
   end
   local value = packed(record, meter, holds)
-  return {value = value, fields = fields, reply = (holds or log) and packed_for_reply(record) or value}
+  -- The node needs neither the log nor the holds.
+  return {value = value, fields = fields, reply = (holds or log) and packed(record) or value}
 end
 
 -- Whether a record has nothing that is worth a key.
 local function is_empty(record)
-  local account, meter = record.account_list, record.meter_list
-  -- An account without transfers is two zeros.
+  local meter = record.meter_list
   return record.used == 0 and record.previous_used == 0 and not record.entries[1] and not record.hold_pages
-    and not (account and #account > 2) and not (meter and meter[KIND] == BUCKET and meter[LEVEL] > 0)
+    and not (meter and meter[KIND] == BUCKET and meter[LEVEL] > 0)
 end
 
 -- Writes a record if it has changed. `usual` is the time that its operation alone needs it until.

@@ -18,23 +18,37 @@ end
 -- the charge to other regions already.
 local function refund_hold(record, rule, hold, amount)
   if hold.window_id > record.window_id or hold.window_id + 1 < record.window_id then return end
-  if hold.made >= epoch or record.tag == ALL_EPOCHS then
+  if hold.made >= epoch then
     amount = refund(record, hold.window_id, amount)
   else
-    -- A replica may have a hold that was settled. Its second refund must not free use of the present epoch.
-    amount = refund_earlier_epochs(record, hold.window_id, amount)
+    -- A replica may have a hold that was settled. Its second refund must not free other usage.
+    local field = recovered_field(record, hold.window_id)
+    local repeated = min(amount, record[field])
+    record[field] = record[field] - repeated
+    amount = refund_earlier_epochs(record, hold.window_id, amount - repeated)
   end
   if amount > 0 and rule and meter_of(record, rule) then
     rule.algorithm.refund_hold(record.meter, rule, amount, hold.made)
   end
 end
 
+-- Drops recovered refunds that no hold can repeat, so that they do not reduce refunds after the next loss.
+local function prune_recovered_refunds(record)
+  for age = 0, 1 do
+    local window_id = record.window_id - age
+    local field = recovered_field(record, window_id)
+    if record[field] > 0 and not Holds.has_older(record.holds, window_id) then record[field] = 0 end
+  end
+end
+
 -- Ends expired holds. Returns whether there was any. Holds from before this epoch stay charged, since the store may
 -- have lost their settlement or confirmation.
 local function expire_holds(record, rule)
-  return record.holds and Holds.take_expired(record.holds, function(hold)
+  local has_expired = record.holds and Holds.take_expired(record.holds, function(hold)
     if hold.made >= epoch then refund_hold(record, rule, hold, hold.amount) end
   end)
+  if has_expired then prune_recovered_refunds(record) end
+  return has_expired
 end
 
 -- Carries out a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
@@ -47,13 +61,13 @@ local function change_hold(record, operation)
   record.holds:replace(index, 1)
   local rest = max(hold.amount - operation.amount, 0)
   if work == SETTLE then
-    -- Under rights the store may have lost an earlier settlement of a hold from before this epoch.
-    if not record.account or hold.made >= epoch then refund_hold(record, operation.rule, hold, rest) end
+    refund_hold(record, operation.rule, hold, rest)
   elseif work == EXTEND then
     add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, hold.on_expiry))
   elseif not rolls_back then
     add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, terms.on_expiry))
   end
+  if work == SETTLE or not record.holds.pages[1] then prune_recovered_refunds(record) end
   return true
 end
 

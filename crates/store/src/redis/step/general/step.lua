@@ -19,7 +19,7 @@
 --   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its answer}
 --   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each refused charge with
 --   reservations in its way: its index from 0 on, their amount, and the wait for them}
--- A detail is NO_DETAIL, an access under rights, or STATUS with used, wait and reset.
+-- A detail is NO_DETAIL, or STATUS with used, wait and reset. Here the access follows it for STRICT, unless skipped.
 -- An answer is `admitted`, and for each operation: window ID, passes, used, refunded, use of other entries, and a detail.
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
 
@@ -54,8 +54,8 @@ local function decide_all(operations)
     if draft then
       has_changed = decide(draft, operation) or has_changed
       admitted = admitted and (operation.passes > 0 or not operation.enforce)
-    elseif work ~= LIFT and work ~= REFUND and work ~= RESTORE then
-      -- Those three are left out instead: a window that takes no more requests needs no healing.
+    elseif work ~= REFUND and work ~= RESTORE then
+      -- Those two are left out instead: a window that takes no more requests needs no healing.
       return nil
     end
   end
@@ -69,7 +69,7 @@ local function wrong_window(operations)
   return {reply, {}}
 end
 
--- An operation's detail once its command is decided, unless that is an access.
+-- An operation's detail once its command is decided.
 local function status_of(operation)
   if not operation.wait then return {NO_DETAIL} end
   local record = operation.draft.outcome
@@ -81,12 +81,13 @@ end
 
 -- Adds an operation's part to the answer that an idempotency record keeps.
 local function add_to_answer(answer, operation, status)
-  local used, refunded, others = 0, 0, 0
+  local used, refunded, tag, others = 0, 0, 0, 0
   if operation.draft then
+    tag = present_tag
     used, refunded = counts_in(operation.draft.outcome, operation.window_id)
     others = select(2, total(operation.draft.outcome, operation.window_id))
   end
-  append(answer, {operation.window_id, operation.passes or 0, used, refunded, others, unpack(status)})
+  append(answer, {operation.window_id, operation.passes or 0, used, refunded, tag, others, unpack(status)})
 end
 
 -- The result of a decided command. If there is an `answer`, each operation is added to it.
@@ -95,7 +96,8 @@ local function result_of(operations, admitted, answer)
   for i, operation in ipairs(operations) do
     local status = status_of(operation)
     numbers[#numbers + 1] = operation.passes or 0
-    append(numbers, operation.access and {operation.access} or status)
+    append(numbers, status)
+    if operation.access and operation.draft then numbers[#numbers + 1] = operation.access end
     records[i] = operation.draft and operation.draft.form.reply or ''
     if answer then add_to_answer(answer, operation, status) end
   end
@@ -109,10 +111,10 @@ return function(command)
   if command[2][2] == MERGE then return merge(command[2]) end
   local idempotency, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
   for i = 1, #command - 1 do
-    operations[i] = operation_of(command[i + 1], idempotency)
+    operations[i] = operation_of(command[i + 1])
     only_peeks = only_peeks and operations[i].work == PEEK
   end
-  local repeated = idempotency and recall(idempotency, operations)
+  local repeated = idempotency and recall(idempotency)
   if repeated then return repeated end
 
   local drafts, admitted, has_changed = decide_all(operations)
@@ -127,7 +129,7 @@ return function(command)
   -- Nothing is read from here on.
   for _, draft in pairs(drafts) do
     -- A peek that has ended holds is written, or each further peek would end them again.
-    local is_written = not only_peeks or draft.moved and draft.outcome.tag ~= ALL_EPOCHS
+    local is_written = not only_peeks or draft.moved
     if is_written then write(draft.outcome, draft.form, draft.usual) end
   end
   if idempotency then remember(idempotency, answer, has_changed) end

@@ -37,7 +37,7 @@ const REASONS = {
   reserve_max: "was held by open reservations",
   banned: "was exceeded, and bans this caller",
   blocked: "blocks this caller",
-  store_closed: "refused as a precaution, since the store may have lost counts",
+  store_recovering: "denied while the store was recovering",
   store_unavailable: "refused while the store did not answer",
   overload: "refused while the store was overloaded",
 };
@@ -213,7 +213,7 @@ function judge({ use, capacity }, cost) {
     if (!use.algorithm.endsWith("bucket")) return { why, wait: use.reset_after_ms, when: "within" };
     return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quantity, when: "in about" };
   }
-  if (use.rights?.held === 0 && status.problems.some(({ kind }) => kind === "limits_closed"))
+  if (use.rights?.held === 0 && status.problems.some(({ kind }) => ["limits_closed", "recovering"].includes(kind)))
     return { why: "refuses all requests in this region as a precaution (see the overview)" };
   if (use.rights && needed > use.remaining - use.rights.stranded)
     return { why: `${left}, but in regions that cannot transfer them` };

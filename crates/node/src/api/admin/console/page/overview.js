@@ -27,13 +27,13 @@ const PROBLEMS = {
     state: "bad",
     title: "A region is cut off",
     effect:
-      "Each side keeps deciding, without the other's counts. Global limits that are `eventual` or `plain` may be exceeded",
+      "Each side keeps deciding, without the other's counts. Global limits that are `eventual` may be exceeded",
   },
   limits_closed: {
     state: "bad",
-    title: "Strict and bounded limits refuse requests as a precaution",
-    effect: "This node cannot be sure how much is left, so it refuses even callers within their limit",
-    action: "wait, or fix the cause",
+    title: "Strict limits are suspended",
+    effect: "This node cannot determine its region's share, so it denies even callers within their quota",
+    action: "correct the clock or the list of regions",
   },
   quarantine: {
     state: "warn",
@@ -86,6 +86,12 @@ const PROBLEMS = {
     title: "A node is not connected",
     effect: "Other nodes of its region still answer",
     action: "start it, unless you have removed it",
+  },
+  recovering: {
+    state: "wait",
+    title: "The store is recovering",
+    effect: "Strict limits deny requests until lost counts are restored, for at most 25 s",
+    action: "nothing to do",
   },
   starting: {
     state: "wait",
@@ -185,7 +191,7 @@ function facts({ cluster }) {
   return [...trafficFacts(), ["Nodes connected", number(connected.length + 1), rest]].map(fact);
 }
 
-function health({ cluster }, problems) {
+function health({ cluster, warnings = [] }, problems) {
   const checks = [
     ["The store answers", "store", "starting"],
     cluster.regions.length > 0 && ["Counts arrive from all regions", "silent_region", "quarantine", "duplicate_name"],
@@ -194,7 +200,7 @@ function health({ cluster }, problems) {
       "policy_drift",
       "mismatch",
     ],
-    ["No limit refuses as a precaution", "limits_closed", "store", "starting"],
+    ["No limit refuses as a precaution", "limits_closed", "recovering", "store", "starting"],
     ["No file was rejected", "rejected_file"],
   ];
   const passed = checks.filter((check) => check && !problems.some(({ kind }) => check.includes(kind)));
@@ -217,6 +223,7 @@ function health({ cluster }, problems) {
     html(
       "ul.signs.passed",
       passed.map(([text]) => html("li", sign("ok"), html("p", text))),
+      warnings.map((text) => html("li", sign("warn"), html("p", sentence(text)))),
     ),
   ];
 }

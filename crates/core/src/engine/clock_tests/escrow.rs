@@ -1,0 +1,100 @@
+//! `strict` limits and clocks: nothing is spent in windows that differ from the other regions'.
+
+use super::*;
+use crate::check::Reason;
+
+/// Checks once. Returns whether it was admitted, or why not.
+fn spend(world: &mut World, at: usize) -> Result<(), Option<Reason>> {
+    let decision = world.check(at, "/strict");
+    if decision.allowed { Ok(()) } else { Err(decision.reason) }
+}
+
+/// All have connected, and may spend.
+fn open(off: &[i64]) -> World {
+    let nodes: Vec<_> = (0..off.len()).collect();
+    let mut world = World::new(off, &nodes);
+    world.settle();
+    world
+}
+
+#[test]
+fn a_region_whose_store_is_off_spends_nothing_until_it_is_set_right() {
+    for step in [20 * SECOND as i64, -20 * SECOND as i64] {
+        let mut world = open(&[0, 0, 0]);
+        assert_eq!([0, 1, 2].map(|at| spend(&mut world, at)), [Ok(()); 3]);
+        world.stores[1].off = step;
+        let suspended = Err(Some(Reason::StoreUnavailable));
+        world.run(1_100 * MS);
+        assert_eq!([0, 1, 2].map(|at| spend(&mut world, at)), [Ok(()), suspended, Ok(())]);
+        assert!(world.nodes[1].engine.escrow.is_suspended(world.mono(1)));
+        world.stores[1].off = 0;
+        world.run(1_100 * MS);
+        assert_eq!([0, 1, 2].map(|at| spend(&mut world, at)), [Ok(()); 3]);
+    }
+}
+
+#[test]
+fn of_two_regions_that_disagree_on_the_time_neither_spends() {
+    let mut world = open(&[0, 0]);
+    assert_eq!([0, 1].map(|at| spend(&mut world, at)), [Ok(()); 2]);
+    world.stores[1].off = -20 * SECOND as i64;
+    world.run(1_100 * MS);
+    let suspended = Err(Some(Reason::StoreUnavailable));
+    assert_eq!([0, 1].map(|at| spend(&mut world, at)), [suspended; 2]);
+}
+
+#[test]
+fn cluster_time_that_ran_ahead_of_a_clock_is_waited_for() {
+    // Both clocks are set forward and back: no region can detect that the other's is off.
+    let mut world = open(&[0, 0]);
+    assert_eq!([0, 1].map(|at| spend(&mut world, at)), [Ok(()); 2]);
+    for off in [20 * SECOND as i64, 0] {
+        world.stores.iter_mut().for_each(|store| store.off = off);
+        world.run(1_100 * MS);
+    }
+    let suspended = Err(Some(Reason::StoreUnavailable));
+    assert_eq!([0, 1].map(|at| spend(&mut world, at)), [suspended; 2]);
+    world.run(41 * SECOND);
+    assert_ne!([0, 1].map(|at| spend(&mut world, at)), [suspended; 2]);
+}
+
+#[test]
+fn region_that_recovers_under_a_wrong_clock_keeps_its_usage() {
+    let mut world = open(&[0, 0]);
+    assert_eq!(spend(&mut world, 1), Ok(()));
+    world.run(200 * MS);
+    // It dies with its store, and when it is back the other store's clock has been set back: what both
+    // show in the middle is long past.
+    world.stores[0].off = -204 * SECOND as i64;
+    world.wipe(1);
+    world.restart(1, 0);
+    world.connect(0, 1);
+    world.settle();
+    assert!(spend(&mut world, 1).is_err());
+    world.stores[0].off = 0;
+    world.run(2_000 * MS);
+    let decision = world.check(1, "/strict");
+    assert!(decision.allowed);
+    assert_eq!(decision.limits[0].used, 2);
+}
+
+#[test]
+fn wiped_store_serves_again_after_recovery() {
+    let mut world = open(&[0, 0]);
+    let spent = |world: &mut World, at| (0..90).filter(|_| spend(world, at).is_ok()).count();
+    assert_eq!(spent(&mut world, 1), 45);
+    world.wipe(1);
+    assert_eq!(spend(&mut world, 1), Err(Some(Reason::StoreRecovering)));
+    world.run(500 * MS);
+    assert_eq!(spent(&mut world, 0) + spent(&mut world, 1), 45);
+}
+
+#[test]
+fn a_region_without_others_spends_after_its_clock_was_set_back() {
+    let mut world = open(&[0]);
+    for off in [-20 * SECOND as i64, -600 * MINUTE] {
+        world.stores[0].off = off;
+        world.run(1_100 * MS);
+        assert_eq!(spend(&mut world, 0), Ok(()), "{off} µs");
+    }
+}

@@ -1,0 +1,122 @@
+//! Every region's balance of one caller's `strict` limit, derived from the entries of its record.
+
+use alloc::sync::Arc;
+
+use crate::{
+    check::AllocationUsage,
+    counts::RecordWindow,
+    engine::peers::PeerSnapshot,
+    escrow::Regions,
+    forecast::RegionLink,
+    ids::RegionNumber,
+    store::Entries,
+    time::{Anchor, ClusterTime, Micros, Window},
+};
+
+/// A view of one record in one window. As in the entries, the local region is [`RegionNumber::OWN`].
+///
+/// A single entry both debits the giver and credits the recipient, so a stale view may place units in the wrong region
+/// but never loses track of them.
+pub(super) struct Ledger<'a> {
+    pub(super) record: RecordWindow,
+    pub(super) entries: &'a Entries,
+    pub(super) peers: &'a PeerSnapshot,
+    /// The limit's window, with the caller's anchor if that is known.
+    pub(super) window: Window,
+    /// Selects the weights. It ignores the anchor, so that all regions select the same ones.
+    earliest_start: ClusterTime,
+    regions: Arc<Regions>,
+    local_region: RegionNumber,
+}
+
+impl<'a> Ledger<'a> {
+    pub(super) fn new(
+        record: RecordWindow,
+        entries: &'a Entries,
+        peers: &'a PeerSnapshot,
+        regions: Arc<Regions>,
+        local_region: RegionNumber,
+    ) -> Self {
+        let window = record.shape.window;
+        let earliest_start = window.start(record.window_id);
+        Self { record, entries, peers, window, earliest_start, regions, local_region }
+    }
+
+    pub(super) fn with_anchor(self, anchor: Option<Anchor>) -> Self {
+        Self { window: self.window.at_anchor(anchor), ..self }
+    }
+
+    /// The time until the window ends. An unknown anchor is assumed to be the latest possible one.
+    pub(super) fn time_left(&self) -> Micros {
+        self.window.latest().end(self.record.window_id).since(self.peers.cluster)
+    }
+
+    /// A region's share of the quota before any transfers.
+    pub(super) fn base(&self, region: RegionNumber) -> u64 {
+        let region = if region == RegionNumber::OWN { self.local_region } else { region };
+        self.regions.base_at(self.record.shape.quantity, region, self.earliest_start)
+    }
+
+    fn held(&self, region: RegionNumber) -> u64 {
+        self.entries.held(region, self.base(region), self.record.window_id)
+    }
+
+    /// A region's net usage over all epochs.
+    pub(super) fn usage(&self, region: RegionNumber) -> u64 {
+        self.entries.net_of(region, self.record.window_id)
+    }
+
+    /// Units that a region holds and has not spent.
+    pub(super) fn unspent(&self, region: RegionNumber) -> u64 {
+        self.held(region).saturating_sub(self.usage(region))
+    }
+
+    /// Units that `from` has transferred to `to`.
+    pub(super) fn given(&self, from: RegionNumber, to: RegionNumber) -> u64 {
+        self.entries.given(from, to, self.record.window_id)
+    }
+
+    /// Units that the local region has spent or given away beyond its allocation.
+    pub(super) fn debt(&self) -> u64 {
+        let given = self.entries.given_by(RegionNumber::OWN, self.record.window_id);
+        let received = self.entries.given_to(RegionNumber::OWN, self.record.window_id);
+        let outflow = self.usage(RegionNumber::OWN).saturating_add(given);
+        outflow.saturating_sub(self.base(RegionNumber::OWN).saturating_add(received))
+    }
+
+    /// Whether there is a debt, and another region has units to cover some of it, even if it is unreachable now.
+    pub(super) fn has_collectible_debt(&self) -> bool {
+        self.debt() > 0 && self.remote_regions().any(|region| self.unspent(region) > 0)
+    }
+
+    fn remote_regions(&self) -> impl Iterator<Item = RegionNumber> {
+        self.regions.iter().filter(|region| *region != self.local_region)
+    }
+
+    /// The links to the regions that take part in this window's transfers.
+    pub(super) fn links(&self) -> impl Iterator<Item = &RegionLink> {
+        self.peers.links.iter().filter(|link| {
+            link.accepts_requests && self.regions.can_transfer_at(link.region, self.earliest_start)
+        })
+    }
+
+    /// Unspent units in regions that cannot transfer them now.
+    pub(super) fn stranded(&self) -> u64 {
+        let is_reachable = |region| {
+            self.links().any(|link| link.region == region && link.is_reachable(self.peers.now))
+        };
+        let unreachable = self.remote_regions().filter(|region| !is_reachable(*region));
+        unreachable.map(|region| self.unspent(region)).sum()
+    }
+
+    /// The local allocation, for usage queries and metrics. It shows as empty while it cannot be spent.
+    pub(super) fn summary(&self, can_spend: bool) -> AllocationUsage {
+        let held = if can_spend { self.held(RegionNumber::OWN) } else { 0 };
+        AllocationUsage {
+            held,
+            left: held.saturating_sub(self.usage(RegionNumber::OWN)),
+            transferred: self.entries.given_by(RegionNumber::OWN, self.record.window_id),
+            stranded: self.stranded(),
+        }
+    }
+}

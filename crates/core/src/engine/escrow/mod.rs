@@ -1,0 +1,151 @@
+//! The node's side of `strict` limits, which are bounded counters (escrow).
+//!
+//! The store enforces the region's allocation. [`Escrow`] tells it the region's share of each quota, [`ledger`] derives
+//! every region's balance from a record, and [`transfer`] moves unspent units to where they are needed.
+
+use alloc::{collections::BTreeMap, sync::Arc};
+use core::sync::atomic::Ordering;
+
+use self::ledger::Ledger;
+use super::{
+    node::NodeState,
+    peers::{PeerSnapshot, Peers},
+};
+use crate::{
+    check::{AllocationUsage, CheckTicket, LimitVerdict, plan::PlannedLimit},
+    counts::{RecordWindow, entries_of},
+    guard::{Guard, GuardFamily},
+    ids::LimitId,
+    invariants::Invariant,
+    policy::{Limit, PolicySet},
+    store::{Access, AllocationRequest, Entries, OperationReply},
+    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
+};
+
+mod ledger;
+pub(crate) mod transfer;
+
+/// The `Retry-After` of a denial whose cause may end at any moment, such as a recovery.
+pub(crate) const RETRY_SOON: Micros = Micros::from_secs(1);
+
+/// Computes and reports the local region's allocations of `strict` limits. It has no per-caller state.
+pub struct Escrow<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    peers: Arc<Peers<G>>,
+}
+
+impl<G: GuardFamily> Escrow<G> {
+    pub(crate) const fn new(node: Arc<NodeState<G>>, peers: Arc<Peers<G>>) -> Self {
+        Self { node, peers }
+    }
+
+    /// The local region's share of a limit, for a store operation.
+    pub(super) fn request(&self, limit: &Limit, window_id: WindowId) -> AllocationRequest {
+        self.share_of(limit.quantity, limit.window.start(window_id))
+    }
+
+    fn share_of(&self, quota: u64, window_start: ClusterTime) -> AllocationRequest {
+        let regions = self.node.regions.get();
+        let base = regions.base_at(quota, self.node.own_region, window_start);
+        AllocationRequest { quota, base, config: regions.epoch(), window_start }
+    }
+
+    /// A ledger for background work, where the caller's anchor is unknown.
+    fn ledger<'a>(
+        &self,
+        record: RecordWindow,
+        entries: &'a Entries,
+        peers: &'a PeerSnapshot,
+    ) -> Ledger<'a> {
+        Ledger::new(record, entries, peers, self.node.regions.get(), self.node.own_region)
+    }
+
+    /// The ledger of a planned limit, or `None` unless it is spent from an allocation.
+    fn ledger_of_plan<'a>(
+        &self,
+        plan: &PlannedLimit,
+        entries: &'a Entries,
+        peers: &'a PeerSnapshot,
+    ) -> Option<Ledger<'a>> {
+        plan.allocation?;
+        Some(self.ledger(self.node.record_of(plan)?, entries, peers).with_anchor(plan.anchor))
+    }
+
+    /// Verifies that the store admitted a charge only while open, and within the allocation (INV-13, INV-15).
+    pub(super) fn is_within_allocation(&self, plan: &PlannedLimit, reply: &OperationReply) -> bool {
+        let Some((request, state)) = plan.allocation.zip(reply.allocation) else { return true };
+        if !reply.passes {
+            return true;
+        }
+
+        let max_usage = request.max_usage(&reply.entries, plan.window_id);
+        let is_covered = reply.local_usage(plan.window_id) <= max_usage;
+        self.node.check_invariant(Invariant::Forfeited, state.access == Access::Open)
+            && self.node.check_invariant(Invariant::Covered, is_covered)
+    }
+
+    /// Adds the region's allocations to the verdicts of a usage query.
+    pub(super) fn add_allocations(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        replies: &[OperationReply],
+        limits: &mut [LimitVerdict],
+    ) {
+        let peers = self.peers.snapshot(now);
+        for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
+            let entries = entries_of(plan.window_id, reply);
+            let ledger = self.ledger_of_plan(plan, &entries, &peers);
+            verdict.allocation = ledger.map(|ledger| ledger.summary(is_open(reply)));
+        }
+    }
+
+    /// The region's allocations in the current windows by limit, summed over the callers that this node has cached.
+    pub fn in_use(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> BTreeMap<LimitId, AllocationUsage> {
+        let peers = self.peers.snapshot(now);
+        let can_spend = !self.is_suspended(now);
+
+        let mut totals: BTreeMap<LimitId, AllocationUsage> = BTreeMap::new();
+        for shard in &self.node.shards {
+            shard.with(|shard| {
+                for (key, cached) in shard.cache.iter() {
+                    let shape = cached.shape;
+                    if !shape.is_strict() || policies.limit(key.limit).is_none() {
+                        continue;
+                    }
+                    let mut windows = cached.entries.all().iter().map(|entry| entry.window_id);
+                    let current = windows.rfind(|id| is_current(shape.window, *id, peers.cluster));
+                    let Some(window_id) = current else { continue };
+
+                    let record = RecordWindow { key: *key, shape, window_id };
+                    let ledger = self.ledger(record, &cached.entries, &peers);
+                    totals.entry(key.limit).or_default().add(ledger.summary(can_spend));
+                }
+            });
+        }
+        totals
+    }
+
+    /// Whether `strict` limits deny everything because the store's clock differs from the other regions' by more than
+    /// [`EngineSettings::clock_error`](crate::engine::EngineSettings::clock_error), a peer has contradictory weights,
+    /// or the weights omit this region.
+    pub(super) fn is_suspended(&self, now: MonoTime) -> bool {
+        self.peers.is_misconfigured.load(Ordering::Relaxed)
+            // A single region has no other clocks to agree with.
+            || !(self.node.regions.is_one() || self.node.clock.with(|clock| clock.is_trusted(now)))
+    }
+}
+
+/// Whether the store allowed spending and transfers when it replied.
+fn is_open(reply: &OperationReply) -> bool {
+    reply.allocation.is_some_and(|state| state.access == Access::Open)
+}
+
+/// Whether `window_id` is the current window for at least one anchor.
+fn is_current(window: Window, window_id: WindowId, now: ClusterTime) -> bool {
+    (window.latest().id_at(now)..=window.id_at(now)).contains(&window_id)
+}

@@ -1,0 +1,217 @@
+//! Allocations follow their caller, and leave a reserve behind.
+//!
+//! `stocks.rs` divides units by the regions' rates. But most callers have no steady rate: they send
+//! a burst or a few requests, to one region. This file corrects the amounts for them.
+
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use crate::{ids::RegionNumber, time::Micros};
+
+/// Under a limit with a longer window, a region borrows only the units that it needs within this time.
+pub(crate) const HORIZON: Micros = Micros::from_secs(300);
+/// [`CallerNeed::recent`] covers 5 s of such a limit, and so this part of the horizon.
+const RECENT_PER_HORIZON: f64 = 60.0;
+/// A cut strands borrowed units. So a region holds at most this part of a long limit, whatever the caller's rate …
+const BORROWED_PART: u64 = 50;
+/// … or as many units as the caller has just requested, up to this number.
+const BORROWED_UNITS: f64 = 1_000.0;
+/// For large requests, it holds up to this part.
+const LARGE_PART: u64 = 20;
+/// Units for the next request are fetched only if the limit has room for this many such requests.
+const REQUESTS_MIN: u64 = 5;
+
+/// What a caller needs in the own region, after one of its requests.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct CallerNeed {
+    /// Units that the region holds and has not used.
+    pub(crate) left: u64,
+    /// The cost of the request, 1 or more.
+    pub(crate) cost: u64,
+    /// The cost of a recent large request.
+    pub(crate) unit: u64,
+    /// Units that this node has refused within the last second, if it has refused this request; else 0.
+    pub(crate) refused: u64,
+    /// The nodes of the region.
+    pub(crate) nodes: u64,
+    /// Units that the caller has requested here within the last seconds.
+    pub(crate) recent: f64,
+    /// The caller's quota.
+    pub(crate) capacity: u64,
+    /// Whether the limit takes longer than [`HORIZON`] to free its capacity.
+    pub(crate) is_long: bool,
+    /// Whether it frees a hundred units or more within a second.
+    pub(crate) is_fast: bool,
+}
+
+/// Another region that can be reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Giver {
+    pub(crate) region: RegionNumber,
+    /// Units that it holds and has not used.
+    pub(crate) left: u64,
+    /// Whether the caller has not sent it a request in the last seconds.
+    pub(crate) is_idle: bool,
+    pub(crate) delay: Micros,
+}
+
+impl CallerNeed {
+    /// The unused units that the region should hold at least.
+    fn least(&self) -> u64 {
+        let fits = |times| self.cost == 1 || self.cost <= self.capacity / times;
+        match self.refused {
+            0 if fits(REQUESTS_MIN) => self.cost,
+            // Siblings refuse as many, and a node requests again only when its own refusals have doubled.
+            refused if fits(BORROWED_PART) => {
+                let guessed = (self.capacity / BORROWED_PART).max(BORROWED_UNITS as u64);
+                let most = if self.is_long { guessed.max(refused) } else { u64::MAX };
+                refused.saturating_mul(2 * self.nodes).min(most)
+            }
+            refused => refused,
+        }
+    }
+
+    /// Whether the region lacks units for the caller's refused requests, or for its next one.
+    pub(crate) fn is_short(&self) -> bool {
+        self.left < self.least()
+    }
+
+    /// Corrects the `amounts` to request from each region. Returns whether it has added some.
+    pub(crate) fn correct(&self, amounts: &mut Vec<(RegionNumber, u64)>, givers: &[Giver]) -> bool {
+        if self.is_long {
+            self.keep_reserve(amounts);
+        }
+        // Under a fast limit, the rates of a caller who uses several regions predict its need better.
+        let has_rates = self.is_fast && givers.iter().any(|giver| !giver.is_idle);
+        !has_rates && self.take_from_idle(amounts, givers)
+    }
+
+    fn keep_reserve(&self, amounts: &mut Vec<(RegionNumber, u64)>) {
+        let most = ((self.capacity / BORROWED_PART) as f64).max(self.recent.min(BORROWED_UNITS));
+        // Costs vary, and a large request may follow a small one.
+        let large = self.unit.saturating_mul(2).min(self.capacity / LARGE_PART);
+        let ahead = large.max((RECENT_PER_HORIZON * self.recent).min(most) as u64);
+        if !self.is_short() && 2 * self.left > ahead {
+            // Otherwise each request would cause a transfer.
+            return amounts.clear();
+        }
+        let allowed = u128::from(ahead.max(self.least()).saturating_sub(self.left));
+        let all: u128 = amounts.iter().map(|(_, amount)| u128::from(*amount)).sum();
+        for (_, amount) in amounts.iter_mut().filter(|_| all > allowed) {
+            *amount = (u128::from(*amount) * allowed).div_ceil(all) as u64;
+        }
+        amounts.retain(|(_, amount)| *amount > 0);
+    }
+
+    fn take_from_idle(&self, amounts: &mut Vec<(RegionNumber, u64)>, givers: &[Giver]) -> bool {
+        let held = amounts.iter().fold(self.left, |held, (_, amount)| held + amount);
+        let mut missing = self.least().saturating_sub(held);
+        let spare = |giver: &Giver| {
+            let requested = amounts.iter().find(|(region, _)| *region == giver.region);
+            let left = giver.left.saturating_sub(requested.map_or(0, |(_, amount)| *amount));
+            (giver.is_idle && left > 0).then_some(Giver { left, ..*giver })
+        };
+        let mut idle: Vec<_> = givers.iter().filter_map(spare).collect();
+        // Less than one request needs is useless.
+        let is_useful = held + idle.iter().map(|giver| giver.left).sum::<u64>() >= self.cost;
+        if missing == 0 || idle.is_empty() || !is_useful {
+            return false;
+        }
+        // The richest gives first, so that each region keeps units as long as possible.
+        idle.sort_unstable_by_key(|giver| (Reverse(giver.left), giver.delay, giver.region));
+        for giver in idle {
+            let more = giver.left.min(missing);
+            missing -= more;
+            match amounts.iter_mut().find(|(region, _)| *region == giver.region) {
+                Some((_, amount)) => *amount += more,
+                None => amounts.extend((more > 0).then_some((giver.region, more))),
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NEAR: RegionNumber = RegionNumber(1);
+    const FAR: RegionNumber = RegionNumber(2);
+    const EMPTY: CallerNeed = CallerNeed {
+        left: 0,
+        cost: 1,
+        unit: 1,
+        refused: 0,
+        nodes: 2,
+        recent: 1.0,
+        capacity: 60,
+        is_long: false,
+        is_fast: false,
+    };
+
+    /// The corrected amounts, if both other regions have `left` units.
+    fn corrected(
+        need: CallerNeed,
+        by_rates: u64,
+        left: u64,
+        is_idle: bool,
+    ) -> Vec<(RegionNumber, u64)> {
+        let givers = [(FAR, 90), (NEAR, 40)].map(|(region, ms)| Giver {
+            region,
+            left,
+            is_idle,
+            delay: Micros::from_millis(ms),
+        });
+        let mut amounts = Vec::from_iter((by_rates > 0).then_some((NEAR, by_rates)));
+        need.correct(&mut amounts, &givers);
+        amounts
+    }
+
+    #[test]
+    fn the_next_request_is_fetched_from_an_idle_region() {
+        assert_eq!(corrected(EMPTY, 0, 20, true), [(NEAR, 1)]);
+        assert_eq!(corrected(EMPTY, 0, 20, false), []);
+        assert_eq!(corrected(CallerNeed { left: 1, ..EMPTY }, 0, 20, true), []);
+        assert_eq!(
+            corrected(CallerNeed { cost: 12, ..EMPTY }, 0, 10, true),
+            [(NEAR, 10), (FAR, 2)]
+        );
+        assert_eq!(
+            corrected(CallerNeed { cost: 12, ..EMPTY }, 0, 5, true),
+            [],
+            "all is too little"
+        );
+        assert_eq!(
+            corrected(CallerNeed { cost: 13, ..EMPTY }, 0, 20, true),
+            [],
+            "too large to guess"
+        );
+    }
+
+    #[test]
+    fn a_refused_burst_fetches_for_the_siblings_too() {
+        assert_eq!(
+            corrected(CallerNeed { refused: 8, ..EMPTY }, 0, 20, true),
+            [(NEAR, 20), (FAR, 12)]
+        );
+        assert_eq!(
+            corrected(CallerNeed { refused: 15, cost: 15, ..EMPTY }, 0, 20, true),
+            [(NEAR, 15)]
+        );
+    }
+
+    #[test]
+    fn of_a_long_window_only_the_next_minutes_are_borrowed() {
+        let steady =
+            CallerNeed { recent: 25.0, capacity: 1_000_000, is_long: true, left: 1, ..EMPTY };
+        let borrowed = |need| corrected(need, 333_333, 333_333, true);
+        assert_eq!(borrowed(steady), [(NEAR, 1_499)]);
+        assert_eq!(borrowed(CallerNeed { left: 800, ..steady }), []);
+        assert_eq!(borrowed(CallerNeed { recent: 300_000.0, ..steady }), [(NEAR, 19_999)]);
+        let large = CallerNeed { cost: 100_000, refused: 100_000, ..steady };
+        assert_eq!(borrowed(large), [(NEAR, 99_999)]);
+        let among_siblings = CallerNeed { cost: 20_000, refused: 20_000, nodes: 8, ..steady };
+        assert_eq!(borrowed(among_siblings), [(NEAR, 19_999)]);
+        assert_eq!(borrowed(CallerNeed { unit: 30_000, ..steady }), [(NEAR, 49_999)]);
+    }
+}

@@ -1,0 +1,267 @@
+//! The giving side, and all background store calls for transfers.
+//!
+//! A request takes two store calls: one reads the record, since this node's cache may be missing or stale, and one
+//! writes the transfer. The region's entries are replicated afterwards even if it gave nothing, which corrects the
+//! requester's view.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::mem;
+
+use super::{
+    Transfers,
+    estimate::Reach,
+    stocks::{Stock, units_to_transfer},
+};
+use crate::{
+    clock::HybridClock,
+    counts::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
+    engine::{
+        DueCommand, StoreResult,
+        escrow::{Ledger, is_current, is_open},
+    },
+    guard::{Guard, GuardFamily},
+    ids::RegionNumber,
+    policy::{LimitShape, PolicySet},
+    replication::TransferRequest,
+    store::{Basis, CallerBucket, Operation, OperationReply, StoreCommand, StoreReply, Work},
+    time::MonoTime,
+};
+
+const MAX_BATCH_OPERATIONS: usize = 64;
+/// Further tasks are dropped. Requesters and rechecks both retry.
+const MAX_PENDING_PER_SHARD: usize = 8_192;
+
+/// One store operation on a record.
+#[derive(Debug)]
+pub(super) struct Task {
+    record: RecordWindow,
+    action: Action,
+}
+
+#[derive(Debug)]
+enum Action {
+    /// Read the record to decide on a request.
+    Evaluate(TransferRequest),
+    /// Raise the units given to a region to `total`.
+    Give { to: RegionNumber, total: u64 },
+    /// Read the record for a [recheck](super::rechecks).
+    Recheck,
+}
+
+/// Tasks by store shard, since a command addresses only one.
+pub(super) type PendingTasks = BTreeMap<CallerBucket, Vec<Task>>;
+
+/// The tasks of a command in flight, in the order of its operations.
+#[derive(Debug)]
+pub(crate) struct TransferTicket {
+    /// Each with the largest quota that the local policies grant any caller, before credits.
+    tasks: Vec<(Task, u64)>,
+}
+
+impl<G: GuardFamily> Transfers<G> {
+    /// The next command, if one is due. Pass its result to [`handle`](Self::handle).
+    pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<TransferTicket> {
+        self.enqueue_rechecks(now);
+        while self.peers.pacing.take_transfers_wanted() {
+            self.enqueue_requests(now);
+            let batch = self.next_batch()?;
+            if let Some(command) = self.build_command(policies, now, batch) {
+                return Some(command);
+            }
+        }
+        None
+    }
+
+    /// Drops all queued work, because the store is unreachable.
+    pub(crate) fn drop_requests(&self) {
+        if self.peers.pacing.take_transfers_wanted() {
+            self.peers.replication.with(|replication| drop(replication.take_requests()));
+            self.pending.with(BTreeMap::clear);
+        }
+    }
+
+    fn enqueue_rechecks(&self, now: MonoTime) {
+        if self.next_call().is_some_and(|due| due <= now) {
+            let cluster = self.node.cluster_time(now);
+            for record in self.rechecks.with(|rechecks| rechecks.start_round(now, cluster)) {
+                self.enqueue(record, Action::Recheck);
+            }
+        }
+    }
+
+    fn enqueue_requests(&self, now: MonoTime) {
+        for request in self.peers.replication.with(|replication| replication.take_requests()) {
+            if request.from == self.node.own_region {
+                self.record_claim(now, &request);
+            } else {
+                let TransferRequest { key, shape, window_id, .. } = request;
+                self.enqueue(RecordWindow { key, shape, window_id }, Action::Evaluate(request));
+            }
+        }
+    }
+
+    fn enqueue(&self, record: RecordWindow, action: Action) {
+        self.pending.with(|pending| {
+            let tasks = pending.entry(self.node.bucket_of(record.key.caller)).or_default();
+            if tasks.len() < MAX_PENDING_PER_SHARD {
+                tasks.push(Task { record, action });
+            }
+        });
+        self.peers.pacing.want_transfers();
+    }
+
+    fn next_batch(&self) -> Option<Vec<Task>> {
+        self.pending.with(|pending| {
+            let mut first = pending.first_entry()?;
+            let batch = if first.get().len() <= MAX_BATCH_OPERATIONS {
+                first.remove()
+            } else {
+                let rest = first.get_mut().split_off(MAX_BATCH_OPERATIONS);
+                mem::replace(first.get_mut(), rest)
+            };
+            if !pending.is_empty() {
+                self.peers.pacing.want_transfers();
+            }
+            Some(batch)
+        })
+    }
+
+    fn build_command(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+        batch: Vec<Task>,
+    ) -> DueCommand<TransferTicket> {
+        if !self.node.regions.is_loaded() || self.escrow.is_suspended(now) {
+            return None;
+        }
+
+        let mut operations = Vec::new();
+        let mut tasks = Vec::new();
+        for task in batch {
+            if let Some(max_quota) = self.max_quota(policies, now, task.record) {
+                operations.push(self.operation(now, &task));
+                tasks.push((task, max_quota));
+            } else if matches!(task.action, Action::Recheck) {
+                self.rechecks.with(|rechecks| rechecks.finish(now, task.record));
+            }
+        }
+        (!tasks.is_empty()).then(|| (StoreCommand::new(operations), TransferTicket { tasks }))
+    }
+
+    /// The largest quota of a record's limit, or `None` unless the record is a current window of a `strict` limit.
+    fn max_quota(&self, policies: &PolicySet, now: MonoTime, record: RecordWindow) -> Option<u64> {
+        let (_, largest) = policies.largest_limit(record.key.limit)?;
+        let shape = self.node.shape_of(largest)?;
+        let is_valid = shape.is_strict()
+            && record.shape == LimitShape { quantity: record.shape.quantity, ..shape }
+            && is_current(shape.window, record.window_id, self.node.cluster_time(now));
+        is_valid.then_some(shape.quantity)
+    }
+
+    fn operation(&self, now: MonoTime, task: &Task) -> Operation {
+        let RecordWindow { shape, window_id, .. } = task.record;
+        let (work, quantity) = match task.action {
+            Action::Give { to, total } => (Work::Transfer { to, total }, shape.quantity),
+            // An empty transfer reads the record after releasing its expired holds, and keeps the stored quota.
+            Action::Evaluate(_) | Action::Recheck => {
+                (Work::Transfer { to: self.node.own_region, total: 0 }, 0)
+            }
+        };
+        let share = self.escrow.share_of(shape.quantity, shape.window.start(window_id));
+        let operation = self.node.operation_on(task.record, work, now);
+
+        // A transfer that timed out must not take effect after its recheck.
+        let (_, store_time) = self.node.store_clock(now);
+        let not_after = operation.not_after.min(self.node.command_deadline(store_time));
+        Operation { basis: Basis::Strict(share), quantity, not_after, ..operation }
+    }
+
+    /// Handles the result of a command. `observe` caches and replicates a reply, and returns false if the reply is from
+    /// an outdated epoch.
+    pub(crate) fn handle(
+        &self,
+        time: CallTime,
+        ticket: &TransferTicket,
+        result: &StoreResult,
+        observe: impl Fn(&Observation<'_>) -> bool,
+    ) {
+        let replies = match result {
+            Ok(StoreReply::Done { operations, .. }) => {
+                // A window is in use now, so the clock must not step back any more.
+                self.node.clock.with(HybridClock::settle);
+                operations.as_slice()
+            }
+            Err(failure) if !failure.was_not_applied() => &[],
+            _ => return,
+        };
+
+        for (index, (task, max_quota)) in ticket.tasks.iter().enumerate() {
+            let is_handled = replies
+                .get(index)
+                .is_some_and(|reply| self.handle_reply(time, task, *max_quota, reply, &observe));
+            if !is_handled && !matches!(task.action, Action::Recheck) {
+                self.track_lost_reply(time.now, task.record);
+            }
+        }
+    }
+
+    /// Continues a task. Returns false if the reply is from an outdated epoch.
+    fn handle_reply(
+        &self,
+        time: CallTime,
+        task: &Task,
+        max_quota: u64,
+        reply: &OperationReply,
+        observe: &impl Fn(&Observation<'_>) -> bool,
+    ) -> bool {
+        // Only the requester knows the caller's tier or override, so trust its quota up to the largest possible one.
+        let mut record = task.record;
+        let credit = reply.entries.credit(record.window_id);
+        record.shape.quantity = record.shape.quantity.min(max_quota.saturating_add(credit));
+
+        let source = ReplySource::Change(Extent::Region);
+        if !observe(&Observation { record, reply, source, time }) {
+            return false;
+        }
+
+        let peers = self.peers.snapshot(time.now);
+        let entries = entries_of(record.window_id, reply);
+        let ledger = self.escrow.ledger(record, &entries, &peers);
+        match &task.action {
+            // A recovering store has incomplete records. Requesters and rechecks both retry.
+            _ if !is_open(reply) => {}
+            Action::Evaluate(request) => match self.total_to_give(&ledger, request) {
+                Some(total) => self.enqueue(record, Action::Give { to: request.from, total }),
+                None => self.peers.send_soon_to(time.now, &[request.from]),
+            },
+            Action::Give { to, .. } => self.peers.send_soon_to(time.now, &[*to]),
+            Action::Recheck => self.handle_recheck(time.sent_at, &ledger),
+        }
+        true
+    }
+
+    /// The new total of the transfers to the requester, or `None` if there is nothing more to give.
+    fn total_to_give(&self, ledger: &Ledger<'_>, request: &TransferRequest) -> Option<u64> {
+        let TransferRequest { from, key, total, unit, refused, .. } = *request;
+        let (local, others) = self.node.with_shard(key, |shard| {
+            let forecast = shard.hot_keys.get(&key);
+            let others = ledger.remote_stocks(forecast, Reach::Likely, refused && unit > 1);
+            (ledger.local_stock(forecast), others)
+        });
+
+        // Units that cannot arrive before the window ends would be lost to both regions.
+        let time_left = ledger.time_left();
+        let delay = others.iter().find(|other| other.region == from)?.delay;
+        if delay >= time_left {
+            return None;
+        }
+
+        let claimed = self.claimed_against(ledger.peers.now, request);
+        let unclaimed = Stock { left: (local.left - claimed as f64).max(0.0), delay, ..local };
+        let given = ledger.given(RegionNumber::OWN, from);
+        let wanted = total.saturating_sub(given);
+        let amount = units_to_transfer(unclaimed, &others, time_left, wanted, unit, refused);
+        (amount > 0).then_some(given + amount)
+    }
+}

@@ -1,0 +1,62 @@
+//! Transfers: a region that runs short requests unspent units from the others.
+//!
+//! The giver's store records a transfer as an ordinary entry, and replication delivers it. Because that store never
+//! gives more than it holds, nothing in this module affects safety: it only avoids needless denials.
+//!
+//! - [`request`] and [`verdict`] run after a check, and [`give`] serves other regions in the background.
+//! - [`estimate`], [`stocks`] and [`follow`] choose the amounts.
+//! - [`claims`] breaks ties between regions that wait for the same units.
+//! - [`rechecks`] follows up on debts and lost replies, for which there may be no further check.
+
+use alloc::sync::Arc;
+
+pub(crate) use self::give::TransferTicket;
+use self::{claims::Claims, give::PendingTasks, rechecks::Rechecks};
+use super::Escrow;
+use crate::{
+    engine::{node::NodeState, peers::Peers},
+    guard::{Guard, GuardFamily},
+    time::MonoTime,
+};
+
+mod claims;
+mod estimate;
+mod follow;
+mod give;
+mod rechecks;
+mod request;
+mod stocks;
+mod verdict;
+
+/// Requests units from other regions, and gives units to them.
+pub(crate) struct Transfers<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    peers: Arc<Peers<G>>,
+    escrow: Arc<Escrow<G>>,
+    pending: G::GuardOf<PendingTasks>,
+    claims: G::GuardOf<Claims>,
+    rechecks: G::GuardOf<Rechecks>,
+}
+
+impl<G: GuardFamily> Transfers<G> {
+    pub(crate) fn new(escrow: Arc<Escrow<G>>) -> Self {
+        Self {
+            node: escrow.node.clone(),
+            peers: escrow.peers.clone(),
+            escrow,
+            pending: Guard::new(PendingTasks::default()),
+            claims: Guard::new(Claims::new()),
+            rechecks: Guard::new(Rechecks::default()),
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.claims.with(|claims| claims.memory_bytes())
+            + self.rechecks.with(|rechecks| rechecks.memory_bytes())
+    }
+
+    /// When to [`poll`](Self::poll) again, unless a frame or a reply arrives first.
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
+        self.rechecks.with(|rechecks| rechecks.next_round())
+    }
+}

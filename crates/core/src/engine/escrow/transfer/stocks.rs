@@ -1,0 +1,220 @@
+//! How many units a region requests from others, and how many it gives. Any amounts are safe, since a store gives only
+//! what it holds. These are chosen so that few requests are refused without need.
+//!
+//! Only a client's request triggers a transfer. A region requests units when it has refused a client for lack of them,
+//! or when those left would be spent before more could arrive. It requests enough to last as long as the others' units
+//! last them.
+
+use alloc::vec::Vec;
+
+use crate::{ids::RegionNumber, time::Micros};
+
+/// A region requests more when its remaining units last for less.
+const LOW: Micros = Micros::from_millis(300);
+/// A region keeps room for one large request if at least this many are expected in the rest of the window.
+const EXPECTED_MIN: f64 = 0.1;
+/// For a refused request, a region gives all but what it needs itself within this many one-way delays.
+const KEPT_DELAYS: u64 = 4;
+
+/// A region's estimated balance and demand for one key.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Stock {
+    /// The region.
+    pub(crate) region: RegionNumber,
+    /// Units that it holds and has not used, by now.
+    pub(crate) left: f64,
+    /// Units per second that its clients request.
+    pub(crate) rate: f64,
+    /// How long a message takes to or from there; zero for the own region.
+    pub(crate) delay: Micros,
+}
+
+/// The demand that a region requests units for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Need {
+    /// The cost of a request that was refused for want of units; 0: none was.
+    pub(crate) refused: u64,
+    /// The cost of a recent large request, 1 or more.
+    pub(crate) unit: u64,
+    /// The region's own part of the quantity.
+    pub(crate) base: u64,
+    /// How long the window still lasts.
+    pub(crate) time_left: Micros,
+}
+
+pub(super) fn seconds(span: Micros) -> f64 {
+    span.0 as f64 / 1e6
+}
+
+/// How long all that is left lasts, at most until the window ends.
+fn runway(stocks: impl Iterator<Item = Stock>, time_left: Micros) -> f64 {
+    let (left, rate) =
+        stocks.fold((0.0, 0.0), |(left, rate), stock| (left + stock.left, rate + stock.rate));
+    let lasts = if rate > 0.0 { left / rate } else { f64::INFINITY };
+    lasts.min(seconds(time_left))
+}
+
+/// Units that a region can spare for one that has refused a request, or that will run short.
+fn free(stock: Stock, runway: f64, for_refused: bool, unit: u64) -> f64 {
+    if for_refused {
+        // A large request may need all that is left, a little from each region.
+        let kept = if unit > 1 { 0.0 } else { runway.min(seconds(stock.delay.times(KEPT_DELAYS))) };
+        // Half of it is given in any case: another limit may refuse the requests that it is kept for.
+        return libm::floor(stock.left - stock.rate * kept).max(libm::ceil(stock.left / 2.0));
+    }
+    libm::floor(stock.left - stock.rate * runway).max(0.0)
+}
+
+impl Need {
+    /// Units that a region keeps for one large request, if one is expected.
+    fn kept(&self, rate: f64) -> f64 {
+        let unit = self.unit as f64;
+        let is_expected = rate * seconds(self.time_left) >= unit * EXPECTED_MIN;
+        if self.unit > 1 && self.unit <= self.base && is_expected { unit } else { 0.0 }
+    }
+}
+
+/// Whether a region should request more: it has refused a request, or what is left will be used soon.
+pub(crate) fn is_low(own: Stock, need: &Need) -> bool {
+    let soon = own.rate * seconds(need.time_left.min(LOW));
+    need.refused as f64 > own.left || own.left < soon.max(need.kept(own.rate))
+}
+
+/// Units that the region `own` requests from each of the `others`, never zero. All `others` must be reachable.
+pub(crate) fn units_to_request(
+    own: Stock,
+    others: &[Stock],
+    need: &Need,
+) -> Vec<(RegionNumber, u64)> {
+    if !is_low(own, need) {
+        return Vec::new();
+    }
+    let is_short = need.refused as f64 > own.left;
+    let unit = need.unit as f64;
+    let runway = runway(others.iter().copied().chain([own]), need.time_left);
+    let least = if is_short { need.refused as f64 } else { need.kept(own.rate) } - own.left;
+    let lasting = own.rate * runway;
+    let want = match need.unit {
+        _ if is_short && need.refused > 1 => least,
+        1 => (lasting - own.left).max(least),
+        _ => (libm::floor(lasting / unit) * unit - own.left).max(least),
+    };
+    let mut givers: Vec<(f64, RegionNumber)> = others
+        .iter()
+        .filter(|other| other.delay.times(2) < need.time_left)
+        .map(|other| (free(*other, runway, is_short, need.unit), other.region))
+        .filter(|(free, _)| *free >= 1.0)
+        .collect();
+    givers.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+    let all: f64 = givers.iter().map(|(free, _)| free).sum();
+    // Less than a large request needs is useless.
+    let is_enough = need.unit == 1 || want <= all;
+    let want = if is_enough { want } else { least };
+    if want <= 0.0 || (need.unit > 1 && want > all) {
+        return Vec::new();
+    }
+    let total = libm::ceil(want);
+    let mut rest = total;
+    let mut amounts = Vec::new();
+    for (free, region) in givers {
+        // Small requests take from each in proportion, large ones from as few as possible.
+        let part = if need.unit > 1 { rest } else { libm::ceil(total * free / all).min(rest) };
+        let amount = free.min(part);
+        if amount >= 1.0 {
+            amounts.push((region, amount as u64));
+            rest -= amount;
+        }
+    }
+    amounts
+}
+
+/// Units to request from each of the `others` to cover a debt, never zero.
+pub(crate) fn units_for_debt(debt: u64, others: &[Stock]) -> Vec<(RegionNumber, u64)> {
+    let debt = debt as f64;
+    let available: f64 = others.iter().map(|other| other.left).sum();
+    // With an equal share of the surplus, the next report does not put the region back in debt.
+    let wanted = debt + (available - debt) / (1 + others.len()) as f64;
+
+    let amount = |other: &Stock| libm::ceil(wanted * other.left / available).min(other.left) as u64;
+    let givers = others.iter().filter(|other| other.left > 0.0);
+    givers.map(|other| (other.region, amount(other))).collect()
+}
+
+/// Units that the region `own` gives to another one that requests `amount` more. `is_refused`: that region has refused
+/// a client for lack of them. `unit` is as in [`Need`].
+pub(crate) fn units_to_transfer(
+    own: Stock,
+    others: &[Stock],
+    time_left: Micros,
+    amount: u64,
+    unit: u64,
+    is_refused: bool,
+) -> u64 {
+    let runway = runway(others.iter().copied().chain([own]), time_left);
+    let free = free(own, runway, is_refused, unit) as u64;
+    if unit > 1 && free < amount { 0 } else { free.min(amount) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: RegionNumber = RegionNumber(1);
+    const B: RegionNumber = RegionNumber(2);
+    const C: RegionNumber = RegionNumber(3);
+
+    fn stock(region: RegionNumber, left: f64, rate: f64) -> Stock {
+        Stock { region, left, rate, delay: Micros::from_millis(40) }
+    }
+
+    fn need(refused: u64, unit: u64) -> Need {
+        Need { refused, unit, base: 300, time_left: Micros::from_secs(60) }
+    }
+
+    #[test]
+    fn nothing_is_requested_while_enough_is_left() {
+        let others = [stock(B, 300.0, 0.0), stock(C, 300.0, 0.0)];
+        assert!(units_to_request(stock(A, 300.0, 5.0), &others, &need(0, 1)).is_empty());
+        assert!(units_to_request(stock(A, 0.0, 0.0), &others, &need(0, 1)).is_empty(), "no demand");
+    }
+
+    #[test]
+    fn a_refused_request_asks_for_what_it_lacks_of_the_richest() {
+        let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
+        assert_eq!(units_to_request(stock(A, 50.0, 0.0), &others, &need(200, 200)), [(C, 150)]);
+        assert_eq!(
+            units_to_request(stock(A, 50.0, 0.0), &others, &need(400, 400)),
+            [(C, 300), (B, 50)]
+        );
+        assert!(
+            units_to_request(stock(A, 50.0, 0.0), &others, &need(451, 451)).is_empty(),
+            "all is too little"
+        );
+    }
+
+    #[test]
+    fn small_requests_are_requested_ahead_and_in_proportion() {
+        let others = [stock(B, 100.0, 0.0), stock(C, 300.0, 0.0)];
+        // 400 units last 4 s: until then all of them are needed.
+        let amounts = units_to_request(stock(A, 0.0, 100.0), &others, &need(1, 1));
+        assert_eq!(amounts, [(C, 300), (B, 100)]);
+        // Others keep what lasts them as long: 500 units, 100 a second.
+        let busy = [stock(B, 200.0, 50.0), stock(C, 300.0, 0.0)];
+        assert_eq!(units_to_request(stock(A, 0.0, 50.0), &busy, &need(0, 1)), [(C, 250)]);
+    }
+
+    #[test]
+    fn a_region_gives_what_it_does_not_need_itself() {
+        let others = [stock(B, 0.0, 100.0)];
+        let time = Micros::from_secs(60);
+        assert_eq!(units_to_transfer(stock(A, 300.0, 0.0), &others, time, 200, 1, false), 200);
+        // 300 units last 1.5 s at the demand of both regions.
+        assert_eq!(units_to_transfer(stock(A, 300.0, 100.0), &others, time, 200, 1, false), 150);
+        assert_eq!(
+            units_to_transfer(stock(A, 300.0, 100.0), &others, time, 200, 200, false),
+            0,
+            "all or nothing"
+        );
+        assert_eq!(units_to_transfer(stock(A, 300.0, 100.0), &others, time, 200, 200, true), 200);
+    }
+}

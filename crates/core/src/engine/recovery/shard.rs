@@ -1,0 +1,180 @@
+//! A node's view of one shard of its store, and the pacing of its calls to it.
+
+use alloc::sync::Arc;
+
+use super::progress::Progress;
+use crate::{
+    escrow::Regions,
+    ids::{ConfigEpoch, StoreEpoch},
+    store::{CallerBucket, ShardCall, ShardChange, ShardReply},
+    time::{Micros, MonoTime},
+};
+
+/// The pause after a failed call, and between reads of a shard that denies checks.
+pub(super) const RETRY_INTERVAL: Micros = Micros::from_millis(100);
+/// The time between reads once recovery has timed out.
+const TIMED_OUT_INTERVAL: Micros = Micros::from_secs(1);
+/// The average time between reads of a healthy store. Changes normally arrive through peers and replies instead.
+const IDLE_INTERVAL: Micros = Micros::from_secs(10);
+/// Consecutive failures after which a shard counts as unreachable. One timeout must not restart a resync.
+const MAX_FAILURES: u8 = 3;
+/// Caches are only trusted to cover a loss that reaches back at most this far.
+const MAX_CACHED_LOSS: Micros = Micros::from_secs(60);
+
+/// Tracks one shard through its current epoch.
+#[derive(Debug, Default)]
+pub(super) struct ShardTracker {
+    pub(super) bucket: CallerBucket,
+    /// The newest epoch that the node has seen; 0 before the first.
+    pub(super) epoch: StoreEpoch,
+    /// Set while recovery is unfinished.
+    pub(super) progress: Option<Progress>,
+    /// The first resync request that this node made after the write-back.
+    pub(super) request: Option<u64>,
+    /// Until when the shard is presumed to have no room for recovered records.
+    pub(super) full_until: MonoTime,
+    /// The newest reply in this epoch.
+    reply: Option<ShardReply>,
+    /// When the call behind `reply` was sent.
+    read_at: MonoTime,
+    /// When the call in flight was sent.
+    in_flight: Option<MonoTime>,
+    retry_at: MonoTime,
+    /// Consecutive calls that have failed.
+    failures: u8,
+    is_outdated: bool,
+}
+
+impl ShardTracker {
+    pub(super) fn new(bucket: CallerBucket) -> Self {
+        Self { bucket, ..Self::default() }
+    }
+
+    /// Forgets all progress if `epoch` is new, and returns whether it is.
+    pub(super) fn enter_epoch(&mut self, epoch: StoreEpoch) -> bool {
+        let is_new = epoch > self.epoch;
+        if is_new {
+            *self = Self { epoch, in_flight: self.in_flight, ..Self::new(self.bucket) };
+        }
+        is_new
+    }
+
+    pub(super) const fn was_read(&self) -> bool {
+        self.reply.is_some()
+    }
+
+    pub(super) fn was_read_since(&self, time: MonoTime) -> bool {
+        self.was_read() && self.read_at >= time
+    }
+
+    pub(super) const fn is_unreachable(&self) -> bool {
+        self.failures >= MAX_FAILURES
+    }
+
+    /// Whether the shard is known to serve `strict` checks.
+    pub(super) fn is_open(&self) -> bool {
+        self.reply.as_ref().is_some_and(|reply| !reply.state.is_recovering(reply.now))
+    }
+
+    /// Whether the shard is recovering, or is in an epoch that has not been read yet.
+    pub(super) fn may_deny(&self) -> bool {
+        self.epoch.0 > 0 && !self.is_open()
+    }
+
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.reply.as_ref().is_some_and(|reply| reply.state.recovery.is_some())
+    }
+
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.is_unfinished() && self.is_open()
+    }
+
+    /// Whether the shard has everything that this region can contribute to another region's recovery.
+    pub(super) fn can_serve_resync(&self) -> bool {
+        self.is_open() || self.progress.as_ref().is_some_and(Progress::is_written_back)
+    }
+
+    /// The number of the stored configuration of regions.
+    pub(super) fn config(&self) -> Option<ConfigEpoch> {
+        Some(self.reply.as_ref()?.state.regions.as_ref()?.epoch())
+    }
+
+    /// The time of the last surviving write, if the shard has only lost recent ones.
+    pub(super) fn recent_last_write(&self) -> Option<MonoTime> {
+        let reply = self.reply.as_ref()?;
+        let recovery = reply.state.recovery?;
+        let last_write = recovery.last_write?;
+        let is_recent = (recovery.started - MAX_CACHED_LOSS..=reply.now).contains(&last_write);
+        is_recent.then(|| self.read_at - reply.now.since(last_write))
+    }
+
+    /// The next change that the shard needs. `weights` is `None` until this node has weights that may be stored.
+    pub(super) fn next_change(
+        &self,
+        weights: Option<&Arc<Regions>>,
+        proposal: Option<&Arc<Regions>>,
+    ) -> ShardChange {
+        let (Some(reply), Some(weights)) = (&self.reply, weights) else { return ShardChange::Read };
+
+        if reply.state.regions.as_ref().is_none_or(|stored| stored.merged(weights).is_some()) {
+            return ShardChange::StoreRegions(Arc::clone(weights));
+        }
+        match (&self.progress, proposal) {
+            (Some(progress), _) if progress.may_finish() => ShardChange::FinishRecovery,
+            // The first shard orders proposals. Until it has recovered, it could reuse the number of a lost one.
+            (None, Some(proposal)) if self.bucket == CallerBucket::ALL => {
+                ShardChange::StoreRegions(Arc::clone(proposal))
+            }
+            _ => ShardChange::Read,
+        }
+    }
+
+    pub(super) const fn refresh(&mut self) {
+        self.is_outdated = true;
+    }
+
+    pub(super) fn is_read_due(&self, now: MonoTime, shard_count: usize) -> bool {
+        let interval = if !self.was_read() || self.failures > 0 {
+            Micros::ZERO
+        } else if self.is_outdated || !self.is_open() {
+            RETRY_INTERVAL
+        } else if self.is_unfinished() {
+            TIMED_OUT_INTERVAL
+        } else {
+            IDLE_INTERVAL.times(shard_count as u64)
+        };
+        now.since(self.read_at) >= interval
+    }
+
+    /// Starts a call, unless one is in flight or has just failed.
+    pub(super) fn begin_call(&mut self, now: MonoTime, change: ShardChange) -> Option<ShardCall> {
+        if self.in_flight.is_some() || now < self.retry_at {
+            return None;
+        }
+        self.in_flight = Some(now);
+        Some(ShardCall { epoch: self.epoch, change })
+    }
+
+    pub(super) fn handle_reply(&mut self, now: MonoTime, reply: Option<ShardReply>) {
+        let sent_at = self.in_flight.take().unwrap_or_default();
+        let Some(reply) = reply.filter(|reply| reply.epoch == self.epoch) else {
+            self.retry_at = now + RETRY_INTERVAL;
+            self.failures += 1;
+            if self.is_unreachable() {
+                self.mark_unreachable();
+            }
+            return;
+        };
+
+        self.reply = Some(reply);
+        self.read_at = sent_at;
+        self.failures = 0;
+        self.is_outdated = false;
+    }
+
+    pub(super) const fn mark_unreachable(&mut self) {
+        self.failures = MAX_FAILURES;
+        // Merges for an unreachable shard are acknowledged and dropped, so a resync in progress proves nothing.
+        self.request = None;
+    }
+}

@@ -1,0 +1,399 @@
+//! Recovery of `strict` limits after a store has lost data, and the weights that it has to relearn.
+
+use super::*;
+use crate::{ids::ConfigEpoch, store::BUCKETS};
+
+const QUOTA: u64 = 90;
+const SHARE: u64 = QUOTA / 3;
+const HOMES: [usize; 5] = [EU, EU, US, US, AP];
+const EU_NODES: [usize; 2] = [0, 1];
+const US_NODE: usize = 2;
+const AP_NODE: usize = 4;
+
+/// A new cluster that serves `strict`.
+fn cluster_with(window: &str, tune: impl Fn(&mut EngineSettings)) -> World {
+    let mut world = World::tuned(&global(QUOTA, "strict", window), &HOMES, |settings| {
+        settings.regions = sharing(3);
+        tune(settings);
+    });
+    (0..3).for_each(|region| world.wipe(region));
+    world.run(1_500);
+    assert!((0..HOMES.len()).all(|at| status(&world, at).is_serving()));
+
+    // The initial anti-entropy passes end.
+    world.run(8_000);
+    world
+}
+
+fn cluster() -> World {
+    cluster_with("window = '1h'", |_| {})
+}
+
+fn status(world: &World, at: usize) -> RecoveryStatus {
+    world.nodes[at].recovery().status()
+}
+
+fn isolate_eu(from: usize, to: usize) -> bool {
+    (HOMES[from] == EU) == (HOMES[to] == EU)
+}
+
+/// Wipes the store of `eu`, and replaces its nodes.
+fn lose_eu(world: &mut World) {
+    world.wipe(EU);
+    EU_NODES.into_iter().for_each(|at| world.restart(at));
+}
+
+/// Stops at the first instant at which the store of `eu` has finished recovery.
+#[track_caller]
+fn await_recovery(world: &mut World, max_ms: u64, mut arrives: impl FnMut(usize, usize) -> bool) {
+    let has_finished = (0..max_ms / 10).any(|_| {
+        world.run_cut(10, &mut arrives);
+        world.stores[EU].shard_state().recovery.is_none()
+    });
+    assert!(has_finished, "{:?}", status(world, 0));
+}
+
+/// Spends all that a node's region holds. No time passes, so nothing is transferred.
+fn drain(world: &mut World, at: usize) -> u64 {
+    (0..QUOTA).filter(|_| world.ask(at, "k", 1)).count() as u64
+}
+
+fn weights(values: &[u32]) -> RegionWeights {
+    RegionWeights::new(&(0..).map(region_number).zip(values.iter().copied()).collect::<Vec<_>>())
+        .unwrap()
+}
+
+fn propose(world: &World, values: &[u32]) {
+    let is_accepted = world.nodes.iter().any(|node| {
+        let after = node.weights().regions().epoch();
+        node.weights().propose_regions(world.now, after, weights(values), Vec::new())
+    });
+    assert!(is_accepted);
+}
+
+/// Restarts the nodes of `eu` with other weights in their files.
+fn restart_eu_with(world: &mut World, values: &[u32]) {
+    for at in EU_NODES {
+        world.restart_with(at, |settings| settings.regions = Regions::first(weights(values)));
+    }
+}
+
+/// A cluster in which many callers have used 2 units in `eu`, just after `eu` has lost everything.
+fn lost_with_many_callers() -> (World, Vec<String>) {
+    let mut world = cluster();
+    let callers = names(600);
+    assert!(callers.iter().all(|caller| world.ask(0, caller, 2)));
+    world.run(500);
+    lose_eu(&mut world);
+    (world, callers)
+}
+
+#[test]
+fn wiped_region_relearns_what_it_gave_from_a_third_region() {
+    let mut world = cluster();
+    for _ in 0..20 {
+        drain(&mut world, US_NODE);
+        world.run(200);
+    }
+    assert_eq!(world.stored(AP, "k"), QUOTA);
+
+    world.down = Some(US);
+    lose_eu(&mut world);
+    assert_eq!(world.check(0, 1).reason, Some(Reason::StoreRecovering));
+    world.run(26_000);
+    assert!(status(&world, 0).is_serving());
+    assert_eq!(world.usage(0, "k").limits[0].allocation.unwrap().held, 0);
+}
+
+#[test]
+fn region_whose_store_is_down_is_awaited_until_the_timeout() {
+    let mut world = cluster();
+    world.down = Some(US);
+    world.run(5_000);
+    lose_eu(&mut world);
+
+    world.run(24_900);
+    assert_eq!(drain(&mut world, 0), 0);
+    world.run(300);
+    for at in EU_NODES {
+        let RecoveryStatus { recovering, timeouts, awaited_regions, .. } = status(&world, at);
+        assert_eq!((recovering, timeouts), (0, 1));
+        assert_eq!(awaited_regions, [region_number(US)]);
+    }
+
+    world.down = None;
+    await_recovery(&mut world, 5_000, |_, _| true);
+}
+
+#[test]
+fn failover_needs_no_other_region_if_all_nodes_survive() {
+    let mut world = cluster();
+    assert!(world.ask(0, "k", 1));
+    let replica = world.stores[EU].clone();
+    assert!(world.ask(1, "k", 4));
+    world.fail_over(EU, replica);
+
+    world.run_cut(1_000, |_, _| false);
+    assert_eq!(status(&world, 0).awaited_nodes, [world.nodes[1].session().id.clone()]);
+    await_recovery(&mut world, 1_500, isolate_eu);
+    assert_eq!(drain(&mut world, 0), SHARE - 5);
+}
+
+#[test]
+fn failover_waits_for_other_regions_if_caches_may_have_gaps() {
+    let causes: [fn(&mut World); 3] = [
+        |world| world.restart(1),
+        |world| assert!(names(200).iter().all(|caller| world.ask(1, caller, 1))),
+        // An old dump.
+        |world| world.run(61_000),
+    ];
+    for cause in causes {
+        let mut world = cluster_with("window = '1h'", |settings| settings.cached_max = 16);
+        assert!(world.ask(0, "k", 1));
+        let replica = world.stores[EU].clone();
+        assert!(world.ask(1, "k", 2));
+        world.run(200);
+        cause(&mut world);
+        world.fail_over(EU, replica);
+
+        world.run_cut(4_000, isolate_eu);
+        assert_eq!(status(&world, 0).recovering, 1);
+        await_recovery(&mut world, 4_000, |_, _| true);
+        assert_eq!(world.stored(EU, "k"), 3);
+    }
+}
+
+#[test]
+fn partitioned_region_serves_after_the_timeout_and_adds_up_usage_later() {
+    let mut world = cluster();
+    assert!(world.ask(0, "k", 5));
+    world.run(200);
+    lose_eu(&mut world);
+
+    world.run_cut(24_900, isolate_eu);
+    assert_eq!(drain(&mut world, 0), 0);
+    world.run_cut(300, isolate_eu);
+    assert_eq!(drain(&mut world, 0), SHARE);
+    let RecoveryStatus { incomplete, timeouts, awaited_regions, .. } = status(&world, 0);
+    assert_eq!((incomplete, timeouts, awaited_regions.len()), (1, 1, 2));
+
+    await_recovery(&mut world, 5_000, |_, _| true);
+    assert_eq!(world.stored(EU, "k"), SHARE + 5);
+}
+
+#[test]
+fn recovery_is_complete_despite_frame_loss_and_a_second_fault() {
+    let faults: [fn(&mut World); 4] = [
+        |world| world.kill(0),
+        |world| world.kill(US_NODE),
+        |world| world.wipe(EU),
+        |world| world.wipe(US),
+    ];
+    for (mut luck, fault) in (1..).zip(faults) {
+        let (mut world, callers) = lost_with_many_callers();
+        let mut is_resyncing = false;
+        let has_started = (0..300).any(|_| {
+            world.run_with(10, |call| match call.request {
+                StoreRequest::Page(page) if page.limit.is_none() || page.cursor > 0 => {
+                    is_resyncing |= page.limit.is_some();
+                    Fate::Failed(StoreFailure::Timeout)
+                }
+                _ => Fate::Done,
+            });
+            is_resyncing
+        });
+        assert!(has_started);
+
+        fault(&mut world);
+        await_recovery(&mut world, 15_000, |_, _| draw(&mut luck) > 0);
+        assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
+    }
+}
+
+#[test]
+fn resync_is_not_confirmed_before_its_records_are_merged() {
+    let (mut world, callers) = lost_with_many_callers();
+    world.run_with(4_000, |call| match call.task() {
+        StoreTask::Merge => Fate::Failed(StoreFailure::Timeout),
+        _ => Fate::Done,
+    });
+    assert_eq!(status(&world, 0).recovering, 1);
+
+    await_recovery(&mut world, 5_000, |_, _| true);
+    assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
+}
+
+#[test]
+fn resync_into_a_full_store_is_repeated() {
+    let (mut world, callers) = lost_with_many_callers();
+    world.run_with(6_000, |call| match call.task() {
+        StoreTask::Merge => Fate::Failed(StoreFailure::Full),
+        _ => Fate::Done,
+    });
+    assert_eq!(status(&world, 0).recovering, 1);
+
+    await_recovery(&mut world, 5_000, |_, _| true);
+    assert!(callers.iter().all(|caller| world.stored(EU, caller) == 2));
+}
+
+#[test]
+fn write_back_into_a_full_store_skips_no_strict_record() {
+    let mut world = cluster();
+    assert!(world.ask(0, "k", 1));
+    let replica = world.stores[EU].clone();
+    assert!(world.ask(1, "k", 4));
+    world.fail_over(EU, replica);
+
+    let mut is_full = |call: &StoreCall| match call.task() {
+        StoreTask::Heal => Fate::Failed(StoreFailure::Full),
+        _ => Fate::Done,
+    };
+    for _ in 0..400 {
+        world.step(10, &mut isolate_eu, &mut is_full);
+    }
+    assert_eq!(status(&world, 0).recovering, 1);
+
+    await_recovery(&mut world, 1_500, isolate_eu);
+    assert_eq!(drain(&mut world, 0), SHARE - 5);
+}
+
+#[test]
+fn regions_that_recover_together_write_back_before_they_serve_resyncs() {
+    let mut world = cluster();
+    assert!(world.ask(0, "k", 3));
+    world.run(200);
+    assert!(world.ask(US_NODE + 1, "k", 1));
+    lose_eu(&mut world);
+    world.wipe(US);
+    world.wipe(AP);
+
+    world.run_with(3_000, |call| match call.task() {
+        StoreTask::Heal => Fate::Failed(StoreFailure::Unreachable),
+        _ => Fate::Done,
+    });
+    assert_eq!(status(&world, 0).awaited_regions, [region_number(US)]);
+    await_recovery(&mut world, 2_000, |_, _| true);
+    assert_eq!(world.stored(EU, "k"), 4);
+}
+
+#[test]
+fn unreachable_shard_delays_no_other() {
+    let mut world = cluster_with("window = '1h'", |settings| settings.buckets = BUCKETS);
+    lose_eu(&mut world);
+    world.run(100);
+    let epoch = world.stores[EU].epoch();
+    world.run_with(2_000, |call| match &call.request {
+        StoreRequest::Shard(CallerBucket(7), call) if call.epoch == epoch => {
+            Fate::Failed(StoreFailure::Unreachable)
+        }
+        _ => Fate::Done,
+    });
+    assert_eq!(status(&world, 0).recovering, 1);
+
+    world.run(1_000);
+    assert!(status(&world, 0).is_serving());
+}
+
+#[test]
+fn node_with_links_leads_recovery() {
+    let mut world = cluster();
+    lose_eu(&mut world);
+    world.disconnect(0, AP_NODE);
+    await_recovery(&mut world, 3_000, |_, _| true);
+}
+
+#[test]
+fn removed_and_gone_regions_are_not_awaited() {
+    let removals: [fn(&World); 2] = [
+        |world| propose(world, &[1, 1]),
+        |world| world.nodes[0].weights().declare_gone(world.now, &[region_number(AP)]),
+    ];
+    for remove in removals {
+        let mut world = cluster();
+        remove(&world);
+        world.run(1_000);
+        lose_eu(&mut world);
+        world.kill(AP_NODE);
+        await_recovery(&mut world, 2_000, |_, _| true);
+    }
+}
+
+#[test]
+fn idle_node_rarely_reads_its_shards() {
+    let mut world = cluster();
+    let mut calls = 0;
+    world.run_with(20_000, |call| {
+        calls += usize::from(call.task() == StoreTask::Recovery);
+        Fate::Done
+    });
+    assert!(calls <= 2 * HOMES.len(), "{calls}");
+}
+
+#[test]
+fn starting_node_ignores_the_weights_in_its_file() {
+    let mut world = cluster();
+    restart_eu_with(&mut world, &[8, 1, 1]);
+    assert_eq!(drain(&mut world, 0), 0);
+
+    world.run_cut(10, isolate_eu);
+    assert_eq!(drain(&mut world, 0), SHARE);
+}
+
+#[test]
+fn wiped_store_relearns_the_weights_before_it_serves() {
+    let mut world = cluster_with("window = '10s'", |_| {});
+    propose(&world, &[1, 4, 4]);
+    world.run(12_000);
+
+    lose_eu(&mut world);
+    await_recovery(&mut world, 2_000, |_, _| true);
+    assert_eq!(world.stores[EU].shard_state().regions, world.stores[US].shard_state().regions);
+    assert_eq!(drain(&mut world, 0), 10);
+}
+
+#[test]
+fn real_weights_replace_the_fallback_when_the_partition_heals() {
+    let mut world = cluster();
+    world.wipe(EU);
+    restart_eu_with(&mut world, &[8, 1, 1]);
+    world.run_cut(26_000, isolate_eu);
+    assert!(world.ask(0, "other", 72));
+
+    await_recovery(&mut world, 5_000, |_, _| true);
+    assert_eq!([0, US_NODE].map(|at| drain(&mut world, at)), [SHARE; 2]);
+}
+
+#[test]
+fn no_share_grows_until_every_region_has_stored_the_weights() {
+    let mut world = cluster_with("window = '10s'", |_| {});
+    let coordinator = sharing(3).coordinator();
+    let late =
+        [US, AP].into_iter().find(|region| Some(region_number(*region)) != coordinator).unwrap();
+    world.down = Some(late);
+    propose(&world, &[8, 1, 1]);
+    world.run(12_000);
+
+    let config = world.nodes[0].weights().config_status();
+    assert_eq!(config.stored_epoch, Some(ConfigEpoch(1)));
+    assert_eq!(config.missing, [region_number(late)]);
+    assert!(!world.ask(0, "other", SHARE + 1));
+
+    world.down = None;
+    world.run(12_000);
+    assert_eq!(drain(&mut world, 0), 72);
+}
+
+#[test]
+fn billing_month_takes_its_weights_from_the_window_id() {
+    let mut world = cluster_with("window = 'month'\nanchor = 'since'", |_| {});
+    propose(&world, &[8, 1, 1]);
+    world.run(2_000);
+    assert!(world.nodes[0].weights().config_status().agreed);
+
+    // The caller's month starts after the change, but other anchors started the same window before it.
+    world.now += Micros::from_secs(2 * 3_600);
+    world.run(3_000);
+    let allowed = [SHARE + 1, SHARE]
+        .map(|cost| world.check_since(0, "2020-01-15", cost, &CheckOptions::default()).allowed);
+    assert_eq!(allowed, [false, true]);
+}

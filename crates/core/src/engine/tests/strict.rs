@@ -1,0 +1,257 @@
+//! `strict` records: how lost usage and transfers come back, and how much memory they take.
+use super::*;
+use crate::store::{Entries, Entry, EpochTag, Merge, Work};
+
+fn cluster(policies: &str, tune: impl Fn(&mut EngineSettings)) -> World {
+    let mut world = World::tuned(policies, &[EU, US, AP], |settings| {
+        settings.regions = sharing(3);
+        tune(settings);
+    });
+    world.run(6_000);
+    world
+}
+
+/// Three regions with a share of 30 units each.
+fn hourly() -> World {
+    cluster(&global(90, "strict", "window = '1h'"), |_| {})
+}
+
+/// A cluster in which US has spent the whole quota, including the share of EU.
+fn spent_in_us() -> World {
+    let mut world = hourly();
+    assert!(!world.ask(US, "k", 90));
+    world.run(500);
+    assert!(world.ask(US, "k", 90));
+    world.run(4_000);
+    assert_eq!(given_by_eu(&world), 30);
+    world
+}
+
+fn stored_entries(world: &World, region: usize) -> Entries {
+    let record = world.stores[region].get(&world.key("k", 0), wall(world.now));
+    record.map(|record| record.entries).unwrap_or_default()
+}
+
+fn given_by_eu(world: &World) -> u64 {
+    stored_entries(world, EU).given_by(RegionNumber::OWN, HOUR)
+}
+
+/// Drops the records of EU without starting an epoch.
+fn evict(world: &mut World) {
+    let mut empty = RecordTable::new(100, world.stores[EU].epoch());
+    empty.set_shard_state(world.stores[EU].shard_state().clone());
+    world.stores[EU] = empty;
+}
+
+fn without(region: usize) -> impl Fn(usize, usize) -> bool {
+    move |from, to| from != region && to != region
+}
+
+#[test]
+fn write_back_restores_forgotten_transfers() {
+    let mut world = spent_in_us();
+    world.wipe(EU);
+    world.run_cut(26_000, without(EU));
+
+    assert_eq!(given_by_eu(&world), 30);
+    assert!(world.ask(EU, "another", 1));
+    assert!(!world.ask(EU, "k", 1));
+}
+
+#[test]
+fn anti_entropy_from_a_third_region_restores_forgotten_transfers() {
+    let mut world = spent_in_us();
+    world.wipe(EU);
+    world.restart(EU);
+    world.run_cut(26_000, without(US));
+
+    assert_eq!(given_by_eu(&world), 30);
+    assert!(world.ask(EU, "another", 1));
+    assert!(!world.ask(EU, "k", 1));
+}
+
+#[test]
+fn read_repair_from_a_third_region_restores_evicted_transfers() {
+    let mut world = spent_in_us();
+    world.restart(EU);
+    world.run(10_000);
+    assert_eq!(world.nodes[EU].stats().cached, 0);
+    evict(&mut world);
+    assert!(world.ask(EU, "k", 1), "an eviction goes unnoticed until the record is used");
+    world.run_cut(200, without(US));
+
+    assert!(world.nodes[AP].status(world.now).merges.repairs > 0);
+    assert_eq!(given_by_eu(&world), 30);
+    assert!(!world.ask(EU, "k", 1));
+}
+
+#[test]
+fn the_first_reply_after_an_eviction_restores_the_cached_record() {
+    let mut world = spent_in_us();
+    evict(&mut world);
+    world.usage(EU, "k");
+    world.run_cut(10, without(EU));
+
+    assert_eq!(given_by_eu(&world), 30);
+    assert!(!world.ask(EU, "k", 1));
+}
+
+#[test]
+fn a_late_reply_from_a_replaced_store_admits_and_charges_nothing() {
+    let mut world = hourly();
+    // The second reply repeats the first.
+    let late = [(); 2].map(|()| {
+        let (command, ticket) = world.plan(EU, 30, &named("once"));
+        (ticket, world.apply(EU, &command))
+    });
+    world.wipe(EU);
+    world.run(5_000);
+    assert!(world.ask(EU, "k", 30));
+
+    for (ticket, reply) in late {
+        assert!(!world.complete(EU, ticket, reply).allowed);
+    }
+    world.run(1_000);
+    assert_eq!(world.used_everywhere(), [30; 3]);
+}
+
+#[test]
+fn write_back_restores_a_charge_whose_first_reply_was_lost() {
+    let mut world = hourly();
+    let (command, mut ticket) = world.plan(EU, 30, &named("once"));
+    let _lost = world.apply(EU, &command);
+    assert!(ticket.try_resend());
+    let replay = world.apply(EU, &command);
+    assert!(world.complete(EU, ticket, replay).allowed);
+
+    world.wipe(EU);
+    world.run(5_000);
+    assert_eq!(world.used_everywhere(), [30; 3]);
+}
+
+#[test]
+fn a_reset_refunds_all_epochs_and_leaves_transfers_in_place() {
+    let mut world = spent_in_us();
+    world.wipe(US);
+    world.run(5_000);
+
+    let Key { caller, limit } = world.key("k", 0);
+    let at = world.nodes[EU].cluster_time(world.now);
+    let reset = CallerReset { id: 7, at, caller, limit, anchor: None };
+    for region in [EU, US, AP] {
+        assert!(world.nodes[region].reset_caller(world.now, reset, region == EU));
+    }
+    world.run(1_000);
+    assert!(world.ask(US, "k", 90));
+    assert!(!world.ask(EU, "k", 1));
+}
+
+#[test]
+fn a_record_that_exceeds_one_frame_is_replicated_in_full() {
+    let mut world = hourly();
+    let transfer = |epoch| {
+        let epoch = EpochTag(u32::MAX - epoch);
+        Entry::transfer(
+            RegionNumber(u32::MAX - 1),
+            epoch,
+            RegionNumber(u32::MAX - 2),
+            HOUR,
+            1 << 33,
+        )
+    };
+    let (mut command, _) = world.plan(EU, 1, &CheckOptions::default());
+    let merge = Merge { entries: (0..2_500).map(transfer).collect(), ..Merge::default() };
+    command.operations[0].work = Work::Merge;
+    command.operations[0].merge = Some(merge.into());
+    world.apply(EU, &command).expect("merged");
+
+    world.wipe(US);
+    world.run(3_000);
+    assert_eq!(stored_entries(&world, US).all().len(), 2_500);
+}
+
+#[test]
+fn a_prepaid_plan_combines_billing_months_credits_and_reservations() {
+    let mut world = cluster(&global(90, "strict", "window = 'month'\nanchor = 'since'"), |_| {});
+    let reserve = |world: &mut World, at, cost| {
+        (0..5).find_map(|_| {
+            world.run(300);
+            world.check_since(at, anchor::LATE, cost, &world.reserving(at)).reservation
+        })
+    };
+
+    let first = reserve(&mut world, EU, 80).expect("the other regions give their shares");
+    assert!(reserve(&mut world, US, 20).is_none());
+    assert_eq!(world.settle(EU, &first, 50), Ok(50));
+
+    let attributes = [("api_key", "k"), ("since", anchor::LATE)];
+    assert_eq!(world.credit_to(&attributes, AP, 1, 60), Ok(150));
+    world.run(500);
+    world.wipe(EU);
+    world.restart(EU);
+    world.run(10_000);
+
+    let second = reserve(&mut world, US, 100).expect("the refund and the credit are available");
+    assert_eq!(world.settle(US, &second, 100), Ok(100));
+    for region in [EU, US, AP] {
+        assert!(reserve(&mut world, region, 1).is_none());
+    }
+}
+
+#[test]
+fn usage_includes_a_credit_from_another_region_in_the_allocation() {
+    let mut world = hourly();
+    assert_eq!(world.credit_to(&[("api_key", "k")], AP, 1, 60), Ok(150));
+    world.run(500);
+    assert_eq!(world.usage(EU, "k").limits[0].allocation.map(|usage| usage.held), Some(50));
+}
+
+#[test]
+fn our_own_failures_ask_for_a_retry_within_seconds() {
+    let assert_retries_soon = |decision: Decision, reason| {
+        assert_eq!((decision.allowed, decision.reason), (false, Some(reason)));
+        let wait = decision.limits[0].retry_after.expect("a Retry-After");
+        assert!((Micros::from_secs(1)..=Micros::from_secs(5)).contains(&wait), "{wait:?}");
+    };
+
+    let mut world = hourly();
+    world.wipe(EU);
+    assert_retries_soon(world.check(EU, 1), Reason::StoreRecovering);
+    world.down = Some(EU);
+    assert_retries_soon(world.check(EU, 1), Reason::StoreUnavailable);
+
+    for mode in ["closed", "degrade"] {
+        let settings = format!("on_store_failure = '{mode}'");
+        let mut world = World::of(&policy(&settings, "quantity = 90\nwindow = 'year'"), &[EU, EU]);
+        world.run(1_000);
+        world.down = Some(EU);
+        assert_retries_soon(world.check(0, 60), Reason::StoreUnavailable);
+    }
+}
+
+/// The memory of each node's tables after four times as many callers as a cache holds have each spent `cost` in EU.
+fn table_bytes(consistency: &str, cost: u64) -> [usize; 3] {
+    let policies = global(900, consistency, "window = 'month'");
+    let mut world = cluster(&policies, |settings| {
+        settings.shards = 1;
+        settings.cached_max = 256;
+    });
+    for callers in names(1_024).chunks(16) {
+        let denied: Vec<_> = callers.iter().filter(|name| !world.ask(EU, name, cost)).collect();
+        world.run(100);
+        assert!(denied.iter().all(|name| world.ask(EU, name, cost)));
+    }
+    [EU, US, AP].map(|at| world.nodes[at].stats().memory.counts)
+}
+
+#[test]
+fn strict_callers_take_no_more_memory_than_eventual_ones() {
+    let eventual = table_bytes("eventual", 1);
+    assert_eq!(table_bytes("strict", 1), eventual);
+
+    let with_transfers = table_bytes("strict", 800);
+    assert!(
+        with_transfers.iter().all(|bytes| *bytes <= eventual[EU]),
+        "{with_transfers:?} against {eventual:?}"
+    );
+}

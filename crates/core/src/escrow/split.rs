@@ -1,0 +1,163 @@
+//! How a quantity is split among the configured regions: the base of each.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use crate::ids::RegionNumber;
+
+/// Regions that a configuration may name.
+pub const REGIONS_MAX: usize = 32;
+/// The largest weight.
+pub const WEIGHT_MAX: u32 = 1_000_000;
+
+/// Why regions and weights cannot be a split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RegionWeightsError {
+    /// None, or more than [`REGIONS_MAX`].
+    #[error("names {found} regions, not 1 to {REGIONS_MAX}")]
+    Regions {
+        /// How many.
+        found: usize,
+    },
+    /// Twice the same number.
+    #[error("two regions have the same number: rename one of them")]
+    Twice,
+    /// A weight above [`WEIGHT_MAX`], or none above 0.
+    #[error("the weight {weight} is not within 0 and {WEIGHT_MAX}, or all are 0")]
+    Weight {
+        /// Which.
+        weight: u32,
+    },
+}
+
+/// Configured regions and their weights.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RegionWeights {
+    /// By number.
+    weights: Box<[(RegionNumber, u32)]>,
+    total: u64,
+}
+
+impl RegionWeights {
+    /// Checks regions and their weights. A region of weight 0 has a base of 0 and lives on what others give it.
+    pub fn new(regions: &[(RegionNumber, u32)]) -> Result<Self, RegionWeightsError> {
+        if regions.is_empty() || regions.len() > REGIONS_MAX {
+            return Err(RegionWeightsError::Regions { found: regions.len() });
+        }
+        let mut weights = regions.to_vec();
+        weights.sort_unstable();
+        if weights.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+            return Err(RegionWeightsError::Twice);
+        }
+        let heaviest = weights.iter().map(|(_, weight)| *weight).max().unwrap_or_default();
+        if heaviest == 0 || heaviest > WEIGHT_MAX {
+            return Err(RegionWeightsError::Weight { weight: heaviest });
+        }
+        let total = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
+        Ok(Self { weights: weights.into(), total })
+    }
+
+    /// All of the same weight.
+    pub fn even(regions: &[RegionNumber]) -> Result<Self, RegionWeightsError> {
+        Self::new(&regions.iter().map(|region| (*region, 1)).collect::<Vec<_>>())
+    }
+
+    /// The configured regions, by number.
+    pub fn regions(&self) -> impl ExactSizeIterator<Item = RegionNumber> {
+        self.weights.iter().map(|(region, _)| *region)
+    }
+
+    /// Whether a region is configured.
+    pub fn has(&self, region: RegionNumber) -> bool {
+        self.weights.binary_search_by_key(&region, |(region, _)| *region).is_ok()
+    }
+
+    /// The weight of a region, and the sum of all.
+    pub(crate) fn fraction(&self, region: RegionNumber) -> (u32, u64) {
+        (self.weight(region), self.total)
+    }
+
+    /// All numbers that it is made of.
+    pub(super) fn numbers(&self) -> impl Iterator<Item = u64> {
+        self.weights.iter().map(|(region, weight)| u64::from(region.0) << 32 | u64::from(*weight))
+    }
+
+    /// The weight of a region; 0 for one that is not configured.
+    pub fn weight(&self, region: RegionNumber) -> u32 {
+        let at = self.weights.binary_search_by_key(&region, |(region, _)| *region);
+        at.map_or(0, |at| self.weights[at].1)
+    }
+
+    /// The base of a region: its part of `quantity` by the method of D'Hondt. The bases of all regions add up to
+    /// `quantity` (INV-12), and none falls when the quantity is raised.
+    pub fn base(&self, quantity: u64, region: RegionNumber) -> u64 {
+        self.bases(quantity).find(|(of, _)| *of == region).map_or(0, |(_, base)| base)
+    }
+
+    /// All regions and their [bases](Self::base).
+    pub(crate) fn bases(&self, quantity: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
+        // No region has less than its part rounded down, so that the method can begin there.
+        let mut bases = [0; REGIONS_MAX];
+        let (whole, rest) = (quantity / self.total, quantity % self.total);
+        let weight = |at: usize| u64::from(self.weights[at].1);
+        for (at, base) in bases[..self.weights.len()].iter_mut().enumerate() {
+            *base = whole * weight(at) + rest * weight(at) / self.total;
+        }
+        for _ in bases.iter().sum()..quantity {
+            // weight / (base + 1) is largest, without division.
+            let product =
+                |one, other: usize| u128::from(weight(one)) * u128::from(bases[other] + 1);
+            let better = |best, at| if product(at, best) > product(best, at) { at } else { best };
+            let next = (1..self.weights.len()).fold(0, better);
+            bases[next] += 1;
+        }
+        self.regions().zip(bases)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::amount::COUNT_MAX;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_split_must_be_one() {
+        assert_eq!(RegionWeights::new(&[]), Err(RegionWeightsError::Regions { found: 0 }));
+        let same = [(RegionNumber(1), 1), (RegionNumber(1), 2)];
+        assert_eq!(RegionWeights::new(&same), Err(RegionWeightsError::Twice));
+        assert_eq!(
+            RegionWeights::new(&[(RegionNumber(1), 0)]),
+            Err(RegionWeightsError::Weight { weight: 0 })
+        );
+        let heavy = [(RegionNumber(1), WEIGHT_MAX + 1)];
+        assert!(matches!(RegionWeights::new(&heavy), Err(RegionWeightsError::Weight { .. })));
+    }
+
+    #[test]
+    fn what_cannot_be_divided_goes_to_the_first() {
+        let split = RegionWeights::even(&[RegionNumber(3), RegionNumber(1), RegionNumber(2)])
+            .expect("fine");
+        let bases = [1, 2, 3].map(|n| split.base(8, RegionNumber(n)));
+        assert_eq!(bases, [3, 3, 2]);
+        assert_eq!(split.base(8, RegionNumber(9)), 0, "not configured");
+    }
+
+    proptest! {
+        /// INV-12: the bases add up to the quantity exactly.
+        #[test]
+        fn bases_add_up(
+            weights in prop::collection::vec(0..=WEIGHT_MAX, 1..=REGIONS_MAX),
+            quantity in 1..=COUNT_MAX,
+        ) {
+            prop_assume!(weights.iter().any(|weight| *weight > 0));
+            let regions: Vec<_> =
+                weights.iter().enumerate().map(|(i, w)| (RegionNumber(i as u32), *w)).collect();
+            let split = RegionWeights::new(&regions).expect("fine");
+            let sum: u64 = split.regions().map(|r| split.base(quantity, r)).sum();
+            prop_assert_eq!(sum, quantity);
+            for region in split.regions() {
+                prop_assert!(split.base(quantity - 1, region) <= split.base(quantity, region));
+            }
+        }
+    }
+}

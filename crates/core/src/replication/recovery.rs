@@ -1,0 +1,204 @@
+//! The messages of recovery: siblings report their write-backs, and regions request and confirm resyncs.
+
+use alloc::{sync::Arc, vec::Vec};
+use core::{cmp::Reverse, iter, mem};
+
+use super::{Replication, peer::ReplicationPeer};
+use crate::{
+    counts::Change,
+    ids::{NodeId, RegionNumber, Session, StoreEpoch},
+    store::CallerBucket,
+    time::MonoTime,
+    wire::{RegionAnnouncement, StoreReport, WriteBack},
+};
+
+/// A peer's request for this region's `strict` records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ResyncRequest {
+    pub(crate) region: RegionNumber,
+    from: Session,
+    id: u64,
+}
+
+impl Replication {
+    /// This node's report about its store.
+    pub(crate) const fn store_report(&self) -> &StoreReport {
+        &self.store_report
+    }
+
+    /// Updates the report for peers, and returns whether it changed.
+    pub(crate) fn set_store_report(&mut self, report: StoreReport) -> bool {
+        let has_changed = self.store_report != report;
+        self.store_report = report;
+        self.is_report_due |= has_changed;
+        has_changed
+    }
+
+    /// Whether a peer's announcement has changed since the last call.
+    pub(crate) fn take_announcement_changed(&mut self) -> bool {
+        mem::take(&mut self.has_announcement_changed)
+    }
+
+    pub(super) fn announcement_for(
+        &self,
+        peer: &ReplicationPeer,
+        now: MonoTime,
+    ) -> RegionAnnouncement {
+        let mut store = self.store_report.clone();
+        if peer.region != self.own_number {
+            store.written_back.clear();
+        }
+
+        let is_asked = |id: &u64| {
+            self.awaits(now, peer.region, Some(*id))
+                && self.resync_source(now, peer.region) == Some(&peer.session)
+        };
+        RegionAnnouncement {
+            configured: self.config_summary(),
+            store,
+            resync_requested: self.resync_request.filter(is_asked),
+            resync_confirmed: peer.resync_confirmed,
+        }
+    }
+
+    fn responsive_peers(
+        &self,
+        now: MonoTime,
+        region: RegionNumber,
+    ) -> impl Iterator<Item = &ReplicationPeer> {
+        self.peers_in(region).filter(move |peer| peer.connected && !peer.is_silent(now))
+    }
+
+    // -- the recovering region
+
+    /// When a sibling last disconnected, taking its cache with it.
+    pub(crate) const fn sibling_lost_at(&self) -> Option<MonoTime> {
+        self.sibling_lost_at
+    }
+
+    /// This node and then its connected siblings, each with the write-back that it reports for a shard.
+    pub(crate) fn write_backs(
+        &self,
+        bucket: CallerBucket,
+    ) -> impl Iterator<Item = (&NodeId, Option<&WriteBack>)> {
+        let siblings = self.peers_in(self.own_number).filter(|peer| peer.connected);
+        let reports = siblings.map(|peer| (&peer.session.id, peer.store_report()));
+        iter::once((&self.own.id, Some(&self.store_report))).chain(reports).map(
+            move |(node, report)| {
+                let mut write_backs = report.into_iter().flat_map(|report| &report.written_back);
+                (node, write_backs.find(|write_back| write_back.shard == bucket.0))
+            },
+        )
+    }
+
+    /// Whether a sibling is recovering a shard in a later epoch than `known`.
+    pub(crate) fn has_newer_epoch(&self, bucket: CallerBucket, known: StoreEpoch) -> bool {
+        self.write_backs(bucket)
+            .any(|(_, write_back)| write_back.is_some_and(|newest| newest.epoch > known.0))
+    }
+
+    /// Whether this node requests resyncs for its region: it is the oldest of those that reach the most regions.
+    /// Two nodes that both think so only cause extra work.
+    pub(crate) fn leads_recovery(&self, now: MonoTime) -> bool {
+        let is_reached =
+            |region: &&RegionNumber| self.responsive_peers(now, **region).next().is_some();
+        let local_rank = (
+            Reverse(self.destinations.keys().filter(is_reached).count()),
+            self.own.boot,
+            &self.own.id,
+        );
+
+        self.responsive_peers(now, self.own_number).all(|sibling| {
+            let links = sibling.report.iter().flat_map(|report| &report.links);
+            let reached = links.filter(|link| link.delay.is_some()).count();
+            local_rank < (Reverse(reached), sibling.session.boot, &sibling.session.id)
+        })
+    }
+
+    /// Sets or withdraws this node's resync request, and returns whether it changed.
+    pub(crate) fn request_resync(&mut self, id: Option<u64>) -> bool {
+        let has_changed = mem::replace(&mut self.resync_request, id) != id;
+        self.is_report_due |= has_changed;
+        has_changed
+    }
+
+    /// The regions that still have to confirm `request` or a later one. A node without a request cannot see the
+    /// confirmations, so it names only the unreachable regions, if there are any.
+    pub(crate) fn awaited_regions(&self, now: MonoTime, request: Option<u64>) -> Vec<RegionNumber> {
+        let mut awaited: Vec<_> =
+            self.regions.iter().filter(|region| self.awaits(now, *region, request)).collect();
+        let is_unreachable = |region: &RegionNumber| self.resync_source(now, *region).is_none();
+        if request.is_none() && awaited.iter().any(is_unreachable) {
+            awaited.retain(is_unreachable);
+        }
+        awaited
+    }
+
+    fn awaits(&self, now: MonoTime, region: RegionNumber, request: Option<u64>) -> bool {
+        let mut announcements = self.peers_in(region).filter_map(|peer| peer.announcement.as_ref());
+        let is_confirmed =
+            request.is_some() && announcements.any(|theirs| theirs.resync_confirmed >= request);
+        if is_confirmed || region == self.own_number || !self.regions.takes_part(region) {
+            return false;
+        }
+
+        !self.regions.has_left(region) || self.responsive_peers(now, region).next().is_some()
+    }
+
+    /// The node to ask in a region: the oldest one that can read its store.
+    fn resync_source(&self, now: MonoTime, region: RegionNumber) -> Option<&Session> {
+        self.responsive_peers(now, region)
+            .filter(|peer| peer.store_report().is_none_or(|report| report.is_ready))
+            .map(|peer| &peer.session)
+            .min_by_key(|session| session.boot)
+    }
+
+    // -- the regions that help it
+
+    /// The unconfirmed requests of peers. A relay acknowledges changes before they are merged, so they need a direct route.
+    pub(crate) fn resync_requests(&self, now: MonoTime) -> Vec<ResyncRequest> {
+        let direct = self.destinations.iter().filter(|(_, to)| !to.is_relayed());
+        let peers = direct.flat_map(|(region, _)| self.responsive_peers(now, *region));
+        let request = |peer: &ReplicationPeer| {
+            Some(ResyncRequest {
+                id: peer.pending_resync()?,
+                region: peer.region,
+                from: peer.session.clone(),
+            })
+        };
+        peers.filter_map(request).collect()
+    }
+
+    /// Whether a region's outbox can take another page.
+    pub(crate) fn has_capacity_for(&self, region: RegionNumber) -> bool {
+        self.destinations.get(&region).is_some_and(|to| to.outbox.has_spare_room())
+    }
+
+    /// Queues a page of a resync.
+    pub(crate) fn queue_resync(
+        &mut self,
+        now: MonoTime,
+        region: RegionNumber,
+        changes: Vec<Change>,
+    ) {
+        let Some(destination) = self.destinations.get_mut(&region) else { return };
+        self.stats.swept += changes.len() as u64;
+        for change in changes {
+            destination.outbox.push_tracked(Arc::new(change));
+        }
+        self.send_soon_to(now, &[region]);
+    }
+
+    /// Confirms a resync whose pages are all queued, if they have been acknowledged. Returns whether it did.
+    pub(crate) fn try_confirm_resync(&mut self, request: &ResyncRequest) -> bool {
+        let is_acknowledged =
+            self.destinations.get(&request.region).is_some_and(|to| !to.outbox.has_tracked());
+        let Some(peer) = self.peers.get_mut(&request.from.id).filter(|_| is_acknowledged) else {
+            return false;
+        };
+
+        peer.resync_confirmed = Some(request.id);
+        self.is_report_due = true;
+        true
+    }
+}

@@ -1,0 +1,107 @@
+//! The admission rule of `strict` limits: a bounded counter, also called escrow (O'Neil, "The Escrow Transactional
+//! Method", 1986; Balegas et al., "Extending Eventually Consistent Cloud Databases for Enforcing Numeric Invariants",
+//! 2015).
+//!
+//! ```text
+//! held = base + Σ given to this region - Σ given by this region
+//! admit if: net usage of this region + cost ≤ min(held, quota)
+//! ```
+//!
+//! Usage and transfers are summed over all epochs, so recovered and new entries add up in any order.
+
+use super::{COUNT_MAX, Entries, Entry, Record};
+use crate::{
+    ids::{ConfigEpoch, RegionNumber, StoreEpoch},
+    time::{ClusterTime, WindowId},
+};
+
+/// The local region's share of a `strict` limit in one window, before any transfers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct AllocationRequest {
+    /// The caller's quota across all regions. After it is lowered, it may be less than the region holds.
+    pub quota: u64,
+    /// The local region's share of the quota, according to the region weights.
+    pub base: u64,
+    /// The newest version of the weights that the node knew when it computed `base`.
+    pub config: ConfigEpoch,
+    /// The earliest start of the operation's window ID under any anchor.
+    pub window_start: ClusterTime,
+}
+
+impl AllocationRequest {
+    /// Units that the local region holds in a window, spent or not.
+    pub fn held(&self, entries: &Entries, window_id: WindowId) -> u64 {
+        entries.held(RegionNumber::OWN, self.base, window_id)
+    }
+
+    /// The highest net usage that a charge may bring the local region to.
+    pub fn max_usage(&self, entries: &Entries, window_id: WindowId) -> u64 {
+        self.held(entries, window_id).min(self.quota)
+    }
+}
+
+/// Whether a store allows a `strict` charge or transfer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Access {
+    /// The region may spend and transfer its allocation.
+    Open,
+    /// The store may have lost writes, and is waiting for nodes and other regions to restore them.
+    Recovering,
+    /// The node computed its share from outdated region weights, and must reload them.
+    StaleWeights,
+}
+
+/// The state of the shard that handled an operation on a `strict` limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct AllocationState {
+    /// The shard's epoch. In a command that spans several servers, each has its own.
+    pub epoch: StoreEpoch,
+    /// Whether charges and transfers were allowed.
+    pub access: Access,
+}
+
+impl Record {
+    /// The local region's net usage in a window, over all epochs.
+    pub fn local_usage(&self, window_id: WindowId) -> u64 {
+        let earlier_epochs = self.entries.net_of(RegionNumber::OWN, window_id);
+        self.counts_in(window_id).net().saturating_add(earlier_epochs).min(COUNT_MAX)
+    }
+
+    /// Charges `cost` if the region's allocation covers it. A cost of 0 checks for one unit.
+    pub(super) fn spend(
+        &mut self,
+        request: &AllocationRequest,
+        window_id: WindowId,
+        cost: u64,
+    ) -> bool {
+        let needed = self.local_usage(window_id).saturating_add(cost.max(1));
+        let is_covered = needed <= request.max_usage(&self.entries, window_id);
+        if is_covered {
+            self.counts_of(window_id).charge(cost);
+        }
+        is_covered
+    }
+
+    /// Gives unspent units to another region until it has received `total` from this one.
+    ///
+    /// `total` includes earlier transfers, so a repeated request gives nothing more.
+    pub(super) fn transfer(
+        &mut self,
+        request: &AllocationRequest,
+        window_id: WindowId,
+        to: RegionNumber,
+        total: u64,
+    ) {
+        let held = request.held(&self.entries, window_id);
+        let unspent = held.saturating_sub(self.local_usage(window_id));
+        let missing = total.saturating_sub(self.entries.given(RegionNumber::OWN, to, window_id));
+
+        let units = missing.min(unspent);
+        let mut entry = Entry::transfer(RegionNumber::OWN, self.epoch, to, window_id, units);
+        entry.given += self.entries.find(&entry).map_or(0, |known| known.given);
+        // A recipient of `OWN` or `NONE` would corrupt the record.
+        if entry.is_sound() {
+            self.entries.merge(entry);
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! The bound of `strict` limits, checked at every admission:
+//!
+//! > admitted − refunded ≤ quota + Σ Xᵢ
+//!
+//! `Xᵢ` is the usage and transfers of region `i` that its store lacked when it last spent or gave. It counts only if
+//! a fault explains the gap: records expired early, or the store lost writes that the nodes' caches could not restore.
+//! So the excess must be zero without a store loss, and also when all nodes survive one. The recovery checker verifies
+//! that `Xᵢ` is no larger than necessary.
+//!
+//! Nothing may be admitted without the store.
+
+use std::collections::BTreeMap;
+
+use tidegate_core::time::WindowId;
+
+use super::{Book, Charge, Checker, Observation, StoredEntry, Violations, WindowBook};
+use crate::{queue::SimTime, subjects::CountedKey};
+
+/// Checks that no `strict` limit exceeds its bound.
+#[derive(Debug, Default)]
+pub(crate) struct StrictBound {
+    violations: Violations,
+    /// Units admitted beyond the bound, over all windows.
+    pub(super) excess: u64,
+    /// The excess that each region's losses explain, by key and window.
+    allowances: BTreeMap<(usize, WindowId), Vec<u64>>,
+    /// The net usage of keys that the book does not follow, in their newest even and odd window.
+    unfollowed: Vec<[(WindowId, u64); 2]>,
+}
+
+/// The most that a window may admit if no writes are lost; `None` unless its limit is `strict` and enforced.
+pub(super) fn lossless_bound(book: &Book, key: &CountedKey, window_id: WindowId) -> Option<u64> {
+    if !(key.enforced && key.is_strict()) {
+        return None;
+    }
+    let quota = key.max_quantity(window_id);
+    // Regions may apply different quotas for a moment, whose shares are rounded separately.
+    let rounding = if key.min_quantity(window_id) == quota { 0 } else { book.regions as u64 - 1 };
+    Some(quota + rounding)
+}
+
+/// The units that a region has spent or given in a window, and that are missing from `visible`.
+fn unrecovered(window: &WindowBook, region: usize, visible: &[StoredEntry]) -> u64 {
+    let local = window.entries.iter().filter(|entry| entry.id.region == region);
+    let written: u64 = local.map(|entry| entry.charged).sum();
+    let stored: u64 = visible
+        .iter()
+        .filter(|entry| entry.id.region == region && entry.window_id == window.window_id)
+        .map(|entry| entry.counts.used)
+        .sum();
+    written.saturating_sub(stored)
+}
+
+/// The most that a region gains by falling back on outdated weights, if no peer could tell it the current ones.
+fn outdated_share(book: &Book, at: SimTime, window: &WindowBook, region: usize) -> u64 {
+    let history = &book.facts.weights;
+    let has_informed_peer = (0..book.regions)
+        .any(|peer| !book.losses[peer].may_lack_writes() && book.facts.is_permanent(peer));
+    if history.len() == 1 || (has_informed_peer && !book.losses[region].has_timed_out(at)) {
+        return 0;
+    }
+
+    let quota = u128::from(book.keys[window.key].max_quantity(window.window_id));
+    let shares = history.iter().map(|weights| {
+        let total: u128 = weights.iter().copied().map(u128::from).sum();
+        (quota * u128::from(weights[region]) / total) as u64
+    });
+    let largest_rounded_up = shares.clone().max().unwrap_or(0) + 1;
+    largest_rounded_up - shares.min().unwrap_or(0)
+}
+
+/// Whether a lying peer has invented transfers, which the guarantee excludes.
+fn has_forged_transfers(window: &WindowBook) -> bool {
+    let mut transfers = window.entries.iter().filter(|entry| entry.id.recipient.is_some());
+    window.has_lies
+        && transfers.any(|entry| entry.stored.iter().any(|copy| copy.used > entry.charged))
+}
+
+impl StrictBound {
+    /// Updates a region's allowance after its store has spent or given units, seeing only `visible`.
+    fn track_spending(
+        &mut self,
+        book: &Book,
+        at: SimTime,
+        window: &WindowBook,
+        region: usize,
+        visible: &[StoredEntry],
+    ) {
+        let allowance = if book.losses[region].may_lack_writes() {
+            unrecovered(window, region, visible) + outdated_share(book, at, window, region)
+        } else if book.may_expire_early(window) {
+            unrecovered(window, region, visible)
+        } else {
+            return;
+        };
+        let by_region = self.allowances.entry((window.key, window.window_id));
+        by_region.or_insert_with(|| vec![0; book.regions])[region] = allowance;
+    }
+
+    /// The net usage in the window of a charge, if its key is `strict` and the book does not follow it.
+    fn unfollowed_usage(&mut self, book: &Book, charge: &Charge) -> Option<&mut u64> {
+        if charge.key < book.facts.followed || !book.keys[charge.key].is_strict() {
+            return None;
+        }
+        self.unfollowed.resize(book.keys.len(), Default::default());
+        let entry = &mut self.unfollowed[charge.key][charge.window_id.0 as usize % 2];
+        if entry.0 < charge.window_id {
+            *entry = (charge.window_id, 0);
+        }
+        (entry.0 == charge.window_id).then_some(&mut entry.1)
+    }
+
+    /// The net usage of a window after an admission; `None` if the window cannot be checked.
+    fn usage_after(&mut self, book: &Book, charge: &Charge) -> Option<u64> {
+        if let Some(window) = book.window(charge.key, charge.window_id) {
+            // Units admitted without a store have been reported already.
+            let usage = window.net_admitted.saturating_sub(window.without_store());
+            return (!has_forged_transfers(window)).then_some(usage);
+        }
+        let usage = self.unfollowed_usage(book, charge)?;
+        *usage += charge.cost;
+        // The lost writes of such keys are unknown.
+        (!book.may_lack_writes()).then_some(*usage)
+    }
+
+    fn check_admission(&mut self, book: &Book, at: SimTime, charge: &Charge) {
+        let key = &book.keys[charge.key];
+        let Some(quota) = lossless_bound(book, key, charge.window_id) else { return };
+        let Some(admitted) = self.usage_after(book, charge) else { return };
+        let allowances = self.allowances.get(&(charge.key, charge.window_id));
+        let lost: u64 = allowances.into_iter().flatten().sum();
+
+        if admitted > quota + lost {
+            self.excess += charge.cost.min(admitted - quota - lost);
+            let window = key.show(charge.window_id);
+            let message = format_args!(
+                "{window}: {admitted} admitted; the quota is {quota}, and lost writes explain {lost} more"
+            );
+            self.violations.record(at, message);
+        }
+    }
+
+    fn check_admission_without_store(&mut self, book: &Book, at: SimTime, charge: &Charge) {
+        let key = &book.keys[charge.key];
+        if key.enforced && key.is_strict() {
+            self.excess += charge.cost;
+            let window = key.show(charge.window_id);
+            let message = format_args!("{window}: {} admitted without the store", charge.cost);
+            self.violations.record(at, message);
+        }
+    }
+}
+
+impl Checker for StrictBound {
+    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+        match *seen {
+            Observation::Stored { region, key, entries, spent_in: Some(window_id), .. }
+                if book.keys[key].is_strict() =>
+            {
+                if let Some(window) = book.window(key, window_id) {
+                    self.track_spending(book, at, window, region, entries);
+                }
+            }
+            Observation::Answered { store: Some(true), charges, .. } => {
+                for charge in charges {
+                    self.check_admission(book, at, charge);
+                }
+            }
+            Observation::Answered { store: None, allowed: true, charges, .. } => {
+                for charge in charges {
+                    self.check_admission_without_store(book, at, charge);
+                }
+            }
+            Observation::Refunded { charges } => {
+                for charge in charges {
+                    if let Some(usage) = self.unfollowed_usage(book, charge) {
+                        *usage = usage.saturating_sub(charge.cost);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn close(&mut self, _book: &Book, _at: SimTime, window: &WindowBook) {
+        self.allowances.remove(&(window.key, window.window_id));
+    }
+
+    fn violations(&self) -> &Violations {
+        &self.violations
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::testing::*, *};
+
+    fn bench() -> CheckerBench<StrictBound> {
+        CheckerBench::new(strict_book(), StrictBound::default())
+    }
+
+    #[test]
+    fn reports_one_unit_over_the_quota() {
+        for (cost, violations) in [(4, 0), (5, 1)] {
+            let mut bench = bench();
+            bench.admit(0, 6);
+            bench.admit(1, cost);
+            assert_eq!(bench.finish(), violations);
+        }
+    }
+
+    #[test]
+    fn ignores_a_charge_whose_reply_was_lost() {
+        let mut bench = bench();
+        bench.step(1, 5);
+        bench.admit(0, 6);
+        assert_eq!(bench.finish(), 0);
+    }
+
+    #[test]
+    fn allows_exactly_the_unrecovered_usage() {
+        for (cost, violations) in [(3, 0), (4, 1)] {
+            let mut bench = bench();
+            bench.admit(0, 10);
+            bench.observe(Observation::SiblingLost { life: 0 });
+            bench.observe(Observation::StoreLost { region: 0 });
+            bench.store(AT, 0, [7, 0]);
+            bench.admit(0, cost);
+            assert_eq!(bench.finish(), violations);
+        }
+    }
+
+    #[test]
+    fn allows_no_excess_if_either_the_store_or_all_nodes_survive() {
+        for fault in [Observation::StoreLost { region: 0 }, Observation::SiblingLost { life: 0 }] {
+            let mut bench = bench();
+            bench.admit(0, 10);
+            bench.observe(fault);
+            bench.store(AT, 0, [0, 0]);
+            bench.admit(0, 1);
+            assert_eq!(bench.finish(), 1);
+        }
+    }
+
+    #[test]
+    fn reports_an_admission_without_the_store() {
+        let mut bench = bench();
+        bench.admit_without_store(0, 1);
+        assert_eq!(bench.checker.excess, 1);
+        assert_eq!(bench.finish(), 1);
+    }
+
+    #[test]
+    fn ignores_eventual_and_shadow_limits() {
+        let mut shadow = strict_book();
+        shadow.keys[0].enforced = false;
+        for book in [book(), shadow] {
+            let mut bench = CheckerBench::new(book, StrictBound::default());
+            bench.admit(0, 11);
+            bench.admit_without_store(0, 5);
+            assert_eq!(bench.finish(), 0);
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Carries out calls on a store's shard state, and shows the checkers when one ends a recovery.
+
+use tidegate_core::{
+    engine::StoreAnswer,
+    store::{Records, ShardCall},
+    store_guard::StoreFailure,
+};
+
+use super::Simulation;
+use crate::{checker::Observation, queue::SimTime, store::ServerChoice};
+
+impl Simulation<'_> {
+    pub(super) fn call_shard(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        call: &ShardCall,
+    ) -> Result<StoreAnswer, StoreFailure> {
+        let region = self.nodes[node].region;
+        let time = self.store_time(region, now);
+
+        let was_recovering = self.is_recovering(now, region);
+        let result = self
+            .call_unguarded(now, node, |table| StoreAnswer::Shard(table.call_shard(call, time)));
+
+        if was_recovering && !self.is_recovering(now, region) {
+            let lives = &self.connected_lives(node);
+            let peers = &self.required_peers(region);
+            self.panel.observe(now, &Observation::RecoveryFinished { region, lives, peers });
+        }
+        result
+    }
+
+    fn is_recovering(&mut self, now: SimTime, region: usize) -> bool {
+        let time = self.store_time(region, now);
+        self.stores[region].table(ServerChoice::Current).shard_state().is_recovering(time)
+    }
+
+    /// The lives of a node and of the siblings that it is connected to.
+    fn connected_lives(&mut self, node: usize) -> Vec<usize> {
+        let region = self.nodes[node].region;
+        let mut lives = Vec::new();
+        for (other, sibling) in self.nodes.iter().enumerate().filter(|(_, n)| n.region == region) {
+            if other == node || self.network.link(self.network.between(node, other)).up {
+                lives.extend(sibling.life.as_ref().map(|life| life.number));
+            }
+        }
+        lives
+    }
+
+    /// The regions that a recovery must wait for: those that share limits, even if their store is down.
+    fn required_peers(&self, region: usize) -> Vec<usize> {
+        let others = (0..self.stores.len()).filter(|peer| *peer != region);
+        others.filter(|peer| self.panel.book.facts.is_permanent(*peer)).collect()
+    }
+}

@@ -1,0 +1,54 @@
+//! Reads and changes a shard's state. The core has the rules, and this module applies them to the marker by
+//! compare-and-set.
+
+use tidegate_core::store::{CallerBucket, ShardCall, ShardReply, StoreCommand, StoreReply};
+
+use super::{RedisStore, StoreError, marker::StoredMarker};
+
+/// How often a change is attempted while other nodes are changing the marker too.
+const MAX_ATTEMPTS: usize = 16;
+
+impl RedisStore {
+    /// Reads or changes a shard's recovery state and region weights.
+    ///
+    /// # Errors
+    ///
+    /// If its server does not respond, or its marker is damaged.
+    pub async fn call_shard(
+        &self,
+        bucket: CallerBucket,
+        call: &ShardCall,
+    ) -> Result<ShardReply, StoreError> {
+        let key = &self.buckets[bucket.index()].names.marker;
+        for _ in 0..MAX_ATTEMPTS {
+            let epoch = self.empty_step(bucket).await?.epoch();
+            let stored: StoredMarker = self.upkeep(bucket, &[], "read_marker").await?;
+            let mut marker = match stored.parse() {
+                Some(marker) if marker.epoch == epoch => marker,
+                None if !stored.text.is_empty() => {
+                    let reason = format!("the marker {key} was not written by Tidegate: remove it");
+                    return Err(StoreError::refused(reason));
+                }
+                // The shard lost data between the two calls.
+                _ => continue,
+            };
+
+            if call.epoch != epoch || !marker.state.apply(&call.change) {
+                return Ok(ShardReply { epoch, now: stored.now, state: marker.state });
+            }
+
+            // The next round reads the result. Its heartbeat follows this write, so a server without a `run_id` cannot
+            // lose the change unnoticed.
+            let change = ("change_marker", stored.text, stored.regions, marker.encode());
+            self.upkeep::<()>(bucket, &[], change).await?;
+        }
+        Err(StoreError::refused(format!(
+            "other nodes changed the marker {key} during each of {MAX_ATTEMPTS} attempts"
+        )))
+    }
+
+    /// Runs an empty step, which starts a new epoch if necessary. Its reply has the epoch and the time.
+    pub(super) async fn empty_step(&self, bucket: CallerBucket) -> Result<StoreReply, StoreError> {
+        self.step(bucket, &StoreCommand::default()).await
+    }
+}

@@ -1,0 +1,54 @@
+-- The admission rule of `strict` limits: the translation of crates/core/src/store/escrow.rs.
+-- Parameters: {quota, base, version of the weights, start of the window}.
+
+-- Returns the local region's net usage in the operation's window, the most that it may use, and the units it holds.
+local function allocation_of(record, operation)
+  local window_id, quota, base = operation.window_id, operation.request[1], operation.request[2]
+  local used, refunded = counts_in(record, window_id)
+  local usage, given, received = used - refunded, 0, 0
+  for _, entry in ipairs(record.entries) do
+    if entry[WINDOW_ID] == window_id then
+      if entry[REGION] == OWN_REGION then
+        usage = usage + net_of(entry)
+        given = given + (entry[GIVEN] or 0)
+      elseif entry[RECIPIENT] == OWN_REGION then
+        received = received + entry[GIVEN]
+      end
+    end
+  end
+  local held = max(min(base + received, COUNT_MAX) - given, 0)
+  return min(usage, COUNT_MAX), min(held, quota), held
+end
+
+-- Gives up to `unspent` units to a region, until it has received `wanted` from this one over all epochs.
+local function transfer(record, window_id, recipient, wanted, unspent)
+  if recipient == OWN_REGION or recipient == NO_REGION then return end
+  local missing, in_this_epoch = wanted, 0
+  for _, entry in ipairs(record.entries) do
+    if entry[WINDOW_ID] == window_id and entry[REGION] == OWN_REGION and entry[RECIPIENT] == recipient then
+      missing = missing - entry[GIVEN]
+      if entry[EPOCH] == record.tag then in_this_epoch = entry[GIVEN] end
+    end
+  end
+
+  local units = min(missing, unspent)
+  if units <= 0 then return end
+  merge_entry(record.entries, {window_id, OWN_REGION, record.tag, 0, 0, 0, 0, in_this_epoch + units, recipient})
+end
+
+-- Applies a charge or a transfer. Its results are those of the functions in operations.lua.
+local function by_allocation(record, operation)
+  if operation.access ~= OPEN then return false, 0 end
+  if not can_hold(record, operation) then return false, 0, hold_wait(record, operation) end
+
+  local usage, max_usage, held = allocation_of(record, operation)
+  if operation.work == TRANSFER then
+    local recipient = operation.max_used
+    transfer(record, operation.window_id, recipient, operation.amount, held - usage)
+    return true, 0
+  end
+
+  local is_covered = usage + max(operation.amount, 1) <= max_usage
+  if is_covered then charge(record, operation.window_id, operation.amount) end
+  return is_covered, 0
+end

@@ -1,0 +1,55 @@
+//! Redis settings that put counts at risk. They are reported, and never cause a denial.
+
+use std::fmt;
+
+/// A risky Redis setting. Its message states the possible cost and the fix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreWarning {
+    /// The server evicts keys when it runs out of memory.
+    Eviction,
+    /// The server has neither an append-only file nor a replica.
+    NoPersistence,
+    /// The server needs a replica to accept writes, and a failover would leave none.
+    ReadOnlyAfterFailover,
+    /// The server does not report its settings, as is usual for proxies and some managed services.
+    SettingsUnknown,
+}
+
+impl StoreWarning {
+    /// Every warning, in sort order.
+    pub const ALL: [Self; 4] =
+        [Self::Eviction, Self::NoPersistence, Self::ReadOnlyAfterFailover, Self::SettingsUnknown];
+
+    /// A stable identifier for metric labels and the status.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Eviction => "eviction",
+            Self::NoPersistence => "no_persistence",
+            Self::ReadOnlyAfterFailover => "read_only_after_failover",
+            Self::SettingsUnknown => "settings_unknown",
+        }
+    }
+}
+
+impl fmt::Display for StoreWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Eviction => {
+                "Redis may evict counts when its memory is full, and callers could then spend the evicted usage \
+                 again, even under `strict` limits: set `maxmemory-policy noeviction`"
+            }
+            Self::NoPersistence => {
+                "Redis has no append-only file and no replica, so after a crash callers could spend again any usage \
+                 that no dump, node cache or other region has: set `appendonly yes`"
+            }
+            Self::ReadOnlyAfterFailover => {
+                "Redis has fewer than two replicas and requires one for writes, so it would stay read-only after a \
+                 failover: set `min-replicas-to-write 0` on every server"
+            }
+            Self::SettingsUnknown => {
+                "Redis does not report its settings (INFO), and callers could spend evicted or lost usage again: \
+                 check that it has `maxmemory-policy noeviction` and persistence, and monitor its memory"
+            }
+        })
+    }
+}

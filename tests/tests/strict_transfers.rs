@@ -1,0 +1,200 @@
+//! Transfers of a `strict` quota between three regions with two nodes and a Redis each, and recovery cases that
+//! `strict_operations` does not cover.
+
+use std::time::Duration;
+
+use hyper::Method;
+use serde_json::json;
+use tidegate_client::Check;
+use tidegate_tests::{
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
+    ensure, eventually,
+    node::NodeClient,
+};
+use tokio::time;
+
+const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+const QUANTITY: u64 = 300;
+/// The longest advised wait for a transfer. It follows the measured round trip, which a busy machine stretches.
+/// The engine's tests hold the exact wait, in virtual time.
+const TRANSFER_MS_MAX: u64 = 2_000;
+
+fn policies(quantity: u64) -> String {
+    format!(
+        "[[policy]]\nname = \"api\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"quota\"\n\
+         quantity = {quantity}\nwindow = \"400d\"\nscope = \"global\"\nconsistency = \"strict\"\n"
+    )
+}
+
+/// The cluster of a test. Regions and their nodes are given by their indexes.
+struct Lab(Cluster);
+
+impl Lab {
+    /// Starts all nodes, and waits until every region spends.
+    async fn open(policies: &str) -> Self {
+        let lab = Self(ClusterBuilder::new(&REGIONS, policies).redis(2).start().await);
+        for at in 0..3 {
+            lab.admits(at, "warm").await;
+        }
+        lab
+    }
+
+    fn nodes(&self, at: usize) -> impl Iterator<Item = &NodeClient> {
+        self.0.nodes_in(REGIONS[at]).into_iter()
+    }
+
+    /// Waits until every node of a region admits a new caller. Returns the number of admissions.
+    async fn admits(&self, at: usize, caller: &str) -> u64 {
+        let mut admitted = 0;
+        for node in self.nodes(at) {
+            node.admits(&[("api_key", caller)], SOON).await;
+            admitted += 1;
+        }
+        admitted
+    }
+
+    /// Checks that all regions together admit exactly this many more requests of the caller `k`.
+    async fn assert_left(&self, left: u64) {
+        assert_eq!(self.0.spend_all(&[("api_key", "k")], left).await, left);
+    }
+
+    async fn check(&self, at: usize, caller: &str, cost: u64) -> Check {
+        self.nodes(at).next().expect("a node runs").check(&[("api_key", caller)], cost).await
+    }
+}
+
+#[tokio::test]
+async fn stores_are_restarted_and_wiped_one_after_the_other() {
+    let mut lab = Lab::open(&policies(QUANTITY)).await;
+    let mut sum = 0;
+    for at in 0..3 {
+        sum += lab.admits(at, "k").await;
+    }
+    for at in [0, 1, 2, 1, 0] {
+        lab.0.redis_mut(REGIONS[at]).kill_and_restart().await;
+        // Callers that no other region has counted, and one that all have.
+        lab.admits(at, &format!("new-{at}")).await;
+        sum += lab.admits(at, "k").await;
+    }
+    for region in REGIONS {
+        lab.0.redis(region).wipe().await;
+    }
+    for at in 0..3 {
+        sum += lab.admits(at, "k").await;
+    }
+    lab.assert_left(QUANTITY - sum).await;
+}
+
+#[tokio::test]
+async fn an_old_dump_does_not_repeat_a_refund() {
+    let mut lab = Lab::open(&policies(QUANTITY)).await;
+    let caller = [("api_key", "k")];
+    let eu: Vec<_> = lab.nodes(0).cloned().collect();
+    let check = eu[0].check(&caller, 60).await;
+    assert!(check.allowed);
+    let label = check.limits[0].label;
+    let back = json!({ "attributes": { "api_key": "k" }, "cost": 20, "label": label });
+    let json = [("content-type", "application/json")];
+    let answer = eu[0].request(Method::POST, "/v1/refund", &json, back.to_string()).await;
+    assert_eq!(answer.status, 200, "{answer:?}");
+    lab.0.redis("eu").command::<()>(&["SAVE"]).await.expect("saved");
+    assert!(eu[1].check(&caller, 40).await.allowed);
+    // 100 units were used, and 20 refunded. In the dump, only 60 were used.
+    lab.0.redis_mut("eu").kill_and_restart().await;
+    let sum = lab.admits(0, "k").await;
+    lab.assert_left(QUANTITY - 80 - sum).await;
+}
+
+#[tokio::test]
+async fn a_raised_quantity_holds_at_once() {
+    let lab = Lab::open(&policies(QUANTITY)).await;
+    lab.assert_left(QUANTITY).await;
+    lab.0.write_policies(&policies(2 * QUANTITY));
+    let mut more = 0;
+    for at in 0..3 {
+        more += lab.admits(at, "k").await;
+    }
+    lab.assert_left(QUANTITY - more).await;
+}
+
+/// Units move to where they are needed, and back.
+#[tokio::test]
+async fn requests_larger_than_a_share_pass() {
+    const LARGE: u64 = 50_000;
+    let lab = Lab::open(&policies(LARGE)).await;
+    for round in 0..20 {
+        // 32 % of the limit, by two regions.
+        let caller = format!("two-{round}");
+        assert!(lab.check(0, &caller, 8_000).await.allowed);
+        lab.0.wait_for_usage(&[("api_key", &caller)], &[("eu", 8_000)]).await;
+        assert!(lab.check(1, &caller, 8_000).await.allowed);
+    }
+    for at in 0..3 {
+        // More than a region's share passes at the second attempt.
+        let caller = format!("one-{at}");
+        let refused = lab.check(at, &caller, 20_000).await;
+        let wait = refused.retry_after_ms.expect("it will pass");
+        assert!(!refused.allowed && wait <= TRANSFER_MS_MAX, "{refused:?}");
+        eventually(SOON, "the next try passes", async || {
+            time::sleep(Duration::from_millis(wait)).await;
+            let next = lab.check(at, &caller, 20_000).await;
+            ensure(next.allowed, || format!("{next:?}"))
+        })
+        .await;
+    }
+}
+
+/// A client requests much once and does not come again. The units that moved for it are there for others.
+#[tokio::test]
+async fn units_that_moved_in_vain_are_found_again() {
+    let lab = Lab::open(&policies(100)).await;
+    for round in 0..12 {
+        let caller = format!("c-{round}");
+        for at in 0..3 {
+            assert!(lab.check(at, &caller, 15).await.allowed);
+        }
+        // 55 are left, in each region some 18 of them.
+        let (first, second) = (round % 3, (round + 1 + round / 6) % 3);
+        lab.0.wait_for_usage(&[("api_key", &caller)], &REGIONS.map(|region| (region, 15))).await;
+        let refused = lab.check(first, &caller, 55).await;
+        let wait = refused.retry_after_ms.expect("it will pass");
+        assert!(!refused.allowed && wait <= TRANSFER_MS_MAX, "{refused:?}");
+        time::sleep(Duration::from_millis(40 * round as u64)).await;
+        eventually(SOON, "what is left passes", async || {
+            let next = lab.check(second, &caller, 30).await;
+            let wait = next.retry_after_ms.unwrap_or(0);
+            assert!(wait <= TRANSFER_MS_MAX, "it would wait until the window ends: {next:?}");
+            time::sleep(Duration::from_millis(wait)).await;
+            ensure(next.allowed, || format!("{next:?}"))
+        })
+        .await;
+    }
+}
+
+/// Without requests there is no traffic but heartbeats.
+#[tokio::test]
+async fn a_quiet_cluster_is_quiet() {
+    let lab = Lab::open(&policies(1_000_000)).await;
+    for caller in 0..30 {
+        for at in 0..3 {
+            assert!(lab.check(at, &format!("c-{caller}"), 1).await.allowed);
+        }
+    }
+    let node = lab.nodes(0).next().expect("runs");
+    let sent = async || -> Result<f64, String> {
+        let all = node.metrics().await?;
+        let sent = all.lines().filter(|line| {
+            line.starts_with("tidegate_peer_bytes_total") && line.contains("direction=\"sent\"")
+        });
+        Ok(sent.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
+    };
+    eventually(SOON, "only heartbeats are left", async || {
+        let before = sent().await?;
+        time::sleep(Duration::from_secs(2)).await;
+        let more = sent().await? - before;
+        // A frame a second to each of five peers.
+        ensure(more < 2_000.0, || format!("{more} bytes in two seconds"))
+    })
+    .await;
+}
