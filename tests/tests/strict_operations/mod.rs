@@ -70,6 +70,8 @@ async fn measure(deployment: &mut Deployment, event: Event, cohort: usize) -> (S
     let load = workload.start_load();
     workload.keep_running(Duration::from_millis(500)).await;
     let start = event.inject(deployment, &workload).await;
+    // Starting debug builds on a busy machine can take longer than the recovery itself.
+    let grace = if is_measuring() { Duration::ZERO } else { start.elapsed() + BUSY_MACHINE_GRACE };
     let resumed = workload.wait_until_serving(&deployment.cluster, start).await;
     load.stop().await;
     let denials = workload.denials_since(start);
@@ -80,7 +82,6 @@ async fn measure(deployment: &mut Deployment, event: Event, cohort: usize) -> (S
 
     // A shard that the load did not touch may have recovered later than the others.
     let downtime = resumed.max(workload.last_recovering().unwrap_or(start)) - start;
-    let grace = if is_measuring() { Duration::ZERO } else { BUSY_MACHINE_GRACE };
     let (availability, is_available) = match event.max_downtime() {
         Some(max) => (format!("{:.1} s", downtime.as_secs_f64()), downtime <= max + grace),
         None if denials.is_empty() => ("no denial".into(), true),

@@ -97,6 +97,9 @@ const RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
 const STREAM_WINDOW: u32 = 512 * 1024;
 /// How many bytes may be on their way to a peer.
 const SEND_WINDOW: u64 = 8 * 1024 * 1024;
+/// The initial congestion window, in bytes. A restarted region waits for a resync over new connections, and slow start
+/// from QUIC's default of 12 kB would add several long round trips to that outage.
+const INITIAL_CONGESTION_WINDOW: u64 = 128 * 1024;
 /// How many bytes of datagrams may wait, each way; the oldest are dropped.
 const DATAGRAM_BUFFER: usize = 256 * 1024;
 /// How long closing may take. The close messages leave at once, and are repeated to peers that still send in this time.
@@ -493,6 +496,9 @@ pub fn unpacked_hello(bytes: &[u8]) -> Result<Hello, String> {
 }
 
 fn transport_config() -> TransportConfig {
+    let mut congestion = quinn::congestion::CubicConfig::default();
+    congestion.initial_window(INITIAL_CONGESTION_WINDOW);
+
     let mut config = TransportConfig::default();
     config
         .keep_alive_interval(Some(KEEP_ALIVE))
@@ -506,6 +512,7 @@ fn transport_config() -> TransportConfig {
         .receive_window(RECEIVE_WINDOW.into())
         .stream_receive_window(STREAM_WINDOW.into())
         .send_window(SEND_WINDOW)
+        .congestion_controller_factory(Arc::new(congestion))
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER);
     config

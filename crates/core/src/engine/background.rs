@@ -12,7 +12,7 @@ use super::{
     escrow::transfer::TransferTicket,
     heal::HealTicket,
     records::{merge::MergeTicket, refresh::RefreshTicket},
-    recovery::resync::ResyncTicket,
+    recovery::resync::{ResyncTicket, strict_limits},
     reservations::places::PlacesTicket,
     reset::ResetTicket,
     sums::SumBatch,
@@ -210,8 +210,11 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((request, ticket)) = self.recovery.poll_resync(policies, now) {
             return Some(StoreCall::page(now, request, TaskState::Resync(ticket)));
         }
-        let (pass, cursor) =
-            self.peers.replication.with(|replication| replication.poll_sweep(now))?;
+        let (pass, cursor) = self.peers.replication.with(|replication| {
+            // Both passes would send the same records, and checks are denied until the resync ends.
+            let is_paused = replication.is_resync_awaited() && !strict_limits(policies).is_empty();
+            replication.poll_sweep(now, is_paused)
+        })?;
         Some(StoreCall::page(now, PageRequest { cursor, limit: None }, TaskState::Sweep(pass)))
     }
 

@@ -134,6 +134,12 @@ impl Replication {
         awaited
     }
 
+    /// Whether every region that this node still waits for has a node to ask.
+    pub(crate) fn can_resync_finish(&self, now: MonoTime) -> bool {
+        let awaited = self.awaited_regions(now, self.resync_request);
+        awaited.into_iter().all(|region| self.resync_source(now, region).is_some())
+    }
+
     fn awaits(&self, now: MonoTime, region: RegionNumber, request: Option<u64>) -> bool {
         let mut announcements = self.peers_in(region).filter_map(|peer| peer.announcement.as_ref());
         let is_confirmed =
@@ -154,6 +160,13 @@ impl Replication {
     }
 
     // -- the regions that help it
+
+    /// Whether any region, including this one, denies `strict` checks until a resync ends.
+    pub(crate) fn is_resync_awaited(&self) -> bool {
+        let connected = self.peers.values().filter(|peer| peer.connected);
+        let mut reports = connected.filter_map(ReplicationPeer::store_report);
+        self.store_report.awaits_resync || reports.any(|report| report.awaits_resync)
+    }
 
     /// The unconfirmed requests of peers. A relay acknowledges changes before they are merged, so they need a direct route.
     pub(crate) fn resync_requests(&self, now: MonoTime) -> Vec<ResyncRequest> {

@@ -373,7 +373,7 @@ impl Replication {
     }
 
     /// The number of the sweep's pass and the cursor of its next page, if this node is to read that now.
-    pub(crate) fn poll_sweep(&mut self, now: MonoTime) -> Option<(u64, u64)> {
+    pub(crate) fn poll_sweep(&mut self, now: MonoTime, is_paused: bool) -> Option<(u64, u64)> {
         if self.destinations.is_empty() || *self.sweeper(now) != self.own.id {
             self.sweeps.abandon(now);
             return None;
@@ -381,8 +381,7 @@ impl Replication {
         let intake = |to: &Destination| match to.outbox.unanswered() {
             _ if to.route.is_none() => Intake::Unreachable,
             Some(since) if now.since(since) > super::DEPARTED_AFTER => Intake::Unreachable,
-            // A resync goes first, because the region denies `strict` checks until it ends.
-            _ if to.outbox.has_tracked() => Intake::Busy,
+            _ if is_paused => Intake::Busy,
             _ if to.outbox.has_spare_room() && !to.outbox.is_failing() => Intake::Ready,
             _ => Intake::Busy,
         };

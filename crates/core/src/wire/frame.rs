@@ -133,6 +133,8 @@ pub(crate) struct RegionAnnouncement {
 pub(crate) struct StoreReport {
     /// Whether the node reaches its store and has read every shard in its current epoch, so it knows any stored weights.
     pub(crate) is_ready: bool,
+    /// Whether the store denies `strict` checks until a resync ends, so that ordinary anti-entropy should yield.
+    pub(crate) awaits_resync: bool,
     /// The newest configuration of regions that every shard has.
     pub(crate) config: Option<ConfigEpoch>,
     /// Until `config` is agreed: no window that starts then or later was used under older weights.

@@ -328,8 +328,16 @@ impl<G: GuardFamily> StoreRecovery<G> {
                 None
             };
 
+            // A node that has just started is about to make its request.
+            let is_joining = now.since(self.node.began) < JOIN_GRACE.times(2);
+            let is_waiting =
+                |shard: &ShardTracker| shard.may_deny() && (is_joining || shard.request.is_some());
+            let awaits_resync = state.shards.iter().any(is_waiting)
+                && (is_joining || replication.can_resync_finish(now));
+
             let has_changed = replication.set_store_report(StoreReport {
                 is_ready,
+                awaits_resync,
                 config,
                 unused_from,
                 written_back,

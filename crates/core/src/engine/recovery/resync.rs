@@ -137,7 +137,7 @@ impl Resyncs {
     }
 }
 
-fn strict_limits(policies: &PolicySet) -> Vec<LimitId> {
+pub(crate) fn strict_limits(policies: &PolicySet) -> Vec<LimitId> {
     let limits = policies.with_domains().flat_map(|policy| &policy.limits);
     limits.filter(|limit| limit.is_strict()).map(|limit| limit.id).collect()
 }
