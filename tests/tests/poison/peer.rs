@@ -133,7 +133,8 @@ impl Forger<'_> {
         let unused_from = self.dice.one_in(2).then(|| self.time());
         let write_back = (self.dice.narrow() as u16, self.epoch(), self.dice.one_in(2));
 
-        let store = (self.dice.below(3), stored, unused_from, vec![write_back]);
+        let [is_ready, awaits_resync] = [(); 2].map(|()| self.dice.one_in(2));
+        let store = (is_ready, awaits_resync, stored, unused_from, vec![write_back]);
         bytes((config, store, requested, confirmed))
     }
 

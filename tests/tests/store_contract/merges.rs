@@ -286,11 +286,11 @@ async fn after_an_old_dump_the_sum_is_exact_and_no_refund_frees_new_use() {
     assert!(s.reply(with(&s, 1, settle)).await.passes);
     assert_eq!(s.reply(s.merge(1, &[sent])).await.total(), 3 + 4 + 10);
 
-    // In the other order the second refund ends at the old entry's use.
+    // In the other order, the repeated settlement refunds nothing.
     s.reply(s.charge(2, 5, 10, 99)).await;
     s.reply(s.merge(2, &[Entry { counts: Counts { used: 8, refunded: 5 }, ..sent }])).await;
     let settled = s.reply(with(&s, 2, settle)).await;
-    assert_eq!((settled.counts.net(), settled.others), (10, 0));
+    assert_eq!((settled.counts.net(), settled.others), (10, 3));
 }
 
 #[tokio::test]
