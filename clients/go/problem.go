@@ -41,7 +41,7 @@ func (r Result) Problem() *Problem {
 		sentence = fmt.Sprintf(`The limit "%%s" has only %d left.`, r.Decision.Remaining)
 	}
 	switch r.Decision.Reason {
-	case "quota_elsewhere", "reserve_max":
+	case "quota_elsewhere", "reserve_max", "too_many_reservations":
 		sentence = `The limit "%s" has no room at the moment.`
 	case "banned":
 		sentence = `You have exceeded the limit "%s", and are locked out.`

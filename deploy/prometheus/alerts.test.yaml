@@ -316,11 +316,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="TidegateStoreSettings", severity="ticket"}', value: 1}
 
-  - name: two regions use one Redis
+  - name: a node rejects its Redis
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
-      - {series: 'tidegate_store_shared{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
+      - {series: 'tidegate_store_rejected{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
       - {series: 'tidegate_store_split{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
     promql_expr_test:
       - expr: *firing

@@ -193,16 +193,15 @@ groups:
           runbook_url: docs/reference/runbook.md#tidegatestoresettings
 
       - alert: TidegateWrongStore
-        expr: max by (tidegate_region) (tidegate_store_shared + tidegate_store_split) > 0
+        expr: max by (tidegate_region) (tidegate_store_rejected + tidegate_store_split) > 0
         for: 1m
         labels:
           severity: page
         annotations:
           summary: Nodes of region {{ $labels.tidegate_region }} use the wrong Redis
           description: >-
-            Either another region counts in the same Redis, or this region counts in two. So limits are counted
-            wrongly, and customers are refused too early or too late. /readyz names the nodes. Correct their
-            `store.url` or `store.namespace`.
+            Either their Redis belongs to another region or cluster secret, so they reject it and are not ready, or the
+            region uses two stores and may exceed its limits. /readyz names the setting to correct.
           runbook_url: docs/reference/runbook.md#tidegatewrongstore
 
       - alert: TidegateSnapshotFailed
@@ -368,7 +367,7 @@ groups:
         expr: |
           label_replace(tidegate_policy_reload_ok, "file", "policies", "", "") == 0
             or label_replace(tidegate_certificate_reload_ok, "file", "certificates", "", "") == 0
-            or label_replace(tidegate_token_key_reload_ok, "file", "keys for tokens", "", "") == 0
+            or label_replace(tidegate_token_key_reload_ok, "file", "tokens or JWT keys", "", "") == 0
         for: 1m
         labels:
           severity: ticket

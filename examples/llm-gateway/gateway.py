@@ -174,7 +174,7 @@ def main():
     ThreadingHTTPServer.request_queue_size = 256
     server = ThreadingHTTPServer(("127.0.0.1", arguments.port), Handler)
     server.model = arguments.model
-    server.tidegate = Tidegate(arguments.nodes, arguments.token_file.read_text().strip())
+    server.tidegate = Tidegate(arguments.nodes, arguments.token_file.read_text().split()[0])
     server.contracts = json.loads(arguments.contracts.read_text())
     print(f"127.0.0.1:{server.server_port}", flush=True)
     server.serve_forever()

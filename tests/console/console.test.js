@@ -33,6 +33,13 @@ match = { route = "/login" }
 key = ["api_key"]
 show = ["ip"]
 limit = [{ name = "failures", quantity = 1, window = "200d", ban = "1h" }]
+
+[[policy]]
+name = "reports"
+match = { route = "/reports" }
+key = ["api_key"]
+show = ["customer"]
+limit = [{ name = "exports", quantity = 5, window = "100d" }]
 `;
 
 let browser, context, cluster;
@@ -45,8 +52,9 @@ before(async () => {
 
 after(() => Promise.all([browser?.close(), cluster?.stop()]));
 
-/** Opens the console of region eu, and runs `steps`. */
+/** Opens the console of region eu under a DNS name, and runs `steps`. */
 async function inConsole(view, steps) {
+  const origin = cluster.eu.admin.replace("127.0.0.1", "console.test");
   const page = await context.newPage();
   page.setDefaultTimeout(15_000);
   const mistakes = [];
@@ -54,15 +62,15 @@ async function inConsole(view, steps) {
   page.on("request", (request) => {
     const url = new URL(request.url());
     const hasOtherQuery = url.search && !/^\?policy=\w+&limit=\w+&by=\w+&count=\d+$/.test(url.search);
-    if (url.origin !== cluster.eu.admin || hasOtherQuery) mistakes.push(`request to ${url}`);
+    if (url.origin !== origin || hasOtherQuery) mistakes.push(`request to ${url}`);
   });
   await page.exposeFunction("violated", (directive) => mistakes.push(`violation of ${directive}`));
   await page.addInitScript(() =>
     addEventListener("securitypolicyviolation", (event) => violated(event.violatedDirective)),
   );
   try {
-    await page.goto(`${cluster.eu.admin}/#${view}`);
-    await steps(page, (name) => page.getByRole("heading", { name, exact: true }).waitFor());
+    await page.goto(`${origin}/#${view}`);
+    await steps(page, (name) => page.getByRole("heading", { name, exact: true }).first().waitFor());
   } finally {
     await page.close();
     assert.deepEqual(mistakes, []);
@@ -164,6 +172,26 @@ test("the first page lists the callers of all regions, and a click or a name ope
     await page.locator("#in-force").getByText("quota 1000").waitFor();
   }));
 
+test("a caller's page shows all its policies and grants a credit", () =>
+  inConsole("overview", async (page, heading) => {
+    const globex = { api_key: "key of globex", customer: "globex", tier: "premium" };
+    assert.equal(await check(cluster.us, { ...globex, route: "/reports" }, 5), true);
+    assert.equal(await check(cluster.us, { ...globex, route: "/plan" }, 20), true);
+
+    await enterToken(page, TOKEN);
+    await page.locator("#top-used").getByRole("link", { name: /^globex/ }).click();
+    await heading("Policy reports");
+    await heading("globex is refused");
+
+    await page.getByRole("button", { name: "Grant a credit" }).click();
+    await page.locator("#credit-limit").selectOption("exports of reports");
+    await page.getByLabel("Amount").fill("10");
+    await page.keyboard.press("Enter");
+    await page.getByText("Granted 10").waitFor();
+    await page.locator("#named-data").getByText("5 of 15").waitFor();
+    assert.equal(await check(cluster.us, { ...globex, route: "/reports" }), true);
+  }));
+
 test("the first page lists a caller that another region has banned", () =>
   inConsole("overview", async (page) => {
     const guesser = { api_key: "guesser", route: "/login", ip: "203.0.113.9" };
@@ -229,11 +257,11 @@ test("a region that is cut off is shown within 5 s, and so is its return", (t) =
     await enterToken(page, TOKEN);
     const start = performance.now();
     await Promise.all([setCut(cluster.ap, "*", true), setCut(cluster.eu, "ap", true), setCut(cluster.us, "ap", true)]);
-    await heading("Region ap is cut off from eu");
+    await heading("Region ap is unreachable");
     const took = Math.round(performance.now() - start);
     t.diagnostic(`shown after ${took} ms`);
     assert.ok(took <= 5_000, `${took} ms`);
-    assert.match(await page.locator("#map > svg").getAttribute("aria-label"), /ap: cut off, for .* us: .* ms/);
+    await page.locator("#map").getByLabel(/ap: cut off, for .* us: .* ms/).waitFor();
     await page.locator("#region-traffic").getByText("does not answer").waitFor();
     await page.locator("#top-used").getByText("No answer from ap.").waitFor();
 
@@ -250,7 +278,7 @@ test("a rejected file and a lost node are shown", () =>
     cluster.write("policies.toml", POLICIES.replace("400d", "a while"));
     await page
       .locator("#health")
-      .getByText(/Correct the file.*field "window"/)
+      .getByText(/Correct the file.*field "window".*Affects ap-0/)
       .waitFor();
     cluster.eu.child.kill("SIGKILL");
     await heading("The console has lost its node");

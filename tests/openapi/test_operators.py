@@ -126,8 +126,15 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     (top,) = eventually(lambda: send("GET /v1/top", query=query | {"by": "share", "count": 5}).json()["callers"])
     assert send("GET /v1/callers/{policy}/{id}", path_parameters={"policy": "plan", "id": top["id"]}).json()["limits"]
     assert send("POST /v1/callers/search", body={"name": "acme"}).json()["callers"]
+    assert send("POST /v1/callers/usage", body={"name": "acme"}).json()["callers"]
+    assert send("GET /v1/cluster/status").json()["regions"]
     (row,) = send("GET /v1/export", query=query | {"window": "current", "allow_missing": "true"}).text.splitlines()
     jsonschema_rs.validate(document["components"]["schemas"]["ExportRow"], json.loads(row))
+    exported = json.loads(row)
+    imported = {name: exported[name] for name in ("id", "used", "regions", "window_start", "window_end", "policy", "limit")}
+    imported |= {"attributes": exported["show"], "quota": 10}
+    valid, invalid = send("POST /v1/import", body=query | {"dry_run": True, "rows": [imported, imported]}).json()["rows"]
+    assert valid["status"] == "pending" and "duplicate" in invalid["error"]
 
     wider = POLICIES.replace("10", "100")
     assert send("POST /v1/policies/plan", body={"files": [["new.toml", wider]]}).json()["newly_admitted"]

@@ -14,7 +14,7 @@ use tidegate_core::{
     time::Micros,
 };
 use tidegate_limiter::{
-    CheckRequest, Limiter, LimiterSettings, RateLimiter as _, telemetry::Metrics,
+    CheckRequest, Limiter, LimiterConfig, LimiterSettings, RateLimiter as _, telemetry::Metrics,
 };
 use tidegate_store::{RedisSettings, RedisUrl, Store};
 use tidegate_system::clock::SystemClock;
@@ -45,7 +45,7 @@ async fn wait_for_frozen_redis(
             ..Default::default()
         },
     };
-    let store = Arc::new(Store::on_redis(settings, clock));
+    let store = Arc::new(Store::on_redis(settings, LimiterConfig::default().store_claim(), clock));
     let connecting = tokio::spawn({
         let store = Arc::clone(&store);
         async move { store.maintain().await }

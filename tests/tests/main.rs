@@ -1,5 +1,6 @@
 //! Whole-cluster tests, as one program: linking one is much faster than one for each topic.
 
+mod access;
 mod algorithms;
 mod api;
 mod bad_input;
@@ -19,10 +20,13 @@ mod deadlines;
 mod dev;
 mod drain;
 mod embedded;
+mod fleet;
 mod gateways;
 mod global_algorithms;
 mod grpc;
+mod handoff;
 mod heal;
+mod import;
 mod logins_and_credits;
 mod modes;
 mod monitoring;
@@ -42,6 +46,7 @@ mod redis_tls;
 mod regions;
 mod reload;
 mod reload_under_load;
+mod rename;
 mod rented;
 mod reservations;
 mod saas_plans;

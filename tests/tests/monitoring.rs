@@ -207,8 +207,19 @@ impl Lab {
         fault: &'static str,
         since: Instant,
     ) -> Alert {
+        self.fires_in(&self.prometheus, name, labels, fault, since).await
+    }
+
+    async fn fires_in(
+        &self,
+        prometheus: &Prometheus,
+        name: &'static str,
+        labels: &[(&str, &str)],
+        fault: &'static str,
+        since: Instant,
+    ) -> Alert {
         let alert = eventually(SOON, &format!("{name} fires, since {fault}"), async || {
-            let firing = self.prometheus.firing().await?;
+            let firing = prometheus.firing().await?;
             let has_labels =
                 |alert: &&Alert| labels.iter().all(|(label, value)| alert.labels[label] == *value);
             let found = firing.iter().filter(|alert| alert.name == name).find(has_labels);
@@ -356,7 +367,11 @@ impl Lab {
         let outsider = self.site.serve(&spec, &config.replace("\"secret\"", "\"other-secret\""));
         self.fires("TidegateSecretsDiffer", &[], "a node starts with another secret", since).await;
         let fault = "a node starts with the Redis of another region";
-        self.fires("TidegateWrongStore", &[("tidegate_region", "eu")], fault, since).await;
+        // Only the new node reports the rejection, and the lab's Prometheus does not scrape it.
+        let prometheus =
+            Prometheus::start(self.site.home(), self.site.port(), &[&node.node], &rules()).await;
+        let us = [("tidegate_region", "us")];
+        self.fires_in(&prometheus, "TidegateWrongStore", &us, fault, since).await;
         [node, outsider]
     }
 
@@ -423,6 +438,10 @@ impl Lab {
 
     /// An eventual limit is used in two regions at the same time, and refuses most requests.
     async fn a_burst_comes(&self) {
+        // Over loopback, counts can replicate fast enough to prevent any overshoot.
+        self.eu.node.put_fault(&json!({ "to": "us", "delay_ms": 100 })).await;
+        self.us.node.put_fault(&json!({ "to": "eu", "delay_ms": 100 })).await;
+
         let since = Instant::now();
         let check = json!({ "attributes": { "route": "/burst", "api_key": "k" } });
         let burst = json!(vec![check; 60]);
@@ -442,6 +461,8 @@ impl Lab {
             () = alerts => {}
             () = bursts => {}
         }
+        self.eu.node.clear_faults().await;
+        self.us.node.clear_faults().await;
     }
 
     /// Region `sa` has given its share of a strict limit to `eu`. An eviction makes it spend that share again.
@@ -514,7 +535,8 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
     assert!(left.as_ref().is_ok_and(|left| *left <= 3.0), "{left:?}");
     let evicted_at = Instant::now();
     lab.evict_and_overspend().await;
-    lab.dashboard_has_data().await;
+    // Overshoot is measured per window, so this must precede the fault that moves a clock.
+    tokio::join!(lab.dashboard_has_data(), lab.a_burst_comes());
 
     let (ap, misconfigured, ..) = tokio::join!(
         lab.a_region_is_lost(ap),
@@ -528,7 +550,6 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         lab.a_redis_hangs(),
         lab.a_node_is_full(),
         lab.snapshots_fail(),
-        lab.a_burst_comes(),
     );
     let fault = "a record is evicted, and the window ends";
     lab.fires("TidegateStrictLimitExceeded", &[("policy", "paid")], fault, evicted_at).await;

@@ -1,7 +1,11 @@
 //! Running nodes restore the counts of a store that has lost them, without any check.
 
+use hyper::Method;
+use tidegate_core::store::MAX_ENTRIES;
 use tidegate_tests::{
-    SOON, ensure, eventually,
+    SOON,
+    cluster::ClusterBuilder,
+    ensure, eventually,
     redis_server::RedisServer,
     site::{Site, store_with_long_timeout},
 };
@@ -104,4 +108,66 @@ async fn a_user_without_permissions_keeps_the_node_unready_and_they_are_named() 
     })
     .await;
     served.stop().await;
+}
+
+const YEARLY: &str = r#"
+[[policy]]
+name = "all"
+key = ["api_key"]
+show = ["api_key"]
+limit = [{ name = "yearly", quantity = 1000000, window = "400d", scope = "global" }]
+"#;
+const CALLER: [(&str, &str); 1] = [("api_key", "k")];
+
+/// Replaces the entries of the only usage record by one local unit in each of `epochs` earlier epochs.
+/// `step/plain.lua` describes the bytes.
+async fn seed_epochs(redis: &RedisServer, epochs: u32) {
+    const PLAIN: u8 = 9;
+    let records = redis.records().await;
+    let record = records.iter().find(|record| record.value[0] == PLAIN).expect("a usage record");
+
+    let (head, _) = record.value.split_at(24);
+    let window_id = &head[5..10];
+    let entry = |tag: u32| [window_id, &[0; 4], &tag.to_be_bytes(), &[0, 0, 1]].concat();
+    let value: Vec<u8> = head.iter().copied().chain((1..=epochs).flat_map(entry)).collect();
+
+    let mut connection = redis.connection().await.expect("Redis is running");
+    let mut write = redis::cmd("HSET");
+    write.arg(&record.hash).arg(&record.field).arg(value);
+    write.exec_async(&mut connection).await.expect("Redis accepts writes");
+}
+
+#[tokio::test]
+async fn a_year_of_epochs_is_written_back_replicated_and_exported() {
+    let cluster = ClusterBuilder::new(&["eu", "us", "ap"], YEARLY).redis(1).start().await;
+    let node = cluster.node("eu-0");
+    assert!(node.check(&CALLER, 1).await.allowed);
+    seed_epochs(cluster.redis("eu"), 3 * 366).await;
+    assert!(node.check(&CALLER, 1).await.allowed);
+
+    cluster.redis("eu").wipe().await;
+    cluster.wait_for_new_epoch("eu").await;
+    assert!(node.check(&CALLER, 1).await.allowed);
+    cluster.wait_for_usage(&CALLER, &[("eu", 1_101), ("us", 0), ("ap", 0)]).await;
+
+    let export =
+        cluster.node("us-0").request_admin(Method::GET, "/v1/export", String::new()).await.unwrap();
+    assert_eq!(export.json()["used"], 1_101);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_full_record_is_reported() {
+    let cluster = ClusterBuilder::new(&["eu"], YEARLY).redis(1).start().await;
+    let node = cluster.node("eu-0");
+    assert!(node.check(&CALLER, 1).await.allowed);
+    seed_epochs(cluster.redis("eu"), MAX_ENTRIES as u32).await;
+    assert!(node.check(&CALLER, 1).await.allowed);
+
+    node.metric_reaches("tidegate_full_records_total", 1.0).await;
+    eventually(SOON, "the log has a warning", async || {
+        ensure(cluster.logs().contains("a caller's record is full"), || cluster.logs())
+    })
+    .await;
+    cluster.stop().await;
 }

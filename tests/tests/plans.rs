@@ -109,7 +109,7 @@ async fn usage_shows_why_a_caller_was_refused() {
     let node = cluster.node("us-0");
     let refused = node.check(&[("tenant", "gone")], 1).await;
     assert!(!refused.allowed);
-    let shown = binary::run(["usage", "--url", &format!("http://{}", node.http), "tenant=gone"]);
+    let shown = binary::run(["usage", "--url", &format!("http://{}", node.admin), "tenant=gone"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     assert!(shown.starts_with("api, tenant=gone\n  quota: 0 of 0 used"), "{shown}");
     assert!(shown.contains("ago: refused by quota (blocked)"), "{shown}");

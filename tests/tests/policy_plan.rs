@@ -127,7 +127,7 @@ async fn a_shadow_refusal_is_in_the_answer_and_in_the_recent_checks() {
     let output = binary::run([
         "usage",
         "--url",
-        &format!("http://{}", node.http),
+        &format!("http://{}", node.admin),
         "user=ann",
         "route=/search",
     ]);

@@ -82,6 +82,34 @@ fn serve(site: &Site, name: &str, store: &str) -> TestNode {
 }
 
 #[tokio::test]
+async fn new_connections_use_rotated_certificates_or_the_last_valid_ones() {
+    let site = Site::new(POLICIES);
+    let folder = site.authority("tls");
+    let (redis, tls) = server(&folder).await;
+    let files = "ca = 'tls/ca.pem'\ncert = 'tls/node.pem'\nkey = 'tls/node.key'";
+    let served =
+        serve(&site, "eu-0", &format!("url = 'rediss://127.0.0.1:{}'\n{files}", tls.number));
+    served.node.ready(SOON).await;
+    let reconnect = async |caller| {
+        assert!(redis.command::<u64>(&["CLIENT", "KILL", "TYPE", "normal"]).await.unwrap() > 0);
+        served.node.admits(&[("api_key", caller)], SOON).await;
+    };
+
+    // Replace the CA and both certificates. Setting any TLS file makes Redis reload all of them.
+    fs::remove_dir_all(&folder).unwrap();
+    site.authority("tls");
+    make(&folder, "server");
+    make(&folder, "node");
+    let ca = folder.join(certs::CA_CERT_FILE).display().to_string();
+    redis.command::<()>(&["CONFIG", "SET", "tls-ca-cert-file", &ca]).await.unwrap();
+    reconnect("rotated").await;
+
+    site.write("tls/node.key", "half written");
+    reconnect("invalid").await;
+    assert!(served.process.log().contains("store.key"));
+}
+
+#[tokio::test]
 async fn redis_over_tls_requires_certificates_of_both_sides() {
     let site = Site::new(POLICIES);
     let folder = site.authority("redis-ca");

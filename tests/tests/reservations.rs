@@ -262,3 +262,27 @@ async fn a_concurrency_limit_is_kept_while_nodes_are_killed() {
     assert_eq!(take(60_000).await, 429);
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn only_reservations_that_hold_units_count_towards_the_maximum() {
+    const DAY_MS: u64 = 86_400_000;
+    let cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(1).start().await;
+    let node = cluster.node("eu-0");
+    let unestimated = reserve(node, 0, DAY_MS).await;
+    for _ in 0..1_000 {
+        reserve(node, 1, DAY_MS).await;
+    }
+    assert_eq!(settle(node, &unestimated, 40).await.0, 200);
+
+    let request = reserving("/tokens", 1, DAY_MS);
+    let denial = post(node, "/v1/reserve", &[], &request).await.json();
+    assert_eq!(denial["reason"], "too_many_reservations");
+    assert_eq!(denial["remaining"], 100_000 - 1_040);
+
+    let caller = json!({ "attributes": request["attributes"] });
+    let reset = node.request_admin(Method::POST, "/v1/reset", caller.to_string()).await.unwrap();
+    assert!(reset.status < 300, "{}", reset.text());
+    until_used(node, 0).await;
+    reserve(node, 1, DAY_MS).await;
+    cluster.stop().await;
+}

@@ -2,17 +2,18 @@
 
 use std::{future::pending, path::Path, time::Duration};
 
+use hyper::Method;
 use redis::aio::MultiplexedConnection;
 use tidegate_node::{
     config::NodeConfig,
     server::{Options, Server},
 };
 use tidegate_tests::{
-    SOON,
+    SOON, binary,
     cluster::wait_connected,
     ensure, eventually,
     redis_server::RedisServer,
-    site::{Site, TestNode},
+    site::{Site, TestNode, store_with_long_timeout},
 };
 
 const POLICIES: &str = r#"
@@ -65,27 +66,70 @@ async fn regions_with_different_secrets_stay_apart_until_they_have_the_same() {
     us.stop().await;
 }
 
-#[tokio::test]
-async fn regions_that_share_a_store_are_reported_until_each_has_its_own_namespace() {
-    let redis = RedisServer::start().await.unwrap();
-    let store = format!("kind = \"redis\"\nurl = \"{}\"", redis.url());
-    let own = format!("{store}\nnamespace = \"us\"");
-    let site = Site::new(POLICIES);
-    let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
-    let (shared, apart) =
-        (site.config_with(&us, &[&eu], &store), site.config_with(&us, &[&eu], &own));
-    let eu = site.serve(&eu, &site.config_with(&eu, &[], &store));
-    let other = site.serve(&us, &shared);
-    let metric = "tidegate_store_shared";
-    reports(&eu, metric, 1.0, 1, ["us/us-0", "`store.namespace`"]).await;
-    reports(&other, metric, 1.0, 1, ["eu/eu-0", "`store.namespace`"]).await;
+/// Waits until a node rejects its store, and checks that it tells operators and load balancers.
+async fn assert_rejects_store(served: &TestNode, expected: &str) {
+    let node = &served.node;
+    node.metric_reaches("tidegate_store_rejected ", 1.0).await;
+    node.accepts(SOON).await;
 
-    other.stop().await;
-    let us = site.serve_ready(&us, &apart).await;
-    wait_connected([&eu.node, &us.node]).await;
-    reports(&eu, metric, 0.0, 0, ["us/us-0", ""]).await;
-    eu.stop().await;
-    us.stop().await;
+    let (status, body) = node.readyz().await.expect("the node responds");
+    let reasons = body["reasons"].to_string();
+    assert_eq!(status, 503);
+    assert!(reasons.contains(expected) && reasons.contains("`store.namespace`"), "{reasons}");
+    assert_eq!(node.request(Method::GET, "/readyz", &[], "").await.status, 503);
+
+    eventually(SOON, "the node logs an error", async || {
+        let log = served.process.log();
+        ensure(log.lines().any(|line| line.contains("ERROR") && line.contains(expected)), || log)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn nodes_reject_the_store_of_another_region_or_secret() {
+    let redis = RedisServer::start().await.unwrap();
+    let store = store_with_long_timeout(&redis.url());
+    let site = Site::new(POLICIES);
+    site.write("other-secret", "ffeeddccbbaa99887766554433221100");
+    let caller = [("api_key", "a")];
+    let eu = site.spec("eu", "eu-0");
+    let owner = site.serve_ready(&eu, &site.config_with(&eu, &[], &store)).await;
+    assert!(owner.node.check(&caller, 60).await.allowed);
+
+    let us = site.spec("us", "us-0");
+    let rekeyed = site.spec("eu", "eu-1");
+    let standalone = site.spec("eu", "eu-2");
+    let other_secret =
+        site.config_with(&rekeyed, &[], &store).replace("\"secret\"", "\"other-secret\"");
+    let misconfigured = [
+        (&us, site.config_with(&us, &[&eu], &store), "belongs to region `eu`"),
+        (&rekeyed, other_secret, "different cluster secret"),
+        (&standalone, site.config_alone(&standalone, &store), "has no [cluster]"),
+    ];
+    let running = misconfigured.map(|(spec, config, expected)| {
+        let file = site.write("check.toml", &config);
+        let output = binary::run(["store", "check", "--config", file.to_str().unwrap()]);
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.code() == Some(3) && report.contains(expected), "{report}");
+
+        (site.serve(spec, &config.replace("[listen]", "[listen]\nhealth = true")), expected)
+    });
+    for (served, expected) in running {
+        assert_rejects_store(&served, expected).await;
+        served.stop().await;
+    }
+
+    let separate = format!("{store}\nnamespace = \"us\"");
+    let corrected = site.serve_ready(&us, &site.config_with(&us, &[&eu], &separate)).await;
+    wait_connected([&owner.node, &corrected.node]).await;
+    assert!(corrected.node.check(&caller, 1).await.allowed);
+    eventually(SOON, "the usage is counted once", async || {
+        let used = owner.node.used(&caller).await?;
+        ensure(used == 61, || used.to_string())
+    })
+    .await;
+    owner.stop().await;
+    corrected.stop().await;
 }
 
 async fn secret_in(redis: &mut MultiplexedConnection) -> Option<Vec<u8>> {

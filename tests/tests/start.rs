@@ -85,6 +85,8 @@ async fn a_node_accepts_no_connection_before_it_can_decide() {
         let check = first_answer(&served).await;
         assert!(check.allowed && !check.degraded, "{check:?}");
         served.stop().await;
+        // A cluster rejects the store of a standalone node.
+        redis.wipe().await;
     }
 }
 
@@ -121,7 +123,7 @@ async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
 }
 
 #[tokio::test]
-async fn load_balancers_use_a_node_only_after_its_store_has_worked_once() {
+async fn load_balancers_avoid_a_node_whose_login_is_rejected() {
     let mut redis = RedisServer::start().await.unwrap();
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
     breaker::BreakerSettings,
-    ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
+    ids::{Caller, Key, LimitId, RegionName, RegionNumber, StoreEpoch},
     store::{
         BUCKETS, Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
         Operation, OperationReply, PageRequest, ShardCall, ShardChange, ShardReply, StoreCommand,
@@ -15,7 +15,7 @@ use tidegate_core::{
     time::{Micros, StoreTime, WindowId},
 };
 use tidegate_store::{
-    MemoryStore, RedisSettings, RedisUrl, Store, StoreError, StoreWarning, hash_tag,
+    MemoryStore, RedisSettings, RedisUrl, Store, StoreClaim, StoreError, StoreWarning, hash_tag,
 };
 use tidegate_system::clock::SystemClock;
 use tidegate_tests::{
@@ -37,6 +37,8 @@ use tokio::{
 mod acl;
 #[path = "store_contract/batches.rs"]
 mod batches;
+#[path = "store_contract/claims.rs"]
+mod claims;
 #[path = "store_contract/cluster.rs"]
 mod cluster;
 #[path = "store_contract/directory.rs"]
@@ -189,6 +191,11 @@ impl StoreFixture {
 
     /// A store on a server that is managed elsewhere.
     fn at(url: &str) -> Self {
+        Self::in_region("eu", url)
+    }
+
+    fn in_region(region: &str, url: &str) -> Self {
+        let claim = StoreClaim::new(&RegionName::new(region).expect("a valid name"), None);
         let settings = RedisSettings {
             url: RedisUrl::parse(url).expect("a URL"),
             tls: None,
@@ -201,7 +208,7 @@ impl StoreFixture {
             },
         };
         let clock = SystemClock::start();
-        let store = Arc::new(Store::on_redis(settings, clock));
+        let store = Arc::new(Store::on_redis(settings, claim, clock));
         let keeper = tokio::spawn({
             let store = Arc::clone(&store);
             async move { store.maintain().await }

@@ -159,5 +159,6 @@ fn api() -> Result<Api<Limiter>, Failed> {
         is_ready: None,
         tracer: None,
         token: None,
+        admin_token: None,
     })
 }

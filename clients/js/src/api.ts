@@ -53,7 +53,7 @@ export interface Decision {
   allowed: boolean;
   /**
    * Why the request was refused, or decided without the store: `limit`, `quota_elsewhere`, `cost_exceeds_limit`,
-   * `reserve_max`, `blocked`, `banned`, `store_unavailable`, `store_recovering` or `overload`.
+   * `reserve_max`, `too_many_reservations`, `blocked`, `banned`, `store_unavailable`, `store_recovering` or `overload`.
    */
   reason: string | null;
   policy: string | null;

@@ -12,7 +12,7 @@ import { afterTransfers, shape, untilAllowed } from "./waiting.js";
 export interface ClientOptions {
   /** The nodes of this region: `http://…`, `https://…` or `unix:PATH`. */
   url: string | readonly string[];
-  /** The gateways' token. `report`, `reset` and limits in a request need it. */
+  /** The service token, for `report`, `reset`, limits in a request, and the refunds of `TidegateStore`. */
   token?: string;
   /** How long to wait for a response once the request is written. Delays in this process do not count. Default: 1 s. */
   timeoutMs?: number;

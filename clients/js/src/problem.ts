@@ -40,6 +40,7 @@ function sentence({ reason, remaining }: Decision, limit: string): string {
   switch (reason) {
     case "quota_elsewhere":
     case "reserve_max":
+    case "too_many_reservations":
       return `The ${limit} has no room at the moment.`;
     case "banned":
       return `You have exceeded the ${limit}, and are locked out.`;

@@ -89,7 +89,7 @@ export class TidegateStore {
   }
 
   async resetKey(key: string): Promise<void> {
-    // `/v1/reset` needs a token, so the store refunds the count.
+    // Unlike `/v1/reset`, a refund also works on nodes that have no token configured.
     const { used, label } = await this.read(key);
     if (used > 0) await this.client.refund(this.attributes(key), used, label);
   }

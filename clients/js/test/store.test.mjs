@@ -1,11 +1,12 @@
 import express from "express";
 import { rateLimit } from "express-rate-limit";
 import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { test } from "node:test";
 import { TidegateStore } from "tidegate";
 import { DEAD, fakeNode, get, listen, timeoutMs } from "./support/http.mjs";
-import { policy, startNode, WINDOW_MS } from "./support/node.mjs";
+import { policy, startNode, temporaryDirectory, WINDOW_MS } from "./support/node.mjs";
 
 const counter = (name, quantity = 1e9) => policy(name, `counter = "${name}"`, ["key"], quantity);
 const policies = [
@@ -63,6 +64,25 @@ test("TidegateStore", async (t) => {
     assert.deepEqual([await status(), await status(), await status()], [200, 429, 429]);
     await Promise.all(decrement.mock.calls.map(({ result }) => result));
     assert.equal((await store.get("failed")).totalHits, 1);
+  });
+
+  await t.test("refunds carry the token, and a missing token is reported", async (t) => {
+    const token = "the-service-token";
+    const token_file = `${temporaryDirectory(t)}/token`;
+    writeFileSync(token_file, token, { mode: 0o600 });
+    const { url } = await startNode(t, counter("login"), { token_file });
+
+    const errors = [];
+    const anonymous = await start("k", {}, { url, onError: (error) => errors.push(error) });
+    await anonymous.store.increment("k");
+    await anonymous.store.decrement("k");
+    assert.match(errors[0].message, /listen\.token_file/);
+    await assert.rejects(anonymous.store.resetKey("k"), { code: "rejected" });
+
+    const { store } = await start("k", {}, { url, token });
+    await store.increment("k");
+    await store.decrement("k");
+    assert.equal((await store.get("k")).totalHits, 1);
   });
 
   await t.test("refunds that fail do not stop checks", async (t) => {

@@ -74,8 +74,8 @@ pub struct Check {
     pub retry_after_ms: Option<u64>,
     /// Why the request was refused, or decided without the store. Otherwise `None`.
     ///
-    /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `reserve_max`, `blocked`, `banned`,
-    /// `store_recovering`, `store_unavailable` and `overload`.
+    /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `reserve_max`, `too_many_reservations`, `blocked`,
+    /// `banned`, `store_recovering`, `store_unavailable` and `overload`.
     pub reason: Option<String>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
     pub shadow: bool,

@@ -24,7 +24,7 @@ pub(crate) fn of_status(status: StatusCode) -> Value {
 pub(crate) fn of_refusal(answer: &Answer) -> Value {
     let limit = answer.check.limit.as_deref().unwrap_or_default();
     let mut detail = match answer.check.reason.as_deref().unwrap_or_default() {
-        "quota_elsewhere" | "reserve_max" => {
+        "quota_elsewhere" | "reserve_max" | "too_many_reservations" => {
             format!(r#"The limit "{limit}" has no room at the moment."#)
         }
         "banned" => format!(r#"You have exceeded the limit "{limit}", and are locked out."#),

@@ -1,5 +1,7 @@
 //! Amounts that are counted, and the largest ones.
 
+use bincode::{Decode, Encode};
+
 /// The largest count: 2^53 - 1, the end of what Redis' Lua, which has only doubles, counts exactly.
 pub const COUNT_MAX: u64 = (1 << 53) - 1;
 
@@ -10,7 +12,7 @@ pub const HOLDS_MAX: usize = 1_000;
 pub const UNITS_MAX: usize = 4;
 
 /// The amounts of one request, by slot. Slot 0 is its cost, and each of its units has one of the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Amounts(pub [u64; 1 + UNITS_MAX]);
 
 /// The amounts of a request without units.

@@ -171,7 +171,7 @@ impl fmt::Debug for Secret {
 ///
 /// Chooses the engine's shard and, in Redis, the hash tag. Two 64-bit halves, so that tables need
 /// no 16-byte alignment.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Caller(pub [u64; 2]);
 
 impl Caller {
@@ -238,7 +238,7 @@ impl CallerHasher {
 }
 
 /// The ID of a request: a keyed fingerprint of the caller and the idempotency key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RequestId(pub [u64; 2]);
 
 /// Derives the IDs of requests that are carried out once.
@@ -273,7 +273,7 @@ pub struct HoldId(pub u64);
 ///
 /// Not secret and equal on every node: another shape is another number, another quantity is not.
 /// Two limits of one policy file with the same number are a load error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LimitId(pub u32);
 
 impl LimitId {
@@ -315,7 +315,7 @@ impl RegionNumber {
 }
 
 /// What is counted: a caller under one limit of one shape.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Key {
     /// The caller that is counted.
     pub caller: Caller,

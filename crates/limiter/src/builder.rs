@@ -158,16 +158,16 @@ fn open_store(
 ) -> Result<(Store, Option<Secret>, Option<Snapshots>), LimiterError> {
     let memory = match &config.store {
         StoreBackend::Redis(redis) => {
-            return Ok((Store::on_redis(redis.settings()?, clock), None, None));
+            let store = Store::on_redis(redis.settings()?, config.store_claim(), clock);
+            return Ok((store, None, None));
         }
         StoreBackend::Memory(memory) => memory,
     };
     let Some(snapshot) = memory.snapshot.clone() else {
         return Ok((Store::Memory(MemoryStore::new(memory.records_max, clock)), None, None));
     };
-    let cluster = config.cluster.as_ref().map(|cluster| cluster.secret);
-    let snapshots = Snapshots::new(snapshot, cluster.is_some())?;
-    let (store, secret) = snapshots.load(cluster, memory.records_max, clock)?;
+    let snapshots = Snapshots::new(snapshot, config.store_claim())?;
+    let (store, secret) = snapshots.load(memory.records_max, clock)?;
     Ok((Store::Memory(store), secret, Some(snapshots)))
 }
 

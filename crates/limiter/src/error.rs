@@ -55,6 +55,18 @@ pub enum LimiterError {
         /// The file.
         path: PathBuf,
     },
+    /// The snapshot belongs to another region or cluster secret.
+    #[error(
+        "cannot use the snapshot in {} (`store.snapshot`): {reason}. To start with an empty store instead, move the \
+         file away",
+        path.display()
+    )]
+    SnapshotRejected {
+        /// The file.
+        path: PathBuf,
+        /// How its claim differs from this node's.
+        reason: String,
+    },
     /// The snapshot has more than the store may hold.
     #[error(
         "the snapshot in {} (`store.snapshot`) has {records} live records, which do not fit into \

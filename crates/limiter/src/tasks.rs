@@ -1,20 +1,23 @@
 //! Runs a limiter's background tasks, notices when one fails, and stops them in order.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     background::{
-        advertise, clocks, departed, directory, heal, invariants, mismatch, policy_drift, regions,
-        replication::ReplicationDriver, resets, round_trip::LateMeasurement, siblings, start,
-        store_calls, store_warnings, strict, until,
+        advertise, clocks, departed, directory, heal, invariants, lost_usage, mismatch,
+        policy_drift, regions, replication::ReplicationDriver, resets, round_trip::LateMeasurement,
+        siblings, start, store_calls, store_warnings, strict, until,
     },
     control::LimiterControl,
     error::LimiterError,
     queries::ClusterQueries,
 };
+
+/// How long a stopping node has to get its pending usage to the store or to a peer.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The background tasks of a limiter. If this is dropped, they run until the runtime ends.
 #[must_use = "without `stop`, other regions may miss the last counts"]
@@ -120,9 +123,16 @@ impl LimiterTasks {
 
     /// Stops in order, within five seconds. Call it after the last check has been answered.
     ///
-    /// It writes what waits for the store, sends other regions the remaining changes, and writes the last snapshot.
+    /// It writes pending usage to the store or hands it to a peer, sends other regions the remaining changes, and
+    /// writes the last snapshot.
     pub async fn stop(mut self) -> Result<(), LimiterError> {
-        let stopped = self.store.stop().await.and(self.replication.stop().await);
+        let deadline = Instant::now() + HANDOFF_TIMEOUT;
+        let stopped = self.store.stop().await;
+        Box::pin(self.queries.hand_off(deadline)).await;
+        let stopped = stopped.and(self.replication.stop().await);
+
+        // A store call can outlive the response to its check, and fail only now.
+        lost_usage::discard_pending(self.control.limiter(), "a store call failed during shutdown");
         if let Some(snapshots) = &self.control.snapshots {
             snapshots.write_last(self.control.limiter()).await;
         }
@@ -148,6 +158,7 @@ async fn upkeep(
             regions::watch(limiter, config, network),
             queries.keep_reviewing(),
             queries.send_resets(),
+            queries.watch_store_outage(),
             strict::watch(limiter),
             until::keep_time(limiter),
         );
@@ -169,6 +180,7 @@ async fn upkeep(
             mismatch::watch(limiter, network, &control.mismatches),
             policy_drift::watch(limiter, network, membership.watch()),
             queries.serve(transport),
+            queries.return_hints(),
             resets::follow(limiter, membership.watch()),
         );
     };

@@ -92,8 +92,10 @@ impl Service<Request> for HttpService {
                 id,
             };
         }
-        // Of the endpoints for callers only this one needs the address. The others are spared the allocation.
-        if self.shows_peer || request.uri().path().starts_with("/v1/authorize") {
+        // Checks do not need the address, and are spared the allocation.
+        let path = request.uri().path();
+        let is_audited = matches!(path, "/v1/refund" | "/v1/reset");
+        if self.shows_peer || is_audited || path.starts_with("/v1/authorize") {
             request.extensions_mut().insert(self.peer);
         }
         WithRequestId { inner: Either::Left(self.router.call(request)), id }

@@ -7,6 +7,7 @@
 //! `docs/reference/` describes every setting, metric and endpoint.
 
 pub mod api;
+mod audit;
 pub mod config;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]

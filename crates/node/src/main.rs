@@ -11,8 +11,8 @@ use tidegate_core::ids::{NodeId, RegionName};
 
 use cli::{
     arguments::{
-        Bench, Certs, Check, ClusterCommand, Credit, Dev, Export, PolicyCommand, Ready, Reset,
-        Serve, StoreCommand, Top, Usage,
+        Bench, Certs, Check, ClusterCommand, Credit, Dev, Export, Import, PolicyCommand, Ready,
+        Reset, Serve, Status, StoreCommand, Top, Usage,
     },
     caller, commands,
     exit::{CliError, Exit},
@@ -48,12 +48,16 @@ enum Command {
     Check(Check),
     /// Ask a node whether it is ready. If it is not, print the reasons.
     Ready(Ready),
+    /// Show the health of every region and node. Exits 0 if all is well, and 1 otherwise.
+    Status(Status),
     /// Show what a caller has used, and why its requests were refused lately.
     Usage(Usage),
     /// List the callers of all regions with the highest use, share or refusals.
     Top(Top),
     /// Write what every caller has used in a window, summed over all regions.
     Export(Export),
+    /// Restore usage and labels from an export, or from a CSV of attributes and usage.
+    Import(Import),
     /// Free a caller whose limits are used up, in all regions.
     Reset(Reset),
     /// Give a caller more units until its window ends, in all regions.
@@ -134,8 +138,10 @@ fn run(command: Command) -> Result<Exit, CliError> {
         }
         Command::Check(arguments) => runtime()?.block_on(commands::check(&arguments)),
         Command::Ready(arguments) => runtime()?.block_on(cli::ready::ready(&arguments)),
+        Command::Status(arguments) => runtime()?.block_on(cli::status::status(&arguments)),
         Command::Usage(arguments) => runtime()?.block_on(caller::usage(&arguments)),
         Command::Top(arguments) => runtime()?.block_on(cli::top::top(&arguments)),
+        Command::Import(arguments) => runtime()?.block_on(cli::import::import(&arguments)),
         Command::Export(arguments) => runtime()?.block_on(cli::export::export(&arguments)),
         Command::Reset(arguments) => runtime()?.block_on(caller::reset(&arguments)),
         Command::Credit(arguments) => runtime()?.block_on(caller::credit(&arguments)),

@@ -16,14 +16,15 @@ const OUTLINE_LINES_MAX: usize = 10;
 /// Named settings, each with its value in words.
 type SettingTexts = BTreeMap<String, String>;
 
-/// One line for each policy that differs, followed by indented lines for what differs in it.
+/// One line for each policy that differs, followed by indented lines for what differs in it. Warnings about
+/// changes that reset usage come last.
 pub fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     let mut lines = Vec::new();
-    for policy in old.policies.iter().filter(|policy| new.named(&policy.name).is_none()) {
+    for policy in old.policies.iter().filter(|policy| new.by_id(&policy.id).is_none()) {
         lines.push(format!("policy \"{}\" is removed", policy.name));
     }
     for policy in &new.policies {
-        match old.named(&policy.name) {
+        match old.by_id(&policy.id) {
             None => {
                 lines.push(format!("policy \"{}\" is added", policy.name));
                 let set =
@@ -39,6 +40,7 @@ pub fn changes(old: &PolicySet, new: &PolicySet) -> Vec<String> {
             }
         }
     }
+    lines.extend(old.reset_warnings(new).iter().map(|warning| format!("warning: {warning}")));
     if lines.is_empty() && old.hash != new.hash {
         lines.push("the order of the policies changes".into());
     }
@@ -68,7 +70,21 @@ fn is_default(name: &str, value: &str) -> bool {
 }
 
 fn differences(old: &Policy, new: &Policy) -> Vec<String> {
-    let (before, after) = (settings(old), settings(new));
+    let mut renames = Vec::new();
+    if old.name != new.name {
+        renames.push(format!("name: {} → {}", old.name, new.name));
+    }
+    // Compare under the new names, so that a renamed limit does not appear as removed and added.
+    let mut old = old.clone();
+    for limit in &mut old.limits {
+        let successor = new.limits.iter().find(|other| other.stable_id() == limit.stable_id());
+        if let Some(Limit { name, .. }) = successor.filter(|other| other.name != limit.name) {
+            renames.push(format!("limit \"{}\" is renamed to \"{name}\"", limit.name));
+            limit.name.clone_from(name);
+        }
+    }
+
+    let (before, after) = (settings(&old), settings(new));
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let line = |name: &String| match (before.get(name), after.get(name)) {
         (Some(before), Some(after)) if before != after => {
@@ -78,21 +94,13 @@ fn differences(old: &Policy, new: &Policy) -> Vec<String> {
         (None, Some(after)) => Some(format!("{name} is added: {after}")),
         _ => None,
     };
-    let mut lines: Vec<_> = names.into_iter().filter_map(line).collect();
-    for limit in &new.limits {
-        let Some(before) = old.limits.iter().find(|before| before.name == limit.name) else {
-            continue;
-        };
-        if before.id != limit.id || old.key != new.key {
-            lines.push(format!("limit \"{}\": its counts may start anew", limit.name));
-        }
-    }
+    let mut lines: Vec<_> = renames.into_iter().chain(names.into_iter().filter_map(line)).collect();
     // The first override that applies counts.
     let order = |policy: &Policy, other: &SettingTexts| {
         let names = policy.overrides.iter().map(override_name);
         names.filter(|name| other.contains_key(name)).collect::<Vec<_>>()
     };
-    if order(old, &after) != order(new, &before) {
+    if order(&old, &after) != order(new, &before) {
         lines.push("the order of the overrides changes".into());
     }
     lines
@@ -225,10 +233,11 @@ mod tests {
             "  override where user is \"ann\" is removed; it was b 0",
             "  override where user is \"bob\" is added: b 0",
             "  tier \"gold\": a 500 → a unlimited",
-            "  limit \"b\": its counts may start anew",
             "policy \"sign-in\" is added",
             "  key: all requests together",
             "  limit \"a\": 1 in a day (UTC)",
+            "warning: policy \"api\", limit \"b\": changing `algorithm` resets usage",
+            "warning: policy \"login\": renaming it to \"sign-in\" resets usage. To keep it, set id = \"login\"",
         ];
         assert_eq!(changes(&old, &new), expected);
         assert_eq!(outline(&old, &new)[4..6], ["  overrides change", expected[6]]);

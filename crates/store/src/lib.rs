@@ -15,6 +15,7 @@ use tidegate_core::{
 };
 
 pub use any_directory::Directory;
+pub use claim::StoreClaim;
 pub use error::StoreError;
 pub use fill::StoreFill;
 pub use guard::{Permit, StoreAccess};
@@ -29,6 +30,7 @@ pub use throttled_log::ThrottledLog;
 pub use warning::StoreWarning;
 
 mod any_directory;
+mod claim;
 pub mod directory;
 mod error;
 mod fill;
@@ -200,6 +202,11 @@ impl Store {
     /// Why it cannot be used at the moment, if its last probe failed.
     pub fn last_error(&self) -> Option<StoreError> {
         self.redis()?.last_error()
+    }
+
+    /// Returns the reason if any shard belongs to another region or cluster secret.
+    pub fn rejection(&self) -> Option<StoreError> {
+        self.redis()?.rejection()
     }
 
     /// The parts that cannot be used while the rest can, a sentence for each.

@@ -77,6 +77,9 @@ fn certificates(setting: &str, path: &Path) -> Result<Vec<CertificateDer<'static
 
 /// Verifies a server's certificate: an authority has signed it, or it is itself in the file of authorities (certificate
 /// pinning). Both kinds must be within their dates, and have the server's name.
+///
+/// Some managed services put that name only in the common name (CN). As in RFC 6125, the CN counts if there are no
+/// subject alternative names, but never under the system's CAs.
 #[derive(Debug, Clone)]
 pub struct ServerVerifier {
     authorities: RootCertStore,
@@ -107,10 +110,24 @@ impl ServerVerifier {
     pub fn with_names_for_addresses(&self, names: Vec<ServerName<'static>>) -> Self {
         Self { names_for_addresses: names, ..self.clone() }
     }
+
+    /// Whether the CN of a certificate with a verified chain can be trusted. Chain verification applies name constraints
+    /// only to subject alternative names, so the CN would let a constrained CA vouch for any server.
+    fn trusts_common_name(&self, intermediates: &[CertificateDer<'_>]) -> bool {
+        let has_configured_ca = !self.pinned.is_empty();
+        has_configured_ca
+            && self.pinned.iter().all(|ca| is_unconstrained(ca))
+            && intermediates.iter().all(|ca| is_unconstrained(ca))
+    }
 }
 
-/// Checks the dates of a pinned certificate. Returns its common name if it has no other name, as `openssl req` makes it.
-fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<Option<String>, CertificateError> {
+fn is_unconstrained(ca: &[u8]) -> bool {
+    x509_parser::parse_x509_certificate(ca)
+        .is_ok_and(|(_, ca)| matches!(ca.name_constraints(), Ok(None)))
+}
+
+/// Checks the dates of a pinned certificate.
+fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|_| CertificateError::BadEncoding)?;
     let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
@@ -120,9 +137,15 @@ fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<Option<String>, Cer
     if now > validity.not_after.timestamp() {
         return Err(CertificateError::Expired);
     }
+    Ok(())
+}
+
+/// Returns a certificate's CN, unless it has subject alternative names.
+fn fallback_name(certificate: &[u8]) -> Option<String> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let has_no_names = matches!(certificate.subject_alternative_name(), Ok(None));
     let name = certificate.subject().iter_common_name().next().filter(|_| has_no_names);
-    Ok(name.and_then(|name| name.as_str().ok()).map(Into::into))
+    name?.as_str().ok().map(Into::into)
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -136,11 +159,12 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let common_name = if self.pinned.iter().any(|pinned| **pinned == **certificate) {
-            check_pinned(certificate, now)?
+            check_pinned(certificate, now)?;
+            fallback_name(certificate)
         } else {
             let (roots, all) = (&self.authorities, self.algorithms.all);
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
-            None
+            fallback_name(certificate).filter(|_| self.trusts_common_name(intermediates))
         };
         let verify_name = |name: &ServerName<'_>| match &common_name {
             Some(common) if common.eq_ignore_ascii_case(&name.to_str()) => Ok(()),
@@ -181,7 +205,10 @@ impl ServerCertVerifier for ServerVerifier {
 mod tests {
     use std::time::Duration;
 
-    use rcgen::{BasicConstraints, Certificate, CertificateParams, DnType, IsCa, KeyPair};
+    use rcgen::{
+        BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DnType, GeneralSubtree,
+        IsCa, KeyPair, NameConstraints,
+    };
 
     use super::*;
 
@@ -194,6 +221,57 @@ mod tests {
         params.not_before = rcgen::date_time_ymd(2020, 1, 1);
         params.not_after = rcgen::date_time_ymd(2030, 1, 1);
         params.self_signed(&KeyPair::generate().unwrap()).unwrap()
+    }
+
+    fn ca(name_constraints: Option<NameConstraints>) -> CertifiedIssuer<'static, KeyPair> {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.name_constraints = name_constraints;
+        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    }
+
+    fn trusting(ca: &CertifiedIssuer<'_, KeyPair>) -> ServerVerifier {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, ca.pem()).unwrap();
+        let ca = Some(file.path().into());
+        let tls = ClientTls { ca, client: None, server_name: None, variables: [""; 3] };
+        ServerVerifier::read(&tls).unwrap()
+    }
+
+    /// Whether `verifier` accepts a certificate with these names from the server 10.0.0.1.
+    fn accepts(
+        verifier: &ServerVerifier,
+        issuer: &CertifiedIssuer<'_, KeyPair>,
+        common_name: &str,
+        alternative_names: &[String],
+    ) -> bool {
+        let mut params = CertificateParams::new(alternative_names).unwrap();
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        let certificate = params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap();
+
+        let server = "10.0.0.1".try_into().unwrap();
+        let now = UnixTime::since_unix_epoch(crate::clock::unix_time());
+        verifier.verify_server_cert(certificate.der(), &[], &server, &[], now).is_ok()
+    }
+
+    #[test]
+    fn the_common_name_counts_only_under_a_configured_unconstrained_ca() {
+        let issuer = ca(None);
+        let configured = trusting(&issuer);
+        assert!(accepts(&configured, &issuer, "10.0.0.1", &[]));
+        assert!(!accepts(&configured, &issuer, "10.0.0.2", &[]));
+        assert!(!accepts(&configured, &issuer, "10.0.0.1", &["other".into()]));
+        assert!(!accepts(&configured, &ca(None), "10.0.0.1", &[]));
+
+        let system = ServerVerifier { pinned: Vec::new(), ..configured };
+        assert!(accepts(&system, &issuer, "other", &["10.0.0.1".into()]));
+        assert!(!accepts(&system, &issuer, "10.0.0.1", &[]));
+
+        let constrained = ca(Some(NameConstraints {
+            permitted_subtrees: vec![GeneralSubtree::DnsName("example.com".into())],
+            excluded_subtrees: Vec::new(),
+        }));
+        assert!(!accepts(&trusting(&constrained), &constrained, "10.0.0.1", &[]));
     }
 
     #[test]

@@ -5,9 +5,11 @@ use std::{
     fs::File,
     hint::black_box,
     io::Read,
-    path::Path,
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
+use parking_lot::RwLock;
 use tidegate_core::ids::{CallerHasher, Secret};
 
 /// The longest secret file, in bytes.
@@ -17,23 +19,41 @@ const BYTES_MIN: usize = 16;
 /// The most hexadecimal digits of a secret.
 const DIGITS_MAX: usize = 128;
 
-/// A token that operators or gateways authenticate with. It is never shown.
-#[derive(Clone, PartialEq, Eq)]
-pub struct BearerToken(String);
+/// The admin token or the service token. It is never logged.
+///
+/// Its file has one accepted value per line, so that the old and the new one both work during a rotation. Clones share
+/// these values, and see every [reload](Self::reload).
+#[derive(Clone)]
+pub struct BearerToken {
+    accepted: Arc<RwLock<Vec<Vec<u8>>>>,
+    file: Option<PathBuf>,
+}
 
 impl BearerToken {
-    /// Reads the token from a file; the error says what is wrong with it.
+    /// Reads a token file; the error says what is wrong with it.
     pub fn read(file: &Path) -> Result<Self, String> {
-        read_file(file, Self::from_bytes)
+        Ok(Self { file: Some(file.into()), ..read_file(file, Self::from_bytes)? })
     }
 
-    /// Takes a token with as many characters as a secret, without spaces, so that it fits into a header.
+    /// Parses the content of a token file. Each line must be as long as a secret, and valid in a header.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        let bytes = strong_secret(bytes)?;
-        if !bytes.iter().all(u8::is_ascii_graphic) {
-            return Err("has characters that do not fit into a header".into());
-        }
-        Ok(Self(String::from_utf8_lossy(bytes).into_owned()))
+        Ok(Self { accepted: Arc::new(RwLock::new(parse_tokens(bytes)?)), file: None })
+    }
+
+    /// The file that the token was read from.
+    pub fn file(&self) -> Option<&Path> {
+        self.file.as_deref()
+    }
+
+    /// Reads the file again, and returns whether it has changed. After an error, the previous values stay valid.
+    pub fn reload(&self) -> Result<bool, String> {
+        let Some(file) = &self.file else { return Ok(false) };
+        let tokens = read_file(file, parse_tokens)?;
+
+        let mut accepted = self.accepted.write();
+        let has_changed = *accepted != tokens;
+        *accepted = tokens;
+        Ok(has_changed)
     }
 
     /// The token in the value of an `Authorization` header, if it has one.
@@ -44,11 +64,46 @@ impl BearerToken {
 
     /// Whether a client has sent this token. The time that this takes does not depend on where the two differ.
     pub fn is(&self, given: &[u8]) -> bool {
-        let differences =
-            self.0.bytes().zip(given).fold(0, |found, (ours, theirs)| found | (ours ^ theirs));
-        self.0.len() == given.len() && black_box(differences) == 0
+        self.accepted.read().iter().any(|token| {
+            let differences =
+                token.iter().zip(given).fold(0, |found, (ours, theirs)| found | (ours ^ theirs));
+            token.len() == given.len() && black_box(differences) == 0
+        })
     }
 }
+
+fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    // Reading stops here, so the last token may be truncated.
+    if bytes.len() > BYTES_MAX {
+        return Err(format!("has more than {BYTES_MAX} bytes"));
+    }
+    let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
+    if lines.is_empty() {
+        return Err("is empty".into());
+    }
+
+    for line in &lines {
+        // Otherwise a token that was commented out would still work, with a `#` in front.
+        if lines.len() > 1 && line.starts_with(b"#") {
+            return Err("has a comment, but every line must be a token".into());
+        }
+        if !strong_secret(line)?.iter().all(u8::is_ascii_graphic) {
+            return Err("has characters that do not fit into a header".into());
+        }
+    }
+    Ok(lines.into_iter().map(<[u8]>::to_vec).collect())
+}
+
+impl PartialEq for BearerToken {
+    fn eq(&self, other: &Self) -> bool {
+        // Clones share one lock, which must not be taken twice.
+        let accepted = self.accepted.read().clone();
+        accepted == *other.accepted.read()
+    }
+}
+
+impl Eq for BearerToken {}
 
 impl fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -126,6 +181,18 @@ mod tests {
         assert_eq!(from_bytes(format!("{}\n", "A".repeat(32)).as_bytes()), secret);
         assert_ne!(from_bytes(&[b'b'; 32]), secret);
         assert_ne!(from_bytes(&[b'a'; 34]), secret);
+    }
+
+    #[test]
+    fn every_line_of_a_token_file_is_a_token() {
+        let token =
+            BearerToken::from_bytes(b"the-previous-token\r\n\nthe-following-token\n").unwrap();
+        assert!(token.is(b"the-previous-token") && token.is(b"the-following-token"));
+        assert!(!token.is(b""));
+
+        for invalid in ["the-previous-token\nshort", "#the-previous-token\nthe-following-token"] {
+            assert!(BearerToken::from_bytes(invalid.as_bytes()).is_err(), "{invalid}");
+        }
     }
 
     #[test]

@@ -227,7 +227,7 @@ impl Model for WeightsModel {
             }
             Event::Store => region.store(),
             Event::Report => {
-                region.report = Some(Report { config: region.known.epoch(), unused_from })
+                region.report = Some(Report { config: region.known.epoch(), unused_from });
             }
             Event::Agree => {
                 let mut from = region.unused_from(region.report)?;

@@ -38,6 +38,27 @@ impl Channel {
 }
 
 #[tokio::test]
+async fn negative_hits_need_the_token_and_are_audited() {
+    let site = site_with(SHOP);
+    site.write("token", "the-service-token");
+    let (node, port) = serve(&site, "token_file = 'token'", &format!("{MEMORY}\n{ENVOY}")).await;
+    let channel = Channel::to(port).await;
+    let tokens = |cost| descriptor("tokens", "ann", Some(cost));
+    assert_eq!(channel.remaining(&[tokens(60)]).await, (Passes, vec![40]));
+
+    let refund = [Descriptor { is_negative_hits: true, ..tokens(25) }];
+    assert_eq!(channel.check(&refund).await.unwrap_err().code(), Code::Unauthenticated);
+
+    let mut call = request(&refund, Some(SOON));
+    call.metadata_mut().insert("authorization", "Bearer the-service-token".parse().unwrap());
+    channel.call(SHOULD_RATE_LIMIT, call).await.unwrap();
+    assert_eq!(channel.remaining(&[tokens(0)]).await, (Passes, vec![65]));
+
+    let log = node.process.log();
+    assert!(log.contains("peer=127.0.0.1") && log.contains("amount=25"), "{log}");
+}
+
+#[tokio::test]
 async fn every_store_counts_refused_costs_refunds_and_256_limits() {
     let (redis, cluster) = (RedisServer::start().await.unwrap(), RedisCluster::start(3, 0).await);
     let long_key = "k".repeat(500);

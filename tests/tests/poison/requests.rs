@@ -4,7 +4,10 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tidegate_core::policy::{Algorithm, Limit, Policy};
 use tidegate_envoy::rate_limit::{Descriptor, Entry, RateLimitOverride, RateLimitRequest};
-use tidegate_tests::{http::HttpResponse, node::NodeClient};
+use tidegate_tests::{
+    http::{HttpClient, HttpResponse},
+    node::NodeClient,
+};
 
 use super::{NODES, TOKEN, World, dice::Dice, sources::USERS};
 
@@ -153,7 +156,10 @@ impl World {
         } else {
             (Method::POST, body.to_string())
         };
-        let answer = node.request_admin(method, path, text).await;
+        let url = format!("http://{}{path}", node.admin);
+        let bearer = format!("Bearer {TOKEN}");
+        let answer =
+            HttpClient::default().request(method, &url, &[("Authorization", &bearer)], text).await;
         self.count_answer(path, &answer.unwrap_or_else(|error| panic!("{path} {body}: {error}")));
     }
 

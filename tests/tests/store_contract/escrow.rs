@@ -173,7 +173,7 @@ async fn recovery_times_out_without_any_node_finishing_it() {
 }
 
 #[tokio::test]
-async fn a_full_record_keeps_its_local_entries() {
+async fn a_full_record_keeps_its_local_entries_and_credits() {
     let s = StoreFixture::redis().await;
     let (mut twins, _) = Twins::new(&s).await;
     twins.change(ShardChange::FinishRecovery).await;
@@ -186,9 +186,12 @@ async fn a_full_record_keeps_its_local_entries() {
         let mut entries = vec![local(1)];
         entries.extend((1..MAX_ENTRIES as u32 + 10).map(remote));
         entries.push(local(2));
+        let credit = Counts { used: 50, refunded: 50 };
+        entries.push(Entry::new(RegionNumber::NONE, EpochTag(1), window_id, credit));
         twins.apply(&StoreCommand::new(vec![s.merge(1, &entries)])).await;
     }
 
+    assert_eq!(s.reply(s.strict(1, request(5), Work::Peek)).await.entries.credit(WINDOW), 50);
     assert_eq!(s.give(1, 3).await, 3);
     s.spend_all(1, request(5), 7).await;
     s.spend_all(1, request(6), 10).await;

@@ -171,7 +171,7 @@ async fn places(s: &StoreFixture) {
     assert!(!admitted(&s.outcome(vec![s.a_place(81, 9, LONG)]).await));
 }
 
-/// A record has at most `HOLDS_MAX` holds. Beyond that, no charge with a hold is admitted.
+/// A record has at most `HOLDS_MAX` holds. Beyond that, a new hold must evict an empty reservation.
 async fn many_holds(s: &StoreFixture) {
     let hold = |id| Operation { max_used: 9_999, ..s.hold(90, 1, id, LONG, OnExpiry::Refund) };
     for from in (1..=HOLDS_MAX as u64).step_by(10) {
@@ -184,9 +184,16 @@ async fn many_holds(s: &StoreFixture) {
     let status = operations[0].status.expect("it has the time until a place is free");
     assert!(status.wait > Micros::from_secs(3_540) && status.wait <= LONG, "{status:?}");
     assert_eq!((status.used, s.counts(90).await.used), (HOLDS_MAX as u64, HOLDS_MAX as u64));
+    assert!(operations[0].holds.as_ref().is_some_and(|holds| holds.too_many));
     assert!(admitted(&s.outcome(vec![s.settle(90, 500, 0)]).await));
     assert!(admitted(&s.outcome(vec![hold(2_000)]).await));
     assert!(admitted(&s.outcome(vec![s.charge(90, 5, 1, 9_999)]).await));
+
+    let terms = HoldTerms { id: HoldId(700), lasts: LONG, on_expiry: OnExpiry::Refund };
+    let use_up = Operation { work: Work::Extend { hold: terms, keep: 1 }, ..hold(700) };
+    assert!(admitted(&s.outcome(vec![use_up, hold(2_001)]).await));
+    assert!(!admitted(&s.outcome(vec![s.settle(90, 700, 0)]).await), "evicted");
+    assert!(!admitted(&s.outcome(vec![hold(2_002)]).await));
 }
 
 async fn idempotency_keys(s: &StoreFixture) {

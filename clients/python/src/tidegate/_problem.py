@@ -8,6 +8,7 @@ from typing import Any
 QUOTA_EXCEEDED = "https://iana.org/assignments/http-problem-types#quota-exceeded"
 SENTENCES = {
     "quota_elsewhere": "The {} has no room at the moment.",
+    "too_many_reservations": "The {} has no room at the moment.",
     "reserve_max": "The {} has no room at the moment.",
     "banned": "You have exceeded the {}, and are locked out.",
     "blocked": "The {} allows you no requests.",

@@ -70,7 +70,7 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets the gateways' token, from the nodes' `listen.token_file`. Reports, resets and a charge's limits need it.
+    /// Sets the service token: one line of `listen.token_file`. Reports, refunds, resets and a charge's limits need it.
     pub fn token(mut self, token: &str) -> Self {
         self.token = Some(format!("Bearer {}", token.trim()));
         self

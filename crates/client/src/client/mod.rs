@@ -93,6 +93,8 @@ impl Client {
 
     /// Refunds the `cost` of a check. `window` is the [label](crate::Verdict::label) of a limit in its answer.
     ///
+    /// It needs the [token](ClientBuilder::token) if the nodes have any token configured.
+    ///
     /// # Errors
     ///
     /// [`Error::Refused`] has the status 404 if that is neither the current window nor the previous one. With an

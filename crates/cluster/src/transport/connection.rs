@@ -203,6 +203,9 @@ async fn run_connection(
     }
 
     let reason = link.connection.closed().await;
+    if begun {
+        inner.departures.lock().record(&link.session, &reason);
+    }
     helpers.shutdown().await;
     inner.registry.remove(&link);
     if begun {

@@ -11,6 +11,7 @@
 mod admission;
 mod connection;
 mod credentials;
+mod departures;
 mod dialer;
 mod handshake;
 mod hello;
@@ -65,6 +66,8 @@ use crate::{
 
 use connection::{Channel, PeerConnection};
 use credentials::Credentials;
+pub use departures::Departure;
+use departures::{Departures, GOODBYE};
 use dialer::Dialer;
 use quarantine::QuarantineList;
 use received::{InboxSender, ReceiveBudget};
@@ -204,6 +207,7 @@ struct TransportInner {
     faults: Option<Arc<FaultInjector>>,
     registry: Registry,
     kept: Mutex<Dialer>,
+    departures: Mutex<Departures>,
     /// The region of each address that a node of another region advertises.
     regions: Mutex<HashMap<SocketAddr, RegionName>>,
     events: InboxSender<TransportEvent>,
@@ -250,6 +254,7 @@ impl Transport {
             quarantine: QuarantineList::default(),
             faults,
             kept: Mutex::default(),
+            departures: Mutex::default(),
             regions: Mutex::default(),
             events,
             membership: Mutex::default(),
@@ -426,7 +431,7 @@ impl Transport {
     /// Closes all connections, so that peers see `Disconnected` at once. Takes at most half a second.
     pub async fn close(&self) {
         self.inner.kept.lock().close();
-        self.inner.endpoint.close(CODE_GOODBYE.into(), b"goodbye");
+        self.inner.endpoint.close(CODE_GOODBYE.into(), GOODBYE);
         // After that time peers detect the end by silence.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.inner.endpoint.wait_idle()).await;
     }

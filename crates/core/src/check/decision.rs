@@ -21,6 +21,8 @@ pub enum Reason {
     CostExceedsLimit,
     /// The caller's open reservations hold as much as the policy's `reserve_max` allows.
     ReserveMax,
+    /// The limit has units left, but the caller has the maximum number of open reservations under it.
+    TooManyReservations,
     /// A tier or an override has set a limit's quantity to 0: every request of this caller is refused.
     Blocked,
     /// The caller has exceeded a limit with `ban`, and the ban has not ended.
@@ -100,7 +102,8 @@ pub struct LimitVerdict {
     /// What counts as used after the check: in all regions for a global limit, in this one otherwise.
     pub used: u64,
     /// What may be used at a time (the quantity, or the burst of a bucket) less `used`, not below zero. It is 0
-    /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere).
+    /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere) or the
+    /// caller has [too many reservations](Reason::TooManyReservations).
     pub remaining: u64,
     /// Time until the window ends; unless it is fixed, until nothing counts as used any more.
     pub reset_after: Micros,

@@ -215,6 +215,11 @@ pub struct CheckLimits {
 }
 
 impl CheckLimits {
+    /// One limit that is already matched, in the windows of a caller with this anchor.
+    pub fn of_matched(matched: &MatchedLimit, anchor: Option<Anchor>) -> Self {
+        Self { planned: [PlannedLimit { anchor, ..matched.plan() }].into(), has_matched: true }
+    }
+
     /// Finds every limit of every policy that applies to a subject.
     ///
     /// # Errors
@@ -407,7 +412,7 @@ pub(crate) struct PlannedLimit {
 }
 
 impl PlannedLimit {
-    fn new(
+    pub(crate) fn new(
         policy: &Arc<Policy>,
         index: usize,
         caller: Caller,

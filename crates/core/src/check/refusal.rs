@@ -16,14 +16,15 @@ pub(crate) fn with_holds(
 ) -> Decision {
     for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(&mut limits) {
         let Some(usual) = verdict.retry_after else { continue };
-        if over_cap(plan, reply).is_some() {
+        let cap = exceeded_cap(plan, reply, verdict);
+        if cap.is_some() {
             verdict.elsewhere = None;
         }
         let fits_without = |held: u64| {
             verdict.used.saturating_sub(held) + plan.needed() <= plan.limit().capacity()
         };
         let holds = reply.holds.as_ref().filter(|holds| fits_without(holds.amount));
-        verdict.retry_after = match (over_cap(plan, reply), holds, ticket.reserve) {
+        verdict.retry_after = match (cap, holds, ticket.reserve) {
             (Some(Reason::CostExceedsLimit), ..) => None,
             (Some(_), Some(holds), _) => Some(holds.wait),
             (None, Some(holds), _) => Some(usual.min(holds.wait)),
@@ -36,9 +37,32 @@ pub(crate) fn with_holds(
     }
     let mut decision = plan::decision(false, limits, None);
     if let (Some(at), Some(Reason::Limit)) = (decision.binding, decision.reason) {
-        decision.reason = over_cap(&ticket.planned[at], &replies[at]).or(decision.reason);
+        let cap = exceeded_cap(&ticket.planned[at], &replies[at], &decision.limits[at]);
+        decision.reason = cap.or(decision.reason);
+    }
+
+    if decision.reason == Some(Reason::TooManyReservations) {
+        for (reply, verdict) in replies.iter().zip(&mut decision.limits) {
+            if has_too_many_reservations(reply, verdict) {
+                verdict.remaining = verdict.limit().capacity().saturating_sub(verdict.used);
+            }
+        }
     }
     decision
+}
+
+/// The cap on the amount or the number of open reservations that caused a denial, if any.
+fn exceeded_cap(
+    plan: &PlannedLimit,
+    reply: &OperationReply,
+    verdict: &LimitVerdict,
+) -> Option<Reason> {
+    let too_many = has_too_many_reservations(reply, verdict);
+    over_cap(plan, reply).or(too_many.then_some(Reason::TooManyReservations))
+}
+
+fn has_too_many_reservations(reply: &OperationReply, verdict: &LimitVerdict) -> bool {
+    verdict.has_room() && reply.holds.as_ref().is_some_and(|holds| holds.too_many)
 }
 
 /// The reason for a refusal by the policy's `reserve_max`, if it is one.

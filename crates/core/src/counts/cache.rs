@@ -22,6 +22,12 @@ const RESTORE_APART: Micros = Micros::from_millis(500);
 const MEASURE_AFTER: Micros = Micros::from_secs(2);
 /// How long after its end a `strict` window is still copied.
 const CLOCK_MARGIN: Micros = Micros::from_secs(1);
+/// The usage entries that a record's own slot covers: two windows in each of 33 regions.
+const INCLUDED_ENTRIES: usize = 66;
+/// This many further entries need about as much memory as an ordinary record.
+const ENTRIES_PER_SLOT: usize = 4;
+/// If the average record takes more slots than this, most of the table is empty.
+const LARGE_RECORD_SLOTS: usize = 8;
 
 /// By how much a global limit was exceeded in ended windows, among the callers that this node has cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -85,8 +91,8 @@ pub(crate) struct CachedRecord {
     pub(super) unsent: Option<(WindowId, Extent)>,
     /// Whether it was used since the last search for a record to evict passed it.
     was_used: bool,
-    /// How many of its entries are included in [`RecordCache::transfers`].
-    transfers: u16,
+    /// Its share of [`RecordCache::extra_slots`].
+    extra_slots: u16,
 }
 
 impl CachedRecord {
@@ -136,12 +142,20 @@ impl CachedRecord {
         Change::copies(caller, self.shape, &self.entries, self.empty_at, now)
     }
 
-    /// Updates its contribution to the cache's count of transfer entries.
-    fn recount_transfers(&mut self, total: &mut usize) {
-        let count = self.entries.all().iter().filter(|entry| entry.is_transfer()).count();
-        *total -= usize::from(self.transfers);
-        self.transfers = u16::try_from(count).unwrap_or(u16::MAX);
-        *total += usize::from(self.transfers);
+    /// Whether it may count as more than one record towards the cache's capacity.
+    pub(super) fn may_need_extra_slots(&self) -> bool {
+        self.shape.is_strict() || self.entries.all().len() > INCLUDED_ENTRIES
+    }
+
+    /// Updates its share of the cache's extra slots.
+    fn recount_slots(&mut self, total: &mut usize) {
+        let entries = self.entries.all();
+        let transfers = entries.iter().filter(|entry| entry.is_transfer()).count();
+        let excess = (entries.len() - transfers).saturating_sub(INCLUDED_ENTRIES);
+
+        *total -= usize::from(self.extra_slots);
+        self.extra_slots = u16::try_from(transfers + excess / ENTRIES_PER_SLOT).unwrap_or(u16::MAX);
+        *total += usize::from(self.extra_slots);
     }
 
     /// Measures the windows before `window_id`, and drops the entries that no longer count in it.
@@ -192,10 +206,10 @@ impl Change {
 #[derive(Debug)]
 pub(crate) struct RecordCache {
     table: KeyTable<CachedRecord>,
-    /// The bound on records and transfer entries together.
+    /// The bound on records and extra slots together.
     capacity: usize,
-    /// The number of cached transfer entries. Each displaces a record, so `strict` needs no more memory than `eventual`.
-    transfers: usize,
+    /// How many records are displaced by transfers and by the entries of many epochs, so that memory stays bounded.
+    extra_slots: usize,
     evicted_strict_at: Option<MonoTime>,
     /// What is to be sent to other regions, in the order of the checks.
     unsent: Vec<(Key, WindowId, Extent)>,
@@ -210,7 +224,7 @@ impl RecordCache {
         Self {
             table: KeyTable::new(records_max),
             capacity: records_max,
-            transfers: 0,
+            extra_slots: 0,
             evicted_strict_at: None,
             unsent: Vec::new(),
             has_lost_unsent: false,
@@ -281,7 +295,7 @@ impl RecordCache {
             measured_before: WindowId(0),
             unsent: None,
             was_used: false,
-            transfers: 0,
+            extra_slots: 0,
         })?;
         // A caller that comes once, such as an invented key, is evicted before those that return.
         record.was_used = !record.entries.is_empty();
@@ -292,14 +306,19 @@ impl RecordCache {
         Some(record)
     }
 
-    /// Accounts for the transfers of a record that was just updated, and evicts records until the cache is within bounds.
-    pub(super) fn trim(&mut self, updated: &Key, shape: &LimitShape) {
-        if shape.is_strict()
-            && let Some(record) = self.table.get_mut(updated)
-        {
-            record.recount_transfers(&mut self.transfers);
+    /// Accounts for the size of a record that was just updated.
+    pub(super) fn recount(&mut self, updated: &Key) {
+        if let Some(record) = self.table.get_mut(updated) {
+            record.recount_slots(&mut self.extra_slots);
         }
-        while self.len() > 1 && self.len() + self.transfers > self.capacity {
+    }
+
+    /// Evicts records until the cache is within bounds.
+    pub(super) fn trim(&mut self) {
+        // Among a few large records, eviction has little choice. It waits for unsent changes, whose loss costs a sweep.
+        let defers = !self.unsent.is_empty() && self.extra_slots > LARGE_RECORD_SLOTS * self.len();
+        let capacity = if defers { self.capacity.saturating_mul(2) } else { self.capacity };
+        while self.len() > 1 && self.len() + self.extra_slots > capacity {
             self.evict();
         }
     }
@@ -313,7 +332,7 @@ impl RecordCache {
         let Some(record) = evicted else { return };
 
         self.has_lost_unsent |= record.unsent.is_some();
-        self.transfers -= usize::from(record.transfers);
+        self.extra_slots -= usize::from(record.extra_slots);
         if record.shape.is_strict() {
             self.evicted_strict_at = self.evicted_strict_at.max(Some(record.seen_at));
         }
@@ -352,27 +371,31 @@ impl RecordCache {
                 ..Change::copy(key.caller, record.shape, window_id, &Entries::new())
             });
         }
+        self.trim();
         !mem::take(&mut self.has_lost_unsent)
     }
 
-    /// Appends copies of the wanted records to `out`, from slot `from` on. Stops after `full` records, or
-    /// when `slots`, which is lowered by each slot read, is 0. Returns where to continue, or `None` at the end.
+    /// Appends copies of the wanted records to `out`, from slot `from` on. Each record lowers `budget` by its load, and
+    /// each slot lowers `slots`, until either is 0. Returns where to continue, or `None` at the end.
     pub(crate) fn collect(
         &self,
         from: u32,
         slots: &mut u32,
         now: ClusterTime,
         wanted: impl Fn(Caller, &LimitShape) -> bool,
-        full: usize,
+        budget: &mut usize,
         out: &mut Vec<Vec<Change>>,
     ) -> Option<u32> {
         let (mut at, end) = (from, self.table.slots());
-        while at < end && *slots > 0 && out.len() < full {
+        while at < end && *slots > 0 && *budget > 0 {
             let record =
                 self.table.at(at).filter(|(key, record)| wanted(key.caller, &record.shape));
             let copies =
                 record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
-            out.extend(copies.filter(|copies| !copies.is_empty()));
+            if let Some(copies) = copies.filter(|copies| !copies.is_empty()) {
+                *budget = budget.saturating_sub(Change::record_load(&copies));
+                out.push(copies);
+            }
             (at, *slots) = (at + 1, *slots - 1);
         }
         (at < end).then_some(at)
@@ -383,7 +406,7 @@ impl RecordCache {
         let over = &mut self.over_admitted;
         self.table.sweep(|record| {
             record.end_windows(record.shape.window.latest().id_at(now - MEASURE_AFTER), over);
-            record.recount_transfers(&mut self.transfers);
+            record.recount_slots(&mut self.extra_slots);
             record.entries.is_empty() && record.empty_at <= now && record.unsent.is_none()
         });
     }

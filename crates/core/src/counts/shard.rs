@@ -121,8 +121,13 @@ impl Shard {
         let CallTime { sent_at, now, cluster } = seen.time;
         let [mut own, previous] = own_entries(window_id, reply);
         let is_hot = self.hot_keys.get(&key).is_some();
-        let is_unused =
-            reply.total() == 0 && previous.counts.net() == 0 && reply.entries.is_empty();
+        // A bucket's level can outlive its entries, as that of a long ban does.
+        let has_level = matches!(shape.counting, Counting::Bucket { .. })
+            && reply.status.is_some_and(|status| status.used > 0);
+        let is_unused = !has_level
+            && reply.total() == 0
+            && previous.counts.net() == 0
+            && reply.entries.is_empty();
         let is_worth_room = match source {
             ReplySource::Change(_) => !own.is_empty() || !is_unused,
             // A client that is refused could otherwise push honest callers out with invented keys.
@@ -139,8 +144,10 @@ impl Shard {
         let Some(record) = self.cache.entry(&key, shape, window_id) else {
             return FollowUp::default();
         };
+        let has_lost_level = is_unused && record.epoch != own.epoch && record.empty_at > cluster;
         // A late reply of the epoch before has counts that the write-back may have passed already.
-        let is_lost = seen.is_late(epoch) || record.is_lost_in(reply, &own, sent_at);
+        let is_lost =
+            seen.is_late(epoch) || has_lost_level || record.is_lost_in(reply, &own, sent_at);
         let mut extent = if let ReplySource::Change(extent) = source { Some(extent) } else { None };
         reply.entries.all().iter().for_each(|entry| record.entries.merge(*entry));
         if source != ReplySource::Peek {
@@ -177,11 +184,14 @@ impl Shard {
         if is_hot && let Some(forecast) = self.hot_keys.touch(&key, now) {
             forecast.observe(&record.entries, cluster);
         }
+        if record.may_need_extra_slots() {
+            self.cache.recount(&key);
+        }
         if let Some(extent) = extent.filter(|_| has_peers && shape.is_global()) {
             self.cache.mark_unsent(&key, window_id, extent);
             follow_up.has_unsent = true;
         }
-        self.cache.trim(&key, &shape);
+        self.cache.trim();
         follow_up
     }
 
@@ -198,7 +208,7 @@ impl Shard {
             cached.entries.merge(usage);
             cached.seen_at = now;
         }
-        self.cache.trim(&key, &shape);
+        self.cache.trim();
     }
 
     /// Removes what is over from the next part of each table. `may_forget`: the clock is reliable enough for that.

@@ -1,6 +1,6 @@
 //! The engine: everything that decides and replicates, as one state machine without IO.
 
-use alloc::{boxed::Box, sync::Arc};
+use alloc::{boxed::Box, sync::Arc, vec::Vec};
 use core::sync::atomic::{AtomicBool, AtomicU64};
 
 use rand::Rng;
@@ -19,10 +19,10 @@ use self::{
 };
 use crate::{
     guard::{Guard, GuardFamily},
-    ids::{Session, StoreEpoch},
+    ids::{Caller, LimitId, Session, StoreEpoch},
     store::{HoldId, StoreCommand, StoreReply},
     store_guard::StoreFailure,
-    time::{ClusterTime, MonoTime, StoreTime},
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 pub use background::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket};
@@ -31,6 +31,7 @@ pub use credit::{
     CREDITS_MAX, Credit, CreditAnswer, CreditError, CreditStep, CreditTicket, Credits,
 };
 pub use escrow::Escrow;
+pub use handoff::{BacklogFull, PendingUsage, PendingWrite};
 pub use heal::HealStatus;
 pub use records::merge::MergeStats;
 pub use recovery::{RecoveryStatus, StoreRecovery};
@@ -39,7 +40,10 @@ pub use reservations::{RESERVATIONS_MAX, ReserveStats};
 pub use reset::{CallerReset, DirectReset, DirectResetTicket, LIFT_BAN_AFTER, RESET_KEPT, Resets};
 pub use settings::{EngineSettings, InvalidSettings};
 pub use status::{EngineStats, EngineStatus};
-pub use update::{UPDATES_MAX, UpdateAnswer, UpdateError, UpdateStats, UpdateStep, UpdateTicket};
+pub use update::{
+    ImportFailure, UPDATES_MAX, UpdateAnswer, UpdateError, UpdateStats, UpdateStep, UpdateTicket,
+    WindowUsage,
+};
 pub use weights::{ConfigStatus, Weights};
 
 mod background;
@@ -50,6 +54,7 @@ mod credit;
 mod current_regions;
 mod escrow;
 mod gossip_pacing;
+mod handoff;
 mod heal;
 mod node;
 mod peers;
@@ -232,6 +237,11 @@ impl<G: GuardFamily> Engine<G> {
     /// Returns false if there are too many.
     pub fn reset_caller(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
         self.resets.begin(now, reset, is_origin)
+    }
+
+    /// The callers of a limit whose reset is unfinished at this node, or was requested less than `max_age` ago.
+    pub fn recent_resets(&self, now: MonoTime, limit: LimitId, max_age: Micros) -> Vec<Caller> {
+        self.resets.recent(now, limit, max_age)
     }
 
     /// This run of this node.

@@ -255,6 +255,19 @@ impl<G: GuardFamily> Resets<G> {
         })
     }
 
+    /// See [`Engine::recent_resets`](super::Engine::recent_resets).
+    pub(crate) fn recent(&self, now: MonoTime, limit: LimitId, max_age: Micros) -> Vec<Caller> {
+        let cluster = self.node.cluster_time(now);
+        self.known.with(|resets| {
+            resets
+                .values()
+                .filter(|known| known.reset.limit == limit)
+                .filter(|known| known.next.is_some() || cluster.since(known.reset.at) < max_age)
+                .map(|known| known.reset.caller)
+                .collect()
+        })
+    }
+
     /// The next command of a reset, if one is due.
     pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<ResetTicket> {
         loop {

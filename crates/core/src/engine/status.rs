@@ -42,6 +42,8 @@ pub struct EngineStatus {
     pub has_unwritten: bool,
     /// Units that were admitted without the store, and that it will never count.
     pub lost_units: u64,
+    /// Store operations on a record that has reached [`MAX_ENTRIES`](crate::store::MAX_ENTRIES).
+    pub full_records: u64,
     /// Whether a wrong clock or configuration suspends `strict` limits.
     pub strict_suspended: bool,
     /// Nodes that are quarantined, and how much longer.
@@ -90,6 +92,7 @@ impl<G: GuardFamily> Engine<G> {
             needs_sweep: self.peers.replication.with(|replication| replication.needs_sweep()),
             has_unwritten: self.sums.queue.with(|queue| queue.has_work()),
             lost_units: self.sums.queue.with(|queue| queue.lost()),
+            full_records: self.records.full_records.load(Ordering::Relaxed),
             strict_suspended: self.escrow.is_suspended(now),
             quarantined: self.peers.replication.with(|replication| replication.quarantined(now)),
             broken: self.node.broken.with(|broken| broken.clone()),

@@ -1,7 +1,8 @@
 //! Limits with `ban`: a caller who exceeds one is refused for a fixed time.
 //!
-//! A ban is a bucket for one token, which drains in that time. Exceeding the limit fills it, and each check needs it
-//! empty. So stores, replication, sweeps and resets treat a ban like any other bucket. A second policy has these buckets.
+//! A ban is a bucket for one token, which each check needs empty. Exceeding the limit sets a level, with a debt if need
+//! be, that drains in the ban's length. So stores, replication and resets treat a ban like any other bucket. A second
+//! policy has these buckets.
 
 use alloc::{format, sync::Arc, vec::Vec};
 
@@ -16,6 +17,10 @@ use crate::{
 
 /// The shortest ban. It may take a second to reach other regions.
 const BAN_MIN: Micros = Micros::from_secs(1);
+
+/// The time in which one token drains. It is the same for all bans, so that a stored level denotes the same end under
+/// every version of the policy.
+const DRAIN_PERIOD: Micros = Micros::from_secs(3_600);
 
 /// Reads how long a ban lasts.
 pub(super) fn read(field: &Field<'_>, algorithm: Option<Algorithm>) -> Option<Window> {
@@ -42,7 +47,7 @@ impl Policy {
         self.counts_unlimited || self.is_ban
     }
 
-    /// The policy with a bucket for each limit that has `ban`. A bucket has the name of its limit.
+    /// The policy with a bucket for each limit that has `ban`. A bucket has the name and the `ban` of its limit.
     pub const fn bans(&self) -> Option<&Arc<Self>> {
         self.bans.as_ref()
     }
@@ -52,6 +57,12 @@ impl Policy {
     pub(crate) fn ban_of(&self, index: usize) -> Option<(&Arc<Self>, usize)> {
         let bans = self.bans.as_ref()?;
         Some((bans, bans.limits.iter().position(|ban| ban.name == self.limit(index).name)?))
+    }
+
+    /// The length of new bans, if `limit` is a ban's bucket. Labels and rankings must last that long, whatever the
+    /// bucket's window is.
+    pub fn ban_length(&self, limit: &Limit) -> Option<Window> {
+        limit.ban.filter(|_| self.is_ban)
     }
 
     /// Adds the policy of its bans, if it has any.
@@ -64,7 +75,7 @@ impl Policy {
             // Under `closed`, the limit itself refuses.
             on_store_failure: if is_open { OnStoreFailure::Open } else { OnStoreFailure::Degrade },
             is_ban: true,
-            ..Self::new(&self.name, limits)
+            ..self.derive(limits)
         });
         Self { bans: bans.map(Arc::new), ..self }
     }
@@ -72,11 +83,13 @@ impl Policy {
 
 impl Limit {
     fn ban_bucket(&self, policy: &Policy) -> Option<Self> {
-        let window = self.ban?;
-        // A ban ends with its terms. So a canary's bans end with its rollback, and those of shadow mode refuse no one.
-        let terms = format!("ban {} {} {}", window.shape(), self.quantity, policy.shadow);
+        let length = self.ban?;
+        let window = Window::new(DRAIN_PERIOD)?;
+        // Bans recorded in shadow mode must not deny anyone once the policy is enforced.
+        let kind = if policy.shadow { "shadow ban" } else { "ban" };
         Some(Self {
             name: self.name.clone(),
+            explicit_id: self.explicit_id.clone(),
             quantity: 1,
             unit: None,
             window,
@@ -85,9 +98,9 @@ impl Limit {
             scope: self.scope,
             consistency: Consistency::Eventual,
             wait: Micros::ZERO,
-            ban: None,
+            ban: Some(length),
             notify: [].into(),
-            id: LimitId::of(&[&policy.name, &self.name, &terms, self.scope.as_str()]),
+            id: LimitId::of(&[&policy.id, self.stable_id(), kind, self.scope.as_str()]),
         })
     }
 }

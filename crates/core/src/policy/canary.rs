@@ -44,7 +44,7 @@ impl Cohort {
 }
 
 impl PolicySet {
-    /// These policies for most callers, and `new` for `share` millionths of them. Policies are paired by name. Those
+    /// These policies for most callers, and `new` for `share` millionths of them. Policies are paired by `id`. Those
     /// that are equal in both sets apply to all callers. `salt` chooses the callers.
     #[must_use]
     pub fn with_canary(&self, new: &Self, share: u32, salt: &str) -> Self {
@@ -55,7 +55,7 @@ impl PolicySet {
         };
         let mut both = Vec::new();
         for old in &self.policies {
-            match new.named(&old.name) {
+            match new.by_id(&old.id) {
                 Some(same) if same == old => both.push(Arc::clone(old)),
                 changed => {
                     both.push(version(old, old, false));
@@ -63,23 +63,26 @@ impl PolicySet {
                 }
             }
         }
-        let added = new.policies.iter().filter(|policy| self.named(&policy.name).is_none());
+        let added = new.policies.iter().filter(|policy| self.by_id(&policy.id).is_none());
         both.extend(added.map(|policy| version(policy, policy, true)));
         Self::with_parts(both, Arc::clone(&self.descriptors))
     }
 
-    /// The first policy with this name.
+    /// The first policy with this name or `id`.
     pub fn named(&self, name: &str) -> Option<&Arc<Policy>> {
-        self.policies.iter().find(|policy| &*policy.name == name)
+        self.policies.iter().find(|policy| policy.is_known_as(name))
     }
 
-    /// The limit `id`. In a canary, also the limit of that name in the policy's other version. Their bans follow.
+    /// The limit `id`. In a canary, also its counterpart in the policy's other version. Their bans follow.
     pub(crate) fn versions_of_limit(&self, id: LimitId) -> impl Iterator<Item = &Limit> {
-        let (policy, limit) =
-            self.limit(id).map(|(policy, limit)| (&policy.name, &limit.name)).unzip();
-        let versions = self.policies.iter().filter(move |version| Some(&version.name) == policy);
+        let (policy, limit) = self.limit(id).unzip();
+        let versions = self
+            .policies
+            .iter()
+            .filter(move |version| policy.is_some_and(|policy| version.id == policy.id));
         let all = versions.flat_map(|version| [version].into_iter().chain(version.bans()));
-        all.flat_map(|part| &part.limits).filter(move |other| Some(&other.name) == limit)
+        all.flat_map(|part| &part.limits)
+            .filter(move |other| limit.is_some_and(|limit| other.is_version_of(limit)))
     }
 
     /// The old policies that would apply to a request, if the canary did not. `None` if the canary changes nothing for
@@ -114,7 +117,7 @@ impl PolicySet {
             return false;
         }
         let old = self
-            .named(&new.name)
+            .by_id(&new.id)
             .filter(|first| first.cohort.as_ref().is_some_and(|cohort| !cohort.is_new));
         if old.is_none() && new.names_callers(&new.matches) {
             return true;
@@ -165,6 +168,18 @@ impl Policy {
         self.cohort.is_some()
     }
 
+    /// Whether exceeding `limit` starts a ban. Both versions in a canary share their bans, and a rollback does not lift
+    /// them. So a limit that the canary changes enforces existing bans, but starts none until it is promoted.
+    pub(crate) fn may_start_ban(&self, limit: &Limit) -> bool {
+        let Some(cohort) = &self.cohort else { return true };
+        let terms = |policy: &Self| {
+            let found =
+                policy.limits.iter().find(|other| other.stable_id() == limit.stable_id())?;
+            Some((found.id, found.quantity, found.capacity(), found.ban?))
+        };
+        terms(&cohort.keyed_by).is_none_or(|stable| Some(stable) == terms(self))
+    }
+
     /// Whether both policies have the same quantities for requests without an override.
     fn has_same_limits_and_tiers(&self, other: &Self) -> bool {
         // The limits of tiers come before those of overrides, of which there may be thousands.
@@ -194,7 +209,7 @@ impl Policy {
     pub fn baseline_of(&self, limit: &Limit) -> Self {
         let id = LimitId::of(&[&limit.id.0.to_string(), "baseline"]);
         let copy = Limit { id, consistency: Consistency::Eventual, ..limit.clone() };
-        Self::new(&self.name, Vec::from([copy]))
+        self.derive(Vec::from([copy]))
     }
 }
 

@@ -30,7 +30,7 @@ impl Policy {
         (hasher.finish(), names.is_empty() && !self.key.is_empty())
     }
 
-    /// Hashes the attributes that name the caller of a request, without the policy's name.
+    /// Hashes the attributes that name the caller of a request, without the policy's `id`.
     pub(super) fn add_identity(&self, hasher: &mut CallerHasher, attributes: &Attributes<'_>) {
         for name in self.names(self.alternative(attributes)) {
             hasher.add(name);
@@ -45,10 +45,10 @@ impl Policy {
         hasher.add(counted.as_deref().unwrap_or(value));
     }
 
-    /// The hasher after the policy's name and the first attribute name of an alternative.
+    /// The hasher after the policy's `id` and the first attribute name of an alternative.
     fn common_start(&self, secret: &Secret, alternative: usize) -> CallerHasher {
         let start = |alternative: usize| {
-            let hasher = CallerHasher::new(secret).part(&self.name);
+            let hasher = CallerHasher::new(secret).part(&self.id);
             match self.names(alternative).first() {
                 Some(name) => hasher.part(name),
                 None => hasher,

@@ -21,6 +21,7 @@ pub(super) fn of(policies: &[Arc<Policy>], descriptors: &Descriptors) -> Box<str
 fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     let Policy {
         name,
+        id,
         matches,
         key,
         show,
@@ -53,6 +54,9 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     if *request_limits || reserve_max.is_some() {
         let max = reserve_max.map_or(0, u64::from);
         hash = hash.part("budget").number((*request_limits).into()).number(max);
+    }
+    if id != name {
+        hash = hash.part("id").part(id);
     }
     hash = show.iter().fold(hash, |hash, name| hash.part("show").part(name));
     if let Some(cohort) = cohort {
@@ -102,6 +106,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
     // The ID follows from the other fields.
     let Limit {
         name,
+        explicit_id,
         quantity,
         unit,
         window,
@@ -115,6 +120,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
         id: _,
     } = limit;
     let mut hash = hash.part(name).number(*quantity).part(&window.shape());
+    hash = explicit_id.iter().fold(hash, |hash, id| hash.part("id").part(id));
     hash = unit.iter().fold(hash, |hash, unit| hash.part("unit").part(unit));
     if let Some((_, zone)) = window.unit() {
         // Releases may have different rules for the same zone name.

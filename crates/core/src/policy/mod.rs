@@ -61,6 +61,7 @@ mod fields;
 mod fingerprint;
 mod glob;
 mod hash;
+mod identity;
 mod load;
 mod match_index;
 mod memo;
@@ -214,6 +215,8 @@ impl OnStoreFailure {
 pub struct Limit {
     /// Unique within its policy.
     pub name: Box<str>,
+    /// Its `id` setting, if that differs from the name. See [`stable_id`](Self::stable_id).
+    pub explicit_id: Option<Box<str>>,
     /// How much may be used in one window, up to [`QUANTITY_MAX`]. Only tiers and overrides have 0, which refuses every
     /// request.
     pub quantity: u64,
@@ -235,7 +238,7 @@ pub struct Limit {
     pub ban: Option<Window>,
     /// The parts of its capacity at which an event is sent, in millionths and in ascending order.
     pub notify: Box<[u32]>,
-    /// Number of its name and shape; see [`LimitId`].
+    /// The hash of its identity and shape; see [`LimitId`].
     pub id: LimitId,
 }
 
@@ -315,6 +318,8 @@ impl Limit {
 pub struct Policy {
     /// Unique within the file.
     pub name: Box<str>,
+    /// The identity under which its usage is stored. Defaults to the name.
+    pub id: Box<str>,
     /// What requests it applies to: all conditions must fit.
     pub matches: Vec<Condition>,
     /// Alternatives; the first whose attributes are all present names the caller.
@@ -385,6 +390,7 @@ impl Policy {
     pub fn new(name: &str, limits: Vec<Limit>) -> Self {
         Self {
             name: name.into(),
+            id: name.into(),
             matches: Vec::new(),
             key: Vec::new(),
             show: Vec::new(),

@@ -71,7 +71,7 @@ impl PolicySet {
             let error = |(field, message)| RequestLimitError { index, field, message };
             let policy = Self::policy_for(&applying, limit).map_err(error)?;
             let is_same = |other: &Arc<Policy>| {
-                other.name == policy.name && *other.limits[0].name == limit.name
+                other.id == policy.id && other.limits[0].is_known_as(&limit.name)
             };
             if resolved.iter().any(is_same) {
                 return Err(error(("name", "given twice".into())));
@@ -89,8 +89,7 @@ impl PolicySet {
 
     /// Resolves a limit of an earlier request again. `None` if its policy no longer accepts it.
     pub(crate) fn resolve_again(&self, limit: &RequestLimit) -> Option<Arc<Policy>> {
-        let name = limit.policy.as_deref()?;
-        self.policies.iter().find(|policy| *policy.name == *name)?.with_only(limit).ok()
+        self.by_id(limit.policy.as_deref()?)?.with_only(limit).ok()
     }
 
     fn policy_for<'a>(
@@ -99,7 +98,7 @@ impl PolicySet {
     ) -> Result<&'a Policy, FieldMistake> {
         let is_meant = |policy: &&Arc<Policy>| {
             policy.request_limits
-                && limit.policy.as_deref().is_none_or(|name| *name == *policy.name)
+                && limit.policy.as_deref().is_none_or(|name| policy.is_known_as(name))
         };
         let mut policies: Vec<_> = applying.iter().copied().filter(is_meant).collect();
         let has_limit = |policy: &&Arc<Policy>| policy.index_of(&limit.name).is_some();
@@ -124,7 +123,7 @@ impl PolicySet {
 
 impl Policy {
     fn index_of(&self, name: &str) -> Option<usize> {
-        self.limits.iter().position(|limit| *limit.name == *name)
+        self.limits.iter().position(|limit| limit.is_known_as(name))
     }
 
     /// This policy with a request's limit in place of its own. It identifies the same callers.
@@ -134,10 +133,15 @@ impl Policy {
         }
         let shape = match self.index_of(&wanted.name) {
             Some(position) => wanted.same_shape(&self.limits[position])?,
-            None => wanted.new_shape(&self.name)?,
+            None => wanted.new_shape(&self.id)?,
         };
         let limit = shape.with_quantity(wanted.quantity).map_err(|wrong| ("quantity", wrong))?;
-        let source = RequestLimit { policy: Some(self.name.to_string()), ..wanted.clone() };
+        // Reservation tokens carry this, and may be settled after a rename.
+        let source = RequestLimit {
+            policy: Some(self.id.to_string()),
+            name: limit.stable_id().into(),
+            ..wanted.clone()
+        };
         Ok(Arc::new(Self {
             of_request: Some(source.into()),
             is_ad_hoc: self.index_of(&wanted.name).is_none(),
@@ -154,7 +158,7 @@ impl Policy {
             shadow: self.shadow,
             reserve_max: self.reserve_max,
             ipv6_prefix: self.ipv6_prefix,
-            ..Self::new(&self.name, [limit].into())
+            ..self.derive([limit].into())
         }
     }
 }
@@ -200,6 +204,7 @@ impl RequestLimit {
             consistency: Consistency::Eventual,
             wait: Micros::ZERO,
             ban: None,
+            explicit_id: None,
             notify: [].into(),
             id: LimitId::of(&[policy, &self.name, word, &window.shape(), Scope::Region.as_str()]),
         })

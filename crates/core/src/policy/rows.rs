@@ -58,7 +58,11 @@ impl PolicySet {
         let (mut wrong, mut mistakes) = (WrongRows::default(), HashMap::new());
         let mut policies = self.policies.clone();
         for policy in &mut policies {
-            let Some(terms) = by_policy.get(&*policy.name) else { continue };
+            let terms: Vec<_> =
+                policy.references().filter_map(|name| by_policy.get(name)).flatten().collect();
+            if terms.is_empty() {
+                continue;
+            }
             let mut own = Policy::clone(policy);
             let (mut quantities, mut known) = (HashMap::new(), HashMap::new());
             for (hash, terms) in terms {
@@ -76,8 +80,8 @@ impl PolicySet {
             }
             *policy = Arc::new(own.with_unlimited_counts());
         }
-        for policy in &self.policies {
-            by_policy.remove(&*policy.name);
+        for name in self.policies.iter().flat_map(|policy| policy.references()) {
+            by_policy.remove(name);
         }
         let without_policy = by_policy.values().flatten();
         mistakes.extend(without_policy.map(|(hash, _)| (*hash, "there is no such policy".into())));
@@ -108,7 +112,12 @@ impl Policy {
     }
 
     fn row<'a>(&self, rows: &'a PolicyRows, attributes: &Attributes<'_>) -> Option<&'a StoredRow> {
-        rows.table.get(&self.name, attribute(attributes, self.client_attribute()?)?)
+        self.row_of(rows, attribute(attributes, self.client_attribute()?)?)
+    }
+
+    /// A row under the policy's name takes precedence over one under its `id`.
+    fn row_of<'a>(&self, rows: &'a PolicyRows, client: &str) -> Option<&'a StoredRow> {
+        self.references().find_map(|name| rows.table.get(name, client))
     }
 
     /// The attribute that names the clients of rows.
@@ -128,7 +137,7 @@ impl Policy {
         let mut added = Vec::new();
         for (name, quantity) in terms.quantities.as_deref().map_or(Ok(Vec::new()), read)? {
             let wrong = |mistake: String| format!("{}: {mistake}", QuotedText(&name));
-            let Some(index) = self.limits.iter().position(|limit| *limit.name == *name) else {
+            let Some(index) = self.limits.iter().position(|limit| limit.is_known_as(&name)) else {
                 let names: Vec<&str> = self.limits.iter().map(|limit| &*limit.name).collect();
                 return Err(wrong(format!(
                     "is no limit of this policy; {}",
@@ -184,7 +193,7 @@ impl Policy {
                 continue;
             }
             let named = condition.patterns.iter().filter_map(|pattern| match pattern {
-                ValuePattern::Glob(glob) => rows.table.get(&self.name, glob.literal()?),
+                ValuePattern::Glob(glob) => self.row_of(rows, glob.literal()?),
                 ValuePattern::Network(_) => None,
             });
             let is_hidden = |row: &&StoredRow| {

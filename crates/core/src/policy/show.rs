@@ -45,7 +45,7 @@ impl Policy {
             Some(quantity) => limit.with_quantity(quantity).unwrap_or_else(|_| limit.clone()),
             None => limit.counter(),
         };
-        Self::new(&self.name, [own].into())
+        self.derive([own].into())
     }
 
     /// Adds the policy that counts unlimited callers, if there can be any.
@@ -60,7 +60,7 @@ impl Policy {
             shadow: true,
             on_store_failure: OnStoreFailure::Open,
             counts_unlimited: true,
-            ..Self::new(&self.name, self.limits.iter().map(Limit::counter).collect())
+            ..self.derive(self.limits.iter().map(Limit::counter).collect())
         };
         Self { unlimited: is_needed.then(|| Arc::new(counting())), ..self }
     }

@@ -45,6 +45,8 @@ pub(super) struct Outbox {
     order: VecDeque<(Key, WindowId)>,
     /// The keys of `waiting` that a resync is waiting for.
     tracked: HashSet<(Key, WindowId)>,
+    /// The sum of the [loads](crate::store::Entries::load) in `waiting`, which `changes_max` bounds.
+    load: usize,
     changes_max: usize,
     frames: VecDeque<SentFrame>,
     /// Changes in `frames`.
@@ -69,6 +71,7 @@ impl Outbox {
             waiting: HashMap::new(),
             order: VecDeque::new(),
             tracked: HashSet::new(),
+            load: 0,
             changes_max,
             frames: VecDeque::new(),
             in_flight: 0,
@@ -108,7 +111,7 @@ impl Outbox {
 
     /// Whether so few changes wait that the sweep may add its own.
     pub(super) fn has_spare_room(&self) -> bool {
-        self.waiting.len() <= self.changes_max / 16
+        self.load <= self.changes_max / 16
     }
 
     /// Whether a frame may be sent now.
@@ -118,21 +121,21 @@ impl Outbox {
 
     /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
     pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
-        let (record, is_full) =
-            ((change.key(), change.window_id), self.waiting.len() >= self.changes_max);
+        let record = (change.key(), change.window_id);
+        let is_full = self.load >= self.changes_max;
         match self.waiting.entry(record) {
-            hash_map::Entry::Occupied(mut known) if is_older => {
-                Arc::make_mut(known.get_mut()).absorb(&change);
-            }
             hash_map::Entry::Occupied(mut known) => {
-                let older = known.insert(change);
+                self.load -= known.get().entries.load();
+                let older = if is_older { change } else { known.insert(change) };
                 Arc::make_mut(known.get_mut()).absorb(&older);
+                self.load += known.get().entries.load();
             }
             hash_map::Entry::Vacant(_) if is_full => {
                 self.has_dropped = true;
                 return false;
             }
             hash_map::Entry::Vacant(free) => {
+                self.load += change.entries.load();
                 free.insert(change);
                 self.order.push_back(record);
             }
@@ -173,11 +176,12 @@ impl Outbox {
             && let Some(record) = self.order.pop_front()
         {
             let tracked_record = self.tracked.take(&record);
-            if let Some(mut change) =
-                self.waiting.remove(&record).filter(|change| change.is_of_use(cluster))
-            {
+            let Some(mut change) = self.waiting.remove(&record) else { continue };
+            self.load -= change.entries.load();
+            if change.is_of_use(cluster) {
                 if change.entries.all().len() > ChangeWriter::MAX_ENTRIES {
                     let rest = Arc::make_mut(&mut change).split_off(ChangeWriter::MAX_ENTRIES);
+                    self.load += rest.entries.load();
                     self.waiting.insert(record, Arc::new(rest));
                     self.order.push_front(record);
                     self.tracked.extend(tracked_record);

@@ -17,9 +17,13 @@ use crate::{
     time::{ClusterTime, WindowId},
 };
 
-/// The maximum number of entries of a record in one window. Ten regions that all transfer to each other have 100, and
-/// each new epoch of a store adds up to 10.
-pub const MAX_ENTRIES: usize = 4_096;
+/// The maximum number of local entries of a record in one window. Remote entries and credits each have the same,
+/// separate limit, so neither can displace the other. It covers a daily epoch in each of 33 regions for 400 days.
+pub const MAX_ENTRIES: usize = 16_384;
+/// Above this many entries, a record's size dominates the cost of handling it.
+const LARGE_RECORD_ENTRIES: usize = 128;
+/// Redis takes about as long for this many entries as for a whole ordinary record.
+const ENTRIES_PER_LOAD_UNIT: usize = 16;
 
 /// A store's epoch in 32 bits, as entries name it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -151,6 +155,24 @@ impl Entry {
     }
 }
 
+/// The groups that [`MAX_ENTRIES`] applies to, in the order of their region numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    Local,
+    Remote,
+    Credit,
+}
+
+impl Origin {
+    const fn of(entry: &Entry) -> Self {
+        match entry.region {
+            RegionNumber::OWN => Self::Local,
+            RegionNumber::NONE => Self::Credit,
+            _ => Self::Remote,
+        }
+    }
+}
+
 /// Entries of one key, ordered by their [names](Entry::name).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Entries(Vec<Entry>);
@@ -229,37 +251,40 @@ impl Entries {
         self.0.get(at)
     }
 
-    /// Merges an entry, unless it is empty.
-    ///
-    /// In a window with [`MAX_ENTRIES`] entries, a new one replaces the smallest entry of another region, provided that
-    /// it is larger or local. Local entries are never dropped, because the region would spend those units again.
+    /// Merges an entry. A new one is ignored if it is empty, or would exceed [`MAX_ENTRIES`].
     pub fn merge(&mut self, new: Entry) {
         match self.0.binary_search_by_key(&new.name(), Entry::name) {
             Ok(at) => self.0[at] = self.0[at].merge(new),
-            Err(_) if new.is_empty() => {}
-            Err(at) if !self.is_full(new.window_id) => {
-                // Most records have a few entries for a long time, so spare room would be most of their memory.
-                self.0.reserve_exact(1);
+            Err(_) if new.is_empty() || !self.has_capacity(new.window_id, Origin::of(&new)) => {}
+            Err(at) => {
+                if self.0.len() == self.0.capacity() {
+                    // Most records have a few entries for a long time, so doubling would waste much of their memory.
+                    self.0.reserve_exact(1 + self.0.len() / 8);
+                }
                 self.0.insert(at, new);
             }
-            Err(_) => self.replace_smallest(new),
         }
     }
 
-    fn is_full(&self, window_id: WindowId) -> bool {
-        self.0.len() >= MAX_ENTRIES && self.of(window_id).count() >= MAX_ENTRIES
+    /// Whether a window has reached [`MAX_ENTRIES`], so that usage in further epochs may not be counted.
+    pub(crate) fn is_full(&self, window_id: WindowId) -> bool {
+        let origins = [Origin::Local, Origin::Remote, Origin::Credit];
+        !origins.into_iter().all(|origin| self.has_capacity(window_id, origin))
     }
 
-    fn replace_smallest(&mut self, new: Entry) {
-        let size = |entry: &Entry| entry.counts.net() + entry.given;
-        let remote =
-            self.0.iter_mut().filter(|entry| entry.window_id == new.window_id && !entry.is_own());
-        if let Some(smallest) = remote.min_by_key(|entry| size(entry))
-            && (new.is_own() || size(smallest) < size(&new))
-        {
-            *smallest = new;
-            self.0.sort_by_key(Entry::name);
+    fn has_capacity(&self, window_id: WindowId, origin: Origin) -> bool {
+        if self.0.len() < MAX_ENTRIES {
+            return true;
         }
+        let group = |entry: &Entry| (entry.window_id, Origin::of(entry));
+        let start = self.0.partition_point(|entry| group(entry) < (window_id, origin));
+        let end = self.0.partition_point(|entry| group(entry) <= (window_id, origin));
+        end - start < MAX_ENTRIES
+    }
+
+    /// How many ordinary records these entries count as in a batch or a queue; at least 1.
+    pub const fn load(&self) -> usize {
+        if self.0.len() > LARGE_RECORD_ENTRIES { self.0.len() / ENTRIES_PER_LOAD_UNIT } else { 1 }
     }
 
     /// Keeps the first `count` entries, and returns the rest.

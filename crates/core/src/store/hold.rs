@@ -61,6 +61,14 @@ pub struct Hold {
     pub on_expiry: OnExpiry,
 }
 
+impl Hold {
+    /// Whether it is a reservation with nothing to refund, so that dropping it changes no usage. A two-phase commit
+    /// needs its holds even if they are empty.
+    fn is_evictable(&self) -> bool {
+        self.amount == 0 && self.on_expiry != OnExpiry::Rollback
+    }
+}
+
 /// The reservations that stand in the way of a refused charge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldStatus {
@@ -68,6 +76,8 @@ pub struct HoldStatus {
     pub amount: u64,
     /// Time until enough of them have ended for the charge, or all.
     pub wait: Micros,
+    /// Whether the charge needs a hold, and the record has no capacity for another.
+    pub too_many: bool,
 }
 
 /// Holds of one record, those that end first at the front.
@@ -125,7 +135,7 @@ impl Holds {
 
     /// Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
     ///
-    /// They stay until they are settled: a settlement that misses one hold would fail under its other limits too.
+    /// They stay until they are settled or evicted, since they show that their reservations are still open.
     pub(super) fn empty_through(&mut self, window_id: WindowId) -> bool {
         let mut has_emptied = false;
         for hold in &mut self.list {
@@ -144,10 +154,16 @@ impl Holds {
         self.list.iter().fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }
 
-    /// Adds one; `false` if there are [`HOLDS_MAX`].
+    /// Whether there are [`HOLDS_MAX`] holds, none of which can be evicted.
+    pub(super) fn is_full(&self) -> bool {
+        self.list.len() >= HOLDS_MAX && !self.list.iter().any(Hold::is_evictable)
+    }
+
+    /// Adds a hold, evicting an empty reservation if necessary. Returns `false` if the list [is full](Self::is_full).
     pub(super) fn add(&mut self, hold: Hold) -> bool {
         if self.list.len() >= HOLDS_MAX {
-            return false;
+            let Some(evicted) = self.list.iter().position(Hold::is_evictable) else { return false };
+            self.list.remove(evicted);
         }
         let index = self.list.partition_point(|known| *known < hold);
         self.list.insert(index, hold);
@@ -164,7 +180,7 @@ impl Holds {
 
     /// The status of the reservations, if there are any, for a charge that lacks `missing` units.
     pub(super) fn status(&self, now: StoreTime, missing: u64) -> Option<HoldStatus> {
-        let mut status = HoldStatus { amount: 0, wait: Micros::ZERO };
+        let mut status = HoldStatus { amount: 0, wait: Micros::ZERO, too_many: false };
         for hold in self.list.iter().filter(|hold| hold.on_expiry != OnExpiry::Rollback) {
             if status.amount < missing {
                 status.wait = hold.ends.since(now);
@@ -183,11 +199,9 @@ impl Holds {
     /// Time until enough holds have ended for `cost` to fit under `ceiling`, and for one more hold.
     pub(super) fn wait(&self, now: StoreTime, cost: u64, ceiling: u64) -> Micros {
         let mut over = self.sum().saturating_add(cost).saturating_sub(ceiling);
-        let mut too_many = (self.list.len() + 1).saturating_sub(HOLDS_MAX);
         let enough = self.list.iter().find(|hold| {
             over = over.saturating_sub(hold.amount);
-            too_many = too_many.saturating_sub(1);
-            over == 0 && too_many == 0
+            over == 0
         });
         enough.map_or(Micros::ZERO, |hold| hold.ends.since(now))
     }

@@ -2,6 +2,7 @@
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
+use bincode::{Decode, Encode};
 use hashbrown::HashMap;
 
 use super::OperationReply;
@@ -14,7 +15,7 @@ use crate::{
 };
 
 /// The idempotency key of a command that is carried out once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Idempotency {
     /// Which request it is.
     pub id: RequestId,
@@ -66,7 +67,7 @@ pub struct IdempotencyRecord {
 }
 
 /// How far a reservation is settled. A report is like the final settlement of an empty reservation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Progress {
     /// Units that the request has used so far.
     pub used: Amounts,

@@ -8,8 +8,8 @@ use core::mem;
 
 use super::{
     Access, AllocationRequest, AllocationState, Basis, COUNT_MAX, CommandAnswer, Counts, EpochTag,
-    HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds, Idempotency, IdempotencyRecord, OnExpiry,
-    Operation, OperationReply, Record, RequestId, ShardState, StoreCommand, StoreReply, Work,
+    Hold, HoldStatus, HoldTerms, Holds, Idempotency, IdempotencyRecord, OnExpiry, Operation,
+    OperationReply, Record, RequestId, ShardState, StoreCommand, StoreReply, Work,
     merge::merge_all,
 };
 use crate::{
@@ -276,7 +276,7 @@ impl Record {
         let is_exact = counts.refunded == 0 || counts.used.saturating_add(cost) <= COUNT_MAX;
         is_exact
             && (hold.is_none()
-                || self.holds().len() < HOLDS_MAX
+                || !self.holds.as_deref().is_some_and(Holds::is_full)
                     && held().saturating_add(cost) <= operation.max_held)
     }
 
@@ -301,7 +301,10 @@ impl Record {
         let over_limit = used.saturating_add(cost.max(1)).saturating_sub(ceiling);
         let over_cap = held.saturating_add(cost).saturating_sub(operation.max_held);
         let over_cap = if operation.work.hold().is_some() { over_cap } else { 0 };
-        self.holds.as_ref()?.status(now, over_limit.max(over_cap).max(1))
+
+        let holds = self.holds.as_ref()?;
+        let status = holds.status(now, over_limit.max(over_cap).max(1))?;
+        Some(HoldStatus { too_many: operation.work.hold().is_some() && holds.is_full(), ..status })
     }
 }
 

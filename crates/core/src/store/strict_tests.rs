@@ -81,7 +81,7 @@ impl Region {
     }
 
     fn begin_epoch(&mut self) {
-        self.now = self.now + Micros(1);
+        self.now += Micros(1);
         self.table.begin_epoch(StoreEpoch(self.now.0), self.now);
     }
 
@@ -165,7 +165,7 @@ fn a_hold_that_a_replica_resurrects_frees_nothing_when_it_expires() {
     replica.begin_epoch();
     replica.import(&primary.export());
     replica.finish_recovery();
-    replica.now = replica.now + lasts.times(2);
+    replica.now += lasts.times(2);
     assert_eq!(replica.drain(), 0);
 }
 

@@ -349,31 +349,19 @@ fn one_step_decides_by_all_entries_and_a_merge_moves_no_window() {
 }
 
 #[test]
-fn a_window_has_a_bounded_number_of_entries_and_keeps_the_largest() {
-    let of_epoch = |n: u32| {
-        Entry::new(
-            RegionNumber(1),
-            EpochTag(n),
-            WindowId(5),
-            Counts { used: n.into(), refunded: 0 },
-        )
-    };
-    let local =
-        |n| Entry::transfer(RegionNumber::OWN, EpochTag(n), RegionNumber(1), WindowId(5), 1);
-    let last = MAX_ENTRIES as u32 + 10;
-    let ascending: Vec<_> =
-        [local(1)].into_iter().chain((1..=last).map(of_epoch)).chain([local(2)]).collect();
-    let descending = ascending.iter().rev().copied().collect();
+fn a_full_window_still_accepts_local_entries_and_credits() {
+    let window_id = WindowId(5);
+    let usage =
+        |region, tag| Entry::new(region, EpochTag(tag), window_id, Counts { used: 1, refunded: 0 });
+    let mut entries: Entries =
+        (1..MAX_ENTRIES as u32 + 10).map(|tag| usage(RegionNumber(1), tag)).collect();
+    assert!(entries.is_full(window_id) && !entries.is_full(window_id.next()));
 
-    for entries in [ascending, descending].map(Entries::from_iter) {
-        assert_eq!(entries.all().len(), MAX_ENTRIES);
-        assert_eq!(entries.net(WindowId(5)), (13..=u64::from(last)).sum());
-        assert_eq!(
-            entries.given_by(RegionNumber::OWN, WindowId(5)),
-            2,
-            "local entries always stay"
-        );
-    }
+    entries.merge(usage(RegionNumber::OWN, 1));
+    entries.merge(Entry::of_no_region(EpochTag(1), window_id, 500));
+    assert_eq!(entries.net(window_id), MAX_ENTRIES as u64 + 1);
+    assert_eq!(entries.credit(window_id), 500);
+    assert_eq!(entries.all().iter().copied().collect::<Entries>(), entries);
 }
 
 #[test]

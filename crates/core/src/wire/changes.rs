@@ -10,7 +10,7 @@ use bincode::{Decode, Encode};
 use super::{FrameError, codec};
 use crate::{
     counts::{Change, ChangeKind},
-    ids::{Caller, LimitId, RegionNumber},
+    ids::{Caller, Key, LimitId, RegionNumber},
     policy::{Counting, LimitShape, Scope},
     store::{COUNT_MAX, Counts, Entry, EpochTag},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},
@@ -72,6 +72,14 @@ impl WireLimit {
         };
         let (limit, quantity) = (shape.limit.0, shape.quantity);
         Self { limit, window, window_id: window_id.0, quantity, counting, burst }
+    }
+
+    pub(crate) const fn key(&self, caller: Caller) -> Key {
+        Key { caller, limit: LimitId(self.limit) }
+    }
+
+    pub(crate) const fn window_id(&self) -> WindowId {
+        WindowId(self.window_id)
     }
 
     /// The limit and its window; `None` if this release does not know its time zone.

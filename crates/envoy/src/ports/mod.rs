@@ -2,11 +2,11 @@
 //!
 //! As there, each endpoint accepts every method.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use async_trait::async_trait;
 use axum::{
-    Router,
+    Extension, Router,
     body::Body,
     extract::State,
     http::{HeaderMap, StatusCode, Uri, header::CONTENT_TYPE},
@@ -17,6 +17,7 @@ use tidegate_limiter::telemetry::MetricsSample;
 use tidegate_listener::{
     HttpService,
     body::{self, MESSAGE_BYTES_MAX},
+    front::RemoteIp,
     not_found, response,
 };
 use tonic::Status;
@@ -33,6 +34,7 @@ pub trait RatelimitBackend: Send + Sync + 'static {
         &self,
         request: RateLimitRequest,
         headers: &HeaderMap,
+        peer: IpAddr,
     ) -> Result<RateLimitResponse, Status>;
 
     /// Whether calls should be sent here.
@@ -53,7 +55,7 @@ type Backend = Arc<dyn RatelimitBackend>;
 /// The endpoints on `PORT`.
 pub fn http(backend: Backend) -> HttpService {
     let router = Router::new().route("/healthcheck", any(healthcheck)).route("/json", any(decide));
-    HttpService::new(router.fallback(not_found).with_state(backend))
+    HttpService::new(router.fallback(not_found).with_state(backend)).with_peer()
 }
 
 /// The endpoints on `DEBUG_PORT`. They change nothing. Every other path lists them, so a probe may use any.
@@ -85,12 +87,17 @@ async fn healthcheck(State(backend): State<Backend>) -> (StatusCode, &'static st
     }
 }
 
-async fn decide(State(backend): State<Backend>, headers: HeaderMap, body: Body) -> Response {
+async fn decide(
+    State(backend): State<Backend>,
+    Extension(RemoteIp(peer)): Extension<RemoteIp>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
     let body = match body::read(body, MESSAGE_BYTES_MAX).await {
         Ok(body) => body,
         Err(problem) => return problem.into_response(),
     };
-    let answer = async { backend.decide(json::request(&body)?, &headers).await };
+    let answer = async { backend.decide(json::request(&body)?, &headers, peer).await };
     match answer.await {
         Ok(answer) => {
             let is_over = answer.overall_code() == Code::OverLimit;

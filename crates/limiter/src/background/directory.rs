@@ -3,7 +3,11 @@
 use std::{cmp::Reverse, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use hashbrown::HashMap;
-use tidegate_core::{ids::LimitId, policy::Limit, time::ClusterTime};
+use tidegate_core::{
+    ids::LimitId,
+    policy::{Limit, Policy},
+    time::ClusterTime,
+};
 use tidegate_store::{
     Store, StoreError,
     directory::{CallerSlice, NewEvent, RANKED_MAX, Scoring},
@@ -100,8 +104,8 @@ impl DirectoryWriter<'_> {
             floors.retain(|_, (_, until)| now < *until);
             for (id, scores) in tables.scores.take(|id| floors.get(&id).map(|(floor, _)| *floor)) {
                 // A limit that has come with a request cannot be listed.
-                let Some((_, limit)) = policies.limit(id) else { continue };
-                if let Err(error) = self.rank(limit, scores, now, &mut floors).await {
+                let Some((policy, limit)) = policies.limit(id) else { continue };
+                if let Err(error) = self.rank(policy, limit, scores, now, &mut floors).await {
                     self.log("the ranks of callers", &error);
                     break;
                 }
@@ -114,6 +118,7 @@ impl DirectoryWriter<'_> {
 
     async fn rank(
         &self,
+        policy: &Policy,
         limit: &Limit,
         scores: ScoresOfLimit,
         now: ClusterTime,
@@ -121,7 +126,7 @@ impl DirectoryWriter<'_> {
     ) -> Result<(), StoreError> {
         let window = limit.window.id_at(now);
         for by in [RankBy::Used, RankBy::Share, RankBy::Refused] {
-            let (is_refused, rankings) = (by == RankBy::Refused, by.rankings(limit, now));
+            let (is_refused, rankings) = (by == RankBy::Refused, by.rankings(policy, limit, now));
             // The oldest ranking ends when a new one begins.
             let (newest, replaced) = (&rankings[0], rankings[rankings.len() - 1].ends);
             let floor = floors.get(&limit.id).map_or(0, |(floor, _)| floor.by(by));
@@ -188,7 +193,7 @@ impl DirectoryWriter<'_> {
             let crossing = &mut crossings[*index];
             if crossing.show.is_none() {
                 let note =
-                    directory.notes(&[name_key(&crossing.policy.name, crossing.caller)]).await?;
+                    directory.notes(&[name_key(&crossing.policy.id, crossing.caller)]).await?;
                 let profile = note.iter().flatten().find_map(|bytes| Profile::read(bytes));
                 crossing.show = Some(profile.unwrap_or_default().shown_by(&crossing.policy));
             }

@@ -1,8 +1,8 @@
-//! Logs new epochs of the store, and when it is healed.
+//! Logs new epochs of the store, when it is healed, and records that have collected too many epochs.
 
 use std::time::Duration;
 
-use tidegate_core::engine::HealStatus;
+use tidegate_core::{engine::HealStatus, store::MAX_ENTRIES};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -12,6 +12,8 @@ use crate::service::Limiter;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// For this long after an epoch began, answers of the previous epoch may still arrive.
 const UNDER_WAY: Duration = Duration::from_secs(1);
+/// The minimum time between two warnings about full records.
+const FULL_RECORD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Never returns.
 pub(crate) async fn watch(limiter: &Limiter) {
@@ -19,7 +21,9 @@ pub(crate) async fn watch(limiter: &Limiter) {
     let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
     loop {
         every.tick().await;
-        log.log_status(limiter.status().heal);
+        let status = limiter.status();
+        log.log_status(status.heal);
+        log.log_full_records(status.full_records);
     }
 }
 
@@ -33,9 +37,28 @@ struct HealLog {
     began_at: Option<Instant>,
     /// Whether an answer of an older epoch was logged since.
     has_logged_old: bool,
+    /// The count and the time of the last warning about full records.
+    full_records: u64,
+    warned_at: Option<Instant>,
 }
 
 impl HealLog {
+    fn log_full_records(&mut self, total: u64) {
+        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= FULL_RECORD_INTERVAL);
+        if total == self.full_records || !is_due {
+            return;
+        }
+
+        warn!(
+            operations = total - self.full_records,
+            max_entries = MAX_ENTRIES,
+            "a caller's record is full, so usage after further Redis restarts may not be counted: restart Redis less \
+             often, or use a shorter window"
+        );
+        self.full_records = total;
+        self.warned_at = Some(Instant::now());
+    }
+
     fn log_status(&mut self, status: HealStatus) {
         let before = std::mem::replace(&mut self.status, status);
         let Some(epoch) = status.epoch else { return };

@@ -18,7 +18,7 @@ use crate::service::Limiter;
 /// The most resets that a node announces at a time: the newest.
 const ANNOUNCED_MAX: usize = 16;
 /// How long a reset is announced at least. All connected nodes learn of it in this time.
-const ANNOUNCED_FOR: Micros = Micros::from_secs(5);
+pub(crate) const ANNOUNCED_FOR: Micros = Micros::from_secs(5);
 
 /// The resets that this node announces, the oldest first, each with the time of its request.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_core::{store_guard::StoreFailure, time::Micros};
-use tidegate_store::{RedisSettings, Store, StoreError};
+use tidegate_store::{RedisSettings, Store, StoreClaim, StoreError};
 use tidegate_system::clock::SystemClock;
 use tokio::time::{self, Instant};
 use tracing::{info, instrument::WithSubscriber as _, subscriber::NoSubscriber, warn};
@@ -31,6 +31,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 /// A measurement that failed at the start. It can only lead to advice, since the timeouts are fixed by then.
 pub(crate) struct LateMeasurement {
     settings: RedisSettings,
+    claim: StoreClaim,
     timeouts: Timeouts,
 }
 
@@ -46,8 +47,9 @@ pub(crate) async fn fit_timeouts(
     }
     let mut settings = redis.settings()?;
     settings.calls.timeout = CALL_MAX;
-    let Some(round_trip) = measure(&settings).await else {
-        return Ok(Some(LateMeasurement { settings, timeouts }));
+    let claim = config.store_claim();
+    let Some(round_trip) = measure(&settings, &claim).await else {
+        return Ok(Some(LateMeasurement { settings, claim, timeouts }));
     };
     config.follow_round_trip(round_trip);
     let fitted = config.timeouts().unwrap_or(timeouts);
@@ -67,7 +69,7 @@ impl LateMeasurement {
         loop {
             time::sleep(RETRY_EVERY).await;
             if store.is_reachable()
-                && let Some(round_trip) = measure(&self.settings).await
+                && let Some(round_trip) = measure(&self.settings, &self.claim).await
             {
                 return warn_if_short(self.timeouts, round_trip);
             }
@@ -85,8 +87,8 @@ fn warn_if_short(timeouts: Timeouts, round_trip: Duration) {
 }
 
 /// Measures on a connection of its own. It logs nothing, since the node's store reports the same events.
-async fn measure(settings: &RedisSettings) -> Option<Duration> {
-    let store = Store::passive_on_redis(settings.clone(), SystemClock::start());
+async fn measure(settings: &RedisSettings, claim: &StoreClaim) -> Option<Duration> {
+    let store = Store::passive_on_redis(settings.clone(), claim.clone(), SystemClock::start());
     let measuring = async {
         tokio::select! {
             () = store.maintain() => None,

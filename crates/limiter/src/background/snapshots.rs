@@ -5,8 +5,8 @@ use std::{io, sync::Arc};
 use parking_lot::Mutex;
 use tidegate_core::ids::Secret;
 use tidegate_store::{
-    MemoryStore, Store,
-    snapshot::{self, LoadedSnapshot, Lock, LockError, Owner},
+    MemoryStore, Store, StoreClaim,
+    snapshot::{self, LoadedSnapshot, Lock, LockError},
 };
 use tidegate_system::clock::SystemClock;
 use tokio::{
@@ -20,32 +20,31 @@ use crate::{config::SnapshotConfig, error::LimiterError, service::Limiter};
 /// Writes the snapshots of the memory store.
 pub(crate) struct Snapshots {
     config: SnapshotConfig,
-    in_cluster: bool,
+    claim: StoreClaim,
     /// One snapshot is written at a time, and only by the owner of the file.
     lock: Mutex<Option<Lock>>,
 }
 
 impl Snapshots {
     /// Takes the lock on the file.
-    pub(crate) fn new(config: SnapshotConfig, in_cluster: bool) -> Result<Self, LimiterError> {
+    pub(crate) fn new(config: SnapshotConfig, claim: StoreClaim) -> Result<Self, LimiterError> {
         let lock = match Lock::take(&config.path) {
             Ok(lock) => Some(lock),
             Err(LockError::Taken) => return Err(LimiterError::SnapshotTaken { path: config.path }),
             // If no lock file can be written, no snapshot can either. Each write tries again, and logs it.
             Err(LockError::Io(_)) => None,
         };
-        Ok(Self { config, in_cluster, lock: Mutex::new(lock) })
+        Ok(Self { config, claim, lock: Mutex::new(lock) })
     }
 
     /// Creates the memory store with the records of the last snapshot. Also returns their secret, if it was kept.
     pub(crate) fn load(
         &self,
-        cluster: Option<Secret>,
         records_max: usize,
         clock: SystemClock,
     ) -> Result<(MemoryStore, Option<Secret>), LimiterError> {
         let path = self.config.path.clone();
-        let found = snapshot::load(&path, cluster, records_max, clock);
+        let found = snapshot::load(&path, &self.claim, records_max, clock);
         match found.map_err(LimiterError::of_file("store.snapshot", &path))? {
             LoadedSnapshot::Store { store, secret } => {
                 let records = store.records();
@@ -54,6 +53,9 @@ impl Snapshots {
             }
             LoadedSnapshot::TooLarge { records } => {
                 return Err(LimiterError::SnapshotTooLarge { path, records, records_max });
+            }
+            LoadedSnapshot::Rejected { reason } => {
+                return Err(LimiterError::SnapshotRejected { path, reason });
             }
             LoadedSnapshot::Nothing => {
                 info!(path = %path.display(), "there is no snapshot yet: the store is empty");
@@ -111,7 +113,6 @@ impl Snapshots {
     /// Writes one snapshot, on a thread that may block on the disk.
     async fn write(self: &Arc<Self>, limiter: &Limiter) -> io::Result<u64> {
         let secret = limiter.secret();
-        let owner = if self.in_cluster { Owner::Cluster(secret) } else { Owner::Alone(secret) };
         let (this, store) = (Arc::clone(self), Arc::clone(limiter.store()));
         let written = task::spawn_blocking(move || {
             let Store::Memory(memory) = &*store else { return Ok(0) };
@@ -119,7 +120,7 @@ impl Snapshots {
             if lock.is_none() {
                 *lock = Some(Lock::take(&this.config.path).map_err(io::Error::other)?);
             }
-            snapshot::save(&this.config.path, owner, memory)
+            snapshot::save(&this.config.path, &this.claim, secret, memory)
         });
         let result = written.await.unwrap_or_else(|broken| Err(io::Error::other(broken)));
         limiter.metrics().events.snapshots[usize::from(result.is_ok())].inc();

@@ -15,7 +15,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::strict;
+use super::{lost_usage, strict};
 use crate::{
     config::{LimiterConfig, NodeAddress},
     network::ClusterNetwork,
@@ -38,6 +38,8 @@ const SECRET_EVERY: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct StartProgress {
     has_secret: AtomicBool,
+    /// Whether the node has started during an outage of its store, as opposed to being misconfigured.
+    pub(crate) is_store_outage: AtomicBool,
     /// Fires when the limiter can decide, or has waited long enough.
     pub(crate) due: CancellationToken,
 }
@@ -86,7 +88,13 @@ async fn agree_on_secret(limiter: &Limiter, store: &Store) {
     let mut logged = false;
     loop {
         match store.agree_on_secret(limiter.secret()).await {
-            Ok(secret) => return limiter.set_secret(secret),
+            Ok(secret) if secret == limiter.secret() => return,
+            Ok(secret) => {
+                limiter.set_secret(secret);
+                let reason = "this node hashed callers with a temporary secret until it reached Redis. Configure \
+                              `[cluster]` to keep usage across such restarts";
+                return lost_usage::discard_pending(limiter, reason);
+            }
             Err(reason) => {
                 // In a Redis Cluster, the server with the secret may be found later than others.
                 if store.is_reachable() && reason.kind != StoreFailure::Unreachable && !logged {

@@ -11,7 +11,7 @@ use tidegate_core::{
 use tidegate_store::Store;
 use tidegate_system::clock;
 use tokio::{task, time};
-use tracing::warn;
+use tokio_util::sync::CancellationToken;
 
 use crate::service::Limiter;
 
@@ -31,7 +31,8 @@ type CallResult = (TaskTicket, Result<StoreAnswer, StoreFailure>);
 /// node is leaving.
 pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
     let engine = limiter.engine();
-    let mut caller = StoreCaller { limiter, under_way: FuturesUnordered::new() };
+    let cancel = CancellationToken::new();
+    let mut caller = StoreCaller { limiter, cancel: &cancel, under_way: FuturesUnordered::new() };
     tokio::select! {
         () = caller.run_until(|| false) => {}
         () = stop => {}
@@ -43,11 +44,7 @@ pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
     let may_end = || is_written() || !may_call(limiter);
     let _ = time::timeout(WRITE_MAX, caller.run_until(may_end)).await;
     if !is_written() {
-        warn!(
-            reports = limiter.status().updates.queued,
-            sums = engine.stats().unwritten,
-            "usage is lost: the node stops before its store has taken what was admitted and reported without it"
-        );
+        caller.cancel_calls().await;
     }
     engine.leave();
     limiter.wake_frames();
@@ -61,11 +58,22 @@ fn may_call(limiter: &Limiter) -> bool {
 
 struct StoreCaller<'a> {
     limiter: &'a Limiter,
+    cancel: &'a CancellationToken,
     /// They outlast one phase of a stop, since the engine waits for each ticket.
     under_way: FuturesUnordered<BoxFuture<'a, CallResult>>,
 }
 
 impl StoreCaller<'_> {
+    /// Times out the calls in flight, which returns their writes to the engine's queues for handoff.
+    async fn cancel_calls(&mut self) {
+        let limiter = self.limiter;
+        let policies = limiter.policies();
+        self.cancel.cancel();
+        while let Some((ticket, result)) = self.under_way.next().await {
+            limiter.engine().handle_store(&policies, limiter.clock().now(), ticket, result);
+        }
+    }
+
     /// Carries out calls until `is_done`. No call is lost if this is cancelled.
     async fn run_until(&mut self, is_done: impl Fn() -> bool) {
         let limiter = self.limiter;
@@ -86,7 +94,7 @@ impl StoreCaller<'_> {
                 && self.under_way.len() < CALLS_MAX
                 && let Some(call) = engine.poll_store(&policies, clock.now())
             {
-                self.under_way.push(carry_out(limiter, call).boxed());
+                self.under_way.push(carry_out(limiter, call, self.cancel).boxed());
             }
             send_news(limiter);
             let now = clock.now();
@@ -117,7 +125,12 @@ fn send_news(limiter: &Limiter) {
     }
 }
 
-async fn carry_out(limiter: &Limiter, call: StoreCall) -> CallResult {
+async fn carry_out(limiter: &Limiter, call: StoreCall, cancel: &CancellationToken) -> CallResult {
+    let result = cancel.run_until_cancelled(send(limiter, &call)).await;
+    (call.ticket, result.unwrap_or(Err(StoreFailure::Timeout)))
+}
+
+async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreAnswer, StoreFailure> {
     let op = name(call.task());
     let answer = match &call.request {
         StoreRequest::Command(command) => {
@@ -133,7 +146,7 @@ async fn carry_out(limiter: &Limiter, call: StoreCall) -> CallResult {
             page.inspect_err(|error| metrics.store_failed(error.kind)).map(StoreAnswer::Page)
         }
     };
-    (call.ticket, answer.map_err(|error| error.kind))
+    answer.map_err(|error| error.kind)
 }
 
 /// The name of a call in metrics. Shard calls are not counted.

@@ -6,7 +6,7 @@
 use std::{fmt, str::FromStr, sync::atomic::AtomicU64};
 
 use bincode::{Decode, Encode};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict},
     ids::{Caller, LimitId},
@@ -16,6 +16,7 @@ use tidegate_store::directory::CallerSlice;
 
 pub(crate) use names::NameCache;
 pub(crate) use profile::{Profile, name_key, names_of};
+pub use resolved::ResolvedCaller;
 pub use scores::RankBy;
 pub(crate) use scores::{Score, Scoreboard, ScoresOfLimit};
 pub(crate) use thresholds::{Crossing, Thresholds, reached};
@@ -23,6 +24,7 @@ pub use thresholds::{EventData, ThresholdEvent};
 
 mod names;
 mod profile;
+mod resolved;
 pub(crate) mod scores;
 mod thresholds;
 
@@ -56,6 +58,12 @@ impl FromStr for CallerId {
 impl Serialize for CallerId {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for CallerId {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        String::deserialize(from)?.parse().map_err(de::Error::custom)
     }
 }
 

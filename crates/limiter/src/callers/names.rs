@@ -116,14 +116,17 @@ impl NameCache {
         if shown == 0 || !request.is_check && shown < first.policy.show.len() {
             return;
         }
-        own.clone().map(LimitVerdict::limit).for_each(|l| (l.id, l.quantity).hash(&mut content));
+        own.clone()
+            .map(LimitVerdict::limit)
+            .for_each(|l| (l.id, l.quantity, l.ban).hash(&mut content));
         let anchors =
             own.clone().filter_map(|verdict| Some((limit_of(verdict).0, verdict.anchor?)));
         anchors.clone().for_each(|anchor| anchor.hash(&mut content));
         is_counted.hash(&mut content);
         let content = content.finish();
-        let longest =
-            own.clone().max_by_key(|one| one.limit().window.usual_length()).unwrap_or(first);
+        let window_of =
+            |one: &LimitVerdict| one.policy.ban_length(one.limit()).unwrap_or_else(|| one.window());
+        let longest = own.clone().max_by_key(|one| window_of(one).usual_length()).unwrap_or(first);
         let is_due = {
             let shard = &mut *self.shard(caller).lock();
             match shard.by_caller.get(&caller) {
@@ -138,12 +141,15 @@ impl NameCache {
         }
 
         let cluster = (request.cluster)();
-        let (window, windows) = (longest.window(), own.clone().map(LimitVerdict::window));
+        let window = window_of(longest);
         let fresh = window.end(window.id_at(cluster)).since(cluster).clamp(FRESH_MIN, FRESH_MAX);
         // It must outlast every count that is charged while it is fresh.
         let last_charge = cluster + fresh.saturating_sub(Micros(1));
         let kept = |window: Window| window.kept_until(window.end(window.id_at(last_charge)));
-        let counts_end = windows.map(kept).max().unwrap_or(cluster);
+        // A running ban may be longer than the policy's current `ban`.
+        let bans =
+            own.clone().filter(|one| one.policy.is_ban()).map(|ban| cluster + ban.reset_after);
+        let counts_end = own.clone().map(window_of).map(kept).chain(bans).max().unwrap_or(cluster);
         let lasts = if is_counted { counts_end.since(cluster) } else { fresh + REFUSALS_KEPT };
         let quantity = |verdict: &LimitVerdict| {
             let is_unlimited = verdict.policy.counts_unlimited();
@@ -163,7 +169,7 @@ impl NameCache {
             content,
             fresh_until: now + fresh,
             expires: now + lasts,
-            number: names_of(&first.policy.name),
+            number: names_of(&first.policy.id),
             bytes: codec::encode(&profile).into(),
         };
         let dropped = self.shard(caller).lock().insert(caller, cached);

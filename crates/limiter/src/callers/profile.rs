@@ -12,13 +12,13 @@ use tidegate_core::{
 use crate::codec;
 
 /// The number under which a policy's profiles are stored.
-pub(crate) fn names_of(policy: &str) -> LimitId {
-    LimitId::of(&["names", policy])
+pub(crate) fn names_of(policy_id: &str) -> LimitId {
+    LimitId::of(&["names", policy_id])
 }
 
 /// The key of a caller's profile under a policy.
-pub(crate) fn name_key(policy: &str, caller: Caller) -> Key {
-    Key { caller, limit: names_of(policy) }
+pub(crate) fn name_key(policy_id: &str, caller: Caller) -> Key {
+    Key { caller, limit: names_of(policy_id) }
 }
 
 /// What a caller's last request in a region has shown of it.
@@ -38,6 +38,19 @@ impl Profile {
     /// Reads a note; `None` if Tidegate did not write it.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         codec::decode(bytes)
+    }
+
+    /// Whether an import wrote it. Such a profile has no time, so that the profile of any request supersedes it.
+    pub(crate) const fn is_imported(&self) -> bool {
+        self.noted_at == 0
+    }
+
+    /// Replaces the caller's quota and anchor under one limit.
+    pub(crate) fn set_terms(&mut self, limit: &Limit, quota: Option<u64>, anchor: Option<Anchor>) {
+        self.quantities.retain(|(id, _)| *id != limit.id.0);
+        self.quantities.extend((quota != Some(limit.quantity)).then_some((limit.id.0, quota)));
+        self.anchors.retain(|(id, _)| *id != limit.id.0);
+        self.anchors.extend(anchor.map(|anchor| (limit.id.0, anchor)));
     }
 
     /// The caller's quantity under a limit; `None` if it is unlimited.

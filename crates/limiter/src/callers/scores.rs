@@ -10,7 +10,7 @@ use serde::Deserialize;
 use tidegate_core::{
     check::LimitVerdict,
     ids::{Caller, LimitId},
-    policy::{Algorithm, Limit},
+    policy::{Algorithm, Limit, Policy},
     time::{ClusterTime, Micros, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
@@ -53,13 +53,14 @@ pub(crate) struct Ranking {
 
 impl RankBy {
     /// The rankings of a limit that count at `now`, the newest first.
-    pub(crate) fn rankings(self, limit: &Limit, now: ClusterTime) -> Vec<Ranking> {
+    pub(crate) fn rankings(self, policy: &Policy, limit: &Limit, now: ClusterTime) -> Vec<Ranking> {
+        let window = policy.ban_length(limit).unwrap_or(limit.window);
         let by_length = |length| Window::new(length).expect("the constant is a valid window");
         let (periods, count) = match self {
             Self::Refused => (by_length(REFUSAL_PERIOD), REFUSAL_PERIODS),
-            _ if starts_anew(limit) => (limit.window, 1),
+            _ if starts_anew(limit) => (window, 1),
             // Use in the period before may still count.
-            _ if limit.window.usual_length() >= PERIOD_MIN => (limit.window, 2),
+            _ if window.usual_length() >= PERIOD_MIN => (window, 2),
             _ => (by_length(PERIOD_MIN), 2),
         };
         let ranking = |age: u64| {

@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr};
 use tidegate_core::{
     engine::EngineSettings, ids::Session, store::BUCKETS, store_guard::CallAdmissionSettings,
 };
-use tidegate_store::{RedisSettings, RedisTlsConnector};
+use tidegate_store::{RedisSettings, RedisTlsConnector, StoreClaim};
 use tidegate_system::clock;
 
 use super::{ClusterConfig, LimiterConfig, NodeAddress, RedisConfig, RedisTls, StoreBackend};
@@ -15,6 +15,11 @@ use crate::error::LimiterError;
 const REFUSALS_MAX: usize = 16_384;
 
 impl LimiterConfig {
+    /// The claim that this node writes to an empty store, and requires of any other.
+    pub fn store_claim(&self) -> StoreClaim {
+        StoreClaim::new(&self.id.region, self.cluster.as_ref().map(|cluster| cluster.secret))
+    }
+
     /// The settings of the engine of this session.
     pub fn engine_settings(&self, session: &Session) -> EngineSettings {
         let mut settings = EngineSettings::new(session.clone());

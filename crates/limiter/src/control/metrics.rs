@@ -23,7 +23,7 @@ use tidegate_system::clock;
 
 use super::{ConnectionState, LimiterControl};
 use crate::{
-    background::{mismatch::Mismatch, policy_drift},
+    background::policy_drift,
     telemetry::{LabelPair, MetricsSample},
 };
 
@@ -67,7 +67,6 @@ impl LimiterControl {
 
     /// Whether nodes have the same policies and secret, and use the right stores.
     fn add_agreement(&self, out: &mut MetricsSample) {
-        let has_mismatch = |mismatch| self.mismatches.lock().has(mismatch);
         out.gauge(
             "tidegate_policies_agree",
             "Whether all nodes use the same policies as this node (1) or not (0)",
@@ -79,14 +78,14 @@ impl LimiterControl {
             self.network.transport().and_then(Transport::other_secret_at).is_none(),
         );
         out.gauge(
-            "tidegate_store_shared",
-            "Whether another region uses the same store as this node (1) or not (0)",
-            has_mismatch(Mismatch::SharedStore),
+            "tidegate_store_rejected",
+            "Whether the store belongs to another region or cluster secret (1) or not (0)",
+            self.limiter.store().rejection().is_some(),
         );
         out.gauge(
             "tidegate_store_split",
             "Whether other nodes of this region use a different store from this node (1) or not (0)",
-            has_mismatch(Mismatch::SplitRegion),
+            self.mismatches.lock().reported().next().is_some(),
         );
     }
 
@@ -352,6 +351,11 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
         "tidegate_lost_units",
         "Units that were admitted without the store, and that it will never count",
         status.lost_units,
+    );
+    out.counter(
+        "tidegate_full_records",
+        "Operations on a record with the maximum number of entries, which may not count usage from further epochs",
+        status.full_records,
     );
     let broken = with_zeros(&Invariant::ALL, &status.broken, Invariant::name);
     out.counters(

@@ -1,20 +1,20 @@
 //! A running limiter's status, and the changes that operators can make.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use parking_lot::Mutex;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     engine::CallerReset,
-    policy::{Attributes, Limit, Policy, PolicySet},
+    policy::{Limit, PolicySet},
 };
-use tracing::info;
 
 use crate::{
     background::{
         certificates::PeerCertificate, mismatch::Mismatches, resets::AnnouncedResets,
         snapshots::Snapshots, start::StartProgress, strict,
     },
+    callers::ResolvedCaller,
     config::LimiterConfig,
     network::ClusterNetwork,
     service::Limiter,
@@ -91,12 +91,18 @@ impl LimiterControl {
         self.progress.due.cancelled().await;
     }
 
-    /// Whether checks should be sent here. It stays true while a store that has worked is down, since all nodes of a
-    /// region would be unready at once.
+    /// Whether checks should be sent here. It stays true during a store outage, even across a restart, since all
+    /// nodes of a region would be unready at once.
     pub fn accepts_checks(&self) -> bool {
+        // Unlike an outage, a foreign store does not recover without an operator.
+        if self.limiter.store().rejection().is_some() {
+            return false;
+        }
+
         let limiter = &self.limiter;
         // Each node would admit the whole limit, so a rollout with a wrong address or password must not go on.
-        limiter.store().has_worked() && limiter.has_started()
+        (limiter.store().has_worked() && limiter.has_started())
+            || self.progress.is_store_outage.load(Ordering::Relaxed)
     }
 
     /// Replaces the policies in force by what `change` makes of them, and returns their hash.
@@ -109,17 +115,16 @@ impl LimiterControl {
         policies.hash.clone()
     }
 
-    /// Frees the caller of a request under these limits, in all regions. Returns false if there are too many resets.
-    pub fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
+    /// Resets each caller's usage of a limit in all regions. Returns false if there are too many resets.
+    pub fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool {
         let limiter = &self.limiter;
-        let (secret, now) = (limiter.secret(), limiter.clock().now());
+        let now = limiter.clock().now();
         let at = limiter.engine().cluster_time(now);
-        let (mut names, mut resets) = (Vec::new(), Vec::new());
-        for (policy, limit) in limits {
-            let caller = policy.caller(&secret, attributes);
-            let anchor = policy.anchor_of(limit, attributes);
+        let mut resets = Vec::new();
+        for (target, limit) in limits {
+            let caller = target.id;
+            let anchor = target.anchor(limit);
             resets.push(CallerReset { id: rand::random(), at, caller, limit: limit.id, anchor });
-            names.push(format!("{}/{}", policy.name, limit.name));
         }
         let Some(announced) = self.announced_resets.add(now, &resets) else { return false };
         if !resets.into_iter().all(|reset| limiter.engine().reset_caller(now, reset, true)) {
@@ -128,7 +133,6 @@ impl LimiterControl {
         self.network.announce(|facts| facts.resets = announced);
         // The task that calls the store carries them out.
         limiter.wake_store_calls();
-        info!(limits = names.join(", "), "an operator has reset a caller");
         true
     }
 

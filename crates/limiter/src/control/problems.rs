@@ -35,7 +35,9 @@ impl LimiterControl {
             store.guard_state().is_some_and(|guard| guard.state == BreakerState::HalfOpen);
         let mut problems = Vec::new();
         let mut add = |kind, text| problems.push(NodeProblem { kind, text });
-        if !reachable {
+        if let Some(rejection) = store.rejection() {
+            add(ProblemKind::Store, format!("this node rejects its store: {}", rejection.detail));
+        } else if !reachable {
             let why = match store.last_error() {
                 Some(refused) if refused.kind == StoreFailure::Refused => refused.to_string(),
                 Some(error) => format!("{error}: see `store.url` or `store.url_file`"),
@@ -92,8 +94,12 @@ impl LimiterControl {
             );
             add(ProblemKind::Mismatch, why);
         }
-        for (node, mismatch) in self.mismatches.lock().reported() {
-            add(ProblemKind::Mismatch, mismatch.reason(node));
+        for node in self.mismatches.lock().reported() {
+            let reason = format!(
+                "{node} is in this region, but uses a different store from this node: give both the same \
+                 `store.url` and `store.namespace`"
+            );
+            add(ProblemKind::Mismatch, reason);
         }
         match strict::outage(&self.limiter, &status) {
             Some(StrictOutage::Recovering(text)) => add(ProblemKind::Recovering, text),
@@ -106,6 +112,15 @@ impl LimiterControl {
         if let Some(why) = certificates::expiry_problem(&self.network) {
             add(ProblemKind::Certificate, why);
         }
+        for (_, reason) in self.silent_regions() {
+            add(ProblemKind::SilentRegion, reason);
+        }
+        problems
+    }
+
+    /// The regions that this node cannot replicate with, each with a message for operators.
+    pub(crate) fn silent_regions(&self) -> Vec<(String, String)> {
+        let mut problems = Vec::new();
         let peers = self.region_states();
         let silent = peers.iter().filter(|(_, state)| **state != ConnectionState::Connected);
         // Gossip still lists removed regions when a node starts.
@@ -117,7 +132,7 @@ impl LimiterControl {
                 "no counts arrive from region {region}: check that its nodes run, and that UDP gets through to \
                  `cluster.listen` on both sides"
             );
-            add(ProblemKind::SilentRegion, why);
+            problems.push((region.clone(), why));
         }
         for region in self.limiter.engine().other_regions(self.limiter.clock().now()) {
             let is_connected = peers.get(region.name.as_str()) == Some(&ConnectionState::Connected);
@@ -126,7 +141,7 @@ impl LimiterControl {
                     "region {} does not acknowledge this node's counts: check its store, and /readyz on its nodes",
                     region.name
                 );
-                add(ProblemKind::SilentRegion, why);
+                problems.push((region.name.to_string(), why));
             }
         }
         problems

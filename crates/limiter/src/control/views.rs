@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bincode::{Decode, Encode};
 use serde::Serialize;
 
 /// The state of a connection, or of a region's best connection. Better states sort first.
@@ -34,7 +35,7 @@ pub struct Readiness {
 }
 
 /// Something that is wrong with a node, or that it has detected in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Encode, Decode)]
 pub struct NodeProblem {
     /// What it is about.
     pub kind: ProblemKind,
@@ -42,26 +43,28 @@ pub struct NodeProblem {
     pub text: String,
 }
 
-/// What a problem is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+/// The category of a problem. More severe ones sort first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Encode, Decode)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
     /// The store, or a part of it, does not answer.
     Store,
-    /// The node is starting.
-    Starting,
-    /// A peer is in quarantine.
-    Quarantine,
-    /// Another process runs under this node's name.
-    DuplicateName,
-    /// Another node has different policies in force.
-    PolicyDrift,
     /// The secret or the store of another node does not fit this node's.
     Mismatch,
-    /// `strict` limits are paused while the store recovers lost counts. This ends without intervention.
-    Recovering,
+    /// Another process runs under this node's name.
+    DuplicateName,
+    /// The node's certificate has expired.
+    Certificate,
+    /// No node of a region responds to the fleet status query.
+    UnreachableRegion,
+    /// No counts arrive from another region, or it acknowledges none.
+    SilentRegion,
     /// `strict` limits are suspended until an operator corrects a clock or the list of regions.
     LimitsClosed,
+    /// A node does not respond to the fleet status query, and did not shut down cleanly.
+    UnreachableNode,
+    /// A peer is in quarantine.
+    Quarantine,
     /// The last reload of a file was rejected.
     RejectedFile,
     /// The source of policies does not answer or has wrong rows, or their cache cannot be written.
@@ -72,10 +75,12 @@ pub enum ProblemKind {
     Webhooks,
     /// Events of `notify` thresholds do not reach their receiver.
     Events,
-    /// The node's certificate has expired.
-    Certificate,
-    /// No counts arrive from another region, or it acknowledges none.
-    SilentRegion,
+    /// Another node has different policies in force.
+    PolicyDrift,
+    /// `strict` limits are paused while the store recovers lost counts. This ends without intervention.
+    Recovering,
+    /// The node is starting.
+    Starting,
     /// The node is stopping.
     Stopping,
 }

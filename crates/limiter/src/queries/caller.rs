@@ -31,6 +31,8 @@ const READS_MAX: usize = 16;
 pub struct CallerUse {
     /// The policy's name.
     pub policy: String,
+    /// Whether the policy is in shadow mode.
+    pub shadow: bool,
     /// The caller.
     pub id: CallerId,
     /// The attributes that name it; `None` if no region that has answered has its name.
@@ -48,6 +50,8 @@ pub struct CallerLimit {
     pub limit: String,
     /// `global`, or `region` if each region has the whole quantity.
     pub scope: &'static str,
+    /// The limit's algorithm, as in the policy file.
+    pub algorithm: &'static str,
     /// The units that count against it now, in all regions.
     pub used: u64,
     /// The caller's own quantity as of its last request, or the burst of a bucket. `None` if it is unlimited.
@@ -77,7 +81,7 @@ pub struct RegionShare {
 /// A caller as one region's store has it.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct CallerReading {
-    profile: Option<Profile>,
+    pub(super) profile: Option<Profile>,
     pub(super) limits: Vec<LimitReading>,
 }
 
@@ -143,6 +147,7 @@ impl ClusterQueries {
             };
             CallerUse {
                 policy: policy.name.to_string(),
+                shadow: policy.shadow,
                 id: CallerId(*caller),
                 show: profile.map(|profile| profile.shown_by(policy)),
                 limits: limits.iter().enumerate().filter_map(of_limit).collect(),
@@ -163,8 +168,8 @@ impl ClusterQueries {
         let limits: Vec<_> =
             limits.map(|id| find_limit(&policies, *id)).collect::<Result<_, _>>()?;
         let mut refusals = Vec::new();
-        for (_, limit) in &limits {
-            refusals.push(self.own_refusals(limit).await?.0);
+        for (policy, limit) in &limits {
+            refusals.push(self.own_refusals(policy, limit).await?.0);
         }
         let callers: Vec<_> =
             callers.iter().take(CALLERS_MAX).map(|id| Caller::from_bytes(*id)).collect();
@@ -180,11 +185,12 @@ impl ClusterQueries {
     /// The recent refusals of a limit in this region, and the most that a caller may have beyond them.
     pub(super) async fn own_refusals(
         &self,
+        policy: &Policy,
         limit: &Limit,
     ) -> Result<(HashMap<Caller, u64>, u64), String> {
         let (directory, mut sums, mut unlisted) =
             (self.limiter().store().directory(), HashMap::new(), 0);
-        for ranking in RankBy::Refused.rankings(limit, self.limiter().cluster_time()) {
+        for ranking in RankBy::Refused.rankings(policy, limit, self.limiter().cluster_time()) {
             let scores =
                 directory.ranking(&ranking.name, RANKED_MAX).await.map_err(|e| e.to_string())?;
             unlisted += scores.get(RANKED_MAX - 1).map_or(0, |(_, lowest)| *lowest);
@@ -201,8 +207,8 @@ impl ClusterQueries {
         limits: &[(&Policy, &Limit)],
         callers: &[Caller],
     ) -> Result<Vec<CallerReading>, String> {
-        let name = limits.first().map_or("", |(policy, _)| &policy.name);
-        let keys: Vec<_> = callers.iter().map(|caller| name_key(name, *caller)).collect();
+        let policy_id = limits.first().map_or("", |(policy, _)| &policy.id);
+        let keys: Vec<_> = callers.iter().map(|caller| name_key(policy_id, *caller)).collect();
         let notes =
             self.limiter().store().directory().notes(&keys).await.map_err(|e| e.to_string())?;
         let reads: Vec<_> = callers
@@ -213,7 +219,7 @@ impl ClusterQueries {
         stream::iter(reads).buffered(READS_MAX).try_collect().await
     }
 
-    async fn read_caller(
+    pub(super) async fn read_caller(
         &self,
         limits: &[(&Policy, &Limit)],
         caller: Caller,
@@ -248,7 +254,10 @@ impl ClusterQueries {
 }
 
 /// Merges the readings of regions. The last one has the caller's present quantity.
-fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<CallerLimit> {
+pub(super) fn merge_limit(
+    limit: &Limit,
+    readings: &[(&str, &LimitReading)],
+) -> Option<CallerLimit> {
     let (_, newest) = readings.last()?;
     let is_regional = limit.scope == Scope::Region;
     let has_one_level = !is_regional && limit.bucket().is_some() && newest.capacity.is_some();
@@ -285,6 +294,7 @@ fn merge_limit(limit: &Limit, readings: &[(&str, &LimitReading)]) -> Option<Call
     Some(CallerLimit {
         limit: limit.name.to_string(),
         scope: limit.scope.as_str(),
+        algorithm: limit.algorithm.as_str(),
         used,
         quantity: newest.capacity,
         share: newest.capacity.filter(|all| *all > 0).map(|all| fullest as f64 / all as f64),

@@ -23,7 +23,7 @@ use tokio::{sync::OwnedSemaphorePermit, task, time};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    ClusterQueries, LimitChoice, QueryError,
+    CallerQuota, ClusterQueries, LimitChoice, QueryError,
     caller::find_limit,
     regions::{RegionQuery, RegionResponses},
 };
@@ -69,6 +69,15 @@ pub struct ExportRow {
     /// The regions that have not answered. Their use is as the others have received it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_regions: Vec<String>,
+    /// Together with `id`, the stable key of a bill within one limit.
+    pub window_id: u64,
+    /// The policy's `id`, which defaults to its name.
+    pub policy: Arc<str>,
+    /// The limit's `id`, which defaults to its name.
+    pub limit: Arc<str>,
+    /// The caller's quota as of its last request, if that differs from the limit's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quota: Option<CallerQuota>,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -124,15 +133,15 @@ pub struct Export {
 }
 
 /// Why the counts of a limit are not the whole use of its callers, if they are not.
-fn why_no_sums(policies: &PolicySet, policy: &Policy, limit: &Limit) -> Option<String> {
-    let versions = policies.policies.iter().filter(|version| version.name == policy.name);
+pub(super) fn why_no_sums(policies: &PolicySet, policy: &Policy, limit: &Limit) -> Option<String> {
+    let versions = policies.policies.iter().filter(|version| version.is_version_of(policy));
     let mut limits = versions.clone().flat_map(|version| &version.limits);
     Some(if limit.algorithm == Algorithm::Concurrency {
         "a concurrency limit stores only what is in use now: export a fixed window of the policy"
             .into()
     } else if versions.clone().any(|version| version.shadow) {
         "a limit in shadow mode stops counting at its quantity: to count without refusing, make a tier \"unlimited\"".into()
-    } else if limits.any(|other| other.name == limit.name && other.id != limit.id) {
+    } else if limits.any(|other| other.is_version_of(limit) && other.id != limit.id) {
         "a canary changes how this limit counts, so some callers have other counts: abort it first"
             .into()
     } else {
@@ -260,6 +269,16 @@ impl ClusterQueries {
 }
 
 impl Export {
+    /// The name of the exported policy.
+    pub fn policy_name(&self) -> &str {
+        &self.job.policy.name
+    }
+
+    /// The name of the exported limit.
+    pub fn limit_name(&self) -> &str {
+        &self.job.limit.name
+    }
+
     /// The regions that have not answered so far.
     pub fn missing_regions(&self) -> &[String] {
         &self.job.missing
@@ -326,7 +345,7 @@ impl ExportJob {
 
     async fn read(mut self, slice: u8) -> SliceResult {
         let (policy, limit, window) =
-            (self.policy.name.to_string(), self.limit.id.0, self.limit.window);
+            (self.policy.id.to_string(), self.limit.id.0, self.limit.window);
         let window_ids = (self.id_in(window.latest()).0, self.id_in(window).0);
         let query = RegionQuery::Slice(SliceQuery { policy, limit, window_ids, slice });
         let mut responses: RegionResponses<SliceResponse> =
@@ -401,6 +420,8 @@ impl ExportJob {
             }
         }
         let mut names = self.region_names();
+        let policy_id: Arc<str> = (*self.policy.id).into();
+        let limit_id: Arc<str> = self.limit.stable_id().into();
         let mut rows: VecDeque<ExportRow> = VecDeque::new();
         for ((caller, window_id, region, ..), counts) in
             entries.into_iter().filter(|(_, counts)| counts.net() > 0)
@@ -427,6 +448,13 @@ impl ExportJob {
                     window_start,
                     window_end,
                     missing_regions,
+                    window_id: window_id.0,
+                    policy: Arc::clone(&policy_id),
+                    limit: Arc::clone(&limit_id),
+                    quota: profile
+                        .map(|profile| profile.quantity(&self.limit))
+                        .filter(|quota| *quota != Some(self.limit.quantity))
+                        .map(|quota| quota.map_or(CallerQuota::Unlimited, CallerQuota::Units)),
                 });
             }
             let row = rows.back_mut().expect("it was just added");

@@ -11,8 +11,13 @@ use tidegate_core::{
 };
 use tokio::sync::{Mutex, Semaphore};
 
+pub use crate::callers::ResolvedCaller;
 pub use caller::{CallerLimit, CallerUse, RegionShare};
 pub use export::{Export, ExportRow, ExportWindow};
+pub use fleet::{FleetProblem, FleetStatus, NodeStatus, RegionStatus};
+pub use import::{
+    CallerQuota, ImportOutcome, ImportPlan, ImportRow, ImportStatus, MAX_IMPORT_ROWS, MatchedBy,
+};
 pub use reconfigure::{RegionChange, RegionReport, RegionsReport};
 pub use search::{FoundCaller, SearchResult};
 pub use top::{TOP_MAX, TopCaller, TopCallers};
@@ -22,11 +27,16 @@ use crate::{control::LimiterControl, service::Limiter};
 
 mod caller;
 mod export;
+mod fleet;
+mod handoff;
+mod import;
 mod reconfigure;
 mod regions;
 mod resets;
+mod resolve;
 mod review;
 mod search;
+mod store_outage;
 #[cfg(test)]
 mod tests;
 mod top;
@@ -42,7 +52,11 @@ pub struct ClusterQueries {
     exports: Arc<Semaphore>,
     /// Held while a slice is read for an export or a search. So the store has one such call of this node at a time.
     reading: Arc<Mutex<()>>,
+    /// Held while a batch of an import is written.
+    importing: Arc<Mutex<()>>,
     traffic: Arc<Mutex<LastTraffic>>,
+    fleet: Arc<fleet::FleetState>,
+    hints: Arc<parking_lot::Mutex<handoff::HeldHints>>,
 }
 
 /// The last traffic, and when it was collected.
@@ -60,6 +74,16 @@ pub enum QueryError {
     /// Regions that it needs have not answered.
     #[error("{}", .0.iter().map(|(region, why)| format!("region {region} is missing: {why}")).collect::<Vec<_>>().join("; "))]
     MissingRegions(Vec<(String, String)>),
+    /// An import cannot run, because a region is unreachable or recovering.
+    #[error(
+        "region {region} is not ready for an import ({reason}): wait until `tidegate status` succeeds"
+    )]
+    NotReady {
+        /// The region's name.
+        region: String,
+        /// Its problem.
+        reason: String,
+    },
     /// This node runs as many exports as it may.
     #[error(
         "this node runs {EXPORTS_MAX} exports already: try again when one has ended, or use another node"
@@ -107,12 +131,14 @@ fn choose_name<'a>(
 impl LimitChoice<'_> {
     fn policy_name(self, policies: &PolicySet) -> Result<&str, QueryError> {
         let has_show = |name: &str| listed(policies).any(|policy| *policy.name == *name);
-        let without_show = match self.policy {
+        let given =
+            self.policy.map(|given| policies.named(given).map_or(given, |found| &found.name));
+        let without_show = match given {
             Some(name) if policies.named(name).is_some() && !has_show(name) => {
                 format!("policy \"{name}\" has no `show`")
             }
             _ if listed(policies).next().is_none() => "no policy has `show`".to_owned(),
-            _ => return choose_name("policy", self.policy, listed(policies).map(|one| &*one.name)),
+            _ => return choose_name("policy", given, listed(policies).map(|one| &*one.name)),
         };
         Err(QueryError::NotFound(format!(
             "{without_show}, so its callers have no names: add the attributes that name them, such as show = [\"customer\"]"
@@ -124,6 +150,10 @@ impl LimitChoice<'_> {
         let versions = listed(policies).filter(|policy| *policy.name == *name);
         let mut limits =
             versions.flat_map(|policy| policy.limits.iter().map(move |one| (policy, one)));
+        let is_given = |limit: &Limit| self.limit.is_some_and(|given| limit.is_known_as(given));
+        if let Some(found) = limits.clone().find(|(_, limit)| is_given(limit)) {
+            return Ok(found);
+        }
         let name = choose_name("limit", self.limit, limits.clone().map(|(_, limit)| &*limit.name))?;
         Ok(limits.find(|(_, limit)| *limit.name == *name).expect("the name is one of theirs"))
     }
@@ -132,7 +162,15 @@ impl LimitChoice<'_> {
 impl ClusterQueries {
     pub(crate) fn new(control: Arc<LimiterControl>) -> Self {
         let exports = Arc::new(Semaphore::new(EXPORTS_MAX));
-        Self { control, exports, reading: Arc::default(), traffic: Arc::default() }
+        Self {
+            control,
+            exports,
+            reading: Arc::default(),
+            traffic: Arc::default(),
+            importing: Arc::default(),
+            fleet: Arc::default(),
+            hints: Arc::default(),
+        }
     }
 
     /// The limiter of this node.

@@ -9,13 +9,21 @@ use tidegate_cluster::transport::{PeerRequest, Transport};
 use tidegate_core::ids::Session;
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{ClusterQueries, QueryError, export::SliceQuery, resets::WireReset};
+use super::{
+    ClusterQueries, QueryError,
+    export::SliceQuery,
+    handoff::Hint,
+    import::{ReadQuery, WriteQuery},
+    resets::WireReset,
+};
 use crate::{callers::RankBy, codec, control::ConnectionState};
 
 /// The most queries of other nodes that this node answers at a time.
 const ANSWERING_MAX: usize = 64;
 /// How many nodes are tried for one region.
 const ATTEMPTS_MAX: usize = 3;
+/// The error for a query that was never sent to its region.
+const NO_ROUTE: &str = "none of its nodes can be reached";
 
 /// What a region is queried for. Limits are named by their numbers, and callers by their bytes.
 #[derive(Debug, Clone, Encode, Decode)]
@@ -38,6 +46,20 @@ pub(super) enum RegionQuery {
     ConfigProgress,
     /// The regions and weights that are to follow the configuration with this number.
     ProposeRegions { after: u64, weights: Vec<(String, u32)> },
+    /// Pending writes of a stopping node, for the receiver to adopt or hold.
+    Handoff(Hint),
+    /// Whether the responding node reaches its store.
+    StoreReachable,
+    /// The usage of the callers in one batch of an import.
+    ImportRead(ReadQuery),
+    /// The region's share of that batch.
+    ImportWrite(WriteQuery),
+    /// The callers of a limit whose reset may still be spreading, according to the responding node.
+    RecentResets { limit: u32 },
+    /// The health of all its nodes.
+    RegionHealth,
+    /// The health of the responding node.
+    NodeHealth,
 }
 
 /// The responses of regions, by their names.
@@ -67,7 +89,8 @@ impl<T> RegionResponses<T> {
 }
 
 impl ClusterQueries {
-    pub(super) fn own_region(&self) -> &str {
+    /// The name of this node's region.
+    pub fn own_region(&self) -> &str {
         self.control.config().id.region.as_str()
     }
 
@@ -136,10 +159,14 @@ impl ClusterQueries {
         for peer in peers.iter().take(ATTEMPTS_MAX) {
             match self.send(peer, region, query).await {
                 Ok(response) => return Ok(response),
+                // The failed node's charges may still be in flight. Another node would miss them and charge again.
+                Err(why) if matches!(query, RegionQuery::ImportWrite(_)) && why != NO_ROUTE => {
+                    return Err(why);
+                }
                 Err(why) => first_failure = first_failure.or(Some(why)),
             }
         }
-        Err(first_failure.unwrap_or_else(|| "none of its nodes can be reached".into()))
+        Err(first_failure.unwrap_or_else(|| NO_ROUTE.into()))
     }
 
     /// Sends a query for a region to one node.
@@ -170,10 +197,23 @@ impl ClusterQueries {
                 self.own_resets(resets).await;
                 Vec::new()
             }
+            RegionQuery::Handoff(hint) => {
+                self.accept_hint(hint)?;
+                Vec::new()
+            }
+            RegionQuery::StoreReachable => codec::encode(&self.limiter().store().is_reachable()),
+            RegionQuery::ImportRead(query) => codec::encode(&self.read_import(query).await?),
+            RegionQuery::ImportWrite(query) => {
+                self.write_import(query).await?;
+                Vec::new()
+            }
+            RegionQuery::RecentResets { limit } => codec::encode(&self.recent_resets(*limit)),
             RegionQuery::ConfigProgress => codec::encode(&self.own_progress()),
             RegionQuery::ProposeRegions { after, weights } => {
                 codec::encode(&self.own_proposal(*after, weights)?)
             }
+            RegionQuery::RegionHealth => codec::encode(&self.region_health().await),
+            RegionQuery::NodeHealth => codec::encode(&self.node_health()),
             RegionQuery::Traffic => codec::encode(&self.own_traffic().await),
             RegionQuery::NodeTraffic => codec::encode(&self.node_traffic()),
         })

@@ -67,21 +67,21 @@ impl ClusterQueries {
     ) -> Result<(), StoreError> {
         let (directory, tables) = (self.limiter().store().directory(), self.limiter().callers());
         let now = self.limiter().cluster_time();
-        let names = directory.find_notes(names_of(&policy.name), slice, b"").await?;
+        let names = directory.find_notes(names_of(&policy.id), slice, b"").await?;
         let terms_of = |(caller, bytes): (_, Vec<u8>)| {
             let profile = Profile::read(&bytes)?;
-            Some((caller, (profile.quantity(limit), profile.anchor(limit))))
+            Some((caller, (profile.quantity(limit), profile.anchor(limit), profile.is_imported())))
         };
         let terms: HashMap<_, _> = names.into_iter().filter_map(terms_of).collect();
         let (mut versions, mut crossings) = (HashMap::new(), Vec::new());
         for (id, is_limited) in [(limit.id, true), (limit.id.unlimited(), false)] {
-            if terms.values().all(|(quantity, _)| quantity.is_some() != is_limited) {
+            if terms.values().all(|(quantity, ..)| quantity.is_some() != is_limited) {
                 continue;
             }
             for (caller, record) in directory.records(id, slice).await? {
                 let own =
-                    terms.get(&caller).filter(|(quantity, _)| quantity.is_some() == is_limited);
-                let Some(&(quantity, anchor)) = own else { continue };
+                    terms.get(&caller).filter(|(quantity, ..)| quantity.is_some() == is_limited);
+                let Some(&(quantity, anchor, is_imported)) = own else { continue };
                 let window = limit.window.at_anchor(anchor);
                 let window_id = window.id_at(now);
                 let (used, credit) = (record.total(window_id), record.entries.credit(window_id));
@@ -91,7 +91,8 @@ impl ClusterQueries {
                 let own = versions
                     .entry(quantity)
                     .or_insert_with(|| Arc::new(policy.only(limit, quantity)));
-                if !reached(own.limit(0), used).is_empty() {
+                // An imported quota is unconfirmed, and the previous system has already notified the caller.
+                if !is_imported && !reached(own.limit(0), used).is_empty() {
                     crossings.push(Crossing {
                         policy: Arc::clone(own),
                         index: 0,

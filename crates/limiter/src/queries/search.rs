@@ -59,12 +59,21 @@ impl ClusterQueries {
     ///
     /// If no region answers.
     pub async fn search(&self, name: &str) -> Result<SearchResult, QueryError> {
-        let whole = self.search_for(name, true).await?;
+        let whole = self.search_exact(name).await?;
         if whole.callers.is_empty() && !whole.more {
             self.search_for(name, false).await
         } else {
             Ok(whole)
         }
+    }
+
+    /// Like [`search`](Self::search), without the fallback to substrings.
+    ///
+    /// # Errors
+    ///
+    /// If no region responds.
+    pub async fn search_exact(&self, name: &str) -> Result<SearchResult, QueryError> {
+        self.search_for(name, true).await
     }
 
     async fn search_for(&self, name: &str, is_whole: bool) -> Result<SearchResult, QueryError> {
@@ -82,9 +91,11 @@ impl ClusterQueries {
         let mut callers: Vec<_> = found
             .into_iter()
             .filter_map(|(policy, id, profile)| {
-                let show = profile.shown_by(listed(&policies).find(|one| *one.name == **policy)?);
+                // Regions send the policy's `id`, since they may disagree about its name.
+                let policy = listed(&policies).find(|one| *one.id == **policy)?;
+                let show = profile.shown_by(policy);
                 Some(FoundCaller {
-                    policy: policy.clone(),
+                    policy: policy.name.to_string(),
                     id: CallerId(Caller::from_bytes(*id)),
                     show,
                 })
@@ -114,13 +125,13 @@ impl ClusterQueries {
             }
         };
         let mut policies: Vec<_> = listed(&policies).collect();
-        policies.dedup_by_key(|policy| &policy.name);
+        policies.dedup_by_key(|policy| &policy.id);
         let mut found = Vec::new();
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
             let _turn = self.reading.lock().await;
             for policy in &policies {
                 let notes = self.limiter().store().directory().find_notes(
-                    names_of(&policy.name),
+                    names_of(&policy.id),
                     slice,
                     &text,
                 );
@@ -130,7 +141,7 @@ impl ClusterQueries {
                 let fitting =
                     profiles.filter(|(_, profile)| profile.shown_by(policy).values().any(fits));
                 let fitting =
-                    fitting.map(|(id, profile)| (policy.name.to_string(), id.to_bytes(), profile));
+                    fitting.map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
                 found.extend(fitting.take(FOUND_MAX + 1));
                 let is_late = Instant::now() > until;
                 // An empty result would claim that there is no such caller.

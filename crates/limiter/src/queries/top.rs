@@ -78,7 +78,7 @@ impl ClusterQueries {
     ) -> Result<TopCallers, QueryError> {
         let (policies, count) = (self.limiter().policies(), count.min(TOP_MAX));
         let (policy, mut limit) = choice.resolve(&policies)?;
-        // A ban is a limit of its own, whose use is 1 while it lasts.
+        // A ban is a limit of its own, whose usage is positive while it lasts.
         let (lists_bans, by) =
             if by == RankBy::Banned { (true, RankBy::Used) } else { (false, by) };
         if lists_bans {
@@ -141,13 +141,15 @@ impl ClusterQueries {
         let (policies, count) = (self.limiter().policies(), count.clamp(1, TOP_MAX + SPARE));
         let (policy, limit) = find_limit(&policies, limit)?;
         let (directory, now) = (self.limiter().store().directory(), self.limiter().cluster_time());
-        let (rankings, lost_at) =
-            (by.rankings(limit, now), self.limiter().callers().rankings_lost_at.load(Relaxed));
+        let (rankings, lost_at) = (
+            by.rankings(policy, limit, now),
+            self.limiter().callers().rankings_lost_at.load(Relaxed),
+        );
         // After a loss, any caller may be missing.
         let mut unlisted =
             if rankings.iter().any(|one| one.begins.0 < lost_at) { u64::MAX } else { 0 };
         if by == RankBy::Refused {
-            let (sums, forgotten) = self.own_refusals(limit).await?;
+            let (sums, forgotten) = self.own_refusals(policy, limit).await?;
             let unlisted = unlisted.max(forgotten);
             let scores =
                 sums.into_iter().map(|(caller, score)| (caller.to_bytes(), score)).collect();

@@ -103,7 +103,7 @@ impl ClusterQueries {
         let mut policies: Vec<_> =
             in_force.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
         // In a canary, the two versions of a policy follow each other, and share their counts.
-        policies.dedup_by(|(new, _), (old, _)| new.is_in_canary() && new.name == old.name);
+        policies.dedup_by(|(new, _), (old, _)| new.is_in_canary() && new.id == old.id);
         policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.refused));
         let busiest = policies.iter().take(POLICIES_MAX).map(|(policy, requests)| PolicyTraffic {
             name: policy.name.to_string(),

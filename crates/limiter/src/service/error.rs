@@ -80,9 +80,6 @@ impl From<UpdateError> for SettleError {
 /// Why a credit or a reset fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReliefError {
-    /// The policies do not fit the request.
-    #[error(transparent)]
-    Plan(#[from] PlanError),
     /// The credit was refused, or has no answer.
     #[error(transparent)]
     Credit(#[from] CreditError),

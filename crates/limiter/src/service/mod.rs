@@ -25,7 +25,7 @@ use std::{future::Future, iter, ops::Deref, sync::Arc, time::Duration};
 use tidegate_core::{
     check::{CallDescriptor, CheckSubject, Decision, DescriptorAnswer, OverrideError, Reservation},
     engine::UpdateAnswer,
-    ids::Caller,
+    ids::{Caller, Secret},
     policy::{Attributes, Costs, Limit, Policy, PolicySet, RequestLimit},
     time::WindowId,
 };
@@ -216,6 +216,9 @@ pub trait RateLimiter: Send + Sync + 'static {
 
     /// The policies in force.
     fn policies(&self) -> Arc<PolicySet>;
+
+    /// The key that callers are hashed with.
+    fn secret(&self) -> Secret;
 
     /// The text by which clients settle a reservation.
     fn reservation_token(&self, reservation: &Reservation) -> String;

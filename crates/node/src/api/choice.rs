@@ -51,18 +51,32 @@ impl From<ChoiceError> for HttpProblem {
 }
 
 /// The limits that a request names, in the order of the file. They all count the same caller.
-pub(super) fn choose<'a>(
+fn choose<'a>(
     in_force: &'a PolicySet,
     attributes: &'a Attributes<'a>,
     policy_name: Option<&str>,
     limit_name: Option<&str>,
 ) -> Result<Vec<(&'a Policy, &'a Limit)>, ChoiceError> {
+    let matching = in_force.matching(attributes).map(|policy| &**policy);
+    let chosen = choose_among(matching, attributes, policy_name, limit_name)?;
+    for (policy, limit) in &chosen {
+        require_date(policy, limit, attributes)?;
+    }
+    if chosen.is_empty() { Err(ChoiceError::NoLimit) } else { Ok(chosen) }
+}
+
+/// The limits of these policies that a request selects, possibly none. They all count the same caller.
+pub(super) fn choose_among<'a>(
+    policies: impl Iterator<Item = &'a Policy>,
+    attributes: &'a Attributes<'a>,
+    policy_name: Option<&str>,
+    limit_name: Option<&str>,
+) -> Result<Vec<(&'a Policy, &'a Limit)>, ChoiceError> {
     let (mut chosen, mut callers, mut described) = (Vec::new(), Vec::new(), Vec::new());
-    for policy in in_force.matching(attributes) {
-        let policy: &Policy = policy;
+    for policy in policies {
         let is_meant = policy_name
-            .map_or_else(|| !is_shared(policy, attributes), |name| *name == *policy.name);
-        let has_name = |limit: &&Limit| limit_name.is_none_or(|name| *name == *limit.name);
+            .map_or_else(|| !is_shared(policy, attributes), |name| policy.is_known_as(name));
+        let has_name = |limit: &&Limit| limit_name.is_none_or(|name| limit.is_known_as(name));
         let limits: Vec<_> = policy.limits.iter().filter(has_name).collect();
         // Without an identity, the request would stand for all others without one.
         if !is_meant || limits.is_empty() || policy.is_anonymous(attributes) {
@@ -77,11 +91,7 @@ pub(super) fn choose<'a>(
     }
     callers.dedup();
     match callers.len() {
-        0 => Err(ChoiceError::NoLimit),
-        1 => chosen
-            .iter()
-            .try_for_each(|(policy, limit)| require_date(policy, limit, attributes))
-            .map(|()| chosen),
+        0 | 1 => Ok(chosen),
         // Only the operator knows which of them is the caller, and which one others share.
         _ => Err(ChoiceError::SeveralCallers(described.join(", "))),
     }

@@ -139,7 +139,7 @@ pub(crate) struct Check {
 #[derive(Debug, Args)]
 pub(crate) struct Ready {
     /// `listen.admin` of the node.
-    #[arg(long, default_value = "http://127.0.0.1:9090")]
+    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     /// How long to wait until the node is ready, such as 30s. Default: not at all.
     #[arg(long, value_name = "TIME", value_parser = duration)]
@@ -148,27 +148,45 @@ pub(crate) struct Ready {
     pub(crate) tls: TlsFiles,
 }
 
-/// `tidegate usage`.
+/// `tidegate status`.
 #[derive(Debug, Args)]
-pub(crate) struct Usage {
-    /// The node's URL.
-    #[arg(long, default_value = "http://127.0.0.1:8080")]
-    pub(crate) url: String,
+pub(crate) struct Status {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
     /// Print the node's JSON instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// `tidegate usage`.
+#[derive(Debug, Args)]
+pub(crate) struct Usage {
     #[command(flatten)]
-    pub(crate) tls: TlsFiles,
-    /// Attributes of the caller's requests, such as `api_key=k route=/x`.
-    #[arg(value_name = "NAME=VALUE", value_parser = attribute, required = true)]
-    pub(crate) attributes: Vec<(String, String)>,
+    pub(crate) node: AnyNode,
+    /// Print the node's JSON instead of a table.
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// A name from a policy's `show`, such as `acme`, or attributes, such as `api_key=k`.
+    #[arg(required = true)]
+    pub(crate) caller: Vec<String>,
+}
+
+/// The caller that a command changes.
+#[derive(Debug, Args)]
+pub(crate) struct CallerSelector {
+    /// The caller's id, if several callers have the same name.
+    #[arg(long, requires = "policy", conflicts_with = "caller")]
+    pub(crate) id: Option<String>,
+    /// A name from a policy's `show`, such as `acme`, or attributes, such as `api_key=k`.
+    #[arg(required_unless_present = "policy")]
+    pub(crate) caller: Vec<String>,
 }
 
 /// The node through which a command reaches all regions.
 #[derive(Debug, Args)]
 pub(crate) struct AnyNode {
     /// `listen.admin` of any node. Without a token it has to be on this machine.
-    #[arg(long, default_value = "http://127.0.0.1:9090")]
+    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) access: AdminAccess,
@@ -188,9 +206,8 @@ pub(crate) struct Reset {
     /// List the limits that would be reset, and reset none.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Attributes of the caller's requests, such as `api_key=k route=/x`.
-    #[arg(value_name = "NAME=VALUE", value_parser = attribute, required_unless_present = "policy")]
-    pub(crate) attributes: Vec<(String, String)>,
+    #[command(flatten)]
+    pub(crate) selector: CallerSelector,
 }
 
 /// `tidegate credit`.
@@ -210,9 +227,8 @@ pub(crate) struct Credit {
     /// A text such as the number of a ticket. A repeat with the same one adds nothing.
     #[arg(long, value_name = "KEY")]
     pub(crate) idempotency_key: Option<String>,
-    /// Attributes of the caller's requests, such as `customer=acme tier=pro`.
-    #[arg(value_name = "NAME=VALUE", value_parser = attribute, required_unless_present = "policy")]
-    pub(crate) attributes: Vec<(String, String)>,
+    #[command(flatten)]
+    pub(crate) selector: CallerSelector,
 }
 
 /// The limit whose callers a command lists, and the node that it queries.
@@ -262,6 +278,21 @@ pub(crate) struct Export {
     /// Go on without regions that do not answer. Their use counts as far as the others have received it.
     #[arg(long)]
     pub(crate) allow_missing: bool,
+}
+
+/// `tidegate import`.
+#[derive(Debug, Args)]
+pub(crate) struct Import {
+    #[command(flatten)]
+    pub(crate) node: AnyNode,
+    /// The policy to import into. Default: the one that the file names, or the only one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<String>,
+    /// The limit to import into. Default: the one that the file names, or the only one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) limit: Option<String>,
+    /// An export in either format, or a CSV with a header such as `customer,used`.
+    pub(crate) file: PathBuf,
 }
 
 /// The rate at which requests are sent.
@@ -461,7 +492,7 @@ pub(crate) struct Plan {
     #[arg(long, conflicts_with = "trace")]
     pub(crate) live: bool,
     /// With --live: `listen.admin` of the node. Without a token it has to be on this machine.
-    #[arg(long, default_value = "http://127.0.0.1:9090", requires = "live")]
+    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) access: AdminAccess,
@@ -479,7 +510,7 @@ pub(crate) struct CanaryArguments {
     /// What to do.
     pub(crate) action: CanaryAction,
     /// `listen.admin` of any node. Without a token it has to be on this machine, except for `status`.
-    #[arg(long, default_value = "http://127.0.0.1:9090")]
+    #[arg(long, default_value = "http://127.0.0.1:9090", env = "TIDEGATE_ADMIN_URL")]
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) access: AdminAccess,
@@ -502,7 +533,7 @@ pub(crate) enum CanaryAction {
 }
 
 /// Reads `name=value`; the value may hold further `=`.
-fn attribute(text: &str) -> Result<(String, String), String> {
+pub(super) fn attribute(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
         _ => Err("an attribute is written name=value, such as api_key=k".into()),

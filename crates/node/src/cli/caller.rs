@@ -1,12 +1,13 @@
 //! `tidegate usage`, `reset` and `credit`: what a caller has used, a new start for it, and more units.
 
+use std::time::Duration;
+
 use hyper::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use tidegate_system::clock;
+use tidegate_system::{clock, sanitize::sanitize};
 
 use super::{
-    arguments::{Credit, Reset, Usage},
+    arguments::{AnyNode, Credit, Reset, Usage, attribute},
     exit::{CliError, Exit},
     output,
     request::NodeListener,
@@ -14,15 +15,14 @@ use super::{
 
 /// From this age on, the count of another region is marked as old.
 const OLD_COUNTS_MS: u64 = 5_000;
+/// Finding a name scans every profile, which the node allows 15 s for.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints what a caller has used, and which of its requests were refused lately.
 pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
-    let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-    let pairs =
-        args.attributes.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
-    let path = format!("/v1/usage?{}", pairs.collect::<Vec<_>>().join("&"));
-    let node = NodeListener::new(&args.url, "listen.http", &args.tls);
-    let answer = node.send(Method::GET, &path, None).await?;
+    let body = select_caller(&args.caller, json!({}))?;
+    let answer = admin(&args.node).send(Method::POST, "/v1/callers/usage", Some(body)).await?;
+    items(&answer["warnings"]).iter().for_each(print_warning);
     if args.json {
         output::json(&answer);
         return Ok(Exit::Done);
@@ -32,7 +32,9 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
     for policy in policies {
         output::line(policy_text(policy, now_ms).trim_end());
     }
-    if policies.is_empty() {
+    let callers = items(&answer["callers"]);
+    callers.iter().for_each(print_caller);
+    if policies.is_empty() && callers.is_empty() {
         output::line(
             "No limit applies to a request with these attributes. Policies may also need `route`, `method` or others: \
              `tidegate policy explain` says which. Envoy's descriptors are not shown.",
@@ -43,11 +45,9 @@ pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
 
 /// Frees a caller in all regions, and lists the limits.
 pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
-    let attributes = object_of(&args.attributes);
-    let (policy, limit, dry_run) = (&args.policy, &args.limit, args.dry_run);
-    let body =
-        json!({ "attributes": attributes, "policy": policy, "limit": limit, "dry_run": dry_run });
-    let node = NodeListener::admin(&args.node.url, &args.node.access);
+    let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "dry_run": args.dry_run });
+    let body = select_caller(&args.selector.caller, options)?;
+    let node = admin(&args.node);
     let answer = node.send(Method::POST, "/v1/reset", Some(body)).await?;
     let verb = if args.dry_run { "would reset" } else { "resetting" };
     for limit in items(&answer["limits"]) {
@@ -66,9 +66,9 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
 
 /// Adds units to a caller's quantity, and says what it has now.
 pub(crate) async fn credit(args: &Credit) -> Result<Exit, CliError> {
-    let attributes = object_of(&args.attributes);
-    let body = json!({ "attributes": attributes, "policy": args.policy, "limit": args.limit, "amount": args.amount });
-    let mut node = NodeListener::admin(&args.node.url, &args.node.access);
+    let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "amount": args.amount });
+    let body = select_caller(&args.selector.caller, options)?;
+    let mut node = admin(&args.node);
     node.idempotency_key = args.idempotency_key.as_deref();
     let answer = node.send(Method::POST, "/v1/credit", Some(body)).await?;
     let [limit, policy, until] = ["limit", "policy", "until"].map(|name| text_of(&answer[name]));
@@ -78,17 +78,65 @@ pub(crate) async fn credit(args: &Credit) -> Result<Exit, CliError> {
     output::line(&format!(
         "limit {limit} of policy {policy} for {whom}: {credit} more until {until}, {reach}; {used} of {quantity} used"
     ));
+    print_warning(&answer["warning"]);
     Ok(Exit::Done)
 }
 
-fn object_of(attributes: &[(String, String)]) -> Value {
-    attributes.iter().map(|(name, value)| (name.clone(), json!(value))).collect()
+fn admin(node: &AnyNode) -> NodeListener<'_> {
+    let mut listener = NodeListener::admin(&node.url, &node.access);
+    listener.timeout = LOOKUP_TIMEOUT;
+    listener
+}
+
+/// Adds the caller's name or attributes to a request body.
+fn select_caller(words: &[String], mut body: Value) -> Result<Value, CliError> {
+    match words {
+        [name] if !name.contains('=') => body["name"] = json!(name),
+        _ => {
+            for word in words {
+                let (name, value) = attribute(word).map_err(CliError::usage)?;
+                body["attributes"][name] = json!(value);
+            }
+        }
+    }
+    Ok(body)
+}
+
+fn print_warning(warning: &Value) {
+    if let Some(text) = warning.as_str() {
+        super::print_error(&format_args!("warning: {text}"));
+    }
+}
+
+/// Prints a caller that was resolved from its name or from partial attributes.
+fn print_caller(caller: &Value) {
+    let labels = key_text(&caller["show"]).unwrap_or_default();
+    output::line(&format!("{}, {labels}", text_of(&caller["policy"])));
+
+    for limit in items(&caller["limits"]) {
+        let name = text_of(&limit["limit"]);
+        let used = number(&limit["used"]);
+        let quota = limit["quantity"]
+            .as_u64()
+            .map_or_else(|| "unlimited".to_owned(), |quota| quota.to_string());
+        let scope = if limit["scope"] == "region" { " per region" } else { "" };
+        let regions = regions_text(limit);
+        let reset = duration_text(number(&limit["reset_after_ms"]));
+        output::line(&format!(
+            "  {name}: {used} of {quota}{scope} used{regions}, resets in {reset}"
+        ));
+
+        if number(&limit["refused"]) > 0 {
+            output::line(&format!("    {} denied in the last 10 to 15 minutes", limit["refused"]));
+        }
+    }
 }
 
 /// The attributes that identify a caller, such as `api_key=k, route=/x`; `None` without any.
 pub(super) fn key_text(key: &Value) -> Option<String> {
     let pairs = key.as_object().into_iter().flatten();
-    let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={}", text_of(value))).collect();
+    let pairs: Vec<_> =
+        pairs.map(|(name, value)| format!("{name}={}", sanitize(text_of(value)))).collect();
     (!pairs.is_empty()).then(|| pairs.join(", "))
 }
 
@@ -104,14 +152,22 @@ fn policy_text(policy: &Value, now_ms: u64) -> String {
     text
 }
 
+/// ` (eu 55, us 45)`, or nothing for a single region.
+fn regions_text(limit: &Value) -> String {
+    let regions =
+        limit["regions"].as_object().into_iter().flatten().filter_map(|(region, usage)| {
+            Some(format!(
+                "{region} {}",
+                usage["used"].as_u64()?.saturating_sub(number(&usage["refunded"]))
+            ))
+        });
+    let regions: Vec<_> = regions.collect();
+    if regions.len() > 1 { format!(" ({})", regions.join(", ")) } else { String::new() }
+}
+
 /// `  hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m`
 fn limit_line(limit: &Value) -> String {
-    let regions = limit["regions"].as_object().into_iter().flatten().map(|(region, one)| {
-        format!("{region} {}", number(&one["used"]).saturating_sub(number(&one["refunded"])))
-    });
-    let regions: Vec<_> = regions.collect();
-    let regions =
-        if regions.len() > 1 { format!(" ({})", regions.join(", ")) } else { String::new() };
+    let regions = regions_text(limit);
     let (used, quantity) = (number(&limit["used"]), number(&limit["quantity"]));
     let (name, reset) = (text_of(&limit["name"]), duration_text(number(&limit["reset_after_ms"])));
     let credit = limit["credit"].as_u64().map(|units| format!(", with a credit of {units}"));

@@ -12,7 +12,7 @@ use hyper::{HeaderMap, body::Incoming};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
-use tidegate_limiter::CallerId;
+use tidegate_limiter::{CallerId, queries::CallerQuota};
 use tidegate_system::files::directory_of;
 use tokio::time::{Instant, timeout};
 
@@ -26,6 +26,17 @@ use super::{
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// How often the progress is shown.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// The columns that follow the usage in an exported CSV.
+pub(super) const EXPORT_COLUMNS: [&str; 8] = [
+    "window_start",
+    "window_end",
+    "id",
+    "missing_regions",
+    "window_id",
+    "policy",
+    "limit",
+    "quota",
+];
 const GO_ON: &str = "; --allow-missing exports without it";
 
 /// A line of the node's answer.
@@ -41,6 +52,10 @@ struct ExportLine {
     window_start: String,
     window_end: Option<String>,
     missing_regions: Vec<String>,
+    window_id: u64,
+    policy: String,
+    limit: String,
+    quota: Option<CallerQuota>,
 }
 
 /// Writes the lines of an export, and counts them.
@@ -113,7 +128,7 @@ impl<W: Write> ExportWriter<W> {
             (BufWriter::new(to), is_csv.then(|| (list("tidegate-show"), regions)));
         if let Some((show, regions)) = &columns {
             let used = regions.iter().map(|region| format!("used_{region}"));
-            let rest = ["window_start", "window_end", "id", "missing_regions"].map(String::from);
+            let rest = EXPORT_COLUMNS.map(String::from);
             write_csv(
                 &mut to,
                 show.iter().cloned().chain(["used".into()]).chain(used).chain(rest),
@@ -162,7 +177,20 @@ impl<W: Write> ExportWriter<W> {
         let names = show.iter().map(|name| as_text(values.remove(name).unwrap_or_default()));
         let parts = regions.iter().map(|region| line.regions.get(region).copied().unwrap_or(0));
         let used = [line.used].into_iter().chain(parts).map(|units| units.to_string());
-        let rest = [line.window_start, line.window_end.unwrap_or_default(), line.id, missing];
+        let quota = line.quota.map_or_else(String::new, |quota| match quota {
+            CallerQuota::Unlimited => "unlimited".into(),
+            CallerQuota::Units(units) => units.to_string(),
+        });
+        let rest = [
+            line.window_start,
+            line.window_end.unwrap_or_default(),
+            line.id,
+            missing,
+            line.window_id.to_string(),
+            line.policy,
+            line.limit,
+            quota,
+        ];
         write_csv(&mut self.to, names.chain(used).chain(rest)).map_err(|error| error.to_string())
     }
 
@@ -191,7 +219,12 @@ impl<W: Write> ExportWriter<W> {
 
 /// Callers choose their names, and a spreadsheet would run one that begins like a formula (CSV injection).
 fn as_text(name: String) -> String {
-    if name.starts_with(['=', '+', '-', '@', '\t', '\r']) { format!("'{name}") } else { name }
+    if needs_escape(&name) { format!("'{name}") } else { name }
+}
+
+/// A name that already looks escaped is escaped again, so that an import can restore it exactly.
+pub(super) fn needs_escape(name: &str) -> bool {
+    name.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r'])
 }
 
 fn write_csv(to: &mut impl Write, fields: impl Iterator<Item = String>) -> csv::Result<()> {

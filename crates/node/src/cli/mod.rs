@@ -13,6 +13,7 @@ pub(crate) mod connect;
 pub(crate) mod exit;
 pub(crate) mod export;
 pub(crate) mod files;
+pub(crate) mod import;
 pub(crate) mod open_files;
 pub(crate) mod output;
 pub(crate) mod plan;
@@ -23,6 +24,7 @@ pub(crate) mod ready;
 pub(crate) mod regions;
 pub(crate) mod request;
 pub(crate) mod schema;
+pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod top;
 

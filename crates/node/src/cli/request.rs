@@ -36,12 +36,13 @@ pub(super) struct NodeListener<'a> {
     token_file: Option<&'a Path>,
     tls: &'a TlsFiles,
     pub(super) idempotency_key: Option<&'a str>,
+    pub(super) timeout: Duration,
 }
 
 impl<'a> NodeListener<'a> {
     /// A listener that needs no token.
     pub(super) fn new(url: &'a str, setting: &'static str, tls: &'a TlsFiles) -> Self {
-        Self { url, setting, token_file: None, tls, idempotency_key: None }
+        Self { url, setting, token_file: None, tls, idempotency_key: None, timeout: ANSWER_MAX }
     }
 
     /// `listen.admin`, with the operators' token if one is given.
@@ -85,7 +86,7 @@ impl<'a> NodeListener<'a> {
         Err(self.error_of(path, status, &serde_json::from_slice(&body).unwrap_or_default()))
     }
 
-    fn error_of(&self, path: &str, status: StatusCode, json: &Value) -> CliError {
+    pub(super) fn error_of(&self, path: &str, status: StatusCode, json: &Value) -> CliError {
         let detail = json["detail"].as_str().unwrap_or("the answer has no details");
         let mut text = format!("{}: {status}: {detail}", self.url_of(path));
         text.extend(json["errors"].as_array().into_iter().flatten().filter_map(|error| {
@@ -111,7 +112,8 @@ impl<'a> NodeListener<'a> {
         body: Option<Value>,
     ) -> Result<(StatusCode, Value), CliError> {
         let request = self.request(method, path, body)?;
-        let answer = timeout(ANSWER_MAX, fetch(connector(request.uri(), self.tls)?, request)).await;
+        let answer =
+            timeout(self.timeout, fetch(connector(request.uri(), self.tls)?, request)).await;
         let answer = answer.unwrap_or(Err("no answer came".into()));
         let (status, body) = answer.map_err(|why| self.unreachable(path, &why))?;
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
@@ -166,9 +168,10 @@ pub(crate) async fn fetch(
     Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
 }
 
-/// The header with the token in a file.
+/// The header with the first token in a file. During a rotation, that is the one that every node already accepts.
 fn authorization(file: &Path) -> Result<HeaderValue, CliError> {
-    let token = connect::read(file)?;
+    let content = connect::read(file)?;
+    let token = content.trim_ascii().split(|byte| *byte == b'\n').next().unwrap_or_default();
     let value = [b"Bearer ", token.trim_ascii()].concat();
     let mut value = HeaderValue::from_bytes(&value)
         .map_err(|_| CliError::usage(format_args!("{} is not a token", file.display())))?;

@@ -32,7 +32,9 @@ pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
             _ = interrupt.recv() => {}
         }
     };
-    let report = Box::pin(check_store(config, stop)).await.map_err(stopped_by)?;
+    // A URL alone does not say which region the store is meant for.
+    let expected_claim = args.config.is_some().then(|| config.limiter.store_claim());
+    let report = Box::pin(check_store(config, expected_claim, stop)).await.map_err(stopped_by)?;
     for StoreFinding { subject, result, .. } in &report.findings {
         match result {
             Ok(text) => print("ok", subject, text),

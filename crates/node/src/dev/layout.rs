@@ -126,7 +126,9 @@ fn region(args: &Dev, index: usize) -> Result<RegionLayout, String> {
         (StoreChoice::Memory, _) => DevStore::Memory,
         (StoreChoice::Redis, None) => DevStore::OwnRedis(own),
         (StoreChoice::Redis, Some(url)) => {
-            DevStore::GivenRedis { url: url.0.clone(), namespace: format!("tidegate-{index}") }
+            // Each run has a new cluster secret, so it cannot use a namespace that an earlier run has claimed.
+            let namespace = format!("tidegate-{index}-{:08x}", rand::random::<u32>());
+            DevStore::GivenRedis { url: url.0.clone(), namespace }
         }
     };
     let nodes = (0..args.nodes_per_region).map(|number| node_layout(args, index, number));

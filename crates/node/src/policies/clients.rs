@@ -140,6 +140,19 @@ mod tests {
     }
 
     #[test]
+    fn rows_apply_by_name_or_id() {
+        let renamed = "[[policy]]\nname = 'plan'\nid = 'api'\nkey = ['tenant']\n\
+            limit = [{ name = 'cap', id = 'hourly', quantity = 1, window = '1h' }]";
+        let csv = r#"policy,client,tier,quantities
+api,a,,"{""hourly"": 5}"
+plan,b,,"{""cap"": 6}""#;
+        let table = ClientTable::from_csv("t", csv.as_bytes()).unwrap();
+        let (set, ignored) = table.add_to(&PolicySet::parse(renamed).unwrap());
+        assert_eq!(ignored.count, 0, "{ignored}");
+        assert_eq!(["a", "b"].map(|tenant| quantities(&set, tenant, "")), [[5], [6]]);
+    }
+
+    #[test]
     fn a_row_follows_an_override_and_ends_itself() {
         let (set, ignored) = validate(&[["api", "trial", "premium", "", "1970-01-01 00:00:20+00"]]);
         assert_eq!(ignored.count, 0, "{ignored}");

@@ -112,7 +112,7 @@ fn drains_slower(
     attributes: &Attributes<'_>,
     old: &PolicySet,
 ) -> bool {
-    let Some(before) = old.named(&policy.name).filter(|_| limit.bucket().is_some()) else {
+    let Some(before) = old.by_id(&policy.id).filter(|_| limit.bucket().is_some()) else {
         return false;
     };
     let mut limits = before.limits_for(attributes).map(|index| before.limit(index));

@@ -59,10 +59,15 @@ impl PolicyTexts {
                         let line = field(table, "name").map_or(0, |name| name.at.line);
                         let location = format!("{}:{line}", document.name);
                         let name = &policy.name;
-                        if let Some(first) = locations.insert(name.clone(), location.clone()) {
-                            mistakes.push(format!(
-                                "{location}: policy \"{name}\": {first} has this name already: names are unique"
-                            ));
+                        for reference in policy.references() {
+                            let kind = if *reference == **name { "name" } else { "id" };
+                            if let Some(first) =
+                                locations.insert(reference.into(), location.clone())
+                            {
+                                mistakes.push(format!(
+                                    "{location}: policy \"{name}\": {first} has this {kind} already: names and ids are unique"
+                                ));
+                            }
                         }
                         policies.push(policy);
                     }
@@ -172,5 +177,8 @@ mod tests {
             "{error}"
         );
         assert!(lines[1].starts_with("d.toml:3: "), "{error}");
+
+        texts.documents[2] = document("c.toml", "plan'\nid = 'api");
+        assert!(texts.validate().unwrap_err().contains("a.toml:3 has this id already"));
     }
 }

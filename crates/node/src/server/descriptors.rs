@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use tidegate_core::policy::{Descriptors, Draft};
+use tidegate_core::policy::{Descriptors, Draft, PolicySet};
 use tidegate_limiter::{LimiterControl, telemetry::ReloadResult};
 use tidegate_system::{
     file_watch::FileWatch,
@@ -153,8 +153,17 @@ impl NodeDescriptors {
         if *self.control.limiter().policies().descriptors != descriptors {
             log_warnings(&descriptors);
             let descriptors = Arc::new(descriptors);
-            let hash =
-                self.control.change_policies(|in_force| in_force.with_descriptors(descriptors));
+            // The policies are unchanged, but a canary has two versions of them.
+            let only_descriptors = |set: &PolicySet| {
+                PolicySet::default().with_descriptors(Arc::clone(&set.descriptors))
+            };
+            let hash = self.control.change_policies(|in_force| {
+                let new = in_force.with_descriptors(descriptors);
+                for warning in only_descriptors(in_force).reset_warnings(&only_descriptors(&new)) {
+                    warn!("{warning}");
+                }
+                new
+            });
             info!(policy_hash = %hash, "descriptors reloaded");
             self.control.limiter().metrics().envoy.count_load(ReloadResult::Loaded);
             self.control.limiter().metrics().policies_reloaded(ReloadResult::Loaded);

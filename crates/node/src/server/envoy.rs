@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    net::IpAddr,
     sync::{Arc, Once},
     time::Duration,
 };
@@ -116,7 +117,6 @@ impl RatelimitParts {
                 &config.envoy,
                 Arc::clone(status.control.limiter().metrics()),
             ),
-            api: Arc::clone(api),
             status: Arc::clone(status),
             deadline: status.control.config().deadline,
             process,
@@ -156,7 +156,6 @@ impl RatelimitParts {
 
 struct NodeBackend {
     service: RateLimitService<Limiter>,
-    api: Arc<Api<Limiter>>,
     status: Arc<NodeStatus>,
     deadline: Duration,
     process: RatelimitConfig,
@@ -170,7 +169,7 @@ impl NodeBackend {
         if !store.has_worked() && store.last_error().is_some() {
             self.store_warning.call_once(|| {
                 tracing::warn!(
-                    "this process is unhealthy until Redis has accepted it: check REDIS_URL, REDIS_TYPE, REDIS_AUTH and REDIS_TLS"
+                    "this process has not been able to use Redis yet: check REDIS_URL, REDIS_TYPE, REDIS_AUTH and REDIS_TLS"
                 );
             });
         }
@@ -183,14 +182,14 @@ impl RatelimitBackend for NodeBackend {
         &self,
         request: RateLimitRequest,
         headers: &HeaderMap,
+        peer: IpAddr,
     ) -> Result<RateLimitResponse, Status> {
         if !self.status.gate.has_opened() {
             return Err(Status::unavailable(
                 "the node is starting, or waits for descriptors by xDS",
             ));
         }
-        let trace = self.api.trace(headers);
-        self.service.decide(&request, self.deadline, trace.as_ref()).await
+        self.service.decide(&request, self.deadline, headers, peer).await
     }
 
     fn is_healthy(&self) -> bool {

@@ -77,6 +77,7 @@ impl CallerGate {
     /// Whether all is well, for operators. An open circuit breaker does not make the node unready: all nodes of a region
     /// would be at once, and none could answer by `on_store_failure`.
     pub(super) fn is_ready(&self) -> bool {
-        self.control.limiter().store().is_reachable() && self.accepts_checks()
+        let limiter = self.control.limiter();
+        limiter.store().is_reachable() && limiter.has_started() && self.accepts_checks()
     }
 }

@@ -96,8 +96,10 @@ impl NodeStatus {
         );
         out.gauge(
             "tidegate_token_key_reload_ok",
-            "Whether the last reload of the keys for tokens was accepted (1) or rejected (0)",
-            self.token_keys.reload.is_ok(),
+            "Whether the last reload of token files and JWT keys was accepted (1) or rejected (0)",
+            self.token_keys.reload.is_ok()
+                && self.admin_token.reload.is_ok()
+                && self.service_token.reload.is_ok(),
         );
     }
 }

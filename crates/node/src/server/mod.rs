@@ -31,7 +31,7 @@ use http_address::HttpAddress;
 use listeners::{CallerGate, Listeners};
 use parts::{faults, http_tls, listener_tls, token_verifier};
 use policies::{FirstPolicies, NodePolicies};
-use reload::{ListenerCertificate, TokenKeys};
+use reload::{ListenerCertificate, TokenFile, TokenKeys};
 use status::NodeStatus;
 use supervise::{task_result, unexpected_end};
 
@@ -158,8 +158,16 @@ impl Server {
             webhooks: webhooks.transpose().map_err(ServerError::Input)?.map(Arc::new),
             #[cfg(feature = "webhooks")]
             notifier,
-            admin_token: config.listen.admin_token.clone(),
+            admin_token: TokenFile::new(
+                "tokens in listen.admin_token_file",
+                config.listen.admin_token.clone(),
+            ),
+            service_token: TokenFile::new(
+                "tokens in listen.token_file",
+                config.listen.token.clone(),
+            ),
         });
+        status.report_to_fleet();
         let tracer = options
             .traces
             .map(|settings| Tracer::new(settings, &own.id, &metrics, limiter.clock()));
@@ -240,6 +248,7 @@ impl Server {
             ),
             unix_now: Arc::new(clock::unix_time),
             token: config.listen.token.clone(),
+            admin_token: config.listen.admin_token.clone(),
             is_ready: config.listen.health.then(|| is_ready(&status.gate)),
             tracer: tracer.clone(),
         };
@@ -257,6 +266,8 @@ impl Server {
                 () = status.descriptors.clone().keep_reloading(requests.subscribe()) => "the watcher of descriptors",
                 () = status.certificate.clone().keep_reloading(requests.subscribe()) => "the watcher of certificates",
                 () = status.token_keys.clone().keep_reloading(requests.subscribe()) => "the watcher of keys for tokens",
+                () = status.admin_token.clone().keep_reloading(requests.subscribe()) => "the watcher of the admin token",
+                () = status.service_token.clone().keep_reloading(requests.subscribe()) => "the watcher of the service token",
                 () = status.deliver_events() => "the delivery of events",
             }
         });

@@ -272,6 +272,9 @@ impl NodePolicies {
         match new.and_then(|new| refuse_emptied(new, Some(&rollout.current().set), &self.config)) {
             Ok(new) => {
                 let hash = new.set.hash.clone();
+                for warning in rollout.current().set.reset_warnings(&new.set) {
+                    warn!("{warning}");
+                }
                 self.update(|state| state.rollout.handle_version(new, self.config.canary.as_ref()));
                 self.reload.accept();
                 if cause == ReadCause::Signal || hash != rollout.newest().set.hash {

@@ -1,5 +1,5 @@
-//! The listeners' certificate and the keys for tokens. They are reloaded when their files change, or on request. Invalid
-//! files change nothing.
+//! The listeners' certificate, bearer tokens and JWT keys. They are reloaded when their files change, or on request.
+//! Invalid files change nothing.
 
 use std::{future::pending, sync::Arc};
 
@@ -8,6 +8,7 @@ use tidegate_listener::ServerTls;
 use tidegate_system::{
     file_watch::FileWatch,
     reload_state::{ReloadState, keep_reloading},
+    secret::BearerToken,
 };
 use tokio::sync::watch;
 
@@ -35,6 +36,27 @@ impl ListenerCertificate {
             self.metrics.certificates_reloaded(&result);
         };
         keep_reloading(files, requests, reload).await;
+    }
+}
+
+/// The file of the admin token or the service token.
+pub(super) struct TokenFile {
+    /// `None` if the token is not configured.
+    pub(super) token: Option<BearerToken>,
+    pub(super) reload: ReloadState,
+}
+
+impl TokenFile {
+    /// `name` appears in the log and in `/readyz`.
+    pub(super) fn new(name: &'static str, token: Option<BearerToken>) -> Arc<Self> {
+        Arc::new(Self { token, reload: ReloadState::new(name) })
+    }
+
+    /// Never returns.
+    pub(super) async fn keep_reloading(self: Arc<Self>, requests: watch::Receiver<()>) {
+        let Some(token) = self.token.clone() else { return pending().await };
+        let files = FileWatch::new(token.file().as_slice());
+        keep_reloading(files, requests, move || self.reload.record(&token.reload())).await;
     }
 }
 

@@ -6,11 +6,12 @@ use futures_util::future::BoxFuture;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     check::Decision,
-    ids::Caller,
-    policy::{Attributes, Limit, Policy, PolicySet},
+    ids::{Caller, Secret},
+    policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
-    LimiterControl, RateLimiter as _, RecentCheck, UsageError, queries::ClusterQueries,
+    LimiterControl, RateLimiter as _, RecentCheck, UsageError,
+    queries::{ClusterQueries, ResolvedCaller},
     telemetry::Metrics,
 };
 use tidegate_system::secret::BearerToken;
@@ -21,7 +22,7 @@ use super::{
     descriptors::NodeDescriptors,
     listeners::{CallerGate, Listeners},
     policies::NodePolicies,
-    reload::{ListenerCertificate, TokenKeys},
+    reload::{ListenerCertificate, TokenFile, TokenKeys},
 };
 use crate::api::admin::{Admin, ClusterView, NodeProblem, PolicyControl, ProblemKind, Readiness};
 
@@ -42,10 +43,20 @@ pub(super) struct NodeStatus {
     /// Set if the node has `[notify]`.
     #[cfg(feature = "webhooks")]
     pub(super) notifier: Option<Notifier>,
-    pub(super) admin_token: Option<BearerToken>,
+    pub(super) admin_token: Arc<TokenFile>,
+    pub(super) service_token: Arc<TokenFile>,
 }
 
 impl NodeStatus {
+    /// Includes this node's problems in the fleet status.
+    pub(super) fn report_to_fleet(self: &Arc<Self>) {
+        // A strong reference would form a cycle through `queries`.
+        let node = Arc::downgrade(self);
+        self.queries.set_problem_source(move || {
+            node.upgrade().map(|node| node.problems()).unwrap_or_default()
+        });
+    }
+
     /// Delivers the events of `notify` thresholds, if the node has a receiver for them. Never returns.
     pub(super) async fn deliver_events(&self) {
         #[cfg(feature = "webhooks")]
@@ -78,8 +89,8 @@ impl Admin for NodeStatus {
         self.control.config().id.region.to_string()
     }
 
-    fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
-        self.control.reset(attributes, limits)
+    fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool {
+        self.control.reset(limits)
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -106,7 +117,13 @@ impl Admin for NodeStatus {
             problems.insert(0, NodeProblem { kind: ProblemKind::Starting, text });
         }
         let mut add = |kind, text| problems.push(NodeProblem { kind, text });
-        let reloads = [&self.descriptors.reload, &self.certificate.state, &self.token_keys.reload];
+        let reloads = [
+            &self.descriptors.reload,
+            &self.certificate.state,
+            &self.token_keys.reload,
+            &self.admin_token.reload,
+            &self.service_token.reload,
+        ];
         let reloads = self.policies.iter().map(|policies| &policies.reload).chain(reloads);
         for why in reloads.filter_map(|reload| reload.reason()) {
             add(ProblemKind::RejectedFile, why);
@@ -162,7 +179,15 @@ impl Admin for NodeStatus {
     }
 
     fn token(&self) -> Option<&BearerToken> {
-        self.admin_token.as_ref()
+        self.admin_token.token.as_ref()
+    }
+
+    fn service_token(&self) -> Option<&BearerToken> {
+        self.service_token.token.as_ref()
+    }
+
+    fn secret(&self) -> Secret {
+        self.control.limiter().secret()
     }
 
     fn faults(&self) -> Option<&FaultInjector> {

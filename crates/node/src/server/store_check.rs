@@ -16,7 +16,7 @@ use tidegate_limiter::{
     telemetry::Metrics,
     trial::{CALL_MAX, connect_and_measure},
 };
-use tidegate_store::{RedisStore, Store, StoreError, StoreWarning};
+use tidegate_store::{RedisStore, Store, StoreClaim, StoreError, StoreWarning};
 use tidegate_system::clock::{self, SystemClock};
 use tokio::time;
 
@@ -89,12 +89,14 @@ impl StoreReport {
 }
 
 /// Tries the Redis of a configuration, and removes the keys that this has written, also if `interrupt` ends the trials.
+/// It never claims the configured namespace, but compares its claim with `expected_claim`, if that is given.
 ///
 /// # Errors
 ///
 /// If the configuration has no Redis, or a file that it names cannot be read.
 pub async fn check_store(
     config: NodeConfig,
+    expected_claim: Option<StoreClaim>,
     interrupt: impl Future<Output = ()>,
 ) -> Result<StoreReport, ServerError> {
     let no_redis = || {
@@ -106,12 +108,21 @@ pub async fn check_store(
     let mut settings = redis.settings()?;
     // An ACL may allow only keys that begin with the namespace and a colon.
     let namespace = format!("{}:check-{:08x}", settings.namespace, rand::random::<u32>());
-    settings.namespace.clone_from(&namespace);
+    let node_namespace = std::mem::replace(&mut settings.namespace, namespace.clone());
     (settings.calls.timeout, settings.calls.breaker.p95) = (CALL_MAX, None);
     let (is_spread, clock) = (settings.url.is_spread(), SystemClock::start());
-    let store = Arc::new(Store::on_redis(settings, clock));
+    let store = Arc::new(Store::on_redis(settings, config.limiter.store_claim(), clock));
     let Store::Redis(redis) = &*store else { return Err(no_redis().into()) };
-    let trials = Trials { config, store: &store, redis, namespace: &namespace, is_spread, clock };
+    let trials = Trials {
+        config,
+        store: &store,
+        redis,
+        namespace: &namespace,
+        node_namespace,
+        expected_claim,
+        is_spread,
+        clock,
+    };
 
     let mut report = StoreReport::default();
     let unfinished = tokio::select! {
@@ -145,6 +156,9 @@ struct Trials<'a> {
     store: &'a Arc<Store>,
     redis: &'a RedisStore,
     namespace: &'a str,
+    /// The namespace that nodes use, which the trials only read.
+    node_namespace: String,
+    expected_claim: Option<StoreClaim>,
     /// Whether it is a Redis Cluster or a proxy.
     is_spread: bool,
     clock: SystemClock,
@@ -164,6 +178,7 @@ impl Trials<'_> {
         if has_failed {
             return;
         }
+        report.add("claim", Limits::None, self.claim().await.map_err(|error| error.to_string()));
         report.add("timeouts", Limits::Some, self.timeouts(round_trip));
         report.add("clock", Limits::Some, self.clock().await.map_err(|error| error.to_string()));
         report.add("lost counts", Limits::Some, Ok(self.losses().to_owned()));
@@ -187,6 +202,30 @@ impl Trials<'_> {
         }
         let version = self.redis.findings().version.map(|version| format!(", {version}"));
         Ok(round_trip + &version.unwrap_or_default())
+    }
+
+    /// Reports which region has claimed the namespace that nodes use.
+    async fn claim(&self) -> Result<String, StoreError> {
+        let namespace = &self.node_namespace;
+        let mut claims = Vec::new();
+        for result in self.redis.read_claims(namespace).await {
+            match result {
+                Ok(claim) => claims.extend(claim),
+                // The connection trial has reported the servers that are down.
+                Err(_) if !self.store.unavailable().is_empty() => {}
+                Err(error) => return Err(error),
+            }
+        }
+
+        if let Some(expected) = &self.expected_claim {
+            claims.iter().try_for_each(|stored| expected.check_redis(stored))?;
+        }
+        Ok(match claims.first() {
+            Some(owner) => format!("namespace `{namespace}` belongs to {owner}"),
+            None => {
+                format!("namespace `{namespace}` is unclaimed, so the first node will claim it")
+            }
+        })
     }
 
     /// Uses up a limit, through the same code as a node's checks.

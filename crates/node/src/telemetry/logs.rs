@@ -9,6 +9,8 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
+use crate::audit;
+
 /// Names the environment variable that holds the filter.
 const FILTER_VARIABLE: &str = "RUST_LOG";
 /// The filter if `RUST_LOG` is not set.
@@ -117,8 +119,10 @@ impl<W: Write> Write for Indented<W> {
 }
 
 fn parse_filter(filter: String) -> Result<EnvFilter, BadLogFilter> {
-    // The last directive wins, so a filter can name these libraries.
-    match EnvFilter::builder().parse(format!("{FILTER_STRANGERS},{filter}")) {
+    // The most specific directive wins, and then the last one. So only a filter that names these libraries or the audit
+    // log changes their level.
+    match EnvFilter::builder().parse(format!("{FILTER_STRANGERS},{}=info,{filter}", audit::TARGET))
+    {
         Ok(parsed) => Ok(parsed),
         Err(source) => Err(BadLogFilter::Filter { filter, source }),
     }
@@ -128,9 +132,11 @@ fn parse_filter(filter: String) -> Result<EnvFilter, BadLogFilter> {
 mod tests {
     use std::sync::Arc;
 
+    use futures_util::FutureExt as _;
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::audit::{Actor, AuditEvent, Role};
 
     /// What two events look like in a format.
     fn logged(format: LogFormat) -> String {
@@ -195,6 +201,22 @@ mod tests {
         assert!(text.lines().skip(1).all(|line| line.starts_with("    2026")), "{text}");
         assert!(!text.contains('\r') && text.ends_with('\n'), "{text}");
         assert_eq!(log_of("info", LogFormat::Json, events).lines().count(), 1);
+    }
+
+    #[test]
+    fn neither_a_log_level_nor_a_disconnect_hides_an_audited_change() {
+        let is_logged = |filter| {
+            let log = log_of(filter, LogFormat::Json, || {
+                let actor = Actor::new(Role::Local, None, None);
+                let change = std::future::pending::<Result<(), ()>>();
+                assert!(actor.track(&[AuditEvent::new("refund")], change).now_or_never().is_none());
+            });
+            log.contains(r#""outcome":"interrupted""#)
+        };
+        for filter in ["info", "error", "off", "tidegate=warn", "h2=debug"] {
+            assert!(is_logged(filter), "{filter}");
+        }
+        assert!(!is_logged("info,tidegate::audit=off"));
     }
 
     #[test]

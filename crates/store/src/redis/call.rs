@@ -19,6 +19,7 @@ use super::{
     scripts::{FIRST_HASH, STEP},
     usual,
 };
+use crate::StoreClaim;
 
 /// Room for an operation, in bytes. Few need more.
 const OPERATION_BYTES: usize = 96;
@@ -38,6 +39,17 @@ enum Path {
 pub(super) struct StepCall<'a> {
     /// Each with its index among the commands that were given, ordered by path.
     commands: Vec<(Path, usize, &'a StoreCommand)>,
+}
+
+/// The node that makes a call. The script compares these fields with the shard's marker.
+pub(super) struct Sender<'a> {
+    /// Its name in the marker.
+    pub(super) node: &'a [u8],
+    /// The newest epoch that it has seen, and its acknowledged writes in that epoch.
+    pub(super) progress: [u64; 2],
+    pub(super) claim: &'a StoreClaim,
+    /// Whether it may claim an empty shard.
+    pub(super) may_claim: bool,
 }
 
 /// The reply to a call.
@@ -77,22 +89,17 @@ impl<'a> StepCall<'a> {
         self.commands.iter().all(|(.., command)| command.operations.is_empty())
     }
 
-    /// Builds the call. `node` names this node in the marker, with its [claim](super::ledger::CallLedger::claim).
-    pub(super) fn build(
-        &self,
-        names: &KeyNames,
-        link: &RedisLink,
-        node: &[u8],
-        claim: [u64; 2],
-    ) -> Cmd {
+    pub(super) fn build(&self, names: &KeyNames, link: &RedisLink, sender: &Sender<'_>) -> Cmd {
         let operations: usize =
             self.commands.iter().map(|(.., command)| command.operations.len()).sum();
-        let mut rest = Packer::with_capacity(OPERATION_BYTES);
+        let mut rest = Packer::with_capacity(2 * OPERATION_BYTES);
         let run_id = link.run_id.load();
         rest.bytes(run_id.as_bytes());
-        rest.bytes(node);
-        rest.numbers(&claim);
-        rest.bytes(Marker::prefix(&run_id, StoreEpoch(claim[0])).as_bytes());
+        rest.bytes(sender.node);
+        rest.numbers(&sender.progress);
+        rest.bytes(Marker::prefix(&run_id, StoreEpoch(sender.progress[0])).as_bytes());
+        rest.bytes(sender.claim.as_bytes());
+        rest.numbers(&[u64::from(sender.may_claim)]);
         rest.list(self.commands.iter().filter(|(path, ..)| *path == Path::General).count());
         let (mut charges, mut merges) =
             (Packer::with_capacity(operations * OPERATION_BYTES), Packer::with_capacity(0));

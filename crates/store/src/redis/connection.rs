@@ -394,7 +394,11 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResul
 
 fn no_tls(why: &str) -> StoreError {
     let remedy = if why.contains("not valid for name") {
-        "write the host in `store.url` as the server's certificate names it, or set `store.tls_name` to that name"
+        "write the host in `store.url` as the server's certificate names it, or set `store.tls_name` to that name. \
+         The common name (CN) counts only if the certificate has no subject alternative names, and `store.ca` holds \
+         either its CA (without name constraints) or the certificate itself"
+    } else if why.contains("UnsupportedCertVersion") {
+        "reissue the server's certificate as X.509 version 3, with a subject alternative name"
     } else if why.contains("Expired") || why.contains("expired") {
         "renew the server's certificate"
     } else if why.contains("invalid peer certificate") {

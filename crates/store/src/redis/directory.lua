@@ -1,5 +1,5 @@
 -- The directory of a region: notes, rankings, events and nodes. ../directory/mod.rs describes each operation.
--- ARGV[1] names the operation, and KEYS[1] is the bucket's marker. Times in arguments are milliseconds.
+-- ARGV[2] names the operation, and KEYS[1] is the bucket's marker. Times in arguments are milliseconds.
 --
 -- A note lies in a hash like a record, and is deleted like one: its kind and its expiry in seconds, then its bytes.
 -- A ranking is a sorted set with negative scores, so that the highest comes first.
@@ -123,4 +123,4 @@ function operations.announce_node(address, lasts, count)
   return redis.call('ZRANGEBYSCORE', nodes, whole(now_ms), '+inf', 'LIMIT', 0, count)
 end
 
-return operations[ARGV[1]](unpack(ARGV, 2))
+return operations[ARGV[2]](unpack(ARGV, 3))

@@ -91,7 +91,8 @@ impl RedisStore {
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
             let read = Box::pin(self.read_parts(bucket, some, within, false)).await?;
-            pause_after(read.records.len()).await;
+            let load = read.records.iter().map(|(_, record)| record.entries.load()).sum();
+            pause_after(load).await;
             records.extend(read.records.into_iter().map(|(key, record)| (key.caller, record)));
             rest = &rest[read.finished.min(some.len())..];
             (within, width) = (read.within, next_width(read.finished));

@@ -4,7 +4,7 @@ use redis::{ErrorKind, RedisError};
 use tidegate_core::store_guard::StoreFailure;
 use tidegate_system::sanitize::sanitize;
 
-use super::{StoreError, connection::login_mistake};
+use super::{StoreError, claim::WRONG_STORE, connection::login_mistake};
 
 /// Messages of Redis and the script for a record that cannot be used, since its key holds something else. Older servers
 /// put other words in front, and the client library separates the first word.
@@ -17,6 +17,21 @@ const OF_ONE_RECORD: [&str; 5] = [
 ];
 
 const FULL: &str = "the server's memory is full, so raise its `maxmemory`";
+
+/// Messages of a server that rejects all clients for a while.
+const TRANSIENT: [&str; 10] = [
+    FULL,
+    "loading the dataset",
+    "is busy running",
+    "MASTER is down",
+    "cluster is down",
+    "cluster reports that it is down",
+    // A TCP load balancer without a backend closes the connection, before or during the TLS handshake.
+    "proxy that reaches no server",
+    "it may reach no server",
+    "MISCONF",
+    "max number of clients",
+];
 
 /// Messages of Envoy and twemproxy whose server has failed, perhaps after it ran the command.
 const OF_A_PROXY: [&str; 7] = [
@@ -58,6 +73,9 @@ impl StoreError {
             // The answer is malformed; the command may have been carried out.
             ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
                 Self::unreadable(sanitize(&message))
+            }
+            _ if error.code() == Some(WRONG_STORE) => {
+                Self::wrong_store(error.detail().unwrap_or_default())
             }
             _ if is_permission_denied(error) => Self::without_permission(&message),
             _ if error.code() == Some("READONLY") => Self::of_replica(),
@@ -104,6 +122,11 @@ impl StoreError {
     pub(super) fn of_cluster() -> Self {
         let reason = "the server is part of a Redis Cluster: write `store.url` as redis-cluster://host:port,host:port";
         Self::refused(reason.into())
+    }
+
+    /// Whether the server rejects this node's settings, as opposed to being down or temporarily unable to serve.
+    pub fn is_misconfiguration(&self) -> bool {
+        self.kind == StoreFailure::Refused && !has_any(&self.detail, &TRANSIENT)
     }
 
     /// Whether the next call needs another connection.

@@ -33,7 +33,7 @@ impl RedisStore {
         link: &RedisLink,
     ) -> Result<(), StoreError> {
         let ledger = &self.buckets[bucket.index()].ledger;
-        let [_, own_calls] = ledger.claim(self.clock.now());
+        let [_, own_calls] = ledger.progress(self.clock.now());
         let can_detect_loss = own_calls > 0 || !link.run_id.load().is_empty();
         if can_detect_loss || self.is_passive {
             return Ok(());
@@ -65,6 +65,6 @@ impl RedisStore {
         let call = self.script_call(&UPKEEP, bucket, &[], &"read_marker", link);
         let response = UPKEEP.send(&link.connection, &call, false).await;
         let marker = response.and_then(|value| Ok(redis::from_redis_value(value)?));
-        marker.map_err(|error| StoreError::from_redis(&error))
+        marker.map_err(|error| self.handle_probe_error(bucket, &error))
     }
 }

@@ -36,7 +36,7 @@ impl CallLedger {
     }
 
     /// What the next call sends: the newest epoch, and how many writing calls the marker must have in it.
-    pub(super) fn claim(&self, now: MonoTime) -> [u64; 2] {
+    pub(super) fn progress(&self, now: MonoTime) -> [u64; 2] {
         let mut counts = self.0.lock();
         if now.since(counts.last_write) > REMEMBERED {
             (counts.highest, counts.recent) = (0, 0);
@@ -98,22 +98,22 @@ mod tests {
     #[test]
     fn replies_in_any_order_or_with_gaps_are_no_loss() {
         let ledger = after(&[(7, 2), (7, 0), (7, 1), (7, 0), (7, 500), (7, 3), (7, 499)]);
-        assert_eq!(ledger.claim(MonoTime(0)), [7, 500]);
+        assert_eq!(ledger.progress(MonoTime(0)), [7, 500]);
     }
 
     #[test]
     fn a_count_that_repeats_demands_a_new_epoch_once() {
         let lost = [(7, 1), (7, 2), (7, 3), (7, 2), (7, 4)];
-        assert_eq!(after(&lost).claim(MonoTime(0)), [7, COUNT_MAX]);
+        assert_eq!(after(&lost).progress(MonoTime(0)), [7, COUNT_MAX]);
         let healed = [&lost[..], &[(8, 1), (7, 5), (7, 1)]].concat();
-        assert_eq!(after(&healed).claim(MonoTime(0)), [8, 1]);
+        assert_eq!(after(&healed).progress(MonoTime(0)), [8, 1]);
     }
 
     #[test]
     fn an_idle_node_forgets_its_count_before_the_marker_does() {
         let (ledger, later) = (after(&[(7, 1)]), MonoTime(CALLS_KEPT * 3 / 4));
-        assert_eq!(ledger.claim(later), [7, 0]);
+        assert_eq!(ledger.progress(later), [7, 0]);
         ledger.note(later, StoreEpoch(7), 1);
-        assert_eq!(ledger.claim(later), [7, 1]);
+        assert_eq!(ledger.progress(later), [7, 1]);
     }
 }

@@ -6,6 +6,7 @@
 //! [`StoreFailure::Broken`], and its caller decides.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -27,7 +28,7 @@ use tidegate_system::clock::{self, SystemClock};
 use tokio::time::{self, Instant};
 
 use super::{
-    Store, StoreError, StoreFill, StoreWarning,
+    Store, StoreClaim, StoreError, StoreFill, StoreWarning,
     guard::{self, StoreAccess, StoreGuard},
     identity_of,
 };
@@ -36,7 +37,7 @@ use address::{ClusterSeeds, Sentinels, ServerLocator};
 use batch::CommandQueue;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use call::fuzz_reply;
-use call::{StepCall, StepResults};
+use call::{Sender, StepCall, StepResults};
 use cluster::ClusterRouter;
 use connection::RedisEndpoint;
 pub use inspect::ServerFindings;
@@ -57,6 +58,7 @@ pub use url::RedisUrl;
 mod address;
 mod batch;
 mod call;
+mod claim;
 mod cluster;
 mod connection;
 mod directory;
@@ -119,15 +121,23 @@ impl RedisSettings {
 }
 
 impl Store {
-    /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it.
-    pub fn on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
-        Self::Redis(Arc::new(RedisStore::new(settings, clock)))
+    /// A store on Redis that is not connected yet: run [`maintain`](Self::maintain) beside it. It writes
+    /// `claim` to empty shards, and rejects shards with any other claim.
+    pub fn on_redis(settings: RedisSettings, claim: StoreClaim, clock: SystemClock) -> Self {
+        Self::Redis(Arc::new(RedisStore::new(settings, claim, clock)))
     }
 
     /// Like [`on_redis`](Self::on_redis), but only for measuring latency. It does not count as a running node and may
     /// miss a loss of data, so it must not be used for checks.
-    pub fn passive_on_redis(settings: RedisSettings, clock: SystemClock) -> Self {
-        Self::Redis(Arc::new(RedisStore { is_passive: true, ..RedisStore::new(settings, clock) }))
+    pub fn passive_on_redis(
+        settings: RedisSettings,
+        claim: StoreClaim,
+        clock: SystemClock,
+    ) -> Self {
+        Self::Redis(Arc::new(RedisStore {
+            is_passive: true,
+            ..RedisStore::new(settings, claim, clock)
+        }))
     }
 }
 
@@ -159,6 +169,9 @@ impl Topology {
 /// The Redis that the nodes of a region share.
 pub struct RedisStore {
     settings: RedisSettings,
+    claim: StoreClaim,
+    /// The shards in which probes have found a foreign claim.
+    rejections: Mutex<BTreeMap<CallerBucket, StoreError>>,
     topology: Topology,
     buckets: Box<[Bucket]>,
     /// Names this run of the node in markers.
@@ -218,7 +231,7 @@ impl ScriptCall<'_> {
 }
 
 impl RedisStore {
-    fn new(settings: RedisSettings, clock: SystemClock) -> Self {
+    fn new(settings: RedisSettings, claim: StoreClaim, clock: SystemClock) -> Self {
         let bucket = |number| {
             let names = KeyNames::new(&settings.namespace, CallerBucket(number as u16));
             Bucket {
@@ -232,6 +245,8 @@ impl RedisStore {
             buckets: (0..settings.buckets()).map(bucket).collect(),
             topology: Topology::new(&settings, clock),
             settings,
+            claim,
+            rejections: Mutex::default(),
             node: rand::random(),
             has_worked: AtomicBool::new(false),
             is_passive: false,
@@ -307,7 +322,15 @@ impl RedisStore {
 
     fn step_call(&self, bucket: CallerBucket, steps: &StepCall<'_>, link: &RedisLink) -> Cmd {
         let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
-        let mut call = steps.build(names, link, &self.node, ledger.claim(self.clock.now()));
+        let progress @ [newest_epoch, _] = ledger.progress(self.clock.now());
+        let sender = Sender {
+            node: &self.node,
+            progress,
+            claim: &self.claim,
+            may_claim: self.may_claim(newest_epoch > 0),
+        };
+
+        let mut call = steps.build(names, link, &sender);
         if steps.is_empty() && self.is_heartbeat_due(bucket, link) {
             call.arg("heartbeat");
         }
@@ -360,7 +383,7 @@ impl RedisStore {
         let names = &self.buckets[bucket.index()].names;
         let mut call = script.call(1 + keys.len() + usize::from(!link.has_time), 0);
         call.arg(&names.marker).arg(keys).arg((!link.has_time).then_some(&names.clock));
-        call.arg(arguments);
+        call.arg(self.claim.as_bytes()).arg(arguments);
         call
     }
 

@@ -125,6 +125,11 @@ impl RedisStore {
         if self.role() == ServerRole::InCluster {
             super::cluster::check_state(&link.connection).await?;
             self.read_epochs(&buckets, &link, state).await;
+            if let Some(rejection) = buckets.iter().find_map(|bucket| self.rejection_of(*bucket)) {
+                // The server's other shards are suspect too, so the next probe reads them all.
+                state.read_under.clear();
+                return Err(rejection);
+            }
         } else {
             for bucket in buckets {
                 self.read_epoch(bucket, &link).await?;
@@ -184,7 +189,9 @@ impl RedisStore {
         let steps = StepCall::new(&[&command]);
         let call = self.step_call(bucket, &steps, link);
         let answer = STEP.send(&link.connection, &call, false).await;
-        self.read_steps(bucket, &steps, &answer.map_err(|error| StoreError::from_redis(&error))?)?;
+        let answer = answer.map_err(|error| self.handle_probe_error(bucket, &error))?;
+        self.read_steps(bucket, &steps, &answer)?;
+        self.rejections.lock().remove(&bucket);
         self.buckets[bucket.index()].queue.note_round_trip(sent_at.elapsed());
         Ok(())
     }

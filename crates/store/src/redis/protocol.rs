@@ -262,9 +262,10 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
 /// Adds the numbers at the end of a reply to their operations: the reservations in the way of refused charges.
 fn with_holds(mut replies: Vec<OperationReply>, numbers: &[u64]) -> Option<Vec<OperationReply>> {
     let (statuses, []) = numbers.as_chunks() else { return None };
-    for &[index, amount, wait] in statuses {
+    for &[index, amount, wait, too_many] in statuses {
         let reply = replies.get_mut(usize::try_from(index).ok()?)?;
-        reply.holds = Some(Box::new(HoldStatus { amount, wait: Micros(wait) }));
+        let status = HoldStatus { amount, wait: Micros(wait), too_many: too_many == 1 };
+        reply.holds = Some(Box::new(status));
     }
     Some(replies)
 }

@@ -55,6 +55,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
 /// The script for markers, pages of records, and the secret.
 pub(super) const UPKEEP_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
+    include_str!("claim.lua"),
     include_str!("part.lua"),
     include_str!("pages.lua"),
     include_str!("marker.lua"),
@@ -64,6 +65,7 @@ pub(super) const UPKEEP_SCRIPT: &str = concat!(
 /// The script for notes, rankings and events.
 const DIRECTORY_SCRIPT: &str = concat!(
     include_str!("clock.lua"),
+    include_str!("claim.lua"),
     "local max, floor, ceil = math.max, math.floor, math.ceil\n",
     include_str!("part.lua"),
     include_str!("step/parts.lua"),
@@ -170,7 +172,7 @@ numbers_of_the_script! {
     OWN_REGION = 0;
     NO_REGION = 4_294_967_295;
     RECOVERY_TIMEOUT = 25_000_000;
-    MAX_ENTRIES = 4_096;
+    MAX_ENTRIES = 16_384;
     HOLDS_MAX = 1_000;
     ENDED_HOLDS_MAX = 16;
     COUNT_MAX = 9_007_199_254_740_991;

@@ -1,22 +1,65 @@
-//! TLS to Redis. Certificates are read once.
+//! TLS to Redis. Each new connection reads the certificate files again, so they rotate without a restart.
 
 use std::{io, path::Path, sync::Arc};
 
+use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tidegate_system::{
     certs,
     client_tls::{ClientTls, ServerVerifier, tls_config_with},
+    reload_state::ReloadState,
 };
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, task};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// The TLS settings of connections to the server.
 #[derive(Clone)]
 pub struct RedisTlsConnector {
-    config: Arc<ClientConfig>,
-    verifier: Arc<ServerVerifier>,
+    files: Arc<CertificateFiles>,
+    /// Further names that a certificate may have if its server is known by an IP address.
+    names_for_addresses: Arc<[ServerName<'static>]>,
     /// The name that certificates must have; `None`: the server's host.
     name: Option<ServerName<'static>>,
+}
+
+/// The files of `store.ca`, `store.cert` and `store.key`.
+struct CertificateFiles {
+    paths: ClientTls,
+    last_valid: Mutex<Certificates>,
+    state: ReloadState,
+}
+
+#[derive(Clone)]
+struct Certificates {
+    config: ClientConfig,
+    verifier: Arc<ServerVerifier>,
+}
+
+impl CertificateFiles {
+    /// Reads the files, which may block. Falls back to the last valid ones, such as in the middle of a rotation.
+    fn current(&self) -> Certificates {
+        let mut last_valid = self.last_valid.lock();
+        match self.read(&last_valid) {
+            Ok(certificates) => {
+                *last_valid = certificates;
+                self.state.accept();
+            }
+            // Reconnects can be frequent, so each error is logged once.
+            Err(error) if self.state.has_rejected(&error) => {}
+            Err(error) => self.state.record(&Err(error)),
+        }
+        last_valid.clone()
+    }
+
+    fn read(&self, previous: &Certificates) -> Result<Certificates, String> {
+        let verifier = match self.paths.ca {
+            Some(_) => Arc::new(ServerVerifier::read(&self.paths)?),
+            // Parsing the system's CAs is too slow for every connection.
+            None => Arc::clone(&previous.verifier),
+        };
+        let config = tls_config_with(&self.paths, Arc::clone(&verifier))?;
+        Ok(Certificates { config, verifier })
+    }
 }
 
 impl RedisTlsConnector {
@@ -27,15 +70,21 @@ impl RedisTlsConnector {
     ///
     /// A sentence on the setting and the file that is wrong.
     pub fn read(ca: Option<&Path>, client: Option<(&Path, &Path)>) -> Result<Self, String> {
-        let files = ClientTls {
+        let paths = ClientTls {
             ca: ca.map(Path::to_owned),
             client: client.map(|(cert, key)| (cert.to_owned(), key.to_owned())),
             server_name: None,
             variables: ["store.ca", "store.cert", "store.key"],
         };
-        let verifier = Arc::new(ServerVerifier::read(&files)?);
-        let config = Arc::new(tls_config_with(&files, Arc::clone(&verifier))?);
-        Ok(Self { config, verifier, name: None })
+        let verifier = Arc::new(ServerVerifier::read(&paths)?);
+        let config = tls_config_with(&paths, Arc::clone(&verifier))?;
+
+        let files = Arc::new(CertificateFiles {
+            paths,
+            last_valid: Mutex::new(Certificates { config, verifier }),
+            state: ReloadState::new("certificates for Redis"),
+        });
+        Ok(Self { files, names_for_addresses: Arc::default(), name: None })
     }
 
     /// Sets the name that the certificates of all servers must have; `None`: each server's host.
@@ -52,8 +101,7 @@ impl RedisTlsConnector {
         if self.name.is_none() {
             let names = hosts.iter().filter_map(|(host, _)| host.clone().try_into().ok());
             let names = names.filter(|name| matches!(name, ServerName::DnsName(_)));
-            let verifier = Arc::new(self.verifier.with_names_for_addresses(names.collect()));
-            Arc::make_mut(&mut self.config).dangerous().set_certificate_verifier(verifier);
+            self.names_for_addresses = names.collect();
         }
         self
     }
@@ -67,7 +115,14 @@ impl RedisTlsConnector {
             Some(name) => name.clone(),
             None => ServerName::try_from(host.to_owned()).map_err(io::Error::other)?,
         };
-        TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await
+
+        let files = Arc::clone(&self.files);
+        let Certificates { mut config, verifier } =
+            task::spawn_blocking(move || files.current()).await?;
+        let verifier = verifier.with_names_for_addresses(self.names_for_addresses.to_vec());
+        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await
     }
 }
 

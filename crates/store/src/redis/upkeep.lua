@@ -1,4 +1,4 @@
--- What a node needs of a bucket beside the step. ARGV[1] names the operation, and KEYS[1] is the bucket's marker.
+-- What a node needs of a bucket beside the step. ARGV[2] names the operation, and KEYS[1] is the bucket's marker.
 -- These are scripts and not plain commands, since a proxy sends a script to the server of its first key.
 -- step/parts.lua describes the hashes of records, and step/epoch.lua the marker.
 local marker, operations = KEYS[1], {}
@@ -6,6 +6,12 @@ local marker, operations = KEYS[1], {}
 -- Returns the secret in KEYS[2], after storing `new`, if that is given and there is none.
 function operations.secret(new)
   return redis.call('GET', KEYS[2]) or new ~= nil and redis.call('SET', KEYS[2], new) and new
+end
+
+-- Returns the claim in KEYS[2], the marker of another namespace: '' if that has no valid one, and nil if it is missing.
+function operations.read_claim()
+  local claim = redis.pcall('HGET', KEYS[2], 'claim')
+  return type(claim) == 'string' and claim or redis.call('EXISTS', KEYS[2]) == 1 and ''
 end
 
 function operations.read_marker()
@@ -96,4 +102,4 @@ function operations.remove(kept)
   return redis.call('DEL', unpack(KEYS, kept + 1))
 end
 
-return operations[ARGV[1]](unpack(ARGV, 2))
+return operations[ARGV[2]](unpack(ARGV, 3))

@@ -1,14 +1,14 @@
 //! The bytes of a snapshot: a header, records, and a checksum of all before it.
 //!
-//! Version 7, all numbers little-endian:
+//! Version 8, all numbers little-endian:
 //!
 //! | bytes | what |
 //! |---|---|
 //! | 8 | `TGSNAP` and two line ends, which no transfer as text leaves as they are |
 //! | 4 | version |
 //! | 8 | epoch that the records are of |
-//! | 1 | 0: the secret of the records is in the file; 1: it is configured, and a fingerprint of it is here |
-//! | 16 | the secret, or the fingerprint |
+//! | 4, and its bytes | the [`StoreClaim`] |
+//! | 16 | only without a cluster: the secret |
 //! | 8 | when an unfinished recovery started, or 0 |
 //! | 4, and its bytes | the text of the region weights; empty if there are none |
 //! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, refused, quantity, tag of its epoch; then its meter: |
@@ -33,7 +33,7 @@ use siphasher::sip128::{Hasher128, SipHasher24};
 use tidegate_core::{
     algorithm::{Level, Meter, MeterState, SlidingLog},
     escrow::Regions,
-    ids::{Caller, CallerHasher, Key, LimitId, RegionNumber, Secret, StoreEpoch},
+    ids::{Caller, Key, LimitId, RegionNumber, Secret, StoreEpoch},
     store::{
         COUNT_MAX, Counts, Entries, Entry, EpochTag, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry,
         Record, Recovery, ShardState,
@@ -41,55 +41,30 @@ use tidegate_core::{
     time::{ClusterTime, StoreTime, WindowId},
 };
 
-use crate::directory::MemoryDirectory;
+use crate::{StoreClaim, directory::MemoryDirectory};
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 const CHECKSUM_BYTES: usize = 16;
 /// Entries of a log or of a record, at most; no record has as many.
 const ENTRIES_MAX: usize = 1 << 20;
 /// Bytes of a note, at most.
 const NOTE_BYTES_MAX: usize = 1 << 16;
+const MAX_CLAIM_BYTES: usize = 128;
 const MAX_REGIONS_BYTES: usize = 1 << 20;
 /// The kinds of meters.
 const LEVEL: u8 = 1;
 const LOG: u8 = 2;
 const LEVEL_IN_DEBT: u8 = 3;
 
-/// The secret that hashes a node's callers, and where it comes from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Owner {
-    /// The node generated it, and no other node has it: the snapshot stores it.
-    Alone(Secret),
-    /// It is in the configuration: the snapshot stores only its fingerprint.
-    Cluster(Secret),
-}
-
 /// The header of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SnapshotHeader {
     pub(super) epoch: StoreEpoch,
-    pub(super) secret: SecretNote,
+    pub(super) claim: StoreClaim,
+    /// Present exactly if the claim is standalone. A cluster secret is never stored.
+    pub(super) secret: Option<Secret>,
     pub(super) state: ShardState,
-}
-
-/// The secret, or its fingerprint, in a snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SecretNote {
-    Own(Secret),
-    Fingerprint([u8; 16]),
-}
-
-impl Owner {
-    pub(super) fn note(self) -> SecretNote {
-        match self {
-            Self::Alone(secret) => SecretNote::Own(secret),
-            Self::Cluster(secret) => {
-                let fingerprint = CallerHasher::new(&secret).part("snapshot").finish();
-                SecretNote::Fingerprint(fingerprint.to_bytes())
-            }
-        }
-    }
 }
 
 /// Writes a snapshot, and its checksum at the end.
@@ -101,14 +76,13 @@ pub(super) struct SnapshotWriter<W> {
 impl<W: Write> SnapshotWriter<W> {
     pub(super) fn new(to: W, header: &SnapshotHeader) -> io::Result<Self> {
         let mut writer = Self { to, hash: SipHasher24::new() };
-        let (kind, secret) = match header.secret {
-            SecretNote::Own(secret) => (0, secret.0),
-            SecretNote::Fingerprint(fingerprint) => (1, fingerprint),
-        };
-        for part in
-            [&MAGIC[..], &VERSION.to_le_bytes(), &header.epoch.0.to_le_bytes(), &[kind], &secret]
-        {
-            writer.write(part)?;
+        writer.write(&MAGIC)?;
+        writer.write(&VERSION.to_le_bytes())?;
+        writer.numbers(&[header.epoch.0])?;
+        writer.count(header.claim.as_bytes().len())?;
+        writer.write(header.claim.as_bytes())?;
+        if let Some(secret) = header.secret {
+            writer.write(&secret.0)?;
         }
         writer.shard_state(&header.state)?;
         Ok(writer)
@@ -248,8 +222,6 @@ pub(super) enum SnapshotError {
     Version(u32),
     #[error("it is damaged: {0}")]
     Damaged(&'static str),
-    #[error("it was written under another secret")]
-    AnotherSecret,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -265,15 +237,10 @@ impl<R: Read> SnapshotReader<R> {
             return Err(SnapshotError::Version(version));
         }
         let epoch = StoreEpoch(u64::from_le_bytes(reader.read()?));
-        let [kind] = reader.read()?;
-        let secret = reader.read()?;
-        let secret = match kind {
-            0 => SecretNote::Own(Secret(secret)),
-            1 => SecretNote::Fingerprint(secret),
-            _ => return Err(SnapshotError::Damaged("an unknown kind of secret")),
-        };
+        let claim = StoreClaim::from_stored(&reader.bytes(MAX_CLAIM_BYTES, "an invalid claim")?);
+        let secret = if claim.is_standalone() { Some(Secret(reader.read()?)) } else { None };
         let state = reader.shard_state()?;
-        Ok((reader, SnapshotHeader { epoch, secret, state }))
+        Ok((reader, SnapshotHeader { epoch, claim, secret, state }))
     }
 
     fn shard_state(&mut self) -> Result<ShardState, SnapshotError> {

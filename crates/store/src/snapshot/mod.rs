@@ -20,11 +20,10 @@ use tidegate_system::{
     files::{self, directory_of},
 };
 
-use super::MemoryStore;
+use super::{MemoryStore, StoreClaim};
 
-use format::{SecretNote, SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter};
+use format::{SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter};
 
-pub use format::Owner;
 pub use lock::{Lock, LockError};
 
 /// The extension of the file beside a complete snapshot.
@@ -52,7 +51,12 @@ pub enum LoadedSnapshot {
         /// How many live records it has.
         records: u64,
     },
-    /// A file that is no snapshot, is damaged, or was written under another secret: no record was restored.
+    /// An intact snapshot of another region or cluster secret. It is left where it is.
+    Rejected {
+        /// How its claim differs from the node's.
+        reason: String,
+    },
+    /// A file that is not a snapshot, or is damaged: no record was restored.
     Unusable {
         /// What is wrong with it.
         reason: String,
@@ -61,14 +65,14 @@ pub enum LoadedSnapshot {
     },
 }
 
-/// Reads a snapshot. `cluster` is the secret that is configured, if one is.
+/// Reads a snapshot for a node with this claim.
 ///
 /// # Errors
 ///
 /// If the file is there and cannot be read, or the file beside a complete one cannot be removed.
 pub fn load(
     path: &Path,
-    cluster: Option<Secret>,
+    claim: &StoreClaim,
     records_max: usize,
     clock: SystemClock,
 ) -> io::Result<LoadedSnapshot> {
@@ -80,7 +84,7 @@ pub fn load(
         }
         Err(error) => return Err(error),
     };
-    let reason = match read(&file, cluster, records_max, clock, completed) {
+    let reason = match read(&file, claim, records_max, clock, completed) {
         Ok(loaded) => return Ok(loaded),
         Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             SnapshotError::Damaged("it ends too early").to_string()
@@ -104,18 +108,13 @@ fn put_aside(path: &Path) -> Option<PathBuf> {
 /// Reads into a store that is not in use yet: if anything is wrong, it is dropped as a whole.
 fn read(
     file: &File,
-    cluster: Option<Secret>,
+    claim: &StoreClaim,
     records_max: usize,
     clock: SystemClock,
     completed: Option<StoreEpoch>,
 ) -> Result<LoadedSnapshot, SnapshotError> {
-    let (mut reader, SnapshotHeader { mut epoch, secret, mut state }) =
+    let (mut reader, SnapshotHeader { mut epoch, claim: stored_claim, secret, mut state }) =
         SnapshotReader::new(BufReader::new(file))?;
-    let secret = match (secret, cluster) {
-        (SecretNote::Own(secret), None) => Some(secret),
-        (note, Some(secret)) if note == Owner::Cluster(secret).note() => None,
-        _ => return Err(SnapshotError::AnotherSecret),
-    };
 
     if completed != Some(epoch) {
         let now = clock.store_time();
@@ -132,6 +131,11 @@ fn read(
     }
     reader.notes(&store.directory)?;
     reader.finish()?;
+
+    // Only the checksum can tell a foreign claim from a damaged one.
+    if let Some(reason) = claim.conflict_with(&stored_claim) {
+        return Ok(LoadedSnapshot::Rejected { reason });
+    }
     if left_out > 0 {
         return Ok(LoadedSnapshot::TooLarge { records: live });
     }
@@ -139,12 +143,18 @@ fn read(
 }
 
 /// Writes a snapshot in place of the old one, if any, and returns how many records it has. The old one stays until the
-/// new one is complete and on the disk. Only its owner may read the file.
+/// new one is complete and on the disk. Only its owner may read the file, which includes `secret` if the node has no
+/// cluster.
 ///
 /// # Errors
 ///
 /// If the file cannot be written; the old one is still there then.
-pub fn save(path: &Path, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
+pub fn save(
+    path: &Path,
+    claim: &StoreClaim,
+    secret: Secret,
+    store: &MemoryStore,
+) -> io::Result<u64> {
     let temporary = beside(path, "new");
     // One that a killed node has left may be readable for others.
     match fs::remove_file(&temporary) {
@@ -152,7 +162,7 @@ pub fn save(path: &Path, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
         _ => {}
     }
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let written = write(file, owner, store).and_then(|records| {
+    let written = write(file, claim, secret, store).and_then(|records| {
         fs::rename(&temporary, path)?;
         // The new name must survive a loss of power too.
         File::open(directory_of(path))?.sync_all()?;
@@ -165,9 +175,13 @@ pub fn save(path: &Path, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
     written
 }
 
-fn write(file: File, owner: Owner, store: &MemoryStore) -> io::Result<u64> {
-    let header =
-        SnapshotHeader { epoch: store.epoch(), secret: owner.note(), state: store.shard_state() };
+fn write(file: File, claim: &StoreClaim, secret: Secret, store: &MemoryStore) -> io::Result<u64> {
+    let header = SnapshotHeader {
+        epoch: store.epoch(),
+        claim: claim.clone(),
+        secret: claim.is_standalone().then_some(secret),
+        state: store.shard_state(),
+    };
     let mut writer = SnapshotWriter::new(BufWriter::new(file), &header)?;
     let mut records = 0;
     store.copy(|key, record| {

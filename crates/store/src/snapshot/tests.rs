@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use tidegate_core::{
     algorithm::{Bucket, Rule, WindowBounds},
     escrow::{RegionWeights, Regions},
-    ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
+    ids::{Caller, Key, LimitId, RegionName, RegionNumber, StoreEpoch},
     store::{
         Basis, Counts, Entry, EpochTag, Merge, Operation, PageRequest, ShardCall, ShardChange,
         ShardState, StoreCommand, StoreReply, Work,
@@ -19,6 +19,10 @@ use super::*;
 
 const OURS: Secret = Secret([7; 16]);
 const MAX: usize = 100_000;
+
+fn claim(cluster_secret: Option<Secret>) -> StoreClaim {
+    StoreClaim::new(&RegionName::new("eu").unwrap(), cluster_secret)
+}
 
 struct SnapshotDirectory {
     directory: TempDir,
@@ -50,7 +54,7 @@ impl SnapshotDirectory {
     }
 
     fn load(&self, cluster: Option<Secret>) -> LoadedSnapshot {
-        load(&self.file(), cluster, MAX, self.clock).unwrap()
+        load(&self.file(), &claim(cluster), MAX, self.clock).unwrap()
     }
 
     fn restored(&self, cluster: Option<Secret>) -> (MemoryStore, Option<Secret>) {
@@ -96,7 +100,7 @@ fn every_live_record_comes_back_in_a_later_epoch() {
     let directory = SnapshotDirectory::new();
     let store = directory.store(10_000);
     directory.charge(&store, 77_777, 5, Micros::ZERO);
-    assert_eq!(save(&directory.file(), Owner::Alone(OURS), &store).unwrap(), 10_000);
+    assert_eq!(save(&directory.file(), &claim(None), OURS, &store).unwrap(), 10_000);
     let (restored, secret) = directory.restored(None);
     assert!(secret == Some(OURS));
     assert!(restored.epoch() > store.epoch());
@@ -121,7 +125,7 @@ fn entries_and_what_the_sweep_needs_come_back() {
     for operation in [merge, Operation { quantity: 11, refused: 12, ..charge }] {
         store.apply(&StoreCommand::new(vec![operation])).unwrap();
     }
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    save(&directory.file(), &claim(None), OURS, &store).unwrap();
     let page = directory.restored(None).0.read_page(PageRequest::default());
     assert_eq!(page.records[0].1.entries.all(), [transfer, entry]);
     assert_eq!(page, store.read_page(PageRequest::default()));
@@ -131,7 +135,7 @@ fn entries_and_what_the_sweep_needs_come_back() {
 fn only_the_first_start_after_an_orderly_stop_keeps_the_epoch() {
     let directory = SnapshotDirectory::new();
     let store = directory.store(3);
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    save(&directory.file(), &claim(None), OURS, &store).unwrap();
     complete(&directory.file(), &store).unwrap();
     assert_eq!(directory.restored(None).0.epoch(), store.epoch());
     // That run was killed, and other regions may have what it has counted.
@@ -148,7 +152,7 @@ fn weights_survive_and_only_a_crash_starts_a_recovery() {
     // A clean restart neither finishes a recovery nor starts one.
     for change in [ShardChange::StoreRegions(regions.into()), ShardChange::FinishRecovery] {
         let state = store.call_shard(&ShardCall { epoch: store.epoch(), change }).state;
-        save(&directory.file(), Owner::Cluster(OURS), &store).unwrap();
+        save(&directory.file(), &claim(Some(OURS)), OURS, &store).unwrap();
         complete(&directory.file(), &store).unwrap();
         assert_eq!(directory.restored(Some(OURS)).0.shard_state(), state);
     }
@@ -183,7 +187,7 @@ fn meters_come_back() {
     };
     let store = MemoryStore::new(MAX, directory.clock);
     assert!((0..3).all(|n| charge(&store, n, 4) && charge(&store, n, 3)));
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    save(&directory.file(), &claim(None), OURS, &store).unwrap();
     let (restored, _) = directory.restored(None);
     assert!((0..3).all(|n| !charge(&restored, n, 4) && charge(&restored, n, 3)));
 }
@@ -193,7 +197,7 @@ fn a_later_epoch_is_later_whatever_the_clock_shows() {
     let directory = SnapshotDirectory::new();
     let ahead = StoreEpoch(u64::MAX / 2);
     let store = MemoryStore::in_epoch(ahead, &ShardState::default(), MAX, directory.clock);
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
+    save(&directory.file(), &claim(None), OURS, &store).unwrap();
     assert_eq!(directory.restored(None).0.epoch(), StoreEpoch(ahead.0 + StoreEpoch::APART));
 }
 
@@ -206,7 +210,7 @@ fn no_file_is_nothing() {
 fn a_file_that_cannot_be_read_is_an_error_and_stays() {
     let directory = SnapshotDirectory::new();
     fs::create_dir(directory.file()).unwrap();
-    assert!(load(&directory.file(), None, MAX, directory.clock).is_err());
+    assert!(load(&directory.file(), &claim(None), MAX, directory.clock).is_err());
     assert!(directory.file().exists());
 }
 
@@ -215,7 +219,7 @@ fn only_its_owner_may_read_it_and_nothing_is_left_beside_it() {
     let directory = SnapshotDirectory::new();
     fs::write(beside(&directory.file(), "new"), "left by a killed node").unwrap();
     for _ in 0..2 {
-        save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+        save(&directory.file(), &claim(None), OURS, &directory.store(3)).unwrap();
     }
     let mode = fs::metadata(directory.file()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -225,16 +229,16 @@ fn only_its_owner_may_read_it_and_nothing_is_left_beside_it() {
 #[test]
 fn a_snapshot_that_cannot_be_written_leaves_the_old_one() {
     let directory = SnapshotDirectory::new();
-    save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+    save(&directory.file(), &claim(None), OURS, &directory.store(3)).unwrap();
     fs::create_dir(beside(&directory.file(), "new")).unwrap();
-    assert!(save(&directory.file(), Owner::Alone(OURS), &directory.store(4)).is_err());
+    assert!(save(&directory.file(), &claim(None), OURS, &directory.store(4)).is_err());
     assert_eq!(directory.restored(None).0.records(), 3);
 }
 
 #[test]
 fn a_configured_secret_is_recognized_and_not_kept() {
     let directory = SnapshotDirectory::new();
-    save(&directory.file(), Owner::Cluster(OURS), &directory.store(3)).unwrap();
+    save(&directory.file(), &claim(Some(OURS)), OURS, &directory.store(3)).unwrap();
     let bytes = fs::read(directory.file()).unwrap();
     assert!(!bytes.windows(16).any(|window| window == OURS.0));
     let (restored, secret) = directory.restored(Some(OURS));
@@ -243,15 +247,21 @@ fn a_configured_secret_is_recognized_and_not_kept() {
 }
 
 #[test]
-fn records_of_another_secret_are_refused() {
+fn a_foreign_snapshot_is_rejected_and_left_in_place() {
     let directory = SnapshotDirectory::new();
-    for (owner, cluster) in [
-        (Owner::Cluster(OURS), Some(Secret([8; 16]))),
-        (Owner::Cluster(OURS), None),
-        (Owner::Alone(OURS), Some(OURS)),
+    let other_region = StoreClaim::new(&RegionName::new("us").unwrap(), Some(OURS));
+    for (owner, cluster, expected) in [
+        (other_region, Some(OURS), "region `us`"),
+        (claim(Some(OURS)), Some(Secret([8; 16])), "different cluster secret"),
+        (claim(Some(OURS)), None, "has no [cluster]"),
+        (claim(None), Some(OURS), "`tidegate export`"),
     ] {
-        save(&directory.file(), owner, &directory.store(3)).unwrap();
-        assert_eq!(directory.refused(cluster), "it was written under another secret");
+        save(&directory.file(), &owner, OURS, &directory.store(3)).unwrap();
+        let LoadedSnapshot::Rejected { reason } = directory.load(cluster) else {
+            panic!("the snapshot of {owner} was not rejected");
+        };
+        assert!(reason.contains(expected), "{reason}");
+        assert!(directory.file().exists());
     }
 }
 
@@ -260,8 +270,8 @@ fn more_live_records_than_fit_are_counted_and_left_where_they_are() {
     let directory = SnapshotDirectory::new();
     let store = directory.store(1_000);
     directory.charge(&store, 77_777, 5, Micros::ZERO);
-    save(&directory.file(), Owner::Alone(OURS), &store).unwrap();
-    let found = load(&directory.file(), None, 64, directory.clock).unwrap();
+    save(&directory.file(), &claim(None), OURS, &store).unwrap();
+    let found = load(&directory.file(), &claim(None), 64, directory.clock).unwrap();
     assert!(matches!(found, LoadedSnapshot::TooLarge { records: 1_000 }), "{found:?}");
     assert_eq!(directory.restored(None).0.records(), 1_000, "it is still there");
 
@@ -269,7 +279,7 @@ fn more_live_records_than_fit_are_counted_and_left_where_they_are() {
     let mut bytes = fs::read(directory.file()).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(directory.file(), bytes).unwrap();
-    let found = load(&directory.file(), None, 64, directory.clock).unwrap();
+    let found = load(&directory.file(), &claim(None), 64, directory.clock).unwrap();
     assert!(
         matches!(found, LoadedSnapshot::Unusable { ref reason, .. } if reason.contains("checksum"))
     );
@@ -292,7 +302,7 @@ fn one_snapshot_belongs_to_one_holder_at_a_time() {
     let directory = SnapshotDirectory::new();
     let held = Lock::take(&directory.file()).unwrap();
     // The lock stays when the snapshot is replaced.
-    save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+    save(&directory.file(), &claim(None), OURS, &directory.store(3)).unwrap();
     assert!(matches!(Lock::take(&directory.file()), Err(LockError::Taken)));
     drop(held);
     Lock::take(&directory.file()).unwrap();
@@ -304,7 +314,7 @@ fn one_snapshot_belongs_to_one_holder_at_a_time() {
 fn what_is_not_a_snapshot_reports_it() {
     let directory = SnapshotDirectory::new();
     let whole = {
-        save(&directory.file(), Owner::Alone(OURS), &directory.store(3)).unwrap();
+        save(&directory.file(), &claim(None), OURS, &directory.store(3)).unwrap();
         fs::read(directory.file()).unwrap()
     };
     let mut newer = whole.clone();
@@ -331,7 +341,7 @@ proptest! {
     #[test]
     fn one_changed_bit_is_enough(bit_position in any::<prop::sample::Index>(), bit in 0_u8..8) {
         let directory = SnapshotDirectory::new();
-        save(&directory.file(), Owner::Alone(OURS), &directory.store(20)).unwrap();
+        save(&directory.file(), &claim(None), OURS, &directory.store(20)).unwrap();
         let mut bytes = fs::read(directory.file()).unwrap();
         let at = bit_position.index(bytes.len());
         bytes[at] ^= 1 << bit;
@@ -343,7 +353,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), whole: bool) {
         let directory = SnapshotDirectory::new();
-        let mut text = if whole { b"TGSNAP\r\n\x07\0\0\0".to_vec() } else { Vec::new() };
+        let mut text = if whole { b"TGSNAP\r\n\x08\0\0\0".to_vec() } else { Vec::new() };
         text.extend(bytes);
         fs::write(directory.file(), text).unwrap();
         let taken = matches!(directory.load(None), LoadedSnapshot::Store { .. });

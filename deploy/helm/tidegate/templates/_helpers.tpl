@@ -57,7 +57,7 @@ spec:
 {{- if $values.store.existingSecret }}{{ $_ := set $store "url_file" "store-url" }}
 {{- else if $values.store.url }}{{ $_ := set $store "url" $values.store.url }}{{ end -}}
 {{- if $values.persistence.enabled }}{{ $_ := set $store "snapshot" "/var/lib/tidegate/counts" }}{{ end -}}
-{{- /* On `listen.http`, /readyz stays 200 when a store that has worked goes down. Otherwise all pods would leave the Service. */ -}}
+{{- /* On `listen.http`, /readyz stays 200 while the store is down. Otherwise all pods would leave the Service. */ -}}
 {{- $listen := dict "http" "0.0.0.0:8080" "admin" "0.0.0.0:9090" "health" true "drain" (printf "%ds" (int $values.drainSeconds)) -}}
 {{- if $values.grpc.enabled }}{{ $_ := set $listen "grpc" "0.0.0.0:8081" }}{{ end -}}
 {{- if $values.tokens.operators.existingSecret }}{{ $_ := set $listen "admin_token_file" "admin-token" }}{{ end -}}

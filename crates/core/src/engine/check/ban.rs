@@ -6,7 +6,7 @@ use crate::{
     engine::{node::NodeState, records::Records},
     guard::GuardFamily,
     store::{Entry, EpochTag, OperationReply},
-    time::{ClusterTime, Micros},
+    time::{ClusterTime, Micros, Window},
 };
 
 /// Begins the bans that a reply of the store calls for, and has their verdicts refuse.
@@ -28,14 +28,19 @@ pub(super) fn begin<G: GuardFamily>(
             let (needed, capacity) = (verdict.cost.max(1), verdict.limit().capacity());
             let is_used_up = verdict.used.saturating_sub(held) + needed > capacity;
             let could_pass = needed <= capacity;
-            !verdict.allowed && is_used_up && could_pass && limits[at].is_ban_of(verdict)
+            let (policy, _) = verdict.policy.without_credit(verdict.index);
+            !verdict.allowed
+                && is_used_up
+                && could_pass
+                && limits[at].is_ban_of(verdict)
+                && policy.may_start_ban(verdict.limit())
         };
         // A ban that lasts refuses, and is not prolonged.
         let is_due = ticket.purpose == Purpose::Charge
             && limits[at].allowed
             && limits.iter().zip(replies).any(has_exceeded);
         let Some(shape) = node.shape_of(plan.limit()).filter(|_| is_due) else { continue };
-        let lasts = shape.window.usual_length();
+        let Some(lasts) = plan.limit().ban.map(Window::usual_length) else { continue };
         // Caches and outboxes take only records with an entry.
         let mark = [Entry::of_no_region(EpochTag(1), plan.window_id, 1)].into_iter().collect();
         let change = Change::copy(plan.key.caller, shape, plan.window_id, &mark);

@@ -28,7 +28,7 @@ use crate::{
 
 mod scan;
 
-/// Records in one healing command.
+/// Ordinary records in one healing command. A large one counts as several.
 const RECORDS_MAX: usize = 128;
 /// Healing commands that may be under way at a time.
 const IN_FLIGHT_MAX: usize = 4;
@@ -47,6 +47,8 @@ pub(super) struct HealTicket {
     to: ScanPosition,
     records: usize,
     operations: usize,
+    /// How much of [`IN_FLIGHT_MAX`] it takes.
+    permits: usize,
     sent_at: MonoTime,
 }
 
@@ -78,7 +80,7 @@ struct HealProgress {
     scans: BTreeMap<CallerBucket, HealScan>,
     /// The bucket that was looked at last.
     turn: CallerBucket,
-    /// Commands under way, including those of ended scans.
+    /// Permits of the commands in flight, including those of ended scans.
     in_flight: usize,
     /// Sizes the commands of the `strict` pass. Records with transfers are slow to merge, and after a timeout the scan
     /// continues one record at a time while recovery waits for it.
@@ -180,7 +182,7 @@ impl<G: GuardFamily> Healing<G> {
             Err(failure) => Err(HealFailure::from(*failure)),
         };
         self.progress.with(|heal| {
-            heal.in_flight = heal.in_flight.saturating_sub(1);
+            heal.in_flight = heal.in_flight.saturating_sub(ticket.permits);
             heal.status.healed += healed.unwrap_or(0);
             if ticket.pass == HealPass::Strict {
                 self.resize_window(&mut heal.window, now, ticket, result);
@@ -208,7 +210,7 @@ impl<G: GuardFamily> Healing<G> {
         let elapsed = now.since(ticket.sent_at);
         match result {
             Ok(_) => {
-                window.handle_reply(ticket.records, elapsed, self.node.settings.call_max, true)
+                window.handle_reply(ticket.records, elapsed, self.node.settings.call_max, true);
             }
             Err(StoreFailure::Timeout) => window.handle_delay(ticket.records),
             Err(_) => {}
@@ -236,7 +238,7 @@ impl<G: GuardFamily> Healing<G> {
     ) -> Option<(Vec<Change>, HealTicket)> {
         let scan = heal.scans.get_mut(&bucket)?;
         let careful = scan.careful_until.is_some();
-        let operations_max = match scan.pass {
+        let mut budget = match scan.pass {
             _ if careful => 1,
             HealPass::Strict => heal.window.command_size(),
             HealPass::Rest => RECORDS_MAX,
@@ -249,10 +251,10 @@ impl<G: GuardFamily> Healing<G> {
         let wanted = |caller: Caller, shape: &LimitShape| {
             shape.is_strict() == is_strict_pass && self.node.bucket_of(caller) == bucket
         };
-        while scan.at.0 < self.node.shards.len() && *slots > 0 && writes.len() < operations_max {
+        while scan.at.0 < self.node.shards.len() && *slots > 0 && budget > 0 {
             let (shard, slot) = scan.at;
             let next = self.node.shards[shard].with(|shard| {
-                shard.cache.collect(slot, slots, cluster, wanted, operations_max, &mut writes)
+                shard.cache.collect(slot, slots, cluster, wanted, &mut budget, &mut writes)
             });
             scan.at = next.map_or((shard + self.node.epochs.len(), 0), |slot| (shard, slot));
         }
@@ -266,14 +268,27 @@ impl<G: GuardFamily> Healing<G> {
                 .flatten();
         }
         let records = writes.len();
+        // Several commands with large records would queue up in Redis, and time out together with the checks behind them.
+        let has_large_record = writes.iter().any(|copies| Change::record_load(copies) > 1);
+        let permits = if has_large_record { IN_FLIGHT_MAX } else { 1 };
         let copies: Vec<_> = writes.into_iter().flatten().collect();
         let operations = copies.len();
         let (epoch, pass, to) = (scan.epoch, scan.pass, scan.at);
         scan.in_flight += 1;
-        heal.in_flight += 1;
+        heal.in_flight += permits;
         Some((
             copies,
-            HealTicket { bucket, epoch, pass, from, to, records, operations, sent_at: now },
+            HealTicket {
+                bucket,
+                epoch,
+                pass,
+                from,
+                to,
+                records,
+                operations,
+                permits,
+                sent_at: now,
+            },
         ))
     }
 

@@ -38,6 +38,8 @@ use crate::{
 const CALLS_MAX: usize = 32;
 /// The most changes that wait. Further frames are not acknowledged.
 const WAITING_MAX: usize = 131_072;
+/// The maximum number of entries in the frames that wait: 64 MiB.
+const MAX_WAITING_ENTRIES: usize = 1 << 20;
 /// The pause after a call that failed.
 const RETRY_AFTER: Micros = Micros::from_millis(100);
 /// How long one of the store's servers may be down before changes for it are left to a sweep.
@@ -67,9 +69,15 @@ pub(super) enum MergeReason {
 pub(crate) struct MergeTicket {
     bucket: CallerBucket,
     merges: Vec<(Change, MergeReason)>,
+    /// How much of the window it takes while it is in flight.
+    load: usize,
 }
 
 impl MergeTicket {
+    const fn new(bucket: CallerBucket, merges: Vec<(Change, MergeReason)>) -> Self {
+        Self { bucket, merges, load: 0 }
+    }
+
     /// Whether any of its records belongs to a `strict` limit.
     pub(crate) fn has_strict(&self) -> bool {
         self.merges.iter().any(|(change, _)| change.shape.is_strict())
@@ -83,6 +91,7 @@ struct OpenFrame {
     /// `None` if it is not to be acknowledged.
     number: Option<u64>,
     left: usize,
+    entries: usize,
 }
 
 /// The weight that a key had in this store at a time.
@@ -111,10 +120,13 @@ pub(crate) struct MergeQueue {
     turn: CallerBucket,
     len: usize,
     in_flight: usize,
+    in_flight_load: usize,
     calls: usize,
     window: MergeWindow,
     not_before: MonoTime,
     frames: BTreeMap<u64, OpenFrame>,
+    /// The sum of the entries in `frames`.
+    frame_entries: usize,
     receipts: u64,
     weights: Box<[Option<WeightSample>]>,
     stats: MergeStats,
@@ -156,6 +168,7 @@ impl MergeQueue {
     pub(crate) fn drop_received(&mut self) {
         if !self.frames.is_empty() {
             self.frames.clear();
+            self.frame_entries = 0;
             self.waiting.retain(|_, queue| {
                 queue.retain(|(_, reason)| !is_received(*reason));
                 !queue.is_empty()
@@ -174,7 +187,7 @@ impl MergeQueue {
         } else {
             self.not_before
         };
-        (self.calls < CALLS_MAX && self.in_flight < self.window.size()).then_some(due)
+        (self.calls < CALLS_MAX && self.in_flight_load < self.window.size()).then_some(due)
     }
 
     fn take(&mut self, now: MonoTime) -> Option<MergeTicket> {
@@ -182,20 +195,36 @@ impl MergeQueue {
         let is_due = self.deferred.front().is_some_and(|(due, _)| *due <= now);
         let deferred =
             is_due.then(|| self.deferred.pop_front()).flatten().map(|(_, ticket)| ticket);
-        let ticket = deferred.or_else(|| self.halves.pop()).or_else(|| {
-            let later = self.waiting.range(CallerBucket(self.turn.0 + 1)..).next();
-            self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
-            let queue = self.waiting.get_mut(&self.turn)?;
-            let merges = queue.drain(..queue.len().min(self.window.command_size())).collect();
-            if queue.is_empty() {
-                self.waiting.remove(&self.turn);
-            }
-            Some(MergeTicket { bucket: self.turn, merges })
-        })?;
+        let mut ticket = deferred.or_else(|| self.halves.pop()).or_else(|| self.next_batch())?;
+
+        ticket.load =
+            ticket.merges.iter().map(|(change, _)| self.window.load_of(&change.entries)).sum();
         self.len -= ticket.merges.len();
         self.in_flight += ticket.merges.len();
+        self.in_flight_load += ticket.load;
         self.calls += 1;
         Some(ticket)
+    }
+
+    /// Takes a command's worth of merges from the next shard that has any.
+    fn next_batch(&mut self) -> Option<MergeTicket> {
+        let later = self.waiting.range(CallerBucket(self.turn.0 + 1)..).next();
+        self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
+        let queue = self.waiting.get_mut(&self.turn)?;
+
+        let mut budget = self.window.command_size();
+        let mut merges = Vec::with_capacity(budget.min(queue.len()));
+        while budget > 0
+            && let Some((change, reason)) = queue.pop_front()
+        {
+            budget = budget.saturating_sub(self.window.load_of(&change.entries));
+            merges.push((change, reason));
+        }
+
+        if queue.is_empty() {
+            self.waiting.remove(&self.turn);
+        }
+        Some(MergeTicket::new(self.turn, merges))
     }
 
     /// Notes that a server of the store is down. Returns whether that has lasted, while other servers have merged.
@@ -215,6 +244,7 @@ impl MergeQueue {
         frame.left -= 1;
         frame.number = frame.number.filter(|_| is_merged);
         let frame = (frame.left == 0).then(|| self.frames.remove(&receipt))??;
+        self.frame_entries -= frame.entries;
         Some((frame.from, frame.number?))
     }
 
@@ -239,6 +269,18 @@ impl MergeQueue {
     }
 }
 
+/// Joins the pieces that the sender has split large changes into. Each would make the store read the whole record.
+fn reassemble(changes: &mut Vec<Change>) {
+    let identity = |change: &Change| (change.caller, change.shape, change.window_id, change.kind);
+    changes.dedup_by(|piece, whole| {
+        let is_continuation = identity(piece) == identity(whole);
+        if is_continuation {
+            whole.absorb(piece);
+        }
+        is_continuation
+    });
+}
+
 const fn is_received(reason: MergeReason) -> bool {
     matches!(reason, MergeReason::Received { .. })
 }
@@ -246,19 +288,26 @@ const fn is_received(reason: MergeReason) -> bool {
 impl<G: GuardFamily> Records<G> {
     /// Queues the changes of a frame.
     pub(crate) fn queue_merges(&self, received: ReceivedChanges) {
-        let ReceivedChanges { from, number, is_backlog, changes } = received;
+        let ReceivedChanges { from, number, is_backlog, mut changes } = received;
         if let (Some(number), true) = (number, changes.is_empty()) {
             self.peers.replication.with(|replication| replication.acknowledge(&from, number));
             return;
         }
+
+        reassemble(&mut changes);
+        let entries: usize = changes.iter().map(|change| change.entries.all().len()).sum();
         let region = RegionNumber::of(&from.id.region);
         self.merges.with(|queue| {
-            if changes.is_empty() || queue.len + changes.len() > WAITING_MAX {
+            let is_full = queue.len + changes.len() > WAITING_MAX
+                || queue.frame_entries + entries > MAX_WAITING_ENTRIES;
+            if changes.is_empty() || is_full {
                 return;
             }
             queue.receipts += 1;
             queue.len += changes.len();
-            queue.frames.insert(queue.receipts, OpenFrame { from, number, left: changes.len() });
+            queue.frame_entries += entries;
+            let frame = OpenFrame { from, number, left: changes.len(), entries };
+            queue.frames.insert(queue.receipts, frame);
             let reason =
                 MergeReason::Received { receipt: queue.receipts, from: region, is_backlog };
             for change in changes {
@@ -356,7 +405,8 @@ impl<G: GuardFamily> Records<G> {
 
     /// Handles the result of a command of merges.
     pub(crate) fn handle_merged(&self, time: CallTime, ticket: MergeTicket, result: &StoreResult) {
-        let (MergeTicket { bucket, mut merges }, CallTime { now, cluster, .. }) = (ticket, time);
+        let MergeTicket { bucket, mut merges, load } = ticket;
+        let CallTime { now, cluster, .. } = time;
         let replies = match result {
             Ok(StoreReply::Done { operations, .. }) if operations.len() == merges.len() => {
                 &operations[..]
@@ -380,19 +430,21 @@ impl<G: GuardFamily> Records<G> {
         let (mut acknowledged, mut repairs) = (Vec::new(), Vec::new());
         self.merges.with(|queue| {
             (queue.calls, queue.in_flight) = (queue.calls - 1, queue.in_flight - merges.len());
+            queue.in_flight_load -= load;
             match result {
                 Ok(_) => {
                     let (took, timeout) = (now.since(time.sent_at), self.node.settings.call_max);
-                    queue.window.handle_reply(merges.len(), took, timeout, queue.len > 0);
+                    queue.window.handle_reply(load, took, timeout, queue.len > 0);
+                    queue.window.observe_records(replies);
                 }
-                Err(StoreFailure::Timeout) => queue.window.handle_delay(merges.len()),
+                Err(StoreFailure::Timeout) => queue.window.handle_timeout(load),
                 Err(_) => {}
             }
             if is_of_a_record && merges.len() > 1 {
                 // One record must not keep the others out.
                 queue.len += merges.len();
-                let second = MergeTicket { bucket, merges: merges.split_off(merges.len() / 2) };
-                return queue.halves.extend([second, MergeTicket { bucket, merges }]);
+                let second = MergeTicket::new(bucket, merges.split_off(merges.len() / 2));
+                return queue.halves.extend([second, MergeTicket::new(bucket, merges)]);
             }
             let mut is_done = is_of_a_record || !replies.is_empty();
             if is_of_a_server {
@@ -400,7 +452,7 @@ impl<G: GuardFamily> Records<G> {
                     merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
                 if !own.is_empty() {
                     queue.len += own.len();
-                    let ticket = MergeTicket { bucket, merges: own };
+                    let ticket = MergeTicket::new(bucket, own);
                     queue.deferred.push_back((now + RETRY_AFTER, ticket));
                 }
                 is_done = queue.note_outage(now) && !merges.is_empty();

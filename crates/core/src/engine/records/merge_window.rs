@@ -3,7 +3,10 @@
 //! Checks wait in Redis behind merges, and a record with transfers or refunds takes far longer than a plain one. With a
 //! fixed number, a sweep of such records can make calls time out. Their senders repeat them, so the overload lasts.
 
-use crate::time::Micros;
+use crate::{
+    store::{Entries, OperationReply},
+    time::Micros,
+};
 
 /// The least and the most merges under way.
 const SIZE_MIN: usize = 32;
@@ -14,15 +17,17 @@ const COMMANDS: usize = 4;
 /// backlog, no reply is free of the delay that merges themselves cause.
 const LATE_AFTER_PART: u64 = 3;
 
-/// The window of one node.
+/// The window of one node, in merges of ordinary records.
 #[derive(Debug)]
 pub(crate) struct MergeWindow {
     size: usize,
+    /// The expected load of a stored record. Even a change of one entry makes Redis read all of them.
+    record_load: usize,
 }
 
 impl Default for MergeWindow {
     fn default() -> Self {
-        Self { size: 2 * SIZE_MIN }
+        Self { size: 2 * SIZE_MIN, record_load: 1 }
     }
 }
 
@@ -35,6 +40,26 @@ impl MergeWindow {
     /// The most merges in one command.
     pub(crate) const fn command_size(&self) -> usize {
         self.size / COMMANDS
+    }
+
+    /// How much of the window a merge of these entries takes.
+    pub(crate) fn load_of(&self, entries: &Entries) -> usize {
+        entries.load().max(self.record_load)
+    }
+
+    /// Learns the size of the stored records. The estimate rises at once, and decays over a few commands.
+    pub(crate) fn observe_records(&mut self, replies: &[OperationReply]) {
+        let total: usize = replies.iter().map(|reply| reply.entries.load()).sum();
+        let mean = total.checked_div(replies.len()).unwrap_or(1);
+        self.record_load = mean.max(self.record_load / 2);
+    }
+
+    /// Handles a timeout. If even the smallest window causes one, the records must be larger than expected.
+    pub(crate) fn handle_timeout(&mut self, load: usize) {
+        if self.size == SIZE_MIN && self.record_load < SIZE_MIN {
+            self.record_load *= 2;
+        }
+        self.handle_delay(load);
     }
 
     /// Notes that a command of `count` merges was answered. The window grows only while merges wait for it.
@@ -72,6 +97,17 @@ mod tests {
             window.handle_reply(window.command_size(), took, Some(TIMEOUT), true);
         }
         took
+    }
+
+    #[test]
+    fn repeated_timeouts_leave_one_merge_in_flight_until_replies_return() {
+        let mut window = MergeWindow::default();
+        (0..20).for_each(|_| window.handle_timeout(window.command_size()));
+        assert_eq!(window.load_of(&Entries::new()), window.size());
+
+        let small = [OperationReply::new(true, crate::store::Counts::default())];
+        (0..5).for_each(|_| window.observe_records(&small));
+        assert_eq!(window.load_of(&Entries::new()), 1);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! [`refresh`] reads records that have changed without a reply, and [`sweep`] reads all records.
 
 use alloc::sync::Arc;
+use core::sync::atomic::{AtomicU64, Ordering};
 
 use self::{
     merge::{MergeQueue, MergeReason},
@@ -36,6 +37,8 @@ pub(crate) struct Records<G: GuardFamily> {
     transfers: Arc<Transfers<G>>,
     pub(crate) merges: G::GuardOf<MergeQueue>,
     pub(crate) refreshes: G::GuardOf<RefreshQueue>,
+    /// The number of replies that showed a record with the maximum number of entries.
+    pub(crate) full_records: AtomicU64,
 }
 
 impl<G: GuardFamily> Records<G> {
@@ -47,6 +50,7 @@ impl<G: GuardFamily> Records<G> {
         Self {
             merges: Guard::new(MergeQueue::default()),
             refreshes: Guard::new(RefreshQueue::default()),
+            full_records: AtomicU64::new(0),
             node,
             peers,
             transfers,
@@ -79,6 +83,9 @@ impl<G: GuardFamily> Records<G> {
     /// Returns false, and ignores the reply, if it is about a `strict` record in an epoch that has ended. The region may
     /// already have recovered without that write, so the node must neither admit a request nor announce a transfer.
     pub(super) fn observe(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> bool {
+        if seen.reply.entries.is_full(seen.record.window_id) {
+            self.full_records.fetch_add(1, Ordering::Relaxed);
+        }
         if self.node.settings.cached_max == 0 {
             return true;
         }

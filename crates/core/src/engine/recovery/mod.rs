@@ -276,21 +276,26 @@ impl<G: GuardFamily> StoreRecovery<G> {
     ) -> bool {
         let stable_since = replication.sibling_lost_at().unwrap_or(self.node.began);
         let next_request = state.last_request + 1;
-        // Under a wrong clock, a resync would skip the current windows.
         let is_clock_trusted = self.node.clock.with(|clock| clock.is_trusted(now));
         for shard in &mut state.shards {
             if replication.has_newer_epoch(shard.bucket, shard.epoch) {
                 shard.refresh();
             }
 
+            // Under a wrong clock, a resync skips the current windows, so its confirmation must not count.
+            if !is_clock_trusted {
+                shard.request = None;
+            }
+
             let knows_all_writers = self.loss_began(shard).is_some_and(|at| stable_since < at);
             shard.progress = shard
                 .is_unfinished()
                 .then(|| Progress::of(shard, knows_all_writers, now, replication));
-            if !is_clock_trusted || !shard.progress.as_ref().is_some_and(Progress::needs_resync) {
+            if !shard.progress.as_ref().is_some_and(Progress::needs_resync) {
                 // A node that is behind may acknowledge records without merging them into this epoch.
                 shard.request = None;
-            } else if shard.request.is_none() && replication.leads_recovery(now) {
+            } else if shard.request.is_none() && is_clock_trusted && replication.leads_recovery(now)
+            {
                 shard.request = Some(next_request);
                 state.last_request = next_request;
             }

@@ -165,3 +165,59 @@ fn a_wrong_ban_is_refused_at_load() {
         assert!(format!("{errors:?}").contains(message) && errors.is_err(), "{errors:?}");
     }
 }
+
+fn banning(quota: u64, ban: &str) -> String {
+    global(quota, "eventual", &format!("window = '10s'\nban = '{ban}'"))
+}
+
+#[test]
+fn a_ban_keeps_its_end_when_the_quota_or_its_length_changes() {
+    for (quota, ban) in [(3, "1m"), (50, "1s"), (5, "400d")] {
+        let mut world = world("eventual", "");
+        world.exceed(0);
+        world.policies = parse(&banning(quota, ban));
+        world.run(59_000);
+        assert!((0..4).all(|at| world.check(at, 1).reason == Some(Reason::Banned)), "{ban}");
+        world.run(1_100);
+        assert!(world.ask(1, "k", 1), "{ban}");
+    }
+}
+
+#[test]
+fn a_long_ban_outlives_its_marker_and_a_lost_store() {
+    let mut world = World::of(&banning(5, "1d"), &[EU]);
+    assert!(world.ask(0, "k", 5) && !world.ask(0, "k", 1));
+    world.run(100);
+    for _ in 0..3 * 3_600 {
+        world.step(1_000, &mut |_, _| true, &mut |_| Fate::Done);
+    }
+    assert!(!world.ask(0, "k", 1));
+
+    // This check reaches the empty store before the write-back does.
+    world.wipe(EU);
+    world.check(0, 1);
+    world.run(3_000);
+    let (reason, wait) = world.refusal(0).expect("a denial");
+    assert_eq!(reason, Reason::Banned);
+    assert!(wait.as_secs_ceil().abs_diff(21 * 3_600) < 10, "{wait:?}");
+
+    assert_eq!(world.reset_directly(0, true), DirectReset::Done);
+    assert!(world.ask(0, "k", 1));
+}
+
+#[test]
+fn a_canary_enforces_bans_but_starts_none_that_would_survive_its_rollback() {
+    let mut world = world("eventual", "");
+    world.exceed(0);
+    world.run(11_000);
+
+    let stable = world.policies.clone();
+    world.policies =
+        stable.with_canary(&parse(&banning(1, "1m")), crate::policy::SHARE_ALL, "salt");
+    assert_eq!(world.check(1, 1).reason, Some(Reason::Banned));
+    assert!(world.ask(0, "innocent", 1) && !world.ask(0, "innocent", 1));
+    world.run(100);
+
+    world.policies = stable;
+    assert!(world.ask(0, "innocent", 1));
+}

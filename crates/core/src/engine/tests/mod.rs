@@ -36,6 +36,7 @@ mod credits;
 mod customers;
 mod early_answer;
 mod global_buckets;
+mod handoff;
 mod heal;
 mod hostile;
 mod idle;

@@ -111,3 +111,33 @@ fn a_reservation_from_before_a_reset_refunds_no_later_use() {
     assert_eq!(world.used_everywhere(), [30; 3]);
     assert!(world.ask(0, "k", 20), "the limit that was not reset has its refund");
 }
+
+#[test]
+fn a_reset_lifts_a_denial_for_too_many_reservations() {
+    let limits = [
+        global(9_000, "eventual", "window = '1h'"),
+        global(9_000, "eventual", "window = '1h'\nalgorithm = 'token-bucket'"),
+        global(9_000, "strict", "window = '1h'"),
+    ];
+    for limit in limits {
+        let policies = format!(
+            "{limit}[[policy.limit]]\nname = 'other'\nquantity = 9000\nwindow = '1d'\nscope = 'region'"
+        );
+        let mut world = World::tuned(&policies, &[EU, US], |node| node.regions = sharing(2));
+        world.run(6_000);
+        let first = world.reserve(0, 1);
+        world.now += Micros(1);
+        let others: Vec<_> = (1..crate::store::HOLDS_MAX).map(|_| world.reserve(0, 1)).collect();
+
+        let denial = world.check_with(0, 1, &world.reserving(0));
+        assert_eq!(denial.reason, Some(Reason::TooManyReservations), "{limit}");
+        assert_eq!(denial.limits[0].remaining, 8_000);
+        assert_eq!(denial.limits[0].retry_after.map(Micros::as_secs_ceil), Some(5));
+
+        world.reset(0);
+        world.reset(1);
+        world.reserve(0, 1);
+        assert_eq!(world.settle(0, &others[0], 1), Ok(1));
+        assert_eq!(world.settle(0, &first, 1), Err(UpdateError::Expired), "reset, then evicted");
+    }
+}

@@ -1,6 +1,6 @@
 //! `strict` records: how lost usage and transfers come back, and how much memory they take.
 use super::*;
-use crate::store::{Entries, Entry, EpochTag, Merge, Work};
+use crate::store::{Basis, Counts, Entries, Entry, EpochTag, Merge, Operation, Work};
 
 fn cluster(policies: &str, tune: impl Fn(&mut EngineSettings)) -> World {
     let mut world = World::tuned(policies, &[EU, US, AP], |settings| {
@@ -254,4 +254,65 @@ fn strict_callers_take_no_more_memory_than_eventual_ones() {
         with_transfers.iter().all(|bytes| *bytes <= eventual[EU]),
         "{with_transfers:?} against {eventual:?}"
     );
+}
+
+#[test]
+fn a_year_of_daily_epochs_loses_no_usage_and_no_credit() {
+    const DAYS: u64 = 366;
+    for consistency in ["eventual", "strict"] {
+        let mut world = cluster(&global(9_000, consistency, "window = '366d'"), |_| {});
+        assert_eq!(world.credit(EU, 1, 600), Ok(9_600));
+        assert!(world.ask(EU, "idle", 1));
+
+        for day in 1..=DAYS {
+            for region in [EU, US, AP] {
+                let report = world.report(region, 1, &CheckOptions::default());
+                world.run_update(region, report).expect("accepted");
+                world.fail_over(region, world.stores[region].clone());
+            }
+            // Replicating every day would take minutes in a debug build.
+            if day % 122 == 0 {
+                world.run(200);
+            }
+        }
+        world.run(6_000);
+        world.wipe(EU);
+        world.restart(EU);
+        world.run(10_000);
+
+        assert_eq!(world.used_everywhere(), [3 * DAYS; 3], "{consistency}");
+        assert_eq!(world.usage(EU, "k").limits[0].remaining, 9_600 - 3 * DAYS);
+        let idle = world.stores[EU].get(&world.key("idle", 0), wall(world.now)).expect("restored");
+        assert_eq!(idle.entries.all().len(), 1);
+    }
+}
+
+#[test]
+fn records_with_many_epochs_count_as_several_in_the_cache_and_in_batches() {
+    let policies = global(9_000, "eventual", "window = '1h'");
+    let mut world = cluster(&policies, |settings| settings.cached_max = 4_000);
+    let counts = Counts { used: 1, refunded: 0 };
+    let usage = |tag| Entry::new(RegionNumber::OWN, EpochTag(tag), HOUR, counts);
+    for name in names(30) {
+        let basis = Basis::Count;
+        let mut seed = Operation::new(world.key(&name, 0), HOUR, basis, Work::Merge);
+        seed.expires = StoreTime(u64::MAX);
+        let merge = Merge { entries: (100..1_200).map(usage).collect(), ..Merge::default() };
+        world.apply(EU, &StoreCommand::new(vec![seed.merging(merge)])).expect("merged");
+        assert!(world.ask(EU, &name, 1));
+        world.run(100);
+    }
+    assert!(world.nodes[EU].stats().cached <= 12);
+
+    world.fail_over(EU, world.stores[EU].clone());
+    world.wipe(US);
+    world.run_with(10_000, |call| {
+        if let StoreRequest::Command(command) = &call.request {
+            let merges = command.operations.iter().filter_map(|one| one.merge.as_ref());
+            let entries: usize = merges.map(|merge| merge.entries.len()).sum();
+            assert!(entries < 3_500, "{entries} entries in one command");
+        }
+        Fate::Done
+    });
+    assert!(names(30).iter().all(|name| world.stored(US, name) == 1_101));
 }

@@ -238,3 +238,22 @@ fn a_cancellation_does_not_overtake_use_that_waits() {
         assert_eq!(world.used_after(1), [900; 2]);
     }
 }
+
+#[test]
+fn empty_reservations_can_be_settled_after_their_holds_are_evicted() {
+    let mut world = world("");
+    let [unestimated, abandoned, used_up] = [0, 0, 10].map(|cost| world.reserve(0, cost));
+    world.written(0, &used_up, 10, false);
+    world.run(100);
+    for _ in 0..crate::store::HOLDS_MAX {
+        world.reserve(0, 0);
+    }
+
+    assert_eq!(world.written(1, &unestimated, 5, false).charged, 5);
+    for node in [1, 0] {
+        assert_eq!(world.settle(node, &unestimated, 7), Ok(7));
+        assert_eq!(world.settle(node, &used_up, 30), Ok(30));
+    }
+    assert_eq!(world.used_after(6), [37; 2]);
+    assert_eq!(world.settle(0, &abandoned, 1), Err(UpdateError::Expired));
+}

@@ -30,9 +30,12 @@ use crate::{
     time::{Micros, MonoTime, StoreTime},
 };
 
+pub use import::{ImportFailure, WindowUsage};
 pub use queue::{UPDATES_MAX, UpdateStats};
 
 mod answer;
+pub(super) mod handoff;
+mod import;
 pub(crate) mod queue;
 mod reply;
 
@@ -86,6 +89,8 @@ pub struct UpdateTicket {
     /// The latest known end of the reservation.
     ends: StoreTime,
     arrived: MonoTime,
+    /// How long it had already waited at other nodes, if it was handed off.
+    age_on_arrival: Micros,
     /// The last goal with which it was queued, and its client answered.
     queued: Option<Progress>,
     /// The keys in the order of the answer.
@@ -112,6 +117,8 @@ struct UpdatePart {
     is_read: bool,
     /// Set if the store no longer has the holds: units of them that stay charged.
     kept_without_hold: Option<Amounts>,
+    /// Set once the reservation is known to be open although the store has evicted an empty hold.
+    skips_empty_holds: bool,
     /// Whether a command got no reply. If the store has carried it out, no node has counted it.
     is_unanswered: bool,
     /// The progress and the verdicts, once it is written.
@@ -125,6 +132,13 @@ impl UpdatePart {
 
     fn is_place(&self, key: Key) -> bool {
         self.plan_of(key).is_some_and(|plan| plan.limit().algorithm == Algorithm::Concurrency)
+    }
+
+    /// Whether a hold has nothing to refund: its estimate was 0, or partial settlements have used it up.
+    fn is_empty_hold(&self, key: Key) -> bool {
+        // A concurrency slot stays taken, however much the request has used.
+        let kept = self.stored.filter(|_| !self.is_place(key)).unwrap_or_default().kept;
+        self.holds.iter().any(|hold| hold.key == key && hold.cost <= kept.get(hold.slot))
     }
 
     /// Sets each limit's cost: its use beyond the reservation, as far as that is not charged yet.
@@ -152,9 +166,18 @@ impl UpdateTicket {
         self.reservation.as_ref().map(Reservation::reserved).unwrap_or_default()
     }
 
+    /// The time since the client sent it.
+    fn age(&self, now: MonoTime) -> Micros {
+        now.since(self.arrived) + self.age_on_arrival
+    }
+
     /// Takes over the goal of another update of the same request.
     fn absorb(&mut self, other: &Self) {
-        self.arrived = self.arrived.min(other.arrived);
+        let latest = self.arrived.max(other.arrived);
+        if other.age(latest) > self.age(latest) {
+            self.arrived = other.arrived;
+            self.age_on_arrival = other.age_on_arrival;
+        }
         self.ends = self.ends.max(other.ends);
         if !self.goal.is_final {
             self.goal.used = self.goal.used.max(other.goal.used);
@@ -181,7 +204,7 @@ impl UpdateTicket {
     /// Whether a command fails without this hold. A place may expire before the rest of its reservation.
     fn needs_hold(&self, key: Key) -> bool {
         let part = &self.parts[self.written];
-        if part.kept_without_hold.is_some() {
+        if part.kept_without_hold.is_some() || (part.skips_empty_holds && part.is_empty_hold(key)) {
             return false;
         }
         if !part.is_place(key) {
@@ -308,6 +331,7 @@ impl<G: GuardFamily> Engine<G> {
                 stored: None,
                 is_read: false,
                 kept_without_hold: None,
+                skips_empty_holds: false,
                 is_unanswered: false,
                 result: Default::default(),
             });
@@ -321,6 +345,7 @@ impl<G: GuardFamily> Engine<G> {
             ends: ends.unwrap_or_default(),
             reservation,
             arrived: now,
+            age_on_arrival: Micros::ZERO,
             queued: None,
             keys,
             parts,

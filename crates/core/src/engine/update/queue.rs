@@ -121,6 +121,17 @@ impl UpdateQueue {
         }
     }
 
+    /// Whether this many updates of a stopping node fit. Their clients cannot retry, so they get extra capacity.
+    pub(crate) fn can_adopt(&self, updates: usize) -> bool {
+        self.waiting.len() + updates <= 2 * UPDATES_MAX
+    }
+
+    /// Removes all waiting updates.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<UpdateTicket>> + use<> {
+        self.due.clear();
+        core::mem::take(&mut self.waiting).into_values().map(|(_, ticket)| ticket)
+    }
+
     /// Removes the waiting update of the same request, if there is one.
     pub(super) fn take_earlier(&mut self, later: &UpdateTicket) -> Option<Box<UpdateTicket>> {
         let Idempotency { id, fingerprint, .. } = later.idempotency;
@@ -132,8 +143,7 @@ impl UpdateQueue {
 
     /// Lets an update wait for its next try.
     pub(super) fn put_back(&mut self, now: MonoTime, mut ticket: Box<UpdateTicket>) {
-        let age = now.since(ticket.arrived);
-        if age > WAIT_MAX {
+        if ticket.age(now) > WAIT_MAX {
             return self.note_dropped();
         }
         ticket.tries = 0;

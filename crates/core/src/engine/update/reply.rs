@@ -24,6 +24,17 @@ enum NextMove {
     Fail(UpdateError),
 }
 
+/// The holds of a settlement that the store does not have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MissingHolds {
+    /// Only empty ones, which the store may evict at any time.
+    Empty,
+    /// Some of them, for example because a reset has emptied them. The others show that this is the right store.
+    Partial,
+    /// Every hold.
+    All,
+}
+
 impl<G: GuardFamily> Engine<G> {
     /// Handles the store's result for a report or a settlement, and counts what was charged.
     pub fn handle_update(
@@ -137,9 +148,8 @@ impl<G: GuardFamily> Engine<G> {
             }
             return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
         }
-        let mut holds = part.holds.iter().zip(of_holds);
-        if holds.any(|(hold, reply)| !reply.passes && ticket.needs_hold(hold.key)) {
-            return ticket.handle_missing_hold(now, step);
+        if let Some(missing) = ticket.missing_holds(of_holds) {
+            return ticket.handle_missing_holds(now, step, missing);
         }
         // Reports always pass, so a working store has no other reason to deny the command.
         NextMove::Queue(Reason::StoreUnavailable)
@@ -208,8 +218,31 @@ impl UpdateTicket {
         }
     }
 
+    /// Classifies the required holds that the store did not find; `None` if it found them all.
+    fn missing_holds(&self, replies: &[OperationReply]) -> Option<MissingHolds> {
+        let part = &self.parts[self.written];
+        let required = part.holds.iter().zip(replies).filter(|(hold, _)| self.needs_hold(hold.key));
+        let (found, missing): (Vec<_>, Vec<_>) = required.partition(|(_, reply)| reply.passes);
+
+        if missing.is_empty() {
+            None
+        } else if missing.iter().all(|(hold, _)| part.is_empty_hold(hold.key)) {
+            Some(MissingHolds::Empty)
+        } else if found.is_empty() {
+            Some(MissingHolds::All)
+        } else {
+            Some(MissingHolds::Partial)
+        }
+    }
+
     /// Decides whether a settlement goes on without its hold. It does if it has reached the node in time.
-    fn handle_missing_hold(&mut self, now: MonoTime, step: StepTime) -> NextMove {
+    fn handle_missing_holds(
+        &mut self,
+        now: MonoTime,
+        step: StepTime,
+        missing: MissingHolds,
+    ) -> NextMove {
+        let age = self.age(now);
         let part = &mut self.parts[self.written];
         let Some(reservation) = &self.reservation else {
             return NextMove::Fail(UpdateError::Expired);
@@ -223,14 +256,21 @@ impl UpdateTicket {
             // It may have been renewed just before the loss.
             (None, true) => self.ends.max(StoreTime(step.epoch.0) + reservation.lasts),
             // This store never had it, or had no room to remember its settlement.
-            (None, false) if step.at < reservation.ends => StoreTime(0),
+            (None, false) if missing == MissingHolds::All && step.at < reservation.ends => {
+                StoreTime(0)
+            }
             _ => self.ends,
         };
         // Renewals may wait in the queue of another node.
         let grace = if self.queued.is_some() { BRIEF } else { Micros::ZERO };
-        if self.written == 0 && step.at - now.since(self.arrived) >= ends + grace {
+        if self.written == 0 && step.at - age >= ends + grace {
             return NextMove::Fail(UpdateError::Expired);
         }
+        if missing == MissingHolds::Empty {
+            part.skips_empty_holds = true;
+            return NextMove::Continue;
+        }
+
         let stays_charged = is_lost || reservation.charge_on_expiry;
         let settled = part.stored.unwrap_or_default().kept;
         part.kept_without_hold = Some(if stays_charged { reservation.reserved() } else { settled });

@@ -267,6 +267,7 @@ impl DomainSettings {
             consistency,
             wait: Micros::ZERO,
             ban: None,
+            explicit_id: None,
             notify: [].into(),
             id,
         };

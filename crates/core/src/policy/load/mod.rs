@@ -90,6 +90,7 @@ fn policies(file: &Fields<'_>) -> Vec<Arc<Policy>> {
 fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> {
     fields.allow(&[
         "name",
+        "id",
         "match",
         "key",
         "show",
@@ -103,6 +104,7 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
         "override",
     ]);
     let name = name(fields, "\"public-api\"", &mut seen.policies);
+    let id = stable_id(fields, name, &mut seen.policies);
     let matches = fields.get("match").map_or(Some(Vec::new()), |field| conditions(&field, fields));
     let key = fields
         .require("key", "key = [\"api_key\", \"ip\"], or key = [] to count all requests together")
@@ -119,7 +121,7 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
         Some(Vec::new())
     } else {
         let field = fields.require("limit", "at least one [[policy.limit]] below the policy");
-        field.and_then(|field| limits(&field, fields, name, seen))
+        field.and_then(|field| limits(&field, fields, id, seen))
     };
     // A limit with a mistake is missing, and each tier that names it would be reported too.
     let limits_are_whole = fields.notes.count() == mistakes;
@@ -133,6 +135,7 @@ fn policy<'a>(fields: &Fields<'a>, seen: &mut NamesInUse<'a>) -> Option<Policy> 
         adjustments.adjusted.extend(limits.iter().map(largest));
     }
     let policy = Policy {
+        id: id?.into(),
         matches: matches?,
         key: key?,
         show: show?,
@@ -202,6 +205,27 @@ fn name<'a>(
     Some(name)
 }
 
+/// The `id` of a policy or limit, or else its name. Rows and requests may refer to either, so they share `seen`.
+fn stable_id<'a>(
+    fields: &Fields<'a>,
+    name: Option<&'a str>,
+    seen: &mut BTreeMap<&'a str, TextPosition>,
+) -> Option<&'a str> {
+    let Some(field) = fields.get("id") else { return name };
+    let id = field.text()?;
+    field.accept(check_name(id))?;
+
+    if Some(id) != name
+        && let Some(first) = seen.insert(id, field.position())
+    {
+        let line = first.line;
+        return field.refuse(format_args!(
+            "line {line} already uses \"{id}\" as a name or id: choose a unique one"
+        ));
+    }
+    Some(id)
+}
+
 fn key(field: &Field<'_>) -> Option<Vec<Vec<Box<str>>>> {
     const WANTED: &str = "a list of attribute names, or of lists of them, such as [\"api_key\", [\"tenant\", \"route\"]]";
     let elements = field.list(WANTED, ATTRIBUTES_MAX)?;
@@ -248,7 +272,7 @@ fn attribute_name(field: &Field<'_>, name: &str) -> Option<Box<str>> {
 fn limits<'a>(
     field: &Field<'a>,
     policy: &Fields<'a>,
-    policy_name: Option<&str>,
+    policy_id: Option<&str>,
     seen: &mut NamesInUse<'a>,
 ) -> Option<Vec<Limit>> {
     let tables =
@@ -260,7 +284,7 @@ fn limits<'a>(
     let limits = tables.iter().enumerate().filter_map(|(index, field)| {
         let location = field.named_location(&policy.location, "limit", index);
         let fields = field.table(location, "a table under [[policy.limit]]")?;
-        limit(&fields, policy_name, &mut names, &mut seen.limits)
+        limit(&fields, policy_id, &mut names, &mut seen.limits)
     });
     units::check_count(field, limits.collect())
 }
@@ -273,6 +297,7 @@ fn limit<'a>(
 ) -> Option<Limit> {
     let known = [
         "name",
+        "id",
         "quantity",
         "unit",
         "window",
@@ -289,6 +314,7 @@ fn limit<'a>(
     ];
     fields.allow_with_removed(&known, REMOVED_FIELDS);
     let name = name(fields, "\"hourly\"", names);
+    let stable_id = stable_id(fields, name, names);
     let quantity = fields
         .require("quantity", "how much may be used in one window, such as quantity = 5000")
         .and_then(|field| field.whole(1, QUANTITY_MAX));
@@ -315,16 +341,18 @@ fn limit<'a>(
             algorithm.as_str()
         ));
     }
-    let id =
-        limit_id([policy?, name, algorithm.as_str(), &window.shape(), scope.as_str()], is_strict);
+    let id = limit_id(
+        [policy?, stable_id?, algorithm.as_str(), &window.shape(), scope.as_str()],
+        is_strict,
+    );
     if let Some(other) = ids.insert(id, fields.location.clone()) {
         let message = format_args!("has by chance the same number as {other}: rename one of them");
         fields.notes.add(fields.at, &fields.location, message);
     }
     let (quantity, consistency, wait, notify) = (quantity?, consistency?, wait?, notify?);
-    let name = name.into();
     Some(Limit {
-        name,
+        name: name.into(),
+        explicit_id: stable_id.filter(|id| *id != name).map(Into::into),
         quantity,
         unit: unit?,
         window,
@@ -339,7 +367,7 @@ fn limit<'a>(
     })
 }
 
-/// The number of a limit, from the names of its policy, itself, its algorithm, its window and its scope.
+/// The number of a limit, from its policy's `id`, its own `id`, its algorithm, its window and its scope.
 pub(super) fn limit_id(names: [&str; 5], is_strict: bool) -> LimitId {
     // Usage admitted under `eventual` may exceed a region's share, so a limit that becomes strict starts from zero.
     let shape: Vec<_> = names.into_iter().chain(is_strict.then_some("strict")).collect();

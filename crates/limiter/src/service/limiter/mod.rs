@@ -494,6 +494,10 @@ impl RateLimiter for Limiter {
         self.decide_descriptors(request).await
     }
 
+    fn secret(&self) -> Secret {
+        Self::secret(self)
+    }
+
     fn reservation_token(&self, reservation: &Reservation) -> String {
         reservation.to_token(&self.secret())
     }

@@ -1,11 +1,14 @@
 //! Gives a caller more room: a credit from an operator, or a reset by a service.
 
+use std::sync::Arc;
+
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject},
+    check::{CheckLimits, MatchedLimit},
     engine::{
         CallerReset, Credit, CreditAnswer, CreditError, CreditStep, DirectReset, LIFT_BAN_AFTER,
     },
     ids::CallerHasher,
+    policy::Limit,
     store_guard::CallPriority,
 };
 use tidegate_system::clock;
@@ -15,7 +18,10 @@ use tokio::{
 };
 
 use super::Limiter;
-use crate::service::{LimitOfCaller, ReliefError};
+use crate::{
+    callers::ResolvedCaller,
+    service::{LimitOfCaller, ReliefError},
+};
 
 /// The most resets that wait to be sent to other regions.
 const UNSENT_MAX: usize = 8_192;
@@ -46,18 +52,21 @@ impl Limiter {
     /// If the limit or the caller takes no credit, or the store does not answer.
     pub async fn credit(
         &self,
-        to: LimitOfCaller<'_>,
+        caller: &ResolvedCaller<'_>,
+        limit: &Limit,
         amount: u64,
         idempotency_key: Option<&str>,
     ) -> Result<CreditAnswer, ReliefError> {
-        let (secret, subject) =
-            (self.secret(), CheckSubject { attributes: to.attributes, cost: 1 });
-        let limits =
-            CheckLimits::find(&self.policies(), &secret, &[subject], &CheckOptions::default())?;
+        let quota = caller.quota(limit).ok_or(CreditError::Unlimited)?;
+        let policy = Arc::new(caller.policy.only(limit, Some(quota)));
+        let matched = MatchedLimit { policy, caller: caller.id, cost: 1 };
+        let limits = CheckLimits::of_matched(&matched, caller.anchor(limit));
+
+        let secret = self.secret();
         let hash = |key| CallerHasher::new(&secret).part("credit").part(key).finish().0[0] as u32;
         let number = idempotency_key.map_or_else(rand::random, hash);
         let limiter = self.clone();
-        let credit = Credit { limit: to.limit.id, amount, number };
+        let credit = Credit { limit: limit.id, amount, number };
         // The task owns the ticket.
         let task = tokio::spawn(async move {
             let (inner, credits) = (&limiter.0, limiter.0.engine.credits());

@@ -1,10 +1,16 @@
 //! Changes of counts after the fact: reports, settlements and refunds.
 
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject, PlanError, Reservation},
-    engine::{CallerRefundResult, CallerRefundTicket, StoreResult, UpdateAnswer, UpdateStep},
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, MatchedLimit, PlanError, Purpose, Reservation,
+    },
+    engine::{
+        CallerRefundResult, CallerRefundTicket, ImportFailure, StoreResult, UpdateAnswer,
+        UpdateStep, WindowUsage,
+    },
     store::StoreCommand,
     store_guard::{CallPriority, StoreFailure},
+    time::{Anchor, WindowId},
 };
 
 use super::Limiter;
@@ -132,6 +138,30 @@ impl Limiter {
             result
         });
         task.await.unwrap_or(CallerRefundResult::NoReply)
+    }
+
+    /// Runs a read or a report of an import.
+    pub(crate) async fn run_import(
+        &self,
+        purpose: Purpose,
+        limit: &MatchedLimit,
+        anchor: Option<Anchor>,
+        window_id: WindowId,
+    ) -> Result<WindowUsage, ImportFailure> {
+        let (command, ticket) =
+            self.0.engine.plan_import(self.0.clock.now(), purpose, limit, anchor, window_id)?;
+        let op = if purpose == Purpose::Report { "report" } else { "usage" };
+
+        // A task owns the ticket, so that a write is replicated even if the import is canceled.
+        let limiter = self.clone();
+        let task = tokio::spawn(async move {
+            let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
+            let inner = &limiter.0;
+            let usage = inner.engine.handle_import(inner.clock.now(), ticket, &result);
+            inner.wake_tasks();
+            usage
+        });
+        task.await.unwrap_or(Err(ImportFailure::Unconfirmed))
     }
 
     /// Runs a report or a settlement until it is written or queued.

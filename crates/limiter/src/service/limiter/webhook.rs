@@ -25,7 +25,7 @@ impl Limiter {
         for policy in policies.matching(&attributes).filter(is_for_webhooks) {
             let caller = policy.caller(&secret, &attributes);
             for index in policy.limits_for(&attributes) {
-                let mut alone = Policy::new(&policy.name, vec![policy.limit(index).clone()]);
+                let mut alone = policy.derive(vec![policy.limit(index).clone()]);
                 (alone.shadow, alone.on_store_failure) = (policy.shadow, policy.on_store_failure);
                 limits.push(MatchedLimit { policy: Arc::new(alone), caller, cost: 1 });
             }

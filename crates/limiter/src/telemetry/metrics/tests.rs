@@ -22,6 +22,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
             consistency: Consistency::Eventual,
             wait: Micros::ZERO,
             ban: None,
+            explicit_id: None,
             notify: [].into(),
             id: LimitId::of(&[name, "hourly"]),
         };

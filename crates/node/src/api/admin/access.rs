@@ -7,6 +7,8 @@ use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
 use tidegate_listener::{bearer::authenticate, front::RemoteIp, problem::HttpProblem};
 use tidegate_system::secret::BearerToken;
 
+use crate::audit::{Actor, Role};
+
 /// How the names of headers begin that a proxy adds to a request which it forwards.
 const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-", "x-real-ip", "x-envoy-", "l5d-"];
@@ -20,26 +22,35 @@ pub(super) fn is_public(request: &Parts) -> bool {
         && !NAMING_PATHS.iter().any(|start| request.uri.path().starts_with(start))
 }
 
-/// Refuses a request that does not come from an operator.
+/// Identifies the operator who sent a request, and rejects anybody else.
 pub(super) fn check(
     request: &Parts,
     token: Option<&BearerToken>,
+    service_token: Option<&BearerToken>,
     own_address: IpAddr,
-) -> Result<(), HttpProblem> {
-    let Some(token) = token else {
-        // A client that connects to the machine's own address has that address itself. Other loopback addresses are
-        // chosen on purpose: Istio's sidecar forwards from 127.0.0.6, and adds no header to plain TCP.
-        let own = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), own_address];
-        let peer = request.extensions.get::<RemoteIp>();
-        if peer.is_some_and(|RemoteIp(peer)| own.contains(peer)) && !is_forwarded(request) {
-            return Ok(());
-        }
+) -> Result<Actor, HttpProblem> {
+    let peer = request.extensions.get().map(|RemoteIp(peer)| *peer);
+    let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());
+    if let Some(token) = token {
+        authenticate(header, token, "listen.admin_token_file")?;
+        return Ok(Actor::new(Role::Admin, header, peer));
+    }
+
+    // A client that connects to the machine's own address has that address itself. Other loopback addresses are
+    // chosen on purpose: Istio's sidecar forwards from 127.0.0.6, and adds no header to plain TCP.
+    let own = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), own_address];
+    if !peer.is_some_and(|peer| own.contains(&peer)) || is_forwarded(request) {
         let detail = "only a client on the node's own machine may change something or look up a caller here, and \
                       not through a proxy: run this there, or set `listen.admin_token_file`";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
-    };
-    let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());
-    authenticate(header, token, "listen.admin_token_file")
+    }
+
+    // Otherwise a local process could bypass the token for resets by switching ports.
+    if let Some(token) = service_token.filter(|_| request.uri.path() == "/v1/reset") {
+        authenticate(header, token, "listen.token_file")?;
+        return Ok(Actor::new(Role::Service, header, peer));
+    }
+    Ok(Actor::new(Role::Local, None, peer))
 }
 
 /// Whether a proxy has marked a request. Its client may then be anywhere.
@@ -62,7 +73,7 @@ mod tests {
                 .header(AUTHORIZATION, "Bearer correct-horse-battery")
                 .extension(RemoteIp(peer.parse().unwrap()));
             let (head, ()) = request.body(()).unwrap().into_parts();
-            check(&head, token, IpAddr::from([10, 1, 2, 3])).is_ok()
+            check(&head, token, None, IpAddr::from([10, 1, 2, 3])).is_ok()
         };
         let token = BearerToken::from_bytes(b"correct-horse-battery").ok();
         for peer in ["127.0.0.1", "::1", "10.1.2.3"] {

@@ -4,7 +4,7 @@
 use std::{io, time::Duration};
 
 use axum::{
-    Router,
+    Extension, Router,
     body::Body,
     extract::{Path, Query, State, rejection::QueryRejection},
     http::{StatusCode, header},
@@ -29,7 +29,10 @@ use tidegate_listener::{
 };
 
 use super::credit::credit;
-use crate::api::http::parse_body;
+use crate::{
+    api::http::parse_body,
+    audit::{Actor, AuditEvent},
+};
 
 /// The time for an export's last line to leave, before its connection is broken off.
 const LAST_LINE: Duration = Duration::from_millis(100);
@@ -65,9 +68,12 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
     Router::new()
         .route("/v1/top", get(top))
         .route("/v1/export", get(export))
+        .route("/v1/import", post(super::import::import))
         // As a `POST`, it keeps names out of URLs.
         .route("/v1/callers/search", post(search))
         .route("/v1/callers/{policy}/{id}", get(caller))
+        .route("/v1/callers/usage", post(super::usage::usage))
+        .route("/v1/cluster/status", get(fleet_status))
         .route("/v1/traffic", get(traffic))
         .route("/v1/credit", post(credit))
         .route("/v1/cluster/regions", get(regions).post(change_regions))
@@ -80,10 +86,13 @@ async fn regions(State(queries): State<ClusterQueries>) -> Result<Response, Http
 
 async fn change_regions(
     State(queries): State<ClusterQueries>,
+    Extension(actor): Extension<Actor>,
     body: Body,
 ) -> Result<Response, HttpProblem> {
     let change: RegionChange = parse_body(&body::read(body, BODY_BYTES_MAX).await?)?;
-    answer(queries.change_regions(Some(&change)).await)
+    let detail = json!(change).to_string();
+    let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("change_regions") };
+    answer(actor.track(&[event], queries.change_regions(Some(&change))).await)
 }
 
 fn read<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, HttpProblem> {
@@ -91,12 +100,12 @@ fn read<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, HttpProblem> {
     Ok(query)
 }
 
-fn problem(error: &QueryError) -> HttpProblem {
+pub(super) fn problem(error: &QueryError) -> HttpProblem {
     let status = match error {
         QueryError::NotFound(_) => StatusCode::NOT_FOUND,
         QueryError::Unsupported(_) => StatusCode::BAD_REQUEST,
         QueryError::Busy => StatusCode::TOO_MANY_REQUESTS,
-        QueryError::MissingRegions(_) | QueryError::WindowExpired => {
+        QueryError::MissingRegions(_) | QueryError::NotReady { .. } | QueryError::WindowExpired => {
             StatusCode::SERVICE_UNAVAILABLE
         }
     };
@@ -142,6 +151,10 @@ async fn caller(
     answer(queries.caller(&policy, id).await)
 }
 
+async fn fleet_status(State(queries): State<ClusterQueries>) -> Response {
+    response::json(StatusCode::OK, &queries.fleet_status().await)
+}
+
 async fn traffic(State(queries): State<ClusterQueries>) -> Response {
     response::json(StatusCode::OK, &queries.traffic().await)
 }
@@ -149,12 +162,23 @@ async fn traffic(State(queries): State<ClusterQueries>) -> Response {
 /// Streams one JSON line for each caller.
 async fn export(
     State(queries): State<ClusterQueries>,
+    Extension(actor): Extension<Actor>,
     query: Result<Query<ExportQuery>, QueryRejection>,
 ) -> Result<Response, HttpProblem> {
     let ExportQuery { policy, limit, window, allow_missing } = read(query)?;
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
     let export =
         queries.export(choice, window, allow_missing).await.map_err(|error| problem(&error))?;
+    actor.record(&AuditEvent {
+        policy: Some(export.policy_name()),
+        limit: Some(export.limit_name()),
+        detail: Some(match window {
+            ExportWindow::Current => "current window",
+            ExportWindow::Previous => "previous window",
+        }),
+        ..AuditEvent::new("export")
+    });
+
     let show =
         export.show().iter().map(|name| utf8_percent_encode(name, NON_ALPHANUMERIC).to_string());
     let headers = [

@@ -1,7 +1,7 @@
 //! `/v1/faults`: fault injection. Delays, loses or cuts what this node sends to other regions, and nothing else, to
 //! test its guarantees. Exists only if it was enabled at the start.
 
-use axum::{body::Body, extract::State, http::StatusCode, response::Response};
+use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
 use tidegate_cluster::faults::{FaultInjector, FaultsRequest, RuleView};
 use tidegate_listener::{
@@ -11,7 +11,10 @@ use tidegate_listener::{
 };
 
 use super::{Admin, AdminState};
-use crate::api::http::parse_body;
+use crate::{
+    api::http::parse_body,
+    audit::{Actor, AuditEvent},
+};
 
 /// The longest delay and jitter, in milliseconds.
 const DELAY_MS_MAX: f64 = 60_000.0;
@@ -61,7 +64,11 @@ pub(super) async fn read(State(node): AdminState) -> Result<Response, HttpProble
     injector(&*node).map(table)
 }
 
-pub(super) async fn set(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
+pub(super) async fn set(
+    State(node): AdminState,
+    Extension(actor): Extension<Actor>,
+    body: Body,
+) -> Result<Response, HttpProblem> {
     let injector = injector(&*node)?;
     let body = body::read(body, BODY_BYTES_MAX).await?;
     let request = parse_body::<FaultChange>(&body)?.checked()?;
@@ -70,12 +77,19 @@ pub(super) async fn set(State(node): AdminState, body: Body) -> Result<Response,
         let detail = format!("no other region is called `{}`", request.to);
         return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
     }
+
+    let detail = format!("{request:?}");
+    actor.record(&AuditEvent { detail: Some(&detail), ..AuditEvent::new("set_faults") });
     Ok(table(injector))
 }
 
-pub(super) async fn clear(State(node): AdminState) -> Result<Response, HttpProblem> {
+pub(super) async fn clear(
+    State(node): AdminState,
+    Extension(actor): Extension<Actor>,
+) -> Result<Response, HttpProblem> {
     let injector = injector(&*node)?;
     injector.clear();
+    actor.record(&AuditEvent::new("clear_faults"));
     Ok(table(injector))
 }
 

@@ -14,12 +14,12 @@ use futures_util::future::BoxFuture;
 use tidegate_cluster::faults::FaultInjector;
 use tidegate_core::{
     check::Decision,
-    ids::Caller,
-    policy::{Attributes, Limit, Policy, PolicySet},
+    ids::{Caller, Secret},
+    policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
     RecentCheck, UsageError,
-    queries::ClusterQueries,
+    queries::{ClusterQueries, ResolvedCaller},
     telemetry::{Metrics, MetricsSample},
 };
 use tidegate_listener::{
@@ -46,11 +46,14 @@ mod callers;
 mod console;
 mod credit;
 mod faults;
+mod import;
 mod page;
 mod policies;
 mod reset;
+mod selector;
 #[cfg(test)]
 mod tests;
+mod usage;
 #[cfg(feature = "webhooks")]
 mod webhooks;
 
@@ -71,8 +74,8 @@ pub trait Admin: Send + Sync + 'static {
     /// Its region.
     fn region(&self) -> String;
 
-    /// Frees the caller of a request under these limits, in all regions. Returns false if there are too many resets.
-    fn reset(&self, attributes: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool;
+    /// Resets each caller's usage of a limit in all regions. Returns false if there are too many resets.
+    fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool;
 
     /// Lists and exports the callers of all regions; `None` without a limiter.
     fn queries(&self) -> Option<ClusterQueries>;
@@ -101,6 +104,12 @@ pub trait Admin: Send + Sync + 'static {
 
     /// The token that requests must have if they change something or name callers. `None`: only this machine may send them.
     fn token(&self) -> Option<&BearerToken>;
+
+    /// The service token, which resets need if there is no admin token.
+    fn service_token(&self) -> Option<&BearerToken>;
+
+    /// The key that callers are hashed with.
+    fn secret(&self) -> Secret;
 
     /// Fault injection; `None` unless it was enabled at the start.
     fn faults(&self) -> Option<&FaultInjector>;
@@ -155,13 +164,16 @@ async fn refuse_strangers(
     request: Request,
     next: Next,
 ) -> Result<Response, HttpProblem> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     if !access::is_public(&head) {
-        // A browser names no page in a GET. Without a token, only `Host` then shows that the page is a foreign one.
-        let is_local =
-            address.to_canonical().is_loopback() || head.method.is_safe() && node.token().is_none();
-        page::check(&head, is_local)?;
-        access::check(&head, node.token(), address)?;
+        // A foreign page cannot know the token, and browsers never attach it on their own. So the token defeats both
+        // CSRF and DNS rebinding, under any host name and behind proxies that rewrite `Host`.
+        if node.token().is_none() {
+            // Browsers send no `Origin` with a GET, so only `Host` reveals a foreign page.
+            page::check(&head, address.to_canonical().is_loopback() || head.method.is_safe())?;
+        }
+        let actor = access::check(&head, node.token(), node.service_token(), address)?;
+        head.extensions.insert(actor);
     }
     Ok(next.run(Request::from_parts(head, body)).await)
 }

@@ -39,7 +39,7 @@ pub(super) fn check(request: &Parts, is_loopback: bool) -> Result<(), HttpProble
     let is_browser = request.headers.contains_key(ORIGIN);
     if (is_loopback || is_browser) && !hosts.all(is_own_name) {
         let detail = "`Host` is a name that another site may control: use the IP address of `listen.admin` in the \
-                      URL, or `localhost`";
+                      URL or `localhost`, or set `listen.admin_token_file` to allow any name";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{
-    Router,
+    Extension, Router,
     body::Body,
     extract::{Path, State},
     http::StatusCode,
@@ -20,7 +20,10 @@ use tidegate_listener::{
 use tokio::task;
 
 use super::{Admin, AdminState};
-use crate::api::http::parse_body;
+use crate::{
+    api::http::parse_body,
+    audit::{Actor, AuditEvent},
+};
 
 /// What operators may read and change about a node's policies.
 pub trait PolicyControl: Send + Sync {
@@ -158,9 +161,10 @@ async fn status(State(node): AdminState) -> Result<Response, HttpProblem> {
 
 async fn command(
     State(node): AdminState,
-    Path(command): Path<String>,
+    Extension(actor): Extension<Actor>,
+    Path(name): Path<String>,
 ) -> Result<Response, HttpProblem> {
-    let command = match command.as_str() {
+    let command = match name.as_str() {
         "start" => CanaryCommand::Start,
         "promote" => CanaryCommand::Promote,
         "abort" => CanaryCommand::Abort,
@@ -171,6 +175,7 @@ async fn command(
     };
     answer_slowly(node, move |control| {
         control.command(command).map_err(|why| HttpProblem::new(StatusCode::CONFLICT, why))?;
+        actor.record(&AuditEvent { detail: Some(&name), ..AuditEvent::new("canary") });
         Ok(control.status())
     })
     .await

@@ -62,8 +62,9 @@ impl Admin for FakeAdmin {
         None
     }
 
-    fn reset(&self, _: &Attributes<'_>, limits: &[(&Policy, &Limit)]) -> bool {
-        let names = limits.iter().map(|(policy, limit)| format!("{}/{}", policy.name, limit.name));
+    fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool {
+        let names =
+            limits.iter().map(|(caller, limit)| format!("{}/{}", caller.policy.name, limit.name));
         self.resets.lock().extend(names);
         true
     }
@@ -146,6 +147,14 @@ impl Admin for FakeAdmin {
 
     fn token(&self) -> Option<&BearerToken> {
         self.token.as_ref()
+    }
+
+    fn service_token(&self) -> Option<&BearerToken> {
+        None
+    }
+
+    fn secret(&self) -> Secret {
+        Secret([0; 16])
     }
 
     fn faults(&self) -> Option<&FaultInjector> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::{Path, State},
     http::StatusCode,
     response::Response,
@@ -14,7 +14,10 @@ use tidegate_listener::{problem::HttpProblem, response};
 use tidegate_webhook::Webhooks;
 
 use super::{Admin, AdminState};
-use crate::api::webhook::sender;
+use crate::{
+    api::webhook::sender,
+    audit::{Actor, AuditEvent},
+};
 
 pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     Router::new()
@@ -34,6 +37,7 @@ async fn status(State(node): AdminState) -> Result<Response, HttpProblem> {
 
 async fn command(
     State(node): AdminState,
+    Extension(actor): Extension<Actor>,
     Path((name, command)): Path<(String, String)>,
 ) -> Result<Response, HttpProblem> {
     let retries = match command.as_str() {
@@ -47,12 +51,14 @@ async fn command(
         }
     };
     let webhooks = webhooks(&*node)?;
-    let released =
-        webhooks.release_failed(sender(webhooks, &name)?, retries).await.map_err(|_| {
-            HttpProblem::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "Redis does not answer: it is safe to try again",
-            )
-        })?;
+    let release = webhooks.release_failed(sender(webhooks, &name)?, retries);
+    let detail = format!("{command} {name}");
+    let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("failed_webhooks") };
+    let released = actor.track(&[event], release).await.map_err(|_| {
+        HttpProblem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Redis does not answer: it is safe to try again",
+        )
+    })?;
     Ok(response::json(StatusCode::OK, &json!({ "deliveries": released })))
 }

@@ -1,11 +1,11 @@
 //! `RateLimitService/ShouldRateLimit`. The tree of a domain decides a call. In a domain without one, policies do: each
 //! descriptor is a subject, and all of them are one check.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 
-use axum::{extract::State, response::Response};
+use axum::{Extension, extract::State, http::HeaderMap, response::Response};
 use tidegate_core::{
-    check::{CheckSubject, Decision},
+    check::{CheckSubject, Decision, DescriptorCall},
     policy::{MatchBudget, TimeUnit},
     time::{CalendarUnit, Window},
 };
@@ -22,26 +22,30 @@ use tidegate_limiter::{
     bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
     telemetry::TraceSpan,
 };
+use tidegate_listener::front::RemoteIp;
 use tidegate_system::clock;
 use tonic::Status;
 
 use super::RateLimitService;
-use crate::api::http::{
-    AmbiguousRoute, Api,
-    attributes::{AttributePairs, borrowed},
-    choose_route, headers,
+use crate::{
+    api::http::{
+        AmbiguousRoute, Api,
+        attributes::{AttributePairs, borrowed},
+        choose_route, headers,
+    },
+    audit::{Actor, AuditEvent},
 };
 
 pub(super) async fn should_rate_limit<L: RateLimiter>(
     State(service): State<Arc<RateLimitService<L>>>,
+    Extension(RemoteIp(peer)): Extension<RemoteIp>,
     call: GrpcCall,
 ) -> Response {
     if let Some(reason) = call.too_large() {
         return service.respond(Ok(service.refuse(reason)));
     }
-    let trace = service.http.trace(&call.metadata);
     let result = match call.message() {
-        Ok(request) => service.decide(&request, call.deadline(), trace.as_ref()).await,
+        Ok(request) => service.decide(&request, call.deadline(), &call.metadata, peer).await,
         Err(status) => Err(status),
     };
     service.respond(result)
@@ -57,10 +61,11 @@ impl<L: RateLimiter> RateLimitService<L> {
         &self,
         request: &RateLimitRequest,
         deadline: Duration,
-        trace: Option<&TraceSpan>,
+        metadata: &HeaderMap,
+        peer: IpAddr,
     ) -> Result<RateLimitResponse, Status> {
         let started = self.clock.now();
-        let result = self.answer(request, deadline, trace).await;
+        let result = self.answer(request, deadline, metadata, peer).await;
         self.metrics
             .envoy
             .count_call(clock::duration(self.clock.now().since(started)), result.is_err());
@@ -71,15 +76,44 @@ impl<L: RateLimiter> RateLimitService<L> {
         &self,
         request: &RateLimitRequest,
         deadline: Duration,
-        trace: Option<&TraceSpan>,
+        metadata: &HeaderMap,
+        peer: IpAddr,
     ) -> Result<RateLimitResponse, Status> {
         validate(request)?;
+        let trace = self.http.trace(metadata);
+        let trace = trace.as_ref();
         let descriptors = &descriptors::read(request)?;
         let call = DescriptorRequest { domain: &request.domain, descriptors, deadline, trace };
+
+        if descriptors.iter().any(|descriptor| descriptor.is_refund) {
+            let actor = self.http.authorize_refund(metadata, Some(peer)).map_err(|problem| {
+                Status::unauthenticated(format!("is_negative_hits: {}", problem.detail))
+            })?;
+            self.audit_refunds(&actor, call);
+        }
+
         match self.http.limiter.check_descriptors(call).await {
             Ok(Some(answer)) => Ok(descriptors::to_message(answer, self.headers.as_ref())),
             Ok(None) => Box::pin(self.answer_by_policies(request, deadline, trace)).await,
             Err(error) => Err(Status::invalid_argument(error.to_string())),
+        }
+    }
+
+    /// Logs a call's refunds up front. They run in the background, and can outlive the call.
+    fn audit_refunds(&self, actor: &Actor, request: DescriptorRequest<'_>) {
+        let policies = self.http.limiter.policies();
+        let secret = self.http.limiter.secret();
+        // In both cases, the limiter refunds nothing either.
+        let Some(domain) = policies.descriptors.domain(request.domain) else { return };
+        let Ok(call) = DescriptorCall::new(domain, &secret, request.descriptors) else { return };
+
+        for refund in call.refunds() {
+            actor.record(&AuditEvent {
+                policy: Some(request.domain),
+                caller: Some(refund.caller),
+                amount: Some(refund.cost),
+                ..AuditEvent::new("refund")
+            });
         }
     }
 

@@ -261,6 +261,7 @@ pub(crate) fn reason(reason: Reason) -> &'static str {
         Reason::CostExceedsLimit => "cost_exceeds_limit",
         Reason::Banned => "banned",
         Reason::ReserveMax => "reserve_max",
+        Reason::TooManyReservations => "too_many_reservations",
         Reason::Blocked => "blocked",
         Reason::StoreUnavailable => "store_unavailable",
         Reason::Overload => "overload",

@@ -94,7 +94,6 @@ impl ClientError for SettleError {
 impl ClientError for ReliefError {
     fn into_problem(self) -> HttpProblem {
         let status = match self {
-            Self::Plan(error) => return error.into_problem(),
             Self::Credit(CreditError::IdempotencyMismatch) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Credit(CreditError::NoReply) | Self::Full | Self::NotReset => {
                 StatusCode::SERVICE_UNAVAILABLE

@@ -10,14 +10,8 @@ use axum::{
 use tidegate_core::ids::RegionName;
 use tidegate_limiter::{RateLimiter, telemetry::TraceSpan};
 use tidegate_listener::{
-    Connections, HttpService, Listener,
-    bearer::authenticate,
-    connections,
-    direct::DirectEndpoints,
-    method_not_allowed, not_found,
-    problem::HttpProblem,
-    request::{HeaderList, RawRequest},
-    response::RawResponse,
+    Connections, HttpService, Listener, connections, direct::DirectEndpoints, method_not_allowed,
+    not_found, problem::HttpProblem, request::RawRequest, response::RawResponse,
 };
 use tidegate_system::secret::BearerToken;
 
@@ -33,6 +27,7 @@ pub(crate) use fuzzing::{fuzz_batch, fuzz_check, fuzz_query};
 pub use health::IsReady;
 pub(super) use json::parse_body;
 
+mod access;
 mod answer;
 pub(super) mod attributes;
 #[cfg_attr(not(feature = "envoy"), expect(dead_code, reason = "gRPC uses some of it"))]
@@ -71,18 +66,11 @@ pub struct Api<L> {
     pub tracer: Option<Tracer>,
     /// The token of gateways, if there is one.
     pub token: Option<BearerToken>,
+    /// The admin token, if there is one. It also authorizes refunds and resets.
+    pub admin_token: Option<BearerToken>,
 }
 
 impl<L> Api<L> {
-    /// Refuses a request without the token of gateways.
-    fn authenticate(&self, headers: &HeaderList<'_>) -> Result<(), HttpProblem> {
-        let Some(token) = &self.token else {
-            let detail = "reports, resets and `limits` need a token: write listen.token_file in the node's configuration";
-            return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
-        };
-        authenticate(headers.values("authorization").next(), token, "listen.token_file")
-    }
-
     /// The caller's span, to which those of this request belong. `None` if it is not traced.
     pub(crate) fn trace(&self, headers: &impl TraceHeaders) -> Option<TraceSpan> {
         self.tracer.as_ref()?.caller(headers)

@@ -9,7 +9,10 @@ use axum::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tidegate_core::time::WindowId;
+use tidegate_core::{
+    check::{CheckLimits, CheckOptions, CheckSubject},
+    time::WindowId,
+};
 use tidegate_limiter::{
     CheckRequest, RateLimiter, RefundRequest, ReportRequest, SettleError, SettleRequest,
     bounds::{COST_EXPECTED, RESERVE_MILLIS, is_cost},
@@ -22,12 +25,15 @@ use tidegate_listener::{
 };
 
 use super::{
-    Api, answer,
+    Api,
+    access::peer_of,
+    answer,
     attributes::borrowed,
     check::key_and_body,
     errors::to_problem,
     json::{self, CheckBody, ExtraField, ExtraValues, UnitCosts},
 };
+use crate::audit::{Actor, AuditEvent};
 
 /// How long a charge may be reserved.
 const TTL: ExtraField = ExtraField {
@@ -153,6 +159,7 @@ pub(crate) async fn refund<L: RateLimiter>(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     const SPAN: &str = "rate_limit.refund";
+    let access = api.authorize_refund(request.headers(), peer_of(&request));
     let trace = api.trace(request.headers());
     let (key, body) = key_and_body(request).await?;
     if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
@@ -167,6 +174,9 @@ pub(crate) async fn refund<L: RateLimiter>(
         };
         return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
     }
+
+    // A reservation proves its own charge. Attributes prove nothing, so they need a token.
+    let actor = access?;
     let (body, [label]) = json::check_with(&body, [&LABEL])?;
     let message = "is not supported in a refund: reserve and settle instead";
     let CheckBody { pairs, cost, costs, .. } =
@@ -180,11 +190,35 @@ pub(crate) async fn refund<L: RateLimiter>(
         window: WindowId(label),
         idempotency_key: key.as_deref(),
     };
-    let charged = traced(trace, SPAN, api.limiter.refund(refund)).await?;
+    let charged = traced(trace, SPAN, api.refund(&actor, refund)).await?;
     Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
 }
 
 impl<L: RateLimiter> Api<L> {
+    /// Refunds a check, with one audit line per matching policy, since each has its own ID for the caller.
+    async fn refund(&self, actor: &Actor, request: RefundRequest<'_>) -> Result<u64, SettleError> {
+        let RefundRequest { attributes, cost, window, .. } = request;
+        let policies = self.limiter.policies();
+        let secret = self.limiter.secret();
+
+        // The bounds of a check also bound the matching below, and the number of lines.
+        let subject = CheckSubject { attributes, cost };
+        CheckLimits::find(&policies, &secret, &[subject], &CheckOptions::default())?;
+
+        let detail = format!("window {}", window.0);
+        let events: Vec<_> = policies
+            .matching(attributes)
+            .map(|policy| AuditEvent {
+                policy: Some(&policy.name),
+                caller: Some(policy.caller(&secret, attributes)),
+                amount: Some(cost),
+                detail: Some(&detail),
+                ..AuditEvent::new("refund")
+            })
+            .collect();
+        actor.track(&events, self.limiter.refund(request)).await
+    }
+
     async fn settle(&self, request: SettleRequest<'_>) -> Result<RawResponse, SettleError> {
         let settled = self.limiter.settle(request).await?;
         let open = settled.decision.reservation.as_deref();

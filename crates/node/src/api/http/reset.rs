@@ -15,8 +15,8 @@ use tidegate_listener::{
     response,
 };
 
-use super::{Api, errors::to_problem, parse_body};
-use crate::api::choice::choose_one;
+use super::{Api, access::peer_of, errors::to_problem, parse_body};
+use crate::{api::choice::choose_one, audit::AuditEvent};
 
 /// One limit of one caller.
 #[derive(Deserialize)]
@@ -43,14 +43,17 @@ pub(super) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<Response, HttpProblem> {
-    let access = api.authenticate(&request.headers().into());
+    let access = api.require_any_token(request.headers(), peer_of(&request));
     let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
-    access?;
+    let actor = access?;
     let ResetBody { attributes, policy, limit } = parse_body(&body)?;
     let attributes: Vec<_> = attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
     let in_force = api.limiter.policies();
     let chosen = choose_one(&in_force, &attributes, policy.as_deref(), Some(&limit))?;
-    api.limiter.reset(chosen).await.map_err(to_problem)?;
+
+    let usage = api.limiter.usage(&attributes).await.ok();
+    let event = AuditEvent::reset(chosen, &api.limiter.secret(), usage.as_ref());
+    actor.track(&[event], api.limiter.reset(chosen)).await.map_err(to_problem)?;
     Ok(response::json(
         StatusCode::OK,
         &ResetAnswer { policy: chosen.policy.name.to_string(), limit },

@@ -35,7 +35,7 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
     if changes.is_empty() {
         text.push("The policies decide alike.".to_owned());
     }
-    let mut answer = json!({ "changes": changes });
+    let mut answer = json!({ "changes": changes, "warnings": old.reset_warnings(&new) });
     let has_effect = if let Some(path) = &args.trace {
         let trace =
             Trace::read(path, args.format.as_deref(), &args.columns).map_err(CliError::usage)?;

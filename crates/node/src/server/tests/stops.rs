@@ -92,9 +92,9 @@ async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_c
     let ended = time::timeout(TIMEOUT, running).await.expect("it ends in time").unwrap();
     let Err(error @ ServerError::Limiter(_)) = ended else { panic!("{ended:?}") };
     assert!(error.to_string().contains("cannot receive from peers"), "{error}");
-    let (path, secret) = (home.path().join("counts"), config.limiter.cluster.unwrap().secret);
-    let found =
-        snapshot::load(&path, Some(secret), 1000, status.control.limiter().clock()).unwrap();
+    let path = home.path().join("counts");
+    let claim = config.limiter.store_claim();
+    let found = snapshot::load(&path, &claim, 1000, status.control.limiter().clock()).unwrap();
     let LoadedSnapshot::Store { store, .. } = found else { panic!("no snapshot") };
     assert_eq!(store.records(), 1, "what was answered last is in the last snapshot");
 }

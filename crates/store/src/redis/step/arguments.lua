@@ -4,7 +4,8 @@
 -- KEYS     the marker, the list of hashes, the hash of each usual charge and merge in their order, the keys of the
 --          other commands, and perhaps the clock
 -- ARGV[1]  the server's run_id or '', the node's name, the newest epoch that it has seen, its answered calls in
---          that epoch, the start of the marker by these, and the list of other commands (general/step.lua)
+--          that epoch, the start of the marker by these, its claim, whether it may claim an empty shard, and
+--          the list of other commands (general/step.lua)
 -- ARGV[2]  the usual charges (charges.lua)
 -- ARGV[3]  the usual merges (merges.lua)
 -- ARGV[4]  present if the call is a heartbeat, which counts as a write (../heartbeat.rs)
@@ -14,7 +15,8 @@
 -- A window ID is the number of a window. Times are microseconds, and yes and no are 1 and 0. All numbers stay below 2^53,
 -- where Lua's doubles count exactly. A command reads everything before its first write, so that an error leaves nothing
 -- half done. Lua creates all functions anew in each call, so rare ones are made on demand.
-local known_run_id, node, newest_epoch, answered_calls, expected_start, other_commands = cmsgpack.unpack(ARGV[1])
+local known_run_id, node, newest_epoch, answered_calls, expected_start, claim, may_claim, other_commands =
+  cmsgpack.unpack(ARGV[1])
 local min, max, floor, ceil = math.min, math.max, math.floor, math.ceil
 local pack, unpack_bytes, sub = struct.pack, struct.unpack, string.sub
 -- The first three are filled in last.

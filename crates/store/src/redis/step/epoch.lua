@@ -1,6 +1,7 @@
 -- The epoch. A new one begins when the bucket's records may be incomplete.
 --
 -- The marker is a hash. ../marker.rs describes its fields `marker` and `regions`, and `before` is the previous run_id.
+-- `claim` names the region and cluster secret that the shard belongs to (../claim.rs).
 -- Each node has a field with how many of its calls have written in this epoch, and when the last one did.
 local marker = redis.pcall('HGET', KEYS[1], 'marker')
 if marker and marker.err then
@@ -24,6 +25,14 @@ if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < an
   end
   epoch = epoch and tonumber(epoch)
 
+  -- The fast path can skip this: a node learns an epoch only from a shard whose claim it has accepted.
+  if marker then
+    local stored_claim = redis.call('HGET', KEYS[1], 'claim') or ''
+    if stored_claim ~= claim then return redis.error_reply('WRONGSTORE ' .. claim .. '/' .. stored_claim) end
+  elseif may_claim == 0 then
+    return redis.error_reply('WRONGSTORE ' .. claim)
+  end
+
   -- If connections survive a failover, some nodes send the previous run_id until their next probe. They must not start
   -- further epochs.
   local STALE_FOR = 2000000
@@ -42,7 +51,7 @@ if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < an
     local old, last_write = read_marker()
     if recovery_started ~= '0' then last_write = 0 end
     marker = string.format('3 %s %d %d %d %s', run_id or '0', epoch, now, last_write, weights or '0 0')
-    new_marker = {'marker', marker, 'before', before, 'regions', weights and old.regions or ''}
+    new_marker = {'marker', marker, 'claim', claim, 'before', before, 'regions', weights and old.regions or ''}
   end
 end
 

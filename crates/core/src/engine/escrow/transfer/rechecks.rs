@@ -100,15 +100,25 @@ impl<G: GuardFamily> Transfers<G> {
     /// Looks for a debt in the reply to a merge, which may have restored usage that the store had lost, or freed units
     /// in another region.
     pub(crate) fn detect_debt(&self, now: MonoTime, record: RecordWindow, reply: &OperationReply) {
-        let peers = self.peers.snapshot(now);
-        let entries = entries_of(record.window_id, reply);
-        let has_debt = self.escrow.ledger(record, &entries, &peers).has_collectible_debt();
+        let has_debt = self.has_debt(now, record, reply);
 
         // A giver's response is a merge too, and must not reset the backoff.
         let id = (record.key, record.window_id);
         if has_debt && !self.rechecks.with(|rechecks| rechecks.records.contains_key(&id)) {
             self.schedule_recheck(now, record);
         }
+    }
+
+    /// Whether a reply shows a debt that another region can cover.
+    pub(crate) fn has_debt(
+        &self,
+        now: MonoTime,
+        record: RecordWindow,
+        reply: &OperationReply,
+    ) -> bool {
+        let peers = self.peers.snapshot(now);
+        let entries = entries_of(record.window_id, reply);
+        self.escrow.ledger(record, &entries, &peers).has_collectible_debt()
     }
 
     pub(super) fn track_debt(&self, ledger: &Ledger<'_>) {

@@ -72,6 +72,7 @@ fn the_example_states_what_it_shows() {
         consistency: Consistency::Eventual,
         wait: Micros::ZERO,
         ban: None,
+        explicit_id: None,
         notify: [].into(),
         id: LimitId::of(&["public-api", "hourly", "fixed-window", "3600000000", "global"]),
     };
@@ -147,7 +148,7 @@ window = "1d"
             r#"5: policy "public-api", field "on_store_failure": unknown value "opened"; did you mean "open"? known are "degrade", "open", "closed""#,
             r#"9: policy "public-api", limit "burst", field "quantity": must be a whole number from 1 to 9007199254740991"#,
             r#"12: policy "public-api", limit "hourly", field "window": is missing: write window = "1h""#,
-            r#"15: policy "public-api", limit "hourly", field "windw": unknown; did you mean "window"? known are "name", "quantity", "unit", "window", "time_zone", "anchor", "algorithm", "burst", "shaper", "scope", "consistency", "wait", "ban", "notify""#,
+            r#"15: policy "public-api", limit "hourly", field "windw": unknown; did you mean "window"? known are "name", "id", "quantity", "unit", "window", "time_zone", "anchor", "algorithm", "burst", "shaper", "scope", "consistency", "wait", "ban", "notify""#,
             r#"20: policy "public-api", field "name": line 3 has this name already: names are unique"#,
             r#"21: policy "public-api", field "key": is a string, must be a list of attribute names, or of lists of them, such as ["api_key", ["tenant", "route"]]"#,
         ]

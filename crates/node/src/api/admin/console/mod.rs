@@ -20,7 +20,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, the media type and the text of each file.
-const FILES: [(&str, &str, &str); 16] = [
+const FILES: [(&str, &str, &str); 17] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -36,6 +36,7 @@ const FILES: [(&str, &str, &str); 16] = [
     ("/console/webhooks.js", SCRIPT, include_str!("page/webhooks.js")),
     ("/console/map.js", SCRIPT, include_str!("page/map.js")),
     ("/console/caller.js", SCRIPT, include_str!("page/caller.js")),
+    ("/console/credit.js", SCRIPT, include_str!("page/credit.js")),
     ("/console/openapi.js", SCRIPT, include_str!("page/openapi.js")),
 ];
 

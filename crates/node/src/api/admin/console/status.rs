@@ -44,7 +44,7 @@ pub(super) async fn status(State(node): AdminState) -> Response {
     let mut policies: Vec<_> =
         in_force.policies.iter().filter(|one| !one.show.is_empty()).collect();
     // In a canary, the two versions of a policy follow each other.
-    policies.dedup_by_key(|policy| &policy.name);
+    policies.dedup_by_key(|policy| &policy.id);
     let listed = policies.iter().flat_map(|policy| {
         policy.limits.iter().map(|limit| ListedLimit {
             policy: &policy.name,

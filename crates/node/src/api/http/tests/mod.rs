@@ -10,7 +10,7 @@ use tidegate_core::{
         Decision, DescriptorAnswer, LimitVerdict, OverrideError, PlanError, Reason, Reservation,
     },
     engine::UpdateAnswer,
-    ids::{Caller, LimitId, RegionName},
+    ids::{Caller, LimitId, RegionName, Secret},
     policy::{Algorithm, Attributes, Consistency, Limit, Policy, PolicySet, Scope, attribute},
     time::{Micros, Window, WindowId},
 };
@@ -174,6 +174,10 @@ impl RateLimiter for FakeLimiter {
         Ok(())
     }
 
+    fn secret(&self) -> Secret {
+        Secret([0; 16])
+    }
+
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {
         self.recent.iter().filter(|check| check.caller == caller).cloned().collect()
     }
@@ -190,6 +194,7 @@ fn api<L: RateLimiter>(limiter: Arc<L>) -> Api<L> {
         is_ready: None,
         tracer: None,
         token: None,
+        admin_token: None,
     }
 }
 
@@ -205,6 +210,7 @@ fn limit(name: &str, quantity: u64, window: Micros, scope: Scope) -> Limit {
         consistency: Consistency::Eventual,
         wait: Micros::ZERO,
         ban: None,
+        explicit_id: None,
         notify: [].into(),
         id: LimitId::of(&[name]),
     }

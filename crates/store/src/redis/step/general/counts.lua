@@ -23,9 +23,15 @@ end
 -- Refunds up to `amount` of the own region's entries in a window, and returns how much.
 local function refund_earlier_epochs(record, window_id, amount)
   local left = amount
-  for _, entry in ipairs(record.entries) do
+  for index, entry in ipairs(record.entries) do
+    if left == 0 then break end
     local part = entry[WINDOW_ID] == window_id and entry[REGION] == OWN_REGION and min(left, net_of(entry)) or 0
-    if part > 0 then entry[REFUNDED], left = (entry[REFUNDED] or 0) + part, left - part end
+    if part > 0 then
+      local refunded = {unpack(entry)}
+      refunded[REFUNDED] = (entry[REFUNDED] or 0) + part
+      edit_entries(record)[index] = refunded
+      left = left - part
+    end
   end
   return amount - left
 end

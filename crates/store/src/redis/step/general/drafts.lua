@@ -37,14 +37,15 @@ end
 
 -- A copy of a record that the step can change by itself.
 local function copy_of(record)
-  local entries = {}
-  for i, entry in ipairs(record.entries) do entries[i] = {unpack(entry)} end
+  record.shares_entries = true
   return {
     key = record.key, caller = record.caller, found = record.found, expires = record.expires, window_id = record.window_id,
-    tag = record.tag, quantity = record.quantity, entries = entries, used = record.used, refunded = record.refunded,
+    tag = record.tag, quantity = record.quantity, used = record.used, refunded = record.refunded,
     refused = record.refused, previous_used = record.previous_used, previous_refunded = record.previous_refunded,
     previous_refused = record.previous_refused, shares_end = record.shares_end,
     recovered_refunds = record.recovered_refunds, previous_recovered_refunds = record.previous_recovered_refunds,
+    entries = record.entries, shares_entries = true,
+    plain_entries = record.plain_entries, packed_entries = record.packed_entries,
     meter_list = record.meter_list,
     holds = record.holds and holds_of(record, record.holds.pages),
   }

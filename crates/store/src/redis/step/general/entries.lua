@@ -33,63 +33,87 @@ local function total(record, window_id)
   return min(max(used - refunded, 0) + others, COUNT_MAX), min(others, COUNT_MAX)
 end
 
+-- Returns a record's entries for modification. Most commands change none, so the outcomes of a draft share the list
+-- (copy-on-write) and reuse its stored bytes. The entries themselves stay shared: replace them instead of changing them.
+local function edit_entries(record)
+  if record.shares_entries then
+    local entries, copy = record.entries, {}
+    for i = 1, #entries do copy[i] = entries[i] end
+    record.entries, record.shares_entries = copy, false
+  end
+  record.plain_entries, record.packed_entries = false, false
+  return record.entries
+end
+
 -- Drops the entries of windows before `window_id`.
-local function drop_before(entries, window_id)
-  local dropped = 0
+local function drop_before(record, window_id)
+  local entries, dropped = record.entries, 0
   while entries[dropped + 1] and entries[dropped + 1][WINDOW_ID] < window_id do dropped = dropped + 1 end
   if dropped == 0 then return end
+
+  entries = edit_entries(record)
   for i = 1, #entries do entries[i] = entries[i + dropped] end
 end
 
+-- Orders two entries by name: negative if `one` comes first, and 0 if their names are equal.
+local function compare(one, other)
+  local order = one[WINDOW_ID] - other[WINDOW_ID]
+  if order == 0 then order = one[REGION] - other[REGION] end
+  if order == 0 then order = one[EPOCH] - other[EPOCH] end
+  if order == 0 then order = (one[RECIPIENT] or NO_REGION) - (other[RECIPIENT] or NO_REGION) end
+  return order
+end
+
 -- Finds an entry's name by binary search. Returns the index where it belongs, and the entry if it is there.
-local function find_entry(entries, wanted)
+-- Entries mostly arrive in order, so the index after the `previous` result is tried first.
+local function find_entry(entries, wanted, previous)
+  if previous and entries[previous] then
+    local known = entries[previous + 1]
+    local order = known and compare(known, wanted) or 1
+    if order == 0 then return previous + 1, known end
+    if order > 0 and compare(entries[previous], wanted) < 0 then return previous + 1 end
+  end
+
   local low, high = 1, #entries
   while low <= high do
     local middle = (low + high - (low + high) % 2) / 2
-    local known = entries[middle]
-    local order = known[WINDOW_ID] - wanted[WINDOW_ID]
-    if order == 0 then order = known[REGION] - wanted[REGION] end
-    if order == 0 then order = known[EPOCH] - wanted[EPOCH] end
-    if order == 0 then order = (known[RECIPIENT] or NO_REGION) - (wanted[RECIPIENT] or NO_REGION) end
-    if order == 0 then return middle, known end
+    local order = compare(entries[middle], wanted)
+    if order == 0 then return middle, entries[middle] end
     if order < 0 then low = middle + 1 else high = middle - 1 end
   end
   return low
 end
 
--- Returns whether a new entry fits into its window. A full one drops its smallest remote entry for a larger or local one.
-local function make_room(entries, new)
-  -- Region -1 sorts before every entry of its window.
-  local first = find_entry(entries, {new[WINDOW_ID], -1})
-  local after = find_entry(entries, {new[WINDOW_ID] + 1, -1})
-  if after - first < MAX_ENTRIES then return true end
+-- Whether a new entry fits into its window. Local entries, remote entries and credits are limited separately.
+local function has_capacity(entries, new)
+  if not entries[MAX_ENTRIES] then return true end
+  local first, last = new[REGION], new[REGION]
+  if first ~= OWN_REGION and first ~= NO_REGION then first, last = OWN_REGION + 1, NO_REGION - 1 end
 
-  local smallest, smallest_size = nil, math.huge
-  for i = first, after - 1 do
-    local size = net_of(entries[i]) + (entries[i][GIVEN] or 0)
-    if entries[i][REGION] ~= OWN_REGION and size < smallest_size then smallest, smallest_size = i, size end
-  end
-
-  local replaces = smallest and (new[REGION] == OWN_REGION or smallest_size < net_of(new) + (new[GIVEN] or 0))
-  if replaces then table.remove(entries, smallest) end
-  return replaces
+  -- Epoch -1 sorts before every entry of its region.
+  local start = find_entry(entries, {new[WINDOW_ID], first, -1})
+  local at_limit = entries[start + MAX_ENTRIES - 1]
+  return not at_limit or at_limit[WINDOW_ID] ~= new[WINDOW_ID] or at_limit[REGION] > last
 end
 
--- Merges an entry: `Entries::merge`. The list may keep `new` itself.
-local function merge_entry(entries, new)
-  local index, known = find_entry(entries, new)
-  if known then
-    for field = USED, #new do known[field] = max(known[field] or 0, new[field]) end
+-- Merges an entry: `Entries::merge`. The record may keep `new` itself.
+local function merge_entry(record, new)
+  local index, known = find_entry(record.entries, new, record.last_merged)
+  record.last_merged = index
+  if not known then
+    -- An entry with nothing but a time may raise a known one, but is not worth adding.
+    if has_counted(new) and has_capacity(record.entries, new) then table.insert(edit_entries(record), index, new) end
     return
   end
 
-  -- An entry with nothing but a time may raise a known one, but is not worth adding.
-  if not has_counted(new) then return end
-  if #entries >= MAX_ENTRIES then
-    if not make_room(entries, new) then return end
-    index = find_entry(entries, new)
+  local raised
+  for field = USED, #new do
+    if new[field] > (known[field] or -1) then
+      raised = raised or {unpack(known)}
+      raised[field] = new[field]
+    end
   end
-  table.insert(entries, index, new)
+  if raised then edit_entries(record)[index] = raised end
 end
 
 -- Makes the own counts an entry like any other, if they are of an earlier epoch. The store may have lost a part of
@@ -102,7 +126,7 @@ local function enter_epoch(record, tag)
   }
   for _, entry in ipairs({current, previous}) do
     while #entry > USED and entry[#entry] == 0 do entry[#entry] = nil end
-    merge_entry(record.entries, entry)
+    merge_entry(record, entry)
   end
   record.used, record.refunded, record.refused = 0, 0, 0
   record.previous_used, record.previous_refunded, record.previous_refused = 0, 0, 0
@@ -117,6 +141,8 @@ local function enter_window(record, window_id)
   record.previous_refused = follows and record.refused or 0
   record.recovered_refunds, record.previous_recovered_refunds = 0, follows and record.recovered_refunds or 0
   record.window_id, record.used, record.refunded, record.refused, record.shares_end = window_id, 0, 0, 0, 0
-  drop_before(record.entries, window_id - 1)
+  -- These bytes are relative to the old window ID.
+  record.packed_entries = false
+  drop_before(record, window_id - 1)
   return true
 end

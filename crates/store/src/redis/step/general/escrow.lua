@@ -6,7 +6,9 @@ local function allocation_of(record, operation)
   local window_id, quota, base = operation.window_id, operation.request[1], operation.request[2]
   local used, refunded = counts_in(record, window_id)
   local usage, given, received = used - refunded, 0, 0
-  for _, entry in ipairs(record.entries) do
+  local entries = record.entries
+  for i = 1, #entries do
+    local entry = entries[i]
     if entry[WINDOW_ID] == window_id then
       if entry[REGION] == OWN_REGION then
         usage = usage + net_of(entry)
@@ -33,7 +35,7 @@ local function transfer(record, window_id, recipient, wanted, unspent)
 
   local units = min(missing, unspent)
   if units <= 0 then return end
-  merge_entry(record.entries, {window_id, OWN_REGION, record.tag, 0, 0, 0, 0, in_this_epoch + units, recipient})
+  merge_entry(record, {window_id, OWN_REGION, record.tag, 0, 0, 0, 0, in_this_epoch + units, recipient})
 end
 
 -- Applies a charge or a transfer. Its results are those of the functions in operations.lua.

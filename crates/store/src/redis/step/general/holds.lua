@@ -8,8 +8,8 @@ end
 local function make_holds()
   local Holds = {}
   -- Further sums in the row of a page: the number of reservations, their amount, the amount that stays charged on
-  -- expiry, and a time after which no hold was made.
-  local RESERVATIONS, RESERVED, KEPT, LAST_MADE = 4, 5, 6, 7
+  -- expiry, a time after which no hold was made, and the number of empty reservations.
+  local RESERVATIONS, RESERVED, KEPT, LAST_MADE, EVICTABLE = 4, 5, 6, 7, 8
   local ID_FIELD, ID_OFFSET = '<I7', 7
 
   local function reservations_of(hold)
@@ -20,7 +20,11 @@ local function make_holds()
     return hold.on_expiry == EXPIRY_ROLLBACK and 0 or hold.amount
   end
 
-  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0}}
+  local function evictable_of(hold)
+    return hold.amount == 0 and reservations_of(hold) or 0
+  end
+
+  local kind = {letter = HOLDS_LETTER, size = HOLD_BYTES, empty = {'', 0, 0, 0, 0, 0, 0, 0}}
 
   function kind.read(bytes, at)
     return new_hold(unpack_bytes(HOLD_FIELDS, bytes, at))
@@ -36,6 +40,7 @@ local function make_holds()
     if hold.made > page[LAST_MADE] then page[LAST_MADE] = hold.made end
     if hold.on_expiry == EXPIRY_ROLLBACK then return end
     page[RESERVATIONS], page[RESERVED] = page[RESERVATIONS] + sign, page[RESERVED] + amount
+    if hold.amount == 0 then page[EVICTABLE] = page[EVICTABLE] + sign end
     if hold.on_expiry == EXPIRY_CHARGE then page[KEPT] = page[KEPT] + amount end
   end
 
@@ -52,9 +57,17 @@ local function make_holds()
     return new_list(kind, record, pages)
   end
 
-  -- Inserts a hold in order. Returns whether there is room for it.
+  function Holds.is_full(holds)
+    return holds:total(LENGTH) >= HOLDS_MAX and holds:total(EVICTABLE) == 0
+  end
+
+  -- Inserts a hold in order, evicting an empty reservation if necessary. Returns whether it fits.
   function Holds.add(holds, hold)
-    if holds:total(LENGTH) >= HOLDS_MAX then return false end
+    if holds:total(LENGTH) >= HOLDS_MAX then
+      local evicted, index = holds:reach(EVICTABLE, 1, evictable_of)
+      if not evicted then return false end
+      holds:replace(index, 1)
+    end
     holds:replace(holds:count_while(function(known) return is_before(known, hold) end) + 1, 0, hold)
     return true
   end

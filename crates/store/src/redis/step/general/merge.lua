@@ -4,7 +4,7 @@
 -- Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
 local function track_recovered_refunds(record, entry)
   if not record.hold_pages or entry[REGION] ~= OWN_REGION or entry[EPOCH] == record.tag then return end
-  local _, known = find_entry(record.entries, entry)
+  local _, known = find_entry(record.entries, entry, record.last_merged)
   local restored = (entry[REFUNDED] or 0) - (known and known[REFUNDED] or 0)
   local field = recovered_field(record, entry[WINDOW_ID])
   if restored <= 0 or not field then return end
@@ -18,7 +18,7 @@ local function merge_into(record, entry)
   local window_id, tag = entry[WINDOW_ID], entry[EPOCH]
   if window_id + 1 < record.window_id then return end
   local is_present_usage = entry[REGION] == OWN_REGION and tag == record.tag and not entry[RECIPIENT]
-  if not is_present_usage then return merge_entry(record.entries, entry) end
+  if not is_present_usage then return merge_entry(record, entry) end
   -- An eviction begins no epoch, so the store's present entry may return too.
   if not has_counted(entry) then return end
   local used, refunded, refused = entry[USED], entry[REFUNDED] or 0, entry[REFUSED] or 0
@@ -49,7 +49,7 @@ local function merge(operation)
   enter_epoch(record, present_tag)
   local before = basis and total(record, window_id)
   -- A record that only receives keeps three windows: the sender's clock may be ahead.
-  drop_before(record.entries, window_id - 2)
+  drop_before(record, window_id - 2)
   for _, entry in ipairs(entries) do
     track_recovered_refunds(record, entry)
     merge_into(record, entry)

@@ -20,6 +20,7 @@ local function empty_record(key, caller, window_id)
     entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0, previous_refused = 0,
     shares_end = 0, meter_list = false, meter = false, hold_pages = false, holds = false,
     recovered_refunds = 0, previous_recovered_refunds = 0,
+    shares_entries = false, plain_entries = false, packed_entries = false, last_merged = false,
   }
 end
 
@@ -35,10 +36,21 @@ local function parse_plain(record, value, kind)
     record.meter_list = {BUCKET, unpack_bytes(LEVEL_FIELDS, value, first_entry)}
     first_entry = table.remove(record.meter_list)
   end
+
+  -- The fast path adds entries at the end of their window, so a few may be out of order.
+  local entries, count, is_sorted = record.entries, 0, true
   for at = first_entry, #value, ENTRY_BYTES do
     local window_id, region, tag, used = unpack_bytes(ENTRY, value, at)
-    merge_entry(record.entries, {window_id, region, tag, used})
+    local entry = {window_id, region, tag, used}
+    if count == 0 or compare(entries[count], entry) < 0 then
+      count = count + 1
+      entries[count] = entry
+    else
+      merge_entry(record, entry)
+      count, is_sorted = #entries, false
+    end
   end
+  record.plain_entries = is_sorted and sub(value, first_entry)
   return expiry
 end
 
@@ -47,13 +59,25 @@ local function number_in(field)
   return (field or 0) + 0
 end
 
+-- The number of values before and after a record's entries.
+local HEAD_VALUES, TAIL_VALUES = 7, 9
+
+-- Returns the next offset, which is -1 at the end, and up to `count` values.
+local function unpack_values(bytes, count, offset)
+  if offset < 0 then return offset end
+  return cmsgpack.unpack_limit(bytes, count, offset)
+end
+
 -- Fills a record from its bytes, and returns its expiry; nil if it has another version.
 local function parse(record, value)
   local kind = string.byte(value)
   if kind == PLAIN or kind == PLAIN_BUCKET then return parse_plain(record, value, kind) end
-  local version, expiry, window_id, tag, used, previous_used, quantity, entries, refunded, previous_refunded, refused,
-    meter, holds, previous_refused, shares_end, recovered, previous_recovered = cmsgpack.unpack(value)
+  local entries_at, version, expiry, window_id, tag, used, previous_used, quantity = unpack_values(value, HEAD_VALUES, 0)
   if version ~= RECORD_VERSION then return nil end
+  local tail_at, entries = unpack_values(value, 1, entries_at)
+  local _, refunded, previous_refunded, refused, meter, holds, previous_refused, shares_end, recovered,
+    previous_recovered = unpack_values(value, TAIL_VALUES, tail_at)
+
   record.window_id, record.tag, record.quantity = number_in(window_id), number_in(tag), number_in(quantity)
   record.used, record.refunded, record.refused = number_in(used), number_in(refunded), number_in(refused)
   record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
@@ -61,8 +85,11 @@ local function parse(record, value)
   record.recovered_refunds, record.previous_recovered_refunds = number_in(recovered), number_in(previous_recovered)
   record.meter_list = meter ~= 0 and meter
   record.hold_pages = holds ~= 0 and holds
-  if entries and entries ~= 0 then record.entries = entries end
-  for _, entry in ipairs(record.entries) do
+  if not entries or entries == 0 then return expiry + 0 end
+
+  record.entries, record.packed_entries = entries, sub(value, entries_at + 1, tail_at)
+  for i = 1, #entries do
+    local entry = entries[i]
     window_id = window_id + entry[WINDOW_ID]
     entry[WINDOW_ID], entry[USED] = window_id, entry[USED] + 0
   end
@@ -91,6 +118,37 @@ local function seconds_of(micros)
   return ceil(micros / 1000000)
 end
 
+-- The bytes of entries in a plain record; nil if one does not fit that form.
+local function pack_plain_entries(entries)
+  -- Credits never fit, and come last.
+  for i = #entries, 1, -1 do
+    local entry = entries[i]
+    local has_more = entry[REFUNDED] and max(unpack(entry, REFUNDED)) > 0
+    if has_more or entry[USED] > PLAIN_COUNT_MAX or entry[WINDOW_ID] > PLAIN_WINDOW_ID_MAX then return nil end
+  end
+
+  local pieces = {}
+  for i, entry in ipairs(entries) do pieces[i] = pack(ENTRY, entry[WINDOW_ID], entry[REGION], entry[EPOCH], entry[USED]) end
+  return table.concat(pieces)
+end
+
+-- The bytes of entries in any other record, whose window ID is `window_id`.
+local function pack_entries(entries, window_id)
+  local last = window_id
+  for i = 1, #entries do
+    local entry = entries[i]
+    entry[WINDOW_ID], last = entry[WINDOW_ID] - last, entry[WINDOW_ID]
+  end
+  local bytes = cmsgpack.pack(entries)
+
+  -- The step goes on with the entries, so they get their whole window IDs back.
+  for i = 1, #entries do
+    window_id = window_id + entries[i][WINDOW_ID]
+    entries[i][WINDOW_ID] = window_id
+  end
+  return bytes
+end
+
 -- The bytes of a record as a plain one; nil if it does not fit that form.
 local function packed_plain(record)
   local expiry, meter = seconds_of(record.expires), record.meter_list
@@ -99,27 +157,21 @@ local function packed_plain(record)
   if record.window_id > PLAIN_WINDOW_ID_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
   if max(expiry, record.quantity) > PLAIN_NUMBER_MAX then return nil end
   if meter and (meter[KIND] ~= BUCKET or meter[DEBT]) then return nil end
+  record.plain_entries = record.plain_entries or pack_plain_entries(record.entries)
+  if not record.plain_entries then return nil end
+
   local kind = meter and PLAIN_BUCKET or PLAIN
   local head = pack(HEAD, kind, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quantity)
-  local pieces = {head}
-  if meter then pieces[2] = pack(LEVEL_FIELDS, meter[READ_AT], meter[UNIT], meter[LEVEL]) end
-  for _, entry in ipairs(record.entries) do
-    local has_more = max(0, unpack(entry, REFUNDED)) > 0
-    if has_more or entry[USED] > PLAIN_COUNT_MAX or entry[WINDOW_ID] > PLAIN_WINDOW_ID_MAX then return nil end
-    pieces[#pieces + 1] = pack(ENTRY, entry[WINDOW_ID], entry[REGION], entry[EPOCH], entry[USED])
-  end
-  return table.concat(pieces)
+  local level = meter and pack(LEVEL_FIELDS, meter[READ_AT], meter[UNIT], meter[LEVEL]) or ''
+  return head .. level .. record.plain_entries
 end
 
 -- The bytes of a record with this meter and these holds.
 local function packed(record, meter, holds)
   local plain = packed_plain(record)
   if plain then return plain end
-  local entries, last = record.entries, record.window_id
-  for i = 1, #entries do
-    local entry = entries[i]
-    entry[WINDOW_ID], last = entry[WINDOW_ID] - last, entry[WINDOW_ID]
-  end
+
+  local entries = record.entries
   local fields = {
     RECORD_VERSION, seconds_of(record.expires), record.window_id, record.tag, record.used, record.previous_used,
     record.quantity, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.refused,
@@ -128,14 +180,11 @@ local function packed(record, meter, holds)
   }
   local count = #fields
   while count > 2 and fields[count] == 0 do count = count - 1 end
-  local value = cmsgpack.pack(unpack(fields, 1, count))
-  -- The step goes on with the entries, so they get their whole window IDs back.
-  last = record.window_id
-  for i = 1, #entries do
-    last = last + entries[i][WINDOW_ID]
-    entries[i][WINDOW_ID] = last
-  end
-  return value
+  if not entries[1] then return cmsgpack.pack(unpack(fields, 1, count)) end
+
+  record.packed_entries = record.packed_entries or pack_entries(entries, record.window_id)
+  local tail = count > HEAD_VALUES + 1 and cmsgpack.pack(unpack(fields, HEAD_VALUES + 2, count)) or ''
+  return cmsgpack.pack(unpack(fields, 1, HEAD_VALUES)) .. record.packed_entries .. tail
 end
 
 -- The rows of a long list (lists.lua) as they are stored. Changed pages get the lowest free numbers. `fields` gets

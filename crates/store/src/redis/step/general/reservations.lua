@@ -78,7 +78,7 @@ local function can_hold(record, operation)
   -- Without refunds, the limit's own ceiling keeps the count exact.
   if refunded > 0 and used + operation.amount > COUNT_MAX then return false end
   local holds, terms = record.holds, operation.terms
-  return not terms or holds:total(LENGTH) < HOLDS_MAX and holds:total(SUM) + operation.amount <= terms.max_held
+  return not terms or not Holds.is_full(holds) and holds:total(SUM) + operation.amount <= terms.max_held
 end
 
 -- The time until there is room for the hold of a charge.

@@ -18,7 +18,7 @@
 --   {IDEMPOTENCY_MISMATCH}
 --   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its answer}
 --   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each refused charge with
---   reservations in its way: its index from 0 on, their amount, and the wait for them}
+--   reservations in its way: its index from 0 on, their amount, the wait for them, and whether there are too many}
 -- A detail is NO_DETAIL, or STATUS with used, wait and reset. Here the access follows it for STRICT, unless skipped.
 -- An answer is `admitted`, and for each operation: window ID, passes, used, refunded, use of other entries, and a detail.
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
@@ -33,6 +33,7 @@ local function decide(draft, operation)
     add_hold(record, hold_for(operation))
   elseif work == CHARGE and not passes then
     operation.held, operation.held_for = holds_in_the_way(record, operation)
+    operation.too_many = operation.terms and Holds.is_full(record.holds) and 1 or 0
   elseif work == REFUND and passes and amount == COUNT_MAX then
     -- A reset has refunded what is held. The end of a hold must not refund later use.
     local used, given_back = counts_of(record, operation.window_id)
@@ -102,7 +103,7 @@ local function result_of(operations, admitted, answer)
     if answer then add_to_answer(answer, operation, status) end
   end
   for i, operation in ipairs(operations) do
-    if (operation.held or 0) > 0 then append(numbers, {i - 1, operation.held, operation.held_for}) end
+    if (operation.held or 0) > 0 then append(numbers, {i - 1, operation.held, operation.held_for, operation.too_many}) end
   end
   return {numbers, records}
 end

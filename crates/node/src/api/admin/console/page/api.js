@@ -21,8 +21,8 @@ export function takeToken(input) {
 export const publicRequest = (path) => send(path, {}, TIMEOUT_MS);
 
 /** Reads `path`, or posts `body` to it. Throws an error with the node's message and `status`. */
-export function request(path, body, timeout = TIMEOUT_MS) {
-  const headers = token ? { authorization: `Bearer ${token}` } : {};
+export function request(path, body, timeout = TIMEOUT_MS, extraHeaders = {}) {
+  const headers = { ...extraHeaders, ...(token && { authorization: `Bearer ${token}` }) };
   // With the page's own policy, "no-referrer", some browsers send `Origin: null`. The node refuses that.
   const post = body && { method: "POST", body: JSON.stringify(body), referrerPolicy: "same-origin" };
   return send(path, { headers, ...post }, timeout);
@@ -41,10 +41,10 @@ async function send(path, options, timeout) {
 }
 
 /** Like `request`, but asks for the token until the node accepts it or the operator cancels. */
-export async function operatorRequest(path, body) {
+export async function operatorRequest(path, body, headers) {
   for (;;) {
     try {
-      return await request(path, body);
+      return await request(path, body, TIMEOUT_MS, headers);
     } catch (error) {
       if (error.status !== 401) throw error;
       await (signingIn ??= signIn());

@@ -34,6 +34,7 @@ const REASONS = {
   limit: "had no room",
   quota_elsewhere: "had units left, but other regions held them",
   cost_exceeds_limit: "is smaller than the cost",
+  too_many_reservations: "had too many open reservations",
   reserve_max: "was held by open reservations",
   banned: "was exceeded, and bans this caller",
   blocked: "blocks this caller",

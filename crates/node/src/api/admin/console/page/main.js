@@ -16,6 +16,8 @@ const VIEWS = { overview: refreshTop, named: refreshNamed, caller: refreshCaller
 
 /** The last answer of `/v1/status`, and the error of a later request. */
 let status, failure;
+/** The same for `/v1/cluster/status`. */
+let fleet, fleetFailure;
 
 function view() {
   if (callerInUrl()) return "named";
@@ -28,9 +30,9 @@ function draw() {
   if (status) {
     const { node, region, version } = status.cluster;
     show(byId("source"), "Node ", html("b", node), ` in ${region} · version ${version}`);
-    document.title = `${failure || status.problems.length ? "(!) " : ""}${node} · Tidegate`;
+    document.title = `${failure || fleetFailure || fleet?.healthy === false ? "(!) " : ""}${node} · Tidegate`;
   }
-  if (view() === "overview") drawOverview(status, failure);
+  if (view() === "overview") drawOverview(status, fleet, failure ?? fleetFailure);
 }
 
 async function refresh() {
@@ -45,6 +47,20 @@ async function refresh() {
   }
   setTimeout(refresh, REFRESH_MS);
   refreshView();
+}
+
+/** Polls separately, because an unreachable region delays this response. */
+async function refreshFleet() {
+  if (!document.hidden) {
+    try {
+      fleet = await publicRequest("v1/cluster/status");
+      fleetFailure = undefined;
+    } catch (error) {
+      fleetFailure = error;
+    }
+  }
+  setTimeout(refreshFleet, REFRESH_MS);
+  draw();
 }
 
 function refreshView() {
@@ -79,3 +95,4 @@ addEventListener("hashchange", () => {
 });
 draw();
 refresh();
+refreshFleet();

@@ -1,6 +1,7 @@
 // A caller from a list or a search: its use in all regions, under its own quantities.
 
 import { operatorRequest, request } from "./api.js";
+import { offerCredit } from "./credit.js";
 import {
   bar,
   byId,
@@ -19,6 +20,9 @@ import {
 } from "./dom.js";
 
 const PAUSE_MS = 5_000;
+/** Finding the caller's other policies scans every stored name, so it is repeated less often. */
+const RELATED_PAUSE_MS = 60_000;
+const RELATED_TIMEOUT_MS = 30_000;
 /** A caller is near its quota from this share on. */
 const NEAR = 0.8;
 
@@ -49,7 +53,8 @@ export const colourOf = ({ share }) => (share >= NEAR ? "refused" : "near");
 export async function refreshNamed(newStatus) {
   status = newStatus;
   const isNew = current?.path !== callerInUrl();
-  if (isNew) current = { path: callerInUrl(), dueAt: 0 };
+  if (isNew) current = { path: callerInUrl(), dueAt: 0, relatedDueAt: 0 };
+  if (isNew) show(byId("credit-outcome"));
   const caller = current;
   draw();
   if (performance.now() < caller.dueAt) return;
@@ -62,15 +67,53 @@ export async function refreshNamed(newStatus) {
   }
   caller.dueAt = performance.now() + PAUSE_MS;
   draw();
+  if (!caller.error && caller.answer.show && performance.now() >= caller.relatedDueAt) readRelated(caller);
 }
+
+async function readRelated(caller) {
+  const { policy, id } = caller.answer;
+  caller.relatedDueAt = performance.now() + RELATED_PAUSE_MS;
+  try {
+    const { callers, warnings } = await request("v1/callers/usage", { policy, id }, RELATED_TIMEOUT_MS);
+    caller.related = callers.filter((other) => other.policy !== policy);
+    caller.warnings = warnings;
+  } catch (error) {
+    caller.warnings = [`its other policies could not be read: ${error.message}`];
+  }
+  draw();
+}
+
+/** The caller's usage under each policy, starting with the one in the URL. */
+const usages = () => (current.answer ? [current.answer, ...(current.related ?? [])] : []);
+const limitsOf = ({ limits, shadow }) => limits.map((limit) => ({ ...limit, shadow }));
+
+function creditTargets() {
+  return usages().flatMap(({ policy, id, limits }, _, all) => {
+    // A policy without `show` stores no profile that an id could refer to.
+    const selector = status.listed.some((listed) => listed.policy === policy) ? { id } : { attributes: current.answer.show };
+    const suffix = all.some((other) => other.policy === policy && other.id !== id) ? ` (${id.slice(0, 8)})` : "";
+    return limits
+      .filter(({ algorithm, quantity }) => algorithm === "fixed-window" && quantity > 0)
+      .map(({ limit }) => ({ ...selector, policy, limit, label: `${limit} of ${policy}${suffix}` }));
+  });
+}
+
+byId("grant").onclick = async () => {
+  const caller = current;
+  const outcome = await offerCredit(shorten(nameOf(caller.answer)), creditTargets());
+  if (!outcome) return;
+
+  // Other regions need a moment to receive the credit.
+  Object.assign(caller, { dueAt: performance.now() + 1_000, relatedDueAt: 0 });
+  if (caller === current) show(byId("credit-outcome"), outcome);
+};
 
 function draw() {
   const { answer, error } = current;
-  const listed = (name) => status.listed.find(({ policy, limit }) => policy === answer.policy && limit === name);
-  const limits = answer?.limits.map((limit) => ({ ...listed(limit.limit), ...limit }));
-  showLead(byId("named-verdict"), verdict(limits));
+  showLead(byId("named-verdict"), verdict(usages().flatMap(limitsOf)));
+  byId("grant").hidden = Boolean(error) || !answer?.show || !creditTargets().length;
   byId("named-data").classList.toggle("outdated", Boolean(error));
-  show(byId("named-data"), answer && [limitsSection(answer, limits), identitySection(answer)]);
+  show(byId("named-data"), answer && [html("div.stack", usages().map(limitsSection)), identitySection(answer)]);
 }
 
 function verdict(limits) {
@@ -81,7 +124,7 @@ function verdict(limits) {
   const missing = answer.missing_regions;
   const lacks = missing.length > 0 && [" ", html("b.warn", `No answer from ${list(missing)}.`), " Its use and refusals may be higher."];
   const name = shorten(nameOf(answer));
-  return { state: lacks && state === "ok" ? "warn" : state, title: `${name} ${title}`, text: [text, lacks] };
+  return { state: lacks && state === "ok" ? "warn" : state, title: `${name} ${title}`, text: [text, lacks, current.warnings?.map((warning) => [" ", html("b.warn", sentence(warning))])] };
 }
 
 /** The gravest fact about a caller. */
@@ -99,7 +142,7 @@ function judge(limits) {
   if (!current.answer.show && limits.every(({ used }) => used === 0)) {
     return { state: "warn", title: "has no counts", text: "Its name has expired with them, so its own quantities are unknown." };
   }
-  if (!full) return { state: "ok", title: "passes", text: "No limit of this policy can refuse it." };
+  if (!full) return { state: "ok", title: "passes", text: "None of these limits can deny it." };
   const text = about(full, ` is its fullest, with ${number(full.quantity - fullest(full))} of ${number(full.quantity)} left.`);
   return full.share >= NEAR ? { state: "warn", title: "is near its quota", text } : { state: "ok", title: "passes", text };
 }
@@ -110,9 +153,9 @@ function refusalsText({ refused, regions }) {
   return ` refused ${count(refused, "request")} in the last 10 to 15 min, ${list(where)}.`;
 }
 
-function limitsSection({ policy }, limits) {
-  const note = html("span.small", limits[0]?.shadow && "shadow mode, ", `policy ${policy}`);
-  return html("section", html("header", html("h2", "Use in all regions"), note), limits.map(limitRow));
+function limitsSection(usage) {
+  const note = html("span.small", usage.shadow && "shadow mode, ", `${shorten(nameOf(usage))} · ${usage.id.slice(0, 8)}`);
+  return html("section", html("header", html("h2", `Policy ${usage.policy}`), note), limitsOf(usage).map(limitRow));
 }
 
 function limitRow(limit) {
@@ -151,6 +194,7 @@ function identitySection({ show: attributes, id }) {
     "section",
     html("header", html("h2", "Caller"), html("span.small", "as of its last request")),
     html("dl.pairs", Object.entries(attributes ?? {}).map(pair), pair(["id", html("code", id)])),
+    html("p.small.note", "Other policies are listed if they show or count by these attributes. They refresh every minute."),
     html("p.small.note", "To free this caller or to try a request, ", link("#caller", "look it up by its attributes"), "."),
   );
 }

@@ -17,13 +17,15 @@ use crate::{
     time::{Micros, MonoTime, StoreTime},
 };
 
+pub(super) mod handoff;
+
 /// Sums in one command, and commands under way.
 const OPERATIONS_MAX: usize = 64;
 const CALLS_MAX: usize = 8;
 /// The most checks that wait under their own idempotency keys. Further ones enter the sums.
 const NAMED_MAX: usize = 4_096;
 /// How long the store remembers a batch.
-const BATCH_KEPT: Micros = Micros::from_secs(600);
+pub(super) const BATCH_KEPT: Micros = Micros::from_secs(600);
 /// The pause after a call that failed.
 const PAUSE: Micros = Micros::from_millis(50);
 
@@ -34,6 +36,8 @@ pub(crate) struct SumBatch {
     sums: Vec<UnwrittenSum>,
     /// If the store has answered it as a repeat, which brings no counts. Its next command reads them.
     stored: Option<StoredBatch>,
+    /// Whether the store may have applied it without replying.
+    in_doubt: bool,
 }
 
 /// In which epoch the store has had a batch, and when it forgets its idempotency key.
@@ -97,6 +101,10 @@ pub(crate) struct SumQueue {
 impl SumQueue {
     pub(crate) const fn lost(&self) -> u64 {
         self.lost
+    }
+
+    pub(crate) const fn count_lost(&mut self, units: u64) {
+        self.lost = self.lost.saturating_add(units);
     }
 
     /// Whether anything is not written yet.
@@ -165,12 +173,13 @@ impl<G: GuardFamily> SumWriter<G> {
                 let has_room = self.node.with_shard(sum.key, |shard| {
                     shard.unwritten.add(sum, idempotency.is_some(), cluster)
                 });
-                queue.lost += if has_room { 0 } else { sum.units };
+                queue.count_lost(if has_room { 0 } else { sum.units });
                 has_room
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
-                    queue.batches.push_back(SumBatch { idempotency, sums, stored: None });
+                    let batch = SumBatch { idempotency, sums, stored: None, in_doubt: true };
+                    queue.batches.push_back(batch);
                 }
                 _ => queue.has_sums |= !sums.is_empty(),
             }
@@ -241,12 +250,13 @@ impl<G: GuardFamily> SumWriter<G> {
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
         let idempotency = self.node.random_idempotency(BATCH_KEPT);
-        SumBatch { idempotency, sums: sums.to_vec(), stored: None }
+        SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: false }
     }
 
     /// Handles the result of a command that writes sums.
-    pub(crate) fn handle(&self, time: CallTime, batch: SumBatch, result: &StoreResult) {
+    pub(crate) fn handle(&self, time: CallTime, mut batch: SumBatch, result: &StoreResult) {
         let CallTime { now, cluster, .. } = time;
+        batch.in_doubt |= result.as_ref().is_err_and(|failure| !failure.was_not_applied());
         let next = batch.next_after(result);
         if matches!(next, BatchStep::End | BatchStep::Lose) {
             // What was read may have been charged in an earlier epoch.
@@ -267,7 +277,7 @@ impl<G: GuardFamily> SumWriter<G> {
             queue.calls -= 1;
             match next {
                 BatchStep::End => {}
-                BatchStep::Lose => queue.lost += batch.sums[0].still_counting(cluster).1,
+                BatchStep::Lose => queue.count_lost(batch.sums[0].still_counting(cluster).1),
                 BatchStep::Split => {
                     queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
                 }

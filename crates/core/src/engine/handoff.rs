@@ -1,0 +1,99 @@
+//! Handoff: a stopping node passes the writes that its store has not taken to another node of its region.
+//!
+//! Every write keeps its idempotency key. The store therefore applies it once, even if an earlier attempt succeeded
+//! without a reply, or if two nodes adopt it because an acknowledgement was lost.
+
+use alloc::{boxed::Box, vec::Vec};
+
+use bincode::{Decode, Encode};
+
+use super::{Engine, sums::handoff::PendingBatch, update::handoff::PendingUpdate};
+use crate::{
+    guard::{Guard, GuardFamily},
+    ids::{Key, Secret},
+    policy::PolicySet,
+    time::{MonoTime, WindowId},
+};
+
+/// A write that waits for the store, in a form that any node of the region can resume.
+#[derive(Debug, Clone, Encode, Decode)]
+pub struct PendingWrite(Write);
+
+#[derive(Debug, Clone, Encode, Decode)]
+enum Write {
+    Sums(PendingBatch),
+    Update(Box<PendingUpdate>),
+}
+
+/// The usage that a [`PendingWrite`] records for one caller and limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PendingUsage {
+    /// The caller and the limit.
+    pub key: Key,
+    /// The window in which the units were used.
+    pub window_id: WindowId,
+    /// The units. For a settlement, these are the units used since the last settlement that was written.
+    pub units: u64,
+    /// Whether the store may count them anyway, because a write got no reply or a reservation holds them.
+    pub in_doubt: bool,
+}
+
+/// The node has no capacity for more pending writes, and has adopted none of those offered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("too many writes are already waiting for the store")]
+pub struct BacklogFull;
+
+impl PendingWrite {
+    /// The usage that is lost if this write never reaches the store.
+    pub fn usage(&self) -> Vec<PendingUsage> {
+        match &self.0 {
+            Write::Sums(batch) => batch.usage(),
+            Write::Update(update) => update.usage(),
+        }
+    }
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Removes all writes that wait for the store. Return the tickets of calls in flight first, or theirs are missed.
+    pub fn take_pending(&self, secret: &Secret, now: MonoTime) -> Vec<PendingWrite> {
+        let sums = self.sums.take_pending(now).into_iter().map(Write::Sums);
+        let updates = self.take_updates(secret, now).into_iter().map(Box::new).map(Write::Update);
+        sums.chain(updates).map(PendingWrite).collect()
+    }
+
+    /// Queues the writes of another node of this region. Returns the usage that this node cannot write, because it
+    /// does not know the limit or the write is invalid.
+    ///
+    /// # Errors
+    ///
+    /// If they do not all fit into the queues.
+    pub fn adopt_pending(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        writes: &[PendingWrite],
+    ) -> Result<Vec<PendingUsage>, BacklogFull> {
+        let batches = writes.iter().filter(|write| matches!(write.0, Write::Sums(_))).count();
+        let updates = writes.len() - batches;
+        if !self.sums.can_adopt(batches) || !self.updates.with(|queue| queue.can_adopt(updates)) {
+            return Err(BacklogFull);
+        }
+
+        // Checks must take the adopted sums into account from now on.
+        self.has_fallen_back.store(true, core::sync::atomic::Ordering::Relaxed);
+        let mut lost = Vec::new();
+        for write in writes {
+            lost.extend(match &write.0 {
+                Write::Sums(batch) => self.sums.adopt(now, batch),
+                Write::Update(update) => self.adopt_update(policies, secret, now, update),
+            });
+        }
+        Ok(lost)
+    }
+
+    /// Adds to [`lost_units`](super::EngineStatus::lost_units).
+    pub fn count_lost(&self, units: u64) {
+        self.sums.queue.with(|queue| queue.count_lost(units));
+    }
+}

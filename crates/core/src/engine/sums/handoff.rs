@@ -1,0 +1,152 @@
+//! Moves batches of sums between nodes, for [handoff](crate::engine::handoff).
+
+use alloc::vec::Vec;
+use core::mem;
+
+use bincode::{Decode, Encode};
+
+use super::{OPERATIONS_MAX, SumBatch, SumWriter};
+use crate::{
+    check::plan::CALL_LIMITS_MAX,
+    counts::UnwrittenSum,
+    engine::PendingUsage,
+    guard::{Guard, GuardFamily},
+    ids::Caller,
+    policy::{Counting, Scope},
+    store::{COUNT_MAX, Idempotency},
+    time::{ClusterTime, MonoTime},
+    wire::WireLimit,
+};
+
+/// The queue length beyond which a node adopts no batches. Full batches then hold about a million sums.
+const MAX_BATCHES: usize = 16_384;
+
+/// A [`SumBatch`] in transit.
+#[derive(Debug, Clone, Encode, Decode)]
+pub(crate) struct PendingBatch {
+    idempotency: Idempotency,
+    sums: Vec<PendingSum>,
+    in_doubt: bool,
+}
+
+#[derive(Debug, Clone, Encode, Decode)]
+struct PendingSum {
+    caller: Caller,
+    limit: WireLimit,
+    // `WireLimit` describes only global limits, which are never logs.
+    is_regional: bool,
+    is_log: bool,
+    units: u64,
+    empty_at: ClusterTime,
+    nodes: u64,
+}
+
+impl PendingSum {
+    fn new(sum: &UnwrittenSum, now: ClusterTime) -> Self {
+        Self {
+            caller: sum.key.caller,
+            limit: WireLimit::of(&sum.shape, sum.window_id),
+            is_regional: !sum.shape.is_global(),
+            is_log: sum.shape.counting == Counting::SlidingLog,
+            units: sum.still_counting(now).1,
+            empty_at: sum.empty_at,
+            nodes: sum.nodes,
+        }
+    }
+
+    /// Returns `None` if this node could not have admitted such a sum itself.
+    fn restore(&self, now: ClusterTime) -> Option<UnwrittenSum> {
+        let (mut shape, window_id) = self.limit.read().ok()??;
+        if shape.is_strict() || window_id > shape.window.id_at(now).next() {
+            return None;
+        }
+
+        if self.is_regional {
+            shape.scope = Scope::Region;
+        }
+        if self.is_log {
+            shape.counting = Counting::SlidingLog;
+        }
+        Some(UnwrittenSum {
+            key: self.limit.key(self.caller),
+            shape,
+            window_id,
+            units: self.units.min(COUNT_MAX),
+            empty_at: self.empty_at,
+            nodes: self.nodes,
+        })
+    }
+}
+
+impl PendingBatch {
+    pub(crate) fn usage(&self) -> Vec<PendingUsage> {
+        let usage = |sum: &PendingSum| PendingUsage {
+            key: sum.limit.key(sum.caller),
+            window_id: sum.limit.window_id(),
+            units: sum.units,
+            in_doubt: self.in_doubt,
+        };
+        self.sums.iter().map(usage).collect()
+    }
+
+    fn restore(&self, now: ClusterTime) -> Option<SumBatch> {
+        let sums: Vec<_> = self.sums.iter().map(|sum| sum.restore(now)).collect::<Option<_>>()?;
+        let Self { idempotency, in_doubt, .. } = *self;
+        let is_valid = (1..=CALL_LIMITS_MAX).contains(&sums.len());
+        is_valid.then_some(SumBatch { idempotency, sums, stored: None, in_doubt })
+    }
+}
+
+impl<G: GuardFamily> SumWriter<G> {
+    /// Removes all sums, and returns those that still count and that the store is not known to have.
+    pub(crate) fn take_pending(&self, now: MonoTime) -> Vec<PendingBatch> {
+        let cluster = self.node.cluster_time(now);
+        let mut sums = Vec::new();
+        let mut batches = self.queue.with(|queue| {
+            for shard in &self.node.shards {
+                shard.with(|shard| shard.unwritten.take(usize::MAX, &mut sums));
+            }
+            queue.has_sums = false;
+            mem::take(&mut queue.batches)
+        });
+        for sum in batches.iter().flat_map(|batch| &batch.sums).chain(&sums) {
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
+        }
+
+        let still_counts = |sum: &UnwrittenSum| sum.still_counting(cluster).1 > 0;
+        batches.retain(|batch| batch.stored.is_none() && batch.sums.iter().any(still_counts));
+        sums.retain(still_counts);
+        sums.sort_by_key(|sum| (self.bucket_of(sum), sum.window_id));
+        for shard in sums.chunk_by(|a, b| self.bucket_of(a) == self.bucket_of(b)) {
+            batches.extend(shard.chunks(OPERATIONS_MAX).map(|sums| self.batch_of(sums)));
+        }
+
+        let export = |batch: SumBatch| PendingBatch {
+            idempotency: batch.idempotency,
+            sums: batch.sums.iter().map(|sum| PendingSum::new(sum, cluster)).collect(),
+            in_doubt: batch.in_doubt,
+        };
+        batches.into_iter().map(export).collect()
+    }
+
+    pub(crate) fn can_adopt(&self, batches: usize) -> bool {
+        batches == 0 || self.queue.with(|queue| queue.batches.len() + batches <= MAX_BATCHES)
+    }
+
+    /// Queues another node's batch. Returns its usage instead if it is invalid.
+    pub(crate) fn adopt(&self, now: MonoTime, pending: &PendingBatch) -> Vec<PendingUsage> {
+        let cluster = self.node.cluster_time(now);
+        let Some(batch) = pending.restore(cluster) else { return pending.usage() };
+
+        // The table only informs `degrade`: the batch is written even if the table is full.
+        for mut sum in batch.sums.iter().copied() {
+            if matches!(sum.shape.counting, Counting::Bucket { .. }) {
+                // Batched units do not drain, so they would fill the token bucket for the rest of the outage.
+                sum.units = 0;
+            }
+            self.node.with_shard(sum.key, |shard| shard.unwritten.add(&mut sum, true, cluster));
+        }
+        self.queue.with(|queue| queue.batches.push_back(batch));
+        Vec::new()
+    }
+}

@@ -1,0 +1,88 @@
+//! Handoff of pending writes between the nodes of a region.
+
+use super::*;
+use crate::engine::{PendingUsage, PendingWrite};
+
+fn world() -> World {
+    let mut world = World::tuned(POLICIES, &[EU, EU, US], |settings| {
+        // Only a store with a timeout can lose a reply, so only it remembers reports without a key.
+        settings.call_max = Some(Micros::from_secs(1));
+    });
+    world.run(1_000);
+    world
+}
+
+fn admit_without_store(world: &World, cost: u64) {
+    let plan = world.try_plan(0, "k", cost, Purpose::Charge, &CheckOptions::default());
+    let CheckPlan::Send(_, ticket) = plan else { panic!("{plan:?}") };
+    assert!(world.complete(0, ticket, Err(StoreFailure::Unreachable)).allowed);
+}
+
+fn enqueue(world: &World, step: UpdateStep) {
+    let UpdateStep::Send(_, ticket) = step else { panic!("{step:?}") };
+    let step = world.nodes[0].handle_update(world.now, ticket, &Err(StoreFailure::Unreachable));
+    assert!(matches!(step, UpdateStep::Done(Ok(_))), "{step:?}");
+}
+
+fn stop_and_restart(world: &mut World, node: usize) -> Vec<PendingWrite> {
+    let writes = world.nodes[node].take_pending(&SECRET, world.now);
+    assert_eq!(world.nodes[node].stats().unwritten, 0);
+    world.restart(node);
+    writes
+}
+
+fn adopt(world: &World, node: usize, writes: &[PendingWrite]) {
+    let lost = world.nodes[node].adopt_pending(&world.policies, &SECRET, world.now, writes);
+    assert_eq!(lost, Ok(Vec::new()));
+}
+
+#[test]
+fn writes_count_once_after_lost_replies_and_duplicate_handoffs() {
+    for fate in FATES {
+        let mut world = world();
+        let reservation = world.reserve(0, 10);
+        admit_without_store(&world, 1);
+        enqueue(&world, world.report(0, 2, &CheckOptions::default()));
+        enqueue(&world, world.nodes[0].settle(&world.policies, world.now, reservation, 4, true));
+        world.run_with(300, |_| fate);
+        admit_without_store(&world, 8);
+
+        let writes = stop_and_restart(&mut world, 0);
+        adopt(&world, 1, &writes);
+        let writes = stop_and_restart(&mut world, 1);
+        adopt(&world, 0, &writes);
+        adopt(&world, 1, &writes);
+        world.run(7_000);
+
+        assert_eq!(world.used_everywhere(), [15; 3], "{fate:?}");
+        let regional = [0, 2].map(|node| world.usage(node, "k").limits[1].used);
+        assert_eq!(regional, [15, 0], "{fate:?}");
+    }
+}
+
+#[test]
+fn a_timely_settlement_counts_even_if_it_is_adopted_long_after_its_reservation_expired() {
+    let mut world = world();
+    let reservation = world.reserve(0, 10);
+    enqueue(&world, world.nodes[0].settle(&world.policies, world.now, reservation, 4, true));
+
+    let writes = stop_and_restart(&mut world, 0);
+    world.run(120_000);
+    adopt(&world, 1, &writes);
+    world.run(2_000);
+
+    assert_eq!(world.used_everywhere(), [4; 3]);
+}
+
+#[test]
+fn a_report_for_an_unknown_limit_is_returned_as_lost() {
+    let mut world = world();
+    enqueue(&world, world.report(0, 2, &CheckOptions::default()));
+    let writes = stop_and_restart(&mut world, 0);
+
+    let renamed = parse(&POLICIES.replace("hourly", "renamed"));
+    let lost = world.nodes[1].adopt_pending(&renamed, &SECRET, world.now, &writes);
+
+    let key = world.key("k", 0);
+    assert_eq!(lost, Ok([PendingUsage { key, window_id: HOUR, units: 2, in_doubt: false }].into()));
+}

@@ -1,0 +1,125 @@
+//! The reads and reports of an import.
+//!
+//! Unlike other reports, these are pinned to one window and never queued. A queued report would be invisible to a
+//! repeated import, which would then charge the same shortfall again.
+
+use alloc::collections::BTreeMap;
+
+use crate::{
+    check::{CheckTicket, MatchedLimit, Purpose, plan::PlannedLimit},
+    clock::HybridClock,
+    counts::entries_of,
+    engine::{Engine, StoreResult},
+    guard::{Guard, GuardFamily},
+    ids::RegionNumber,
+    store::{Counts, OperationReply, StoreCommand, StoreReply},
+    time::{Anchor, MonoTime, WindowId},
+};
+
+/// A caller's usage in one window, according to the local store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WindowUsage {
+    /// Each region's counts, summed over its epochs. The local region appears under its real number.
+    pub regions: BTreeMap<RegionNumber, Counts>,
+    /// Whether the local region has overspent a `strict` allocation that other regions can still cover.
+    pub has_debt: bool,
+}
+
+/// Why a read or report of an import has no result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImportFailure {
+    /// The caller has moved on to a later window. Nothing was charged.
+    WindowEnded,
+    /// The store did not confirm the command. Read the usage again before retrying a report.
+    Unconfirmed,
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Plans a read ([`Purpose::Usage`]) or a report ([`Purpose::Report`]) in exactly this window. Pass the store's
+    /// result to [`handle_import`](Self::handle_import).
+    ///
+    /// # Errors
+    ///
+    /// If the window is not the caller's current one.
+    pub fn plan_import(
+        &self,
+        now: MonoTime,
+        purpose: Purpose,
+        limit: &MatchedLimit,
+        anchor: Option<Anchor>,
+        window_id: WindowId,
+    ) -> Result<(StoreCommand, CheckTicket), ImportFailure> {
+        let plan = PlannedLimit { anchor, ..limit.plan() };
+        let mut ticket = CheckTicket::new(purpose, [plan].into(), now);
+        let command = self.build_command(&mut ticket, now, None);
+
+        match ticket.planned[0].window_id {
+            current if current == window_id => Ok((command, ticket)),
+            current if current > window_id => Err(ImportFailure::WindowEnded),
+            _ => Err(ImportFailure::Unconfirmed),
+        }
+    }
+
+    /// Handles the store's result. A report is replicated and requests any `strict` debt, even if its cost is 0.
+    ///
+    /// # Errors
+    ///
+    /// If the store failed, or is in another window.
+    pub fn handle_import(
+        &self,
+        now: MonoTime,
+        mut ticket: CheckTicket,
+        result: &StoreResult,
+    ) -> Result<WindowUsage, ImportFailure> {
+        let is_report = ticket.purpose == Purpose::Report;
+        let plan = &ticket.planned[0];
+        if is_report && (result.is_err() || plan.cost == 0) {
+            // The store may hold usage that no node has replicated.
+            self.records.refresh_limit(now, plan);
+        }
+
+        let reply = result.as_ref().map_err(|_| ImportFailure::Unconfirmed)?;
+        self.healing.handle_epoch(now, self.node.bucket_of(plan.key.caller), reply.epoch());
+        self.handle_store_clock(ticket.sent_at, now, reply.now());
+        let replies = match reply {
+            StoreReply::Done { admitted, operations, .. } if *admitted || !is_report => operations,
+            StoreReply::WrongWindow { newest, .. } if newest.first() > Some(&plan.window_id) => {
+                return Err(ImportFailure::WindowEnded);
+            }
+            _ => return Err(ImportFailure::Unconfirmed),
+        };
+
+        if is_report {
+            self.node.clock.with(HybridClock::settle);
+            let time = self.node.call_time(ticket.sent_at, now);
+            if !self.observe_check(time, &ticket, true, replies) {
+                return Err(ImportFailure::Unconfirmed);
+            }
+            self.verdicts_after(now, &mut ticket, replies);
+        } else {
+            self.apply_credits(&mut ticket, replies);
+        }
+
+        let reply = replies.first().ok_or(ImportFailure::Unconfirmed)?;
+        Ok(self.window_usage(now, &ticket.planned[0], reply))
+    }
+
+    fn window_usage(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        reply: &OperationReply,
+    ) -> WindowUsage {
+        let mut regions = BTreeMap::<_, Counts>::new();
+        let entries = entries_of(plan.window_id, reply);
+        for entry in entries.of(plan.window_id).filter(|entry| entry.has_region()) {
+            let region = if entry.is_own() { self.node.own_region } else { entry.region };
+            let sum = regions.entry(region).or_default();
+            *sum = sum.plus(entry.counts);
+        }
+
+        let record = plan.allocation.and_then(|_| self.node.record_of(plan));
+        let has_debt = record.is_some_and(|record| self.transfers.has_debt(now, record, reply));
+        WindowUsage { regions, has_debt }
+    }
+}

@@ -1,0 +1,395 @@
+//! The health of every region and node: the single source for `tidegate status` and the console's headline.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bincode::{Decode, Encode};
+use futures_util::future::{join_all, select_ok};
+use serde::Serialize;
+use tidegate_core::{
+    ids::{Boot, NodeId},
+    time::{Micros, MonoTime},
+};
+use tokio::{sync::Mutex, time::timeout};
+
+use super::{
+    ClusterQueries,
+    regions::{RegionQuery, read},
+};
+use crate::control::{NodeProblem, ProblemKind};
+
+const REGION_TIMEOUT: Duration = Duration::from_secs(2);
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Several nodes per region are queried at once, so that one frozen node does not hide its whole region.
+const HEDGED_REQUESTS: usize = 3;
+/// The status needs no token, so a flood of requests must not fan out to every node.
+const CACHE_TTL: Micros = Micros::from_millis(500);
+const MAX_NODE_PROBLEMS: usize = 20;
+const MAX_FLEET_PROBLEMS: usize = 100;
+
+/// The health of the whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FleetStatus {
+    /// Whether there are no problems. Warnings do not count.
+    pub healthy: bool,
+    /// Every region, sorted by name.
+    pub regions: Vec<RegionStatus>,
+    /// Up to 100 problems, most severe first.
+    pub problems: Vec<FleetProblem>,
+    /// Up to 100 risks that cause no denials, each prefixed with its region.
+    pub warnings: Vec<String>,
+}
+
+/// A region and its nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RegionStatus {
+    /// The region's name.
+    pub region: String,
+    /// Sorted by name. Nodes that shut down cleanly are omitted.
+    pub nodes: Vec<NodeStatus>,
+}
+
+/// A node that is expected to be running.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct NodeStatus {
+    /// The node's name.
+    pub node: String,
+    /// Whether it responded in time.
+    pub reachable: bool,
+    /// Whether it responded and reported no problems.
+    pub healthy: bool,
+    /// Its release, if it responded.
+    pub version: Option<String>,
+    /// The hash of its policies, if it responded.
+    pub policy_hash: Option<String>,
+}
+
+/// A problem, listed once for all the nodes of a region that have it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FleetProblem {
+    /// The category.
+    pub kind: ProblemKind,
+    /// The affected region.
+    pub region: String,
+    /// The affected nodes. Empty if the region has none.
+    pub nodes: Vec<String>,
+    /// The symptom.
+    pub text: String,
+    /// The operator's next step.
+    pub action: String,
+}
+
+type ProblemSource = Box<dyn Fn() -> Vec<NodeProblem> + Send + Sync>;
+
+#[derive(Default)]
+pub(super) struct FleetState {
+    problem_source: OnceLock<ProblemSource>,
+    cache: Mutex<Option<(MonoTime, Arc<FleetStatus>)>>,
+}
+
+/// One run of a node.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+struct Incarnation {
+    region: String,
+    node: String,
+    boot: u64,
+}
+
+impl Incarnation {
+    fn new(id: &NodeId, boot: Boot) -> Self {
+        Self { region: id.region.to_string(), node: id.node.to_string(), boot: boot.0 }
+    }
+}
+
+#[derive(Debug, Encode, Decode)]
+struct NodeReport {
+    id: Incarnation,
+    version: String,
+    policy_hash: String,
+    problems: Vec<NodeProblem>,
+    /// The region that each replication problem is about, and its text.
+    silent_regions: Vec<(String, String)>,
+    warnings: Vec<String>,
+}
+
+/// The merged observations of one or more nodes.
+#[derive(Debug, Default, Encode, Decode)]
+pub(super) struct HealthReport {
+    nodes: Vec<NodeReport>,
+    /// Peers that were seen running.
+    seen: BTreeSet<Incarnation>,
+    /// Peers that were seen shutting down. One witness is enough.
+    departed: BTreeSet<Incarnation>,
+}
+
+impl ClusterQueries {
+    /// Collects the health of every region and node. Takes at most 2 s, and is cached for 500 ms.
+    pub async fn fleet_status(&self) -> Arc<FleetStatus> {
+        let clock = self.limiter().clock();
+        let mut cache = self.fleet.cache.lock().await;
+        if let Some((collected_at, status)) = &*cache
+            && clock.now().since(*collected_at) < CACHE_TTL
+        {
+            return Arc::clone(status);
+        }
+
+        let regions = self.regions();
+        let requests =
+            regions.iter().map(|region| timeout(REGION_TIMEOUT, self.query_health(region)));
+        let responses = join_all(requests).await;
+        let report = responses
+            .into_iter()
+            .flatten()
+            .flatten()
+            .fold(HealthReport::default(), HealthReport::merge);
+
+        let status = Arc::new(report.summarize(&regions));
+        *cache = Some((clock.now(), Arc::clone(&status)));
+        status
+    }
+
+    /// Reports the problems of the whole process, rather than only the limiter's. Only the first call has an effect.
+    pub fn set_problem_source(
+        &self,
+        source: impl Fn() -> Vec<NodeProblem> + Send + Sync + 'static,
+    ) {
+        self.fleet.problem_source.get_or_init(|| Box::new(source));
+    }
+
+    async fn query_health(&self, region: &str) -> Option<HealthReport> {
+        if region == self.own_region() {
+            return Some(self.region_health().await);
+        }
+
+        let mut peers = self.peers_in(region);
+        if peers.is_empty() {
+            // Behind a load balancer, any sibling may hold the only connection to that region.
+            peers = self.peers_in(self.own_region());
+        } else {
+            peers.truncate(HEDGED_REQUESTS);
+        }
+        if peers.is_empty() {
+            return None;
+        }
+
+        let query = RegionQuery::RegionHealth;
+        let requests = peers.iter().map(|peer| Box::pin(self.send(peer, region, &query)));
+        let (response, _) = select_ok(requests).await.ok()?;
+        read(&response).ok()
+    }
+
+    /// The reports of this node and its siblings.
+    pub(super) async fn region_health(&self) -> HealthReport {
+        let region = self.own_region();
+        let siblings = self.peers_in(region);
+        let query = RegionQuery::NodeHealth;
+        let requests =
+            siblings.iter().map(|peer| timeout(SIBLING_TIMEOUT, self.send(peer, region, &query)));
+
+        let responses = join_all(requests).await.into_iter().flatten().flatten();
+        responses
+            .filter_map(|bytes| read(&bytes).ok())
+            .fold(self.node_health(), HealthReport::merge)
+    }
+
+    pub(super) fn node_health(&self) -> HealthReport {
+        let source = self.fleet.problem_source.get();
+        let mut problems = source.map_or_else(|| self.control.problems(), |source| source());
+        problems.sort_by_key(|problem| problem.kind);
+        problems.truncate(MAX_NODE_PROBLEMS);
+
+        let session = self.limiter().engine().session();
+        let node = NodeReport {
+            id: Incarnation::new(&session.id, session.boot),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            policy_hash: self.limiter().policies().hash.to_string(),
+            problems,
+            silent_regions: self.control.silent_regions(),
+            warnings: self.control.warnings(),
+        };
+        HealthReport { nodes: vec![node], ..self.observed_peers() }
+    }
+
+    fn observed_peers(&self) -> HealthReport {
+        let mut report = HealthReport::default();
+        let network = self.control.network();
+        let Some(transport) = network.transport() else { return report };
+
+        // Gossip lists dead members for 20 minutes however they ended, so only a witness can report one as lost.
+        let members = network.members();
+        for departure in transport.departures() {
+            let peer = Incarnation::new(&departure.session.id, departure.session.boot);
+            if departure.is_clean {
+                report.departed.insert(peer);
+            } else if members.iter().any(|member| member.id == departure.session.id) {
+                report.seen.insert(peer);
+            }
+        }
+        for member in members.iter().filter(|member| member.live) {
+            report.seen.insert(Incarnation::new(&member.id, member.boot));
+        }
+        for connection in transport.connections() {
+            report.seen.insert(Incarnation::new(&connection.session.id, connection.session.boot));
+        }
+        report
+    }
+}
+
+impl HealthReport {
+    fn merge(mut self, other: Self) -> Self {
+        self.nodes.extend(other.nodes);
+        self.seen.extend(other.seen);
+        self.departed.extend(other.departed);
+        self
+    }
+
+    /// Drops replication problems that another region's outage explains, so that healthy regions are not blamed.
+    fn suppress_symptoms(&mut self, regions: &[String]) {
+        let has_store = |node: &NodeReport| {
+            node.problems.iter().all(|problem| problem.kind != ProblemKind::Store)
+        };
+        let is_down = |region: &&String| {
+            !self.nodes.iter().any(|node| node.id.region == **region && has_store(node))
+        };
+        let down: Vec<_> = regions.iter().filter(is_down).collect();
+
+        for node in &mut self.nodes {
+            for (_, symptom) in
+                node.silent_regions.iter().filter(|(region, _)| down.contains(&region))
+            {
+                node.problems.retain(|problem| problem.text != *symptom);
+            }
+        }
+    }
+
+    fn summarize(mut self, regions: &[String]) -> FleetStatus {
+        self.suppress_symptoms(regions);
+        let regions: Vec<_> = regions.iter().map(|region| self.region_status(region)).collect();
+
+        let mut problems = self.reported_problems();
+        problems.extend(regions.iter().filter_map(reachability_problem));
+        problems.sort_by_key(|problem| problem.kind);
+        problems.truncate(MAX_FLEET_PROBLEMS);
+
+        let mut warnings = BTreeSet::new();
+        for node in &self.nodes {
+            warnings.extend(
+                node.warnings.iter().map(|text| format!("region {}: {text}", node.id.region)),
+            );
+        }
+        let warnings = warnings.into_iter().take(MAX_FLEET_PROBLEMS).collect();
+
+        FleetStatus { healthy: problems.is_empty(), regions, problems, warnings }
+    }
+
+    fn region_status(&self, region: &str) -> RegionStatus {
+        let mut nodes = BTreeMap::new();
+
+        // The sets are sorted by boot number, so a node's latest incarnation decides.
+        for peer in self.seen.union(&self.departed).filter(|peer| peer.region == region) {
+            if self.departed.contains(peer) {
+                nodes.remove(&peer.node);
+            } else {
+                nodes.insert(
+                    &peer.node,
+                    NodeStatus { node: peer.node.clone(), ..NodeStatus::default() },
+                );
+            }
+        }
+
+        for report in self.nodes.iter().filter(|report| report.id.region == region) {
+            let status = NodeStatus {
+                node: report.id.node.clone(),
+                reachable: true,
+                healthy: report.problems.is_empty(),
+                version: Some(report.version.clone()),
+                policy_hash: Some(report.policy_hash.clone()),
+            };
+            nodes.insert(&report.id.node, status);
+        }
+        RegionStatus { region: region.to_owned(), nodes: nodes.into_values().collect() }
+    }
+
+    fn reported_problems(&self) -> Vec<FleetProblem> {
+        let mut affected: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for node in &self.nodes {
+            for problem in &node.problems {
+                affected
+                    .entry((&node.id.region, problem))
+                    .or_default()
+                    .insert(node.id.node.clone());
+            }
+        }
+
+        let groups = affected.into_iter();
+        groups
+            .map(|((region, problem), nodes)| {
+                FleetProblem::new(problem.kind, &problem.text, region, nodes)
+            })
+            .collect()
+    }
+}
+
+fn reachability_problem(status: &RegionStatus) -> Option<FleetProblem> {
+    let unreachable = status.nodes.iter().filter(|node| !node.reachable);
+    let names: BTreeSet<_> = unreachable.map(|node| node.node.clone()).collect();
+
+    let (kind, text) = if names.len() == status.nodes.len() {
+        (ProblemKind::UnreachableRegion, "no node of this region responds")
+    } else if names.is_empty() {
+        return None;
+    } else {
+        (
+            ProblemKind::UnreachableNode,
+            "no response and no clean shutdown; a lost node is listed for 20 minutes",
+        )
+    };
+    Some(FleetProblem::new(kind, text, &status.region, names))
+}
+
+impl FleetProblem {
+    fn new(kind: ProblemKind, message: &str, region: &str, nodes: BTreeSet<String>) -> Self {
+        let (text, action) = match standard_action(kind) {
+            Some(action) => (message, action),
+            None => message.rsplit_once(": ").unwrap_or((message, "check the node's log")),
+        };
+        Self {
+            kind,
+            region: region.to_owned(),
+            nodes: nodes.into_iter().collect(),
+            text: text.to_owned(),
+            action: action.to_owned(),
+        }
+    }
+}
+
+/// The next step for a kind of problem, or `None` if its messages end with a more specific one.
+const fn standard_action(kind: ProblemKind) -> Option<&'static str> {
+    Some(match kind {
+        ProblemKind::UnreachableRegion => {
+            "start the region's nodes, or restore UDP connectivity to their `cluster.listen`"
+        }
+        ProblemKind::UnreachableNode => {
+            "restart the node or check its network, unless it has been replaced"
+        }
+        ProblemKind::Store => "check the region's Redis with `tidegate store check`",
+        ProblemKind::LimitsClosed => "correct the clock or the list of regions",
+        ProblemKind::Certificate => "issue a new certificate with `tidegate certs`",
+        ProblemKind::Quarantine => "find out who is using the quarantined node's certificate",
+        ProblemKind::RejectedFile => "correct the file",
+        ProblemKind::PolicySource => "check the policy source and its cache",
+        ProblemKind::RolledBack => "correct the policies in their source",
+        ProblemKind::Events => "check `[notify]` and its receiver",
+        ProblemKind::Recovering | ProblemKind::Starting | ProblemKind::Stopping => {
+            "wait, and check the node's log if this takes more than a minute"
+        }
+        ProblemKind::Mismatch
+        | ProblemKind::DuplicateName
+        | ProblemKind::SilentRegion
+        | ProblemKind::PolicyDrift
+        | ProblemKind::Webhooks => return None,
+    })
+}

@@ -1,0 +1,274 @@
+//! One region's part of an import: reading callers from its store, and charging them there.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bincode::{Decode, Encode};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use tidegate_core::{
+    check::{MatchedLimit, Purpose},
+    engine::{ImportFailure, WindowUsage},
+    ids::{Caller, LimitId, RegionName, RegionNumber},
+    policy::{Limit, Policy},
+    store::{COUNT_MAX, Counts},
+    time::{Anchor, WindowId},
+};
+use tidegate_store::directory::Note;
+use tokio::time::timeout;
+
+use super::MAX_IMPORT_ROWS;
+use crate::{
+    background::resets::ANNOUNCED_FOR,
+    callers::{Profile, Score, name_key},
+    codec,
+    queries::{
+        ClusterQueries,
+        caller::find_limit,
+        regions::{self, RegionQuery},
+    },
+};
+
+/// Checks share the store's call limit with an import.
+const MAX_CONCURRENT_CALLS: usize = 16;
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One window of one caller.
+#[derive(Debug, Clone, Copy, Encode, Decode)]
+pub(super) struct CallerWindow {
+    pub(super) caller: [u8; 16],
+    pub(super) window_id: u64,
+    pub(super) anchor: Option<Anchor>,
+    /// `None` if the caller is unlimited.
+    pub(super) quota: Option<u64>,
+}
+
+impl CallerWindow {
+    pub(super) fn caller(&self) -> Caller {
+        Caller::from_bytes(self.caller)
+    }
+}
+
+#[derive(Debug, Clone, Encode, Decode)]
+pub(in crate::queries) struct ReadQuery {
+    pub(super) limit: u32,
+    pub(super) records: Vec<CallerWindow>,
+}
+
+#[derive(Debug, Clone, Default, Encode, Decode)]
+pub(in crate::queries) struct WriteQuery {
+    pub(super) limit: u32,
+    pub(super) writes: Vec<Write>,
+}
+
+#[derive(Debug, Clone, Encode, Decode)]
+pub(super) struct Write {
+    pub(super) record: CallerWindow,
+    /// The region's total charges afterwards, before refunds. Unlike an increment, a total can be delivered twice.
+    pub(super) charged: u64,
+    pub(super) labels: Option<Vec<(String, String)>>,
+}
+
+/// A caller's window according to one region.
+#[derive(Debug, Default, Encode, Decode)]
+pub(in crate::queries) struct Reading {
+    /// Used and refunded units, by region number.
+    counts: BTreeMap<u32, (u64, u64)>,
+    pub(super) profile: Option<Profile>,
+    pub(super) has_debt: bool,
+    pub(super) has_ended: bool,
+    pub(super) is_resetting: bool,
+}
+
+impl Reading {
+    /// Merges the counts of several regions' readings, as replication eventually will.
+    pub(super) fn merge<'a>(readings: impl Iterator<Item = &'a Self>) -> Self {
+        let mut merged = Self::default();
+        for (&region, &(used, refunded)) in readings.flat_map(|reading| &reading.counts) {
+            let known = merged.counts.entry(region).or_default();
+            *known = (known.0.max(used), known.1.max(refunded));
+        }
+        merged
+    }
+
+    pub(super) fn counts_of(&self, region: &str) -> Counts {
+        let number = RegionName::new(region).ok().map(|name| RegionNumber::of(&name).0);
+        let (used, refunded) =
+            number.and_then(|number| self.counts.get(&number)).copied().unwrap_or_default();
+        Counts { used, refunded: refunded.min(used) }
+    }
+
+    /// The net usage of all regions.
+    pub(super) fn total(&self) -> u64 {
+        let net = self.counts.values().map(|(used, refunded)| used.saturating_sub(*refunded));
+        net.fold(0, u64::saturating_add)
+    }
+
+    fn add(&mut self, usage: &WindowUsage) {
+        for (region, counts) in &usage.regions {
+            let (used, refunded) = self.counts.entry(region.0).or_default();
+            *used = used.saturating_add(counts.used);
+            *refunded = refunded.saturating_add(counts.refunded);
+        }
+    }
+}
+
+impl ClusterQueries {
+    pub(in crate::queries) async fn read_import(
+        &self,
+        query: &ReadQuery,
+    ) -> Result<Vec<Reading>, String> {
+        let policies = self.limiter().policies();
+        let (policy, limit) = find_limit(&policies, query.limit)?;
+        let store = LimitStore { queries: self, policy, limit };
+        let records = &query.records[..query.records.len().min(MAX_IMPORT_ROWS)];
+
+        let resetting = self.regional_resets(query.limit).await;
+        let profiles = store.profiles(records).await?;
+        let reads: Vec<_> = records.iter().map(|record| store.read(*record)).collect();
+        let mut readings: Vec<_> =
+            stream::iter(reads).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
+
+        for ((reading, profile), record) in readings.iter_mut().zip(profiles).zip(records) {
+            reading.profile = profile;
+            reading.is_resetting = resetting.contains(&record.caller);
+        }
+        Ok(readings)
+    }
+
+    pub(in crate::queries) async fn write_import(&self, query: &WriteQuery) -> Result<(), String> {
+        let policies = self.limiter().policies();
+        let (policy, limit) = find_limit(&policies, query.limit)?;
+        let store = LimitStore { queries: self, policy, limit };
+        let writes = &query.writes[..query.writes.len().min(MAX_IMPORT_ROWS)];
+
+        // A charge reads and then adds, so concurrent imports would both add the same shortfall.
+        let _guard = self.importing.lock().await;
+        store.write_labels(writes).await?;
+        let charges: Vec<_> = writes.iter().map(|write| store.charge(write)).collect();
+        stream::iter(charges).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await
+    }
+
+    /// The callers of a limit whose reset may still be spreading, as far as this node knows.
+    pub(in crate::queries) fn recent_resets(&self, limit: u32) -> Vec<[u8; 16]> {
+        let now = self.limiter().clock().now();
+        let callers = self.limiter().engine().recent_resets(now, LimitId(limit), ANNOUNCED_FOR);
+        callers.into_iter().map(Caller::to_bytes).collect()
+    }
+
+    /// Asks every node of the region, because at first only the node that accepted a reset knows of it.
+    async fn regional_resets(&self, limit: u32) -> Vec<[u8; 16]> {
+        let query = &RegionQuery::RecentResets { limit };
+        let requests = self.peers_in(self.own_region()).into_iter().map(|peer| async move {
+            let response =
+                timeout(SIBLING_TIMEOUT, self.send(&peer, self.own_region(), query)).await;
+            regions::read::<Vec<[u8; 16]>>(&response.ok()?.ok()?).ok()
+        });
+
+        // A node that has crashed no longer spreads its resets.
+        let responses = join_all(requests).await;
+        responses.into_iter().flatten().flatten().chain(self.recent_resets(limit)).collect()
+    }
+}
+
+/// The local store's records of one limit.
+struct LimitStore<'a> {
+    queries: &'a ClusterQueries,
+    policy: &'a Policy,
+    limit: &'a Limit,
+}
+
+impl LimitStore<'_> {
+    /// Runs one command. Returns `None` if the window has ended.
+    async fn call(
+        &self,
+        purpose: Purpose,
+        record: CallerWindow,
+        cost: u64,
+    ) -> Result<Option<WindowUsage>, String> {
+        let policy = Arc::new(self.policy.only(self.limit, record.quota));
+        let matched = MatchedLimit { policy, caller: record.caller(), cost };
+        // The anchor may come from a peer, and decoding does not validate it.
+        let anchor = record
+            .anchor
+            .map(Anchor::month_and_day)
+            .and_then(|(month, day)| Anchor::new(month, day));
+
+        match self
+            .queries
+            .limiter()
+            .run_import(purpose, &matched, anchor, WindowId(record.window_id))
+            .await
+        {
+            Ok(usage) => Ok(Some(usage)),
+            Err(ImportFailure::WindowEnded) => Ok(None),
+            Err(ImportFailure::Unconfirmed) => Err("its store is overloaded or unavailable".into()),
+        }
+    }
+
+    /// Sums the caller's limited and unlimited records, as an export does.
+    async fn read(&self, record: CallerWindow) -> Result<Reading, String> {
+        let mut reading = Reading::default();
+        for quota in [record.quota.or(Some(self.limit.quantity)), None] {
+            let Some(usage) =
+                self.call(Purpose::Usage, CallerWindow { quota, ..record }, 0).await?
+            else {
+                return Ok(Reading { has_ended: true, ..Reading::default() });
+            };
+            reading.add(&usage);
+            reading.has_debt |= usage.has_debt && quota == record.quota;
+        }
+        Ok(reading)
+    }
+
+    async fn charge(&self, write: &Write) -> Result<(), String> {
+        let record = write.record;
+        let before = self.read(record).await?;
+        if before.has_ended {
+            return Ok(());
+        }
+
+        let charged = before.counts_of(self.queries.own_region()).used;
+        let cost = write.charged.saturating_sub(charged).min(COUNT_MAX);
+        self.call(Purpose::Report, record, cost).await?;
+
+        let score = Score::of_use(before.total().saturating_add(cost), record.quota);
+        let scores = &self.queries.limiter().callers().scores;
+        if !self.policy.show.is_empty() {
+            scores.note(self.limit.id, record.caller(), WindowId(record.window_id), score);
+        }
+        Ok(())
+    }
+
+    async fn profiles(&self, records: &[CallerWindow]) -> Result<Vec<Option<Profile>>, String> {
+        let keys: Vec<_> =
+            records.iter().map(|record| name_key(&self.policy.id, record.caller())).collect();
+        let notes = self.queries.limiter().store().directory().notes(&keys).await;
+        let notes = notes.map_err(|error| error.to_string())?;
+        Ok(notes.into_iter().map(|note| Profile::read(&note?)).collect())
+    }
+
+    async fn write_labels(&self, writes: &[Write]) -> Result<(), String> {
+        // All limits of a policy share a profile, so it must outlive the usage of each.
+        let now = self.queries.limiter().cluster_time();
+        let expiries = self.policy.limits.iter().map(|limit| {
+            let latest = limit.window.latest();
+            latest.kept_until(latest.end(limit.window.id_at(now)))
+        });
+        let ttl = expiries.max().unwrap_or(now).since(now);
+
+        let records: Vec<_> = writes.iter().map(|write| write.record).collect();
+        let profiles = self.profiles(&records).await?;
+        let mut notes = Vec::new();
+        for (Write { record, labels, .. }, stored) in writes.iter().zip(profiles) {
+            let mut profile = stored.unwrap_or_default();
+            if let Some(labels) = labels.as_ref().filter(|_| profile.is_imported()) {
+                profile.show.clone_from(labels);
+                profile.set_terms(self.limit, record.quota, record.anchor);
+                let key = name_key(&self.policy.id, record.caller());
+                notes.push(Note { key, lasts: ttl, bytes: codec::encode(&profile).into() });
+            }
+        }
+
+        let directory = self.queries.limiter().store().directory();
+        directory.write_notes(&notes).await.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,371 @@
+//! Validates a row, and resolves it to a caller, a window and a quota.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tidegate_core::{
+    ids::{Caller, Secret},
+    policy::{
+        Algorithm, Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, SHOWN_BYTES_MAX, Scope,
+        attribute,
+    },
+    time::{Anchor, ClusterTime, WindowId},
+};
+
+use super::{ImportOutcome, ImportStatus, region::CallerWindow};
+use crate::{
+    callers::{CallerId, Profile},
+    queries::{LimitChoice, QueryError, choose_name, export::why_no_sums},
+};
+
+/// A label of this many bytes may have been truncated at a character boundary.
+const MIN_TRUNCATED_BYTES: usize = SHOWN_BYTES_MAX - 3;
+
+/// A quota that a tier, an override or a request has given a caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CallerQuota {
+    /// The limit does not apply, but usage is counted.
+    Unlimited,
+    /// Units per window.
+    #[serde(untagged)]
+    Units(u64),
+}
+
+/// A row to import: an [`ExportRow`](crate::queries::ExportRow), or only attributes and usage.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportRow {
+    /// The caller's ID in the exporting cluster.
+    pub id: Option<CallerId>,
+    /// The caller's labels, and any other attributes of its requests.
+    #[serde(alias = "show", alias = "labels")]
+    pub attributes: Option<BTreeMap<String, String>>,
+    /// The usage to reach, in units.
+    pub used: u64,
+    /// The usage of each region.
+    #[serde(default)]
+    pub regions: BTreeMap<String, u64>,
+    /// The start of the window, in RFC 3339. Without it, the row belongs to the current window.
+    pub window_start: Option<String>,
+    /// The end of the window, in RFC 3339.
+    pub window_end: Option<String>,
+    /// The name or `id` of the exported policy.
+    pub policy: Option<String>,
+    /// The name or `id` of the exported limit.
+    pub limit: Option<String>,
+    /// The caller's quota, if it differs from the limit's.
+    pub quota: Option<CallerQuota>,
+}
+
+impl ImportRow {
+    /// Whether an operator wrote the row. Exported rows repeat what requests sent, including any typos.
+    const fn is_migration(&self) -> bool {
+        self.id.is_none() && self.window_start.is_none()
+    }
+}
+
+/// How a row's caller was identified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MatchedBy {
+    /// By its key attributes.
+    Attributes,
+    /// By its key attributes, which hash to another ID here: the cluster secret or the policy's identity differs.
+    Rehashed,
+    /// By its ID alone, which cannot be verified.
+    Id,
+}
+
+/// A valid row.
+#[derive(Debug)]
+pub(super) struct Target<'a> {
+    pub(super) row: &'a ImportRow,
+    pub(super) record: CallerWindow,
+    pub(super) matched_by: MatchedBy,
+    pub(super) has_ended: bool,
+    /// The labels to store, if any.
+    pub(super) labels: Option<Vec<(String, String)>>,
+}
+
+impl Target<'_> {
+    /// Whether this is a migration row whose labels, quota or anchor differ from the stored ones.
+    pub(super) fn corrects(&self, limit: &Limit, stored: &Profile) -> bool {
+        self.row.is_migration()
+            && (self.labels.as_ref() != Some(&stored.show)
+                || self.record.quota != stored.quantity(limit)
+                || self.record.anchor != stored.anchor(limit))
+    }
+
+    pub(super) fn outcome(&self, status: ImportStatus, added: u64) -> ImportOutcome {
+        ImportOutcome::Valid {
+            id: CallerId(self.record.caller()),
+            window_id: self.record.window_id,
+            matched_by: self.matched_by,
+            status,
+            added,
+        }
+    }
+}
+
+/// Finds the limit to import into. Unlike in an export, its policy needs no labels.
+pub(super) fn choose_limit<'a>(
+    policies: &'a PolicySet,
+    choice: LimitChoice<'_>,
+) -> Result<(&'a Policy, &'a Limit), QueryError> {
+    let names = policies.policies.iter().map(|policy| &*policy.name);
+    let name = match choice.policy {
+        Some(given) if policies.named(given).is_some() => given,
+        given => choice.policy_name(policies).or_else(|_| choose_name("policy", given, names))?,
+    };
+    let policy = policies.named(name).expect("the name was checked");
+
+    let find = |name: &str| policy.limits.iter().find(|limit| limit.is_known_as(name));
+    let name = match choice.limit {
+        Some(given) if find(given).is_some() => given,
+        given => choose_name("limit", given, policy.limits.iter().map(|limit| &*limit.name))?,
+    };
+    let limit = find(name).expect("the name was checked");
+
+    if !matches!(limit.algorithm, Algorithm::FixedWindow | Algorithm::SlidingWindow) {
+        return Err(QueryError::Unsupported(format!(
+            "a {} limit cannot be restored from a window's total: choose a fixed or sliding window",
+            limit.algorithm.as_str()
+        )));
+    }
+    // Teams often migrate in shadow mode, so only a canary is an obstacle.
+    match why_no_sums(policies, policy, limit).filter(|_| policy.is_in_canary()) {
+        Some(reason) => Err(QueryError::Unsupported(reason)),
+        None => Ok((policy, limit)),
+    }
+}
+
+/// Resolves rows against one limit. Its errors are messages for the operator.
+pub(super) struct Resolver<'a> {
+    pub(super) policies: &'a PolicySet,
+    pub(super) policy: &'a Policy,
+    pub(super) limit: &'a Limit,
+    pub(super) regions: &'a [String],
+    pub(super) secret: Secret,
+    pub(super) now: ClusterTime,
+}
+
+impl Resolver<'_> {
+    pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, String> {
+        let attributes: Vec<_> =
+            row.attributes.iter().flatten().map(|(name, value)| (&**name, &**value)).collect();
+        self.check_origin(row)?;
+        self.check_usage(row)?;
+        if row.is_migration() {
+            self.check_columns(&attributes)?;
+            self.check_values(&attributes)?;
+        }
+
+        let (caller, matched_by) = self.caller(row, &attributes)?;
+        let (anchor, window_id) = match &row.window_start {
+            Some(start) => self.exported_window(start, row.window_end.as_deref(), &attributes)?,
+            None if row.id.is_some() => {
+                return Err("a row with an `id` needs its `window_start`".into());
+            }
+            None => self.current_window(&attributes)?,
+        };
+        let current = self.limit.window.at_anchor(anchor).id_at(self.now);
+        if window_id > current {
+            return Err(
+                "its window has not started yet: check `window_start` and the clocks".into()
+            );
+        }
+
+        let labels = self.policy.shown(&attributes).filter(|(_, value)| !value.is_empty());
+        let labels: Vec<_> =
+            labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let quota = self.quota(row, &attributes);
+        Ok(Target {
+            row,
+            record: CallerWindow {
+                caller: caller.to_bytes(),
+                window_id: window_id.0,
+                anchor,
+                quota,
+            },
+            matched_by,
+            has_ended: window_id < current,
+            labels: (!labels.is_empty()).then_some(labels),
+        })
+    }
+
+    /// Rejects the export of another limit that still exists. One that is gone may have been renamed to this one.
+    fn check_origin(&self, row: &ImportRow) -> Result<(), String> {
+        let (Some(policy), Some(limit)) = (&row.policy, &row.limit) else { return Ok(()) };
+        let mut limits = self.policies.named(policy).into_iter().flat_map(|policy| &policy.limits);
+        if limits.any(|origin| origin.is_known_as(limit) && origin.id != self.limit.id) {
+            return Err(format!(
+                "it was exported from {policy}/{limit}, not {}/{}: import each limit from its own file",
+                self.policy.name, self.limit.name
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_usage(&self, row: &ImportRow) -> Result<(), String> {
+        if row.used > QUANTITY_MAX {
+            return Err(format!("`used` must be at most {QUANTITY_MAX}"));
+        }
+        if self.limit.scope == Scope::Global || row.regions.is_empty() {
+            return Ok(());
+        }
+
+        if row.regions.values().copied().fold(0, u64::saturating_add) != row.used {
+            return Err("the limit is regional, so `used` must equal the sum of the regions".into());
+        }
+        match row.regions.keys().find(|region| !self.regions.contains(region)) {
+            Some(region) => Err(format!(
+                "the limit is regional, and there is no region `{region}`: change it to one of {}",
+                self.regions.join(", ")
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn check_columns(&self, attributes: &Attributes<'_>) -> Result<(), String> {
+        let policy = self.policy;
+        let overrides = policy.overrides.iter().flat_map(|entry| &entry.matches);
+        let matched = policy.matches.iter().chain(overrides).map(|condition| &*condition.attribute);
+        let anchors = policy.limits.iter().filter_map(|limit| limit.anchor.as_deref());
+        let tier = (!policy.tiers.is_empty()).then_some("tier");
+        let named = policy.key.iter().flatten().chain(&policy.show).map(|name| &**name);
+        let known: BTreeSet<_> = named.chain(tier).chain(anchors).chain(matched).collect();
+
+        let unknown = attributes.iter().find(|(name, _)| !known.contains(name));
+        let Some((name, _)) = unknown else { return Ok(()) };
+        Err(format!(
+            "policy `{}` does not use column `{name}`: remove it, or rename it to one of {}",
+            self.policy.name,
+            Vec::from_iter(known).join(", ")
+        ))
+    }
+
+    fn check_values(&self, attributes: &Attributes<'_>) -> Result<(), String> {
+        // A tier that resembles none is valid: `free` often just means the default quota.
+        if let Some(tier) = self.policies.unknown_tier(self.policy, attributes)
+            && let Some(similar) = self.policy.tier_like(tier)
+        {
+            return Err(format!(
+                "unknown tier `{tier}`: change it to `{similar}`, or leave it empty for the default quota"
+            ));
+        }
+
+        match self.policy.identity(attributes).into_iter().find(|(_, value)| value.trim() != *value)
+        {
+            Some((name, _)) => {
+                Err(format!("`{name}` has leading or trailing whitespace: remove the whitespace"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn caller(
+        &self,
+        row: &ImportRow,
+        attributes: &Attributes<'_>,
+    ) -> Result<(Caller, MatchedBy), String> {
+        let hashed = self.policy.caller(&self.secret, attributes);
+        match row.id {
+            Some(id) if id.0 == hashed => Ok((hashed, MatchedBy::Attributes)),
+            Some(_) if self.labels_determine_key(attributes) => Ok((hashed, MatchedBy::Rehashed)),
+            Some(id) => Ok((id.0, MatchedBy::Id)),
+            None if self.policy.is_anonymous(attributes) => {
+                let keys: Vec<_> =
+                    self.policy.key.iter().map(|names| names.join("` and `")).collect();
+                Err(format!("it names no caller: add a value for `{}`", keys.join("`, or `")))
+            }
+            None => Ok((hashed, MatchedBy::Attributes)),
+        }
+    }
+
+    /// Whether exported labels contain the whole key. A key alternative that is not exported may have taken precedence.
+    fn labels_determine_key(&self, labels: &Attributes<'_>) -> bool {
+        let length = |name: &str| attribute(labels, name).map_or(0, str::len);
+        for names in &self.policy.key {
+            if names.iter().all(|name| length(name) > 0) {
+                return names.iter().all(|name| length(name) < MIN_TRUNCATED_BYTES);
+            }
+            let was_absent =
+                names.iter().any(|name| length(name) == 0 && self.policy.show.contains(name));
+            if !was_absent {
+                return false;
+            }
+        }
+        self.policy.key.is_empty()
+    }
+
+    fn current_window(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> Result<(Option<Anchor>, WindowId), String> {
+        let anchor = self.policy.anchor_of(self.limit, attributes);
+        if let Some(name) = &self.limit.anchor
+            && anchor.is_none()
+            && attribute(attributes, name) != Some("")
+        {
+            return Err(format!(
+                "`{name}` must be the billing date, such as 2026-03-17, or empty for calendar periods"
+            ));
+        }
+        Ok((anchor, self.limit.window.at_anchor(anchor).id_at(self.now)))
+    }
+
+    /// Finds the window with these bounds. Exports omit the billing date, but the bounds imply it.
+    fn exported_window(
+        &self,
+        start: &str,
+        end: Option<&str>,
+        attributes: &Attributes<'_>,
+    ) -> Result<(Option<Anchor>, WindowId), String> {
+        let start = parse_time("window_start", start)?;
+        let end = end.map(|end| parse_time("window_end", end)).transpose()?;
+        let is_anchored = self.limit.anchor.is_some();
+
+        let dates = (1..=12).flat_map(|month| (1..=31).map(move |day| Anchor::new(month, day)));
+        let likely = [self.policy.anchor_of(self.limit, attributes), None];
+        let found =
+            likely.into_iter().chain(dates.take_while(|_| is_anchored)).find_map(|anchor| {
+                let window = self.limit.window.at_anchor(anchor);
+                let id = window.id_at(start);
+                let matches =
+                    window.start(id) == start && end.is_none_or(|end| window.end(id) == end);
+                matches.then_some((anchor, id))
+            });
+        let (anchor, id) = found.ok_or_else(|| {
+            format!(
+                "its window is not a window of limit `{}`: check --policy and --limit",
+                self.limit.name
+            )
+        })?;
+
+        // The exporter did not know the billing date. The latest one keeps the window open for as long as any would.
+        let is_undated = is_anchored && end.is_none() && attributes.is_empty();
+        if is_undated && id < self.limit.window.id_at(self.now) {
+            return Ok((Anchor::new(12, 31), id));
+        }
+        Ok((anchor, id))
+    }
+
+    /// The caller's quota, or `None` if it is unlimited. The row's own value covers tiers that are not labels.
+    fn quota(&self, row: &ImportRow, attributes: &Attributes<'_>) -> Option<u64> {
+        let mut applying = self.policy.limits_for(attributes);
+        let index = applying.find(|index| self.policy.limit(*index).id == self.limit.id)?;
+        match row.quota.filter(|_| !self.policy.is_adjusted(index)) {
+            Some(CallerQuota::Unlimited) => None,
+            Some(CallerQuota::Units(units)) => Some(units.min(QUANTITY_MAX)),
+            None => Some(self.policy.limit(index).quantity),
+        }
+    }
+}
+
+fn parse_time(field: &str, text: &str) -> Result<ClusterTime, String> {
+    let time = text.parse::<jiff::Timestamp>().ok();
+    let micros = time.and_then(|time| u64::try_from(time.as_microsecond()).ok());
+    micros
+        .map(ClusterTime)
+        .ok_or_else(|| format!("`{field}` must be a time such as 2027-03-01T00:00:00Z"))
+}

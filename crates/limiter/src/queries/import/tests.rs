@@ -1,0 +1,101 @@
+use serde_json::{Value, json};
+use tidegate_core::{
+    ids::Secret,
+    policy::PolicySet,
+    time::{Anchor, ClusterTime},
+};
+
+use super::{row::choose_limit, *};
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+key = [["api_key"], ["customer"]]
+show = ["customer"]
+limit = [
+    { name = "billing", quantity = 100, window = "month", anchor = "since" },
+    { name = "daily", id = "old", quantity = 100, window = "day", scope = "region" },
+]
+tier.pro.quantity = { billing = 1_000 }
+"#;
+const ID: &str = "000102030405060708090a0b0c0d0e0f";
+/// 2027-03-10T00:00:00Z.
+const NOW: ClusterTime = ClusterTime(1_804_636_800_000_000);
+
+/// Returns how the caller was matched, its anchor, and whether its window has ended.
+fn resolve(limit: &str, row: Value) -> Result<(MatchedBy, Option<Anchor>, bool), String> {
+    let policies = PolicySet::parse(POLICIES).unwrap();
+    let (policy, limit) =
+        choose_limit(&policies, LimitChoice { policy: None, limit: Some(limit) }).unwrap();
+    let resolver = Resolver {
+        policies: &policies,
+        policy,
+        limit,
+        regions: &["eu".into()],
+        secret: Secret([1; 16]),
+        now: NOW,
+    };
+
+    let row = serde_json::from_value(row).unwrap();
+    resolver.resolve(&row).map(|target| (target.matched_by, target.record.anchor, target.has_ended))
+}
+
+fn exported(labels: &Value, start: &str, end: Option<&str>) -> Value {
+    let time = |day| format!("2027-{day}T00:00:00Z");
+    json!({ "id": ID, "show": labels, "used": 1, "window_start": time(start), "window_end": end.map(time) })
+}
+
+#[test]
+fn infers_the_billing_date_from_the_window() {
+    for (start, end, anchor, has_ended) in [
+        ("02-28", Some("03-30"), Anchor::new(1, 30), false),
+        ("02-05", Some("03-05"), Anchor::new(1, 5), true),
+        ("03-01", Some("04-01"), None, false),
+        ("02-01", None, Anchor::new(12, 31), false),
+        ("01-01", None, Anchor::new(12, 31), true),
+    ] {
+        let resolved = resolve("billing", exported(&Value::Null, start, end));
+        assert_eq!(resolved, Ok((MatchedBy::Id, anchor, has_ended)), "{start}");
+    }
+}
+
+#[test]
+fn rehashes_only_labels_that_determine_the_key() {
+    for (labels, expected) in [
+        (json!({ "api_key": "k" }), MatchedBy::Rehashed),
+        (json!({ "api_key": "k".repeat(256) }), MatchedBy::Id),
+        (json!({ "customer": "acme" }), MatchedBy::Id),
+    ] {
+        assert_eq!(resolve("old", exported(&labels, "03-10", Some("03-11"))).unwrap().0, expected);
+    }
+}
+
+#[test]
+fn rejects_rows_that_would_be_charged_to_the_wrong_place() {
+    for (limit, row, expected) in [
+        ("daily", exported(&Value::Null, "03-01", Some("04-01")), "not a window of"),
+        ("daily", exported(&Value::Null, "03-11", Some("03-12")), "has not started"),
+        ("daily", json!({ "used": 1 }), "names no caller"),
+        (
+            "daily",
+            json!({ "used": 1, "attributes": { "api_key": "k", "teir": "pro" } }),
+            "column `teir`",
+        ),
+        (
+            "daily",
+            json!({ "used": 1, "attributes": { "api_key": "k", "tier": "Pro" } }),
+            "change it to `pro`",
+        ),
+        (
+            "daily",
+            json!({ "used": 1, "attributes": { "api_key": "k ", "tier": "free" } }),
+            "whitespace",
+        ),
+        ("daily", json!({ "used": 1, "regions": { "us": 1 } }), "no region `us`"),
+        ("billing", json!({ "used": 1, "attributes": { "api_key": "k" } }), "billing date"),
+        ("billing", json!({ "used": 1, "policy": "plan", "limit": "old" }), "exported from"),
+    ] {
+        let error = resolve(limit, row).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}

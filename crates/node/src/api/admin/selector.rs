@@ -1,0 +1,338 @@
+//! Finds the caller that an operator means, from a name, an id or some attributes.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use futures_util::future::try_join_all;
+use tidegate_core::{
+    ids::Secret,
+    policy::{Attributes, Limit, PolicyExplanation, PolicySet, SHOWN_BYTES_MAX, attribute},
+};
+use tidegate_limiter::{
+    CallerId,
+    bounds::ATTRIBUTES_MAX,
+    queries::{ClusterQueries, ResolvedCaller},
+};
+use tidegate_listener::problem::HttpProblem;
+
+use super::callers::problem;
+use crate::{
+    api::choice::{ChoiceError, choose_among},
+    audit::AuditEvent,
+};
+
+pub(super) type Labels = BTreeMap<String, String>;
+
+/// How a request identifies a caller.
+#[derive(Clone, Copy)]
+pub(super) enum Selector<'a> {
+    /// The exact value of an attribute in `show`.
+    Name(&'a str),
+    Id(CallerId),
+    Attributes(&'a Attributes<'a>),
+}
+
+impl<'a> Selector<'a> {
+    pub(super) fn new(
+        name: Option<&'a str>,
+        id: Option<&str>,
+        attributes: &'a Attributes<'a>,
+    ) -> Result<Self, HttpProblem> {
+        if attributes.len() > ATTRIBUTES_MAX {
+            return Err(HttpProblem::field(
+                "attributes",
+                format!("expected at most {ATTRIBUTES_MAX}"),
+            ));
+        }
+        match (name, id, attributes) {
+            (None, None, _) => Ok(Self::Attributes(attributes)),
+            (Some(name), None, []) => Ok(Self::Name(name)),
+            (None, Some(id), []) => {
+                id.parse().map(Self::Id).map_err(|error| HttpProblem::field("id", error))
+            }
+            _ => Err(HttpProblem::field(
+                "body",
+                "expected only one of `name`, `id` and `attributes`",
+            )),
+        }
+    }
+}
+
+/// Callers that were found in the store.
+#[derive(Default)]
+pub(super) struct Matches<'a> {
+    pub(super) callers: Vec<ResolvedCaller<'a>>,
+    /// Why there may be others.
+    pub(super) incomplete: Option<String>,
+}
+
+/// One limit of one caller.
+pub(super) type Target<'a> = (ResolvedCaller<'a>, &'a Limit);
+
+/// Resolves selectors, optionally within one policy or limit.
+pub(super) struct Resolver<'a> {
+    pub(super) queries: Option<&'a ClusterQueries>,
+    pub(super) policies: &'a PolicySet,
+    pub(super) secret: Secret,
+    pub(super) policy: Option<&'a str>,
+    pub(super) limit: Option<&'a str>,
+}
+
+impl<'a> Resolver<'a> {
+    /// The limits to change. Fails rather than guess the caller or its billing window.
+    pub(super) async fn targets(
+        &self,
+        selector: Selector<'a>,
+    ) -> Result<Vec<Target<'a>>, HttpProblem> {
+        let callers = match selector {
+            Selector::Attributes(attributes) => self.by_attributes(attributes).await?,
+            _ => self.unambiguous(self.stored(selector).await?)?,
+        };
+
+        let mut targets = Vec::new();
+        for caller in callers {
+            for limit in caller.policy.limits.iter().filter(|limit| self.selects(limit)) {
+                if let Some(attribute) = caller.missing_anchor(limit) {
+                    return Err(ChoiceError::NoDate(limit.name.clone(), attribute.into()).into());
+                }
+                targets.push((caller.clone(), limit));
+            }
+        }
+
+        match selector {
+            _ if !targets.is_empty() => Ok(targets),
+            Selector::Attributes(_) => Err(ChoiceError::NoLimit.into()),
+            _ => Err(unknown_caller()),
+        }
+    }
+
+    fn selects(&self, limit: &Limit) -> bool {
+        self.limit.is_none_or(|name| limit.is_known_as(name))
+    }
+
+    /// Prefers policies that match. Otherwise the attributes may be a key that lacks a `route`, or a name.
+    async fn by_attributes(
+        &self,
+        attributes: &'a Attributes<'a>,
+    ) -> Result<Vec<ResolvedCaller<'a>>, HttpProblem> {
+        let matching = self.by_key(attributes, false).await?;
+        if !matching.is_empty() {
+            return Ok(matching);
+        }
+
+        let keyed = self.by_key(attributes, true).await?;
+        let named = self.unambiguous(self.stored(Selector::Attributes(attributes)).await?)?;
+        if keyed.is_empty() || named.is_empty() {
+            return Ok([keyed, named].concat());
+        }
+        let policies: Vec<_> =
+            keyed.iter().chain(&named).map(|caller| &*caller.policy.name).collect();
+        Err(ChoiceError::SeveralCallers(policies.join(", ")).into())
+    }
+
+    async fn by_key(
+        &self,
+        attributes: &'a Attributes<'a>,
+        allow_partial: bool,
+    ) -> Result<Vec<ResolvedCaller<'a>>, ChoiceError> {
+        let mut candidates = candidates(self.policies, attributes);
+        candidates.retain(|candidate| allow_partial || candidate.failed.is_empty());
+        let chosen = choose_among(
+            candidates.iter().map(|candidate| candidate.policy),
+            attributes,
+            self.policy,
+            self.limit,
+        )?;
+        candidates.retain(|candidate| {
+            chosen.iter().any(|(policy, _)| policy.name == candidate.policy.name)
+        });
+
+        let mut callers = Vec::new();
+        for candidate in &candidates {
+            let mut caller = ResolvedCaller::from_request(candidate, attributes, &self.secret);
+            if let Some(queries) = self.queries {
+                queries.complete_caller(&mut caller).await;
+            }
+            callers.push(caller);
+        }
+        Ok(callers)
+    }
+
+    /// Looks a selector up among the stored profiles.
+    pub(super) async fn stored(&self, selector: Selector<'_>) -> Result<Matches<'a>, HttpProblem> {
+        match selector {
+            Selector::Id(id) => {
+                let policy = self
+                    .policy
+                    .ok_or_else(|| HttpProblem::field("policy", "is required with `id`"))?;
+                let caller = self.load(policy, id).await?;
+                Ok(Matches { callers: caller.into_iter().collect(), incomplete: None })
+            }
+            Selector::Name(name) => {
+                self.search(name, |labels| identifying(labels).any(|(_, value)| value == name))
+                    .await
+            }
+            Selector::Attributes(attributes) => {
+                // A search scans every profile, so skip it unless some policy shows these attributes but has another key.
+                let mut policies = self.policies.policies.iter();
+                let are_shown = policies.any(|policy| {
+                    self.policy.is_none_or(|name| *name == *policy.name)
+                        && policy.is_anonymous(attributes)
+                        && policy.shown(attributes).count() == attributes.len()
+                });
+                let Some((_, name)) =
+                    attributes.iter().find(|(key, _)| are_shown && *key != "tier")
+                else {
+                    return Ok(Matches::default());
+                };
+                let has_all = |labels: &Labels| {
+                    attributes.iter().all(|pair| as_attributes(labels).contains(pair))
+                };
+                let mut found = self.search(name, has_all).await?;
+                found.callers.retain(|caller| caller.policy.is_anonymous(attributes));
+                Ok(found)
+            }
+        }
+    }
+
+    /// The callers that have `name` among their labels and pass `filter`.
+    pub(super) async fn search(
+        &self,
+        name: &str,
+        filter: impl Fn(&Labels) -> bool + Send,
+    ) -> Result<Matches<'a>, HttpProblem> {
+        let Some(queries) = self.queries.filter(|_| (1..=SHOWN_BYTES_MAX).contains(&name.len()))
+        else {
+            return Ok(Matches::default());
+        };
+        let mut found = queries.search_exact(name).await.map_err(|error| problem(&error))?;
+        let policy =
+            self.policy.map(|given| self.policies.named(given).map_or(given, |known| &known.name));
+        found.callers.retain(|caller| {
+            filter(&caller.show) && policy.is_none_or(|name| name == caller.policy)
+        });
+
+        let incomplete = if found.missing_regions.is_empty() {
+            found.more.then(|| "more callers may have this name than one search returns".to_owned())
+        } else {
+            Some(format!("callers in {} could not be searched", found.missing_regions.join(", ")))
+        };
+
+        let loads: Vec<_> =
+            found.callers.iter().map(|caller| self.load(&caller.policy, caller.id)).collect();
+        let mut callers: Vec<_> = try_join_all(loads).await?.into_iter().flatten().collect();
+        // One region may still hold a name that the caller has since changed in another.
+        callers.retain(|caller| filter(&caller.labels));
+        Ok(Matches { callers, incomplete })
+    }
+
+    async fn load(
+        &self,
+        policy: &str,
+        id: CallerId,
+    ) -> Result<Option<ResolvedCaller<'a>>, HttpProblem> {
+        let Some((queries, policy)) = self.queries.zip(self.policies.named(policy)) else {
+            return Ok(None);
+        };
+        queries.stored_caller(policy, id.0).await.map_err(|error| problem(&error))
+    }
+
+    /// Accepts matches only if they are one caller, possibly under several policies with the same key.
+    fn unambiguous(&self, matches: Matches<'a>) -> Result<Vec<ResolvedCaller<'a>>, HttpProblem> {
+        let Matches { mut callers, incomplete } = matches;
+        callers.retain(|caller| caller.policy.limits.iter().any(|limit| self.selects(limit)));
+        callers.retain(|caller| self.policy.is_some() || !self.is_shared(caller));
+
+        let is_ambiguous = callers.iter().enumerate().any(|(index, caller)| {
+            callers[..index].iter().any(|other| {
+                other.policy.name == caller.policy.name
+                    || other.policy.key != caller.policy.key
+                    || !labels_agree(&other.labels, &caller.labels)
+            })
+        });
+        let reason = match incomplete {
+            Some(reason) => reason,
+            None if is_ambiguous => "several callers have this name".to_owned(),
+            None => return Ok(callers),
+        };
+
+        let mut options = vec!["its key attributes".to_owned()];
+        options.extend(callers.iter().map(|caller| {
+            format!(
+                "`--policy {} --id {}` for {:?}",
+                caller.policy.name,
+                CallerId(caller.id),
+                caller.labels
+            )
+        }));
+        let detail = format!(
+            "{reason}, so nothing was changed. Select the caller by {}",
+            options.join(", or ")
+        );
+        Err(HttpProblem::new(StatusCode::CONFLICT, detail))
+    }
+
+    /// A shared counter carries the name of whoever used it last, but does not belong to them.
+    fn is_shared(&self, caller: &ResolvedCaller<'_>) -> bool {
+        let mut key = caller.policy.key.iter().flatten();
+        key.all(|name| matches!(&**name, "route" | "method" | "tier"))
+            || caller.id == caller.policy.caller(&self.secret, &[])
+    }
+}
+
+/// The policies that match these attributes, or could if more were given.
+pub(super) fn candidates<'a>(
+    policies: &'a PolicySet,
+    attributes: &Attributes<'a>,
+) -> Vec<PolicyExplanation<'a>> {
+    let mut explained = policies.explain(attributes);
+    explained.retain(|policy| {
+        policy.failed.iter().all(|condition| attribute(attributes, &condition.attribute).is_none())
+    });
+    explained
+}
+
+pub(super) fn as_attributes(labels: &Labels) -> Vec<(&str, &str)> {
+    labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+}
+
+/// The labels that can name a customer. A tier names a plan.
+fn identifying(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
+    labels.iter().filter(|(name, _)| *name != "tier")
+}
+
+/// Whether two callers have an identifying label in common, and none that differs.
+pub(super) fn labels_agree(left: &Labels, right: &Labels) -> bool {
+    let mut common =
+        identifying(left).filter_map(|(name, value)| Some(right.get(name)? == value)).peekable();
+    common.peek().is_some() && common.all(|is_equal| is_equal)
+}
+
+pub(super) fn unknown_caller() -> HttpProblem {
+    let detail = "no caller has this exact name or id under the selected limits. Names are stored only for callers with \
+                  usage under a policy with `show`: otherwise, give the key attributes, such as customer=acme";
+    HttpProblem::new(StatusCode::NOT_FOUND, detail)
+}
+
+/// A warning if the reported quota may not be the caller's.
+pub(super) fn tier_warning(caller: &ResolvedCaller<'_>) -> Option<String> {
+    let policy = &caller.policy.name;
+    caller.assumes_default_tier.then(|| {
+        format!("policy {policy} shows its default quota because the caller's tier is unknown: add the attribute `tier`")
+    })
+}
+
+pub(super) fn audit_event<'a>(
+    action: &'static str,
+    target: &Target<'a>,
+    amount: Option<u64>,
+) -> AuditEvent<'a> {
+    let (caller, limit) = target;
+    AuditEvent {
+        policy: Some(&caller.policy.name),
+        limit: Some(&limit.name),
+        caller: Some(caller.id),
+        amount,
+        ..AuditEvent::new(action)
+    }
+}

@@ -1,0 +1,187 @@
+//! `POST /v1/callers/usage`: a customer's usage under all its policies, for `tidegate usage` and the console.
+
+use axum::{body::Body, extract::State, http::StatusCode, response::Response};
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use tidegate_core::policy::{Attributes, SHOWN_BYTES_MAX};
+use tidegate_limiter::{
+    RateLimiter as _,
+    queries::{CallerUse, ClusterQueries, ResolvedCaller},
+};
+use tidegate_listener::{
+    body::{self, BODY_BYTES_MAX},
+    problem::HttpProblem,
+    response,
+};
+
+use super::{
+    callers::problem,
+    selector::{
+        Labels, Resolver, Selector, as_attributes, candidates, labels_agree, tier_warning,
+        unknown_caller,
+    },
+};
+use crate::api::http::{errors::to_problem, parse_body, usage::Usage};
+
+const MAX_CALLERS: usize = 32;
+/// Labels are truncated at a character boundary, so a longer one may be incomplete.
+const MAX_INTACT_LABEL_BYTES: usize = SHOWN_BYTES_MAX - 4;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct UsageRequest {
+    name: Option<String>,
+    id: Option<String>,
+    /// The policy that `id` belongs to.
+    policy: Option<String>,
+    #[serde(default)]
+    attributes: Labels,
+}
+
+#[derive(Default, Serialize)]
+struct UsageResponse<'a> {
+    /// The policies that the attributes fully describe, as in `/v1/usage`.
+    #[serde(flatten)]
+    matched: Option<Usage<'a>>,
+    /// The customer's other policies.
+    callers: Vec<CallerUse>,
+    warnings: Vec<String>,
+}
+
+pub(super) async fn usage(
+    State(queries): State<ClusterQueries>,
+    body: Body,
+) -> Result<Response, HttpProblem> {
+    let request: UsageRequest = parse_body(&body::read(body, BODY_BYTES_MAX).await?)?;
+    let attributes = as_attributes(&request.attributes);
+    let selector = Selector::new(request.name.as_deref(), request.id.as_deref(), &attributes)?;
+
+    let policies = queries.limiter().policies();
+    let resolver = Resolver {
+        queries: Some(&queries),
+        policies: &policies,
+        secret: queries.limiter().secret(),
+        policy: request.policy.as_deref(),
+        limit: None,
+    };
+    match selector {
+        Selector::Attributes(attributes) => by_attributes(&queries, &resolver, attributes).await,
+        _ => by_profile(&queries, &resolver, selector).await,
+    }
+}
+
+async fn by_attributes(
+    queries: &ClusterQueries,
+    resolver: &Resolver<'_>,
+    attributes: &Attributes<'_>,
+) -> Result<Response, HttpProblem> {
+    let mut report = UsageResponse::default();
+    let mut callers = Vec::new();
+    for candidate in candidates(resolver.policies, attributes) {
+        if candidate.identity.is_empty() || callers.len() > MAX_CALLERS {
+            continue;
+        }
+
+        let mut caller = ResolvedCaller::from_request(&candidate, attributes, &resolver.secret);
+        let differs_from_request = queries.complete_caller(&mut caller).await;
+        if differs_from_request || !candidate.failed.is_empty() {
+            callers.push(caller);
+        } else {
+            report.warn_about_assumptions(&caller);
+        }
+    }
+
+    let named = resolver.stored(Selector::Attributes(attributes)).await?;
+    callers.extend(named.callers);
+    report.warnings.extend(named.incomplete);
+    report.add_callers(queries, &callers).await?;
+
+    let limiter = queries.limiter();
+    let mut decision = limiter.usage(attributes).await.map_err(to_problem)?;
+    decision
+        .limits
+        .retain(|verdict| callers.iter().all(|caller| caller.policy.name != verdict.policy.name));
+    let matched = Usage::new(queries.own_region(), &decision, attributes, |caller| {
+        limiter.recent_checks(caller)
+    });
+    Ok(response::json(StatusCode::OK, &UsageResponse { matched: Some(matched), ..report }))
+}
+
+async fn by_profile(
+    queries: &ClusterQueries,
+    resolver: &Resolver<'_>,
+    selector: Selector<'_>,
+) -> Result<Response, HttpProblem> {
+    let mut found = resolver.stored(selector).await?;
+    let Some(first) = found.callers.first().cloned() else {
+        let unavailable = |reason| HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, reason);
+        return Err(found.incomplete.map_or_else(unknown_caller, unavailable));
+    };
+
+    // An id is specific to one policy. The caller's name links it to the others.
+    let name = first
+        .policy
+        .show
+        .iter()
+        .filter(|key| &***key != "tier")
+        .find_map(|key| first.labels.get(&**key));
+    if let (Selector::Id(_), Some(name)) = (selector, name) {
+        let all_policies = Resolver { policy: None, ..*resolver };
+        let related =
+            all_policies.search(name, |labels| labels_agree(labels, &first.labels)).await?;
+        found.callers.extend(
+            related.callers.into_iter().filter(|other| other.policy.name != first.policy.name),
+        );
+        found.incomplete = related.incomplete;
+    }
+
+    // Policies without `show` store no names, but the labels may contain their key.
+    let mut attributes = as_attributes(&first.labels);
+    attributes.retain(|(_, value)| value.len() <= MAX_INTACT_LABEL_BYTES);
+    let mut callers = found.callers;
+    for candidate in candidates(resolver.policies, &attributes) {
+        if candidate.policy.show.is_empty() && !candidate.identity.is_empty() {
+            callers.push(ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret));
+        }
+    }
+
+    let mut report = UsageResponse::default();
+    report.warnings.extend(found.incomplete);
+    report.add_callers(queries, &callers).await?;
+    Ok(response::json(StatusCode::OK, &report))
+}
+
+impl UsageResponse<'_> {
+    async fn add_callers(
+        &mut self,
+        queries: &ClusterQueries,
+        callers: &[ResolvedCaller<'_>],
+    ) -> Result<(), HttpProblem> {
+        if callers.len() > MAX_CALLERS {
+            self.warnings.push(format!(
+                "only {MAX_CALLERS} policies are listed: add attributes such as `route`"
+            ));
+        }
+
+        let mut reads = Vec::new();
+        for caller in callers.iter().take(MAX_CALLERS) {
+            self.warn_about_assumptions(caller);
+            reads.push(queries.usage_of(caller));
+        }
+        self.callers = try_join_all(reads).await.map_err(|error| problem(&error))?;
+        Ok(())
+    }
+
+    fn warn_about_assumptions(&mut self, caller: &ResolvedCaller<'_>) {
+        self.warnings.extend(tier_warning(caller));
+        for limit in &caller.policy.limits {
+            if let Some(attribute) = caller.missing_anchor(limit) {
+                self.warnings.push(format!(
+                    "limit {} of policy {} shows the calendar period because the caller's billing date is unknown: \
+                     add the attribute `{attribute}`",
+                    limit.name, caller.policy.name
+                ));
+            }
+        }
+    }
+}

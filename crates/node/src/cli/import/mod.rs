@@ -1,0 +1,244 @@
+//! `tidegate import`: validates a whole file, then sends its rows until every region has their usage.
+
+use std::{collections::HashMap, fmt::Write as _, iter, time::Duration};
+
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use tidegate_limiter::queries::{ImportOutcome, ImportStatus, MAX_IMPORT_ROWS, MatchedBy};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    arguments::Import,
+    connect,
+    exit::{CliError, Exit},
+    output, print_error,
+    request::NodeListener,
+};
+use file::{ImportFile, Line, LineErrors};
+
+mod file;
+
+const PATH: &str = "/v1/import";
+/// The rows of one request, whose labels must also fit into one message between nodes.
+const MAX_BATCH_BYTES: usize = 60 << 10;
+const MAX_REPORTED_ERRORS: usize = 20;
+/// The import gives up after this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
+    let file = ImportFile::parse(&connect::read(&args.file)?);
+    let (policy, limit) = file.origin.unzip();
+    let importer = Importer {
+        node: NodeListener::admin(&args.node.url, &args.node.access),
+        policy: args.policy.clone().or(policy),
+        limit: args.limit.clone().or(limit),
+    };
+
+    let validated = importer.validate(&file.lines, file.errors).await;
+    validated.map_err(|error| {
+        error.reworded(|text| format!("nothing was imported from {}: {text}", args.file.display()))
+    })?;
+    if file.is_unterminated {
+        print_error(&"the file has no final newline, so it may be truncated: check its last row");
+    }
+    for region in &file.missing_regions {
+        print_error(&format_args!(
+            "region {region} was missing from the export, so its usage may be too low"
+        ));
+    }
+
+    let Summary { complete, ended, added, has_retried } =
+        importer.write(&file.lines).await.map_err(|error| {
+            error
+                .reworded(|text| format!("the import is incomplete, and safe to run again: {text}"))
+        })?;
+    if ended > 0 {
+        print_error(&format_args!("skipped {ended} rows whose window has ended"));
+    }
+    let qualifier = if has_retried { "at least " } else { "" };
+    output::line(&format!("imported {complete} rows, added {qualifier}{added} units"));
+    Ok(if complete == 0 && ended > 0 { Exit::No } else { Exit::Done })
+}
+
+#[derive(Default)]
+struct Summary {
+    complete: u64,
+    ended: u64,
+    added: u128,
+    /// A failed request may have written units that `added` lacks.
+    has_retried: bool,
+}
+
+struct Importer<'a> {
+    node: NodeListener<'a>,
+    policy: Option<String>,
+    limit: Option<String>,
+}
+
+impl Importer<'_> {
+    /// Checks each row against the node's policies and the other rows. `errors` are those found while parsing.
+    async fn validate(&self, lines: &[Line], mut errors: LineErrors) -> Result<(), CliError> {
+        let mut first_lines = HashMap::new();
+        let mut unverified = Vec::new();
+        let mut is_rehashed = false;
+
+        for batch in batches(&lines.iter().collect::<Vec<_>>()) {
+            for (line, outcome) in batch.iter().zip(self.send(batch, true).await?) {
+                match outcome {
+                    ImportOutcome::Invalid { error } => {
+                        errors.insert(line.number, error);
+                    }
+                    ImportOutcome::Valid { id, window_id, matched_by, .. } => {
+                        if let Some(first) = first_lines.insert((id.0, window_id), line.number) {
+                            errors.insert(
+                                line.number,
+                                format!("duplicate of line {first}: keep one row per caller"),
+                            );
+                        }
+                        is_rehashed |= matched_by == MatchedBy::Rehashed;
+                        unverified.extend((matched_by == MatchedBy::Id).then_some(line.number));
+                    }
+                }
+            }
+        }
+
+        if is_rehashed {
+            let error = "it lacks key attributes, and other rows show that the cluster secret or the policy differs: \
+                         add the attributes, or delete the row";
+            errors.extend(unverified.iter().map(|number| (*number, error.to_owned())));
+        } else if !unverified.is_empty() {
+            print_error(&format_args!(
+                "{} rows have no key attributes, and match their callers only under the same cluster secret and policy id",
+                unverified.len()
+            ));
+        }
+        if errors.is_empty() { Ok(()) } else { Err(invalid_lines(&errors)) }
+    }
+
+    /// Sends the rows in rounds. Usually the first one writes, and the second one confirms.
+    async fn write(&self, lines: &[Line]) -> Result<Summary, CliError> {
+        let mut summary = Summary::default();
+        let mut pending: Vec<_> = lines.iter().collect();
+        let mut stalled_since = None;
+
+        loop {
+            let before = pending.len();
+            pending = self.run_round(&pending, &mut summary).await?;
+            let Some(first) = pending.first() else { return Ok(summary) };
+
+            if pending.len() < before {
+                stalled_since = None;
+            } else if stalled_since.get_or_insert_with(Instant::now).elapsed() > STALL_TIMEOUT {
+                return Err(CliError::unreachable(format_args!(
+                    "{before} rows, such as line {}, still wait for replication or transfers; check `tidegate status`",
+                    first.number
+                )));
+            }
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Sends each row once, and returns those that are still pending.
+    async fn run_round<'l>(
+        &self,
+        lines: &[&'l Line],
+        summary: &mut Summary,
+    ) -> Result<Vec<&'l Line>, CliError> {
+        let mut pending = Vec::new();
+        let mut reported_at = Instant::now();
+
+        for batch in batches(lines) {
+            for (line, outcome) in batch.iter().zip(self.send_with_retries(batch, summary).await?) {
+                let (status, added) = match outcome {
+                    ImportOutcome::Valid { status, added, .. } => (status, added),
+                    // The policies have changed since the validation.
+                    ImportOutcome::Invalid { error } => {
+                        return Err(invalid_lines(&[(line.number, error)].into()));
+                    }
+                };
+                summary.added += u128::from(added);
+                match status {
+                    ImportStatus::Pending => pending.push(*line),
+                    ImportStatus::Complete => summary.complete += 1,
+                    ImportStatus::Ended => summary.ended += 1,
+                }
+            }
+            if reported_at.elapsed() >= PROGRESS_INTERVAL {
+                reported_at = Instant::now();
+                print_error(&format_args!(
+                    "{} rows confirmed, {} replicating",
+                    summary.complete,
+                    pending.len()
+                ));
+            }
+        }
+        Ok(pending)
+    }
+
+    async fn send_with_retries(
+        &self,
+        batch: &[&Line],
+        summary: &mut Summary,
+    ) -> Result<Vec<ImportOutcome>, CliError> {
+        let deadline = Instant::now() + STALL_TIMEOUT;
+        loop {
+            match self.send(batch, false).await {
+                Err(error) if error.exit == Exit::Unreachable && Instant::now() < deadline => {
+                    print_error(&format_args!("retrying: {error}"));
+                    summary.has_retried = true;
+                    sleep(RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn send(&self, batch: &[&Line], dry_run: bool) -> Result<Vec<ImportOutcome>, CliError> {
+        let rows: Vec<Value> =
+            batch.iter().map(|line| line.json.parse().expect("rows are stored as JSON")).collect();
+        let body =
+            json!({ "policy": self.policy, "limit": self.limit, "dry_run": dry_run, "rows": rows });
+        let (status, response) = self.node.reply(Method::POST, PATH, Some(body)).await?;
+
+        if !status.is_success() {
+            let error = self.node.error_of(PATH, status, &response);
+            return Err(match status {
+                StatusCode::NOT_FOUND => CliError::usage(error),
+                _ if status.is_server_error() => CliError::unreachable(error),
+                _ => error,
+            });
+        }
+        let outcomes = serde_json::from_value::<Vec<_>>(response["rows"].clone()).ok();
+        outcomes.filter(|outcomes| outcomes.len() == batch.len()).ok_or_else(|| {
+            CliError::broken("unexpected response: use the same release as the node")
+        })
+    }
+}
+
+/// Splits lines into batches that fit into one request.
+fn batches<'a, 'l>(mut lines: &'a [&'l Line]) -> impl Iterator<Item = &'a [&'l Line]> {
+    iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = lines.iter().take(MAX_IMPORT_ROWS).take_while(|line| {
+            bytes += line.json.len();
+            bytes <= MAX_BATCH_BYTES
+        });
+        let (batch, rest) = lines.split_at(fitting.count());
+        lines = rest;
+        (!batch.is_empty()).then_some(batch)
+    })
+}
+
+fn invalid_lines(errors: &LineErrors) -> CliError {
+    let mut text = "the file is invalid".to_owned();
+    for (number, error) in errors.iter().take(MAX_REPORTED_ERRORS) {
+        let _ = write!(text, "\n  line {number}: {error}");
+    }
+    if errors.len() > MAX_REPORTED_ERRORS {
+        let _ = write!(text, "\n  and {} more", errors.len() - MAX_REPORTED_ERRORS);
+    }
+    CliError::usage(text)
+}

@@ -1,0 +1,83 @@
+//! `tidegate status`: the health of every region and node.
+
+use hyper::Method;
+use serde_json::Value;
+
+use super::{
+    arguments::Status,
+    caller::{items, text_of},
+    exit::{CliError, Exit},
+    output,
+    request::NodeListener,
+};
+
+pub(crate) async fn status(args: &Status) -> Result<Exit, CliError> {
+    let node = NodeListener::admin(&args.node.url, &args.node.access);
+    let fleet = node.send(Method::GET, "/v1/cluster/status", None).await.map_err(|error| {
+        match error.exit {
+            // An unreachable node is an unhealthy fleet too.
+            Exit::Unreachable => CliError::broken(error),
+            _ => error,
+        }
+    })?;
+
+    if args.json {
+        output::json(&fleet);
+    } else {
+        for line in node_table(&fleet).into_iter().chain(findings(&fleet)) {
+            // Messages quote files and servers, which must not be able to control the terminal.
+            output::line(&line.replace(char::is_control, " "));
+        }
+    }
+    Ok(if fleet["healthy"] == true { Exit::Done } else { Exit::No })
+}
+
+fn node_table(fleet: &Value) -> Vec<String> {
+    let mut rows = vec![["region", "node", "state", "version", "policies"]];
+    for region in items(&fleet["regions"]) {
+        let name = text_of(&region["region"]);
+        let nodes = items(&region["nodes"]);
+        if nodes.is_empty() {
+            rows.push([name, "-", "unreachable", "-", "-"]);
+        }
+        for node in nodes {
+            let field = |key: &str| node[key].as_str().unwrap_or("-");
+            let state = match (node["reachable"] == true, node["healthy"] == true) {
+                (false, _) => "unreachable",
+                (true, false) => "degraded",
+                (true, true) => "ok",
+            };
+            rows.push([name, field("node"), state, field("version"), field("policy_hash")]);
+        }
+    }
+
+    let widths: [usize; 5] =
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let format_row = |row: &[&str; 5]| {
+        let cells: Vec<_> =
+            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        cells.join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(format_row).collect()
+}
+
+fn findings(fleet: &Value) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    for problem in items(&fleet["problems"]) {
+        let nodes: Vec<_> = items(&problem["nodes"]).iter().map(text_of).collect();
+        let nodes = if nodes.is_empty() { "no nodes".to_owned() } else { nodes.join(", ") };
+        lines.push(format!(
+            "problem in {} ({nodes}): {}",
+            text_of(&problem["region"]),
+            text_of(&problem["text"])
+        ));
+        lines.push(format!("  action: {}", text_of(&problem["action"])));
+    }
+    lines.extend(
+        items(&fleet["warnings"]).iter().map(|warning| format!("warning: {}", text_of(warning))),
+    );
+    if fleet["healthy"] == true {
+        lines.push("All is well.".to_owned());
+    }
+    lines
+}

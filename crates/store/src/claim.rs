@@ -1,0 +1,77 @@
+//! The claim that ties a store to one region and one cluster secret.
+//!
+//! Records do not name the local region. A node that read another region's records would replicate them as its own,
+//! doubling all usage permanently. Under another secret, it would not find any caller, and reset every quota.
+
+use std::fmt;
+
+use tidegate_core::ids::{CallerHasher, RegionName, Secret};
+use tidegate_system::sanitize::sanitize;
+
+/// Replaces the fingerprint for nodes without a cluster, which keep their secret in the store itself.
+const STANDALONE: &str = "standalone";
+
+/// A region and a one-way fingerprint of the cluster secret, separated by a space.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreClaim(String);
+
+impl StoreClaim {
+    /// Creates a node's claim. `cluster_secret` is `None` for a node without a cluster.
+    pub fn new(region: &RegionName, cluster_secret: Option<Secret>) -> Self {
+        let Some(secret) = cluster_secret else { return Self(format!("{region} {STANDALONE}")) };
+        let fingerprint = CallerHasher::new(&secret).part("store claim").finish();
+        Self(format!("{region} {:016x}", fingerprint.0[0]))
+    }
+
+    /// Wraps bytes from a store. A damaged claim matches no node.
+    pub(crate) fn from_stored(bytes: &[u8]) -> Self {
+        Self(sanitize(&String::from_utf8_lossy(bytes)))
+    }
+
+    pub(crate) const fn as_bytes(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.0.ends_with(STANDALONE)
+    }
+
+    fn region(&self) -> Option<&str> {
+        self.0.split_once(' ').map(|(region, _)| region)
+    }
+
+    /// Explains why a node with this claim cannot use a store that has the claim `stored`, and which setting to check.
+    /// Returns `None` if the two match.
+    pub(crate) fn conflict_with(&self, stored: &Self) -> Option<String> {
+        if self == stored {
+            return None;
+        }
+        let Some((region, owner)) = self.region().zip(stored.region()) else {
+            return Some("it has no valid claim, so its data may belong to another region".into());
+        };
+
+        Some(match (self.is_standalone(), stored.is_standalone()) {
+            (false, true) => format!(
+                "it belongs to {stored}, whose callers were hashed with another secret; to keep their usage, run \
+                 `tidegate export` before adding [cluster] and `tidegate import` afterwards"
+            ),
+            (true, false) => format!("it belongs to {stored}, but this node has no [cluster]"),
+            _ if region != owner => {
+                format!("it belongs to {stored}, but this node has `region = \"{region}\"`")
+            }
+            _ => "its callers were hashed with a different cluster secret; restore the previous \
+                  `cluster.secret_file`, or every quota would start from zero"
+                .into(),
+        })
+    }
+}
+
+impl fmt::Display for StoreClaim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.region() {
+            Some(region) if self.is_standalone() => write!(f, "standalone region `{region}`"),
+            Some(region) => write!(f, "region `{region}` of a cluster"),
+            None => f.write_str("an unknown region"),
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! `tidegate status` and the support commands, through the admin listener of one node.
+
+use std::process::Output;
+
+use serde_json::{Value, json};
+use tidegate_tests::{SOON, binary, cluster::ClusterBuilder, ensure, eventually, node::NodeClient};
+use time::{Duration, OffsetDateTime};
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+match = { route = "/api/**" }
+key = ["api_key"]
+show = ["customer"]
+limit = [{ name = "monthly", quantity = 10, window = "month", anchor = "billing_date" }]
+tier.pro.quantity.monthly = 100
+
+[[policy]]
+name = "unnamed"
+match = { route = "/reports" }
+key = ["team"]
+limit = [{ name = "reports", quantity = 5, window = "month", anchor = "billing_date" }]
+"#;
+
+fn run(node: &NodeClient, command: &str) -> Output {
+    let url = format!("http://{}", node.admin);
+    binary::run(command.split(' ').chain(["--url", &url]))
+}
+
+fn prints(node: &NodeClient, command: &str, code: i32, expected: &str) -> Result<(), String> {
+    let output = run(node, command);
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    ensure(output.status.code() == Some(code) && text.contains(expected), || {
+        format!("{command}: {output:?}")
+    })
+}
+
+async fn wait_for_output(node: &NodeClient, command: &str, code: i32, expected: &str) {
+    eventually(SOON, expected, async || prints(node, command, code, expected)).await;
+}
+
+async fn wait_for_problem(node: &NodeClient, kind: &str, region: &str, nodes: &[&str]) {
+    eventually(SOON, kind, async || {
+        let output = run(node, "status --json");
+        let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let is_listed = status["problems"].as_array().into_iter().flatten().any(|problem| {
+            problem["kind"] == kind
+                && problem["region"] == region
+                && problem["nodes"] == json!(nodes)
+        });
+        ensure(is_listed && output.status.code() == Some(1), || status.to_string())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn status_reports_remote_failures_but_not_clean_shutdowns() {
+    let mut cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(2).prepare().await;
+    cluster.start_regions(&["eu"]).await;
+    wait_for_problem(cluster.node("eu-0"), "unreachable_region", "us", &[]).await;
+
+    cluster.start_all().await;
+    cluster.wait_for_siblings("eu").await;
+    cluster.stop_node("eu-1").await;
+    wait_for_output(cluster.node("us-0"), "status", 0, "All is well").await;
+
+    cluster.redis_mut("eu").kill().unwrap();
+    cluster.kill("us-1").await;
+    wait_for_problem(cluster.node("eu-0"), "unreachable_node", "us", &["us-1"]).await;
+    wait_for_problem(cluster.node("us-0"), "store", "eu", &["eu-0"]).await;
+    wait_for_output(cluster.node("us-0"), "status", 1, "action: check the region's Redis").await;
+}
+
+#[tokio::test]
+async fn a_name_selects_the_customers_tier_and_billing_window() {
+    let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).start().await;
+    let eu = cluster.node("eu-0");
+    let us = cluster.node("us-0");
+    let day = (OffsetDateTime::now_utc() + Duration::days(5)).day().clamp(2, 28);
+    let date = format!("2024-01-{day:02}");
+    let request = |key| {
+        [
+            ("api_key", key),
+            ("customer", "acme"),
+            ("route", "/api/x"),
+            ("tier", "pro"),
+            ("billing_date", &*date),
+        ]
+    };
+
+    // Only `us` has seen the customer, and all commands go to `eu`.
+    assert!(us.check(&request("first"), 100).await.allowed);
+    let selectors = ["acme", "customer=acme", "api_key=first", "api_key=first route=/api/x"];
+    for caller in selectors {
+        wait_for_output(eu, &format!("usage {caller}"), 0, "monthly: 100 of 100 used").await;
+    }
+    for caller in selectors {
+        prints(
+            eu,
+            &format!("credit --amount 7 --idempotency-key once {caller}"),
+            0,
+            &format!("-{day:02}T00"),
+        )
+        .unwrap();
+    }
+    us.admits(&request("first"), SOON).await;
+    wait_for_output(eu, "usage acme", 0, "101 of 107 used").await;
+
+    prints(eu, "reset acm", 1, "no caller has this exact name").unwrap();
+    prints(eu, "reset acme", 0, "resetting limit monthly").unwrap();
+    wait_for_output(eu, "usage acme", 0, "monthly: 0 of").await;
+
+    // A second key makes the name ambiguous.
+    assert!(us.check(&request("second"), 1).await.allowed);
+    wait_for_output(eu, "reset --dry-run acme", 1, "--policy plan --id").await;
+
+    // Without `show` there is no stored billing date, but a route is still unnecessary.
+    prints(eu, "usage team=a", 0, "billing date is unknown").unwrap();
+    prints(eu, "credit --amount 1 team=a", 2, "`billing_date`").unwrap();
+    prints(eu, &format!("credit --amount 1 team=a billing_date={date}"), 0, "0 of 6 used").unwrap();
+    cluster.stop().await;
+}

@@ -1,0 +1,161 @@
+//! `tidegate import` on real clusters.
+
+use std::{collections::BTreeMap, fs};
+
+use serde_json::Value;
+use tidegate_tests::{
+    SOON,
+    cluster::{Cluster, ClusterBuilder},
+    ensure, eventually,
+    node::NodeClient,
+};
+
+use crate::callers::command;
+
+const REGIONS: [&str; 2] = ["eu", "us"];
+const LIMITS: [&str; 3] = ["billing", "prepaid", "regional"];
+const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+key = ["customer"]
+show = ["customer"]
+limit = [
+    { name = "billing", quantity = 100, window = "month", anchor = "since" },
+    { name = "prepaid", quantity = 100, window = "400d", consistency = "strict" },
+    { name = "regional", quantity = 100, window = "400d", scope = "region" },
+]
+tier.pro.quantity = { billing = "unlimited", prepaid = 1_000, regional = 1_000 }
+"#;
+
+async fn start() -> Cluster {
+    let cluster = ClusterBuilder::new(&REGIONS, POLICIES).start().await;
+    for node in cluster.nodes() {
+        eventually(SOON, "the fleet is healthy", async || {
+            let output = command(node, "status").await;
+            ensure(output.status.success(), || format!("{output:?}"))
+        })
+        .await;
+    }
+    cluster
+}
+
+/// Runs a command, checks its exit code, and returns all its output.
+async fn run(node: &NodeClient, words: &str, code: i32) -> String {
+    let output = command(node, words).await;
+    assert_eq!(output.status.code(), Some(code), "{words}: {output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8 output")
+}
+
+async fn import(cluster: &Cluster, options: &str, content: &str, code: i32) -> String {
+    let file = cluster.site().home().join("import");
+    fs::write(&file, content).expect("a writable directory");
+    run(cluster.node("eu-0"), &format!("import {}{options}", file.display()), code).await
+}
+
+async fn export(cluster: &Cluster, limit: &str, format: &str) -> String {
+    let output =
+        command(cluster.node("us-0"), &format!("export --limit {limit} --format {format}")).await;
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).expect("UTF-8 output")
+}
+
+/// The exported rows by label, without the IDs, which depend on the cluster secret.
+async fn rows(cluster: &Cluster, limit: &str) -> BTreeMap<String, Value> {
+    let parse = |line: &str| {
+        let mut row: Value = line.parse().expect("a JSON row");
+        row["id"].take();
+        (row["show"]["customer"].as_str().unwrap_or_default().to_owned(), row)
+    };
+    export(cluster, limit, "json").await.lines().map(parse).collect()
+}
+
+async fn start_with_usage() -> Cluster {
+    let cluster = start().await;
+    for (node, customer, tier, cost) in
+        [("eu-0", "acme", "free", 30), ("us-0", "acme", "free", 5), ("us-0", "=a,b", "pro", 300)]
+    {
+        let attributes = [("customer", customer), ("tier", tier), ("since", "2026-03-17")];
+        assert!(cluster.node(node).check(&attributes, cost).await.allowed);
+    }
+    eventually(SOON, "the labels are stored", async || {
+        let rows = rows(&cluster, "billing").await;
+        ensure(rows.keys().eq(["=a,b", "acme"]), || format!("{rows:?}"))
+    })
+    .await;
+    cluster
+}
+
+#[tokio::test]
+async fn restores_usage_and_labels_in_a_new_cluster() {
+    let old = start_with_usage().await;
+    let mut exports = Vec::new();
+    for (limit, format) in LIMITS.into_iter().zip(["csv", "json", "csv"]) {
+        exports.push((limit, export(&old, limit, format).await, rows(&old, limit).await));
+    }
+    drop(old);
+
+    let new = start().await;
+    for summary in ["imported 2 rows, added 335 units", "imported 2 rows, added 0 units"] {
+        for (limit, file, expected) in &exports {
+            let output = import(&new, "", file, 0).await;
+            assert!(output.contains(summary), "{limit}: {output}");
+            assert_eq!(&rows(&new, limit).await, expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn undoes_a_reset_that_is_still_spreading() {
+    let cluster = start_with_usage().await;
+    let mut exports = Vec::new();
+    for limit in LIMITS {
+        exports.push(export(&cluster, limit, "json").await);
+    }
+
+    run(cluster.node("us-0"), "reset customer=acme since=2026-03-17", 0).await;
+    for (limit, file) in LIMITS.into_iter().zip(exports).rev() {
+        let output = import(&cluster, "", &file, 0).await;
+        assert!(output.contains("added 35 units"), "{limit}: {output}");
+        assert_eq!(export(&cluster, limit, "json").await, file);
+    }
+}
+
+#[tokio::test]
+async fn validates_a_csv_and_collects_its_strict_debts() {
+    let cluster = start().await;
+    let lines: Vec<_> = (0..300).map(|number| format!("c{number},90\n")).collect();
+    let valid = format!("customer,used\n{}", lines.concat());
+
+    let output =
+        import(&cluster, " --limit prepaid", &format!("{valid}c0,1\n,1\nx,many\n"), 2).await;
+    for error in ["line 302: duplicate of line 2", "line 303: it names no", "line 304: `used`"] {
+        assert!(output.contains(error), "{output}");
+    }
+    let ended = "customer,used,window_start\nc0,5,1970-01-01T00:00:00Z\n";
+    assert!(import(&cluster, " --limit prepaid", ended, 1).await.contains("window has ended"));
+    assert!(rows(&cluster, "prepaid").await.is_empty());
+
+    assert!(import(&cluster, " --limit prepaid", &valid, 0).await.contains("imported 300 rows"));
+    assert!(
+        rows(&cluster, "prepaid")
+            .await
+            .values()
+            .map(|row| row["used"].as_u64())
+            .eq([Some(90); 300])
+    );
+
+    let output = import(&cluster, " --limit prepaid", "customer,tier,used\nc0,pro,90", 0).await;
+    assert!(output.contains("added 0 units") && output.contains("no final newline"), "{output}");
+    assert_eq!(rows(&cluster, "prepaid").await["c0"]["quota"], 1_000);
+
+    cluster.cut_off("us").await;
+    // Without the transfer, us would still hold its base share of 50.
+    assert!(!cluster.node("us-0").check(&[("customer", "c299")], 11).await.allowed);
+
+    eventually(SOON, "eu notices the partition", async || {
+        ensure(!command(cluster.node("eu-0"), "status").await.status.success(), String::new)
+    })
+    .await;
+    let output = import(&cluster, " --limit prepaid", &valid, 3).await;
+    assert!(output.contains("nothing was imported"), "{output}");
+}
