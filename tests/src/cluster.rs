@@ -387,6 +387,13 @@ impl Cluster {
         }
     }
 
+    /// Waits until no node has a change left to send, or a fast anti-entropy pass to run.
+    pub async fn wait_until_replicated(&self) {
+        for node in self.nodes() {
+            node.replicated(SOON).await;
+        }
+    }
+
     /// Waits until no running node reports a recovering store. A new cluster begins with a recovery too.
     pub async fn wait_until_recovered(&self) {
         for node in self.nodes() {

@@ -70,6 +70,7 @@ async fn cluster(policies: &str) -> Cluster {
     cluster.site().write("token", TOKEN);
     cluster.configure(|_, config| config.replace("[listen]\n", "[listen]\ntoken_file = 'token'\n"));
     cluster.start_all().await;
+    cluster.wait_until_replicated().await;
     cluster
 }
 

@@ -74,13 +74,6 @@ async fn empty_caches(cluster: &mut Cluster, region: &str) {
     cluster.start_all().await;
 }
 
-/// Waits until no node has a change left to send, or a fast sweep to do.
-async fn wait_until_replicated(cluster: &Cluster) {
-    for node in cluster.nodes() {
-        node.replicated(SOON).await;
-    }
-}
-
 /// Returns a caller who has used 30 units of a route in each region.
 async fn spend_in_thirds<'a>(cluster: &Cluster, route: &'a str) -> [(&'a str, &'a str); 2] {
     let caller = [("api_key", "k"), ("route", route)];
@@ -100,6 +93,8 @@ async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
     let policies = GlobalPolicy::all(90, 400 * 86_400);
     let file: String = policies.iter().map(|policy| &*policy.text).collect();
     let mut cluster = ClusterBuilder::new(&REGIONS, &file).redis(2).start().await;
+    // The first anti-entropy pass could overtake a change, and a bucket then takes the higher level instead of the sum.
+    cluster.wait_until_replicated().await;
     let callers =
         join_all(policies.iter().map(|policy| spend_in_thirds(&cluster, &policy.route))).await;
 
@@ -209,7 +204,7 @@ impl LosingRegion {
             assert_eq!(node.spend(&REGIONAL, 10).await, 10);
         }
         // A sweep that is still under way would hide it if the loss began none.
-        wait_until_replicated(&self.cluster).await;
+        self.cluster.wait_until_replicated().await;
     }
 
     /// Checks that old and new use add up exactly, whichever reaches the store first.
@@ -272,7 +267,7 @@ async fn a_quiet_caller_whose_record_was_evicted_is_healed_by_its_next_request()
     }
     cluster.wait_for_usage(&GLOBAL, &[("us", 40), ("ap", 40)]).await;
     empty_caches(&mut cluster, "eu").await;
-    wait_until_replicated(&cluster).await;
+    cluster.wait_until_replicated().await;
     for record in cluster.redis("eu").records().await {
         cluster.redis("eu").command::<()>(&["DEL", &record.hash]).await.unwrap();
     }
@@ -298,7 +293,7 @@ async fn a_region_that_loses_its_redis_and_its_nodes_gets_its_counts_from_the_ot
     for region in ["us", "ap"] {
         empty_caches(&mut cluster, region).await;
     }
-    wait_until_replicated(&cluster).await;
+    cluster.wait_until_replicated().await;
 
     cluster.kill_region("eu").await;
     cluster.redis_mut("eu").kill_and_restart().await;
@@ -317,7 +312,7 @@ async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
     let cluster = ClusterBuilder::new(&REGIONS[..2], &wide_policy()).redis(2).start().await;
     let number = OUTBOX_MAX / WIDE_LIMITS * 5 / 4;
     let callers = Callers::new("/wide", 0..number);
-    wait_until_replicated(&cluster).await;
+    cluster.wait_until_replicated().await;
 
     cluster.cut_off("us").await;
     // This node does not sweep: its older sibling has to learn of the overflow.
@@ -361,7 +356,7 @@ async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
         cluster.wait_for_usage(&GLOBAL, &[("eu", 80), ("us", 15)]).await;
         cluster.wait_for_usage(&new, &[("eu", 90), ("us", 0)]).await;
         // Nothing that is written later adds to the sums.
-        wait_until_replicated(&cluster).await;
+        cluster.wait_until_replicated().await;
     }
     cluster.stop().await;
 }

@@ -68,6 +68,7 @@ async fn global_limits_renew_on_redis_clusters() {
 async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their_stores() {
     let policies = policies(100 * 86_400);
     let cluster = ClusterBuilder::new(&REGIONS, &file(&policies)).redis(1).start().await;
+    cluster.wait_until_replicated().await;
     let passes = async |node: &str, route: &str, cost| {
         eventually(SOON, &format!("{cost} pass at {node}{route}"), async || {
             let check = cluster.node(node).check(&[CALLER, ("route", route)], cost).await;

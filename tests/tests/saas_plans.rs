@@ -90,10 +90,9 @@ async fn the_example_sells_plans_by_each_customers_own_month() {
     })
     .await;
 
-    // A reset needs the date.
-    let dated = json!({ "customer": "acme", "billing_date": "2026-01-31" });
-    for (attributes, status) in [(json!({ "customer": "acme" }), 400), (dated, 200)] {
-        let body = json!({ "attributes": attributes }).to_string();
+    // A reset finds the stored billing date, and fails rather than guess an unknown one.
+    for (customer, status) in [("unknown", 400), ("acme", 200)] {
+        let body = json!({ "attributes": { "customer": customer } }).to_string();
         let answer = ap.request_admin(Method::POST, "/v1/reset", body).await.expect("an answer");
         assert_eq!(answer.status, status, "{}", answer.text());
     }
