@@ -53,12 +53,21 @@ impl<'a> Twins<'a> {
     }
 
     /// Starts an epoch as a failover does: the marker loses its call counts, and with them the time of the last write.
+    ///
+    /// An epoch without writes has nothing to lose, so it must continue instead.
     pub(super) async fn begin_epoch(&mut self, server: &RedisServer) {
-        let script = "for _, field in ipairs(redis.call('HKEYS', KEYS[1])) do \
-                      if #field == 8 then redis.call('HDEL', KEYS[1], field) end end";
-        server.command::<()>(&["EVAL", script, "1", &self.redis.marker()]).await.expect("changed");
+        let script = "local writers = 0 \
+                      for _, field in ipairs(redis.call('HKEYS', KEYS[1])) do \
+                      if #field == 8 then writers = writers + redis.call('HDEL', KEYS[1], field) end end \
+                      return writers";
+        let writers: u64 =
+            server.command(&["EVAL", script, "1", &self.redis.marker()]).await.expect("changed");
         let ShardReply { epoch, state, .. } = self.redis.change(ShardChange::Read).await;
-        assert!(epoch > self.epoch());
+        if writers == 0 {
+            assert_eq!(epoch, self.epoch(), "seed {}", self.seed);
+            return;
+        }
+        assert!(epoch > self.epoch(), "seed {}", self.seed);
 
         let started = state.recovery.expect("a recovery").started;
         let mut expected = self.table.shard_state().clone();
