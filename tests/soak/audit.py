@@ -49,8 +49,6 @@ class Auditor:
     def __init__(self, cluster, history, random, convergence):
         """`convergence` is how long the right sums and the events may take, in seconds."""
         self.cluster, self.history, self.random, self.convergence = cluster, history, random, convergence
-        # By the `id` of a row in an export. A region can lose the names that only it had.
-        self.accounts = {}
 
     def audit(self, accounts):
         """Reads these accounts until the checker finds nothing, or the time is up."""
@@ -112,9 +110,7 @@ class Auditor:
             return False
         used, nameless = {}, []
         for row in map(json.loads, text.splitlines()):
-            if row["show"]:
-                self.accounts[row["id"]] = row["show"]["customer"]
-            account = self.accounts.get(row["id"])
+            account = row["show"]["customer"] if row["show"] else None
             if account in used or row["used"] != sum(row["regions"].values()):
                 self.history.add(Incident(0, f"a row of the export is repeated, or has a wrong sum: {row}"))
             if account and account not in self.history.operations:

@@ -7,10 +7,11 @@ The exit code is 0 without findings, 1 with some, and 2 for wrong input.
 import argparse
 import sys
 from collections import Counter, defaultdict
+from dataclasses import replace
 from typing import NamedTuple
 
 import ledger
-from history import DONE, FAILED, REGIONS, Fault, History, kind_of, round_of
+from history import DONE, FAILED, REGIONS, STORE_REASONS, UNKNOWN, Fault, History, kind_of, round_of
 from ledger import Risks, by_request
 
 # The region whose store has several servers.
@@ -57,17 +58,21 @@ def describe(numbers):
     return f"one of {len(numbers)} sums from {min(numbers)} to {max(numbers)}"
 
 
+def is_denied_without_store(call):
+    return call.call in ("check", "reserve") and call.result != DONE and call.reason in STORE_REASONS
+
+
 class Account:
     """All that a history has of one customer."""
 
     def __init__(self, history, name):
         self.name = name
         self.limits = {limit.name: limit for limit in history.limits[kind_of(name)]}
-        self.operations = list(history.operations[name])
         self.readings = history.readings[name]
         self.events = history.events[name]
         self.faults = history.faults[round_of(name)]
-        self.risks = {region: Risks(self.faults, region) for region in REGIONS}
+        self.risks = {region: Risks(self.faults, region, history.uncertainties[region]) for region in REGIONS}
+        self.operations = [self.reconcile(call) for call in history.operations[name]]
         self.is_booked = kind_of(name) in BOOKED
         # By region: all that the account may have used.
         self.possible = {
@@ -79,6 +84,15 @@ class Account:
             holds = ledger.left_by_holds(self.operations_in(REDIS_CLUSTER), self.risks[REDIS_CLUSTER])
             self.possible[REDIS_CLUSTER] = ledger.sums([self.possible[REDIS_CLUSTER], holds])
         self.credits = ledger.possible_credit(self.operations, self.risks)
+
+    def reconcile(self, call):
+        """A check that was denied without the store must cost nothing, unless its node had no way to undo the charge."""
+        if not is_denied_without_store(call):
+            return call
+
+        risks = self.risks[call.region]
+        may_lose_undo = any(call.begin < fault.end for fault in risks.new_epochs)
+        return replace(call, result=UNKNOWN if may_lose_undo or risks.may_be_unreconciled(call) else FAILED)
 
     def operations_in(self, region):
         return [operation for operation in self.operations if operation.region == region]
@@ -151,6 +165,8 @@ class Account:
     def check_events(self):
         """An event arrives for each threshold that was certainly reached, and for none that cannot have been."""
         certain, most = (sum(map(bound, self.possible.values())) for bound in (min, max))
+        # A charge can cross a threshold before it is undone.
+        most += sum(call.amount for call in self.operations if call.result == FAILED and is_denied_without_store(call))
         for limit in self.limits.values():
             least = max(certain, min(self.totals_shown(limit), default=0))
             for threshold in limit.notify:

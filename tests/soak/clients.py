@@ -13,11 +13,9 @@ import time
 from pathlib import Path
 
 from cluster import ADMIN, GRPC, HTTP, RECEIVER, NotSent
-from history import DONE, FAILED, RESERVATION_MS, UNKNOWN, Event, Incident, Operation, kind_of, round_of
+from history import DONE, FAILED, RESERVATION_MS, STORE_REASONS, UNKNOWN, Event, Incident, Operation, kind_of, round_of
 
 DRIVERS = Path(__file__).parent / "drivers"
-# Refusals for these reasons may have been charged: the store's reply was late, or the node could not trust it.
-STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
 # How long a driver may take for a request, in seconds. A run of checks with leases may meet a paused node many times.
 CALL_MAX = 180
 PATHS = {"check": "/v1/check", "report": "/v1/report", "reserve": "/v1/reserve", "credit": "/v1/credit"}

@@ -14,6 +14,8 @@ REGIONS = ("eu", "us", "ap")
 RESERVATION_MS = 3_000
 # The results of an operation. A failed one has had no effect. An unknown one may take effect, also after its end.
 DONE, FAILED, UNKNOWN = "done", "failed", "unknown"
+# Denials for these reasons are recorded as unknown, because the store may have charged them.
+STORE_REASONS = ("store_unavailable", "store_recovering", "overload")
 # The effects of faults that the documents allow to lose something.
 ENDS_NODE, RESTARTS_STORE, LOSES_STORE, EVICTS = "ends a node", "restarts the store", "loses the store", "evicts"
 
@@ -79,6 +81,16 @@ class Fault:
 
 
 @dataclass(slots=True)
+class Uncertainty:
+    """An increase of a node's `tidegate_uncertain_units_total`, and when it was observed."""
+
+    region: str
+    node: str
+    units: int
+    time: float
+
+
+@dataclass(slots=True)
 class Reading:
     """An account's use of a limit, after the faults of its round. A later reading of the same source replaces it."""
 
@@ -109,7 +121,7 @@ class Incident:
     text: str
 
 
-TYPES = {entry.__name__: entry for entry in (Limit, Operation, Fault, Reading, Event, Incident)}
+TYPES = {entry.__name__: entry for entry in (Limit, Operation, Fault, Uncertainty, Reading, Event, Incident)}
 
 
 def kind_of(account):
@@ -128,6 +140,7 @@ class History:
         self.limits = defaultdict(list)  # by kind
         self.operations = defaultdict(list)  # by account
         self.faults = defaultdict(list)  # by round
+        self.uncertainties = defaultdict(list)  # by region
         self.readings = defaultdict(dict)  # by account, and then by source and limit
         self.events = defaultdict(set)  # by account
         self.incidents = []
@@ -155,6 +168,8 @@ class History:
                     self.operations[entry.account].append(entry)
                 case Fault():
                     self.faults[entry.round].append(entry)
+                case Uncertainty():
+                    self.uncertainties[entry.region].append(entry)
                 case Reading():
                     self.readings[entry.account][entry.source, entry.limit] = entry
                 case Event():

@@ -17,15 +17,19 @@ STORE_TIMEOUT = 0.03
 REREAD = 5
 # A fault of this many seconds can make a recovery run into its 25 s timeout, given the time to reconnect.
 LONG_FAULT = 15
+# Seconds until a call without a reply shows up as uncertain: the node waits up to 30, and may be paused when sampled.
+MAX_UNCERTAINTY_DELAY = 45
 
 
 class Risks:
     """What the faults of a round may have cost one region."""
 
-    def __init__(self, faults, region):
+    def __init__(self, faults, region, uncertainties=()):
+        self.uncertainties = uncertainties
         faults = [fault for fault in faults if region in fault.regions]
         self.losses = [fault for fault in faults if fault.effect in (LOSES_STORE, EVICTS)]
-        self.ends_node = any(fault.effect == ENDS_NODE for fault in faults)
+        self.node_exits = [fault for fault in faults if fault.effect == ENDS_NODE]
+        self.ends_node = bool(self.node_exits)
         self.evicts = any(fault.effect == EVICTS for fault in faults)
         self.new_epochs = [fault for fault in faults if fault.effect in (RESTARTS_STORE, LOSES_STORE, EVICTS)]
         # Nodes write back what a store has lost, so counts are gone only if a node is gone too.
@@ -33,6 +37,21 @@ class Risks:
         # Requests that begin from then on are safe. After an eviction, later use is lost in the maximum too.
         ends = [fault.end for fault in faults if fault.effect in (ENDS_NODE, LOSES_STORE) and self.loses_counts]
         self.safe_from = math.inf if self.evicts else max(ends, default=-math.inf)
+
+    def may_exit_after(self, call):
+        """Whether a node may have exited while it still had work to do for this call."""
+        return any(call.begin < fault.end for fault in self.node_exits)
+
+    def may_be_unreconciled(self, call):
+        """Whether the call's node reported enough uncertain units to cover it, or exited before it could."""
+        # Client libraries do not say which node they chose.
+        is_any_node = not call.client.startswith(call.region)
+        reported = sum(
+            each.units
+            for each in self.uncertainties
+            if (is_any_node or each.node == call.client) and call.begin < each.time < call.end + MAX_UNCERTAINTY_DELAY
+        )
+        return reported >= call.amount or self.may_exit_after(call)
 
     def may_forget(self, calls, faults=None):
         """Whether the store may have lost its data, or had one of these faults, between the first and the last of these calls."""
@@ -65,7 +84,7 @@ def stored_settlements(calls):
 def may_be_lost_uncached(repeats, risks, settlements=()):
     """Whether the store may have lost a count that no node has cached, since the reply with it was lost."""
     first, kind = repeats[0], kind_of(repeats[0].account)
-    # After its timeout, a node repeats a keyed command by itself. If it admits without the store, it keeps the count.
+    # A node resends a keyed command if its connection breaks. If it admits without the store, it keeps the count.
     may_be_resent = first.keyed and not first.degraded and first.end - first.begin > STORE_TIMEOUT
     is_unanswered = first.result == UNKNOWN or may_be_resent
     if kind == "local":
@@ -94,10 +113,11 @@ def times_counted(repeats, risks, settlements=()):
     # A client without an answer does not know whether its node has admitted it without the store.
     may_be_degraded = repeats[0].call == "check" and kind_of(repeats[0].account) in FAILS_OPEN
     if degraded := [call for call in repeats if (call.degraded if call.result == DONE else may_be_degraded)]:
-        # The node writes it later, unless it ends first.
-        times |= {0} if risks.ends_node and len(degraded) == len(repeats) else set()
-        # The call that timed out may have counted too. A node writes under the idempotency key, if there is one.
-        times |= set() if repeats[0].keyed else {2}
+        # The node writes it later, unless it exits first. A check without a key also needs the store's reply.
+        needs_reply = repeats[0].call == "check" and not repeats[0].keyed
+        may_be_unwritten = risks.may_be_unreconciled if needs_reply else risks.may_exit_after
+        if len(degraded) == len(repeats) and all(map(may_be_unwritten, degraded)):
+            times |= {0}
         # Without its store, a node knows only the repeats that it has admitted so since its start.
         by_nodes = len(degraded) if risks.ends_node else len({call.client for call in degraded})
         by_store = any(not call.degraded for call in repeats)
@@ -121,7 +141,8 @@ def left_by_reservation(repeats, settlements, risks):
     may_expire = not is_settled(repeats + settlements)
     if may_expire:
         # A late settlement refunds nothing, but its use is charged. One that waits at a node ends with that node.
-        certain = (call for call in settlements if call.result == DONE and not (call.degraded and risks.ends_node))
+        accepted = (call for call in settlements if call.result == DONE)
+        certain = (call for call in accepted if not (call.degraded and risks.may_exit_after(call)))
         amounts.add(max([reservation.at_expiry, *(call.amount for call in certain)]))
     # A reservation stays charged if the store loses it, or may have lost its settlement.
     if risks.may_forget(repeats + settlements, risks.new_epochs) or (risks.new_epochs and may_expire):

@@ -51,7 +51,7 @@ class Soak:
         self.receiver = Receiver(history, self.cluster.event_secret)
         self.drivers = [Driver(each, self.cluster, region, arguments) for each in LANGUAGES for region in REGIONS]
         self.lessees = [Driver("Rust", self.cluster, region, arguments) for region in REGIONS]
-        self.watch = Watch(self.cluster)
+        self.watch = Watch(self.cluster, history)
         self.auditor = Auditor(self.cluster, history, self.fork(), arguments.convergence)
         # By deck: the faults that are still to come. So each fault occurs before any is repeated.
         self.cards = {deck: [] for deck in DECKS}

@@ -7,6 +7,7 @@ import itertools
 import unittest
 
 import checker
+import history
 from history import DONE, ENDS_NODE, FAILED, LOSES_STORE, UNKNOWN, Event, Fault, History, Limit, Operation, Reading
 from ledger import Risks, left_by_holds
 
@@ -31,6 +32,10 @@ class Story:
     def fault(self, effect, region="eu", lasts=0.5, **more):
         now = next(self.clock)
         self.history.add(Fault(1, "", [region], effect, begin=now, end=now + lasts, **more))
+        return self
+
+    def uncertain(self, units, node="eu-0"):
+        self.history.add(history.Uncertainty("eu", node, units, next(self.clock)))
         return self
 
     def broken(self, used=0, large=None, exported=None, credit=0):
@@ -93,8 +98,17 @@ class CheckerTest(unittest.TestCase):
         self.assertEqual(left(story), {0})
         self.assertEqual(left(story.fault(LOSES_STORE).call("check", "d", 8, FAILED)), {0, 2, 4, 6})
 
-    def test_only_a_check_without_a_key_that_may_have_failed_open_counts_twice(self):
-        self.assertEqual(Story("plan").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3, 6])
+    def test_a_timed_out_check_matches_its_response_unless_it_is_reported_as_uncertain(self):
+        for response, exact in (({"degraded": True}, 3), ({"result": UNKNOWN, "reason": "store_unavailable"}, 0)):
+            story = Story("plan").fault(ENDS_NODE).uncertain(9).call("check", "a", 3, keyed=False, **response)
+            self.assertEqual(story.uncertain(9, "eu-1").uncertain(2).allowed(), [exact])
+            self.assertEqual(story.uncertain(1).allowed(), [0, 3])
+
+            story = Story("plan").call("check", "a", 3, keyed=False, **response).fault(ENDS_NODE)
+            self.assertEqual(story.allowed(), [0, 3])
+
+    def test_a_single_check_counts_twice_only_if_the_store_loses_data(self):
+        self.assertEqual(Story("plan").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3])
         self.assertEqual(Story("money").call("check", "a", 3, UNKNOWN, keyed=False).allowed(), [0, 3])
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).allowed(), [3])
         self.assertEqual(Story("plan").call("check", "a", 3, degraded=True).fault(LOSES_STORE).allowed(), [3, 6])

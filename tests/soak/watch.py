@@ -5,6 +5,8 @@ import os
 import threading
 import time
 
+from history import Uncertainty
+
 OVERFLOWS = "tidegate_outbox_dropped_total"
 # The counters that show each rare state.
 RARE_STATES = {
@@ -14,6 +16,7 @@ RARE_STATES = {
     "checks that passed after a wait": 'tidegate_waited_checks_total{result="allowed"}',
 }
 INVARIANTS = "tidegate_broken_invariants_total"
+UNCERTAIN = "tidegate_uncertain_units_total"
 # How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
 # whose windows never end.
 GROWTH_MAX = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
@@ -39,8 +42,9 @@ def fill_tables(node):
 
 
 class Watch:
-    def __init__(self, cluster):
+    def __init__(self, cluster, history):
         self.cluster = cluster
+        self.history = history
         # The node whose memory is sampled. It must not restart from then on.
         self.spared = None
         self._samples = []
@@ -62,7 +66,7 @@ class Watch:
             except OSError:
                 continue
             if child and child is node.child:
-                self._counters[child] = {name: total(metrics, name) for name in (*RARE_STATES.values(), INVARIANTS)}
+                self._update_counters(node, child, metrics)
             if node is self.spared:
                 values = (
                     metrics["tidegate_allocated_bytes"] / MIB,
@@ -72,6 +76,13 @@ class Watch:
                 )
                 self._samples.append(values)
                 self._record({series: value for series, value in metrics.items() if series.startswith(MEMORY)})
+
+    def _update_counters(self, node, child, metrics):
+        increase = int(metrics[UNCERTAIN] - self._counters.get(child, {}).get(UNCERTAIN, 0))
+        if increase > 0:
+            self.history.add(Uncertainty(node.region, node.name, increase, time.monotonic()))
+
+        self._counters[child] = {name: total(metrics, name) for name in (*RARE_STATES.values(), INVARIANTS, UNCERTAIN)}
 
     def _record(self, sample):
         """Keeps a sample of memory, so that a growth can be traced to its table and its fault."""

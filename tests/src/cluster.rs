@@ -266,6 +266,25 @@ impl Cluster {
         self.wait_ready().await;
     }
 
+    /// Kills a region's Redis, and waits until its running nodes have noticed.
+    ///
+    /// A check sent on the dead connection would count as uncertain, and never be written.
+    ///
+    /// # Panics
+    ///
+    /// If Redis is not running, or a node does not notice.
+    pub async fn kill_redis(&mut self, region: &str) {
+        self.redis_mut(region).kill().expect("Redis is running");
+        for node in self.nodes_in(region) {
+            eventually(SOON, "the node loses its connection", async || {
+                let log = self.process(&node.name).log();
+                let latest = log.rsplit("redis is reachable").next().unwrap_or_default();
+                ensure(latest.contains("redis cannot be used"), || log.clone())
+            })
+            .await;
+        }
+    }
+
     /// Kills a node by SIGKILL.
     pub async fn kill(&mut self, name: &str) {
         self.take(name).process.kill().await;

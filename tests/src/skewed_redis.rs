@@ -81,6 +81,21 @@ impl SkewedRedis {
         StillClock(self.server.connection().await.expect("the server is there"))
     }
 
+    /// Like [`set_ahead`](Self::set_ahead), but leaves the server out of memory, so that it rejects writes.
+    ///
+    /// # Panics
+    ///
+    /// If the server rejects a command.
+    pub async fn set_ahead_while_full(&self, seconds: i64) {
+        let mut connection = self.server.connection().await.expect("the server is running");
+        // A small pipeline arrives in one read, so no other client can write in between.
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("CONFIG").arg(&["SET", "maxmemory", "0"]);
+        pipeline.cmd("SET").arg(AHEAD).arg(seconds);
+        pipeline.cmd("CONFIG").arg(&["SET", "maxmemory", "1"]);
+        pipeline.query_async::<()>(&mut connection).await.expect("the commands succeed");
+    }
+
     /// Sets its clock this number of seconds ahead of the machine's, from now on.
     ///
     /// # Panics

@@ -89,7 +89,7 @@ async fn exported(node: &NodeClient, options: &str) -> Result<BTreeMap<String, V
 }
 
 /// All values in a Redis, as text.
-async fn content(redis: &RedisServer) -> String {
+pub(crate) async fn content(redis: &RedisServer) -> String {
     let mut bytes = Vec::new();
     for key in redis.command::<Vec<Vec<u8>>>(&["KEYS", "*"]).await.expect("keys") {
         let fields = redis.command::<Vec<Vec<u8>>>(&[&b"HGETALL"[..], &key]).await;
@@ -173,11 +173,10 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     })
     .await;
 
-    // Names stay where they were seen, and no store has a key or a name without `show`.
+    // No store has a key or a name without `show`.
     assert_eq!(exported(eu, "").await, Ok(sums.clone()));
     for region in REGIONS {
         let content = content(cluster.redis(region)).await;
-        assert_eq!(content.contains("Only in AP"), region == "ap", "{region}");
         assert!(!content.contains("secret-of") && !content.contains("unnamed"), "{region}");
     }
     let refusal =
@@ -217,7 +216,7 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     exported(eu, &format!(" --allow-missing --out {}", file.display())).await.expect("it goes on");
     let csv = std::fs::read_to_string(&file).expect("it is written");
     assert!(csv.starts_with(
-        "customer,tier,used,used_ap,used_eu,used_us,window_start,window_end,id,missing_regions,window_id,policy,limit,quota\n"
+        "customer,tier,used,used_ap,used_eu,used_us,window_start,window_end,id,missing_regions,window_id,policy,limit,quota,final\n"
     ));
     assert!(
         csv.lines().any(|line| line.starts_with("near,free,95,0,45,50,") && line.contains(",ap,")),
@@ -391,6 +390,88 @@ async fn events_have_one_id_in_all_regions_and_outlast_their_receiver_and_their_
         taken.iter().filter(|(_, event)| event["data"]["show"]["customer"] == "split").count(),
         2
     );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn events_follow_settled_usage_and_fire_again_after_a_reset_or_a_credit() {
+    let (cluster, receiver) = cluster_with_events().await;
+    let eu = cluster.node("eu-0");
+    let us = cluster.node("us-0");
+    let key = [("route", "/api"), ("api_key", "secret-of-acme")];
+    let attributes =
+        json!({ "route": "/api", "api_key": "secret-of-acme", "customer": "acme", "tier": "free" });
+    let post = async |node: &NodeClient, path: &str, body: Value| {
+        let response = node.request(Method::POST, path, &[], body.to_string()).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()
+    };
+    let admin = async |path: &str, body: Value| {
+        let response = eu.request_admin(Method::POST, path, body.to_string()).await.unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    };
+    let wait_for_exhaustion = async |deliveries: usize, distinct_ids: usize| {
+        eventually(SOON, "the 100% events arrive", async || {
+            let mut events = receiver.taken.lock().clone();
+            events.retain(|(_, event)| event["data"]["threshold"] == "100%");
+            let ids: BTreeSet<_> = events.iter().map(|(id, _)| id).collect();
+            ensure(events.len() >= deliveries && ids.len() == distinct_ids, || {
+                format!("{events:?}")
+            })
+        })
+        .await;
+    };
+
+    // The quota looks exhausted, but 10 units are only reserved in each region.
+    let reserve = json!({ "attributes": attributes, "cost": 10, "ttl_ms": 600_000 });
+    let in_eu = post(eu, "/v1/reserve", reserve.clone()).await;
+    let in_us = post(us, "/v1/reserve", reserve).await;
+    cluster.wait_for_usage(&key, &[("eu", 10), ("us", 10)]).await;
+    assert!(charge(eu, "acme", "free", 80).await);
+    assert_eq!(receiver.wait_for("acme", "80%", 1).await["data"]["used"], 80);
+    cluster.wait_for_usage(&key, &[("eu", 90), ("us", 10)]).await;
+    wait_for_exhaustion(0, 0).await;
+
+    // The last call is a settlement in `us` that changes no count. Both regions notice it.
+    for (node, reserved) in [(eu, in_eu), (us, in_us)] {
+        let settlement = json!({ "reservation": reserved["reservation"], "actual": 10 });
+        post(node, "/v1/settle", settlement).await;
+    }
+    wait_for_exhaustion(2, 1).await;
+
+    // After a reset, both regions use the same new ID.
+    admin("/v1/reset", json!({ "attributes": attributes })).await;
+    cluster.wait_for_usage(&key, &[]).await;
+    assert!(charge(eu, "acme", "free", 100).await);
+    eventually(SOON, "us has the new usage", async || {
+        let used = us.used(&key).await?;
+        ensure(used == 100, || used.to_string())
+    })
+    .await;
+    assert!(!charge(us, "acme", "free", 1).await);
+    wait_for_exhaustion(4, 2).await;
+
+    admin("/v1/credit", json!({ "attributes": attributes, "amount": 50 })).await;
+    assert!(charge(eu, "acme", "free", 50).await);
+    wait_for_exhaustion(5, 3).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn an_event_fires_while_a_region_with_usage_stays_unreachable() {
+    let (cluster, receiver) = cluster_with_events().await;
+    assert!(charge(cluster.node("us-0"), "acme", "free", 70).await);
+    let key = [("route", "/api"), ("api_key", "secret-of-acme")];
+    cluster.wait_for_usage(&key, &[("us", 70)]).await;
+
+    cluster.cut_off("us").await;
+    assert!(charge(cluster.node("eu-0"), "acme", "free", 10).await);
+    eventually(3 * SOON, "the node stops waiting for the region", async || {
+        ensure(cluster.logs().contains("may count its open reservations"), String::new)
+    })
+    .await;
+    assert_eq!(receiver.wait_for("acme", "80%", 1).await["data"]["used"], 80);
+    cluster.heal().await;
     cluster.stop().await;
 }
 

@@ -341,7 +341,7 @@ async fn use_without_redis_is_limited_locally_and_counted_once_afterwards() {
     cluster.wait_for_siblings("eu").await;
 
     cluster.redis("eu").command::<()>(&["SAVE"]).await.unwrap();
-    cluster.redis_mut("eu").kill().unwrap();
+    cluster.kill_redis("eu").await;
     let new = [("api_key", "new"), GLOBAL[1]];
     for node in cluster.nodes_in("eu") {
         // 60 units remain, and each of the two nodes may admit 30.

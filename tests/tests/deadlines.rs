@@ -115,8 +115,8 @@ async fn coalesced_checks_wait_no_longer() {
     assert_100_ms(wait_for_frozen_redis(80, 100, &[None; 10]).await);
 }
 
-/// A check with an idempotency key is sent again after a timeout.
+/// A check with an idempotency key is not sent again while its reply may still arrive.
 #[tokio::test]
-async fn a_check_that_is_sent_again_waits_no_longer() {
-    assert_100_ms(wait_for_frozen_redis(80, 100, &[Some("order-1")]).await);
+async fn a_check_with_an_idempotency_key_waits_no_longer() {
+    assert_100_ms(wait_for_frozen_redis(100, 1_000, &[Some("order-1")]).await);
 }

@@ -7,13 +7,15 @@ use tidegate_tests::{
     cluster::{Cluster, ClusterBuilder},
     ensure, eventually,
     node::NodeClient,
-    site::{Site, redis_store},
+    site::{Site, redis_store, store_with_long_timeout},
+    skewed_redis::SkewedRedis,
 };
 
 const POLICIES: &str = r#"
 [[policy]]
 name = "api"
 key = ["api_key"]
+show = ["api_key"]
 [[policy.limit]]
 name = "global"
 quantity = 1000
@@ -86,7 +88,7 @@ async fn a_rolling_restart_without_redis_keeps_serving_and_loses_nothing() {
     let request = json!({ "attributes": { "api_key": "k" }, "cost": 100, "ttl_ms": 60_000 });
     let reserved = post(cluster.node("eu-0"), "/v1/reserve", request).await;
     cluster.redis("eu").command::<()>(&["SAVE"]).await.unwrap();
-    cluster.redis_mut("eu").kill().unwrap();
+    cluster.kill_redis("eu").await;
     let settlement = json!({ "reservation": reserved["reservation"], "actual": 30 });
     post(cluster.node("eu-0"), "/v1/settle", settlement).await;
 
@@ -107,7 +109,7 @@ async fn a_rolling_restart_without_redis_keeps_serving_and_loses_nothing() {
 #[tokio::test]
 async fn another_region_holds_the_usage_of_a_node_without_siblings() {
     let mut cluster = start(&["eu", "us"], 1).await;
-    cluster.redis_mut("eu").kill().unwrap();
+    cluster.kill_redis("eu").await;
     check_and_report(cluster.node("eu-0")).await;
     cluster.stop_node("eu-0").await;
 
@@ -115,6 +117,45 @@ async fn another_region_holds_the_usage_of_a_node_without_siblings() {
     cluster.start_all().await;
     wait_for_totals(cluster.node("eu-0"), 12, 12).await;
     wait_for_totals(cluster.node("us-0"), 12, 0).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn usage_from_an_outage_is_written_to_its_window_or_reported_as_lost() {
+    let redis = SkewedRedis::start().await.unwrap();
+    let into_next_hour = 3_660 - redis.true_time().await % 3_600;
+    redis.set_ahead(into_next_hour).await;
+    let policies = POLICIES.replacen("400d", "1h", 1).replace("400d", "10m");
+    let store = store_with_long_timeout(&redis.url());
+    let mut cluster =
+        ClusterBuilder::new(&["eu"], &policies).store("eu", 1, &store).prepare().await;
+    cluster.site().write("token", TOKEN);
+    cluster.configure(|_, config| with_health_and_token(config));
+    cluster.start_all().await;
+    let node = cluster.node("eu-0");
+    assert!(!node.check(&CALLER, 100).await.degraded);
+
+    redis.set_ahead_while_full(into_next_hour).await;
+    check_and_report(node).await;
+    redis.set_ahead_while_full(into_next_hour + 3_600).await;
+    eventually(SOON, "the node enters the next hour", async || {
+        let limits = node.usages(&CALLER).await?;
+        ensure(limits[0]["used"] == 0, || format!("{limits:?}"))
+    })
+    .await;
+    redis.server().command::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await.unwrap();
+
+    wait_for_totals(node, 0, 0).await;
+    eventually(SOON, "the previous hour is complete, and the shorter window is lost", async || {
+        let path = "/v1/export?policy=api&limit=global&window=previous";
+        let row = node.request_admin(Method::GET, path, String::new()).await.unwrap().json();
+        let lost = node.metric("tidegate_lost_units_total").await?;
+        let is_logged = cluster.process("eu-0").log().contains("no longer retained");
+        ensure(row["used"] == 112 && lost as u64 == 12 && is_logged, || {
+            format!("{row}, {lost} lost")
+        })
+    })
+    .await;
     cluster.stop().await;
 }
 

@@ -49,15 +49,11 @@ async fn the_login_example_locks_an_address_out_and_a_good_login_clears_its_fail
     cluster.start_all().await;
     let [eu, sibling, ap] = ["eu-0", "eu-1", "ap-1"].map(|name| cluster.node(name));
 
-    // More logins than an operator may reset in a day.
     let ada = login("198.51.100.1", "ada");
     assert_eq!(eu.spend(&ada, 6).await, 5);
     assert_eq!(reset(eu, "wrong", "198.51.100.1", "ada", "guesses").await.status, 401);
-    for _ in 0..1_100 {
-        let answer = reset(sibling, TOKEN, "198.51.100.1", "ada", "guesses").await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-    }
-    assert!(eu.check(&ada, 1).await.allowed);
+    assert_eq!(reset(sibling, TOKEN, "198.51.100.1", "ada", "guesses").await.status, 200);
+    eu.admits(&ada, SOON).await;
 
     let guesser = "203.0.113.9";
     for user in 0..20 {
@@ -162,5 +158,65 @@ async fn a_credit_is_spent_in_another_region_and_counts_once() {
     cluster.kill_and_restart("us-1").await;
     wait_for(cluster.node("us-1"), &acme, |usage| usage["credit"] == 12 && usage["used"] == 42)
         .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_reset_reaches_a_partitioned_region_and_spares_its_later_usage() {
+    const POLICIES: &str = r#"
+[[policy]]
+name = "plan"
+key = ["customer"]
+limit = [
+    { name = "loose", quantity = 100, window = "year", ban = "1h" },
+    { name = "exact", quantity = 1000, window = "year", consistency = "strict" },
+    { name = "local", quantity = 1000, window = "year", scope = "region" },
+]
+"#;
+    let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(1).start().await;
+    cluster.wait_until_recovered().await;
+    let [eu, us] = ["eu-0", "us-0"].map(|name| cluster.node(name));
+    let post = async |path: &str, body: Value| {
+        let response = us.request(Method::POST, path, &[], body.to_string()).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()
+    };
+    let reserve = async |cost: u64| {
+        let body = json!({ "attributes": { "customer": "acme" }, "cost": cost, "ttl_ms": 60_000 });
+        post("/v1/reserve", body).await["reservation"].clone()
+    };
+    let expect_global_usage = async |node: &NodeClient, used: u64| {
+        eventually(SOON, "the global usage", async || {
+            let usages = node.usages(&[("customer", "acme")]).await?;
+            ensure(usages[..2].iter().all(|usage| usage["used"] == used), || format!("{usages:?}"))
+        })
+        .await;
+    };
+
+    let banned = [("customer", "banned")];
+    assert!(us.check(&banned, 100).await.allowed);
+    assert!(!us.check(&banned, 1).await.allowed);
+    let seen = reserve(20).await;
+    wait_for(eu, &banned, |usage| usage["banned_for_ms"].is_u64() && usage["used"] == 100).await;
+    expect_global_usage(eu, 20).await;
+
+    cluster.cut_off("us").await;
+    let reset = async |body: Value| {
+        eu.request_admin(Method::POST, "/v1/reset", body.to_string()).await.unwrap().json()
+    };
+    reset(json!({ "attributes": { "customer": "banned" }, "limit": "loose" })).await;
+    let response = reset(json!({ "attributes": { "customer": "acme" } })).await;
+    assert_eq!(response["missing_regions"], json!(["us"]));
+    let unseen = reserve(30).await;
+
+    cluster.heal().await;
+    expect_global_usage(us, 30).await;
+    post("/v1/settle", json!({ "reservation": seen, "actual": 0 })).await;
+    post("/v1/settle", json!({ "reservation": unseen, "actual": 25 })).await;
+    for node in [us, eu] {
+        expect_global_usage(node, 25).await;
+        wait_for(node, &banned, |usage| usage["banned_for_ms"].is_null() && usage["used"] == 0)
+            .await;
+    }
     cluster.stop().await;
 }

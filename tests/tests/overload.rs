@@ -187,8 +187,7 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     node.admits(&[("api_key", "other"), ("route", "/degrade")], SOON).await;
     assert!(node.check(&DEGRADE, 1).await.allowed);
 
-    // Two calls take longer than the deadline: checks of one caller wait for each other, and one with a key is sent
-    // again.
+    // Two calls take longer than the deadline: checks of one caller wait for each other.
     redis.pause().unwrap();
     let mut checks = JoinSet::new();
     for n in 0..20 {

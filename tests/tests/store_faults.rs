@@ -1,7 +1,7 @@
 //! A region's store fails under load. The store is one Redis, a Redis Cluster, or a primary with sentinels.
 //!
 //! After each fault, a spent quota has admitted nothing, every check was decided, and each admission is charged once.
-//! Only a check that was under way when Redis stopped may be charged twice.
+//! Only a check that was in flight when Redis was lost may be missing, and the nodes count it as uncertain.
 //! Each test prints a line of JSON with its figures.
 
 use std::time::Duration;
@@ -65,6 +65,14 @@ impl LoadedRegion {
         let cluster = ClusterBuilder::new(&["eu"], POLICIES).store("eu", 2, store).start().await;
         cluster.wait_for_stores().await;
         for caller in callers {
+            // A denial alone proves nothing: it may be due to a late charge that is about to be reversed.
+            eventually(SOON, "the whole quota is admitted", async || {
+                let attributes = [("api_key", *caller), ("route", "/spent")];
+                let check = cluster.node("eu-0").check(&attributes, 20).await;
+                ensure(check.allowed, || format!("{check:?}"))
+            })
+            .await;
+
             for node in cluster.nodes() {
                 eventually(SOON, "the store refuses the spent quota", async || {
                     let check = node.check(&[("api_key", caller), ("route", "/spent")], 10).await;
@@ -121,9 +129,9 @@ impl LoadedRegion {
         self.settle_after_stops(0, fault, since).await;
     }
 
-    /// Like [`settle`](Self::settle), after Redis was killed or paused this number of times.
+    /// Like [`settle`](Self::settle), after Redis was killed or replaced this number of times.
     ///
-    /// It may have charged one check of each client without a reply. The node then charges that check again.
+    /// Each time, one check of each client may never get a reply.
     async fn settle_after_stops(self, stops: u64, fault: &str, since: Instant) {
         let normal_after = self.load.wait_until_normal().await.saturating_duration_since(since);
         let results = self.load.stop().await;
@@ -133,6 +141,7 @@ impl LoadedRegion {
             0,
             "every check is decided: {first_error:?}"
         );
+        let mut missing = 0;
         for caller in self.callers {
             assert_eq!(
                 results.admitted_of("/spent", caller),
@@ -142,24 +151,36 @@ impl LoadedRegion {
             let admitted = results.admitted_of("/wide", caller);
             let clients = results.clients.iter();
             let clients = clients.filter(|one| one.route == "/wide" && one.api_key == *caller);
-            let most = admitted + stops * clients.count() as u64;
+            let max_missing = stops * clients.count() as u64;
+            let mut used = 0;
             for node in self.cluster.nodes() {
-                let used = eventually(SOON, "every admission is counted", async || {
+                used = eventually(SOON, "every admission is counted or uncertain", async || {
                     let used = node.used(&[("api_key", caller), ("route", "/wide")]).await?;
-                    ensure(used >= admitted, || format!("{used} of {admitted}")).map(|()| used)
+                    let uncertain = max_missing.min(uncertain_units(&self.cluster).await?);
+                    ensure(used + uncertain >= admitted, || format!("{used} of {admitted}"))?;
+                    Ok(used)
                 })
                 .await;
-                assert!(used <= most, "{used} are charged for {admitted} admissions");
+                assert!(used <= admitted, "{used} are charged for {admitted} admissions");
             }
+            missing += admitted - used;
         }
         let answers: u64 = results.clients.iter().map(|client| client.answers).sum();
         let figures = json!({
             "fault": fault, "answers": answers, "without_store": results.degraded.0,
-            "normal_after_ms": normal_after.as_millis() as u64,
+            "missing": missing, "normal_after_ms": normal_after.as_millis() as u64,
         });
         eprintln!("{figures}");
         self.cluster.stop().await;
     }
+}
+
+async fn uncertain_units(cluster: &Cluster) -> Result<u64, String> {
+    let mut units = 0;
+    for node in cluster.nodes() {
+        units += node.metric("tidegate_uncertain_units_total").await? as u64;
+    }
+    Ok(units)
 }
 
 #[tokio::test]
@@ -187,8 +208,7 @@ async fn killed_and_restarted_with_its_data() {
     region.settle_after_stops(1, "killed, restarted with its data", healed).await;
 }
 
-/// Calls under way when it pauses are ambiguous: a paused Redis carries them out when it resumes, long after they were
-/// answered without it.
+/// Redis replies to the calls in flight when it resumes, long after their clients got fallback decisions.
 #[tokio::test]
 async fn paused() {
     let redis = RedisServer::start().await.unwrap();
@@ -200,7 +220,7 @@ async fn paused() {
     region.wait_for_degraded(200).await;
     let healed = Instant::now();
     redis.resume().unwrap();
-    region.settle_after_stops(1, "paused (SIGSTOP)", healed).await;
+    region.settle("paused (SIGSTOP)", healed).await;
 }
 
 /// Pauses without a circuit breaker. When Redis resumes, it finds late calls of one node beside calls of the other,
@@ -221,7 +241,7 @@ async fn paused_again_and_again_without_a_breaker() {
         redis.resume().unwrap();
         region.load.wait_until_normal().await;
     }
-    region.settle_after_stops(5, "paused five times for three deadlines, no breaker", healed).await;
+    region.settle("paused five times for three deadlines, no breaker", healed).await;
 }
 
 #[tokio::test]

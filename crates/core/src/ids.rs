@@ -251,12 +251,6 @@ impl RequestIdHasher {
         RequestId(hasher.numbers(&caller.0).finish().0)
     }
 
-    /// The ID for one step of a reset.
-    pub(crate) fn for_reset(id: u64, step: u64, caller: Caller) -> RequestId {
-        let hasher = CallerHasher::new(&Secret([0; 16])).part("reset");
-        RequestId(hasher.numbers(&[id, step]).numbers(&caller.0).finish().0)
-    }
-
     /// The ID for the settlement of a reservation. It is unique, since the ID of its holds was drawn at random.
     pub(crate) fn for_settlement(id: u64, ends: u64, caller: Caller) -> RequestId {
         let hasher = CallerHasher::new(&Secret([0; 16])).part("settle");

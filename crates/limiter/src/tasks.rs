@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     background::{
         advertise, clocks, departed, directory, heal, invariants, lost_usage, mismatch,
-        policy_drift, regions, replication::ReplicationDriver, resets, round_trip::LateMeasurement,
+        policy_drift, regions, replication::ReplicationDriver, round_trip::LateMeasurement,
         siblings, start, store_calls, store_warnings, strict, until,
     },
     control::LimiterControl,
@@ -97,6 +97,12 @@ impl LimiterTasks {
             Box::pin(directory::run(&limiter, &stop)).await;
             Ok(())
         });
+        let events = queries.clone();
+        let stop = store.stop.clone();
+        store.tasks.spawn(async move {
+            events.raise_events(&stop).await;
+            Ok(())
+        });
         let run = Box::pin(driver.run(replication.stop.clone().cancelled_owned()));
         replication.tasks.spawn(async { run.await.map_err(|down| down.to_string()) });
         Self { control, queries, store, replication }
@@ -128,7 +134,10 @@ impl LimiterTasks {
     pub async fn stop(mut self) -> Result<(), LimiterError> {
         let deadline = Instant::now() + HANDOFF_TIMEOUT;
         let stopped = self.store.stop().await;
-        Box::pin(self.queries.hand_off(deadline)).await;
+        tokio::join!(
+            Box::pin(self.queries.hand_off(deadline)),
+            Box::pin(self.queries.hand_off_profiles(deadline)),
+        );
         let stopped = stopped.and(self.replication.stop().await);
 
         // A store call can outlive the response to its check, and fail only now.
@@ -155,8 +164,10 @@ async fn upkeep(
             heal::watch(limiter),
             store_warnings::watch(limiter),
             invariants::watch(limiter),
+            lost_usage::watch(limiter),
             regions::watch(limiter, config, network),
             queries.keep_reviewing(),
+            queries.push_profiles(),
             queries.send_resets(),
             queries.watch_store_outage(),
             strict::watch(limiter),
@@ -181,7 +192,7 @@ async fn upkeep(
             policy_drift::watch(limiter, network, membership.watch()),
             queries.serve(transport),
             queries.return_hints(),
-            resets::follow(limiter, membership.watch()),
+            queries.repair_profiles(),
         );
     };
     let advice = async {

@@ -57,8 +57,8 @@ impl Directory<'_> {
         }
     }
 
-    /// Stores notes.
-    pub async fn write_notes(self, notes: &[Note]) -> Result<(), StoreError> {
+    /// Stores notes by compare-and-swap. For each, returns `None` if it was written, and otherwise the stored bytes.
+    pub async fn write_notes(self, notes: &[Note]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         match self {
             Self::Memory(memory) => memory.directory.write_notes(notes),
             Self::Redis(redis) => redis.write_notes(notes).await,

@@ -31,6 +31,11 @@ impl StoreError {
         refused.unwrap_or_else(|| StoreFailure::Unreachable.into())
     }
 
+    /// Reclassifies an ambiguous failure as `kind`, for a command that is known not to have taken effect.
+    pub(super) fn into_unapplied(self, kind: StoreFailure) -> Self {
+        if self.kind.was_not_applied() { self } else { Self::new(kind, self.to_string()) }
+    }
+
     /// The store's answer cannot be parsed.
     pub const fn unreadable(detail: String) -> Self {
         Self::new(StoreFailure::Unreadable, detail)

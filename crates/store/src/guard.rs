@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use rand::Rng;
 use tidegate_core::{
     breaker::{BreakerState, BreakerTransition, TripReason},
-    store::StoreReply,
     store_guard::{
         CallAdmission, CallAdmissionSettings, CallAdmissionStatus, CallPermit, CallPriority,
         StoreFailure,
@@ -253,13 +252,13 @@ pub(super) fn combined(
 }
 
 impl Permit {
-    /// Records the store's answer and how long it took. If a call was repeated because its window did not fit, the
+    /// Records how long the call took, and its error. If a call was repeated because its window did not fit, the
     /// second answer counts.
-    pub fn note(&mut self, took: Micros, answer: &Result<StoreReply, StoreError>) {
+    pub fn note(&mut self, took: Micros, error: Option<&StoreError>) {
         if let Some(call) = &mut self.call {
-            call.note(took, answer.as_ref().map(drop).map_err(|error| error.kind));
+            call.note(took, error.map_or(Ok(()), |error| Err(error.kind)));
         }
-        self.failure = answer.as_ref().err().map(ToString::to_string);
+        self.failure = error.map(ToString::to_string);
     }
 }
 
@@ -308,10 +307,10 @@ mod tests {
     fn a_call_after_another_has_its_place() {
         let (one, other) = (guard(1), guard(1));
         let mut first = one.admit_after(None, FailsClosed, true).expect("let through");
-        first.note(Micros::ZERO, &Err(StoreFailure::Full.into()));
+        first.note(Micros::ZERO, Some(&StoreFailure::Full.into()));
         assert_eq!(why_not(one.admit_after(None, FailsClosed, true)), StoreFailure::Overload);
         let mut second = one.admit_after(Some(first), FailsClosed, true).expect("in its place");
-        second.note(Micros::ZERO, &Err(StoreFailure::Full.into()));
+        second.note(Micros::ZERO, Some(&StoreFailure::Full.into()));
         assert_eq!(one.state(true).calls, 1);
         assert_eq!(
             why_not(one.admit_after(Some(second), FailsClosed, false)),
@@ -346,9 +345,9 @@ mod tests {
     fn what_was_noted_of_a_permit_is_what_the_breaker_gets() {
         let guard = guard(2);
         let mut permit = guard.admit_after(None, FailsClosed, true).expect("it is closed");
-        permit.note(Micros::from_millis(1), &Err(StoreFailure::Timeout.into()));
+        permit.note(Micros::from_millis(1), Some(&StoreFailure::Timeout.into()));
         assert_eq!(permit.call.expect("not over").outcome(), breaker::CallOutcome::TimedOut);
-        permit.note(Micros::from_millis(2), &Err(StoreFailure::Full.into()));
+        permit.note(Micros::from_millis(2), Some(&StoreFailure::Full.into()));
         assert_eq!(
             permit.call.expect("not over").outcome(),
             breaker::CallOutcome::Answered(Micros::from_millis(2))

@@ -15,6 +15,7 @@ use tidegate_core::{
 };
 
 pub use any_directory::Directory;
+pub use call_status::{CallStatus, LateReply};
 pub use claim::StoreClaim;
 pub use error::StoreError;
 pub use fill::StoreFill;
@@ -30,6 +31,7 @@ pub use throttled_log::ThrottledLog;
 pub use warning::StoreWarning;
 
 mod any_directory;
+mod call_status;
 mod claim;
 pub mod directory;
 mod error;
@@ -122,9 +124,15 @@ impl Store {
 
     /// Carries out one command as one atomic step.
     pub async fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        self.call(command).await.into_result()
+    }
+
+    /// Like [`apply`](Self::apply), but the reply can still be awaited after a timeout. Merges and commands that span
+    /// several shards fail at the timeout instead.
+    pub async fn call(&self, command: &StoreCommand) -> CallStatus {
         match self {
-            Self::Memory(memory) => memory.apply(command),
-            Self::Redis(redis) => redis.apply(command).await,
+            Self::Memory(memory) => CallStatus::Finished(memory.apply(command)),
+            Self::Redis(redis) => redis.call(command).await,
         }
     }
 
@@ -178,6 +186,18 @@ impl Store {
         match self {
             Self::Memory(_) => "memory",
             Self::Redis(_) => "redis",
+        }
+    }
+
+    /// Checks every shard for data loss now, so that [`epochs`](Self::epochs) is current.
+    ///
+    /// # Errors
+    ///
+    /// If a server does not respond.
+    pub async fn refresh_epochs(&self) -> Result<(), StoreError> {
+        match self {
+            Self::Memory(_) => Ok(()),
+            Self::Redis(redis) => Box::pin(redis.refresh_epochs()).await,
         }
     }
 

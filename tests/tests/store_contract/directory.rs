@@ -18,7 +18,26 @@ fn caller(number: u64) -> Caller {
 }
 
 fn note(number: u64, lasts: Micros, text: &str) -> Note {
-    Note { key: Key { caller: caller(number), limit: NAMES }, lasts, bytes: text.as_bytes().into() }
+    let key = Key { caller: caller(number), limit: NAMES };
+    Note { key, lasts, bytes: text.as_bytes().into(), replaces: Vec::new() }
+}
+
+#[tokio::test]
+async fn a_slice_skips_unlisted_hashes_unless_redis_may_evict_the_list() {
+    let subject = StoreFixture::redis().await;
+    let redis = subject.redis.as_ref().expect("a server");
+    let Key { caller, limit } = subject.key(1);
+    let read = async || subject.store.directory().records(limit, CallerSlice::of(caller)).await;
+    let charge = subject.charge(1, 5, 1, 10);
+    subject.apply(vec![Operation { expires: subject.clock.store_time() + HOUR, ..charge }]).await;
+    redis.command::<()>(&["DEL", "test:{0}parts"]).await.unwrap();
+    assert_eq!(read().await.unwrap().len(), 0);
+
+    redis.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]).await.unwrap();
+    eventually(tidegate_tests::SOON, "the unlisted record is found", async || {
+        ensure(read().await.is_ok_and(|records| records.len() == 1), String::new)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -59,10 +78,14 @@ async fn notes_are_found_and_expire(directory: Directory<'_>) {
     let notes: Vec<_> = (0..300).map(|n| note(n, HOUR, &format!("Customer-{n}"))).collect();
     directory.write_notes(&notes).await.expect("the store answers");
     // A note that is replaced keeps its longer life.
-    directory
-        .write_notes(&[note(7, Micros(1), "renamed"), note(300, Micros(1), "brief")])
-        .await
-        .expect("the store answers");
+    let writes = [
+        Note { replaces: b"Customer-7".into(), ..note(7, Micros(1), "renamed") },
+        note(300, Micros(1), "brief"),
+        Note { replaces: b"missing".into(), ..note(301, HOUR, "conflict") },
+        note(8, HOUR, "conflict"),
+    ];
+    let conflicts = directory.write_notes(&writes).await.expect("the store responds");
+    assert_eq!(conflicts, [None, None, Some(Vec::new()), Some(b"Customer-8".into())]);
     let keys = [7, 300, 301, 8].map(|n| note(n, HOUR, "").key);
     eventually(Duration::from_secs(10), "the brief note expires", async || {
         let found = directory.notes(&keys).await.expect("the store answers");

@@ -235,10 +235,10 @@ async fn neither_long_records_nor_other_keys_stop_a_scan() {
     let mut connection = s.connection().await;
     let mut commands = redis::pipe();
     commands.cmd("DEL").arg(&other).cmd("LPUSH").arg(&other).arg("x");
-    let lives_long = b"\x0d\xce\xff\xff\xff\xff";
+    let lives_long = b"\x0e\xce\xff\xff\xff\xff";
     let long = [&lives_long[..], &b"\xc1".repeat(2_000)].concat();
     commands.cmd("HSET").arg(&hash).arg("a text, 16 bytes").arg(long);
-    commands.cmd("HSET").arg(&hash).arg("a word, 16 bytes").arg(b"\x0d\xa1x");
+    commands.cmd("HSET").arg(&hash).arg("a word, 16 bytes").arg(b"\x0e\xa1x");
     commands.cmd("HSET").arg(&hash).arg("no caller").arg(lives_long);
     commands.query_async::<()>(&mut connection).await.expect("written");
     let (records, _) = s.swept().await;

@@ -54,6 +54,7 @@ async fn an_export_deletes_expired_names() {
         key: s.key(caller),
         lasts: Micros::from_secs(seconds),
         bytes: [b'n'].into(),
+        replaces: Vec::new(),
     };
     directory.write_notes(&[(0, 3_000), (3, 60)].map(note)).await.expect("written");
     let fields = async || redis.command::<u64>(&["HLEN", "test:{0}000000000000"]).await;

@@ -52,6 +52,18 @@ pub(super) enum DataLoss {
 }
 
 impl Event {
+    /// Whether some nodes restart, which resets their metrics.
+    pub(super) const fn restarts_nodes(self) -> bool {
+        matches!(
+            self,
+            Self::ReplaceNodes
+                | Self::Restart { .. }
+                | Self::Failover(Nodes::Die)
+                | Self::LoseData { nodes: Nodes::Die, .. }
+                | Self::CrashNode
+        )
+    }
+
     /// `None` if the event must not cause a single denial.
     pub(super) fn max_downtime(self) -> Option<Duration> {
         match self {

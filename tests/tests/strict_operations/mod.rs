@@ -60,6 +60,7 @@ async fn run(topology: Topology, events: &[Event]) {
 async fn measure(deployment: &mut Deployment, event: Event, cohort: usize) -> (String, bool) {
     let callers = requested_callers().unwrap_or(DEFAULT_CALLERS);
     let workload = Workload::new(&deployment.cluster, cohort, callers);
+    let uncertain_before = workload.uncertain_units().await;
     if !matches!(event, Event::AddFirstLimit) {
         workload.create_records().await;
         event.prepare(deployment).await;
@@ -79,6 +80,9 @@ async fn measure(deployment: &mut Deployment, event: Event, cohort: usize) -> (S
     workload.try_to_overspend().await;
     deployment.restore().await;
     workload.drain().await;
+    if !event.restarts_nodes() {
+        workload.reclaim_forfeited(uncertain_before).await;
+    }
 
     // A shard that the load did not touch may have recovered later than the others.
     let downtime = resumed.max(workload.last_recovering().unwrap_or(start)) - start;

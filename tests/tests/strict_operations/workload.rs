@@ -90,7 +90,7 @@ struct Ledger {
 pub(super) struct Totals {
     excess: u64,
     allowed_excess: u64,
-    /// Units that could not be spent, because failed requests were charged.
+    /// Units that could not be spent, because a charge could not be reconciled.
     forfeited: u64,
     pub(super) callers_beyond_bound: usize,
 }
@@ -274,6 +274,31 @@ impl Workload {
         for region in REGIONS {
             self.exhaust(region, (0..self.callers).collect()).await;
         }
+    }
+
+    /// The sum of all nodes' `tidegate_uncertain_units_total`.
+    pub(super) async fn uncertain_units(&self) -> u64 {
+        let mut units = 0;
+        for node in self.nodes.iter() {
+            units += node.metric("tidegate_uncertain_units_total").await.expect("a metric") as u64;
+        }
+        units
+    }
+
+    /// Spends late refunds, until only units that the nodes have reported as uncertain remain forfeited.
+    pub(super) async fn reclaim_forfeited(&self, uncertain_before: u64) {
+        eventually(SOON, "only uncertain units are forfeited", async || {
+            let mut short: Vec<_> = (0..self.callers).collect();
+            short.retain(|caller| self.ledger.lock().accounts[*caller].admitted < QUOTA);
+            self.exhaust("eu", short).await;
+
+            let forfeited = self.totals().forfeited;
+            let uncertain = self.uncertain_units().await - uncertain_before;
+            ensure(forfeited <= uncertain, || {
+                format!("{forfeited} forfeited, {uncertain} uncertain")
+            })
+        })
+        .await;
     }
 
     pub(super) fn totals(&self) -> Totals {

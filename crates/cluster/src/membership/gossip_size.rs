@@ -9,9 +9,9 @@ use chitchat::{Chitchat, ChitchatId, NodeState, VersionedValue};
 
 use super::{GAPS, RUNS_MAX};
 
-/// How many keys a run may have; this release has seven.
+/// How many keys a run may have; this release has six.
 const KEYS_MAX: usize = 32;
-/// How many bytes a run's name, keys and values may have together. This release has some 2,000 at most.
+/// How many bytes a run's name, keys and values may have together. This release has some 1,000 at most.
 const TEXT_MAX: usize = 4 * 1024;
 /// How many bytes all runs may take. The greatest number of live runs of this release takes less than four fifths of
 /// it.
@@ -96,8 +96,8 @@ mod tests {
 
     use super::*;
     use crate::membership::{
-        KEY_ADDRESS, KEY_CANARY, KEY_POLICY_HASH, KEY_REGION_ADDRESS, KEY_RESETS, KEY_STORE,
-        KEY_VERSION, MEMBERS_MAX,
+        KEY_ADDRESS, KEY_CANARY, KEY_POLICY_HASH, KEY_REGION_ADDRESS, KEY_STORE, KEY_VERSION,
+        MEMBERS_MAX,
     };
 
     fn id(name: &str) -> ChitchatId {
@@ -125,7 +125,6 @@ mod tests {
             (KEY_VERSION, "1000.1000.1000-rc.1000".into()),
             (KEY_POLICY_HASH, "0123456789abcdef".into()),
             (KEY_STORE, "0123456789abcdef".into()),
-            (KEY_RESETS, "0".repeat(16 * 73)),
             (KEY_CANARY, "0".repeat(350)),
         ];
         let facts = facts.map(|(key, value)| (key.to_owned(), value));

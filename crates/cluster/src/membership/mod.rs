@@ -93,7 +93,6 @@ const KEY_REGION_ADDRESS: &str = "region_address";
 const KEY_VERSION: &str = "version";
 const KEY_POLICY_HASH: &str = "policy_hash";
 const KEY_STORE: &str = "store";
-const KEY_RESETS: &str = "resets";
 const KEY_CANARY: &str = "canary";
 
 /// A generation is a boot and, in its lowest bits, how often the gossip task was restarted in it.
@@ -124,8 +123,6 @@ pub struct NodeFacts {
     pub policy_hash: String,
     /// The identity of the store that it uses, equal on all nodes that use the same.
     pub store: String,
-    /// The callers that operators have reset through it.
-    pub resets: String,
     /// The progress and the counts of its canary.
     pub canary: String,
     /// `host:port` at which other regions reach any node of its region. Empty if they dial each node.
@@ -133,12 +130,11 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    fn keys(&self) -> [(&'static str, &str); 5] {
-        let Self { policy_hash, store, resets, canary, region_address } = self;
+    fn keys(&self) -> [(&'static str, &str); 4] {
+        let Self { policy_hash, store, canary, region_address } = self;
         [
             (KEY_POLICY_HASH, policy_hash),
             (KEY_STORE, store),
-            (KEY_RESETS, resets),
             (KEY_CANARY, canary),
             (KEY_REGION_ADDRESS, region_address),
         ]
@@ -515,7 +511,6 @@ fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member>
         facts: NodeFacts {
             policy_hash: text(KEY_POLICY_HASH),
             store: text(KEY_STORE),
-            resets: text(KEY_RESETS),
             canary: text(KEY_CANARY),
             region_address: text(KEY_REGION_ADDRESS),
         },

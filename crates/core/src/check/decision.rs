@@ -7,6 +7,7 @@ use crate::{
     amount::Counts,
     ids::{Caller, RegionName},
     policy::{Limit, Policy},
+    store::Entries,
     time::{Anchor, Micros, Window, WindowId},
 };
 
@@ -78,6 +79,15 @@ impl AllocationUsage {
     }
 }
 
+/// A caller's record, as a usage query found it in the local store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordUsage {
+    /// The entries of all regions, including those of the previous window.
+    pub entries: Entries,
+    /// Units held by open reservations in the local region.
+    pub reserved: u64,
+}
+
 /// The verdict of one limit on one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LimitVerdict {
@@ -101,6 +111,10 @@ pub struct LimitVerdict {
     pub allowed: bool,
     /// What counts as used after the check: in all regions for a global limit, in this one otherwise.
     pub used: u64,
+    /// Net units charged in the window. Unlike `used`, this does not drain over time.
+    pub window_total: u64,
+    /// Changes when the caller is reset in this window; 0 if it never was, or if the record was not read.
+    pub reset_generation: u64,
     /// What may be used at a time (the quantity, or the burst of a bucket) less `used`, not below zero. It is 0
     /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere) or the
     /// caller has [too many reservations](Reason::TooManyReservations).
@@ -125,6 +139,8 @@ pub struct LimitVerdict {
     pub worst_over_admission: Option<u64>,
     /// Only for a `strict` limit, if usage was requested and the store replied.
     pub allocation: Option<AllocationUsage>,
+    /// Only if usage was requested and the store replied.
+    pub record: Option<Box<RecordUsage>>,
 }
 
 impl LimitVerdict {

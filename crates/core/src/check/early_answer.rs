@@ -1,41 +1,43 @@
-//! Checks whose client is answered before the store has replied.
+//! Checks whose client gets a response before the store has replied.
 
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicU8, Ordering};
 
-/// The client waits for the store's reply.
+/// The client is waiting for the store's reply.
 const WAITING: u8 = 0;
-/// The store's reply is being evaluated, or has answered the client.
+/// The store's reply is being evaluated, or has decided the check.
 const REPLIED: u8 = 1;
-/// The client was answered without the store. The request is admitted, or that is being decided.
+/// The client was admitted without the store.
 const ADMITTED: u8 = 2;
-/// The client was answered without the store: refused, and not counted.
-const REFUSED: u8 = 3;
+/// The client was denied without the store.
+const DENIED: u8 = 3;
 
-/// Whether the client of a check was answered before the store had replied.
+/// Settles the race between a check's timeout and the store's reply: whichever comes first responds to the client.
 ///
-/// The check's ticket and the task that answers the client share it, so that the check is counted once.
+/// The check's ticket shares it with the task that waits on behalf of the client.
 #[derive(Debug, Clone, Default)]
 pub struct EarlyAnswer(Arc<AtomicU8>);
 
 impl EarlyAnswer {
-    /// Call this before the client is answered without the store. Returns false if the store's reply is being
-    /// evaluated: then wait for its result, and try again if none comes.
-    pub fn begin(&self) -> bool {
-        self.replace(WAITING, ADMITTED).is_ok()
+    /// Claims the right to respond with a decision that the store did not make. Returns false if the store's reply is
+    /// being evaluated: wait for its result, and try again if none comes.
+    ///
+    /// [`Engine::answer_early`](crate::engine::Engine::answer_early) calls this for the decisions that it makes.
+    pub fn claim(&self, allowed: bool) -> bool {
+        self.replace(WAITING, if allowed { ADMITTED } else { DENIED }).is_ok()
     }
 
-    /// Records that the early answer was a refusal, which counted nothing.
-    pub fn note_refusal(&self) {
-        self.0.store(REFUSED, Ordering::Release);
-    }
-
-    /// Whether the client was answered, so that nothing more should be sent to the store for it.
+    /// Whether the client has its response, so that nothing more should be sent to the store for it.
     pub fn is_given(&self) -> bool {
         self.0.load(Ordering::Acquire) >= ADMITTED
     }
 
-    /// Takes note of the store's reply. Returns whether the client was admitted, if it was answered before.
+    /// Identifies the check for as long as any clone exists.
+    pub(crate) fn id(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
+    /// Records that the store has replied. If the reply is late, returns whether the client was admitted.
     pub(crate) fn handle_reply(&self) -> Option<bool> {
         match self.replace(WAITING, REPLIED) {
             Ok(_) | Err(REPLIED) => None,
@@ -45,8 +47,7 @@ impl EarlyAnswer {
 
     /// The reply has decided nothing, and another command follows.
     pub(crate) fn wait_again(&self) {
-        // Without effect if the client was answered.
-        let _ = self.replace(REPLIED, WAITING);
+        self.0.store(WAITING, Ordering::Release);
     }
 
     fn replace(&self, from: u8, to: u8) -> Result<u8, u8> {

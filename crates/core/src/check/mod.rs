@@ -1,7 +1,9 @@
 //! A check: planned with the known usage, carried out by the store, completed into a decision.
 
 pub use crate::policy::WAIT_MAX;
-pub use decision::{AllocationUsage, Decision, LimitVerdict, Reason, RegionUse, UnitsElsewhere};
+pub use decision::{
+    AllocationUsage, Decision, LimitVerdict, Reason, RecordUsage, RegionUse, UnitsElsewhere,
+};
 pub use descriptors::{
     CallDescriptor, DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse,
     OverrideError, uncharged_limits,

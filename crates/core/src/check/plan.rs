@@ -20,8 +20,8 @@ use crate::{
         RequestLimit, RequestLimitError, Scope,
     },
     store::{
-        AllocationRequest, Basis, COUNT_MAX, HoldId, HoldTerms, Idempotency, Operation, UNITS_MAX,
-        Work,
+        AllocationRequest, Basis, COUNT_MAX, HoldId, HoldTerms, Idempotency, Operation,
+        OperationReply, UNITS_MAX, Work,
     },
     store_guard::{CallPriority, StoreFailure},
     time::{Anchor, ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
@@ -569,6 +569,18 @@ impl PlannedLimit {
         }
     }
 
+    /// The limit's verdict, from a reply that includes the record.
+    pub(crate) fn verdict_from(
+        &self,
+        allowed: bool,
+        reply: &OperationReply,
+        now: ClusterTime,
+    ) -> LimitVerdict {
+        let mut verdict = self.verdict(allowed, reply.total(), reply.status, now);
+        verdict.reset_generation = reply.entries.reset_generation(self.window_id);
+        verdict
+    }
+
     /// The limit's verdict, from the net use of all entries after the check, and from the store's status where the counts do
     /// not decide alone.
     pub(crate) fn verdict(
@@ -615,6 +627,9 @@ impl PlannedLimit {
             staleness: None,
             regions: Vec::new(),
             worst_over_admission: None,
+            window_total: total,
+            reset_generation: 0,
+            record: None,
             allocation: None,
         }
     }
@@ -637,8 +652,6 @@ pub struct CheckTicket {
     pub(crate) unanswered: bool,
     /// Set if the client may be answered before the store has replied.
     pub(crate) early: Option<EarlyAnswer>,
-    /// Whether it gives the early answer of another ticket, which counts the check.
-    pub(crate) is_early_answer: bool,
     /// Whether its reply is derived from one to other checks, and so does not show which reservations hold units.
     pub(crate) is_derived: bool,
 }
@@ -659,7 +672,6 @@ impl CheckTicket {
             unanswered: false,
             early: None,
             is_derived: false,
-            is_early_answer: false,
         }
     }
 
@@ -668,10 +680,9 @@ impl CheckTicket {
         self.early = Some(early);
     }
 
-    /// Marks the ticket that answers a client early, while the check's first ticket still waits for the store. That one
-    /// counts the check, if the store does not.
-    pub const fn give_early_answer(&mut self) {
-        self.is_early_answer = true;
+    /// Whether it requests a reservation that the store refunds unless it is settled.
+    pub fn is_refunded_on_expiry(&self) -> bool {
+        self.reserve.is_some_and(|reserve| !reserve.charge_on_expiry)
     }
 
     /// Whether the client was answered already. The ticket must be completed all the same.

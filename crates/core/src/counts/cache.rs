@@ -137,9 +137,19 @@ impl CachedRecord {
         may
     }
 
-    /// Copies of all that still counts, for a write-back.
+    /// Copies for a write-back, oldest first. They include the previous window, which exports read.
     pub(super) fn copies(&self, caller: Caller, now: ClusterTime) -> impl Iterator<Item = Change> {
-        Change::copies(caller, self.shape, &self.entries, self.empty_at, now)
+        let mut live =
+            Change::copies(caller, self.shape, &self.entries, self.empty_at, now).peekable();
+        let ended = Change::copy(caller, self.shape, self.oldest_retained(now), &self.entries);
+
+        let is_included = live.peek().is_some_and(|first| first.window_id == ended.window_id);
+        (!is_included && ended.is_of_use(now)).then_some(ended).into_iter().chain(live)
+    }
+
+    /// The oldest window that the store retains, with any anchor.
+    fn oldest_retained(&self, now: ClusterTime) -> WindowId {
+        self.shape.window.latest().id_at(now).previous()
     }
 
     /// Whether it may count as more than one record towards the cache's capacity.
@@ -158,8 +168,8 @@ impl CachedRecord {
         *total += usize::from(self.extra_slots);
     }
 
-    /// Measures the windows before `window_id`, and drops the entries that no longer count in it.
-    fn end_windows(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
+    /// Measures the windows before `window_id`.
+    fn measure(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
         let most = match self.shape.counting {
             _ if !self.shape.is_global() => None,
             Counting::Bucket { burst } => Some(self.quantity_max.saturating_add(burst)),
@@ -175,7 +185,6 @@ impl CachedRecord {
             }
         }
         self.measured_before = self.measured_before.max(window_id);
-        self.entries.drop_before(self.shape.oldest(window_id));
     }
 }
 
@@ -301,7 +310,8 @@ impl RecordCache {
         record.was_used = !record.entries.is_empty();
         record.quantity_max = record.quantity_max.max(shape.quantity);
         if record.measured_before < window_id.previous() {
-            record.end_windows(window_id.previous(), &mut self.over_admitted);
+            record.measure(window_id.previous(), &mut self.over_admitted);
+            record.entries.drop_before(record.shape.oldest(window_id.previous()));
         }
         Some(record)
     }
@@ -401,11 +411,18 @@ impl RecordCache {
         (at < end).then_some(at)
     }
 
-    /// Measures ended windows in the next part of the cache, and removes records of which nothing counts any more.
+    /// Measures ended windows in the next part of the cache, and removes records that the store no longer retains.
     pub(super) fn sweep(&mut self, now: ClusterTime) {
         let over = &mut self.over_admitted;
         self.table.sweep(|record| {
-            record.end_windows(record.shape.window.latest().id_at(now - MEASURE_AFTER), over);
+            // A late write to an ended window has to stay cached until it is sent.
+            if record.unsent.is_none() {
+                let unmeasured = record.shape.window.latest().id_at(now - MEASURE_AFTER);
+                record.measure(unmeasured, over);
+
+                let oldest = record.shape.oldest(unmeasured).min(record.oldest_retained(now));
+                record.entries.drop_before(oldest);
+            }
             record.recount_slots(&mut self.extra_slots);
             record.entries.is_empty() && record.empty_at <= now && record.unsent.is_none()
         });

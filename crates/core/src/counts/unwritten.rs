@@ -12,6 +12,11 @@ use crate::{
     time::{ClusterTime, Micros, WindowId},
 };
 
+/// The `empty_at` of a bucket's units that no longer raise its level, but still belong in their window's count.
+const DRAINED: ClusterTime = ClusterTime(0);
+/// Stands in for the window in the table key of a bucket's level.
+const LEVEL_SLOT: WindowId = WindowId(0);
+
 /// Units of one key and window that are on their way to the store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnwrittenSum {
@@ -26,17 +31,35 @@ pub(crate) struct UnwrittenSum {
 }
 
 impl UnwrittenSum {
-    /// The units that still count, and the window to write them in. A minute's sum in a window of a second would lock
-    /// the caller out.
-    pub(crate) fn still_counting(&self, now: ClusterTime) -> (WindowId, u64) {
-        let current = self.shape.window.id_at(now);
-        if !matches!(self.shape.counting, Counting::Bucket { .. }) {
-            let counts = self.window_id >= self.shape.oldest_at(now);
-            return (self.window_id, if counts { self.units } else { 0 });
+    /// Whether the store still keeps the counts of its window.
+    pub(crate) fn is_retained(&self, now: ClusterTime) -> bool {
+        self.window_id.next() >= self.shape.window.latest().id_at(now)
+    }
+
+    pub(crate) const fn is_bucket(&self) -> bool {
+        matches!(self.shape.counting, Counting::Bucket { .. })
+    }
+
+    /// Whether it tracks the level of a bucket, which has one such sum for all windows.
+    pub(crate) fn has_level(&self) -> bool {
+        self.is_bucket() && self.empty_at != DRAINED
+    }
+
+    /// The units that are still in the bucket; 0 for other algorithms.
+    pub(crate) fn level(&self, now: ClusterTime) -> u64 {
+        if !self.is_bucket() {
+            return 0;
         }
         let per_unit = self.drain_time(1.0).max(f64::MIN_POSITIVE);
         let left = libm::ceil(self.empty_at.since(now).0 as f64 / per_unit);
-        (current, self.units.min(left as u64))
+        self.units.min(left as u64)
+    }
+
+    /// Removes and returns the units that have drained from a bucket.
+    fn split_drained(&mut self, now: ClusterTime) -> Option<Self> {
+        let units = if self.has_level() { self.units - self.level(now) } else { 0 };
+        self.units -= units;
+        (units > 0).then_some(Self { units, empty_at: DRAINED, ..*self })
     }
 
     /// The µs in which units of a bucket drain.
@@ -49,14 +72,10 @@ impl UnwrittenSum {
         RecordWindow { key: self.key, shape: self.shape, window_id: self.window_id }
     }
 
-    /// Its key in the table. A bucket has one sum for all windows.
-    const fn slot(&self) -> (Key, WindowId) {
-        slot(self.key, &self.shape, self.window_id)
+    /// Its key in the table.
+    fn slot(&self) -> (Key, WindowId) {
+        (self.key, if self.has_level() { LEVEL_SLOT } else { self.window_id })
     }
-}
-
-const fn slot(key: Key, shape: &LimitShape, window_id: WindowId) -> (Key, WindowId) {
-    (key, if matches!(shape.counting, Counting::Bucket { .. }) { WindowId(0) } else { window_id })
 }
 
 #[derive(Debug)]
@@ -97,9 +116,22 @@ impl UnwrittenSums {
         window_id: WindowId,
         now: ClusterTime,
     ) -> u64 {
-        let open =
-            (!self.sums.is_empty()).then(|| self.sums.get(&slot(key, shape, window_id))).flatten();
-        open.map_or(0, |open| open.waiting.still_counting(now).1.saturating_add(open.sending))
+        if self.sums.is_empty() {
+            return 0;
+        }
+        let is_bucket = matches!(shape.counting, Counting::Bucket { .. });
+        self.sums.get(&(key, if is_bucket { LEVEL_SLOT } else { window_id })).map_or(0, |open| {
+            let waiting = if is_bucket { open.waiting.level(now) } else { open.waiting.units };
+            waiting.saturating_add(open.sending)
+        })
+    }
+
+    /// All sums, including their units in flight.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = UnwrittenSum> {
+        self.sums.values().map(|OpenSum { waiting, sending }| UnwrittenSum {
+            units: waiting.units.saturating_add(*sending),
+            ..*waiting
+        })
     }
 
     /// Adds admitted units. With `is_sending`, they are in a batch already. Returns false if there is no room.
@@ -109,55 +141,80 @@ impl UnwrittenSums {
         is_sending: bool,
         now: ClusterTime,
     ) -> bool {
-        if self.sums.len() >= self.sums_max
-            && !self.sums.contains_key(&sum.slot())
-            && !self.make_room(now)
-        {
+        let is_in_table = |open: &OpenSum| open.waiting.window_id == sum.window_id;
+        if self.is_full() && !self.sums.get(&sum.slot()).is_some_and(is_in_table) {
             return false;
         }
-        let lasts = Micros(libm::ceil(sum.drain_time(sum.units as f64)) as u64);
-        sum.empty_at = now + lasts;
+        self.insert(sum, is_sending, now);
+        true
+    }
+
+    fn is_full(&self) -> bool {
+        self.sums.len() >= self.sums_max
+    }
+
+    fn insert(&mut self, sum: &mut UnwrittenSum, is_sending: bool, now: ClusterTime) {
+        let drain_time = Micros(libm::ceil(sum.drain_time(sum.units as f64)) as u64);
+        if sum.has_level() {
+            sum.empty_at = now + drain_time;
+        }
         let empty = UnwrittenSum { units: 0, empty_at: now, ..*sum };
         let open = self.sums.entry(sum.slot()).or_insert(OpenSum { waiting: empty, sending: 0 });
         if is_sending {
             open.sending = open.sending.saturating_add(sum.units);
-            return true;
+            return;
         }
-        if open.waiting.units == 0 {
+
+        let mut earlier = open.waiting;
+        if earlier.units == 0 {
             self.order.push_back(sum.slot());
-            open.waiting = empty;
         }
-        let units = open.waiting.units.saturating_add(sum.units);
-        open.waiting =
-            UnwrittenSum { units, empty_at: open.waiting.empty_at.max(now) + lasts, ..*sum };
-        true
+        // Only a bucket's level carries over into the next window.
+        let drained =
+            if earlier.window_id == sum.window_id { None } else { earlier.split_drained(now) };
+        open.waiting = UnwrittenSum { units: earlier.units.saturating_add(sum.units), ..*sum };
+        if sum.has_level() {
+            open.waiting.empty_at = earlier.empty_at.max(now) + drain_time;
+        }
+        if let Some(mut drained) = drained {
+            self.insert(&mut drained, false, now);
+        }
     }
 
-    /// Drops one of the oldest sums that no longer counts. Those that count go to the back, so that a monthly sum does
-    /// not hide the seconds behind it.
-    fn make_room(&mut self, now: ClusterTime) -> bool {
+    /// Removes one of the oldest sums that can no longer be written, if the table is full. The others go to the back,
+    /// so that a monthly sum does not hide the seconds behind it.
+    pub(crate) fn evict_if_full(&mut self, now: ClusterTime) -> Option<UnwrittenSum> {
+        if !self.is_full() {
+            return None;
+        }
+        let is_expired = |OpenSum { waiting, sending }: &OpenSum| {
+            *sending == 0 && !waiting.is_retained(now) && waiting.level(now) == 0
+        };
         for _ in 0..self.order.len().min(16) {
-            let Some(oldest) = self.order.pop_front() else { break };
-            let is_over =
-                |open: &OpenSum| open.sending == 0 && open.waiting.still_counting(now).1 == 0;
-            if self.sums.get(&oldest).is_none_or(is_over) {
-                self.sums.remove(&oldest);
-                return true;
+            let oldest = self.order.pop_front()?;
+            if self.sums.get(&oldest).is_none_or(is_expired) {
+                return self.sums.remove(&oldest).map(|open| open.waiting);
             }
             self.order.push_back(oldest);
         }
-        false
+        None
     }
 
     /// Moves waiting sums to `out`, until that has `full`. Each must be [finished](Self::finish).
-    pub(crate) fn take(&mut self, full: usize, out: &mut Vec<UnwrittenSum>) {
+    pub(crate) fn take(&mut self, full: usize, now: ClusterTime, out: &mut Vec<UnwrittenSum>) {
         while out.len() < full
             && let Some(oldest) = self.order.pop_front()
         {
             let Some(open) = self.sums.get_mut(&oldest) else { continue };
-            out.push(open.waiting);
-            open.sending = open.sending.saturating_add(open.waiting.units);
+            let mut sum = open.waiting;
+            let drained = sum.split_drained(now);
+            open.sending = open.sending.saturating_add(sum.units);
             open.waiting.units = 0;
+
+            if let Some(mut drained) = drained {
+                self.insert(&mut drained, false, now);
+            }
+            out.push(sum);
         }
     }
 
@@ -195,7 +252,7 @@ mod tests {
             let mut sum = UnwrittenSum { key, shape, window_id, units: 1, empty_at: now, nodes: 1 };
             assert!(table.add(&mut sum, false, now));
         }
-        table.take(100, &mut batch);
+        table.take(100, now, &mut batch);
         let last = batch.pop().expect("there are sums");
         for sum in &batch {
             table.finish(sum);

@@ -1,5 +1,5 @@
 //! The engine's background calls to its store, one way for all of its tasks: healing, recovery,
-//! queued updates and sums, reservations, resets, transfers, merges, and the sweep.
+//! queued updates and sums, reservations, transfers, merges, and the sweep.
 //!
 //! [`Engine::poll_store`] returns the next call that is due. The caller sends it to the store, and passes the result to
 //! [`Engine::handle_store`]. Each task is a part of the engine that plans its own calls and handles their results.
@@ -14,7 +14,6 @@ use super::{
     records::{merge::MergeTicket, refresh::RefreshTicket},
     recovery::resync::{ResyncTicket, strict_limits},
     reservations::places::PlacesTicket,
-    reset::ResetTicket,
     sums::SumBatch,
 };
 use crate::{
@@ -81,8 +80,8 @@ pub enum StoreTask {
     Update,
     /// Gives units to other regions.
     Transfer,
-    /// Refunds what a caller has used, since an operator has reset it.
-    Reset,
+    /// Refunds checks that were charged after their clients had been denied.
+    Reversal,
 }
 
 /// The ticket of a background call: pass it to [`Engine::handle_store`], exactly once.
@@ -103,11 +102,11 @@ enum TaskState {
     Merge(MergeTicket),
     Refresh(RefreshTicket),
     Sums(SumBatch),
+    Reversal,
     /// The number of the pass.
     Sweep(u64),
     Update(Box<UpdateTicket>),
     Transfer(TransferTicket),
-    Reset(ResetTicket),
 }
 
 /// When a call was planned, and whose records it is about. The epoch and the clock reading in its answer are noted by
@@ -133,10 +132,10 @@ impl StoreCall {
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
             TaskState::Sums(_) => StoreTask::Sums,
+            TaskState::Reversal => StoreTask::Reversal,
             TaskState::Sweep(_) | TaskState::Resync(_) => StoreTask::Sweep,
             TaskState::Update(_) => StoreTask::Update,
             TaskState::Transfer(_) => StoreTask::Transfer,
-            TaskState::Reset(_) => StoreTask::Reset,
         }
     }
 }
@@ -191,14 +190,14 @@ impl<G: GuardFamily> Engine<G> {
         if let Some((command, batch)) = self.sums.poll(now) {
             return Some(self.command_call(now, command, TaskState::Sums(batch)));
         }
+        if let Some(command) = self.reversals.poll(now) {
+            return Some(self.command_call(now, command, TaskState::Reversal));
+        }
         if let Some((command, ticket)) = self.reservations.poll(policies, now) {
             return Some(self.command_call(now, command, TaskState::Places(ticket)));
         }
         if let Some((command, ticket)) = self.records.poll_refresh(now) {
             return Some(self.command_call(now, command, TaskState::Refresh(ticket)));
-        }
-        if let Some((command, ticket)) = self.resets.poll(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Reset(ticket)));
         }
         // These come last, since their number depends on other regions.
         if let Some((command, ticket)) = self.transfers.poll(policies, now) {
@@ -256,6 +255,7 @@ impl<G: GuardFamily> Engine<G> {
                 self.records.handle_refreshed(time(), ticket, &reply(result));
             }
             TaskState::Sums(batch) => self.sums.handle(time(), batch, &reply(result)),
+            TaskState::Reversal => self.reversals.handle(time(), &reply(result)),
             TaskState::Sweep(pass) => {
                 let page = if let Ok(StoreAnswer::Page(page)) = result { Some(page) } else { None };
                 self.records.handle_page(policies, now, pass, page);
@@ -265,7 +265,6 @@ impl<G: GuardFamily> Engine<G> {
                 let observe = |seen: &Observation<'_>| self.records.observe_if_current(seen);
                 self.transfers.handle(time(), &ticket, &reply(result), observe);
             }
-            TaskState::Reset(ticket) => self.resets.handle(time(), &ticket, &reply(result)),
         }
     }
 
@@ -282,8 +281,8 @@ impl<G: GuardFamily> Engine<G> {
         let others = [
             self.healing.next_call(now),
             next_update,
+            self.reversals.next_call(),
             self.reservations.next_call(),
-            self.resets.next_call(),
             self.transfers.next_call(),
             self.sums.queue.with(|writer| writer.next_call()),
             self.records.refreshes.with(|queue| queue.next_call()),

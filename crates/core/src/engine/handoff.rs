@@ -43,6 +43,14 @@ pub struct PendingUsage {
 #[error("too many writes are already waiting for the store")]
 pub struct BacklogFull;
 
+/// Adds up the matching usage. A write without new usage counts as one unit, because it may refund a reservation.
+pub(super) fn total_units(
+    usage: impl Iterator<Item = PendingUsage>,
+    wanted: &impl Fn(&PendingUsage) -> bool,
+) -> u64 {
+    usage.filter(wanted).map(|usage| usage.units.max(1)).fold(0, u64::saturating_add)
+}
+
 impl PendingWrite {
     /// The usage that is lost if this write never reaches the store.
     pub fn usage(&self) -> Vec<PendingUsage> {
@@ -56,6 +64,7 @@ impl PendingWrite {
 impl<G: GuardFamily> Engine<G> {
     /// Removes all writes that wait for the store. Return the tickets of calls in flight first, or theirs are missed.
     pub fn take_pending(&self, secret: &Secret, now: MonoTime) -> Vec<PendingWrite> {
+        self.abandon_reconciliation(now);
         let sums = self.sums.take_pending(now).into_iter().map(Write::Sums);
         let updates = self.take_updates(secret, now).into_iter().map(Box::new).map(Write::Update);
         sums.chain(updates).map(PendingWrite).collect()
@@ -92,8 +101,12 @@ impl<G: GuardFamily> Engine<G> {
         Ok(lost)
     }
 
-    /// Adds to [`lost_units`](super::EngineStatus::lost_units).
-    pub fn count_lost(&self, units: u64) {
-        self.sums.queue.with(|queue| queue.count_lost(units));
+    /// The matching units that clients were told about, but that the store has not confirmed. It is 0 only if no
+    /// pending write can change a matching count. This scans all pending writes.
+    pub fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
+        let reversals = total_units(self.pending_reversals().into_iter(), &wanted);
+        let sums = self.sums.pending_usage(&wanted);
+        sums.saturating_add(reversals)
+            .saturating_add(self.updates.with(|queue| total_units(queue.pending(), &wanted)))
     }
 }

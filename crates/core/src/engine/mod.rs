@@ -1,12 +1,12 @@
 //! The engine: everything that decides and replicates, as one state machine without IO.
 
-use alloc::{boxed::Box, sync::Arc, vec::Vec};
+use alloc::{boxed::Box, sync::Arc};
 use core::sync::atomic::{AtomicBool, AtomicU64};
 
 use rand::Rng;
 
 use self::{
-    check::{idempotency::LocalAnswers, refusals::Refusals},
+    check::{idempotency::LocalAnswers, reconcile::LateChecks, refusals::Refusals},
     escrow::transfer::Transfers,
     heal::Healing,
     node::NodeState,
@@ -14,15 +14,16 @@ use self::{
     records::Records,
     refund::Refunds,
     reservations::Reservations,
+    reversals::Reversals,
     sums::SumWriter,
     update::queue::UpdateQueue,
 };
 use crate::{
     guard::{Guard, GuardFamily},
-    ids::{Caller, LimitId, Session, StoreEpoch},
+    ids::{Session, StoreEpoch},
     store::{HoldId, StoreCommand, StoreReply},
     store_guard::StoreFailure,
-    time::{ClusterTime, Micros, MonoTime, StoreTime},
+    time::{ClusterTime, MonoTime, StoreTime},
 };
 
 pub use background::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket};
@@ -33,11 +34,12 @@ pub use credit::{
 pub use escrow::Escrow;
 pub use handoff::{BacklogFull, PendingUsage, PendingWrite};
 pub use heal::HealStatus;
+pub use losses::{Loss, LossCause};
 pub use records::merge::MergeStats;
 pub use recovery::{RecoveryStatus, StoreRecovery};
 pub use refund::{CallerRefundResult, CallerRefundTicket};
 pub use reservations::{RESERVATIONS_MAX, ReserveStats};
-pub use reset::{CallerReset, DirectReset, DirectResetTicket, LIFT_BAN_AFTER, RESET_KEPT, Resets};
+pub use reset::{CallerReset, ResetStep, ResetTicket, Resets};
 pub use settings::{EngineSettings, InvalidSettings};
 pub use status::{EngineStats, EngineStatus};
 pub use update::{
@@ -56,6 +58,7 @@ mod escrow;
 mod gossip_pacing;
 mod handoff;
 mod heal;
+mod losses;
 mod node;
 mod peers;
 mod records;
@@ -64,6 +67,7 @@ mod refund;
 mod replicate;
 mod reservations;
 mod reset;
+mod reversals;
 mod settings;
 mod status;
 mod sums;
@@ -112,7 +116,7 @@ pub(crate) struct StepTime {
 ///
 /// All methods take `&self`: each part has its own lock (see [`GuardFamily`]), held for a short, bounded time. Code that
 /// holds one lock may take only those behind it in this order: work on the store (recovery, healing, transfers,
-/// reservations, resets, merges), replication, its view for the request path, one shard, the links, the clock, the regions. The simulator fails if
+/// reservations, merges), replication, its view for the request path, one shard, the links, the clock, the regions. The simulator fails if
 /// two parts are ever locked in both orders.
 pub struct Engine<G: GuardFamily> {
     node: Arc<NodeState<G>>,
@@ -129,6 +133,8 @@ pub struct Engine<G: GuardFamily> {
     resets: Resets<G>,
     credits: Credits<G>,
     sums: SumWriter<G>,
+    reversals: Reversals<G>,
+    late_checks: G::GuardOf<LateChecks>,
     local_answers: LocalAnswers<G>,
     updates: G::GuardOf<UpdateQueue>,
     /// When the tables are maintained next.
@@ -137,6 +143,8 @@ pub struct Engine<G: GuardFamily> {
     has_fallen_back: AtomicBool,
     /// Checks that were sent again for another window.
     window_retries: AtomicU64,
+    /// The part of the uncertain units that was taken for logging.
+    logged_uncertain_units: AtomicU64,
     /// Whether the node is shutting down gracefully.
     is_leaving: AtomicBool,
 }
@@ -178,10 +186,13 @@ impl<G: GuardFamily> Engine<G> {
             ),
             credits: Credits::new(node.clone(), records.clone(), healing.clone(), refunds.clone()),
             sums: SumWriter::new(node.clone(), peers.clone(), records.clone()),
+            reversals: Reversals::new(node.clone(), records.clone(), refunds.clone()),
+            late_checks: Guard::new(LateChecks::new()),
             local_answers: LocalAnswers::new(),
             updates: Guard::new(UpdateQueue::default()),
             next_upkeep: Guard::new(now),
             has_fallen_back: AtomicBool::new(false),
+            logged_uncertain_units: AtomicU64::new(0),
             window_retries: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),
             node,
@@ -207,7 +218,7 @@ impl<G: GuardFamily> Engine<G> {
         &self.credits
     }
 
-    /// Carries out the resets of services.
+    /// Resets callers.
     pub const fn resets(&self) -> &Resets<G> {
         &self.resets
     }
@@ -230,18 +241,6 @@ impl<G: GuardFamily> Engine<G> {
     /// A new unique id for a hold.
     pub fn hold_id(&self) -> HoldId {
         self.node.hold_id()
-    }
-
-    /// Begins to carry out an operator's reset. One that this node knows already is ignored, and so is one from before
-    /// this run of the node: the region has carried it out. `is_origin`: the operator has requested it of this node.
-    /// Returns false if there are too many.
-    pub fn reset_caller(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
-        self.resets.begin(now, reset, is_origin)
-    }
-
-    /// The callers of a limit whose reset is unfinished at this node, or was requested less than `max_age` ago.
-    pub fn recent_resets(&self, now: MonoTime, limit: LimitId, max_age: Micros) -> Vec<Caller> {
-        self.resets.recent(now, limit, max_age)
     }
 
     /// This run of this node.

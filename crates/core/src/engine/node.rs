@@ -3,11 +3,13 @@
 use alloc::{boxed::Box, collections::BTreeMap};
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::{EngineSettings, current_regions::CurrentRegions};
+use super::{
+    EngineSettings, LossCause, PendingUsage, current_regions::CurrentRegions, losses::Losses,
+};
 use crate::{
     check::plan::{PlannedLimit, WindowValidity},
     clock::{HybridClock, StoreClockOffset},
-    counts::{CallTime, RecordWindow, Shard},
+    counts::{CallTime, RecordWindow, Shard, UnwrittenSum},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, RegionNumber, StoreEpoch},
     invariants::Invariant,
@@ -41,6 +43,10 @@ pub(crate) struct NodeState<G: GuardFamily> {
     pub(crate) epochs: Box<[BucketEpoch]>,
     /// How often each invariant was broken.
     pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
+    /// No other lock is taken while this one is held.
+    pub(crate) losses: G::GuardOf<Losses>,
+    /// See [`EngineStatus::uncertain_units`](super::EngineStatus::uncertain_units).
+    pub(crate) uncertain_units: AtomicU64,
     /// State of the pseudo-random generator for decisions.
     random: AtomicU64,
 }
@@ -61,6 +67,8 @@ impl<G: GuardFamily> NodeState<G> {
             clock: Guard::new(HybridClock::new(now, clock, settings.clock_error)),
             epochs: (0..settings.buckets).map(|_| BucketEpoch::default()).collect(),
             broken: Guard::new(BTreeMap::new()),
+            losses: Guard::new(Losses::default()),
+            uncertain_units: AtomicU64::new(0),
             random: AtomicU64::new(seed),
             settings,
         }
@@ -83,6 +91,31 @@ impl<G: GuardFamily> NodeState<G> {
 
     pub(crate) fn with_shard<R>(&self, key: Key, f: impl FnOnce(&mut Shard) -> R) -> R {
         self.shards[partition::shard_of(key.caller, self.shards.len())].with(f)
+    }
+
+    /// Counts usage as lost, and queues it for the log.
+    pub(crate) fn record_lost(
+        &self,
+        cause: LossCause,
+        lost: impl IntoIterator<Item = PendingUsage>,
+    ) {
+        for usage in lost {
+            self.losses.with(|losses| losses.record(cause, usage));
+        }
+    }
+
+    /// Adds a sum to its shard's table, evicting an expired one if necessary. Returns false if the table is full.
+    pub(crate) fn add_unwritten(
+        &self,
+        sum: &mut UnwrittenSum,
+        is_sending: bool,
+        now: ClusterTime,
+    ) -> bool {
+        self.with_shard(sum.key, |shard| {
+            let evicted = shard.unwritten.evict_if_full(now);
+            self.record_lost(LossCause::Expired, evicted.map(|sum| sum.usage(false)));
+            shard.unwritten.add(sum, is_sending, now)
+        })
     }
 
     /// Which of the store's buckets a caller is in.
@@ -162,6 +195,11 @@ impl<G: GuardFamily> NodeState<G> {
     /// The ID of a report without an idempotency key, which the store remembers for `ttl`.
     pub(crate) fn random_idempotency(&self, ttl: Micros) -> Idempotency {
         Idempotency::new(RequestId([self.next_random(), self.next_random()]), ttl)
+    }
+
+    /// Counts units by which the store may differ from what clients were told.
+    pub(crate) fn count_uncertain(&self, units: u64) {
+        self.uncertain_units.fetch_add(units, Ordering::Relaxed);
     }
 
     /// Returns `condition`, and counts the invariant as broken if it is false.

@@ -153,6 +153,9 @@ impl<G: GuardFamily> Engine<G> {
             // The store may have refunded it without a reply to any node.
             ticket.records.iter().for_each(|record| self.records.refresh_at(now, *record));
         }
+        if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
+            self.node.count_uncertain(ticket.cost.saturating_mul(ticket.records.len() as u64));
+        }
         let Ok(reply) = result else { return CallerRefundResult::NoReply };
         self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
         let replies: Vec<_> = match reply {

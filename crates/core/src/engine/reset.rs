@@ -1,148 +1,158 @@
-//! Resets: an operator frees a caller, and each region refunds what it has counted of it in the present windows.
-//! Its reservations and places then hold nothing.
+//! Resets: refunds of all the usage that one region has seen of a caller, in a named window.
 //!
-//! Every node of every region receives a reset, and carries it out once. In a region, the first call to the store
-//! refunds the region's own entries. It has an idempotency key, so that the other nodes' calls change nothing. The node
-//! that the operator has called also refunds the other regions' entries, which frees the use of a region that is gone.
+//! A reset takes two store calls. The first refunds the local usage and reads the record. The second merges the other
+//! regions' entries back with `refunded` raised to `used`, along with a tombstone for any ban. Both replicate like any
+//! other change, so a reset that arrives late, twice, or together with another one never refunds later usage.
 //!
-//! A service may reset a caller at each login. Such a reset is direct: one node of each region sends one command, and no
-//! node remembers it.
+//! Regional limits and bucket levels do not converge that way. Other regions repeat those resets on a best-effort
+//! message; see [`CallerReset::needs_message`].
 
-use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    DueCommand, StoreResult, heal::Healing, node::NodeState, records::Records, refund::Refunds,
+    StoreResult, heal::Healing, node::NodeState, records::Records, refund::Refunds,
     reservations::Reservations,
 };
 use crate::{
-    check::plan::WindowValidity,
-    counts::{CallTime, Change, RecordWindow},
-    guard::{Guard, GuardFamily},
-    ids::{Caller, Key, LimitId, RequestIdHasher},
-    policy::{Algorithm, Limit, LimitShape, PolicySet},
+    counts::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
+    guard::GuardFamily,
+    ids::{Caller, Key, LimitId},
+    policy::{Algorithm, Limit, LimitShape, PolicySet, Scope},
     store::{
-        COUNT_MAX, Counts, Entries, Entry, Idempotency, Operation, OperationReply, StoreCommand,
-        StoreReply, Work,
+        COUNT_MAX, Counts, Entries, Entry, Operation, OperationReply, StoreCommand, StoreReply,
+        Work,
     },
-    time::{Anchor, ClusterTime, Micros, MonoTime, WindowId},
+    time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
 };
 
-/// Most resets that a node remembers.
-const RESETS_MAX: usize = 1_024;
-/// How long a reset is remembered. A region that is cut off for no longer still carries it out.
-pub const RESET_KEPT: Micros = Micros::from_secs(86_400);
-/// How long a store remembers it: longer than the nodes of a region take to hear of it.
-const STORE_REMEMBERS: Micros = Micros::from_secs(60);
-/// The furthest ahead that the time of a request may be, since clocks differ.
-const AHEAD_MAX: Micros = Micros::from_secs(60);
-/// Time between two tries.
-const RETRY_AFTER: Micros = Micros::from_secs(1);
+/// An older reset is not applied, since it would refund later usage.
+const MAX_RESET_AGE: Micros = Micros::from_secs(5);
+/// Copies of a ban end at slightly different times, and a region may ban the caller again before the refunds arrive.
+const BAN_MARGIN: Micros = Micros::from_secs(1);
 
-/// How long after a reset's refunds its ban is lifted. A region that still had another's use would ban the caller anew.
-pub const LIFT_BAN_AFTER: Micros = Micros::from_secs(1);
-
-/// The result of a direct reset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DirectReset {
-    /// The caller starts anew.
-    Done,
-    /// Its use is refunded, and it is banned. Send the reset again after [`LIFT_BAN_AFTER`], to lift the ban.
-    Banned,
-    /// The store has not carried all of it out.
-    Failed,
-}
-
-/// The reset of a caller, under one limit.
+/// A request to reset one caller under one limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallerReset {
-    /// A random number that no other reset has.
-    pub id: u64,
-    /// When it was requested.
+    /// When it was requested. Together with `anchor`, this names the window.
     pub at: ClusterTime,
     /// The caller.
     pub caller: Caller,
     /// The limit.
     pub limit: LimitId,
-    /// The caller's anchor, if the limit has `anchor`. It says which window is running.
+    /// The caller's billing date, if the limit has `anchor`.
     pub anchor: Option<Anchor>,
 }
 
-/// A part of a reset: one version of its limit in one window. Each has a command of its own, so that one without effect can be
-/// repeated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ResetStep {
-    /// Which version of the limit; a canary has two.
-    limit: usize,
-    /// The window before the current one, which still counts in a sliding window.
-    is_previous: bool,
-    /// The region has made the refund already, and the origin only reads the other regions' entries. Or it reads a ban.
-    only_reads: bool,
-}
-
-impl ResetStep {
-    const FIRST: Self = Self { limit: 0, is_previous: false, only_reads: false };
-
-    const fn next(self) -> Self {
-        Self {
-            limit: self.limit + self.is_previous as usize,
-            is_previous: !self.is_previous,
-            only_reads: false,
-        }
+impl CallerReset {
+    /// Whether other regions must repeat this reset, because replication does not carry all of it.
+    pub fn needs_message(&self, policies: &PolicySet) -> bool {
+        policies.versions_of_limit(self.limit).any(|limit| !converges(policies, limit))
     }
 
-    /// Whether a limit has something to refund in this window.
-    fn applies_to(self, limit: &Limit) -> bool {
-        match limit.algorithm {
-            Algorithm::SlidingWindow => true,
-            // A refund of everything also empties the meters of buckets and logs, and places.
-            _ => !self.is_previous,
-        }
+    /// The windows to refund, newest first.
+    fn windows(&self, limit: &Limit, now: ClusterTime) -> Vec<WindowId> {
+        let current = limit.window.id_at(now);
+        let named = limit.window.id_at(self.at.min(now));
+        let mut windows: Vec<_> = match limit.algorithm {
+            Algorithm::FixedWindow => [named].into(),
+            Algorithm::SlidingWindow => [named, named.previous()].into(),
+            // Levels, logs and slots span windows, and are cleared as a whole.
+            _ => [current].into(),
+        };
+        windows.retain(|window_id| *window_id >= current.previous());
+        windows
     }
 }
 
-/// A reset, and how far this node has carried it out.
-#[derive(Debug)]
-struct KnownReset {
-    reset: CallerReset,
-    /// The next step; `None` once all is done.
-    next: Option<ResetStep>,
-    /// Whether the operator has requested it of this node.
-    is_origin: bool,
-    is_under_way: bool,
-    not_before: MonoTime,
-    until: MonoTime,
+/// Whether replication alone resets a limit in the other regions.
+fn converges(policies: &PolicySet, limit: &Limit) -> bool {
+    let is_window = matches!(limit.algorithm, Algorithm::FixedWindow | Algorithm::SlidingWindow);
+    limit.scope == Scope::Global && (is_window || ban_length(policies, limit).is_some())
 }
 
-/// The step that a command carries out, and the record that it refunds.
-#[derive(Debug)]
-pub(crate) struct ResetTicket {
-    id: u64,
-    step: ResetStep,
-    key: Key,
-    /// `None` for a concurrency limit.
-    shape: Option<LimitShape>,
-    is_origin: bool,
-    has_ban: bool,
-    window_id: WindowId,
+/// The length of new bans, if `limit` is a ban's bucket.
+fn ban_length(policies: &PolicySet, limit: &Limit) -> Option<Micros> {
+    let (policy, _) = policies.limit(limit.id)?;
+    policy.ban_length(limit).map(Window::usual_length)
 }
 
-/// The ticket of a direct reset: return it with the store's result, exactly once.
+/// The next step of a reset.
 #[derive(Debug)]
 #[must_use = "a reset is replicated only if its ticket is returned"]
-pub struct DirectResetTicket {
-    steps: Vec<ResetTicket>,
+pub enum ResetStep {
+    /// Send the command to the store, and pass the result to [`Resets::handle`].
+    Send(StoreCommand, ResetTicket),
+    /// The local store has the whole reset.
+    Done,
+    /// The reset is too old, or the store did not confirm all of it.
+    Failed,
+}
+
+/// A reset's pending store call.
+#[derive(Debug)]
+pub struct ResetTicket {
+    phase: Phase,
+    caller: Caller,
     sent_at: MonoTime,
 }
 
-/// Carries out resets, step by step.
+#[derive(Debug)]
+enum Phase {
+    Refund(Vec<Target>),
+    Merge(Vec<Change>),
+}
+
+/// One window of one record that a reset covers.
+#[derive(Debug)]
+struct Target {
+    key: Key,
+    window_id: WindowId,
+    /// `None` for a concurrency limit.
+    shape: Option<LimitShape>,
+    ban_length: Option<Micros>,
+    has_events: bool,
+    /// Whether the region that received the request writes this record's entries instead.
+    is_merged_elsewhere: bool,
+}
+
+impl Target {
+    fn record(&self) -> Option<RecordWindow> {
+        Some(RecordWindow { key: self.key, shape: self.shape?, window_id: self.window_id })
+    }
+
+    /// The merge that completes the reset, given the reply to its first call.
+    fn change(&self, reply: &OperationReply, now: ClusterTime) -> Option<Change> {
+        let shape = self.shape.filter(|_| !self.is_merged_elsewhere)?;
+        let mut entries = Entries::new();
+
+        for entry in reply.entries.of(self.window_id).filter(|entry| entry.counts.net() > 0) {
+            let counts = Counts { refunded: entry.counts.used, ..entry.counts };
+            entries.merge(Entry { counts, ..*entry });
+        }
+        if self.has_events {
+            let generation = reply.entries.reset_generation(self.window_id) + 1;
+            entries.merge(Entry::reset_marker(self.window_id, generation));
+        }
+        if let Some(length) = self.ban_length
+            && let Some(ban) = reply.status.filter(|status| status.used > 0)
+        {
+            let earliest = now + ban.reset - BAN_MARGIN;
+            let latest = now + ban.reset.max(length) + BAN_MARGIN;
+            entries.merge(Entry::ban_tombstone(self.window_id, earliest, latest));
+        }
+
+        (!entries.is_empty())
+            .then(|| Change::copy(self.key.caller, shape, self.window_id, &entries))
+    }
+}
+
+/// Applies resets to the local store.
 pub struct Resets<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<Records<G>>,
     refunds: Arc<Refunds<G>>,
     reservations: Arc<Reservations<G>>,
     healing: Arc<Healing<G>>,
-    /// The resets that this node knows, by their number.
-    known: G::GuardOf<BTreeMap<u64, KnownReset>>,
 }
 
 impl<G: GuardFamily> Resets<G> {
@@ -153,262 +163,142 @@ impl<G: GuardFamily> Resets<G> {
         reservations: Arc<Reservations<G>>,
         healing: Arc<Healing<G>>,
     ) -> Self {
-        Self { known: Guard::new(BTreeMap::new()), node, records, refunds, reservations, healing }
+        Self { node, records, refunds, reservations, healing }
     }
 
-    /// Plans a direct reset as one command; `None` if the policies lack its limit. `is_origin`: a service has requested it
-    /// of this node. Unless it `lifts_ban`, a ban is only read.
-    pub fn plan_direct(
+    /// Starts to reset every version of a limit, and its ban. `is_origin` is false for another region's message.
+    pub fn begin(
         &self,
         policies: &PolicySet,
         now: MonoTime,
         reset: CallerReset,
         is_origin: bool,
-        lifts_ban: bool,
-    ) -> Option<(StoreCommand, DirectResetTicket)> {
-        let (mut operations, mut steps) = (Vec::new(), Vec::<ResetTicket>::new());
+    ) -> ResetStep {
+        let cluster = self.node.cluster_time(now);
+        if cluster.since(reset.at) > MAX_RESET_AGE {
+            return ResetStep::Failed;
+        }
+
+        let mut operations = Vec::new();
+        let mut targets = Vec::<Target>::new();
         for limit in policies.versions_of_limit(reset.limit) {
-            if steps.iter().any(|step| step.key.limit == limit.id) {
+            let key = Key { caller: reset.caller, limit: limit.id };
+            let is_planned = targets.iter().any(|target| target.key == key);
+            if is_planned || (!is_origin && converges(policies, limit)) {
                 continue;
             }
-            for step in [ResetStep::FIRST, ResetStep::FIRST.next()]
-                .into_iter()
-                .filter(|step| step.applies_to(limit))
-            {
-                let (command, ticket) =
-                    self.plan(now, reset, is_origin, step, &limit.at_anchor(reset.anchor));
-                let only_reads = !lifts_ban
-                    && policies.limit(limit.id).is_some_and(|(policy, _)| policy.is_ban());
-                let peek = |refund| {
-                    if only_reads { Operation { work: Work::Peek, ..refund } } else { refund }
+
+            let limit = &*limit.at_anchor(reset.anchor);
+            for window_id in reset.windows(limit, cluster) {
+                let target = Target {
+                    key,
+                    window_id,
+                    shape: self.shape(key, limit),
+                    ban_length: ban_length(policies, limit),
+                    has_events: !limit.notify.is_empty(),
+                    is_merged_elsewhere: !is_origin && limit.scope == Scope::Global,
                 };
-                operations.extend(command.operations.into_iter().map(peek));
-                steps.push(ResetTicket { step: ResetStep { only_reads, ..step }, ..ticket });
+                operations.push(self.operation(now, limit, &target));
+                targets.push(target);
             }
         }
-        (!steps.is_empty())
-            .then(|| (StoreCommand::new(operations), DirectResetTicket { steps, sent_at: now }))
+        send(operations, Phase::Refund(targets), reset.caller, now)
     }
 
-    /// Handles the result of a direct reset.
-    pub fn handle_direct(
+    /// Prefers the cached shape, since a reset does not know the caller's quota.
+    fn shape(&self, key: Key, limit: &Limit) -> Option<LimitShape> {
+        let cached = self.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.shape));
+        self.node.shape_of(limit).map(|shape| cached.unwrap_or(shape))
+    }
+
+    fn operation(&self, now: MonoTime, limit: &Limit, target: &Target) -> Operation {
+        let refund = self.refunds.operation(now, limit, target.key, target.window_id, COUNT_MAX);
+        // A ban is only read here. Its tombstone lifts it, atomically with the remaining refunds.
+        let work = if target.ban_length.is_some() { Work::Peek } else { refund.work };
+        // A quota of 0 keeps the one that the record has.
+        Operation { work, quantity: 0, ..refund }
+    }
+
+    /// Handles the result of a reset's command.
+    pub fn handle(&self, now: MonoTime, ticket: ResetTicket, result: &StoreResult) -> ResetStep {
+        let ResetTicket { phase, caller, sent_at } = ticket;
+        let time = self.node.call_time(sent_at, now);
+        let replies = match result {
+            Ok(StoreReply::Done { operations, epoch, .. }) => {
+                self.healing.handle_epoch(now, self.node.bucket_of(caller), *epoch);
+                &operations[..]
+            }
+            _ => &[],
+        };
+
+        match phase {
+            Phase::Refund(targets) => self.handle_refunds(time, caller, &targets, replies),
+            Phase::Merge(changes) => self.handle_merges(time, changes, replies),
+        }
+    }
+
+    fn handle_refunds(
         &self,
-        now: MonoTime,
-        ticket: DirectResetTicket,
-        result: &StoreResult,
-    ) -> DirectReset {
-        let DirectResetTicket { steps, sent_at } = ticket;
-        let Ok(StoreReply::Done { operations, epoch, .. }) = result else {
-            // The store may have refunded it without a reply to any node.
-            for ResetTicket { key, shape, window_id, .. } in steps {
-                shape.into_iter().for_each(|shape| {
-                    self.records.refresh_at(now, RecordWindow { key, shape, window_id });
-                });
-            }
-            return DirectReset::Failed;
-        };
-        self.healing.handle_epoch(now, self.node.bucket_of(steps[0].key.caller), *epoch);
-        let (time, mut is_whole, mut is_banned) = (self.node.call_time(sent_at, now), true, false);
-        for (step, reply) in steps.iter().zip(operations) {
-            if step.step.only_reads {
-                is_banned |= reply.status.is_some_and(|status| status.used > 0);
-            } else if self.take_reply(time, step, reply) {
-                self.reservations.empty_through(step.key, step.window_id);
-            } else {
-                is_whole = false;
+        time: CallTime,
+        caller: Caller,
+        targets: &[Target],
+        replies: &[OperationReply],
+    ) -> ResetStep {
+        let mut changes = Vec::new();
+        let mut confirmed = 0;
+        for (target, reply) in targets.iter().zip(replies) {
+            let refunded = target.record().filter(|_| target.ban_length.is_none());
+            let is_current =
+                refunded.is_none_or(|record| self.refunds.observe(time, record, reply));
+            if is_current && reply.passes {
+                self.refunds.end_refusals(time.now, &target.key);
+                self.reservations.empty_through(target.key, target.window_id);
+                changes.extend(target.change(reply, time.cluster));
+                confirmed += 1;
             }
         }
-        match (is_whole, is_banned) {
-            (false, _) => DirectReset::Failed,
-            (true, true) => DirectReset::Banned,
-            (true, false) => DirectReset::Done,
-        }
-    }
 
-    /// Queues a reset, as [`Engine::reset_caller`](super::Engine::reset_caller) describes.
-    pub(crate) fn begin(&self, now: MonoTime, reset: CallerReset, is_origin: bool) -> bool {
-        self.refunds.end_refusals(now, &Key { caller: reset.caller, limit: reset.limit });
-        let cluster = self.node.cluster_time(now);
-        let age = cluster.since(reset.at);
-        let is_from_before = age > now.since(self.node.began);
-        if is_from_before || age >= RESET_KEPT || reset.at > cluster + AHEAD_MAX {
-            return true;
-        }
-        self.known.with(|resets| {
-            resets.retain(|_, known| now < known.until);
-            if resets.contains_key(&reset.id) {
-                return true;
+        if confirmed < targets.len() {
+            // The store may have applied refunds that no node has replicated.
+            for record in targets.iter().filter_map(Target::record) {
+                self.records.refresh_at(time.now, record);
             }
-            if resets.len() >= RESETS_MAX {
-                return false;
-            }
-            let known = KnownReset {
-                reset,
-                next: Some(ResetStep::FIRST),
-                is_origin,
-                is_under_way: false,
-                not_before: now,
-                until: now + RESET_KEPT + AHEAD_MAX,
-            };
-            resets.insert(reset.id, known);
-            true
-        })
-    }
-
-    /// See [`Engine::recent_resets`](super::Engine::recent_resets).
-    pub(crate) fn recent(&self, now: MonoTime, limit: LimitId, max_age: Micros) -> Vec<Caller> {
-        let cluster = self.node.cluster_time(now);
-        self.known.with(|resets| {
-            resets
-                .values()
-                .filter(|known| known.reset.limit == limit)
-                .filter(|known| known.next.is_some() || cluster.since(known.reset.at) < max_age)
-                .map(|known| known.reset.caller)
-                .collect()
-        })
-    }
-
-    /// The next command of a reset, if one is due.
-    pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<ResetTicket> {
-        loop {
-            let (reset, step, is_origin) = self.known.with(|resets| {
-                let due = |known: &&mut KnownReset| !known.is_under_way && known.not_before <= now;
-                let mut waiting = resets.values_mut().filter(|known| known.next.is_some());
-                let known = waiting.find(due)?;
-                known.is_under_way = true;
-                Some((known.reset, known.next?, known.is_origin))
-            })?;
-            let Some(limit) = policies.versions_of_limit(reset.limit).nth(step.limit) else {
-                self.end_step(reset.id, None, now);
-                continue;
-            };
-            if step.applies_to(limit) {
-                return Some(self.plan(
-                    now,
-                    reset,
-                    is_origin,
-                    step,
-                    &limit.at_anchor(reset.anchor),
-                ));
-            }
-            self.end_step(reset.id, Some(step.next()), now);
+            return ResetStep::Failed;
         }
+
+        let merges =
+            changes.iter().map(|change| self.records.merge_operation(change, false, time.now));
+        send(merges.collect(), Phase::Merge(changes), caller, time.now)
     }
 
-    fn plan(
+    fn handle_merges(
         &self,
-        now: MonoTime,
-        reset: CallerReset,
-        is_origin: bool,
-        step: ResetStep,
-        limit: &Limit,
-    ) -> (StoreCommand, ResetTicket) {
-        let current = limit.window.id_at(self.node.cluster_time(now));
-        let window_id = if step.is_previous { current.previous() } else { current };
-        let key = Key { caller: reset.caller, limit: limit.id };
-        let refund = self.refunds.operation(now, limit, key, window_id, COUNT_MAX);
-        let (clock, shows) = self.node.store_clock(now);
-        // The previous window takes no more requests, but still counts.
-        let validity = WindowValidity::of(limit.window, current, clock);
-        let not_after = validity.until(self.node.command_deadline(shows)).not_after;
-        let step_number = 2 * step.limit as u64 + u64::from(step.is_previous);
-        let request = RequestIdHasher::for_reset(reset.id, step_number, reset.caller);
-        // The caller's own quantity is unknown here.
-        let refund = Operation { not_after, quantity: 0, ..refund };
-        let command = if step.only_reads {
-            StoreCommand::new([Operation { work: Work::Refresh, ..refund }].into())
-        } else {
-            StoreCommand::idempotent(Idempotency::new(request, STORE_REMEMBERS), [refund].into())
-        };
-        let shape = self.node.shape_of(limit);
-        let has_ban = limit.ban.is_some();
-        (command, ResetTicket { id: reset.id, step, key, shape, is_origin, has_ban, window_id })
-    }
+        time: CallTime,
+        changes: Vec<Change>,
+        replies: &[OperationReply],
+    ) -> ResetStep {
+        let source = ReplySource::Change(Extent::All);
+        let mut step = ResetStep::Done;
+        for (index, change) in changes.into_iter().enumerate() {
+            let record = change.record();
+            self.refunds.end_refusals(time.now, &record.key);
 
-    /// Handles the result of a reset's command. One that refunded nothing although something is used is sent again: the
-    /// store was not reached in time.
-    pub(crate) fn handle(&self, time: CallTime, ticket: &ResetTicket, result: &StoreResult) {
-        let (&ResetTicket { key, window_id, shape, .. }, now) = (ticket, time.now);
-        let is_done = match result {
-            Ok(StoreReply::Done { operations, .. }) => {
-                operations.first().is_some_and(|reply| self.take_reply(time, ticket, reply))
-            }
-            Ok(StoreReply::Repeated { .. })
-                if ticket.is_origin
-                    && shape.is_some_and(|shape| shape.is_global() && !shape.is_strict()) =>
-            {
-                let read = ResetStep { only_reads: true, ..ticket.step };
-                return self.end_step(ticket.id, Some(read), now);
-            }
-            Ok(StoreReply::Repeated { .. }) => {
-                // If it was this node's own call, no node has sent its result.
-                if let Some(shape) = shape {
-                    self.records.refresh_at(now, RecordWindow { key, shape, window_id });
-                }
-                true
-            }
-            Ok(StoreReply::IdempotencyMismatch { .. }) => true,
-            Ok(StoreReply::WrongWindow { .. }) | Err(_) => false,
-        };
-        if is_done {
-            self.reservations.empty_through(key, window_id);
-        }
-        let pause =
-            if ticket.has_ban && !ticket.step.is_previous { LIFT_BAN_AFTER } else { Micros::ZERO };
-        let (next, not_before) = if is_done {
-            (ticket.step.next(), now + pause)
-        } else {
-            (ticket.step, now + RETRY_AFTER)
-        };
-        self.end_step(ticket.id, Some(next), not_before);
-    }
-
-    /// Takes the store's reply to a step. Returns whether the step is done.
-    fn take_reply(&self, time: CallTime, ticket: &ResetTicket, reply: &OperationReply) -> bool {
-        let &ResetTicket { key, window_id, shape, .. } = ticket;
-        if let Some(shape) = shape {
-            // A reset does not know the caller's quantity, which the cache may have.
-            let shape = self.node.with_shard(key, |shard| {
-                shard.cache.get(&key).map_or(shape, |record| record.shape)
+            let is_merged = replies.get(index).is_some_and(|reply| {
+                self.records.observe_if_current(&Observation { record, reply, source, time })
             });
-            if !self.refunds.observe(time, RecordWindow { key, shape, window_id }, reply) {
-                return false;
-            }
-            // Under `strict`, a refund frees units for the region that spent them, so each region makes its own.
-            if ticket.is_origin && !shape.is_strict() {
-                self.reset_other_regions(ticket, shape, &reply.entries);
+            if !is_merged {
+                // Merges are idempotent, so this one can finish in the background.
+                self.records.queue_for_all(change);
+                step = ResetStep::Failed;
             }
         }
-        ticket.step.only_reads || reply.passes && reply.counts.net() == 0
+        step
     }
+}
 
-    /// Refunds all that the other regions' entries have, by a merge.
-    fn reset_other_regions(&self, ticket: &ResetTicket, shape: LimitShape, entries: &Entries) {
-        let free = |entry: &Entry| Entry {
-            counts: Counts { refunded: entry.counts.used, ..entry.counts },
-            ..*entry
-        };
-        let freed: Entries =
-            entries.of(ticket.window_id).filter(|entry| entry.counts.net() > 0).map(free).collect();
-        if !freed.is_empty() {
-            let change = Change::copy(ticket.key.caller, shape, ticket.window_id, &freed);
-            self.records.queue_for_all(change);
-        }
+fn send(operations: Vec<Operation>, phase: Phase, caller: Caller, sent_at: MonoTime) -> ResetStep {
+    if operations.is_empty() {
+        return ResetStep::Done;
     }
-
-    fn end_step(&self, id: u64, next: Option<ResetStep>, not_before: MonoTime) {
-        self.known.with(|resets| {
-            if let Some(known) = resets.get_mut(&id) {
-                (known.is_under_way, known.next, known.not_before) = (false, next, not_before);
-            }
-        });
-    }
-
-    /// When the next command of a reset is due.
-    pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        self.known.with(|resets| {
-            let waiting = resets.values().filter(|known| known.next.is_some());
-            waiting.filter(|known| !known.is_under_way).map(|known| known.not_before).min()
-        })
-    }
+    ResetStep::Send(StoreCommand::new(operations), ResetTicket { phase, caller, sent_at })
 }

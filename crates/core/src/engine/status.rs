@@ -38,10 +38,13 @@ pub struct EngineStatus {
     pub unacknowledged: usize,
     /// Whether another region waits for a fast sweep of this one, or for the rest of it.
     pub needs_sweep: bool,
-    /// Whether admissions without the store still wait to be written.
+    /// Whether admissions without the store still wait to be written, or late replies to be reconciled.
     pub has_unwritten: bool,
     /// Units that were admitted without the store, and that it will never count.
     pub lost_units: u64,
+    /// Units by which the store may be too high or too low, because a call could not be reconciled with the decision
+    /// that its client got. A check counts once for each of its limits.
+    pub uncertain_units: u64,
     /// Store operations on a record that has reached [`MAX_ENTRIES`](crate::store::MAX_ENTRIES).
     pub full_records: u64,
     /// Whether a wrong clock or configuration suspends `strict` limits.
@@ -90,8 +93,9 @@ impl<G: GuardFamily> Engine<G> {
             merges: self.records.merges.with(|queue| queue.stats()),
             unacknowledged: self.peers.replication.with(|replication| replication.unacknowledged()),
             needs_sweep: self.peers.replication.with(|replication| replication.needs_sweep()),
-            has_unwritten: self.sums.queue.with(|queue| queue.has_work()),
-            lost_units: self.sums.queue.with(|queue| queue.lost()),
+            has_unwritten: self.is_reconciling() || self.sums.queue.with(|queue| queue.has_work()),
+            lost_units: self.node.losses.with(|losses| losses.total),
+            uncertain_units: self.node.uncertain_units.load(Ordering::Relaxed),
             full_records: self.records.full_records.load(Ordering::Relaxed),
             strict_suspended: self.escrow.is_suspended(now),
             quarantined: self.peers.replication.with(|replication| replication.quarantined(now)),

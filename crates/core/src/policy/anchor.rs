@@ -1,6 +1,6 @@
 //! Limits with `anchor`, whose months or years begin on each caller's own day.
 //!
-//! The anchor is no part of a key, and no store or peer has it. It only chooses the window of a request. Code without a
+//! The anchor is no part of a key, and no record has it. It only chooses the window of a request. Code without a
 //! request treats both windows that a caller may be in as running: see [`Window::latest`](crate::time::Window::latest).
 
 use alloc::borrow::Cow;

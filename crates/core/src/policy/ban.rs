@@ -1,7 +1,7 @@
 //! Limits with `ban`: a caller who exceeds one is refused for a fixed time.
 //!
 //! A ban is a bucket for one token, which each check needs empty. Exceeding the limit sets a level, with a debt if need
-//! be, that drains in the ban's length. So stores, replication and resets treat a ban like any other bucket. A second
+//! be, that drains in the ban's length. So stores and replication treat a ban like any other bucket. A second
 //! policy has these buckets.
 
 use alloc::{format, sync::Arc, vec::Vec};

@@ -182,6 +182,17 @@ impl<T> CoalescedCommands<T> {
         removed.into_iter().map(|(_, tag)| tag).collect()
     }
 
+    /// Removes the commands that the call in flight does not include, and returns their tags.
+    pub fn take_unsent(&mut self) -> Vec<T> {
+        let sent = self.size.min(self.waiting.len());
+        self.waiting.drain(sent..).map(|(_, tag)| tag).collect()
+    }
+
+    /// The tags of the waiting commands.
+    pub fn tags_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.waiting.iter_mut().map(|(_, tag)| tag)
+    }
+
     /// Removes all waiting commands because no reply will come, and returns their tags.
     pub fn abandon(&mut self) -> Vec<T> {
         self.waiting.drain(..).map(|(_, tag)| tag).collect()

@@ -10,11 +10,12 @@
 //! from zero. The old entry may then return from anywhere and in any order, and the sum is exact.
 
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use super::{COUNT_MAX, Counts};
 use crate::{
     ids::{RegionNumber, StoreEpoch},
-    time::{ClusterTime, WindowId},
+    time::{ClusterTime, Micros, WindowId},
 };
 
 /// The maximum number of local entries of a record in one window. Remote entries and credits each have the same,
@@ -106,6 +107,32 @@ impl Entry {
     /// An entry of [no region](RegionNumber::NONE), with a number of units. Those with the same tag count once.
     pub(crate) fn of_no_region(tag: EpochTag, window_id: WindowId, units: u64) -> Self {
         Self::new(RegionNumber::NONE, tag, window_id, Counts { used: units, refunded: units })
+    }
+
+    /// Records a window's [reset generation](Entries::reset_generation), in a field that is neither usage nor credit.
+    pub(crate) fn reset_marker(window_id: WindowId, generation: u64) -> Self {
+        Self {
+            refused: generation.min(COUNT_MAX),
+            ..Self::of_no_region(EpochTag::NONE, window_id, 0)
+        }
+    }
+
+    /// A tombstone for the bans that end between two times. Its tag is the start of that range in Unix seconds, and
+    /// its units are the length in microseconds.
+    pub(crate) fn ban_tombstone(
+        window_id: WindowId,
+        from: ClusterTime,
+        until: ClusterTime,
+    ) -> Self {
+        let seconds = from.0 / 1_000_000;
+        let length = until.since(ClusterTime(seconds * 1_000_000));
+        Self::of_no_region(EpochTag(seconds as u32), window_id, length.0)
+    }
+
+    /// The range of a [tombstone](Self::ban_tombstone). A bucket's other entries have none, or one in 1970.
+    pub(crate) fn lifted_ban_ends(&self) -> Option<Range<ClusterTime>> {
+        let from = ClusterTime(0) + Micros::from_secs(self.epoch.0.into());
+        (!self.has_region()).then(|| from..from + Micros(self.counts.used))
     }
 
     /// Whether a region has counted it.
@@ -205,12 +232,17 @@ impl Entries {
 
     /// The entries of a fixed window's credits.
     pub(crate) fn credits(&self, window_id: WindowId) -> impl Iterator<Item = &Entry> {
-        self.of(window_id).filter(|entry| !entry.has_region())
+        self.of(window_id).filter(|entry| !entry.has_region() && entry.counts.used > 0)
     }
 
     /// The sum of a fixed window's credits, at most [`COUNT_MAX`].
     pub fn credit(&self, window_id: WindowId) -> u64 {
         self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(COUNT_MAX))
+    }
+
+    /// How often a window was reset, if its limit has `notify`. Concurrent resets count once.
+    pub fn reset_generation(&self, window_id: WindowId) -> u64 {
+        self.find(&Entry::reset_marker(window_id, 0)).map_or(0, |marker| marker.refused)
     }
 
     /// The net use of one region in a window, over all epochs of its store.

@@ -59,6 +59,8 @@ pub struct Hold {
     pub amount: u64,
     /// How it ends.
     pub on_expiry: OnExpiry,
+    /// The local `used` count just after its charge. A reset that saw this count has refunded the hold.
+    pub position: u64,
 }
 
 impl Hold {
@@ -69,7 +71,7 @@ impl Hold {
     }
 }
 
-/// The reservations that stand in the way of a refused charge.
+/// A record's open reservations, as reported to a peek or a denied charge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldStatus {
     /// Units that they hold.
@@ -133,16 +135,13 @@ impl Holds {
         self.list.sort_unstable();
     }
 
-    /// Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
+    /// Empties the reservations and slots that a reset has refunded. Returns whether any had an amount.
     ///
     /// They stay until they are settled or evicted, since they show that their reservations are still open.
-    pub(super) fn empty_through(&mut self, window_id: WindowId) -> bool {
+    pub(super) fn empty_where(&mut self, is_refunded: impl Fn(&Hold) -> bool) -> bool {
         let mut has_emptied = false;
         for hold in &mut self.list {
-            if hold.window_id <= window_id
-                && hold.on_expiry != OnExpiry::Rollback
-                && hold.amount > 0
-            {
+            if is_refunded(hold) && hold.on_expiry != OnExpiry::Rollback && hold.amount > 0 {
                 (hold.amount, has_emptied) = (0, true);
             }
         }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     algorithm::{Level, LimitStatus, Rule},
     ids::{Key, StoreEpoch},
-    time::{StoreTime, WindowId},
+    time::{ClusterTime, StoreTime, WindowId},
 };
 
 /// What a [`Work::Merge`](super::Work::Merge) brings.
@@ -90,6 +90,7 @@ impl Record {
         self.entries.drop_before(window_id.previous().previous());
         for entry in merge.entries.iter().filter(|entry| entry.window_id == window_id) {
             self.track_recovered_refunds(entry, epoch);
+            self.empty_refunded_holds(entry, epoch);
             self.merge_entry(*entry);
         }
         let after = self.total(window_id);
@@ -107,11 +108,44 @@ impl Record {
                 reading.refund(before - after, used_by);
             }
             reading.merge(after.saturating_sub(before), used_by, merge.level, merge.is_recent);
+            self.clear_lifted_ban(rule, window_id, now);
+
+            let reading = self.reading(rule, now);
             let (used, reset) = (reading.used().min(COUNT_MAX), reading.reset());
             self.expires = self.expires.max(now + reset);
             status = Some(LimitStatus { used, reset, ..LimitStatus::default() });
         }
         OperationReply { status, ..self.reply(window_id, true) }
+    }
+
+    /// Empties the reservations that another region's reset has refunded, so that settling them refunds no later usage.
+    fn empty_refunded_holds(&mut self, entry: &Entry, epoch: StoreEpoch) {
+        let refunded = entry.counts.refunded;
+        if entry.is_local_usage_in(self.epoch)
+            && refunded > self.counts_in(entry.window_id).refunded
+            && let Some(holds) = &mut self.holds
+        {
+            holds.empty_where(|hold| {
+                hold.window_id == entry.window_id
+                    && hold.made.0 >= epoch.0
+                    && hold.position <= refunded
+            });
+        }
+    }
+
+    /// Clears a ban that a tombstone covers, whichever of the two arrived first.
+    fn clear_lifted_ban(&mut self, rule: &Rule, window_id: WindowId, now: StoreTime) {
+        let Rule::Bucket(window, _) = rule else { return };
+
+        // Tombstones are in cluster time. The window's start is known by both clocks.
+        let drained = now + self.reading(rule, now).reset();
+        let window_start = ClusterTime(window_id.0.saturating_mul(window.length.0));
+        let end = window_start + drained.since(window.starts);
+
+        let mut lifted = self.entries.all().iter().filter_map(Entry::lifted_ban_ends);
+        if lifted.any(|ends| ends.contains(&end)) {
+            self.reading(rule, now).clear();
+        }
     }
 
     /// Whether the meter follows a merge that has changed the total in this way. A rule with an outdated quantity would

@@ -80,7 +80,7 @@ pub struct OperationReply {
     pub allocation: Option<AllocationState>,
     /// The limit's status after the step, unless the counts alone show it.
     pub status: Option<LimitStatus>,
-    /// The record's reservations, if it has any and has refused a charge.
+    /// The record's reservations, if it has any. Only for a peek or a denied charge.
     pub holds: Option<Box<HoldStatus>>,
 }
 

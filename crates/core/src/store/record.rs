@@ -232,7 +232,8 @@ impl Record {
     ) -> bool {
         let HoldTerms { id, lasts, on_expiry } = *terms;
         let ends = now + lasts;
-        let hold = Hold { ends, id, made: now, window_id, amount, on_expiry };
+        let position = self.counts_in(window_id).used;
+        let hold = Hold { ends, id, made: now, window_id, amount, on_expiry, position };
         let fits = self.holds.get_or_insert_default().add(hold);
         if fits {
             self.expires = self.expires.max(ends);

@@ -353,7 +353,10 @@ impl RecordDraft {
         let (record, window_id) = (&mut self.charged, operation.window_id);
         operation.work == Work::Refund { amount: COUNT_MAX }
             && record.counts_of(window_id).net() == 0
-            && record.holds.as_mut().is_some_and(|holds| holds.empty_through(window_id))
+            && record
+                .holds
+                .as_mut()
+                .is_some_and(|holds| holds.empty_where(|hold| hold.window_id <= window_id))
     }
 
     /// Fills a reply with the record as the decided command has left it.
@@ -552,6 +555,10 @@ fn carry_out<R: Records>(
         }
         Work::Charge { cost, .. } if !passes => {
             reply.holds = draft.charged.holds_in_the_way(operation, cost, now).map(Box::new);
+        }
+        Work::Peek if operation.basis != Basis::Places => {
+            let holds = draft.charged.holds.as_ref();
+            reply.holds = holds.and_then(|holds| holds.status(now, 1)).map(Box::new);
         }
         Work::Settle { .. } | Work::Extend { .. } | Work::Confirm { .. } | Work::Restore { .. } => {
             draft.moved |= passes;

@@ -354,7 +354,7 @@ impl TwoPhaseCommit {
     }
 
     /// Whether it charges anything, which is held until the whole is decided.
-    fn charges(&self) -> bool {
+    pub fn charges(&self) -> bool {
         self.operations.iter().any(|o| matches!(o.work, Work::Charge { .. }))
     }
 

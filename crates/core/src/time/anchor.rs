@@ -8,7 +8,7 @@ use super::calendar::days_in_month;
 const NUMBER_BITS: u32 = 53;
 
 /// A day of the year. Months begin on its day, and years on its month and day, or on the last day of a shorter month.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Anchor {
     pub(super) month: u8,
     pub(super) day: u8,

@@ -1,4 +1,4 @@
-//! Takes what checks have noted about callers to the store's directory: names, scores and events.
+//! Takes what checks have noted about callers to the store's directory: names and scores.
 
 use std::{cmp::Reverse, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -10,7 +10,7 @@ use tidegate_core::{
 };
 use tidegate_store::{
     Store, StoreError,
-    directory::{CallerSlice, NewEvent, RANKED_MAX, Scoring},
+    directory::{CallerSlice, RANKED_MAX, Scoring},
 };
 use tidegate_system::{clock, log_throttle::LogThrottle};
 use tokio::time;
@@ -18,8 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::{
-    callers::{Crossing, Profile, RankBy, Score, ScoresOfLimit, name_key, scores::starts_anew},
-    codec,
+    callers::{
+        MAX_UPDATES, Origin, RankBy, Score, ScoresOfLimit, scores::starts_anew, store_histories,
+    },
     service::Limiter,
 };
 
@@ -27,14 +28,12 @@ use crate::{
 const NAMES_WAIT: Duration = Duration::from_millis(50);
 /// How often scores are written, and how soon a write that has failed is repeated.
 const TICK: Duration = Duration::from_secs(1);
-/// The crossings of one call. Each may have eight events.
-const CROSSINGS_MAX: usize = 16;
 
 /// Writes until `stop`, and then for a second at most.
 pub(crate) async fn run(limiter: &Limiter, stop: &CancellationToken) {
     let writer = DirectoryWriter { limiter, stop, failures: LogThrottle::default() };
     tokio::select! {
-        _ = async { tokio::join!(writer.names(), writer.scores(), writer.events()) } => {}
+        _ = async { tokio::join!(writer.names(), writer.scores()) } => {}
         () = async { stop.cancelled().await; time::sleep(TICK).await } => {}
     }
 }
@@ -64,22 +63,60 @@ impl DirectoryWriter<'_> {
     }
 
     async fn names(&self) {
-        let (names, store) = (&self.limiter.callers().names, self.limiter.store());
-        let (mut goes_on, mut pause) = (true, NAMES_WAIT);
-        while goes_on {
+        let names = &self.limiter.callers().names;
+        let mut epochs = Vec::new();
+        let mut has_failed = false;
+        let mut is_running = true;
+        while is_running {
             let due = async {
-                names.has_unwritten.notified().await;
-                time::sleep(pause).await;
+                if !has_failed {
+                    // An idle node has to notice a new epoch too.
+                    let _ = time::timeout(TICK, names.has_unwritten.notified()).await;
+                }
+                time::sleep(if has_failed { TICK } else { NAMES_WAIT }).await;
             };
-            goes_on = self.wait_for(due).await;
-            let notes = names.take_unwritten(self.limiter.clock().now());
-            pause = NAMES_WAIT;
-            if let Err(error) = store.directory().write_notes(&notes).await {
-                self.log("the names of callers", &error);
-                names.write_again(&notes);
-                pause = TICK;
+            is_running = self.wait_for(due).await;
+
+            let before = std::mem::replace(&mut epochs, self.limiter.store().epochs());
+            if before.iter().any(|known| !epochs.contains(known)) {
+                names.write_all_again();
+            }
+            let flush = names.started_flush.fetch_add(1, Relaxed) + 1;
+            let result = self.flush_names(has_failed).await;
+            has_failed = result.inspect_err(|error| self.log("callers' labels", error)).is_err();
+            *names.flushed.lock() = (!has_failed).then(|| epochs.clone());
+            if !has_failed {
+                names.completed_flush.store(flush, Relaxed);
             }
         }
+    }
+
+    /// A retry goes slice by slice, so that one failed server of a Redis Cluster does not hold up the others.
+    async fn flush_names(&self, is_retry: bool) -> Result<(), StoreError> {
+        let names = &self.limiter.callers().names;
+        let directory = self.limiter.store().directory();
+        let updates = names.unwritten();
+        let groups: Vec<_> = updates
+            .chunk_by(|(a, _), (b, _)| {
+                !is_retry || CallerSlice::of(a.caller) == CallerSlice::of(b.caller)
+            })
+            .collect();
+
+        let mut result = Ok(());
+        for group in groups {
+            for chunk in group.chunks(MAX_UPDATES) {
+                let now = self.limiter.cluster_time();
+                match store_histories(directory, chunk, Origin::Local, now).await {
+                    Ok(changes) => names.replicate(changes),
+                    Err(error) => {
+                        result = Err(error);
+                        break;
+                    }
+                }
+                names.mark_written(chunk.iter().cloned());
+            }
+        }
+        result
     }
 
     async fn scores(&self) {
@@ -91,11 +128,10 @@ impl DirectoryWriter<'_> {
         }
         for round in 0.. {
             let goes_on = self.wait_for(ticks.tick()).await;
-            tables.names.sweep(limiter.clock().now(), CallerSlice::new(round));
+            tables.names.sweep(limiter.cluster_time(), CallerSlice::new(round));
             let before = std::mem::replace(&mut epochs, limiter.store().epochs());
             if before.iter().any(|known| !epochs.contains(known)) {
                 // The store may have lost its directory. The review of all counts restores the rankings.
-                tables.names.write_all_again();
                 tables.thresholds.forget();
                 tables.rankings_lost_at.store(limiter.cluster_time().0, Relaxed);
                 floors.clear();
@@ -151,64 +187,6 @@ impl DirectoryWriter<'_> {
                 let (floor, _) = floors.entry(limit.id).or_insert((Score::default(), until));
                 *(if by == RankBy::Used { &mut floor.used } else { &mut floor.share }) = lowest;
             }
-        }
-        Ok(())
-    }
-
-    async fn events(&self) {
-        let thresholds = &self.limiter.callers().thresholds;
-        let mut goes_on = true;
-        while goes_on {
-            goes_on = self.wait_for(thresholds.has_waiting.notified()).await;
-            loop {
-                let mut crossings = thresholds.take(CROSSINGS_MAX);
-                if crossings.is_empty() {
-                    break;
-                }
-                if let Err(error) = self.raise(&mut crossings).await {
-                    self.log("events", &error);
-                    crossings.into_iter().for_each(|crossing| thresholds.push(crossing));
-                    time::sleep(TICK).await;
-                }
-            }
-        }
-    }
-
-    /// Queues the events of some crossings, unless the store has had them.
-    async fn raise(&self, crossings: &mut [Crossing]) -> Result<(), StoreError> {
-        let (directory, secret) = (self.limiter.store().directory(), self.limiter.secret());
-        let mut reached = Vec::new();
-        for (index, crossing) in crossings.iter().enumerate() {
-            reached.extend(crossing.thresholds(secret).map(|threshold| (index, threshold)));
-        }
-        // Most crossings are not new: every node sees a caller who stays above a threshold.
-        let ids: Vec<_> = reached.iter().map(|(_, (_, id))| *id).collect();
-        let mut were_raised = directory.were_raised(&ids).await?.into_iter();
-        reached.retain(|_| were_raised.next() == Some(false));
-        if reached.is_empty() {
-            return Ok(());
-        }
-        let (now, mut events) = (self.limiter.cluster_time(), Vec::new());
-        for (index, threshold) in &reached {
-            let crossing = &mut crossings[*index];
-            if crossing.show.is_none() {
-                let note =
-                    directory.notes(&[name_key(&crossing.policy.id, crossing.caller)]).await?;
-                let profile = note.iter().flatten().find_map(|bytes| Profile::read(bytes));
-                crossing.show = Some(profile.unwrap_or_default().shown_by(&crossing.policy));
-            }
-            let window = crossing.limit().window.latest();
-            let remember = window.kept_until(window.end(crossing.window_id)).since(now);
-            let bytes = codec::encode(&crossing.event(*threshold, now));
-            events.push(NewEvent { id: threshold.1, remember, bytes });
-        }
-        let thresholds = &self.limiter.callers().thresholds;
-        let handled = directory.raise_events(&events).await?;
-        reached.iter().skip(handled).for_each(|(index, _)| thresholds.defer(&crossings[*index]));
-        thresholds.has_queued.notify_one();
-        if handled < events.len() {
-            // The queue is full, and each check above a threshold would try it again.
-            time::sleep(TICK).await;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Logs and counts usage that will never reach the store.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use tidegate_core::engine::{PendingUsage, PendingWrite};
 use tracing::{error, warn};
@@ -9,37 +9,69 @@ use crate::{callers::CallerId, service::Limiter};
 
 /// The most lines that itemize one loss.
 const MAX_LINES: usize = 1_000;
+/// The interval at which the engine's losses are logged.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Logs the usage that the engine drops. Never returns.
+pub(crate) async fn watch(limiter: &Limiter) {
+    let mut ticks = tidegate_system::clock::ticks(LOG_INTERVAL);
+    loop {
+        ticks.tick().await;
+        log_engine_losses(limiter);
+    }
+}
+
+fn log_engine_losses(limiter: &Limiter) {
+    for loss in limiter.engine().take_losses() {
+        log(limiter, loss.units, loss.records, &loss.cause.to_string());
+    }
+
+    let units = limiter.engine().take_uncertain_units();
+    if units > 0 {
+        warn!(
+            units,
+            "usage is uncertain after failed store calls: exports may be off by this many units"
+        );
+    }
+}
 
 /// Removes the writes that wait for the store, and reports them as lost.
 pub(crate) fn discard_pending(limiter: &Limiter, reason: &str) {
     let writes = limiter.engine().take_pending(&limiter.secret(), limiter.clock().now());
     report(limiter, writes.iter().flat_map(PendingWrite::usage), reason);
+    log_engine_losses(limiter);
 }
 
-/// Logs the total, and then a line for each caller, limit and window, largest first.
+/// Counts and logs usage that was dropped outside the engine.
 pub(crate) fn report(
     limiter: &Limiter,
     lost: impl IntoIterator<Item = PendingUsage>,
     reason: &str,
 ) {
+    let records: Vec<_> = lost.into_iter().filter(|usage| usage.units > 0).collect();
+    let units = records.iter().map(|usage| usage.units).fold(0, u64::saturating_add);
+    if units > 0 {
+        limiter.engine().count_lost(units);
+        log(limiter, units, records, reason);
+    }
+}
+
+/// Logs the total, and then a line for each caller, limit and window, largest first.
+fn log(limiter: &Limiter, units: u64, records: Vec<PendingUsage>, reason: &str) {
     let mut totals = BTreeMap::new();
-    for usage in lost.into_iter().filter(|usage| usage.units > 0) {
+    for usage in records {
         let total = totals.entry((usage.key, usage.window_id, usage.in_doubt)).or_insert(0);
         *total = usage.units.saturating_add(*total);
     }
-    if totals.is_empty() {
-        return;
-    }
-
-    let units = totals.values().copied().fold(0, u64::saturating_add);
-    let unlisted = totals.len().saturating_sub(MAX_LINES);
-    limiter.engine().count_lost(units);
-    error!(units, records = totals.len(), unlisted, "pending usage was lost: {reason}");
-
-    let policies = limiter.policies();
     let mut totals: Vec<_> = totals.into_iter().collect();
     totals.sort_by_key(|(_, units)| Reverse(*units));
-    for ((key, window_id, in_doubt), units) in totals.into_iter().take(MAX_LINES) {
+    totals.truncate(MAX_LINES);
+
+    let unlisted_units = totals.iter().map(|(_, listed)| *listed).fold(units, u64::saturating_sub);
+    error!(units, unlisted_units, "pending usage was lost: {reason}");
+
+    let policies = limiter.policies();
+    for ((key, window_id, in_doubt), units) in totals {
         let limit = policies.limit(key.limit).map_or_else(
             || format!("{:08x}", key.limit.0),
             |(policy, limit)| format!("{}/{}", policy.name, limit.name),

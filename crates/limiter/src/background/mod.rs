@@ -12,7 +12,6 @@ pub(crate) mod mismatch;
 pub(crate) mod policy_drift;
 pub(crate) mod regions;
 pub(crate) mod replication;
-pub(crate) mod resets;
 pub(crate) mod round_trip;
 pub(crate) mod siblings;
 pub(crate) mod snapshots;

@@ -160,6 +160,6 @@ const fn name(task: StoreTask) -> &'static str {
         StoreTask::Sweep => "sweep",
         StoreTask::Sums | StoreTask::Update => "report",
         StoreTask::Transfer => "transfer",
-        StoreTask::Reset => "refund",
+        StoreTask::Reversal => "refund",
     }
 }

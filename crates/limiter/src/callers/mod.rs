@@ -14,14 +14,18 @@ use tidegate_core::{
 };
 use tidegate_store::directory::CallerSlice;
 
+pub(crate) use history::{
+    HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, ProfileHistory, store_histories,
+};
 pub(crate) use names::NameCache;
-pub(crate) use profile::{Profile, name_key, names_of};
+pub(crate) use profile::{Profile, Version, name_key, names_of};
 pub use resolved::ResolvedCaller;
 pub use scores::RankBy;
 pub(crate) use scores::{Score, Scoreboard, ScoresOfLimit};
 pub(crate) use thresholds::{Crossing, Thresholds, reached};
 pub use thresholds::{EventData, ThresholdEvent};
 
+mod history;
 mod names;
 mod profile;
 mod resolved;

@@ -15,17 +15,20 @@ use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use parking_lot::Mutex;
 use tidegate_core::{
     check::LimitVerdict,
-    ids::{Caller, Key, LimitId},
+    ids::{Caller, Key, LimitId, StoreEpoch},
     policy::Algorithm,
-    time::{ClusterTime, Micros, MonoTime, Window},
+    store::CallerBucket,
+    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
 };
-use tidegate_store::directory::{CallerSlice, Note};
+use tidegate_store::{Store, directory::CallerSlice};
 use tokio::sync::Notify;
 
-use super::{DecidedRequest, Profile, limit_of, names_of, scores::REFUSALS_KEPT};
-use crate::codec;
+use super::{
+    DecidedRequest, HistoryUpdate, Profile, ProfileHistory, Version, limit_of, name_key,
+    scores::REFUSALS_KEPT,
+};
 
-/// The memory of one shard: 32 MiB in all, which is about 200,000 callers.
+/// The memory of one shard: 32 MiB in all, which is about 170,000 callers.
 const SHARD_BYTES_MAX: usize = 512 << 10;
 /// What a cached profile takes beside its bytes.
 const ENTRY_BYTES: usize = 128;
@@ -35,6 +38,10 @@ const FRESH_MAX: Micros = Micros::from_secs(600);
 const FRESH_MIN: Micros = Micros::from_secs(10);
 /// How many callers without a count get a name in a second. An attacker can invent them at no cost.
 const UNCOUNTED_MAX: u32 = 16;
+/// A shorter window keeps its own labels only if it is the policy's longest. Each tracked window costs memory and writes.
+const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
+/// The maximum number of changes waiting to be pushed to other regions. Anti-entropy delivers the rest.
+const MAX_UNSENT: usize = 16_384;
 
 /// Of the returning callers that a full cache lacks, one in this many has its profile written again.
 const SAMPLE: u64 = 16;
@@ -55,6 +62,13 @@ pub(crate) struct NameCache {
     pub(crate) dropped: AtomicU64,
     /// Wakes the task that writes.
     pub(crate) has_unwritten: Notify,
+    /// The store's epochs as of the last flush, or `None` if that failed.
+    pub(crate) flushed: Mutex<Option<Vec<(CallerBucket, StoreEpoch)>>>,
+    /// Sequence numbers of the last flush that began, and of the last one that succeeded.
+    pub(crate) started_flush: AtomicU64,
+    pub(crate) completed_flush: AtomicU64,
+    unsent: Mutex<Vec<HistoryUpdate>>,
+    pub(crate) has_unsent: Notify,
 }
 
 #[derive(Default)]
@@ -69,14 +83,40 @@ struct NameShard {
 }
 
 struct CachedProfile {
-    /// A hash of its attributes, quantities and anchors.
-    content: u64,
-    fresh_until: MonoTime,
+    /// `None` if it was adopted from another node.
+    last_request: Option<RequestSummary>,
     /// When the last count of its caller expires.
-    expires: MonoTime,
-    /// As in [`names_of`].
+    expires: ClusterTime,
+    /// As in [`name_key`].
     number: LimitId,
+    /// An encoded history, since an outage may span the end of a window.
     bytes: Arc<[u8]>,
+}
+
+#[derive(Clone, Copy)]
+struct RequestSummary {
+    /// A hash of its labels, quotas, anchors and billing windows.
+    content: u64,
+    is_admitted: bool,
+    fresh_until: MonoTime,
+}
+
+fn is_billing_window(verdict: &LimitVerdict) -> bool {
+    verdict.limit().window.usual_length() >= MIN_BILLING_WINDOW
+}
+
+/// The windows that take their labels from an admitted request.
+fn labeled_windows<'a>(
+    verdicts: impl Iterator<Item = &'a LimitVerdict> + Clone,
+) -> impl Iterator<Item = (LimitId, WindowId)> {
+    let exported = verdicts.filter(|verdict| {
+        !verdict.policy.is_ban() && verdict.limit().algorithm != Algorithm::Concurrency
+    });
+    let length = |verdict: &LimitVerdict| verdict.limit().window.usual_length();
+    let longest = exported.clone().map(length).max();
+    exported
+        .filter(move |verdict| is_billing_window(verdict) || Some(length(verdict)) == longest)
+        .map(|verdict| (limit_of(verdict), verdict.window_id))
 }
 
 impl Default for NameCache {
@@ -87,6 +127,11 @@ impl Default for NameCache {
             uncounted: AtomicU32::new(0),
             dropped: AtomicU64::new(0),
             has_unwritten: Notify::new(),
+            flushed: Mutex::default(),
+            started_flush: AtomicU64::new(0),
+            completed_flush: AtomicU64::new(0),
+            unsent: Mutex::default(),
+            has_unsent: Notify::new(),
         }
     }
 }
@@ -105,7 +150,10 @@ impl NameCache {
         let (caller, now) = (first.caller, request.now);
         let Some(subject) = request.subject_of(first) else { return };
         let own = request.verdicts().filter(|verdict| verdict.caller == caller);
-        let is_counted = own.clone().any(|verdict| verdict.used > 0);
+        let is_admitted = !request.is_check || request.decision.allowed;
+        // Usage that is queued, in flight or yet to be settled may not be part of `used`.
+        let is_pending = request.decision.degraded || request.decision.reservation.is_some();
+        let is_counted = is_admitted && is_pending || own.clone().any(|verdict| verdict.used > 0);
         if !is_counted && !own.clone().any(|verdict| request.is_refusal(verdict)) {
             return;
         }
@@ -122,15 +170,23 @@ impl NameCache {
         let anchors =
             own.clone().filter_map(|verdict| Some((limit_of(verdict).0, verdict.anchor?)));
         anchors.clone().for_each(|anchor| anchor.hash(&mut content));
+        for verdict in own.clone().filter(|verdict| is_billing_window(verdict)) {
+            verdict.window_id.hash(&mut content);
+        }
         is_counted.hash(&mut content);
         let content = content.finish();
+
         let window_of =
             |one: &LimitVerdict| one.policy.ban_length(one.limit()).unwrap_or_else(|| one.window());
         let longest = own.clone().max_by_key(|one| window_of(one).usual_length()).unwrap_or(first);
         let is_due = {
             let shard = &mut *self.shard(caller).lock();
             match shard.by_caller.get(&caller) {
-                Some(known) => known.content != content || now >= known.fresh_until,
+                Some(cached) => cached.last_request.is_none_or(|last| {
+                    last.content != content
+                        || now >= last.fresh_until
+                        || is_admitted && !last.is_admitted
+                }),
                 None if !shard.is_crowded() || !has_stored_name(longest) => true,
                 // Most checks miss a crowded cache, and a write for each would cost the store a third more.
                 None => shard.sample(),
@@ -159,51 +215,96 @@ impl NameCache {
                 (limit_of(verdict).0, (!is_unlimited).then_some(policy.limit(index).quantity))
             })
         };
+        let labels = first.policy.shown(subject.attributes);
         let profile = Profile {
-            noted_at: cluster.0 / 1_000_000,
-            show: first.policy.shown(subject.attributes).collect(),
-            quantities: own.filter_map(quantity).collect(),
+            version: Version::Request(cluster.0),
+            show: labels.map(|(name, value)| (name.into(), value.into())).collect(),
+            quantities: own.clone().filter_map(quantity).collect(),
             anchors: anchors.collect(),
         };
+
+        let windows = labeled_windows(own).filter(|_| is_admitted);
+        let history = ProfileHistory::new(profile, windows, cluster + lasts);
+        let summary = RequestSummary { content, is_admitted, fresh_until: now + fresh };
+        self.insert(name_key(&first.policy.id, caller), history, Some(summary));
+    }
+
+    /// Takes over an unwritten history from a stopping node.
+    pub(crate) fn adopt(&self, (key, bytes): HistoryUpdate) {
+        self.insert(key, ProfileHistory::decode(&bytes), None);
+    }
+
+    fn insert(&self, key: Key, mut history: ProfileHistory, last_request: Option<RequestSummary>) {
+        let mut shard = self.shard(key.caller).lock();
+        if let Some(cached) = shard.by_caller.get(&key.caller) {
+            history.merge(ProfileHistory::decode(&cached.bytes));
+        }
         let cached = CachedProfile {
-            content,
-            fresh_until: now + fresh,
-            expires: now + lasts,
-            number: names_of(&first.policy.id),
-            bytes: codec::encode(&profile).into(),
+            last_request,
+            expires: history.expires(),
+            number: key.limit,
+            bytes: history.encode().into(),
         };
-        let dropped = self.shard(caller).lock().insert(caller, cached);
+        let dropped = shard.insert(key.caller, cached);
+        drop(shard);
+
         if dropped > 0 {
             self.dropped.fetch_add(dropped, Relaxed);
         }
         self.has_unwritten.notify_one();
     }
 
-    /// Takes the profiles that the store lacks.
-    pub(crate) fn take_unwritten(&self, now: MonoTime) -> Vec<Note> {
-        let mut notes = Vec::new();
+    /// The histories that the store may lack, ordered by slice.
+    pub(crate) fn unwritten(&self) -> Vec<HistoryUpdate> {
+        let mut updates = Vec::new();
         for shard in &self.shards {
-            let NameShard { by_caller, unwritten, .. } = &mut *shard.lock();
-            notes.extend(std::mem::take(unwritten).into_iter().filter_map(|caller| {
-                let cached = by_caller.get(&caller).filter(|cached| cached.expires > now)?;
-                let (key, bytes) = (Key { caller, limit: cached.number }, cached.bytes.clone());
-                Some(Note { key, lasts: cached.expires.since(now), bytes })
+            let shard = shard.lock();
+            updates.extend(shard.unwritten.iter().filter_map(|&caller| {
+                let cached = shard.by_caller.get(&caller)?;
+                Some((Key { caller, limit: cached.number }, Arc::clone(&cached.bytes)))
             }));
         }
-        notes
+        updates
     }
 
-    /// Marks profiles as unwritten again, after the store has failed.
-    pub(crate) fn write_again(&self, notes: &[Note]) {
-        for caller in notes.iter().map(|note| note.key.caller) {
+    /// Marks histories as written, unless they have changed in the meantime.
+    pub(crate) fn mark_written(&self, updates: impl IntoIterator<Item = HistoryUpdate>) {
+        for (Key { caller, .. }, bytes) in updates {
             let mut shard = self.shard(caller).lock();
-            if shard.by_caller.contains_key(&caller) {
-                shard.unwritten.insert(caller);
-            } else {
-                self.dropped.fetch_add(1, Relaxed);
+            if shard.by_caller.get(&caller).is_some_and(|cached| cached.bytes == bytes) {
+                shard.unwritten.remove(&caller);
             }
         }
+    }
+
+    /// Returns the number of a flush that covers all labels seen so far, or 0 if they are already written.
+    pub(crate) fn request_flush(&self) -> u64 {
+        if self.shards.iter().all(|shard| shard.lock().unwritten.is_empty()) {
+            return 0;
+        }
+        // A flush that is already running may have missed some.
+        let next = self.started_flush.load(Relaxed) + 1;
         self.has_unwritten.notify_one();
+        next
+    }
+
+    /// Whether `flush` is still pending, or this node has labels that the store has rejected or may have lost.
+    pub(crate) fn is_backlogged(&self, store: &Store, flush: u64) -> bool {
+        let epochs = Some(store.epochs());
+        self.completed_flush.load(Relaxed) < flush
+            || self.memory_bytes() > 0 && *self.flushed.lock() != epochs
+    }
+
+    /// Queues stored changes for the other regions.
+    pub(crate) fn replicate(&self, changes: Vec<HistoryUpdate>) {
+        let mut unsent = self.unsent.lock();
+        unsent.extend(changes);
+        unsent.truncate(MAX_UNSENT);
+        self.has_unsent.notify_one();
+    }
+
+    pub(crate) fn take_unsent(&self) -> Vec<HistoryUpdate> {
+        std::mem::take(&mut self.unsent.lock())
     }
 
     /// Marks all profiles as unwritten, since the store may have lost them.
@@ -212,11 +313,10 @@ impl NameCache {
             let NameShard { oldest, unwritten, .. } = &mut *shard.lock();
             unwritten.extend(&*oldest);
         }
-        self.has_unwritten.notify_one();
     }
 
     /// Forgets the expired profiles of one shard. Call it every second.
-    pub(crate) fn sweep(&self, now: MonoTime, slice: CallerSlice) {
+    pub(crate) fn sweep(&self, now: ClusterTime, slice: CallerSlice) {
         self.uncounted.store(0, Relaxed);
         let NameShard { by_caller, oldest, unwritten, bytes, .. } =
             &mut *self.shards[slice.index()].lock();

@@ -1,4 +1,4 @@
-//! A caller's profile: the note that names it in the store of a region.
+//! A caller's profile: its labels, quotas and billing dates.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tidegate_core::{
     time::Anchor,
 };
 
-use crate::codec;
+use super::ProfileHistory;
 
 /// The number under which a policy's profiles are stored.
 pub(crate) fn names_of(policy_id: &str) -> LimitId {
@@ -21,13 +21,21 @@ pub(crate) fn name_key(policy_id: &str, caller: Caller) -> Key {
     Key { caller, limit: names_of(policy_id) }
 }
 
-/// What a caller's last request in a region has shown of it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Profile<Text = String> {
-    /// When it was noted, in seconds since 1970. Of the profiles of several regions, the newest counts.
-    pub(crate) noted_at: u64,
+/// Orders profiles by their source, and then by cluster time in microseconds. The greatest wins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub(crate) enum Version {
+    #[default]
+    Unset,
+    Import(u64),
+    Request(u64),
+}
+
+/// A caller as described by one request or import.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub(crate) struct Profile {
+    pub(crate) version: Version,
     /// The attributes of the policy's `show`, with their values.
-    pub(crate) show: Vec<(Text, Text)>,
+    pub(crate) show: Vec<(String, String)>,
     /// The limits for which it has a quantity of its own, by their numbers. `None` means unlimited.
     pub(crate) quantities: Vec<(u32, Option<u64>)>,
     /// Its anchors, by the numbers of their limits.
@@ -35,14 +43,13 @@ pub(crate) struct Profile<Text = String> {
 }
 
 impl Profile {
-    /// Reads a note; `None` if Tidegate did not write it.
+    /// Reads the latest profile in a note; `None` if Tidegate did not write it.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        codec::decode(bytes)
+        ProfileHistory::decode(bytes).latest()
     }
 
-    /// Whether an import wrote it. Such a profile has no time, so that the profile of any request supersedes it.
     pub(crate) const fn is_imported(&self) -> bool {
-        self.noted_at == 0
+        matches!(self.version, Version::Import(_))
     }
 
     /// Replaces the caller's quota and anchor under one limit.

@@ -1,7 +1,8 @@
 //! Events at a limit's `notify` thresholds.
 //!
-//! Every check above a threshold raises its event, and the store queues it once (level-triggered). So the caller's next
-//! check makes up for a node that was killed, and for use that has arrived from another region.
+//! Every check above a threshold submits a *crossing*, and the store queues its event once (level-triggered). So the
+//! caller's next check makes up for a killed node, and for usage from another region. A crossing may include open
+//! reservations: `queries/events.rs` confirms it against settled usage.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,9 +19,9 @@ use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use tidegate_core::{
     check::{CheckSubject, LimitVerdict},
-    ids::{Caller, CallerHasher, Secret},
+    ids::{Caller, CallerHasher, LimitId, Secret},
     policy::{Limit, Policy, percent_text},
-    time::{ClusterTime, Window, WindowId},
+    time::{Anchor, ClusterTime, Window, WindowId},
 };
 use tokio::sync::Notify;
 
@@ -36,7 +37,7 @@ const RAISED_SLOTS: usize = 1 << 16;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 #[serde(tag = "type", rename = "limit.threshold")]
 pub struct ThresholdEvent {
-    /// The same in all regions: one for each caller, window, quantity and threshold.
+    /// The same in all regions: one for each caller, window, quota, threshold and reset.
     #[serde(skip)]
     pub id: String,
     /// When it was raised.
@@ -59,7 +60,7 @@ pub struct EventData {
     pub id: [u8; 16],
     /// The attributes that name the caller.
     pub show: BTreeMap<String, String>,
-    /// What counted as used when it was raised.
+    /// The settled usage when it was raised.
     pub used: u64,
     /// The caller's own quantity; of a bucket, its burst.
     pub quantity: u64,
@@ -85,10 +86,14 @@ pub(crate) struct Crossing {
     /// As in [`Policy::limit`].
     pub(crate) index: usize,
     pub(crate) caller: Caller,
-    /// The limit's windows, by the caller's anchor.
-    pub(crate) window: Window,
+    pub(crate) anchor: Option<Anchor>,
     pub(crate) window_id: WindowId,
+    /// The part of the limit's quota that comes from credits.
+    pub(crate) credit: u64,
+    /// This and the next two fields are as in [`LimitVerdict`].
     pub(crate) used: u64,
+    pub(crate) window_total: u64,
+    pub(crate) reset_generation: u64,
     /// `None` if only the store has the caller's name.
     pub(crate) show: Option<BTreeMap<String, String>>,
 }
@@ -103,16 +108,33 @@ pub(crate) fn reached(limit: &Limit, used: u64) -> &[u32] {
     &limit.notify[..count]
 }
 
+/// Identifies one series of events: caller, limit, window, capacity and reset generation.
+type SeriesKey = (Caller, LimitId, WindowId, u64, u64);
+
 impl Crossing {
+    fn series(&self) -> SeriesKey {
+        let limit = self.limit();
+        (self.caller, limit.id, self.window_id, limit.capacity(), self.reset_generation)
+    }
+
+    pub(crate) fn window(&self) -> Window {
+        self.limit().window.at_anchor(self.anchor)
+    }
+
+    /// The number of thresholds reached.
+    pub(crate) fn level(&self) -> usize {
+        reached(self.limit(), self.used).len()
+    }
+
     pub(crate) fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
     }
 
     /// Each threshold that is reached, with the ID of its event.
     pub(crate) fn thresholds(&self, secret: Secret) -> impl Iterator<Item = (u32, Caller)> {
-        let limit = self.limit();
-        reached(limit, self.used).iter().map(move |part| {
-            let of = (self.caller, limit.id.0, self.window_id.0, limit.capacity(), part);
+        let (caller, limit, window_id, capacity, reset_generation) = self.series();
+        reached(self.limit(), self.used).iter().map(move |part| {
+            let of = (caller, limit.0, window_id.0, capacity, reset_generation, part);
             (*part, CallerHasher::new(&secret).part("event").part(&format!("{of:?}")).finish())
         })
     }
@@ -128,7 +150,7 @@ impl Crossing {
             show: self.show.clone().unwrap_or_default(),
             used: self.used,
             quantity: limit.capacity(),
-            window_end: self.window.end(self.window_id).into(),
+            window_end: self.window().end(self.window_id).into(),
         };
         ThresholdEvent { id: format!("evt_{}", CallerId(id)), timestamp: now.into(), data }
     }
@@ -138,6 +160,9 @@ impl Crossing {
 #[derive(Default)]
 pub(crate) struct Thresholds {
     waiting: Mutex<VecDeque<Crossing>>,
+    /// Crossings that could not be confirmed yet.
+    retries: Mutex<BTreeMap<SeriesKey, Crossing>>,
+    pub(crate) has_retries: Notify,
     /// Hashes of crossings, each in the slot that its lowest bits name. Allocated at the first one.
     raised: OnceLock<Box<[AtomicU64]>>,
     hashes: DefaultHashBuilder,
@@ -151,15 +176,9 @@ pub(crate) struct Thresholds {
 
 impl Thresholds {
     /// The hash of a caller's highest threshold, and its slot; `None` below the first threshold.
-    fn slot(
-        &self,
-        limit: &Limit,
-        caller: Caller,
-        window_id: WindowId,
-        used: u64,
-    ) -> Option<(u64, &AtomicU64)> {
+    fn slot(&self, limit: &Limit, series: SeriesKey, used: u64) -> Option<(u64, &AtomicU64)> {
         let highest = reached(limit, used).last()?;
-        let hash = self.hashes.hash_one((caller, limit.id, window_id, limit.capacity(), highest));
+        let hash = self.hashes.hash_one((series, highest));
         let slots = self.raised.get_or_init(|| (0..RAISED_SLOTS).map(|_| 0.into()).collect());
         Some((hash, &slots[hash as usize % RAISED_SLOTS]))
     }
@@ -169,17 +188,10 @@ impl Thresholds {
         request: &DecidedRequest<'_, impl Fn() -> ClusterTime>,
         verdict: &LimitVerdict,
     ) {
-        let LimitVerdict { policy, index, caller, used, .. } = verdict;
-        // Most of a reservation is usually refunded. Its last settlement shows the use.
-        let mut held = request.decision.reservation.iter().flat_map(|made| &made.charged);
-        let used = match held.find(|charge| charge.key.limit == verdict.limit().id) {
-            Some(_) if !request.is_check => return,
-            Some(_) => &used.saturating_sub(verdict.cost),
-            None => used,
-        };
+        let LimitVerdict { ref policy, caller, window_id, used, reset_generation, .. } = *verdict;
         let limit = verdict.limit();
-        let window_id = verdict.window_id;
-        let Some((hash, slot)) = self.slot(limit, *caller, window_id, *used) else { return };
+        let series = (caller, limit.id, window_id, limit.capacity(), reset_generation);
+        let Some((hash, slot)) = self.slot(limit, series, used) else { return };
         if slot.load(Relaxed) == hash || slot.swap(hash, Relaxed) == hash {
             return;
         }
@@ -193,14 +205,16 @@ impl Thresholds {
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect()
         });
-        let (policy, index, caller, used) = (Arc::clone(policy), *index, *caller, *used);
         self.push(Crossing {
-            policy,
-            index,
+            policy: Arc::clone(policy),
+            index: verdict.index,
             caller,
-            window: verdict.window(),
+            anchor: verdict.anchor,
             window_id,
+            credit: policy.credit(),
             used,
+            window_total: verdict.window_total,
+            reset_generation,
             show,
         });
     }
@@ -217,11 +231,32 @@ impl Thresholds {
 
     /// Leaves a crossing to its caller's next check, or to the review of all counts.
     pub(crate) fn defer(&self, crossing: &Crossing) {
-        let Crossing { caller, window_id, used, .. } = *crossing;
-        if let Some((_, slot)) = self.slot(crossing.limit(), caller, window_id, used) {
+        self.rearm(crossing);
+        self.deferred.fetch_add(1, Relaxed);
+    }
+
+    /// Lets the caller's next check submit this crossing again.
+    pub(crate) fn rearm(&self, crossing: &Crossing) {
+        if let Some((_, slot)) = self.slot(crossing.limit(), crossing.series(), crossing.used) {
             slot.store(0, Relaxed);
         }
-        self.deferred.fetch_add(1, Relaxed);
+    }
+
+    /// Schedules another attempt to confirm a crossing, replacing any earlier one of its series.
+    pub(crate) fn retry(&self, crossing: Crossing) {
+        let mut retries = self.retries.lock();
+        if retries.len() >= WAITING_MAX {
+            return self.defer(&crossing);
+        }
+        if let Some(replaced) = retries.insert(crossing.series(), crossing) {
+            self.rearm(&replaced);
+        }
+        self.has_retries.notify_one();
+    }
+
+    pub(crate) fn take_retries(&self) -> Vec<Crossing> {
+        let retries = std::mem::take(&mut *self.retries.lock());
+        retries.into_values().collect()
     }
 
     /// Takes the first crossings that wait.

@@ -353,6 +353,11 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
         status.lost_units,
     );
     out.counter(
+        "tidegate_uncertain_units",
+        "Units by which usage may be too high or too low after failed store calls, summed over limits",
+        status.uncertain_units,
+    );
+    out.counter(
         "tidegate_full_records",
         "Operations on a record with the maximum number of entries, which may not count usage from further epochs",
         status.full_records,

@@ -4,17 +4,13 @@ use std::sync::{Arc, atomic::Ordering};
 
 use parking_lot::Mutex;
 use tidegate_cluster::faults::FaultInjector;
-use tidegate_core::{
-    engine::CallerReset,
-    policy::{Limit, PolicySet},
-};
+use tidegate_core::policy::PolicySet;
 
 use crate::{
     background::{
-        certificates::PeerCertificate, mismatch::Mismatches, resets::AnnouncedResets,
-        snapshots::Snapshots, start::StartProgress, strict,
+        certificates::PeerCertificate, mismatch::Mismatches, snapshots::Snapshots,
+        start::StartProgress, strict,
     },
-    callers::ResolvedCaller,
     config::LimiterConfig,
     network::ClusterNetwork,
     service::Limiter,
@@ -39,7 +35,6 @@ pub struct LimiterControl {
     pub(crate) snapshots: Option<Arc<Snapshots>>,
     pub(crate) mismatches: Mutex<Mismatches>,
     faults: Option<Arc<FaultInjector>>,
-    announced_resets: AnnouncedResets,
     /// Held while policies are replaced, so that one change does not undo another.
     policy_change: Mutex<()>,
 }
@@ -61,7 +56,6 @@ impl LimiterControl {
             faults,
             progress: StartProgress::default(),
             mismatches: Mutex::default(),
-            announced_resets: AnnouncedResets::default(),
             policy_change: Mutex::default(),
         }
     }
@@ -113,27 +107,6 @@ impl LimiterControl {
         self.limiter.set_policies(Arc::clone(&policies));
         self.network.announce(|facts| facts.policy_hash = policies.hash.to_string());
         policies.hash.clone()
-    }
-
-    /// Resets each caller's usage of a limit in all regions. Returns false if there are too many resets.
-    pub fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool {
-        let limiter = &self.limiter;
-        let now = limiter.clock().now();
-        let at = limiter.engine().cluster_time(now);
-        let mut resets = Vec::new();
-        for (target, limit) in limits {
-            let caller = target.id;
-            let anchor = target.anchor(limit);
-            resets.push(CallerReset { id: rand::random(), at, caller, limit: limit.id, anchor });
-        }
-        let Some(announced) = self.announced_resets.add(now, &resets) else { return false };
-        if !resets.into_iter().all(|reset| limiter.engine().reset_caller(now, reset, true)) {
-            return false;
-        }
-        self.network.announce(|facts| facts.resets = announced);
-        // The task that calls the store carries them out.
-        limiter.wake_store_calls();
-        true
     }
 
     /// Risks that cause no denials, each with its possible cost and its fix: Redis settings, and an incomplete recovery.

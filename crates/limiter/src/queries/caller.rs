@@ -137,7 +137,7 @@ impl ClusterQueries {
             let mut readings: Vec<_> =
                 readings.filter_map(|(region, all)| Some((&**region, all.get(index)?))).collect();
             // The region with the newest profile has read the counts by the caller's present quantity.
-            readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.noted_at));
+            readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.version));
             let profile = readings.last().and_then(|(_, newest)| newest.profile.as_ref());
             let of_limit = |(index, limit): (usize, &&Limit)| {
                 let own = readings
@@ -214,7 +214,9 @@ impl ClusterQueries {
         let reads: Vec<_> = callers
             .iter()
             .zip(notes)
-            .map(|(id, note)| self.read_caller(limits, *id, note))
+            .map(|(id, note)| {
+                self.read_caller(limits, *id, note.as_deref().and_then(Profile::read))
+            })
             .collect();
         stream::iter(reads).buffered(READS_MAX).try_collect().await
     }
@@ -223,9 +225,8 @@ impl ClusterQueries {
         &self,
         limits: &[(&Policy, &Limit)],
         caller: Caller,
-        note: Option<Vec<u8>>,
+        profile: Option<Profile>,
     ) -> Result<CallerReading, String> {
-        let profile = note.and_then(|bytes| Profile::read(&bytes));
         let quantity = |limit: &Limit| {
             profile.as_ref().map_or(Some(limit.quantity), |own| own.quantity(limit))
         };

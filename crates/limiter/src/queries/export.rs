@@ -2,9 +2,13 @@
 //!
 //! Every region sends all entries that its store has of a slice, and they are merged like replicated counts. So the sums
 //! are exact also while changes are on their way, and after a store has lost what another one still has.
+//!
+//! A [barrier](super::barrier) first ensures that no node is ahead of its store. The stores' epochs are compared before
+//! and after, because a store that loses data halfway would just return fewer rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::RangeInclusive,
     sync::Arc,
     time::Duration,
 };
@@ -16,18 +20,20 @@ use tidegate_core::{
     ids::{Caller, LimitId, RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
     store::{Counts, ENDED_HOLDS_MAX, HOLDS_MAX, Record},
-    time::{CalendarUnit, ClusterTime, Window, WindowId},
+    time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
 use tokio::{sync::OwnedSemaphorePermit, task, time};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
 
 use super::{
     CallerQuota, ClusterQueries, LimitChoice, QueryError,
+    barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
     caller::find_limit,
     regions::{RegionQuery, RegionResponses},
 };
-use crate::callers::{CallerId, Profile, UtcTime, names_of};
+use crate::callers::{CallerId, ProfileHistory, UtcTime, name_key};
 
 /// How many slices are on their way at a time, to hide the round trip.
 const AHEAD: usize = 4;
@@ -38,6 +44,8 @@ const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The rows of one batch. Checks get their turn between two batches.
 const ROWS_MAX: usize = 256;
+/// How long after its end a window may still be charged, by checks in flight or regions whose clocks are behind.
+const CLOSING_GRACE: Micros = Micros::from_secs(2);
 
 /// Which window is exported. Under a limit with `anchor`, it is each caller's own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -75,9 +83,12 @@ pub struct ExportRow {
     pub policy: Arc<str>,
     /// The limit's `id`, which defaults to its name.
     pub limit: Arc<str>,
-    /// The caller's quota as of its last request, if that differs from the limit's.
+    /// The caller's quota as of its last admitted request in the window, if that differs from the limit's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<CallerQuota>,
+    /// Whether the window has ended, the caller has no open reservation in it, and no region or node is missing.
+    #[serde(rename = "final")]
+    pub is_final: bool,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -85,7 +96,7 @@ pub(super) struct SliceQuery {
     policy: String,
     limit: u32,
     /// The first and the last window. They differ if callers have anchors.
-    window_ids: (u64, u64),
+    window_ids: RangeInclusive<u64>,
     slice: u8,
 }
 
@@ -93,6 +104,10 @@ pub(super) struct SliceQuery {
 #[derive(Debug, Default, Encode, Decode)]
 pub(super) struct SliceResponse {
     entries: Vec<SliceEntry>,
+    /// The callers and windows that have open reservations.
+    reserved: BTreeSet<([u8; 16], u64)>,
+    /// The callers whose records have advanced too far to hold the first window.
+    advanced: BTreeSet<[u8; 16]>,
     /// Callers and the bytes of their profiles.
     profiles: Vec<([u8; 16], Vec<u8>)>,
 }
@@ -103,6 +118,16 @@ struct SliceEntry {
     caller: [u8; 16],
     is_unlimited: bool,
     counts: Vec<(u32, u32, u64, u64, u64)>,
+}
+
+type Profiles = HashMap<[u8; 16], ProfileHistory>;
+
+fn merge_profiles(responses: &[(String, SliceResponse)]) -> Profiles {
+    let mut profiles = Profiles::new();
+    for (caller, bytes) in responses.iter().flat_map(|(_, response)| &response.profiles) {
+        profiles.entry(*caller).or_default().merge(ProfileHistory::decode(bytes));
+    }
+    profiles
 }
 
 /// The rows of a slice, and the regions that it lacks.
@@ -119,12 +144,15 @@ struct ExportJob {
     /// The regions that are queried, and those that have failed before.
     regions: Vec<String>,
     missing: Vec<String>,
+    missing_nodes: Vec<String>,
     allows_missing: bool,
 }
 
 /// An export that is under way. It reads only as far ahead as its rows are taken.
 pub struct Export {
     job: ExportJob,
+    /// Each region's store epochs before the first slice was read.
+    epochs: BTreeMap<String, Vec<u64>>,
     rows: VecDeque<ExportRow>,
     next_slice: usize,
     /// These are tasks, since a response that waits unread would hold up replication.
@@ -150,11 +178,12 @@ pub(super) fn why_no_sums(policies: &PolicySet, policy: &Policy, limit: &Limit) 
 }
 
 impl ClusterQueries {
-    /// Begins an export, and reads its first slice. With `allows_missing`, it goes on without regions that fail.
+    /// Begins an export, and reads its first slice. With `allows_missing`, it goes on without regions and nodes that fail.
     ///
     /// # Errors
     ///
-    /// If `choice` names no limit with counts of a policy with `show`, this node runs two exports, or a region is missing.
+    /// If `choice` names no limit with counts of a policy with `show`, this node runs two exports, a region is missing,
+    /// or a connected node holds usage that its store lacks.
     pub async fn export(
         &self,
         choice: LimitChoice<'_>,
@@ -166,7 +195,7 @@ impl ClusterQueries {
         why_no_sums(&policies, policy, limit)
             .map_or(Ok(()), |why| Err(QueryError::Unsupported(why)))?;
         let permit = self.exports.clone().try_acquire_owned().map_err(|_| QueryError::Busy)?;
-        let job = ExportJob {
+        let mut job = ExportJob {
             queries: self.clone(),
             policy: Arc::clone(policy),
             limit: limit.clone(),
@@ -174,11 +203,17 @@ impl ClusterQueries {
             began: self.limiter().cluster_time(),
             regions: self.regions(),
             missing: Vec::new(),
+            missing_nodes: Vec::new(),
             allows_missing,
         };
+
+        let epochs = job.gather(&RegionQuery::Epochs, BARRIER_TIMEOUT).await?.into_iter().collect();
+        job.wait_for_nodes().await?;
+
         let first = job.clone().read(0).await;
         let mut export = Export {
             job,
+            epochs,
             rows: VecDeque::new(),
             next_slice: 1,
             ahead: VecDeque::new(),
@@ -197,11 +232,20 @@ impl ClusterQueries {
         let (directory, slice) =
             (self.limiter().store().directory(), CallerSlice::new(query.slice.into()));
         let own = RegionNumber::of(&self.control.config().id.region);
-        let (mut entries, wanted) = (Vec::new(), query.window_ids.0..=query.window_ids.1);
+        let wanted = &query.window_ids;
+        let mut entries = Vec::new();
+        let mut reserved = BTreeSet::new();
+        let mut advanced = BTreeSet::new();
         for is_unlimited in [false, true] {
             let id =
                 if is_unlimited { LimitId(query.limit).unlimited() } else { LimitId(query.limit) };
             for (caller, record) in self.records_without_expired_holds(limit, id, slice).await? {
+                let holds = record.holds.iter().flat_map(|holds| holds.all());
+                reserved.extend(holds.map(|hold| (caller.to_bytes(), hold.window_id.0)));
+                if record.window_id.previous().0 > *wanted.start() {
+                    advanced.insert(caller.to_bytes());
+                }
+
                 let all =
                     record.own_entries().into_iter().chain(record.entries.all().iter().copied());
                 let counts = all
@@ -226,13 +270,15 @@ impl ClusterQueries {
                 entries.extend((!entry.counts.is_empty()).then_some(entry));
             }
         }
-        let notes = directory
-            .find_notes(names_of(&query.policy), slice, b"")
-            .await
-            .map_err(|e| e.to_string())?;
+
+        let callers: BTreeSet<_> =
+            entries.iter().map(|entry| entry.caller).chain(advanced.iter().copied()).collect();
+        let keys: Vec<_> =
+            callers.iter().map(|id| name_key(&query.policy, Caller::from_bytes(*id))).collect();
+        let notes = directory.notes(&keys).await.map_err(|error| error.to_string())?;
         let profiles =
-            notes.into_iter().map(|(caller, bytes)| (caller.to_bytes(), bytes)).collect();
-        Ok(SliceResponse { entries, profiles })
+            callers.into_iter().zip(notes).filter_map(|(id, note)| Some((id, note?))).collect();
+        Ok(SliceResponse { entries, reserved, advanced, profiles })
     }
 
     /// The records of a slice. A store refunds an expired reservation only at the next step on its record. The caller
@@ -284,6 +330,11 @@ impl Export {
         &self.job.missing
     }
 
+    /// The nodes that were unreachable or skipped, as `region/name`. They may hold usage that the export lacks.
+    pub fn missing_nodes(&self) -> &[String] {
+        &self.job.missing_nodes
+    }
+
     /// The regions that have answered so far.
     pub fn regions(&self) -> &[String] {
         &self.job.regions
@@ -298,7 +349,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// If a region is missing, or the window has expired. The export is incomplete then.
+    /// If a region is missing or has lost data, a bill was evicted, or the window has expired. The export is incomplete then.
     pub async fn next_rows(&mut self) -> Result<Option<Vec<ExportRow>>, QueryError> {
         task::yield_now().await;
         while self.rows.is_empty() {
@@ -307,18 +358,24 @@ impl Export {
                 self.ahead.push_back(AbortOnDropHandle::new(read));
                 self.next_slice += 1;
             }
-            let Some(next) = self.ahead.pop_front() else { return Ok(None) };
+            let Some(next) = self.ahead.pop_front() else {
+                return self.verify_epochs().await.map(|()| None);
+            };
             self.take(next.await.expect("reading a slice does not panic"))?;
         }
         Ok(Some(self.rows.drain(..ROWS_MAX.min(self.rows.len())).collect()))
     }
 
+    async fn verify_epochs(&mut self) -> Result<(), QueryError> {
+        let current = self.job.gather::<Vec<u64>>(&RegionQuery::Epochs, BARRIER_TIMEOUT).await?;
+        let changed =
+            current.into_iter().find(|(region, epochs)| self.epochs.get(region) != Some(epochs));
+        changed.map_or(Ok(()), |(region, _)| Err(QueryError::StoreChanged(region)))
+    }
+
     fn take(&mut self, slice: SliceResult) -> Result<(), QueryError> {
         let (rows, missing) = slice?;
-        self.job.regions.retain(|region| !missing.contains(region));
-        self.job.missing.extend(missing);
-        self.job.missing.sort_unstable();
-        self.job.missing.dedup();
+        self.job.mark_missing(missing);
         self.rows = rows;
         Ok(())
     }
@@ -343,37 +400,138 @@ impl ExportJob {
         window.id_at(self.queries.limiter().cluster_time()) > self.id_in(window).next()
     }
 
-    async fn read(mut self, slice: u8) -> SliceResult {
-        let (policy, limit, window) =
-            (self.policy.id.to_string(), self.limit.id.0, self.limit.window);
-        let window_ids = (self.id_in(window.latest()).0, self.id_in(window).0);
-        let query = RegionQuery::Slice(SliceQuery { policy, limit, window_ids, slice });
-        let mut responses: RegionResponses<SliceResponse> =
-            self.queries.gather(&self.regions, &query, SLICE_MAX).await;
+    fn window_ids(&self) -> RangeInclusive<u64> {
+        self.id_in(self.limit.window.latest()).0..=self.id_in(self.limit.window).0
+    }
+
+    /// Whether only open reservations can still change a window's rows.
+    fn is_closed(&self, window: Window, window_id: WindowId) -> bool {
+        window.end(window_id) + CLOSING_GRACE <= self.began
+            && self.missing.is_empty()
+            && self.missing_nodes.is_empty()
+    }
+
+    fn mark_missing(&mut self, regions: Vec<String>) {
+        self.regions.retain(|region| !regions.contains(region));
+        self.missing.extend(regions);
+        self.missing.sort_unstable();
+        self.missing.dedup();
+    }
+
+    /// Continues without the failed regions, if the operator has allowed that.
+    fn skip(&mut self, failures: Vec<(String, String)>) -> Result<(), QueryError> {
+        if !failures.is_empty() && !self.allows_missing {
+            return Err(QueryError::MissingRegions(failures));
+        }
+        self.mark_missing(failures.into_iter().map(|(region, _)| region).collect());
+        Ok(())
+    }
+
+    /// Queries the remaining regions, with retries.
+    async fn gather<T: Decode<()>>(
+        &mut self,
+        query: &RegionQuery,
+        timeout: Duration,
+    ) -> Result<Vec<(String, T)>, QueryError> {
+        let mut responses = self.queries.gather(&self.regions, query, timeout).await;
         for _ in 1..ATTEMPTS {
             if !responses.missing.is_empty() {
                 time::sleep(PAUSE).await;
-                let again =
-                    self.queries.gather(&responses.missing_regions(), &query, SLICE_MAX).await;
+                let again = self.queries.gather(&responses.missing_regions(), query, timeout).await;
                 responses.answered.extend(again.answered);
                 responses.missing = again.missing;
             }
         }
+
+        let RegionResponses { answered, missing } = responses.unless_empty()?;
+        self.skip(missing)?;
+        Ok(answered)
+    }
+
+    /// Runs the barrier, and records the nodes that have not passed it.
+    async fn wait_for_nodes(&mut self) -> Result<(), QueryError> {
+        let barrier = Barrier { limit: self.limit.id.0, window_ids: self.window_ids() };
+        let query = RegionQuery::RegionBarrier(barrier);
+        let mut outcomes = Vec::new();
+        // Twice, because a node can drain by handing its usage to one that has already passed.
+        for _ in 0..2 {
+            let responses = self.gather::<Vec<NodeOutcome>>(&query, BARRIER_TIMEOUT).await?;
+            outcomes = responses.into_iter().flat_map(|(_, nodes)| nodes).collect();
+            match barrier::require_all(&outcomes) {
+                Err(_) if self.allows_missing => break,
+                result => result?,
+            }
+        }
+
+        // Only the fleet status remembers nodes that vanished without shutting down.
+        let mut missing = BTreeSet::new();
+        for status in &self.queries.fleet_status().await.regions {
+            missing
+                .extend(status.nodes.iter().map(|node| format!("{}/{}", status.region, node.node)));
+        }
+        for (node, result) in outcomes {
+            if result.is_ok() {
+                missing.remove(&node);
+            } else {
+                missing.insert(node);
+            }
+        }
+        self.missing_nodes = missing.into_iter().collect();
+        Ok(())
+    }
+
+    async fn read(mut self, slice: u8) -> SliceResult {
+        let query = RegionQuery::Slice(SliceQuery {
+            policy: self.policy.id.to_string(),
+            limit: self.limit.id.0,
+            window_ids: self.window_ids(),
+            slice,
+        });
+        let answered = self.gather::<SliceResponse>(&query, SLICE_MAX).await?;
         // A record keeps two windows. Without this, the rest of the callers would be missing in silence.
         if self.has_expired() {
             return Err(QueryError::WindowExpired);
         }
-        responses.missing.extend(self.unmet_regions(&responses.answered));
-        if !responses.missing.is_empty() && !self.allows_missing {
-            return Err(QueryError::MissingRegions(responses.missing));
-        }
-        self.missing.extend(responses.missing_regions());
-        self.missing.sort_unstable();
-        self.missing.dedup();
-        let answered = responses.unless_empty()?.answered;
+        self.skip(self.unmet_regions(&answered))?;
+
         // It takes tens of milliseconds for a million callers, and checks must not wait.
-        let merge = task::spawn_blocking(move || (self.merge(answered), self.missing));
-        Ok(merge.await.expect("merging does not panic"))
+        let merge = task::spawn_blocking(move || {
+            let profiles = merge_profiles(&answered);
+            self.check_evictions(&answered, &profiles)?;
+            Ok((self.merge(answered, &profiles), self.missing))
+        });
+        merge.await.expect("merging does not panic")
+    }
+
+    /// Detects bills that were evicted because a request with a missing or changed date opened a window early.
+    fn check_evictions(
+        &self,
+        responses: &[(String, SliceResponse)],
+        profiles: &Profiles,
+    ) -> Result<(), QueryError> {
+        let window_id = WindowId(*self.window_ids().start());
+        let advanced: BTreeSet<_> =
+            responses.iter().flat_map(|(_, response)| &response.advanced).collect();
+
+        for caller in advanced {
+            let evicted = profiles
+                .get(caller)
+                .filter(|history| history.has_window(self.limit.id, window_id))
+                .and_then(|history| history.bill(&self.limit, window_id))
+                .filter(|bill| self.id_in(bill.schedule) == window_id);
+            let Some(bill) = evicted else { continue };
+
+            let id = CallerId(Caller::from_bytes(*caller));
+            if !self.allows_missing {
+                let labels = bill.profile.shown_by(&self.policy);
+                return Err(QueryError::Unsupported(format!(
+                    "the bill of caller {id} {labels:?} was evicted by a request with a missing or changed \
+                     billing date: take it from an earlier export, and pass --allow-missing to export the rest"
+                )));
+            }
+            warn!(caller = %id, window_id = window_id.0, "the export lacks an evicted bill");
+        }
+        Ok(())
     }
 
     /// The regions with counts that gossip has not named. With `cluster.regions`, these were removed.
@@ -400,22 +558,21 @@ impl ExportJob {
         known.map(|name| (RegionNumber::of(&name).0, name.as_str().into())).collect()
     }
 
-    fn merge(&self, responses: Vec<(String, SliceResponse)>) -> VecDeque<ExportRow> {
+    fn merge(
+        &self,
+        responses: Vec<(String, SliceResponse)>,
+        profiles: &Profiles,
+    ) -> VecDeque<ExportRow> {
         let mut entries: BTreeMap<_, Counts> = BTreeMap::new();
-        let mut profiles: HashMap<[u8; 16], Profile> = HashMap::new();
+        let mut reserved = BTreeSet::new();
         for (_, response) in responses {
+            reserved.extend(response.reserved);
             for SliceEntry { caller, is_unlimited, counts } in response.entries {
                 for (region, epoch, used, refunded, window_id) in counts {
                     let known = entries
                         .entry((caller, window_id, region, epoch, is_unlimited))
                         .or_default();
                     *known = known.max(Counts { used, refunded: refunded.min(used) });
-                }
-            }
-            for (caller, bytes) in response.profiles {
-                let Some(profile) = Profile::read(&bytes) else { continue };
-                if profiles.get(&caller).is_none_or(|known| known.noted_at < profile.noted_at) {
-                    profiles.insert(caller, profile);
                 }
             }
         }
@@ -426,13 +583,16 @@ impl ExportJob {
         for ((caller, window_id, region, ..), counts) in
             entries.into_iter().filter(|(_, counts)| counts.net() > 0)
         {
-            let profile = profiles.get(&caller);
-            let window =
-                self.limit.window.at_anchor(profile.and_then(|own| own.anchor(&self.limit)));
-            let (id, window_id) = (CallerId(Caller::from_bytes(caller)), WindowId(window_id));
+            let id = CallerId(Caller::from_bytes(caller));
+            let window_id = WindowId(window_id);
+            let bill =
+                profiles.get(&caller).and_then(|history| history.bill(&self.limit, window_id));
+            let profile = bill.as_ref().map(|bill| bill.profile);
+            let window = bill.as_ref().map_or(self.limit.window, |bill| bill.dates);
+            let schedule = bill.map_or_else(|| window.latest(), |bill| bill.schedule);
             // Only a profile has the anchor. A guess would drop the caller's use, or bill a period that still runs.
             let is_dated = profile.is_some() || self.limit.anchor.is_none();
-            if is_dated && window_id != self.id_in(window) {
+            if is_dated && window_id != self.id_in(schedule) {
                 continue;
             }
             let window_start = window.start(window_id).into();
@@ -440,6 +600,8 @@ impl ExportJob {
                 let window_end = is_dated.then(|| window.end(window_id).into());
                 let show = profile.map(|profile| profile.shown_by(&self.policy));
                 let (regions, missing_regions) = (BTreeMap::new(), self.missing.clone());
+                let is_final = self.is_closed(schedule, window_id)
+                    && !reserved.contains(&(caller, window_id.0));
                 rows.push_back(ExportRow {
                     id,
                     show,
@@ -455,6 +617,7 @@ impl ExportJob {
                         .map(|profile| profile.quantity(&self.limit))
                         .filter(|quota| *quota != Some(self.limit.quantity))
                         .map(|quota| quota.map_or(CallerQuota::Unlimited, CallerQuota::Units)),
+                    is_final,
                 });
             }
             let row = rows.back_mut().expect("it was just added");

@@ -94,6 +94,15 @@ impl ClusterQueries {
         Ok(())
     }
 
+    /// The matching units that no store has confirmed: this node's, and those that it holds for other regions.
+    pub(super) fn pending_usage(&self, wanted: impl Fn(&PendingUsage) -> bool) -> u64 {
+        let hints = self.hints_by_region();
+        let held = hints.values().flatten().flat_map(Hint::usage).filter(&wanted);
+        let local = self.limiter().engine().pending_usage(&wanted);
+        // A settlement without new usage may still refund its reservation.
+        held.map(|usage| usage.units.max(1)).fold(local, u64::saturating_add)
+    }
+
     /// Returns held hints to their regions, and expires those that have waited too long. Never returns.
     pub(crate) async fn return_hints(&self) {
         let mut ticks = clock::ticks(RETURN_INTERVAL);

@@ -1,7 +1,6 @@
 //! Operators' queries about the whole cluster: top callers, one caller, a search by name, exports and traffic.
 //!
-//! The node that gets a query sends it to one node of each region, and merges the responses (scatter-gather). Names leave
-//! their region only in these responses.
+//! The node that gets a query sends it to one node of each region, and merges the responses (scatter-gather).
 
 use std::sync::Arc;
 
@@ -25,11 +24,14 @@ pub use traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic};
 
 use crate::{control::LimiterControl, service::Limiter};
 
+mod barrier;
 mod caller;
+mod events;
 mod export;
 mod fleet;
 mod handoff;
 mod import;
+mod profiles;
 mod reconfigure;
 mod regions;
 mod resets;
@@ -84,6 +86,12 @@ pub enum QueryError {
         /// Its problem.
         reason: String,
     },
+    /// Nodes may hold usage that their stores lack. Each message names a node and the reason.
+    #[error("{}; check `tidegate status`, and try again", .0.join("; "))]
+    NodesNotReady(Vec<String>),
+    /// A region's store started a new epoch while it was being exported.
+    #[error("the store of region {0} may have lost data during the export: run it again")]
+    StoreChanged(String),
     /// This node runs as many exports as it may.
     #[error(
         "this node runs {EXPORTS_MAX} exports already: try again when one has ended, or use another node"

@@ -11,9 +11,12 @@ use tokio::{task::JoinSet, time::timeout};
 
 use super::{
     ClusterQueries, QueryError,
+    barrier::Barrier,
+    events::UsageQuery,
     export::SliceQuery,
     handoff::Hint,
     import::{ReadQuery, WriteQuery},
+    profiles::ProfileQuery,
     resets::WireReset,
 };
 use crate::{callers::RankBy, codec, control::ConnectionState};
@@ -40,7 +43,7 @@ pub(super) enum RegionQuery {
     Traffic,
     /// The requests of the node that answers.
     NodeTraffic,
-    /// Resets of services, to be carried out.
+    /// Resets of regional limits and buckets, which replication does not carry.
     Resets(Vec<WireReset>),
     /// How far it has come with the configuration of regions.
     ConfigProgress,
@@ -54,12 +57,20 @@ pub(super) enum RegionQuery {
     ImportRead(ReadQuery),
     /// The region's share of that batch.
     ImportWrite(WriteQuery),
-    /// The callers of a limit whose reset may still be spreading, according to the responding node.
-    RecentResets { limit: u32 },
     /// The health of all its nodes.
     RegionHealth,
     /// The health of the responding node.
     NodeHealth,
+    /// Replication of callers' profiles.
+    Profiles(ProfileQuery),
+    /// The region's usage and open reservations, for callers that have crossed a threshold.
+    SettledUsage(Vec<UsageQuery>),
+    /// Waits for the pending writes of all its nodes.
+    RegionBarrier(Barrier),
+    /// Waits for the pending writes of the responding node.
+    NodeBarrier(Barrier),
+    /// The current epochs of its store.
+    Epochs,
 }
 
 /// The responses of regions, by their names.
@@ -194,7 +205,7 @@ impl ClusterQueries {
             }
             RegionQuery::Slice(slice) => codec::encode(&self.own_slice(slice).await?),
             RegionQuery::Resets(resets) => {
-                self.own_resets(resets).await;
+                self.apply_resets(resets).await?;
                 Vec::new()
             }
             RegionQuery::Handoff(hint) => {
@@ -207,13 +218,19 @@ impl ClusterQueries {
                 self.write_import(query).await?;
                 Vec::new()
             }
-            RegionQuery::RecentResets { limit } => codec::encode(&self.recent_resets(*limit)),
+            RegionQuery::Profiles(query) => codec::encode(&self.handle_profiles(query).await?),
             RegionQuery::ConfigProgress => codec::encode(&self.own_progress()),
             RegionQuery::ProposeRegions { after, weights } => {
                 codec::encode(&self.own_proposal(*after, weights)?)
             }
             RegionQuery::RegionHealth => codec::encode(&self.region_health().await),
             RegionQuery::NodeHealth => codec::encode(&self.node_health()),
+            RegionQuery::RegionBarrier(barrier) => {
+                codec::encode(&self.region_barrier(barrier).await)
+            }
+            RegionQuery::NodeBarrier(barrier) => codec::encode(&self.node_barrier(barrier).await),
+            RegionQuery::Epochs => codec::encode(&self.read_epochs().await?),
+            RegionQuery::SettledUsage(queries) => codec::encode(&self.region_usage(queries).await),
             RegionQuery::Traffic => codec::encode(&self.own_traffic().await),
             RegionQuery::NodeTraffic => codec::encode(&self.node_traffic()),
         })

@@ -1,18 +1,19 @@
-//! Takes the resets of services to the other regions. Replication brings their refunds too, but lifts no ban, and frees
-//! no `strict` or regional limit.
+//! Sends resets of regional limits and buckets to the other regions, best effort. All others replicate as refunds.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use tidegate_core::{
     engine::CallerReset,
     ids::{Caller, LimitId},
-    time::Anchor,
+    policy::Limit,
+    time::{Anchor, ClusterTime},
 };
 use tidegate_system::log_throttle::LogThrottle;
 use tracing::warn;
 
 use super::{ClusterQueries, regions::RegionQuery};
+use crate::{callers::ResolvedCaller, service::ReliefError};
 
 /// The most resets of one query.
 const BATCH_MAX: usize = 256;
@@ -22,10 +23,38 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How many resets of a query are carried out at a time. Checks share the store's call limit with them.
 const CALLS_MAX: usize = 8;
 
-/// The caller, and the limit's number with the caller's anchor.
-pub(super) type WireReset = ([u8; 16], u64);
+/// The caller, the limit's number packed with the caller's anchor, and the time of the request.
+pub(super) type WireReset = ([u8; 16], u64, u64);
 
 impl ClusterQueries {
+    /// Resets each caller's usage of a limit. Returns the regions that missed the reset of a regional limit or bucket.
+    ///
+    /// # Errors
+    ///
+    /// If the local store does not confirm a reset. Some of the limits may have been reset.
+    pub async fn reset(
+        &self,
+        targets: &[(ResolvedCaller<'_>, &Limit)],
+    ) -> Result<Vec<String>, ReliefError> {
+        let limiter = self.limiter();
+        let at = limiter.cluster_time();
+        let mut messages = Vec::new();
+        for (caller, limit) in targets {
+            let anchor = caller.anchor(limit);
+            let reset = CallerReset { at, caller: caller.id, limit: limit.id, anchor };
+            limiter.reset_locally(reset, true).await?;
+            if reset.needs_message(&limiter.policies()) {
+                messages.push(reset);
+            }
+        }
+
+        let mut missing = BTreeSet::new();
+        for batch in messages.chunks(BATCH_MAX) {
+            missing.extend(self.broadcast_resets(batch).await);
+        }
+        Ok(missing.into_iter().collect())
+    }
+
     /// Never returns.
     pub(crate) async fn send_resets(&self) {
         let receiver = self.limiter().unsent_resets().receiver.lock().await;
@@ -39,14 +68,7 @@ impl ClusterQueries {
     }
 
     async fn send_batch(&self, batch: Vec<CallerReset>, failures: &LogThrottle) {
-        let mut others = self.regions();
-        others.retain(|region| region != self.own_region());
-        let written = |one: CallerReset| {
-            (one.caller.to_bytes(), Anchor::pack(one.anchor, one.limit.0.into()))
-        };
-        let query = RegionQuery::Resets(batch.into_iter().map(written).collect());
-        // A reset that came later would also clear what was counted since. So none is repeated.
-        let missing = self.gather::<()>(&others, &query, ANSWER_MAX).await.missing_regions();
+        let missing = self.broadcast_resets(&batch).await;
         if !missing.is_empty()
             && let Some(times) = failures.take_count(self.limiter().clock().now())
         {
@@ -59,16 +81,29 @@ impl ClusterQueries {
         }
     }
 
-    /// Carries out the resets of another region's services.
-    pub(super) async fn own_resets(&self, resets: &[WireReset]) {
-        let at = self.limiter().cluster_time();
-        let read = |(caller, packed): &WireReset| {
-            let (caller, (anchor, limit)) = (Caller::from_bytes(*caller), Anchor::unpack(*packed));
-            CallerReset { id: 0, at, caller, limit: LimitId(limit as u32), anchor }
+    /// Returns the regions that did not confirm. There is no later retry, since it would erase newer usage.
+    async fn broadcast_resets(&self, batch: &[CallerReset]) -> Vec<String> {
+        let mut others = self.regions();
+        others.retain(|region| region != self.own_region());
+
+        let encode = |reset: &CallerReset| {
+            (reset.caller.to_bytes(), Anchor::pack(reset.anchor, reset.limit.0.into()), reset.at.0)
         };
-        let resets: Vec<_> = resets.iter().take(BATCH_MAX).map(read).collect();
-        stream::iter(resets)
-            .for_each_concurrent(CALLS_MAX, |reset| self.limiter().follow_reset(reset))
-            .await;
+        let query = RegionQuery::Resets(batch.iter().map(encode).collect());
+        self.gather::<()>(&others, &query, ANSWER_MAX).await.missing_regions()
+    }
+
+    /// Applies another region's resets. One that fails does not stop the others.
+    pub(super) async fn apply_resets(&self, resets: &[WireReset]) -> Result<(), String> {
+        let apply = |&(caller, packed, at): &WireReset| {
+            let caller = Caller::from_bytes(caller);
+            let (anchor, limit) = Anchor::unpack(packed);
+            let reset =
+                CallerReset { at: ClusterTime(at), caller, limit: LimitId(limit as u32), anchor };
+            self.limiter().reset_locally(reset, false)
+        };
+        let calls: Vec<_> = resets.iter().take(BATCH_MAX).map(apply).collect();
+        let results: Vec<_> = stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
+        results.into_iter().try_for_each(|result| result.map_err(|error| error.to_string()))
     }
 }

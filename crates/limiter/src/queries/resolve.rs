@@ -9,10 +9,7 @@ use super::{
     caller::{CallerReading, ROUND_MAX, merge_limit},
     regions::{RegionQuery, RegionResponses},
 };
-use crate::{
-    callers::{CallerId, ResolvedCaller},
-    codec,
-};
+use crate::callers::{CallerId, ResolvedCaller};
 
 impl ClusterQueries {
     /// Resolves a caller as of its latest request in any region. Returns `None` if it has no stored profile.
@@ -32,7 +29,7 @@ impl ClusterQueries {
 
         let readings = responses.answered.into_iter().flat_map(|(_, readings)| readings);
         let newest =
-            readings.filter_map(|reading| reading.profile).max_by_key(|profile| profile.noted_at);
+            readings.filter_map(|reading| reading.profile).max_by_key(|profile| profile.version);
         if newest.is_none() && !responses.missing.is_empty() {
             return Err(QueryError::MissingRegions(responses.missing));
         }
@@ -87,7 +84,7 @@ impl ClusterQueries {
         let region = self.own_region();
         let limits: Vec<_> = policy.limits.iter().map(|limit| (policy, limit)).collect();
         let reading = self
-            .read_caller(&limits, caller.id, Some(codec::encode(&caller.profile)))
+            .read_caller(&limits, caller.id, Some(caller.profile.clone()))
             .await
             .map_err(|reason| QueryError::MissingRegions(vec![(region.to_owned(), reason)]))?;
 

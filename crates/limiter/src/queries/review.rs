@@ -58,7 +58,7 @@ impl ClusterQueries {
         }
     }
 
-    /// Notes the scores and the crossings of the callers in a slice. Those without a name here are left to other regions.
+    /// Notes the scores and the crossings of the callers in a slice. Those without local usage are left to other regions.
     pub(super) async fn review(
         &self,
         policy: &Policy,
@@ -84,6 +84,11 @@ impl ClusterQueries {
                 let Some(&(quantity, anchor, is_imported)) = own else { continue };
                 let window = limit.window.at_anchor(anchor);
                 let window_id = window.id_at(now);
+                let local = record.own_entries();
+                let mut entries = local.iter().chain(record.entries.all());
+                if !entries.any(|entry| entry.is_own() && entry.counts.used > 0) {
+                    continue;
+                }
                 let (used, credit) = (record.total(window_id), record.entries.credit(window_id));
                 let quantity =
                     quantity.map(|own| if own > 0 { own.saturating_add(credit) } else { 0 });
@@ -97,9 +102,12 @@ impl ClusterQueries {
                         policy: Arc::clone(own),
                         index: 0,
                         caller,
-                        window,
+                        anchor,
                         window_id,
+                        credit,
                         used,
+                        window_total: used,
+                        reset_generation: record.entries.reset_generation(window_id),
                         show: None,
                     });
                 }
@@ -126,7 +134,8 @@ impl ClusterQueries {
         let now = self.limiter().cluster_time();
         for (caller, crossing) in callers.into_iter().zip(crossings) {
             let Some(usage) = caller.limits.first() else { continue };
-            let Crossing { window, window_id, .. } = **crossing;
+            let window = crossing.window();
+            let window_id = crossing.window_id;
             // The window may have ended, or another region may know of a newer anchor.
             let is_running = window.id_at(now) == window_id && usage.window_id == window_id.0;
             if !is_running || !caller.missing_regions.is_empty() {
@@ -135,15 +144,8 @@ impl ClusterQueries {
             let own = usage.regions.get(self.own_region()).and_then(|part| part.used);
             let used = if limit.scope == Scope::Region { own.unwrap_or(0) } else { usage.used };
             let policy = Arc::new(policy.only(limit, usage.quantity));
-            let crossing = Crossing {
-                policy,
-                index: 0,
-                caller: caller.id.0,
-                window,
-                window_id,
-                used,
-                show: caller.show,
-            };
+            let crossing =
+                Crossing { policy, used, window_total: used, show: caller.show, ..**crossing };
             self.limiter().callers().thresholds.push(crossing);
         }
     }

@@ -85,8 +85,7 @@ impl ClusterQueries {
         let (policies, all) =
             (self.limiter().policies(), responses.answered.iter().map(|(_, one)| one));
         let mut found: Vec<_> = all.clone().flat_map(|matches| &matches.found).collect();
-        found
-            .sort_by_key(|(policy, id, profile)| (policy, id, std::cmp::Reverse(profile.noted_at)));
+        found.sort_by_key(|(policy, id, profile)| (policy, id, std::cmp::Reverse(profile.version)));
         found.dedup_by_key(|(policy, id, _)| (policy, id));
         let mut callers: Vec<_> = found
             .into_iter()

@@ -185,6 +185,26 @@ async fn the_review_raises_an_event_that_no_check_has_raised() {
     );
 }
 
+#[tokio::test]
+async fn a_bucket_raises_its_event_although_it_has_drained_since() {
+    let policies = r#"
+        [[policy]]
+        name = "plan"
+        key = ["api_key"]
+        [[policy.limit]]
+        name = "tokens"
+        algorithm = "token-bucket"
+        quantity = 600_000_000
+        window = "1m"
+        notify = ["100%"]
+    "#;
+    let builder = Limiter::builder().policies(PolicySet::parse(policies).unwrap());
+    let (limiter, _tasks) = builder.start().await.unwrap();
+
+    assert!(check(&limiter, "acme", "", 600_000_000).await.allowed);
+    tokio::time::timeout(Duration::from_secs(60), limiter.events_queued()).await.unwrap();
+}
+
 #[test]
 fn an_id_is_read_as_it_is_written() {
     let id = CallerId(Caller([0x12, u64::MAX - 7]));

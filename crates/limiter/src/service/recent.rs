@@ -245,6 +245,9 @@ mod tests {
             staleness: None,
             regions: Vec::new(),
             worst_over_admission: None,
+            window_total: 0,
+            reset_generation: 0,
+            record: None,
             allocation: None,
             elsewhere: None,
         };

@@ -275,7 +275,7 @@ pub(crate) struct Export {
     /// The file to write. It appears only when the export is whole. Default: standard output.
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
-    /// Go on without regions that do not answer. Their use counts as far as the others have received it.
+    /// Export even if a region does not respond, or a node holds unwritten usage. The totals may then be wrong.
     #[arg(long)]
     pub(crate) allow_missing: bool,
 }

@@ -55,12 +55,12 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
         let whom = key_text(&limit["key"]).unwrap_or_else(|| "all callers".to_owned());
         output::line(&format!("{verb} limit {name} of policy {policy} for {whom}"));
     }
-    if args.dry_run {
-        return Ok(Exit::Done);
+    for region in items(&answer["missing_regions"]) {
+        super::print_error(&format!(
+            "regional limits and buckets were not reset in {}: reset them with --limit when it is reachable",
+            text_of(region)
+        ));
     }
-    super::print_error(
-        &"regions follow in about a second, or later if their store is down or has just lost its counts: `tidegate usage` shows it",
-    );
     Ok(Exit::Done)
 }
 

@@ -27,7 +27,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// How often the progress is shown.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// The columns that follow the usage in an exported CSV.
-pub(super) const EXPORT_COLUMNS: [&str; 8] = [
+pub(super) const EXPORT_COLUMNS: [&str; 9] = [
     "window_start",
     "window_end",
     "id",
@@ -36,8 +36,9 @@ pub(super) const EXPORT_COLUMNS: [&str; 8] = [
     "policy",
     "limit",
     "quota",
+    "final",
 ];
-const GO_ON: &str = "; --allow-missing exports without it";
+const GO_ON: &str = "; --allow-missing exports what is available";
 
 /// A line of the node's answer.
 #[derive(Deserialize, Default)]
@@ -56,6 +57,8 @@ struct ExportLine {
     policy: String,
     limit: String,
     quota: Option<CallerQuota>,
+    #[serde(rename = "final")]
+    is_final: bool,
 }
 
 /// Writes the lines of an export, and counts them.
@@ -67,7 +70,10 @@ struct ExportWriter<W: Write> {
     nameless: u64,
     /// Rows whose period is unknown.
     undated: u64,
+    /// Rows that are not final.
+    provisional: u64,
     missing: BTreeSet<String>,
+    missing_nodes: Vec<String>,
     /// 0 to 1.
     progress: f64,
 }
@@ -105,10 +111,9 @@ pub(crate) async fn export(args: &Export) -> Result<Exit, CliError> {
 
 fn with_hint(error: CliError) -> CliError {
     error.reworded(|text| {
-        format!(
-            "{text}{}",
-            if text.contains(" is missing: ") && text.contains("region ") { GO_ON } else { "" }
-        )
+        let can_skip = text.contains(" is not ready: ")
+            || (text.contains(" is missing: ") && text.contains("region "));
+        format!("{text}{}", if can_skip { GO_ON } else { "" })
     })
 }
 
@@ -134,7 +139,17 @@ impl<W: Write> ExportWriter<W> {
                 show.iter().cloned().chain(["used".into()]).chain(used).chain(rest),
             )?;
         }
-        Ok(Self { to, columns, callers: 0, nameless: 0, undated: 0, missing, progress: 0.0 })
+        Ok(Self {
+            to,
+            columns,
+            callers: 0,
+            nameless: 0,
+            undated: 0,
+            provisional: 0,
+            missing,
+            missing_nodes: list("tidegate-missing-nodes"),
+            progress: 0.0,
+        })
     }
 
     /// Writes all lines of a body, and shows the progress. The error says why the export is incomplete.
@@ -168,6 +183,7 @@ impl<W: Write> ExportWriter<W> {
         (self.callers, self.nameless) =
             (self.callers + 1, self.nameless + u64::from(line.show.is_none()));
         self.undated += u64::from(line.window_end.is_none());
+        self.provisional += u64::from(!line.is_final);
         let missing = line.missing_regions.join(" ");
         self.missing.extend(line.missing_regions);
         let Some((show, regions)) = &self.columns else {
@@ -190,6 +206,7 @@ impl<W: Write> ExportWriter<W> {
             line.policy,
             line.limit,
             quota,
+            line.is_final.to_string(),
         ];
         write_csv(&mut self.to, names.chain(used).chain(rest)).map_err(|error| error.to_string())
     }
@@ -200,6 +217,19 @@ impl<W: Write> ExportWriter<W> {
             print_error(&format_args!(
                 "region {region} is missing: its use counts as far as the others have received it"
             ));
+        }
+        for node in &self.missing_nodes {
+            print_error(&format_args!(
+                "node {node} is unreachable or not ready: any usage that it has not written is missing"
+            ));
+        }
+        if self.provisional > 0 {
+            print_error(&format_args!(
+                "{} rows are not final: their window or a reservation is still open, or a region or node is missing",
+                self.provisional
+            ));
+        } else if self.callers > 0 {
+            print_error(&"all rows are final");
         }
         if self.nameless > 0 {
             print_error(&format_args!(

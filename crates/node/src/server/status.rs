@@ -10,7 +10,7 @@ use tidegate_core::{
     policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
-    LimiterControl, RateLimiter as _, RecentCheck, UsageError,
+    LimiterControl, RateLimiter as _, RecentCheck, ReliefError, UsageError,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::Metrics,
 };
@@ -89,8 +89,11 @@ impl Admin for NodeStatus {
         self.control.config().id.region.to_string()
     }
 
-    fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool {
-        self.control.reset(limits)
+    fn reset<'a>(
+        &'a self,
+        limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
+    ) -> BoxFuture<'a, Result<Vec<String>, ReliefError>> {
+        Box::pin(self.queries.reset(limits))
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -106,6 +106,10 @@ pub(crate) struct LifeBook {
     pub without_store: u64,
     /// The part of them under idempotency keys. The store may have charged these already.
     pub named: u64,
+    /// The part of them that it must not write, because the store has charged them or never replied.
+    pub charged_late: u64,
+    /// Units that it must refund, because the store charged them after it had denied the client.
+    pub overcharged: u64,
     /// Units that the store has charged for its sums.
     pub written: u64,
     /// The part of them whose reply was lost.
@@ -115,7 +119,7 @@ pub(crate) struct LifeBook {
 impl LifeBook {
     /// Units that it has admitted and that its store certainly lacks.
     pub(crate) const fn unwritten(&self) -> u64 {
-        self.without_store.saturating_sub(self.named + self.written)
+        self.without_store.saturating_sub(self.named + self.charged_late + self.written)
     }
 }
 
@@ -182,6 +186,17 @@ impl WindowBook {
             self.entries.len() - 1
         });
         &mut self.entries[at]
+    }
+
+    fn record_late_charge(&mut self, at: SimTime, life: usize, allowed: bool, cost: u64) {
+        self.use_at(at);
+        let known = at_least(&mut self.lives, life);
+        if allowed {
+            known.charged_late += cost;
+        } else {
+            known.overcharged += cost;
+            self.has_refunds = true;
+        }
     }
 
     fn use_at(&mut self, at: SimTime) {
@@ -427,6 +442,11 @@ impl Book {
                         known.without_store += charge.cost;
                         known.named += if is_named { charge.cost } else { 0 };
                     }
+                }
+            }
+            Observation::ChargedLate { life, allowed, charge } => {
+                if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
+                    window.record_late_charge(at, life, allowed, charge.cost);
                 }
             }
             Observation::SumWritten { life, charge, is_answered } => {

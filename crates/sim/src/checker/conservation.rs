@@ -2,10 +2,11 @@
 //!
 //! Never more: no copy of an entry exceeds what its store has charged, and a node's sums do not exceed what it admitted
 //! without the store. Never less: at the end, a store has all sums of its running nodes. It also has all its own use
-//! that these nodes have cached. Each client receives the store's decision.
+//! that these nodes have cached. Each client receives the store's decision, and a late charge of a denied client is
+//! refunded.
 //!
 //! These are the exceptions, as in the design:
-//! - A call that was under way when the store failed may be counted twice.
+//! - A check whose reply never arrives counts only if the store has applied it, whatever its client was told.
 //! - A node that is killed loses the sums that it has not written.
 //! - A store that loses its memory loses the counts that no other store and no living node has.
 //!
@@ -36,6 +37,15 @@ impl Conservation {
                     "{}: session {life} has not written {units} units that it admitted",
                     of()
                 );
+                self.violations.record(at, what);
+            }
+
+            let region = book.lives[life].region;
+            let units = known.overcharged.saturating_sub(window.stored_in(region).refunded);
+            let can_refund = book.alive[life] && book.losses[region].last_loss.is_none();
+            if units > 0 && can_refund && book.keys[window.key].enforced {
+                let what =
+                    format_args!("{}: session {life} left {units} denied units charged", of());
                 self.violations.record(at, what);
             }
         }
@@ -84,7 +94,8 @@ impl Checker for Conservation {
                 // A store may lose the idempotency key of a batch, and get its charge back from elsewhere.
                 let may_forget =
                     book.losses[book.lives[life].region].last_loss.is_some() || window.may_expire;
-                let (admitted, written) = (known.without_store, known.written);
+                let admitted = known.without_store.saturating_sub(known.charged_late);
+                let written = known.written;
                 if written > admitted + if may_forget { known.unanswered } else { 0 } {
                     let of = book.keys[charge.key].show(charge.window_id);
                     let what = format_args!(
@@ -146,6 +157,18 @@ mod tests {
             bench.admit_without_store(0, 3);
             write(&mut bench, written, true);
             assert_eq!(bench.finish(), violations, "{written}");
+        }
+    }
+
+    #[test]
+    fn finds_a_late_charge_that_is_repeated_or_not_refunded() {
+        for (allowed, written, violations) in [(true, 0, 0), (true, 3, 1), (false, 3, 1)] {
+            let mut bench = bench();
+            bench.admit_without_store(0, 3);
+            let charge = Charge { key: 0, window_id: WINDOW_ID, cost: 3 };
+            bench.observe(Observation::ChargedLate { life: 0, allowed, charge });
+            write(&mut bench, written, true);
+            assert_eq!(bench.finish(), violations, "{allowed}, {written}");
         }
     }
 

@@ -166,6 +166,8 @@ pub(crate) enum Observation<'a> {
         is_named: bool,
         charges: &'a [Charge],
     },
+    /// The store has charged a check that was decided without it or, if it was `allowed`, may have.
+    ChargedLate { life: usize, allowed: bool, charge: Charge },
     /// A request was refused although all regions together had enough quota for it. `charges` are what the limits
     /// without room would have charged, as far as they are `strict`.
     NeedlessRefusal { life: usize, charges: &'a [Charge] },

@@ -1,7 +1,7 @@
 //! A call to a region's store: admitted by its node's guard, carried out, and answered or timed out.
 
 use tidegate_core::{
-    check::Decision,
+    check::{CheckTicket, Decision, EarlyAnswer},
     engine::{Completion, StoreResult},
     store::{Basis, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
@@ -14,6 +14,9 @@ use crate::{
     guard::SimCallPermit,
     queue::SimTime,
 };
+
+/// How long a node waits for a late reply.
+const MAX_REPLY_DELAY: Micros = Micros::from_secs(5);
 
 impl Simulation<'_> {
     /// Requests a permit for a store call from a node's guard.
@@ -91,7 +94,10 @@ impl Simulation<'_> {
         ];
         let events = due.iter().flatten().count() as u8;
         let answer = fate.refused.map(|_| Err(StoreFailure::Refused));
-        let call = CallInFlight { request, command, pending: Some(pending), answer, events };
+        let gets_reply = first.is_some_and(|after| after <= MAX_REPLY_DELAY);
+        let pending = Some(pending);
+        let call =
+            CallInFlight { request, command, pending, gets_reply, late: None, answer, events };
         let call = self.calls.insert(call);
         for (after, kind) in due.into_iter().flatten() {
             let event = match kind {
@@ -149,23 +155,90 @@ impl Simulation<'_> {
     }
 
     pub(super) fn answer(&mut self, now: SimTime, call: usize) {
-        // A second answer, or one after the deadline, finds no pending check and is ignored.
-        let taken = self.calls.get_mut(call).and_then(|call| {
-            let answer = call.answer.take()?;
-            Some((call.request, call.pending.take()?, answer))
-        });
+        // A duplicate reply, or one to a call that was given up, finds no check and is ignored.
+        if let Some(call) = self.calls.get_mut(call)
+            && let Some(result) = call.answer.take()
+        {
+            let request = call.request;
+            if let Some(pending) = call.pending.take() {
+                self.complete(now, request, pending, result);
+            } else if let Some(late) = call.late.take() {
+                let (ticket, decision) = *late;
+                self.complete_late(now, request, ticket, &decision, result);
+            }
+        }
         self.release(call);
-        if let Some((request, pending, answer)) = taken {
-            self.complete(now, request, pending, answer);
+    }
+
+    pub(super) fn time_out(&mut self, now: SimTime, id: usize) {
+        if let Some(call) = self.calls.get_mut(id)
+            && let Some(pending) = call.pending.take()
+        {
+            let request = call.request;
+            if call.gets_reply {
+                self.answer_early(now, id, request, pending);
+            } else {
+                self.complete(now, request, pending, Err(StoreFailure::Timeout));
+            }
+        }
+        self.release(id);
+    }
+
+    /// Responds to the client without the store, and leaves the call pending.
+    fn answer_early(&mut self, now: SimTime, call: usize, request: Request, pending: PendingCheck) {
+        let PendingCheck { mut ticket, mut permit, called_at, .. } = pending;
+        let Some(life) = self.nodes[request.node].living(request.life) else {
+            return self.record_unanswered(now, request.region, request.spec.client);
+        };
+        let mono = life.mono(now);
+        permit.note(mono.since(life.mono(called_at)), &Err(StoreFailure::Timeout));
+
+        let early = EarlyAnswer::default();
+        ticket.allow_early_answer(early.clone());
+        let Some(decision) = life.engine.answer_early(mono, &ticket, &early) else {
+            unreachable!("the store has not replied")
+        };
+        self.decide(now, request, None, true, &decision);
+        self.end_call(now, request.node, &permit);
+        if let Some(call) = self.calls.get_mut(call) {
+            call.late = Some(Box::new((ticket, decision)));
         }
     }
 
-    pub(super) fn time_out(&mut self, now: SimTime, call: usize) {
-        let taken =
-            self.calls.get_mut(call).and_then(|call| Some((call.request, call.pending.take()?)));
-        self.release(call);
-        if let Some((request, pending)) = taken {
-            self.complete(now, request, pending, Err(StoreFailure::Timeout));
+    /// Passes a reply to a node that has already sent `decision` to the client.
+    fn complete_late(
+        &mut self,
+        now: SimTime,
+        request: Request,
+        ticket: CheckTicket,
+        decision: &Decision,
+        result: StoreResult,
+    ) {
+        let Some(life) = self.nodes[request.node].living(request.life) else { return };
+        let is_charged = matches!(result, Ok(StoreReply::Done { admitted: true, .. }));
+        life.engine.complete(life.mono(now), ticket, result);
+        if is_charged {
+            self.show_late_charge(now, &request, decision);
+        }
+        self.schedule_wake(now, request.node);
+    }
+
+    /// Tells the checkers that the node must treat a check as charged, although the store did not decide it.
+    fn show_late_charge(&mut self, now: SimTime, request: &Request, decision: &Decision) {
+        // The store itself deduplicates these.
+        if request.spec.idempotency_key > 0 {
+            return;
+        }
+        let allowed = decision.allowed;
+        let keys = self.subjects.keys_of(request.spec.subject(), request.region);
+        for (key, verdict) in keys.zip(&decision.limits) {
+            if self.subjects.keys[key].has_counts() && (verdict.allowed || !allowed) {
+                let charge = Charge { key, window_id: verdict.window_id, cost: verdict.cost };
+                self.panel.observe(
+                    now,
+                    &Observation::ChargedLate { life: request.life, allowed, charge },
+                );
+            }
         }
     }
 
@@ -224,10 +297,14 @@ impl Simulation<'_> {
             self.replies
                 .extend(operations.iter().map(|reply| (reply.epoch, reply.counts, reply.total())));
         }
+        let is_uncertain = is_unknown && !ticket.is_refunded_on_expiry();
         match life.engine.complete(mono, ticket, answer) {
             Completion::Decided(decision) => {
                 self.show_cached(now, &request, &decision);
                 self.decide(now, request, store, is_charged, &decision);
+                if is_uncertain && decision.allowed {
+                    self.show_late_charge(now, &request, &decision);
+                }
                 self.end_call(now, request.node, &permit);
             }
             Completion::Retry(command, ticket) => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidegate_core::{
     breaker::TripReason,
-    check::{CheckTicket, Waiter},
+    check::{CheckTicket, Decision, Waiter},
     engine::StoreResult,
     ids::{Boot, HoldId, NodeId, RegionNumber, Session},
     policy::PolicySet,
@@ -174,6 +174,10 @@ struct CallInFlight {
     command: StoreCommand,
     /// Taken by the first answer, or by the deadline.
     pending: Option<PendingCheck>,
+    /// Whether the reply arrives before the node gives up its connection.
+    gets_reply: bool,
+    /// After the deadline: the ticket that waits for the reply, and the decision that the client got.
+    late: Option<Box<(CheckTicket, Decision)>>,
     answer: Option<StoreResult>,
     /// The number of events that still refer to it.
     events: u8,

@@ -27,6 +27,8 @@ type NoteTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
 pub(crate) struct MemoryDirectory {
     notes: Box<[Mutex<NoteTable>]>,
     notes_per_slice: usize,
+    /// Makes a compare-and-swap atomic.
+    swapping: Mutex<()>,
     rankings: Mutex<HashMap<String, MemoryRanking>>,
     /// An event that is not leased has the time at which it is due.
     events: Mutex<BTreeSet<LeasedEvent>>,
@@ -46,6 +48,7 @@ impl MemoryDirectory {
         Self {
             notes: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect(),
             notes_per_slice: 2 * records_max.div_ceil(CallerSlice::COUNT),
+            swapping: Mutex::default(),
             rankings: Mutex::default(),
             events: Mutex::default(),
             clock,
@@ -63,11 +66,18 @@ impl MemoryDirectory {
         has_room
     }
 
-    pub(crate) fn write_notes(&self, notes: &[Note]) -> Result<(), StoreError> {
+    pub(crate) fn write_notes(&self, notes: &[Note]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
+        let _guard = self.swapping.lock();
         let now = self.clock.store_time();
-        let put = |note: &&Note| self.put(note.key, now + note.lasts, Arc::clone(&note.bytes));
-        let is_whole = notes.iter().filter(put).count() == notes.len();
-        is_whole.then_some(()).ok_or_else(|| StoreFailure::Full.into())
+        let mut conflicts = Vec::with_capacity(notes.len());
+        let mut is_full = false;
+        for note in notes {
+            let stored = self.note(&note.key).unwrap_or_default();
+            let matches = stored == note.replaces;
+            is_full |= matches && !self.put(note.key, now + note.lasts, Arc::clone(&note.bytes));
+            conflicts.push((!matches).then_some(stored));
+        }
+        if is_full { Err(StoreFailure::Full.into()) } else { Ok(conflicts) }
     }
 
     pub(crate) fn note(&self, key: &Key) -> Option<Vec<u8>> {

@@ -53,8 +53,10 @@ pub struct Note {
     pub key: Key,
     /// How long it is stored at least.
     pub lasts: Micros,
-    /// 1 to 4,096 bytes.
+    /// 1 byte to 64 KiB.
     pub bytes: Arc<[u8]>,
+    /// The bytes that must be stored for the write to succeed. Empty if the key must have no note.
+    pub replaces: Vec<u8>,
 }
 
 /// How scores enter a ranking.

@@ -3,17 +3,22 @@
 //! No command waits for a batch to fill. A batch has what arrived in one turn of the runtime, or while the bucket's
 //! earlier calls were under way. So batches grow when Redis is slow, which makes each check cheaper for it.
 
-use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{collections::VecDeque, future, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tidegate_core::{
-    store::{CallerBucket, StoreCommand, StoreReply},
+    store::{CallerBucket, StoreCommand},
     store_guard::StoreFailure,
 };
-use tokio::{sync::oneshot, task, time::Instant};
+use tokio::{
+    sync::oneshot,
+    task,
+    time::{Instant, timeout_at},
+};
 
-use super::{RedisStore, StoreError};
+use super::{RedisStore, call::StepResults};
+use crate::CallStatus;
 
 /// The most operations of a batch. Other clients wait for Redis meanwhile, for about half a millisecond.
 const OPERATIONS_MAX: usize = 64;
@@ -40,7 +45,7 @@ struct QueueState {
 struct WaitingCommand {
     command: StoreCommand,
     until: Instant,
-    answer: oneshot::Sender<Result<StoreReply, StoreError>>,
+    answer: oneshot::Sender<CallStatus>,
 }
 
 impl CommandQueue {
@@ -85,15 +90,15 @@ impl RedisStore {
         bucket: CallerBucket,
         command: &StoreCommand,
         within: Duration,
-    ) -> Result<StoreReply, StoreError> {
+    ) -> CallStatus {
         let (answer, answered) = oneshot::channel();
         let waiting =
             WaitingCommand { command: command.clone(), until: Instant::now() + within, answer };
         if self.buckets[bucket.index()].queue.push(waiting) {
             tokio::spawn(Arc::clone(self).send_batches(bucket));
         }
-        // No answer comes after a panic, or when the runtime ends.
-        answered.await.unwrap_or(Err(StoreFailure::Broken.into()))
+        // The sender is dropped when the runtime shuts down.
+        answered.await.unwrap_or(CallStatus::Finished(Err(StoreFailure::Broken.into())))
     }
 
     /// Sends batches until no command waits.
@@ -105,23 +110,48 @@ impl RedisStore {
             if batch.is_empty() {
                 return;
             }
-            // A panic fails its own batch. It must not end this sender uncounted, or the bucket would have none left.
-            let _ = AssertUnwindSafe(self.send_batch(bucket, batch)).catch_unwind().await;
+            self.send_batch(bucket, batch).await;
         }
     }
 
-    async fn send_batch(&self, bucket: CallerBucket, mut batch: Vec<WaitingCommand>) {
+    /// Sends a batch, and waits until its timeout. After that, the call lives on in its commands' late replies.
+    async fn send_batch(self: &Arc<Self>, bucket: CallerBucket, mut batch: Vec<WaitingCommand>) {
         let now = Instant::now();
-        for late in batch.extract_if(.., |waiting| waiting.until <= now) {
-            let _ = late.answer.send(Err(StoreFailure::Timeout.into()));
+        for expired in batch.extract_if(.., |waiting| waiting.until <= now) {
+            // The circuit breaker sees a timeout, and the engine learns that nothing was sent.
+            let unsent = future::ready(Err(StoreFailure::Overload.into()));
+            let _ = expired.answer.send(CallStatus::TimedOut(unsent.boxed()));
         }
         let Some(until) = batch.iter().map(|waiting| waiting.until).max() else { return };
-        let commands: Vec<_> = batch.iter().map(|waiting| &waiting.command).collect();
-        let results = self.steps(bucket, &commands, until).await;
-        let results = results.unwrap_or_else(|error| vec![Err(error); batch.len()]);
-        for (waiting, result) in batch.into_iter().zip(results) {
-            // Its check may have been cancelled.
-            let _ = waiting.answer.send(result);
+
+        let (commands, waiters): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|waiting| (waiting.command, waiting.answer)).unzip();
+        let mut call = Arc::clone(self).run_batch(bucket, commands, until).boxed();
+        if let Ok(results) = timeout_at(until, &mut call).await {
+            for (waiter, result) in waiters.into_iter().zip(results) {
+                // Its check may have been cancelled.
+                let _ = waiter.send(CallStatus::Finished(result));
+            }
+            return;
         }
+
+        let call = call.map(Arc::new).shared();
+        for (index, waiter) in waiters.into_iter().enumerate() {
+            let reply = call.clone().map(move |results| results[index].clone());
+            let _ = waiter.send(CallStatus::TimedOut(reply.boxed()));
+        }
+    }
+
+    async fn run_batch(
+        self: Arc<Self>,
+        bucket: CallerBucket,
+        commands: Vec<StoreCommand>,
+        until: Instant,
+    ) -> StepResults {
+        let commands: Vec<_> = commands.iter().collect();
+        // A panic fails only its batch. It must not end the sender uncounted, or the bucket would have none left.
+        let results = AssertUnwindSafe(self.steps(bucket, &commands, until)).catch_unwind().await;
+        let results = results.unwrap_or(Err(StoreFailure::Broken.into()));
+        results.unwrap_or_else(|error| vec![Err(error); commands.len()])
     }
 }

@@ -14,8 +14,12 @@ local function bytes_of(value)
   return value and (expiry_of(value) or 0) * 1000 > now_ms and string.sub(value, NOTE_START)
 end
 
-local function write_note(hash, caller, lasts, bytes)
+-- Compare-and-swap. Returns the stored bytes if they differ from `replaces`.
+local function write_note(hash, caller, lasts, bytes, replaces)
   local found = redis.call('HGET', hash, caller)
+  local stored = bytes_of(found) or ''
+  if stored ~= replaces then return stored end
+
   local stored_expiry = found and expiry_of(found) or 0
   local expiry = max(ceil((now_ms + lasts) / 1000), stored_expiry)
   redis.call('HSET', hash, caller, struct.pack(NOTE_HEAD, NOTE, expiry) .. bytes)
@@ -23,16 +27,16 @@ local function write_note(hash, caller, lasts, bytes)
   if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, caller, period * PERIOD_SECONDS, expiry) end
 end
 
--- Each note is three values in MessagePack: caller, how long it lasts, and bytes. Its hash is the next key.
+-- Each note is four values in MessagePack: caller, TTL, bytes, and the bytes it replaces. Its hash is the next key.
 function operations.write_notes(stream)
-  local offset, key = 0, 2
+  local offset, conflicts = 0, {}
   while offset >= 0 do
-    local caller, lasts, bytes
-    offset, caller, lasts, bytes = cmsgpack.unpack_limit(stream, 3, offset)
-    write_note(KEYS[key], caller, lasts, bytes)
-    key = key + 1
+    local caller, lasts, bytes, replaces
+    offset, caller, lasts, bytes, replaces = cmsgpack.unpack_limit(stream, 4, offset)
+    local index = #conflicts + 1
+    conflicts[index] = write_note(KEYS[1 + index], caller, lasts, bytes, replaces) or false
   end
-  return 0
+  return conflicts
 end
 
 function operations.read_notes(...)
@@ -94,7 +98,7 @@ function operations.raise_events(...)
     if not bytes_of(redis.call('HGET', marks, id)) then
       if room <= 0 then return i - 1 end
       room = room - redis.call('ZADD', queue, whole(now_ms), bytes)
-      write_note(marks, id, remember, '-')
+      write_note(marks, id, remember, '-', '')
       -- Without a node that delivers them, events must not stay for good.
       redis.call('EXPIRE', queue, QUEUE_SECONDS)
     end

@@ -86,7 +86,8 @@ impl RedisStore {
         limit: LimitId,
         slice: CallerSlice,
     ) -> Result<Vec<(Caller, Record)>, StoreError> {
-        let (bucket, parts) = (self.bucket_of_slice(slice), PartNumber::of_slice(limit, slice));
+        let bucket = self.bucket_of_slice(slice);
+        let parts = Box::pin(self.slice_parts(bucket, limit, slice)).await?;
         let (mut rest, mut within, mut width, mut records) = (&*parts, 0, PARTS_MAX, Vec::new());
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
@@ -125,24 +126,34 @@ impl RedisStore {
         Ok(notes)
     }
 
-    pub(crate) async fn write_notes(&self, notes: &[Note]) -> Result<(), StoreError> {
+    pub(crate) async fn write_notes(
+        &self,
+        notes: &[Note],
+    ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         let write = async |(bucket, indices): (CallerBucket, Vec<usize>)| {
+            let mut conflicts = Vec::new();
             for some in indices.chunks(NOTES_MAX) {
                 let (mut stream, mut hashes) = (Packer::with_capacity(96 * some.len()), Vec::new());
-                for Note { key, lasts, bytes } in some.iter().map(|index| &notes[*index]) {
+                for Note { key, lasts, bytes, replaces } in some.iter().map(|index| &notes[*index])
+                {
                     hashes.push(self.hash_of(key));
                     stream.bytes(&key.caller.to_bytes());
                     stream.numbers(&[lasts.as_millis_ceil()]);
                     stream.bytes(bytes);
+                    stream.bytes(replaces);
                 }
                 let arguments = ("write_notes", stream.into_bytes());
-                self.in_directory::<u64>(bucket, &hashes, arguments).await?;
+                let found: Vec<Option<Vec<u8>>> =
+                    self.in_directory(bucket, &hashes, arguments).await?;
+                conflicts.extend(some.iter().copied().zip(found));
             }
-            Ok(())
+            Ok::<_, StoreError>(conflicts)
         };
         let groups = self.by_bucket(notes.iter().map(|note| &note.key));
-        // One server that is down must not keep the notes from the others.
-        futures_util::future::join_all(groups.into_iter().map(write)).await.into_iter().collect()
+        let found = try_join_all(groups.into_iter().map(write)).await?;
+        let mut conflicts = vec![None; notes.len()];
+        found.into_iter().flatten().for_each(|(index, stored)| conflicts[index] = stored);
+        Ok(conflicts)
     }
 
     pub(crate) async fn read_notes(
@@ -160,6 +171,7 @@ impl RedisStore {
                     .unzip();
                 let found: Vec<Option<Vec<u8>>> =
                     self.in_directory(bucket, &hashes, ("read_notes", callers)).await?;
+                pause_after(found.len()).await;
                 notes.extend(some.iter().copied().zip(found));
             }
             Ok::<_, StoreError>(notes)

@@ -28,7 +28,7 @@ use tidegate_system::clock::{self, SystemClock};
 use tokio::time::{self, Instant};
 
 use super::{
-    Store, StoreClaim, StoreError, StoreFill, StoreWarning,
+    CallStatus, Store, StoreClaim, StoreError, StoreFill, StoreWarning,
     guard::{self, StoreAccess, StoreGuard},
     identity_of,
 };
@@ -208,6 +208,8 @@ struct ScriptCall<'a> {
 
 impl ScriptCall<'_> {
     /// Sends the call to a server. The inner error is a cluster's redirection.
+    ///
+    /// `until` bounds only the wait for a connection. The caller decides how long to wait for the reply.
     async fn send(
         &self,
         server: &Server,
@@ -215,18 +217,19 @@ impl ScriptCall<'_> {
         until: Instant,
     ) -> Result<RedisResult<Value>, StoreError> {
         let manager = server.manager()?;
-        let sending = async {
-            let link = manager.link().await?;
-            match self.script.send(&link.connection, &(self.build)(&link), asking).await {
-                Err(error) if !cluster::is_redirect(&error) => {
-                    let error = StoreError::from_redis(&error);
-                    server.handle_failure(&link, &error);
-                    Err(error)
-                }
-                answer => Ok(answer),
+        let link = time::timeout_at(until, manager.link()).await;
+        let link = link.unwrap_or(Err(StoreFailure::Timeout.into()));
+        // However connecting failed, the call itself was not sent.
+        let link = link.map_err(|error| error.into_unapplied(StoreFailure::Unreachable))?;
+
+        match self.script.send(&link.connection, &(self.build)(&link), asking).await {
+            Err(error) if !cluster::is_redirect(&error) => {
+                let error = StoreError::from_redis(&error);
+                server.handle_failure(&link, &error);
+                Err(error)
             }
-        };
-        time::timeout_at(until, sending).await.unwrap_or(Err(StoreFailure::Timeout.into()))
+            response => Ok(response),
+        }
     }
 }
 
@@ -274,14 +277,14 @@ impl RedisStore {
 
     /// Carries out one command. Callers must bound how many run at a time, by [`Store::admit`]. A command over several
     /// buckets passes the servers' guards by itself.
-    pub async fn apply(self: &Arc<Self>, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+    pub async fn call(self: &Arc<Self>, command: &StoreCommand) -> CallStatus {
         match self.bucket_of(command) {
             // Checks must not wait for merges, and a reading of the clock not for checks.
             Some(bucket) if call::has_merges(command) || command.operations.is_empty() => {
-                Box::pin(self.step(bucket, command)).await
+                CallStatus::Finished(Box::pin(self.step(bucket, command)).await)
             }
             Some(bucket) => self.step_in_batch(bucket, command, self.settings.timeout()).await,
-            None => Box::pin(self.apply_two_phase(command)).await,
+            None => CallStatus::Finished(Box::pin(self.apply_two_phase(command)).await),
         }
     }
 
@@ -299,7 +302,8 @@ impl RedisStore {
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
         let until = Instant::now() + self.settings.timeout();
-        self.steps(bucket, &[command], until).await?.swap_remove(0)
+        let results = time::timeout_at(until, self.steps(bucket, &[command], until)).await;
+        results.map_err(|_| StoreFailure::Timeout)??.swap_remove(0)
     }
 
     /// Carries out commands in one call, on the server that has their bucket.
@@ -368,8 +372,10 @@ impl RedisStore {
     ) -> Result<T, StoreError> {
         let build = |link: &RedisLink| self.script_call(script, bucket, keys, &arguments, link);
         let (call, within) = (ScriptCall { script, build: &build }, self.settings.timeout());
-        let answer = self.send(bucket, &call, Instant::now() + PROBE_TIMEOUT.max(within)).await?;
-        T::from_redis_value(answer).map_err(|error| StoreError::from_redis(&error.into()))
+        let until = Instant::now() + PROBE_TIMEOUT.max(within);
+        let response = time::timeout_at(until, self.send(bucket, &call, until)).await;
+        let response = response.map_err(|_| StoreFailure::Timeout)??;
+        T::from_redis_value(response).map_err(|error| StoreError::from_redis(&error.into()))
     }
 
     fn script_call(
@@ -387,7 +393,7 @@ impl RedisStore {
         call
     }
 
-    /// Sends a call to the server that has a bucket.
+    /// Sends a call to the server that has a bucket, no later than `until`. The wait for the reply is unbounded.
     async fn send(
         &self,
         bucket: CallerBucket,

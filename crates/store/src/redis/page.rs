@@ -10,9 +10,12 @@ use tidegate_core::{
 use tokio::time;
 
 use super::{RedisStore, StoreError, names::PartNumber, record::read_record};
+use crate::{StoreWarning, directory::CallerSlice};
 
 /// The most hashes of one page.
 pub(super) const PARTS_MAX: usize = 128;
+/// Beyond this many hashes of a limit, filtering their list costs more than trying every hash of a slice.
+const MAX_FILTERED_PARTS: usize = 1_024;
 /// A cursor is the number of a hash, and in this many further bits the cursor of `HSCAN` within it.
 const WITHIN_BITS: u32 = u64::BITS - PartNumber::BITS;
 /// The time between two pages that are only read to shorten the list of hashes.
@@ -126,6 +129,30 @@ impl RedisStore {
         let numbers: Vec<u64> = self.upkeep(bucket, &self.keys_of(bucket, &[]), arguments).await?;
         let is_sound = numbers.iter().all(|number| range.contains(number));
         is_sound.then(|| numbers.into_iter().map(PartNumber).collect()).ok_or_else(unreadable)
+    }
+
+    /// The hashes that may hold a limit's records in a slice.
+    pub(super) async fn slice_parts(
+        &self,
+        bucket: CallerBucket,
+        limit: LimitId,
+        slice: CallerSlice,
+    ) -> Result<Vec<PartNumber>, StoreError> {
+        let mut parts = PartNumber::of_slice(limit, slice);
+        // A list that was evicted would silently hide callers.
+        let risks = [StoreWarning::Eviction, StoreWarning::SettingsUnknown];
+        if self.warnings().iter().any(|warning| risks.contains(warning)) {
+            return Ok(parts);
+        }
+
+        let last = PartNumber::range(Some(limit)).end - 1;
+        let arguments = ("list_slice", parts[0].0, last, CallerSlice::COUNT, MAX_FILTERED_PARTS);
+        let listed: Option<Vec<u64>> =
+            self.upkeep(bucket, &self.keys_of(bucket, &[]), arguments).await?;
+        if let Some(listed) = listed {
+            parts.retain(|part| listed.contains(&part.0));
+        }
+        Ok(parts)
     }
 
     /// The names of a bucket's list of hashes, and of some hashes.

@@ -3,9 +3,9 @@
 -- The first columns of a page's row, and the places in a log's meter behind its kind and its time.
 local CONTENT, LENGTH, SUM = 1, 2, 3
 local LOG_SHIFT, LOG_PAGES = 3, 4
--- A hold: end, ID, when made, window ID, amount, on expiry. The lowest byte comes first, so a search for an ID begins with
--- a byte that is rare.
-local HOLDS_LETTER, HOLD_FIELDS, HOLD_BYTES = 'h', '<I7I7I7I7I7B', 36
+-- A hold: end, ID, when made, window ID, amount, on expiry, position. The lowest byte comes first, so a search for an ID
+-- begins with a byte that is rare.
+local HOLDS_LETTER, HOLD_FIELDS, HOLD_BYTES = 'h', '<I7I7I7I7I7BI7', 43
 -- A use in a log: time, amount.
 local LOG_LETTER, USE_FIELDS, USE_BYTES = 'l', '<I7I7', 14
 

@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     /// Expiry 100, window 5, epoch 9, used 3 and before that 2, the quantity 10, and region 8 with 6 in window 4.
-    const RECORD: &[u8] = b"\x0d\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
+    const RECORD: &[u8] = b"\x0e\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
 
     fn read(numbers: &[u8], record: &[u8]) -> Option<StoreReply> {
         let key = Key { caller: Caller([1, 2]), limit: LimitId(4) };
@@ -366,7 +366,7 @@ mod tests {
             ("a negative number", &[1, 0xff, 0], RECORD),
             ("a record that is cut", &numbers, &RECORD[..12]),
             ("another version", &numbers, b"\x06\x05"),
-            ("more refunded than used", &numbers, b"\x0d\x64\x05\x09\x03\0\0\0\x04"),
+            ("more refunded than used", &numbers, b"\x0e\x64\x05\x09\x03\0\0\0\x04"),
         ] {
             assert_eq!(read(numbers, record), None, "{mistake}");
         }

@@ -172,7 +172,7 @@ fn read_meter(numbers: &[u64]) -> Option<Meter> {
 
 fn read_holds(numbers: &[u64]) -> Option<Holds> {
     let (holds, []) = numbers.as_chunks() else { return None };
-    let hold = |&[ends, id, made, window_id, amount, on_expiry]: &[u64; 6]| {
+    let hold = |&[ends, id, made, window_id, amount, on_expiry, position]: &[u64; 7]| {
         let on_expiry = match on_expiry {
             EXPIRY_REFUND => OnExpiry::Refund,
             EXPIRY_ROLLBACK => OnExpiry::Rollback,
@@ -180,7 +180,15 @@ fn read_holds(numbers: &[u64]) -> Option<Holds> {
             _ => return None,
         };
         let (ends, made) = (StoreTime(ends), StoreTime(made));
-        Some(Hold { ends, id: HoldId(id), made, window_id: WindowId(window_id), amount, on_expiry })
+        Some(Hold {
+            ends,
+            id: HoldId(id),
+            made,
+            window_id: WindowId(window_id),
+            amount,
+            on_expiry,
+            position,
+        })
     };
     holds.iter().map(hold).collect::<Option<_>>().map(Holds::from_sorted)
 }

@@ -137,7 +137,7 @@ numbers_of_the_script! {
     STALE_WEIGHTS = 4;
 
     // A record's first byte. It is the version of a general record, or the kind of a plain one.
-    RECORD_VERSION = 13;
+    RECORD_VERSION = 14;
     PLAIN = 9;
     PLAIN_BUCKET = 10;
     NOTE = 12;

@@ -1,6 +1,7 @@
 //! Reads and changes a shard's state. The core has the rules, and this module applies them to the marker by
 //! compare-and-set.
 
+use futures_util::future::try_join_all;
 use tidegate_core::store::{CallerBucket, ShardCall, ShardReply, StoreCommand, StoreReply};
 
 use super::{RedisStore, StoreError, marker::StoredMarker};
@@ -45,6 +46,10 @@ impl RedisStore {
         Err(StoreError::refused(format!(
             "other nodes changed the marker {key} during each of {MAX_ATTEMPTS} attempts"
         )))
+    }
+
+    pub(crate) async fn refresh_epochs(&self) -> Result<(), StoreError> {
+        try_join_all(self.all_buckets().map(|bucket| self.empty_step(bucket))).await.map(drop)
     }
 
     /// Runs an empty step, which starts a new epoch if necessary. Its reply has the epoch and the time.

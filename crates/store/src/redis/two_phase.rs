@@ -41,10 +41,18 @@ impl RedisStore {
                     match self.at(&key, &command, until.duration_since(Instant::now())).await {
                         Ok(reply) => commit.handle(reply),
                         Err(error) => {
+                            let is_charge = commit.charges();
                             let (done, undo) = commit.fail(!error.kind.was_not_applied());
                             self.apply_to_each(&undo, within).await;
                             // Unless everything was rolled back, the command may have been carried out.
-                            return Err(if done { StoreFailure::Timeout.into() } else { error });
+                            return Err(if done {
+                                StoreFailure::Timeout.into()
+                            } else if is_charge {
+                                // At most an unconfirmed hold is left, which expires.
+                                error.into_unapplied(StoreFailure::Unserved)
+                            } else {
+                                error
+                            });
                         }
                     }
                 }
@@ -85,8 +93,8 @@ impl RedisStore {
         // A part that is shed would waste the calls of the other parts.
         let mut permit = self.server_of(bucket)?.access().admit(CallPriority::FailsClosed, None)?;
         let sent_at = clock::instant();
-        let answer = self.step_in_batch(bucket, command, within).await;
-        permit.note(clock::span(sent_at.elapsed()), &answer);
+        let answer = self.step_in_batch(bucket, command, within).await.into_result();
+        permit.note(clock::span(sent_at.elapsed()), answer.as_ref().err());
         answer
     }
 }

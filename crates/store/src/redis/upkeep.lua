@@ -32,9 +32,20 @@ function operations.list_parts(first, last, count)
   return redis.call('ZRANGEBYSCORE', KEYS[2], first, last, 'LIMIT', 0, count)
 end
 
+-- Returns the listed numbers from `first` to `last` in steps of `step`, or nil if that range has more than `count` in all.
+function operations.list_slice(first, last, step, count)
+  if redis.call('ZRANGEBYSCORE', KEYS[2], first, last, 'LIMIT', count, 1)[1] then return nil end
+  local numbers, start, stride = {}, tonumber(first), tonumber(step)
+  for _, number in ipairs(operations.list_parts(first, last, count)) do
+    if (number - start) % stride == 0 then numbers[#numbers + 1] = number end
+  end
+  return numbers
+end
+
 -- A record as the node reads it: in the place of pages, it has the numbers of the holds that end first, and the age and
 -- amount of a log's latest use. The rest could make a reply longer than a node accepts.
-local function shortened(hash, caller, value)
+-- `needs_windows` adds one hold of every other window, so that an export can tell whether a window is final.
+local function shortened(hash, caller, value, needs_windows)
   local METER, HOLDS, HOLDS_SHOWN = 12, 13, 16
   local function bytes_of(letter, page)
     local content = page[CONTENT]
@@ -45,8 +56,18 @@ local function shortened(hash, caller, value)
   local log = type(meter) == 'table' and meter[1] == SLIDING_LOG and meter[LOG_PAGES]
   if not log and not holds then return value end
   if type(holds) == 'table' then
-    local format = string.rep(HOLD_FIELDS, math.min(holds[1][LENGTH], HOLDS_SHOWN))
-    fields[HOLDS] = {struct.unpack(format, bytes_of(HOLDS_LETTER, holds[1]))}
+    local WINDOW_AT, WINDOW_END = 21, 27 -- The fourth of HOLD_FIELDS.
+    local shown, windows = '', {}
+    for page = 1, needs_windows and #holds or 1 do
+      local bytes = bytes_of(HOLDS_LETTER, holds[page])
+      for at = 1, #bytes, HOLD_BYTES do
+        local window = string.sub(bytes, at + WINDOW_AT, at + WINDOW_END)
+        if #shown < HOLDS_SHOWN * HOLD_BYTES or needs_windows and not windows[window] then
+          shown, windows[window] = shown .. string.sub(bytes, at, at + HOLD_BYTES - 1), true
+        end
+      end
+    end
+    fields[HOLDS] = {struct.unpack(string.rep(HOLD_FIELDS, #shown / HOLD_BYTES), shown)}
     -- The last value is where the reading has stopped.
     table.remove(fields[HOLDS])
   end
@@ -78,7 +99,7 @@ function operations.read_parts(count, cursor, wanted, are_listed)
       local is_live = #fields[i] == CALLER_BYTES and (expiry_of(value) or 0) * 1000000 > now
       has_expired = has_expired or not is_live and #fields[i] == CALLER_BYTES
       if is_live and string.byte(value) == RECORD_VERSION then
-        is_live, value = pcall(shortened, hash, fields[i], value)
+        is_live, value = pcall(shortened, hash, fields[i], value, are_listed ~= '1')
       end
       if is_live then
         local last = #reply

@@ -1,6 +1,6 @@
 //! The bytes of a snapshot: a header, records, and a checksum of all before it.
 //!
-//! Version 8, all numbers little-endian:
+//! Version 9, all numbers little-endian:
 //!
 //! | bytes | what |
 //! |---|---|
@@ -16,7 +16,7 @@
 //! | 16 | of a level: units, and units of a token |
 //! | 8 | of a level with a debt (kind 3): the debt |
 //! | 4, and 16 each | of a log: how many entries; time and cost of each |
-//! | 4, and 41 each | how many holds; of each end, ID, start, window, amount; on expiry 0: refund, 1: rollback, 2: charge |
+//! | 4, and 49 each | how many holds; of each end, ID, start, window, amount, position; on expiry 0: refund, 1: rollback, 2: charge |
 //! | 16 | if there are holds: recovered refunds of the window, and of the previous one |
 //! | 4, and 60 each | entries: how many; of each region, tag of its epoch, recipient, window, used, refunded, refused, time, given |
 //! | 1 | 0: there is no further record |
@@ -44,7 +44,7 @@ use tidegate_core::{
 use crate::{StoreClaim, directory::MemoryDirectory};
 
 const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
 const CHECKSUM_BYTES: usize = 16;
 /// Entries of a log or of a record, at most; no record has as many.
 const ENTRIES_MAX: usize = 1 << 20;
@@ -141,8 +141,8 @@ impl<W: Write> SnapshotWriter<W> {
 
     fn holds(&mut self, holds: &[Hold]) -> io::Result<()> {
         self.count(holds.len())?;
-        for Hold { ends, id, made, window_id, amount, on_expiry } in holds {
-            self.numbers(&[ends.0, id.0, made.0, window_id.0, *amount])?;
+        for Hold { ends, id, made, window_id, amount, on_expiry, position } in holds {
+            self.numbers(&[ends.0, id.0, made.0, window_id.0, *amount, *position])?;
             self.write(&[match on_expiry {
                 OnExpiry::Refund => 0,
                 OnExpiry::Rollback => 1,
@@ -374,13 +374,14 @@ impl<R: Read> SnapshotReader<R> {
             let (ends, id) = (StoreTime(self.number()?), HoldId(self.number()?));
             let (made, window_id) = (StoreTime(self.number()?), WindowId(self.number()?));
             let amount = self.number()?;
+            let position = self.number()?;
             let on_expiry = match self.read()? {
                 [0] => OnExpiry::Refund,
                 [1] => OnExpiry::Rollback,
                 [2] => OnExpiry::Charge,
                 _ => return Err(SnapshotError::Damaged("an unknown kind of hold")),
             };
-            holds.push(Hold { ends, id, made, window_id, amount, on_expiry });
+            holds.push(Hold { ends, id, made, window_id, amount, on_expiry, position });
         }
         let sound = holds.is_sorted() && holds.iter().all(|hold| hold.amount <= COUNT_MAX);
         if !sound {

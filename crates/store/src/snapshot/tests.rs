@@ -318,7 +318,7 @@ fn what_is_not_a_snapshot_reports_it() {
         fs::read(directory.file()).unwrap()
     };
     let mut newer = whole.clone();
-    newer[8] = 9;
+    newer[8] = 10;
     let longer = [&whole[..], &[0]].concat();
     for (bytes, expected) in [
         (&b"[store]\nkind = \"memory\"\n"[..], "not a snapshot"),
@@ -327,7 +327,7 @@ fn what_is_not_a_snapshot_reports_it() {
         (&whole[..whole.len() - 1], "ends too early"),
         (&whole[..whole.len() - 80], "ends too early"),
         (&longer, "after its end"),
-        (&newer, "version 9"),
+        (&newer, "version 10"),
     ] {
         fs::write(directory.file(), bytes).unwrap();
         let reason = directory.refused(None);

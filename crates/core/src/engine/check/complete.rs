@@ -6,7 +6,7 @@ use core::sync::atomic::Ordering;
 use super::{ban, idempotency::aged_to};
 use crate::{
     check::{
-        CheckTicket, Decision, LimitVerdict, Purpose, Reason,
+        CheckTicket, Decision, EarlyAnswer, LimitVerdict, Purpose, Reason, RecordUsage,
         plan::{self, PlannedLimit},
         refusal,
     },
@@ -57,7 +57,13 @@ impl<G: GuardFamily> Engine<G> {
         {
             self.records.refresh_after_rollback(now, &ticket.planned);
         }
-        self.reconcile_early_answer(now, &mut ticket, &result);
+        if let Some(was_admitted) = ticket.early.as_ref().and_then(EarlyAnswer::handle_reply) {
+            self.reconcile(now, &ticket, was_admitted, &result);
+            // Nobody waits for this decision, so it needs no verdicts.
+            let reason = Some(Reason::StoreUnavailable);
+            return Completion::Decided(plan::decision(was_admitted, Vec::new(), reason));
+        }
+
         let fallback = |ticket: &CheckTicket, reason, may_be_charged| {
             Completion::Decided(self.answer_fallback(now, ticket, reason, may_be_charged))
         };
@@ -75,13 +81,11 @@ impl<G: GuardFamily> Engine<G> {
                 if !self.accept_reply(&ticket, admitted, &operations)
                     || !self.observe_check(time, &ticket, admitted, &operations)
                 {
-                    return fallback(&ticket, Reason::StoreUnavailable, true);
+                    return fallback(&ticket, Reason::StoreUnavailable, admitted);
                 }
                 let has_new_credit =
                     self.apply_credits(&mut ticket, &operations) && !admitted && !ticket.is_retry;
-                if (has_new_credit || !self.confirm_spent(&ticket, &mut operations))
-                    && !ticket.is_answered()
-                {
+                if has_new_credit || !self.confirm_spent(&ticket, &mut operations) {
                     // The store has noted these refusals.
                     ticket.planned.iter_mut().for_each(|plan| plan.refused = 0);
                     return self.retry(now, ticket, reading);
@@ -114,8 +118,8 @@ impl<G: GuardFamily> Engine<G> {
             Ok(StoreReply::IdempotencyMismatch { .. }) => Completion::IdempotencyMismatch,
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
                 self.follow_store_windows(now, &ticket, reading, &newest);
-                // A check is planned again only once, and not after its client has an answer.
-                if ticket.is_retry || ticket.is_answered() {
+                // A check is planned again only once.
+                if ticket.is_retry {
                     return fallback(&ticket, Reason::StoreUnavailable, false);
                 }
                 // A store makes holds only in a record's newest window. Another anchor may have begun that already.
@@ -135,35 +139,8 @@ impl<G: GuardFamily> Engine<G> {
         }
     }
 
-    /// Squares the store's result with the answer that the client got at its deadline, if it got one.
-    fn reconcile_early_answer(
-        &self,
-        now: MonoTime,
-        ticket: &mut CheckTicket,
-        result: &StoreResult,
-    ) {
-        let Some(was_admitted) = ticket.early.as_ref().and_then(|early| early.handle_reply())
-        else {
-            return;
-        };
-        let is_charged = matches!(
-            result,
-            Ok(StoreReply::Done { admitted: true, .. } | StoreReply::Repeated { .. })
-        );
-        if was_admitted && !is_charged && ticket.purpose == Purpose::Charge {
-            // The request has run, so it counts although the store has refused it, or has failed.
-            let may_be_charged =
-                result.as_ref().is_err_and(|failure| ticket.may_be_charged(*failure));
-            self.sums.add(now, ticket, &alloc::vec![true; ticket.planned.len()], may_be_charged);
-        }
-        if !matches!(result, Ok(StoreReply::Done { .. })) {
-            // The client's answer has taken a share of the limits already. The fallback must not take another.
-            ticket.purpose = Purpose::Usage;
-        }
-    }
-
     /// Whether a reply keeps all invariants.
-    fn accept_reply(
+    pub(super) fn accept_reply(
         &self,
         ticket: &CheckTicket,
         admitted: bool,
@@ -242,15 +219,16 @@ impl<G: GuardFamily> Engine<G> {
     ) -> Decision {
         let CallTime { now, cluster, .. } = time;
         let each = || ticket.planned.iter().zip(replies);
-        let verdicts =
-            each().map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
+        let verdicts = each().map(|(plan, op)| plan.verdict_from(op.passes, op, cluster));
         let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
         if ticket.purpose == Purpose::Usage {
             self.escrow.add_allocations(now, ticket, replies, &mut limits);
             for ((plan, reply), verdict) in each().zip(&mut limits) {
                 let shape = self.node.shape_of(plan.limit());
-                let entries = shape.map(|_| entries_of(plan.window_id, reply));
-                self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
+                let entries = shape.map(|_| entries_of(plan.window_id, reply)).unwrap_or_default();
+                self.add_regions(now, plan, &entries, verdict);
+                let reserved = reply.holds.as_ref().map_or(0, |holds| holds.amount);
+                verdict.record = Some(Box::new(RecordUsage { entries, reserved }));
             }
         }
         // Also after an admission: units are requested before they run out.

@@ -11,7 +11,7 @@ use crate::{
         plan::{self, PlannedLimit},
     },
     counts::{FallbackRequest, Shard},
-    engine::{Engine, escrow::RETRY_SOON, reservations::LOOK_AFTER},
+    engine::{Engine, escrow::RETRY_SOON},
     guard::{Guard, GuardFamily},
     policy::{Algorithm, OnStoreFailure},
     store::COUNT_MAX,
@@ -32,8 +32,13 @@ impl<G: GuardFamily> Engine<G> {
         may_be_charged: bool,
     ) -> Decision {
         self.has_fallen_back.store(true, Ordering::Relaxed);
+        let commit = |passes: Option<&[bool]>| {
+            self.account_fallback(now, ticket, passes, may_be_charged);
+            true
+        };
         self.local_answers
-            .answer_once(now, ticket, || self.decide_fallback(now, ticket, reason, may_be_charged))
+            .answer_once(now, ticket, || self.decide_fallback(now, ticket, reason, commit))
+            .unwrap_or_else(|| unreachable!("the decision is always committed"))
     }
 
     /// The known use of a key in a window: the cached record's, and what waits to be written into it.
@@ -57,13 +62,15 @@ impl<G: GuardFamily> Engine<G> {
         self.node.with_shard(plan.key, |shard| self.known_use(shard, plan, window_id, now))
     }
 
-    fn decide_fallback(
+    /// Decides without the store. For a charge, `commit` gets the limits that passed, or `None` after a denial. If it
+    /// returns false, the decision is withdrawn.
+    pub(super) fn decide_fallback(
         &self,
         now: MonoTime,
         ticket: &CheckTicket,
         reason: Reason,
-        may_be_charged: bool,
-    ) -> Decision {
+        commit: impl FnOnce(Option<&[bool]>) -> bool,
+    ) -> Option<Decision> {
         let charges = ticket.purpose == Purpose::Charge;
         let nodes = self.peers.live_nodes();
         let cluster = self.node.cluster_time(now);
@@ -86,25 +93,20 @@ impl<G: GuardFamily> Engine<G> {
             }
             took
         });
-        if !(admitted && charges) {
+
+        let is_withdrawn = charges && !commit(admitted.then_some(&passes));
+        if is_withdrawn || !(admitted && charges) {
             for wanted in taken {
                 self.node.with_shard(wanted.key, |shard| shard.degraded.release(&wanted));
             }
         }
+        if is_withdrawn {
+            return None;
+        }
         if charges {
             self.node.clock.with(|clock| clock.handle_count(now));
         }
-        if admitted && charges && !ticket.is_early_answer {
-            self.sums.add(now, ticket, &passes, may_be_charged);
-        } else if charges && may_be_charged && !ticket.is_early_answer {
-            // No sum follows a refusal, so nothing else would send what the store may have charged.
-            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
-        }
-        if let Some(reserve) = ticket.reserve.filter(|_| charges && may_be_charged) {
-            // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
-            let expired = now + reserve.lasts + LOOK_AFTER;
-            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
-        }
+
         let verdicts = ticket.planned.iter().zip(&passes).map(|(plan, passes)| {
             if plan.policy.is_ban() {
                 let mut verdict = plan.verdict(true, 0, None, cluster);
@@ -141,7 +143,7 @@ impl<G: GuardFamily> Engine<G> {
             let entries = self.node.with_shard(plan.key, cached);
             self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
         }
-        plan::decision(admitted, limits, Some(reason))
+        Some(plan::decision(admitted, limits, Some(reason)))
     }
 
     /// Charges a queued report to this node's shares, so that `degrade` refuses when they are used up.

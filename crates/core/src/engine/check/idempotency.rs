@@ -101,9 +101,8 @@ impl<G: GuardFamily> LocalAnswers<G> {
         &self,
         now: MonoTime,
         ticket: &CheckTicket,
-        answer: impl FnOnce() -> Decision,
-    ) -> Decision {
-        // A client that was answered early has an answer of its own, and this one counts nothing.
+        answer: impl FnOnce() -> Option<Decision>,
+    ) -> Option<Decision> {
         let idempotency = ticket.idempotency.filter(|_| ticket.purpose == Purpose::Charge);
         let Some(idempotency) = idempotency else { return answer() };
         // Under the lock, concurrent requests with one key get one answer.
@@ -112,15 +111,15 @@ impl<G: GuardFamily> LocalAnswers<G> {
             if let Some(known) =
                 table.recall(now, &id).filter(|known| known.fingerprint == fingerprint)
             {
-                return known.decision.clone();
+                return Some(known.decision.clone());
             }
-            let decision = answer();
+            let decision = answer()?;
             if decision.allowed {
                 let answer =
                     LocalAnswer { fingerprint, decision: decision.clone(), until: now + ttl };
                 table.remember(id, answer);
             }
-            decision
+            Some(decision)
         })
     }
 

@@ -22,6 +22,7 @@ pub(crate) mod complete;
 mod estimate;
 mod fallback;
 pub(crate) mod idempotency;
+pub(crate) mod reconcile;
 pub(crate) mod refusals;
 mod usage;
 
@@ -108,8 +109,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
     ///
-    /// A call that timed out is answered without the store, and charged later as a part of a sum. If the store executed
-    /// the call after its timeout, it would charge twice. So commands have a deadline.
+    /// Commands have a deadline, so that the store does not apply one long after its client has stopped waiting.
     pub(super) fn build_command(
         &self,
         ticket: &mut CheckTicket,

@@ -10,12 +10,14 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::Key,
     policy::{LimitShape, PolicySet},
-    store::{Entries, OnExpiry, Record, RecordPage},
+    store::{Entries, Entry, OnExpiry, Record, RecordPage},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 /// Use that counts for less time than this is over before a sweep could bring it.
 const LASTS_MIN: Micros = Micros::from_secs(5);
+/// Windows of at least this length are also swept after they end, because exports still read them.
+const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 
 impl<G: GuardFamily> Records<G> {
     /// Handles a page of the pass `pass`; `None` if it could not be read. Limits that no policy has are left out, such as
@@ -46,18 +48,35 @@ impl<G: GuardFamily> Records<G> {
             self.node.clock.with(|clock| (clock.cluster_time(now), clock.store_offset(now)));
         let mut changes = Vec::new();
         for (key, record) in records {
-            let Some((_, usual)) = policies.limit(key.limit) else { continue };
+            let Some((policy, usual)) = policies.limit(key.limit) else { continue };
             let Ok(limit) = usual.with_quantity(record.quantity) else { continue };
             let lasts = limit.refill_time().max(limit.window.usual_length());
             // A recovering region waits for all `strict` records, however short their windows.
             if (lasts >= LASTS_MIN || limit.is_strict())
                 && let Some(shape) = self.node.shape_of(&limit).filter(LimitShape::is_global)
             {
+                if policy.is_ban() {
+                    self.renew_tombstones(key, shape, &record.entries, cluster);
+                }
                 let shows = clock.store_time_of(cluster);
                 changes.extend(self.sweep_record(key, &shape, record, now, cluster, shows));
             }
         }
         changes
+    }
+
+    /// Copies the tombstones of long bans into the current window, since a record drops the entries of old ones.
+    fn renew_tombstones(&self, key: Key, shape: LimitShape, entries: &Entries, now: ClusterTime) {
+        let window_id = shape.window.id_at(now);
+        let renewed: Entries = entries
+            .of(window_id.previous())
+            .filter(|entry| entry.lifted_ban_ends().is_some_and(|ends| ends.end > now))
+            .map(|entry| Entry { window_id, ..*entry })
+            .filter(|entry| entries.find(entry).is_none())
+            .collect();
+        if !renewed.is_empty() {
+            self.queue_for_all(Change::copy(key.caller, shape, window_id, &renewed));
+        }
     }
 
     fn sweep_record(
@@ -89,6 +108,12 @@ impl<G: GuardFamily> Records<G> {
         // The copies of a `strict` record already include it.
         let ahead = Change::copy(key.caller, *shape, shape.window.id_at(cluster).next(), &entries);
         let ahead = Some(ahead).filter(|change| !change.entries.is_empty() && !shape.is_strict());
-        Change::copies(key.caller, *shape, &entries, empty_at, cluster).chain(ahead).collect()
+        let ended = (shape.window.usual_length() >= MIN_BILLING_WINDOW)
+            .then(|| {
+                Change::copy(key.caller, *shape, shape.oldest_at(cluster).previous(), &entries)
+            })
+            .filter(|change| change.is_of_use(cluster));
+        let live = Change::copies(key.caller, *shape, &entries, empty_at, cluster);
+        ended.into_iter().chain(live).chain(ahead).collect()
     }
 }

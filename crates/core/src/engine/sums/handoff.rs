@@ -42,13 +42,13 @@ struct PendingSum {
 }
 
 impl PendingSum {
-    fn new(sum: &UnwrittenSum, now: ClusterTime) -> Self {
+    fn new(sum: &UnwrittenSum) -> Self {
         Self {
             caller: sum.key.caller,
             limit: WireLimit::of(&sum.shape, sum.window_id),
             is_regional: !sum.shape.is_global(),
             is_log: sum.shape.counting == Counting::SlidingLog,
-            units: sum.still_counting(now).1,
+            units: sum.units,
             empty_at: sum.empty_at,
             nodes: sum.nodes,
         }
@@ -89,31 +89,40 @@ impl PendingBatch {
         self.sums.iter().map(usage).collect()
     }
 
-    fn restore(&self, now: ClusterTime) -> Option<SumBatch> {
+    fn restore(&self, adopted_at: MonoTime, now: ClusterTime) -> Option<SumBatch> {
         let sums: Vec<_> = self.sums.iter().map(|sum| sum.restore(now)).collect::<Option<_>>()?;
         let Self { idempotency, in_doubt, .. } = *self;
         let is_valid = (1..=CALL_LIMITS_MAX).contains(&sums.len());
-        is_valid.then_some(SumBatch { idempotency, sums, stored: None, in_doubt })
+        is_valid.then_some(SumBatch {
+            idempotency,
+            sums,
+            stored: None,
+            in_doubt: in_doubt.then_some(adopted_at),
+        })
     }
 }
 
 impl<G: GuardFamily> SumWriter<G> {
-    /// Removes all sums, and returns those that still count and that the store is not known to have.
+    /// Removes all sums, and returns those that are still retained and that the store is not known to have.
     pub(crate) fn take_pending(&self, now: MonoTime) -> Vec<PendingBatch> {
         let cluster = self.node.cluster_time(now);
         let mut sums = Vec::new();
         let mut batches = self.queue.with(|queue| {
             for shard in &self.node.shards {
-                shard.with(|shard| shard.unwritten.take(usize::MAX, &mut sums));
+                shard.with(|shard| shard.unwritten.take(usize::MAX, cluster, &mut sums));
             }
             queue.has_sums = false;
             mem::take(&mut queue.batches)
         });
+        for batch in batches.iter_mut().filter(|batch| batch.stored.is_none()) {
+            self.drop_expired(&mut batch.sums, batch.in_doubt.is_some(), cluster);
+        }
+        self.drop_expired(&mut sums, false, cluster);
         for sum in batches.iter().flat_map(|batch| &batch.sums).chain(&sums) {
             self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
         }
 
-        let still_counts = |sum: &UnwrittenSum| sum.still_counting(cluster).1 > 0;
+        let still_counts = |sum: &UnwrittenSum| sum.units > 0;
         batches.retain(|batch| batch.stored.is_none() && batch.sums.iter().any(still_counts));
         sums.retain(still_counts);
         sums.sort_by_key(|sum| (self.bucket_of(sum), sum.window_id));
@@ -123,8 +132,8 @@ impl<G: GuardFamily> SumWriter<G> {
 
         let export = |batch: SumBatch| PendingBatch {
             idempotency: batch.idempotency,
-            sums: batch.sums.iter().map(|sum| PendingSum::new(sum, cluster)).collect(),
-            in_doubt: batch.in_doubt,
+            sums: batch.sums.iter().map(PendingSum::new).collect(),
+            in_doubt: batch.in_doubt.is_some(),
         };
         batches.into_iter().map(export).collect()
     }
@@ -136,15 +145,15 @@ impl<G: GuardFamily> SumWriter<G> {
     /// Queues another node's batch. Returns its usage instead if it is invalid.
     pub(crate) fn adopt(&self, now: MonoTime, pending: &PendingBatch) -> Vec<PendingUsage> {
         let cluster = self.node.cluster_time(now);
-        let Some(batch) = pending.restore(cluster) else { return pending.usage() };
+        let Some(batch) = pending.restore(now, cluster) else { return pending.usage() };
 
         // The table only informs `degrade`: the batch is written even if the table is full.
         for mut sum in batch.sums.iter().copied() {
-            if matches!(sum.shape.counting, Counting::Bucket { .. }) {
+            if sum.has_level() {
                 // Batched units do not drain, so they would fill the token bucket for the rest of the outage.
                 sum.units = 0;
             }
-            self.node.with_shard(sum.key, |shard| shard.unwritten.add(&mut sum, true, cluster));
+            self.node.add_unwritten(&mut sum, true, cluster);
         }
         self.queue.with(|queue| queue.batches.push_back(batch));
         Vec::new()

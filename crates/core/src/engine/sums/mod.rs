@@ -5,16 +5,19 @@
 
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
-use super::{DueCommand, StoreResult, node::NodeState, peers::Peers, records::Records};
+use super::{
+    DueCommand, LossCause, PendingUsage, StoreResult, handoff::total_units, node::NodeState,
+    peers::Peers, records::Records,
+};
 use crate::{
     check::{CheckTicket, plan::PlannedLimit},
     counts::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
-    store::{CallerBucket, Idempotency, Operation, StoreCommand, StoreReply, Work},
+    store::{Basis, CallerBucket, Idempotency, Operation, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
-    time::{Micros, MonoTime, StoreTime},
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 pub(super) mod handoff;
@@ -22,7 +25,7 @@ pub(super) mod handoff;
 /// Sums in one command, and commands under way.
 const OPERATIONS_MAX: usize = 64;
 const CALLS_MAX: usize = 8;
-/// The most checks that wait under their own idempotency keys. Further ones enter the sums.
+/// The most checks that wait under their own idempotency keys. Further ones count as uncertain.
 const NAMED_MAX: usize = 4_096;
 /// How long the store remembers a batch.
 pub(super) const BATCH_KEPT: Micros = Micros::from_secs(600);
@@ -36,8 +39,8 @@ pub(crate) struct SumBatch {
     sums: Vec<UnwrittenSum>,
     /// If the store has answered it as a repeat, which brings no counts. Its next command reads them.
     stored: Option<StoredBatch>,
-    /// Whether the store may have applied it without replying.
-    in_doubt: bool,
+    /// The first time that the store may have applied it without replying.
+    in_doubt: Option<MonoTime>,
 }
 
 /// In which epoch the store has had a batch, and when it forgets its idempotency key.
@@ -61,7 +64,18 @@ enum BatchStep {
     Send(Option<StoredBatch>),
 }
 
+impl UnwrittenSum {
+    pub(super) const fn usage(&self, in_doubt: bool) -> PendingUsage {
+        PendingUsage { key: self.key, window_id: self.window_id, units: self.units, in_doubt }
+    }
+}
+
 impl SumBatch {
+    /// Whether a client's retry replays the stored response, which then needs exactly one operation per limit.
+    const fn has_client_key(&self) -> bool {
+        self.idempotency.fingerprint != 0
+    }
+
     fn next_after(&self, result: &StoreResult) -> BatchStep {
         // A store in another epoch may have lost the batch. Its idempotency key tells, until it expires.
         let may_be_lost = |reply: &StoreReply| {
@@ -94,19 +108,9 @@ pub(crate) struct SumQueue {
     turn: usize,
     calls: usize,
     not_before: MonoTime,
-    /// Units that no store will count: there was no room for their sum, or the store refused their record.
-    lost: u64,
 }
 
 impl SumQueue {
-    pub(crate) const fn lost(&self) -> u64 {
-        self.lost
-    }
-
-    pub(crate) const fn count_lost(&mut self, units: u64) {
-        self.lost = self.lost.saturating_add(units);
-    }
-
     /// Whether anything is not written yet.
     pub(crate) fn has_work(&self) -> bool {
         self.has_sums || self.calls > 0 || !self.batches.is_empty()
@@ -141,16 +145,14 @@ impl<G: GuardFamily> SumWriter<G> {
         Self { queue: Guard::new(SumQueue::default()), node, peers, records }
     }
 
-    /// Notes that a check was admitted without the store, under the limits that `passes` names. `may_be_charged`: the
-    /// store may have carried its command out. It is then counted twice, unless it has an idempotency key.
-    pub(crate) fn add(
+    /// The units that an admitted check adds to the limits that it `passes`.
+    pub(crate) fn of_check(
         &self,
-        now: MonoTime,
+        cluster: ClusterTime,
         ticket: &CheckTicket,
         passes: &[bool],
-        may_be_charged: bool,
-    ) {
-        let (cluster, nodes) = (self.node.cluster_time(now), self.peers.live_nodes());
+    ) -> Vec<UnwrittenSum> {
+        let nodes = self.peers.live_nodes();
         let sums = ticket.planned.iter().zip(passes).filter_map(|(plan, passes)| {
             let shape =
                 self.node.shape_of(plan.limit()).filter(|shape| *passes && !shape.is_strict())?;
@@ -158,32 +160,55 @@ impl<G: GuardFamily> SumWriter<G> {
             let sum = UnwrittenSum { key, shape, window_id, units, empty_at: cluster, nodes };
             (units > 0).then_some(sum)
         });
-        let mut sums: Vec<_> = sums.collect();
+        sums.collect()
+    }
+
+    /// Queues the units of a check that was admitted without the store. If it `may_be_charged` already, they can only
+    /// be written under its idempotency key. Returns false if that is impossible.
+    pub(crate) fn add(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        passes: &[bool],
+        may_be_charged: bool,
+    ) -> bool {
+        let cluster = self.node.cluster_time(now);
+        let mut sums = self.of_check(cluster, ticket, passes);
         // The batch stands for the check if it has all its charges, and begins with the same key on the same server.
         let bucket = |plan: &PlannedLimit| self.node.bucket_of(plan.key.caller);
         let is_one_step = sums.len() == ticket.planned.iter().filter(|plan| plan.cost > 0).count()
             && ticket.planned.first().is_some_and(|first| first.cost > 0)
             && ticket.planned.windows(2).all(|pair| bucket(&pair[0]) == bucket(&pair[1]));
-        // A reservation that the store has made expires, and is refunded. So its sum is the only charge.
+        // A client that retries a reservation expects a hold, which a batch does not make.
         let is_repeated = may_be_charged && is_one_step && ticket.reserve.is_none();
         self.queue.with(|queue| {
             let idempotency =
                 ticket.idempotency.filter(|_| is_repeated && queue.batches.len() < NAMED_MAX);
+            if may_be_charged && idempotency.is_none() {
+                return false;
+            }
+
             sums.retain_mut(|sum| {
-                let has_room = self.node.with_shard(sum.key, |shard| {
-                    shard.unwritten.add(sum, idempotency.is_some(), cluster)
-                });
-                queue.count_lost(if has_room { 0 } else { sum.units });
+                let has_room = self.node.add_unwritten(sum, idempotency.is_some(), cluster);
+                if !has_room {
+                    self.node.record_lost(LossCause::Overflow, [sum.usage(idempotency.is_some())]);
+                }
                 has_room
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
-                    let batch = SumBatch { idempotency, sums, stored: None, in_doubt: true };
+                    let batch = SumBatch {
+                        idempotency,
+                        sums,
+                        stored: None,
+                        in_doubt: Some(ticket.sent_at),
+                    };
                     queue.batches.push_back(batch);
                 }
                 _ => queue.has_sums |= !sums.is_empty(),
             }
-        });
+            true
+        })
     }
 
     /// The next command that writes sums, if one is due.
@@ -209,22 +234,80 @@ impl<G: GuardFamily> SumWriter<G> {
             return Some((StoreCommand::new(reads), batch));
         }
         let cluster = self.node.cluster_time(now);
-        let write = |sum: &mut UnwrittenSum| {
-            let (window_id, cost) = sum.still_counting(cluster);
-            sum.window_id = window_id;
-            // A sum that no longer counts keeps its place: the store finds the batch by its first key.
-            operation(sum, if cost > 0 { Work::Report { cost } } else { Work::Refresh })
-        };
-        let writes = batch.sums.iter_mut().map(write).collect();
+        if batch.in_doubt.is_some_and(|since| now.since(since) >= batch.idempotency.ttl) {
+            self.drop_uncertain(&mut batch.sums);
+        }
+        self.drop_expired(&mut batch.sums, batch.in_doubt.is_some(), cluster);
+        let mut writes = Vec::new();
+        let mut drained = Vec::new();
+        for sum in &batch.sums {
+            // Drained units only count: raising a bucket's level by them would lock the caller out.
+            let count_only =
+                |cost| Operation { basis: Basis::Count, ..operation(sum, Work::Report { cost }) };
+            let level = if sum.is_bucket() { sum.level(cluster) } else { sum.units };
+            writes.push(if sum.units == 0 {
+                // An expired sum keeps its position, because the store finds the batch by its first key.
+                operation(sum, Work::Refresh)
+            } else if level == 0 {
+                count_only(sum.units)
+            } else if level == sum.units || batch.has_client_key() {
+                operation(sum, Work::Report { cost: sum.units })
+            } else {
+                drained.push(count_only(sum.units - level));
+                operation(sum, Work::Report { cost: level })
+            });
+        }
+        writes.append(&mut drained);
         Some((StoreCommand::idempotent(batch.idempotency, writes), batch))
+    }
+
+    /// Removes units that cannot be retried safely: the store may have applied them, and forgotten their key since.
+    fn drop_uncertain(&self, sums: &mut [UnwrittenSum]) {
+        for sum in sums {
+            self.node.count_uncertain(sum.units);
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
+            sum.units = 0;
+        }
+    }
+
+    /// Removes the units whose window is no longer retained, and records them as lost. A bucket's remaining level moves
+    /// to the current window instead.
+    fn drop_expired(&self, sums: &mut [UnwrittenSum], in_doubt: bool, now: ClusterTime) {
+        for sum in sums.iter_mut().filter(|sum| !sum.is_retained(now)) {
+            let expired = UnwrittenSum { units: sum.units - sum.level(now), ..*sum };
+            self.node.record_lost(LossCause::Expired, [expired.usage(in_doubt)]);
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(&expired));
+
+            sum.units -= expired.units;
+            if sum.units > 0 {
+                sum.window_id = sum.shape.window.id_at(now);
+            }
+        }
+    }
+
+    /// The matching units that are waiting or in flight.
+    pub(crate) fn pending_usage(&self, wanted: &impl Fn(&PendingUsage) -> bool) -> u64 {
+        let shards = self.node.shards.iter().map(|shard| {
+            shard.with(|shard| {
+                total_units(shard.unwritten.iter().map(|sum| sum.usage(false)), wanted)
+            })
+        });
+        let in_tables = shards.fold(0, u64::saturating_add);
+
+        // A full table does not list adopted batches.
+        self.queue.with(|queue| {
+            let batched = queue.batches.iter().flat_map(|batch| &batch.sums);
+            total_units(batched.map(|sum| sum.usage(false)), wanted).max(in_tables)
+        })
     }
 
     /// Makes batches of the oldest sums of the next shards.
     fn begin_batches(&self, queue: &mut SumQueue, now: MonoTime) {
+        let cluster = self.node.cluster_time(now);
         let mut sums = Vec::new();
         for _ in 0..self.node.shards.len() {
             self.node.shards[queue.turn]
-                .with(|shard| shard.unwritten.take(OPERATIONS_MAX, &mut sums));
+                .with(|shard| shard.unwritten.take(OPERATIONS_MAX, cluster, &mut sums));
             queue.turn = (queue.turn + 1) % self.node.shards.len();
             if sums.len() == OPERATIONS_MAX {
                 break;
@@ -233,8 +316,8 @@ impl<G: GuardFamily> SumWriter<G> {
         if sums.len() < OPERATIONS_MAX {
             queue.has_sums = false;
         }
-        let cluster = self.node.cluster_time(now);
-        for over in sums.extract_if(.., |sum| sum.still_counting(cluster).1 == 0) {
+        self.drop_expired(&mut sums, false, cluster);
+        for over in sums.extract_if(.., |sum| sum.units == 0) {
             self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
         }
         // A record takes its windows in order.
@@ -250,13 +333,16 @@ impl<G: GuardFamily> SumWriter<G> {
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
         let idempotency = self.node.random_idempotency(BATCH_KEPT);
-        SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: false }
+        SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: None }
     }
 
     /// Handles the result of a command that writes sums.
     pub(crate) fn handle(&self, time: CallTime, mut batch: SumBatch, result: &StoreResult) {
-        let CallTime { now, cluster, .. } = time;
-        batch.in_doubt |= result.as_ref().is_err_and(|failure| !failure.was_not_applied());
+        let now = time.now;
+        if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
+            batch.in_doubt.get_or_insert(time.sent_at);
+        }
+
         let next = batch.next_after(result);
         if matches!(next, BatchStep::End | BatchStep::Lose) {
             // What was read may have been charged in an earlier epoch.
@@ -277,7 +363,12 @@ impl<G: GuardFamily> SumWriter<G> {
             queue.calls -= 1;
             match next {
                 BatchStep::End => {}
-                BatchStep::Lose => queue.count_lost(batch.sums[0].still_counting(cluster).1),
+                BatchStep::Lose => {
+                    self.node.record_lost(
+                        LossCause::Rejected,
+                        [batch.sums[0].usage(batch.in_doubt.is_some())],
+                    );
+                }
                 BatchStep::Split => {
                     queue.batches.extend(batch.sums.chunks(1).map(|one| self.batch_of(one)));
                 }

@@ -107,8 +107,8 @@ fn settlements_refunds_and_resets_find_the_callers_own_period() {
     assert_eq!((world.stored_in(OCTOBER), world.stored_in(NOVEMBER)), ([20; 2], [0; 2]));
 
     let (Key { caller, limit }, at) = (world.key("k", 0), world.nodes[0].cluster_time(world.now));
-    let reset = CallerReset { id: 7, at, caller, limit, anchor: Anchor::parse(LATE) };
-    assert!(world.nodes[1].reset_caller(world.now, reset, true));
+    let reset = CallerReset { at, caller, limit, anchor: Anchor::parse(LATE) };
+    assert!(world.apply_reset(1, reset, true));
     world.run(2_000);
     assert_eq!(world.stored_in(OCTOBER), [0; 2]);
 }

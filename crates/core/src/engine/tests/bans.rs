@@ -1,4 +1,4 @@
-//! Bans, and the direct resets that lift them.
+//! Bans, and the resets that lift them.
 use super::*;
 
 const MINUTE: Micros = Micros::from_secs(60);
@@ -20,16 +20,6 @@ impl World {
     fn exceed(&mut self, at: usize) {
         assert!(self.ask(at, "k", 5));
         assert_eq!(self.refusal(at), Some((Reason::Banned, MINUTE)));
-    }
-
-    fn reset_directly(&mut self, at: usize, lifts_ban: bool) -> DirectReset {
-        let (Key { caller, limit }, resets) = (self.key("k", 0), self.nodes[at].resets());
-        let reset = CallerReset { id: 0, at: ClusterTime(0), caller, limit, anchor: None };
-        let (command, ticket) = resets
-            .plan_direct(&self.policies, self.now, reset, at == 0, lifts_ban)
-            .expect("the limit");
-        let result = self.apply(at, &command);
-        self.nodes[at].resets().handle_direct(self.now, ticket, &result)
     }
 }
 
@@ -124,32 +114,38 @@ fn a_shadow_ban_refuses_nothing() {
 }
 
 #[test]
-fn both_kinds_of_reset_lift_a_ban() {
-    for is_direct in [false, true] {
-        let mut world = world("eventual", "algorithm = 'sliding-window'");
-        world.exceed(1);
-        world.run(11_000);
-        let (Key { caller, limit }, at) =
-            (world.key("k", 0), world.nodes[0].cluster_time(world.now));
-        for node in 0..3 {
-            if is_direct {
-                assert_eq!(world.reset_directly(node, false), DirectReset::Banned);
-            } else {
-                let reset = CallerReset { id: 7, at, caller, limit, anchor: None };
-                assert!(world.nodes[node].reset_caller(world.now, reset, node == 0));
-            }
+fn a_reset_lifts_a_ban_everywhere_but_not_the_next_one() {
+    let mut world = world("eventual", "algorithm = 'sliding-window'");
+    world.exceed(1);
+    world.run(11_000);
+
+    world.reset_at(0, 0);
+    world.run(1_500);
+    assert_eq!(world.used_everywhere(), [0; 4]);
+    assert!((0..4).all(|at| world.ask(at, "k", 0)));
+
+    world.exceed(2);
+    world.run(30_000);
+    assert!((0..4).all(|at| world.check(at, 1).reason == Some(Reason::Banned)));
+}
+
+#[test]
+fn a_region_that_missed_a_reset_does_not_bring_the_ban_back() {
+    for partition_secs in [5, 3 * 3_600] {
+        let mut world = World::of(&banning(5, "1d"), &[EU, US, AP]);
+        assert!(world.ask(2, "k", 5) && !world.ask(2, "k", 1));
+        world.run(2_000);
+
+        (0..2).for_each(|at| world.disconnect(2, at));
+        world.reset_at(0, 0);
+        for _ in 0..partition_secs * 4 {
+            world.step(250, &mut |_, _| true, &mut |_| Fate::Done);
         }
-        // The caller keeps trying, and meets no region that has its use and not its ban.
-        for _ in 0..90 {
-            world.run(10);
-            assert!(!world.ask(2, "k", 1));
-        }
-        for node in (0..3).filter(|_| is_direct) {
-            assert_eq!(world.reset_directly(node, true), DirectReset::Done);
-        }
-        world.run(1_500);
-        assert_eq!(world.used_everywhere(), [0; 4]);
-        assert!((0..4).all(|at| world.ask(at, "k", 1)));
+        assert!(!world.ask(2, "k", 0));
+
+        (0..2).for_each(|at| world.connect(2, at));
+        world.run(60_000);
+        assert!((0..3).all(|at| world.ask(at, "k", 1)), "after {partition_secs} s");
     }
 }
 
@@ -201,7 +197,7 @@ fn a_long_ban_outlives_its_marker_and_a_lost_store() {
     assert_eq!(reason, Reason::Banned);
     assert!(wait.as_secs_ceil().abs_diff(21 * 3_600) < 10, "{wait:?}");
 
-    assert_eq!(world.reset_directly(0, true), DirectReset::Done);
+    world.reset_at(0, 0);
     assert!(world.ask(0, "k", 1));
 }
 

@@ -135,10 +135,10 @@ pub(super) fn refusing(bad: Key, call: &StoreCall) -> Fate {
 }
 
 #[test]
-fn a_call_without_a_reply_counts_twice_unless_it_has_an_idempotency_key() {
+fn a_call_without_a_reply_is_written_again_only_under_an_idempotency_key() {
     for (options, is_carried_out, used) in [
-        (CheckOptions::default(), true, 8),
-        (CheckOptions::default(), false, 4),
+        (CheckOptions::default(), true, 4),
+        (CheckOptions::default(), false, 0),
         (named("a"), true, 4),
         (named("a"), false, 4),
     ] {
@@ -189,13 +189,13 @@ fn refused_requests_of_invented_keys_take_no_room() {
 }
 
 #[test]
-fn records_leave_the_cache_when_their_window_is_over() {
+fn records_leave_the_cache_when_the_next_window_is_over() {
     let mut world = three_regions();
     names(3).iter().for_each(|name| assert!(world.ask(0, name, 1)));
     world.run(500);
     let cached = |world: &World| [0, 1].map(|at| world.nodes[at].stats().cached);
     assert_eq!(cached(&world), [6, 0], "a node that only merges caches nothing");
-    world.run(100_000);
+    world.run(160_000);
     assert_eq!(cached(&world), [3, 0]);
 }
 
@@ -221,7 +221,6 @@ fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
     }
 }
 
-/// A call that timed out is charged as a part of a sum. Carried out after that, it would be charged twice.
 #[test]
 fn a_call_that_was_given_up_is_not_carried_out_any_more() {
     let mut world =

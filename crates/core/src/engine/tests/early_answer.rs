@@ -1,64 +1,158 @@
-//! Checks whose client is answered before the store has replied.
+//! Checks whose client gets a decision before the store has replied.
 use super::*;
 use crate::check::EarlyAnswer;
 
 impl World {
-    /// Plans a check whose client may be answered early.
-    fn plan_early(&self, options: &CheckOptions<'_>) -> (StoreCommand, CheckTicket, EarlyAnswer) {
-        let ((command, mut ticket), early) = (self.plan(0, 1, options), EarlyAnswer::default());
+    /// Plans a check and lets it time out. Also returns whether the client was admitted.
+    fn time_out_check(
+        &self,
+        cost: u64,
+        options: &CheckOptions<'_>,
+    ) -> (StoreCommand, CheckTicket, bool) {
+        let (command, mut ticket) = self.plan(0, cost, options);
+        let early = EarlyAnswer::default();
         ticket.allow_early_answer(early.clone());
-        (command, ticket, early)
+        let decision = self.nodes[0].answer_early(self.now, &ticket, &early).expect("no reply yet");
+        (command, ticket, decision.allowed)
     }
 
-    /// Answers the client of a check whose first ticket still waits. Returns whether the request is admitted.
-    fn answer_early(&self, options: &CheckOptions<'_>) -> bool {
-        let (_, mut second) = self.plan(0, 1, options);
-        second.give_early_answer();
-        self.complete(0, second, Err(StoreFailure::Timeout)).allowed
+    /// Runs a check that times out before its call ends. Returns whether the client was admitted.
+    fn check_late(&mut self, cost: u64, options: &CheckOptions<'_>, fate: Fate) -> bool {
+        let (command, ticket, allowed) = self.time_out_check(cost, options);
+        let result = fate.of(|| self.apply(0, &command)).flatten();
+        self.complete(0, ticket, result);
+        allowed
+    }
+
+    fn uncertain_units(&self) -> u64 {
+        self.nodes[0].status(self.now).uncertain_units
     }
 }
 
+fn two_regions(on_store_failure: &str) -> World {
+    let limit = "quantity = 100\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
+    World::of(&policy(&format!("on_store_failure = '{on_store_failure}'"), limit), &[EU, US])
+}
+
+fn strict_regions() -> World {
+    let policies = global(100, "strict", "window = '1h'");
+    let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
+    world.run(6_000);
+    world
+}
+
 #[test]
-fn a_check_that_is_answered_early_counts_once_if_it_was_admitted_or_charged() {
-    for (failure, fate, used) in [
-        ("degrade", FATES[0], 1),
-        ("degrade", FATES[2], 1),
-        ("closed", FATES[0], 1),
-        ("closed", FATES[2], 0),
+fn usage_matches_the_clients_decision_or_counts_as_uncertain() {
+    // By fate: charged, charged without a reply, not charged without a reply, never sent.
+    for (mode, kind, used, uncertain) in [
+        ("degrade", "plain", [4, 4, 0, 4], [0, 4, 4, 0]),
+        ("degrade", "keyed", [4; 4], [0; 4]),
+        ("degrade", "reservation", [4; 4], [0; 4]),
+        ("degrade", "prepaid", [4, 4, 0, 4], [0, 4, 4, 0]),
+        ("closed", "plain", [0, 4, 0, 0], [0, 4, 4, 0]),
+        ("closed", "keyed", [4, 4, 0, 0], [4, 4, 4, 0]),
+        ("closed", "reservation", [0; 4], [0; 4]),
+        ("closed", "prepaid", [0, 4, 0, 0], [0, 4, 4, 0]),
     ] {
-        let mut world = World::of(
-            &POLICIES.replace("key =", &format!("on_store_failure = '{failure}'\nkey =")),
-            &[EU, US],
-        );
-        let (command, ticket, early) = world.plan_early(&CheckOptions::default());
-        assert!(early.begin());
-        assert_eq!(world.answer_early(&CheckOptions::default()), failure == "degrade");
-        if failure == "closed" {
-            early.note_refusal();
+        for (index, fate) in FATES.into_iter().enumerate() {
+            let mut world = two_regions(mode);
+            let mut options = match kind {
+                "plain" => CheckOptions::default(),
+                "keyed" => named("a"),
+                _ => world.reserving(0),
+            };
+            if let Some(terms) = &mut options.reserve {
+                terms.charge_on_expiry = kind == "prepaid";
+            }
+
+            assert_eq!(world.check_late(4, &options, fate), mode == "degrade");
+            world.run(7_000);
+
+            let case = format!("{mode}, {kind}, {fate:?}");
+            assert_eq!(
+                [EU, US].map(|region| world.stored(region, "k")),
+                [used[index]; 2],
+                "{case}"
+            );
+            assert_eq!(world.uncertain_units(), uncertain[index], "{case}");
+            assert_eq!(world.nodes[0].stats().unwritten, 0, "{case}");
+            assert!(!world.nodes[0].status(world.now).has_unwritten, "{case}");
         }
-        let result = fate.of(|| world.apply(0, &command)).flatten();
-        world.complete(0, ticket, result);
-        world.run(500);
-        assert_eq!(world.used_everywhere(), [used; 2], "{failure}, {fate:?}");
     }
 }
 
-/// The store's timeout and the client's deadline may end at the same moment.
 #[test]
-fn a_late_failure_is_no_answer_to_an_idempotency_key() {
-    let mut world = World::new(&[EU]);
-    let (_, ticket, early) = world.plan_early(&named("a"));
-    assert!(early.begin());
-    world.complete(0, ticket, Err(StoreFailure::Timeout));
-    assert!(world.answer_early(&named("a")));
-    world.run(500);
-    assert_eq!(world.used(0, "k"), 1);
+fn an_admission_that_the_store_denies_late_is_written() {
+    let mut world = two_regions("open");
+    assert!(world.ask(0, "k", 40));
+    assert!(world.check_late(70, &CheckOptions::default(), Fate::Done));
+    world.run(2_000);
+    assert_eq!(world.used_everywhere(), [110; 2]);
 }
 
 #[test]
-fn a_reply_that_is_being_evaluated_answers_the_client() {
-    let world = World::new(&[EU]);
-    let (_, ticket, early) = world.plan_early(&CheckOptions::default());
-    assert!(world.complete(0, ticket, Err(StoreFailure::Timeout)).allowed);
-    assert!(!early.begin() && !early.is_given());
+fn units_in_flight_count_against_the_limit() {
+    let mut world = two_regions("degrade");
+    let (_, _ticket, allowed) = world.time_out_check(70, &CheckOptions::default());
+    assert!(allowed && !world.ask(0, "k", 31));
+    assert_eq!(world.nodes[0].pending_usage(|_| true), 70);
+
+    // A node that stops will never see the reply.
+    assert!(world.nodes[0].take_pending(&SECRET, world.now).is_empty());
+    assert_eq!(world.uncertain_units(), 70);
+}
+
+#[test]
+fn a_strict_charge_is_reversed_once() {
+    for fate in FATES {
+        let mut world = strict_regions();
+        assert!(world.ask(0, "k", 10));
+        assert!(!world.check_late(4, &CheckOptions::default(), Fate::Done));
+        assert_eq!(world.nodes[0].pending_usage(|_| true), 4);
+
+        world.run_with(
+            2_000,
+            |call| if call.task() == StoreTask::Reversal { fate } else { Fate::Done },
+        );
+        world.run(2_000);
+        assert_eq!([EU, US].map(|region| world.stored(region, "k")), [10; 2], "{fate:?}");
+        assert_eq!(world.uncertain_units(), 0);
+    }
+}
+
+#[test]
+fn a_reversal_is_not_sent_to_a_store_that_has_lost_data() {
+    let mut world = strict_regions();
+    world.check_late(4, &CheckOptions::default(), Fate::Done);
+    world.wipe(EU);
+    world.nodes[0].handle_epoch(world.now, CallerBucket::ALL, world.stores[EU].epoch());
+    world.run(2_000);
+    assert_eq!((world.stored(EU, "k"), world.uncertain_units()), (4, 4));
+}
+
+#[test]
+fn a_slot_that_is_granted_late_is_released() {
+    for mode in ["open", "closed"] {
+        let limit = "algorithm = 'concurrency'\nquantity = 1\nwindow = '1m'\nscope = 'region'";
+        let mut world = World::of(&policy(&format!("on_store_failure = '{mode}'"), limit), &[EU]);
+        world.check_late(1, &CheckOptions::default(), Fate::Done);
+        world.run(2_000);
+        assert!(world.ask(0, "k", 1), "{mode}");
+    }
+}
+
+#[test]
+fn a_timeout_that_loses_the_race_leaves_no_trace() {
+    let mut world = two_regions("degrade");
+    let (command, mut ticket) = world.plan(0, 30, &named("a"));
+    let early = EarlyAnswer::default();
+    ticket.allow_early_answer(early.clone());
+    let (_, second) = world.plan(0, 30, &named("a"));
+    let result = world.apply(0, &command);
+    assert!(world.complete(0, ticket, result).allowed);
+
+    assert_eq!(world.nodes[0].answer_early(world.now, &second, &early), None);
+    assert!(!world.check_with(0, 30, &named("a")).degraded);
+    world.down = Some(EU);
+    assert!(world.ask(0, "k", 70));
 }

@@ -33,6 +33,26 @@ fn siblings_heal_global_and_regional_limits_from_their_caches() {
 }
 
 #[test]
+fn write_back_restores_the_previous_window() {
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let limit =
+            format!("quantity = 100\nscope = 'region'\nwindow = '1h'\nalgorithm = '{algorithm}'");
+        let mut world = World::of(&policy("", &limit), &[EU]);
+        assert!(world.ask(0, "idle", 3) && world.ask(0, "active", 5));
+
+        // Let the cache sweep visit both records after their window has ended.
+        world.now += Micros::from_secs(3_600);
+        world.run(30_000);
+        assert!(world.ask(0, "active", 1));
+
+        world.wipe(EU);
+        assert!(world.ask(0, "active", 1));
+        world.run(1_000);
+        assert_eq!([world.stored(EU, "idle"), world.stored(EU, "active")], [3, 5], "{algorithm}");
+    }
+}
+
+#[test]
 fn a_spent_window_stays_spent_before_the_write_back_but_not_after_a_refund() {
     let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, EU]);
     assert!(world.ask(0, "k", 10));

@@ -50,6 +50,7 @@ mod reset;
 mod strict;
 mod transfers;
 mod units;
+mod unwritten;
 mod update;
 
 const POLICIES: &str = r#"

@@ -2,45 +2,83 @@
 use super::*;
 
 impl World {
-    /// Requests the reset of `k` under a limit at the first node.
-    fn reset(&mut self, limit: usize) -> CallerReset {
-        let (key, at) = (self.key("k", limit), self.nodes[0].cluster_time(self.now));
-        let reset = CallerReset {
-            id: self.nodes[0].hold_id().0,
-            at,
-            caller: key.caller,
-            limit: key.limit,
-            anchor: None,
-        };
-        assert!(self.nodes[0].reset_caller(self.now, reset, true));
-        self.run(500);
+    /// Returns whether the node's store has confirmed the reset.
+    pub(super) fn apply_reset(&mut self, node: usize, reset: CallerReset, is_origin: bool) -> bool {
+        let mut step = self.nodes[node].resets().begin(&self.policies, self.now, reset, is_origin);
+        while let ResetStep::Send(command, ticket) = step {
+            let result = self.apply(node, &command);
+            step = self.nodes[node].resets().handle(self.now, ticket, &result);
+        }
+        matches!(step, ResetStep::Done)
+    }
+
+    /// Resets `k` under a limit, without a message to the other regions.
+    pub(super) fn reset_at(&mut self, node: usize, limit: usize) -> CallerReset {
+        let Key { caller, limit } = self.key("k", limit);
+        let at = self.nodes[node].cluster_time(self.now);
+        let reset = CallerReset { at, caller, limit, anchor: None };
+        assert!(self.apply_reset(node, reset, true));
         reset
     }
 
-    /// Another node receives a reset.
-    fn pass_on(&mut self, at: usize, reset: CallerReset) {
-        assert!(self.nodes[at].reset_caller(self.now, reset, false));
+    fn reset(&mut self, limit: usize) -> CallerReset {
+        let reset = self.reset_at(0, limit);
         self.run(500);
+        reset
     }
 }
 
 #[test]
-fn a_reset_frees_a_caller_in_all_regions_once() {
+fn concurrent_resets_and_refunds_free_each_unit_once() {
     let mut world = three_regions();
-    (0..3).for_each(|at| assert!(world.ask(at, "k", 30)));
-    world.run(5_000);
-    let reset = world.reset(0);
-    assert_eq!(world.used_everywhere(), [0; 3]);
-    assert!(!world.ask(0, "k", 21), "the other limit keeps its count");
-    (1..3).for_each(|at| world.pass_on(at, reset));
-    world.reset(1);
-    assert!(world.ask(0, "k", 50));
-    world.pass_on(0, reset);
-    // A node that starts later ignores it, although the store has forgotten it.
-    world.run(61_000);
-    world.restart(0);
-    world.pass_on(0, reset);
-    assert_eq!(world.used_everywhere(), [50; 3]);
+    (0..3).for_each(|at| assert!(world.ask(at, "k", 20)));
+    let reservation = world.reserve(2, 10);
+    world.run(1_000);
+
+    world.reset_at(0, 0);
+    world.reset_at(1, 0);
+    assert_eq!(world.settle(2, &reservation, 4), Ok(4));
+    (0..3).for_each(|at| assert!(world.ask(at, "k", 5)));
+    world.run(1_000);
+    assert_eq!(world.used_everywhere(), [15; 3]);
+    assert!(!world.ask(0, "k", 26), "the other limit keeps its count");
+}
+
+#[test]
+fn a_remote_reset_empties_only_the_reservations_that_it_saw() {
+    for consistency in ["eventual", "strict"] {
+        let policies = global(1_000, consistency, "window = '1h'");
+        let mut world = World::tuned(&policies, &[EU, US], |node| node.regions = sharing(2));
+        world.run(6_000);
+        let seen = world.reserve(1, 20);
+        world.run(500);
+
+        world.reset_at(0, 0);
+        let unseen = world.reserve(1, 10);
+        assert!(world.ask(1, "k", 30));
+        world.run(500);
+
+        assert_eq!(world.settle(1, &seen, 0), Ok(0));
+        assert_eq!(world.settle(1, &unseen, 3), Ok(3));
+        world.run(500);
+        assert_eq!(world.used_everywhere(), [33; 2], "{consistency}");
+    }
+}
+
+#[test]
+fn a_late_message_spares_the_next_window_and_then_expires() {
+    let policies = policy("", "quantity = 9\nwindow = '2s'\nscope = 'region'");
+    let mut world = World::of(&policies, &[EU, US]);
+    let reset = world.reset_at(0, 0);
+    assert!(reset.needs_message(&world.policies));
+    world.run(2_000);
+
+    assert!(world.ask(1, "k", 7));
+    assert!(world.apply_reset(1, reset, false));
+    assert_eq!(world.used(1, "k"), 7);
+
+    world.run(4_000);
+    assert!(!world.apply_reset(1, reset, false));
 }
 
 #[test]
@@ -68,33 +106,21 @@ fn a_reset_frees_every_algorithm_and_the_use_of_a_dead_region() {
         world.run(if algorithm == "fixed-window" { 1_000 } else { 6_000 });
         world.kill(2);
         let reset = world.reset(0);
-        world.pass_on(1, reset);
+        assert_eq!(reset.needs_message(&world.policies), algorithm == "token-bucket");
+        assert!(world.apply_reset(1, reset, false));
         assert_eq!([0, 1].map(|at| world.used(at, "k")), [0; 2], "{algorithm}");
     }
 }
 
 #[test]
-fn a_reset_frees_the_use_of_other_regions_whichever_sibling_is_first() {
-    let mut world = World::new(&[EU, US, EU]);
-    assert!(world.ask(0, "k", 10) && world.ask(1, "k", 30));
-    world.run(5_000);
-    let (key, at) = (world.key("k", 0), world.nodes[0].cluster_time(world.now));
-    let reset = CallerReset { id: 7, at, caller: key.caller, limit: key.limit, anchor: None };
-    world.pass_on(2, reset);
-    assert!(world.nodes[0].reset_caller(world.now, reset, true));
-    world.run(500);
-    assert_eq!(world.used_everywhere(), [0; 3]);
-}
-
-#[test]
-fn a_reset_waits_for_its_store_and_outlives_a_loss_of_it() {
+fn a_reset_fails_without_its_store_and_outlives_a_loss_of_it() {
     let mut world = three_regions();
     assert!(world.ask(0, "k", 40));
+    let reset = world.reset(0);
+
     world.down = Some(EU);
-    world.reset(0);
+    assert!(!world.apply_reset(0, reset, true));
     world.down = None;
-    world.run(1_500);
-    assert_eq!(world.used_everywhere(), [0; 3]);
     world.wipe(EU);
     world.run(1_000);
     assert_eq!(world.used_everywhere(), [0; 3]);

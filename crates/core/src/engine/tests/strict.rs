@@ -135,12 +135,7 @@ fn a_reset_refunds_all_epochs_and_leaves_transfers_in_place() {
     world.wipe(US);
     world.run(5_000);
 
-    let Key { caller, limit } = world.key("k", 0);
-    let at = world.nodes[EU].cluster_time(world.now);
-    let reset = CallerReset { id: 7, at, caller, limit, anchor: None };
-    for region in [EU, US, AP] {
-        assert!(world.nodes[region].reset_caller(world.now, reset, region == EU));
-    }
+    world.reset_at(EU, 0);
     world.run(1_000);
     assert!(world.ask(US, "k", 90));
     assert!(!world.ask(EU, "k", 1));

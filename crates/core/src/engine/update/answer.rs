@@ -5,7 +5,7 @@ use alloc::{boxed::Box, vec::Vec};
 use super::{UpdateAnswer, UpdateError, UpdateTicket, reserved_of};
 use crate::{
     check::{CheckTicket, Decision, LimitVerdict, Reason, Reservation, plan},
-    engine::Engine,
+    engine::{Engine, LossCause},
     guard::{Guard, GuardFamily},
     ids::Key,
     policy::Algorithm,
@@ -26,8 +26,7 @@ impl<G: GuardFamily> Engine<G> {
         let peers = self.peers.snapshot(now);
         let each = || check.planned.iter().zip(replies);
         // As refusals, so that they have a waiting time.
-        let verdicts = each()
-            .map(|(plan, reply)| plan.verdict(false, reply.total(), reply.status, peers.cluster));
+        let verdicts = each().map(|(plan, reply)| plan.verdict_from(false, reply, peers.cluster));
         let mut verdicts = self.with_other_regions(now, check, verdicts.collect());
         for ((plan, reply), verdict) in each().zip(&mut verdicts) {
             if reply.allocation.is_none_or(|state| state.access == Access::Open) {
@@ -68,7 +67,9 @@ impl<G: GuardFamily> Engine<G> {
         mut ticket: Box<UpdateTicket>,
         reason: Reason,
     ) -> Result<Box<UpdateAnswer>, UpdateError> {
-        self.updates.with(|updates| updates.check_room(&ticket))?;
+        self.updates
+            .with(|updates| updates.check_room(&ticket))
+            .inspect_err(|_| self.drop_update(LossCause::Rejected, &ticket))?;
         let (progress, cluster) = (ticket.next_progress(), self.node.cluster_time(now));
         let before =
             ticket.queued.map_or(ticket.known, |before| Progress { kept: progress.kept, ..before });
@@ -94,6 +95,7 @@ impl<G: GuardFamily> Engine<G> {
         }
         let answer = ticket.answer(verdicts, Some(reason));
         ticket.queued = Some(ticket.goal);
+        ticket.pin_windows();
         self.updates.with(|updates| {
             updates.remember(now, &ticket);
             updates.put_back(now, ticket);

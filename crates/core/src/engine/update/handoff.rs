@@ -13,7 +13,7 @@ use crate::{
     engine::{Engine, PendingUsage, sums::BATCH_KEPT},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, Secret},
-    policy::{Algorithm, PolicySet, RequestLimit},
+    policy::{PolicySet, RequestLimit},
     store::{Amounts, COUNT_MAX, Idempotency, Progress},
     time::{Anchor, ClusterTime, MonoTime, StoreTime, WindowId},
 };
@@ -56,16 +56,15 @@ struct PendingPart {
 }
 
 impl PendingLimit {
-    fn new(plan: &PlannedLimit, slot: usize, unwritten: Amounts) -> Self {
-        let has_usage = plan.limit().algorithm != Algorithm::Concurrency;
+    fn new(plan: &PlannedLimit, slot: usize, unwritten: PendingUsage) -> Self {
         let (policy, index) = plan.policy.without_credit(plan.index);
         Self {
             key: plan.key,
             quota: policy.limit(index).quantity,
             request_limit: policy.of_request.as_deref().cloned(),
-            anchor_and_window: Anchor::pack(plan.anchor, plan.window_id.0),
+            anchor_and_window: Anchor::pack(plan.anchor, unwritten.window_id.0),
             slot,
-            unwritten_units: if has_usage { unwritten.get(slot) } else { 0 },
+            unwritten_units: unwritten.units,
         }
     }
 
@@ -100,10 +99,8 @@ impl PendingUpdate {
         let mut limits = Vec::new();
         let mut parts = Vec::new();
         for (index, part) in ticket.parts.iter().enumerate() {
-            let written = known.used.max(part.stored.unwrap_or_default().used);
-            let rest = Amounts::from_fn(|at| goal.used.get(at).saturating_sub(written.get(at)));
-            let plans = part.check.planned.iter().zip(&part.slots);
-            limits.extend(plans.map(|(plan, slot)| PendingLimit::new(plan, *slot, rest)));
+            let plans = part.check.planned.iter().zip(&part.slots).zip(ticket.unwritten_in(part));
+            limits.extend(plans.map(|((plan, slot), usage)| PendingLimit::new(plan, *slot, usage)));
             parts.extend(PendingPart::new(part, index < ticket.written));
         }
 
@@ -178,6 +175,7 @@ impl<G: GuardFamily> Engine<G> {
         ticket.known = pending.known;
         ticket.ends = pending.ends;
         ticket.age_on_arrival = self.node.cluster_time(now).since(pending.arrived);
+        ticket.pin_windows();
         self.restore_parts(&mut ticket, pending);
 
         if ticket.written < ticket.parts.len() {

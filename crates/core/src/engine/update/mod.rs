@@ -9,14 +9,15 @@
 use alloc::{boxed::Box, string::String, vec::Vec};
 
 use super::{
-    Engine,
+    Engine, PendingUsage,
     check::idempotency::idempotency_of,
     reservations::{BRIEF, SETTLING_KEPT},
 };
 use crate::{
+    algorithm::Rule,
     check::{
         CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict,
-        MatchedLimit, PlanError, Purpose, Reservation,
+        MatchedLimit, PlanError, Purpose, Reason, Reservation,
         plan::{PlannedLimit, WindowValidity},
         units::{slot_of, units_of},
     },
@@ -27,7 +28,7 @@ use crate::{
         Amounts, Basis, CallerBucket, HoldTerms, Idempotency, OnExpiry, Operation, Progress,
         ProgressChange, StoreCommand, Work,
     },
-    time::{Micros, MonoTime, StoreTime},
+    time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
 pub use import::{ImportFailure, WindowUsage};
@@ -93,6 +94,10 @@ pub struct UpdateTicket {
     age_on_arrival: Micros,
     /// The last goal with which it was queued, and its client answered.
     queued: Option<Progress>,
+    /// The windows in which its latest usage was queued. Empty until then.
+    windows: Vec<(Key, WindowId)>,
+    /// Usage that the last command left out, because its window is no longer retained.
+    expired: Vec<PendingUsage>,
     /// The keys in the order of the answer.
     keys: Vec<Key>,
     parts: Vec<UpdatePart>,
@@ -121,6 +126,10 @@ struct UpdatePart {
     skips_empty_holds: bool,
     /// Whether a command got no reply. If the store has carried it out, no node has counted it.
     is_unanswered: bool,
+    /// The update's age when that first happened. Zero if it happened at another node.
+    unanswered_at_age: Micros,
+    /// Units that the last command left out, because they may have been charged already.
+    uncertain_units: u64,
     /// The progress and the verdicts, once it is written.
     result: (Progress, Vec<LimitVerdict>),
 }
@@ -141,6 +150,11 @@ impl UpdatePart {
         self.holds.iter().any(|hold| hold.key == key && hold.cost <= kept.get(hold.slot))
     }
 
+    /// Sets each limit's cost to zero, and returns their previous sum.
+    fn take_costs(&mut self) -> u64 {
+        self.check.planned.iter_mut().map(|plan| core::mem::take(&mut plan.cost)).sum()
+    }
+
     /// Sets each limit's cost: its use beyond the reservation, as far as that is not charged yet.
     fn set_costs(&mut self, progress: Progress, known: Progress) {
         let stored = self.stored.unwrap_or_default();
@@ -157,6 +171,10 @@ impl UpdatePart {
     }
 }
 
+fn pinned_window(windows: &[(Key, WindowId)], plan: &PlannedLimit) -> WindowId {
+    windows.iter().find(|(key, _)| *key == plan.key).map_or(plan.window_id, |(_, id)| *id)
+}
+
 fn reserved_of(holds: &[LimitCharge], key: Key) -> u64 {
     holds.iter().find(|hold| hold.key == key).map_or(0, |hold| hold.cost)
 }
@@ -164,6 +182,44 @@ fn reserved_of(holds: &[LimitCharge], key: Key) -> u64 {
 impl UpdateTicket {
     fn reserved(&self) -> Amounts {
         self.reservation.as_ref().map(Reservation::reserved).unwrap_or_default()
+    }
+
+    /// Records the planned windows, so that the usage counts in them however long it waits.
+    fn pin_windows(&mut self) {
+        if self.windows.is_empty() {
+            let plans = self.parts.iter().flat_map(|part| &part.check.planned);
+            self.windows = plans.map(|plan| (plan.key, plan.window_id)).collect();
+        }
+    }
+
+    /// For each limit of a part, the usage that was acknowledged to the client but is not written.
+    fn unwritten_in(&self, part: &UpdatePart) -> impl Iterator<Item = PendingUsage> {
+        let acknowledged = self.queued.unwrap_or_default().used;
+        let written = self.known.used.max(part.stored.unwrap_or_default().used);
+        part.check.planned.iter().zip(&part.slots).map(move |(plan, &slot)| PendingUsage {
+            key: plan.key,
+            window_id: pinned_window(&self.windows, plan),
+            units: match plan.limit().algorithm {
+                Algorithm::Concurrency => 0,
+                _ => acknowledged.get(slot).saturating_sub(written.get(slot)),
+            },
+            in_doubt: part.is_unanswered || self.reservation.is_some(),
+        })
+    }
+
+    fn unwritten(&self) -> impl Iterator<Item = PendingUsage> {
+        self.parts[self.written..].iter().flat_map(|part| self.unwritten_in(part))
+    }
+
+    /// Its unwritten usage, and an empty entry for each window in which it may refund a hold.
+    fn pending(&self) -> impl Iterator<Item = PendingUsage> {
+        let holds = self.parts[self.written..].iter().flat_map(|part| &part.holds);
+        self.unwritten().chain(holds.map(|&LimitCharge { key, window_id, .. }| PendingUsage {
+            key,
+            window_id,
+            units: 0,
+            in_doubt: true,
+        }))
     }
 
     /// The time since the client sent it.
@@ -180,13 +236,23 @@ impl UpdateTicket {
         }
         self.ends = self.ends.max(other.ends);
         if !self.goal.is_final {
-            self.goal.used = self.goal.used.max(other.goal.used);
+            let used = self.goal.used.max(other.goal.used);
+            if used != self.goal.used {
+                self.windows.clone_from(&other.windows);
+            }
+            self.goal.used = used;
             self.goal.is_final = other.goal.is_final;
             self.written = 0;
         }
         if !self.is_unanswered() && other.known.used.sum() > self.known.used.sum() {
             self.known = other.known;
         }
+    }
+
+    /// Whether the store may have applied the next part without replying, and forgotten its key since.
+    fn may_charge_twice(&self, now: MonoTime) -> bool {
+        let part = &self.parts[self.written];
+        part.is_unanswered && self.age(now) >= part.unanswered_at_age + self.idempotency.ttl
     }
 
     fn is_unanswered(&self) -> bool {
@@ -267,7 +333,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Begins a report of `cost` to each of these limits.
     ///
     /// The store does not remember it, since refused clients cause such reports, and could fill the store. So a report
-    /// whose reply is lost may be counted twice.
+    /// whose reply is lost cannot be retried, and counts as uncertain.
     pub fn report_matched(&self, now: MonoTime, limits: &[MatchedLimit], cost: u64) -> UpdateStep {
         let planned = limits.iter().map(MatchedLimit::plan).collect();
         let mut ticket =
@@ -287,7 +353,41 @@ impl<G: GuardFamily> Engine<G> {
         is_final: bool,
     ) -> UpdateStep {
         let planned = PlannedLimit::of_reservation(policies, &reservation);
-        let actual: Amounts = actual.into();
+        self.begin_settlement(now, planned, reservation, actual.into(), is_final)
+    }
+
+    /// Queues the final settlement of a reservation whose token never reached its client. The estimate stays charged
+    /// only if the client `was_admitted`.
+    pub(crate) fn settle_unclaimed(
+        &self,
+        now: MonoTime,
+        check: &CheckTicket,
+        reservation: Reservation,
+        was_admitted: bool,
+    ) -> Result<(), UpdateError> {
+        let planned = check
+            .planned
+            .iter()
+            .filter(|plan| reservation.charged.iter().any(|charge| charge.key == plan.key))
+            .map(|plan| PlannedLimit { hold: None, refused: 0, ..plan.clone() })
+            .collect();
+        let actual = if was_admitted { reservation.reserved() } else { Amounts::default() };
+
+        match self.begin_settlement(now, planned, reservation, actual, true) {
+            UpdateStep::Send(_, ticket) => self.queue_update(now, ticket, Reason::StoreUnavailable),
+            UpdateStep::Done(result) => result,
+        }
+        .map(drop)
+    }
+
+    fn begin_settlement(
+        &self,
+        now: MonoTime,
+        planned: Vec<PlannedLimit>,
+        reservation: Reservation,
+        actual: Amounts,
+        is_final: bool,
+    ) -> UpdateStep {
         let is_held = |charge: &LimitCharge| actual.get(charge.slot) <= charge.cost;
         let is_simple = is_final && reservation.charged.iter().all(is_held);
         let kept = if is_simple && reservation.lasts <= BRIEF { BRIEF } else { SETTLING_KEPT };
@@ -333,6 +433,8 @@ impl<G: GuardFamily> Engine<G> {
                 kept_without_hold: None,
                 skips_empty_holds: false,
                 is_unanswered: false,
+                unanswered_at_age: Micros::ZERO,
+                uncertain_units: 0,
                 result: Default::default(),
             });
         }
@@ -347,6 +449,8 @@ impl<G: GuardFamily> Engine<G> {
             arrived: now,
             age_on_arrival: Micros::ZERO,
             queued: None,
+            windows: Vec::new(),
+            expired: Vec::new(),
             keys,
             parts,
             written: 0,
@@ -392,9 +496,13 @@ impl<G: GuardFamily> Engine<G> {
         ticket.tries += 1;
         let progress = ticket.next_progress();
         let mut operations = self.hold_operations(now, &ticket, progress);
+        let may_charge_twice = ticket.may_charge_twice(now);
         let part = &mut ticket.parts[ticket.written];
         part.set_costs(progress, ticket.known);
-        operations.extend(self.build_command(&mut part.check, now, reading).operations);
+        part.uncertain_units = if may_charge_twice { part.take_costs() } else { 0 };
+        let mut reports = self.build_command(&mut part.check, now, reading).operations;
+        ticket.expired = self.backdate(part, &ticket.windows, &mut reports);
+        operations.append(&mut reports);
         // Further commands are no new demand.
         part.check.is_retry = true;
         let command = StoreCommand {
@@ -403,6 +511,45 @@ impl<G: GuardFamily> Engine<G> {
             ..StoreCommand::new(operations)
         };
         UpdateStep::Send(command, ticket)
+    }
+
+    /// Moves reports back to the windows in which they were queued. Removes and returns the usage of windows that are
+    /// no longer retained.
+    fn backdate(
+        &self,
+        part: &mut UpdatePart,
+        windows: &[(Key, WindowId)],
+        reports: &mut [Operation],
+    ) -> Vec<PendingUsage> {
+        let mut expired = Vec::new();
+        for (plan, report) in part.check.planned.iter_mut().zip(reports) {
+            let window_id = pinned_window(windows, plan);
+            if window_id >= plan.window_id || plan.cost == 0 {
+                continue;
+            }
+
+            if window_id.next() == plan.window_id {
+                plan.window_id = window_id;
+                plan.allocation =
+                    plan.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
+                report.window_id = window_id;
+                // The store evaluates this rule only in a record's newest window.
+                if let Basis::Meter(Rule::SlidingWindow(_)) = report.basis {
+                    report.basis = Basis::Count;
+                }
+            } else if plan.limit().bucket().is_none() {
+                // A bucket is still charged, because its level can outlast many windows.
+                let units = core::mem::take(&mut plan.cost);
+                expired.push(PendingUsage {
+                    key: plan.key,
+                    window_id,
+                    units,
+                    in_doubt: part.is_unanswered,
+                });
+                report.work = Work::Report { cost: 0 };
+            }
+        }
+        expired
     }
 
     /// The operations that end or extend the holds of the next part.

@@ -3,12 +3,13 @@
 use alloc::{
     boxed::Box,
     collections::{BTreeMap, BTreeSet, VecDeque},
+    vec::Vec,
 };
 
 use super::{UpdateError, UpdatePart, UpdateStep, UpdateTicket};
 use crate::{
     check::plan::PlannedLimit,
-    engine::{DueCommand, Engine},
+    engine::{DueCommand, Engine, PendingUsage},
     guard::{Guard, GuardFamily},
     memory,
     store::{Idempotency, Progress, RequestId},
@@ -18,7 +19,7 @@ use crate::{
 /// The most reports and reservations whose updates wait at a node. It remembers the progress of as many.
 pub const UPDATES_MAX: usize = 65_536;
 /// An update is dropped after it has waited this long.
-const WAIT_MAX: Micros = Micros::from_secs(86_400);
+pub(super) const WAIT_MAX: Micros = Micros::from_secs(86_400);
 /// The time between two attempts of an update.
 const RETRY_INTERVAL: Micros = Micros::from_millis(20);
 /// The pause of all updates after a call has failed.
@@ -49,6 +50,8 @@ struct RecentUpdate {
 pub(crate) struct UpdateQueue {
     waiting: BTreeMap<RequestId, (MonoTime, Box<UpdateTicket>)>,
     due: BTreeSet<(MonoTime, RequestId)>,
+    /// The usage of updates that have left `waiting` for a store call, by [`Progress::writer`].
+    in_flight: BTreeMap<u64, Vec<PendingUsage>>,
     calls: usize,
     not_before: MonoTime,
     dropped: u64,
@@ -60,6 +63,12 @@ pub(crate) struct UpdateQueue {
 impl UpdateQueue {
     pub(crate) fn stats(&self) -> UpdateStats {
         UpdateStats { queued: self.waiting.len() + self.calls, dropped: self.dropped }
+    }
+
+    /// The counts that queued updates have yet to change.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = PendingUsage> {
+        let waiting = self.waiting.values().flat_map(|(_, ticket)| ticket.pending());
+        waiting.chain(self.in_flight.values().flatten().copied())
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -85,6 +94,7 @@ impl UpdateQueue {
 
     /// Remembers the progress that is written of a ticket.
     pub(super) fn remember(&mut self, now: MonoTime, ticket: &UpdateTicket) {
+        self.in_flight.remove(&ticket.goal.writer);
         if !ticket.is_repeatable {
             return;
         }
@@ -136,16 +146,19 @@ impl UpdateQueue {
     pub(super) fn take_earlier(&mut self, later: &UpdateTicket) -> Option<Box<UpdateTicket>> {
         let Idempotency { id, fingerprint, .. } = later.idempotency;
         self.waiting.get(&id).filter(|(_, first)| first.idempotency.fingerprint == fingerprint)?;
-        let (due, earlier) = self.waiting.remove(&id)?;
+        self.take(id)
+    }
+
+    /// Removes a waiting update for a store call. It stays pending until it is written, requeued or dropped.
+    fn take(&mut self, id: RequestId) -> Option<Box<UpdateTicket>> {
+        let (due, ticket) = self.waiting.remove(&id)?;
         self.due.remove(&(due, id));
-        Some(earlier)
+        self.in_flight.insert(ticket.goal.writer, ticket.pending().collect());
+        Some(ticket)
     }
 
     /// Lets an update wait for its next try.
     pub(super) fn put_back(&mut self, now: MonoTime, mut ticket: Box<UpdateTicket>) {
-        if ticket.age(now) > WAIT_MAX {
-            return self.note_dropped();
-        }
         ticket.tries = 0;
         self.insert(now + RETRY_INTERVAL, ticket);
     }
@@ -157,6 +170,7 @@ impl UpdateQueue {
 
     /// Updates of one request wait as one, so a stream takes one slot however often it settles.
     fn insert(&mut self, due: MonoTime, mut ticket: Box<UpdateTicket>) {
+        self.in_flight.remove(&ticket.goal.writer);
         let id = ticket.idempotency.id;
         let Some((_, first)) = self.waiting.get_mut(&id) else {
             self.due.insert((due, id));
@@ -168,6 +182,7 @@ impl UpdateQueue {
             core::mem::swap(first, &mut ticket);
         }
         first.absorb(&ticket);
+        first.queued = Some(first.goal);
     }
 
     pub(super) fn end_call(&mut self, now: MonoTime, is_answered: bool) {
@@ -177,7 +192,8 @@ impl UpdateQueue {
         }
     }
 
-    pub(super) const fn note_dropped(&mut self) {
+    pub(super) fn record_dropped(&mut self, ticket: &UpdateTicket) {
+        self.in_flight.remove(&ticket.goal.writer);
         self.dropped += 1;
     }
 
@@ -199,7 +215,7 @@ impl<G: GuardFamily> Engine<G> {
         let ticket = self.updates.with(|updates| {
             updates.next_call().filter(|due| *due <= now)?;
             let (_, id) = updates.due.pop_first()?;
-            let (_, mut ticket) = updates.waiting.remove(&id)?;
+            let mut ticket = updates.take(id)?;
             updates.calls += 1;
             if !ticket.is_unanswered() {
                 // A later update may have overtaken it.

@@ -2,11 +2,13 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{UpdateError, UpdateStep, UpdateTicket};
+use super::{UpdateError, UpdateStep, UpdateTicket, queue::WAIT_MAX};
 use crate::{
     check::Reason,
     counts::RecordWindow,
-    engine::{Engine, StepTime, StoreResult, check::idempotency::aged_to, reservations::BRIEF},
+    engine::{
+        Engine, LossCause, StepTime, StoreResult, check::idempotency::aged_to, reservations::BRIEF,
+    },
     guard::{Guard, GuardFamily},
     store::{IdempotencyRecord, OperationReply, Progress, StoreReply},
     store_guard::StoreFailure,
@@ -48,7 +50,10 @@ impl<G: GuardFamily> Engine<G> {
                 self.continue_update(now, ticket, result.as_ref().ok().map(StoreReply::now))
             }
             NextMove::Queue(reason) => UpdateStep::Done(self.queue_update(now, ticket, reason)),
-            NextMove::Fail(error) => UpdateStep::Done(Err(error)),
+            NextMove::Fail(error) => {
+                self.drop_update(LossCause::Rejected, &ticket);
+                UpdateStep::Done(Err(error))
+            }
         }
     }
 
@@ -65,8 +70,19 @@ impl<G: GuardFamily> Engine<G> {
                 self.finish_update(now, *ticket);
             }
             NextMove::Continue => self.updates.with(|updates| updates.put_first(ticket)),
+            NextMove::Queue(_) if ticket.age(now) > WAIT_MAX => {
+                self.drop_update(LossCause::TimedOut, &ticket);
+            }
             NextMove::Queue(_) => self.updates.with(|updates| updates.put_back(now, ticket)),
-            NextMove::Fail(_) => self.updates.with(|updates| updates.note_dropped()),
+            NextMove::Fail(_) => self.drop_update(LossCause::Rejected, &ticket),
+        }
+    }
+
+    /// Gives up on an update. Usage is lost only if a client was told that it had been queued.
+    pub(super) fn drop_update(&self, cause: LossCause, ticket: &UpdateTicket) {
+        if ticket.queued.is_some() {
+            self.node.record_lost(cause, ticket.unwritten());
+            self.updates.with(|updates| updates.record_dropped(ticket));
         }
     }
 
@@ -76,7 +92,11 @@ impl<G: GuardFamily> Engine<G> {
         ticket: &mut UpdateTicket,
         result: &StoreResult,
     ) -> NextMove {
+        let age = ticket.age(now);
         let part = &mut ticket.parts[ticket.written];
+        if !part.is_unanswered {
+            part.unanswered_at_age = age;
+        }
         let reply = match result {
             Ok(reply) => reply,
             Err(StoreFailure::Overload) => return NextMove::Queue(Reason::Overload),
@@ -138,6 +158,7 @@ impl<G: GuardFamily> Engine<G> {
                 ticket.parts[ticket.written].is_unanswered = true;
                 return NextMove::Queue(Reason::StoreUnavailable);
             }
+            self.count_uncertain_update(ticket);
             for (hold, reply) in part.holds.iter().zip(of_holds) {
                 if let Some(record) =
                     part.plan_of(hold.key).and_then(|plan| self.node.record_of(plan))
@@ -146,6 +167,7 @@ impl<G: GuardFamily> Engine<G> {
                     self.refunds.observe(time, record, reply);
                 }
             }
+            self.node.record_lost(LossCause::Expired, ticket.expired.drain(..));
             return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
         }
         if let Some(missing) = ticket.missing_holds(of_holds) {
@@ -153,6 +175,20 @@ impl<G: GuardFamily> Engine<G> {
         }
         // Reports always pass, so a working store has no other reason to deny the command.
         NextMove::Queue(Reason::StoreUnavailable)
+    }
+
+    /// Counts the units by which the part just written may differ from what its client was told.
+    fn count_uncertain_update(&self, ticket: &UpdateTicket) {
+        let part = &ticket.parts[ticket.written];
+        self.node.count_uncertain(part.uncertain_units);
+
+        // If a hold ended while its settlement was queued, its unused part can no longer be refunded.
+        let Progress { used, kept, is_final, .. } = ticket.next_progress();
+        if is_final && ticket.queued.is_some() {
+            for hold in part.holds.iter().filter(|hold| !part.is_place(hold.key)) {
+                self.node.count_uncertain(kept.get(hold.slot).saturating_sub(used.get(hold.slot)));
+            }
+        }
     }
 
     /// Handles a reply with another progress than the command expected.
@@ -182,6 +218,7 @@ impl<G: GuardFamily> Engine<G> {
                     self.records.refresh_at(now, RecordWindow { window_id, ..record });
                 }
             }
+            self.node.record_lost(LossCause::Expired, ticket.expired.drain(..));
         }
         if stored.is_final {
             return self.finish_part(now, ticket, step, stored, &replies);

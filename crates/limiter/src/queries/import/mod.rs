@@ -13,7 +13,11 @@ use tidegate_core::policy::{Limit, Scope};
 pub(super) use region::{ReadQuery, WriteQuery};
 pub use row::{CallerQuota, ImportRow, MatchedBy};
 
-use super::{ClusterQueries, LimitChoice, QueryError, regions::RegionQuery};
+use super::{
+    ClusterQueries, LimitChoice, QueryError,
+    barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
+    regions::RegionQuery,
+};
 use crate::{callers::CallerId, control::ProblemKind};
 use region::{Reading, Write};
 use row::{Resolver, Target};
@@ -94,6 +98,7 @@ impl ClusterQueries {
         let policies = self.limiter().policies();
         let (policy, limit) = row::choose_limit(&policies, choice)?;
         self.check_ready_for_import().await?;
+        self.wait_for_unwritten(limit).await?;
 
         let regions = self.regions();
         let resolver = Resolver {
@@ -187,6 +192,19 @@ impl ClusterQueries {
         })
     }
 
+    async fn wait_for_unwritten(&self, limit: &Limit) -> Result<(), QueryError> {
+        let oldest = limit.window.latest().id_at(self.limiter().cluster_time());
+        let barrier = Barrier { limit: limit.id.0, window_ids: oldest.0..=u64::MAX };
+        let query = RegionQuery::RegionBarrier(barrier);
+        let responses =
+            self.gather::<Vec<NodeOutcome>>(&self.regions(), &query, BARRIER_TIMEOUT).await;
+
+        if !responses.missing.is_empty() {
+            return Err(QueryError::MissingRegions(responses.missing));
+        }
+        responses.answered.iter().try_for_each(|(_, outcomes)| barrier::require_all(outcomes))
+    }
+
     /// Returns each region's readings, in the order of `targets`.
     async fn read_targets(
         &self,
@@ -223,10 +241,6 @@ impl ImportPlan {
         if readings.values().any(|reading| reading.has_ended) {
             return target.outcome(ImportStatus::Ended, 0);
         }
-        // A region that has yet to hear of a reset would erase the imported usage too.
-        if readings.values().any(|reading| reading.is_resetting) {
-            return target.outcome(ImportStatus::Pending, 0);
-        }
 
         let shortfalls = shortfalls(limit.scope, target.row, readings, local);
         let added = shortfalls.values().sum();
@@ -237,7 +251,8 @@ impl ImportPlan {
 
         let has_profile = readings.values().any(|reading| reading.profile.is_some());
         let mut profiles = readings.values().filter_map(|reading| reading.profile.as_ref());
-        let is_correction = profiles.any(|profile| target.corrects(limit, profile));
+        let is_correction =
+            profiles.any(|profile| profile.is_imported() && target.corrects(limit, profile));
         for (&region, reading) in readings {
             let shortfall = shortfalls.get(region).copied().unwrap_or(0);
             let charged = reading.counts_of(region).used.saturating_add(shortfall);
@@ -258,7 +273,7 @@ impl ImportPlan {
     }
 }
 
-/// Prefers the quota and labels of each caller's latest request to the file's. Returns whether any quota changed.
+/// Prefers the quota of each caller's latest request to the file's. Returns whether any quota changed.
 fn adopt_live_quotas(
     limit: &Limit,
     targets: &mut [Target<'_>],
@@ -269,10 +284,9 @@ fn adopt_live_quotas(
         let profiles =
             responses.iter().filter_map(|(_, readings)| readings[index].profile.as_ref());
         let live = profiles.filter(|profile| !profile.is_imported());
-        if let Some(latest) = live.max_by_key(|profile| profile.noted_at) {
+        if let Some(latest) = live.max_by_key(|profile| profile.version) {
             has_changed |= target.record.quota != latest.quantity(limit);
             target.record.quota = latest.quantity(limit);
-            target.labels = None;
         }
     }
     has_changed

@@ -1,35 +1,26 @@
 //! One region's part of an import: reading callers from its store, and charging them there.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bincode::{Decode, Encode};
-use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tidegate_core::{
     check::{MatchedLimit, Purpose},
     engine::{ImportFailure, WindowUsage},
-    ids::{Caller, LimitId, RegionName, RegionNumber},
+    ids::{Caller, RegionName, RegionNumber},
     policy::{Limit, Policy},
     store::{COUNT_MAX, Counts},
     time::{Anchor, WindowId},
 };
-use tidegate_store::directory::Note;
-use tokio::time::timeout;
 
 use super::MAX_IMPORT_ROWS;
 use crate::{
-    background::resets::ANNOUNCED_FOR,
-    callers::{Profile, Score, name_key},
-    codec,
-    queries::{
-        ClusterQueries,
-        caller::find_limit,
-        regions::{self, RegionQuery},
-    },
+    callers::{Origin, Profile, ProfileHistory, Score, Version, name_key, store_histories},
+    queries::{ClusterQueries, caller::find_limit},
 };
 
 /// Checks share the store's call limit with an import.
 const MAX_CONCURRENT_CALLS: usize = 16;
-const SIBLING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One window of one caller.
 #[derive(Debug, Clone, Copy, Encode, Decode)]
@@ -75,7 +66,6 @@ pub(in crate::queries) struct Reading {
     pub(super) profile: Option<Profile>,
     pub(super) has_debt: bool,
     pub(super) has_ended: bool,
-    pub(super) is_resetting: bool,
 }
 
 impl Reading {
@@ -121,15 +111,13 @@ impl ClusterQueries {
         let store = LimitStore { queries: self, policy, limit };
         let records = &query.records[..query.records.len().min(MAX_IMPORT_ROWS)];
 
-        let resetting = self.regional_resets(query.limit).await;
         let profiles = store.profiles(records).await?;
         let reads: Vec<_> = records.iter().map(|record| store.read(*record)).collect();
         let mut readings: Vec<_> =
             stream::iter(reads).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
 
-        for ((reading, profile), record) in readings.iter_mut().zip(profiles).zip(records) {
+        for (reading, profile) in readings.iter_mut().zip(profiles) {
             reading.profile = profile;
-            reading.is_resetting = resetting.contains(&record.caller);
         }
         Ok(readings)
     }
@@ -145,27 +133,6 @@ impl ClusterQueries {
         store.write_labels(writes).await?;
         let charges: Vec<_> = writes.iter().map(|write| store.charge(write)).collect();
         stream::iter(charges).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await
-    }
-
-    /// The callers of a limit whose reset may still be spreading, as far as this node knows.
-    pub(in crate::queries) fn recent_resets(&self, limit: u32) -> Vec<[u8; 16]> {
-        let now = self.limiter().clock().now();
-        let callers = self.limiter().engine().recent_resets(now, LimitId(limit), ANNOUNCED_FOR);
-        callers.into_iter().map(Caller::to_bytes).collect()
-    }
-
-    /// Asks every node of the region, because at first only the node that accepted a reset knows of it.
-    async fn regional_resets(&self, limit: u32) -> Vec<[u8; 16]> {
-        let query = &RegionQuery::RecentResets { limit };
-        let requests = self.peers_in(self.own_region()).into_iter().map(|peer| async move {
-            let response =
-                timeout(SIBLING_TIMEOUT, self.send(&peer, self.own_region(), query)).await;
-            regions::read::<Vec<[u8; 16]>>(&response.ok()?.ok()?).ok()
-        });
-
-        // A node that has crashed no longer spreads its resets.
-        let responses = join_all(requests).await;
-        responses.into_iter().flatten().flatten().chain(self.recent_resets(limit)).collect()
     }
 }
 
@@ -253,22 +220,25 @@ impl LimitStore<'_> {
             let latest = limit.window.latest();
             latest.kept_until(latest.end(limit.window.id_at(now)))
         });
-        let ttl = expiries.max().unwrap_or(now).since(now);
+        let expires = expiries.max().unwrap_or(now);
 
         let records: Vec<_> = writes.iter().map(|write| write.record).collect();
         let profiles = self.profiles(&records).await?;
-        let mut notes = Vec::new();
+        let mut updates = Vec::new();
         for (Write { record, labels, .. }, stored) in writes.iter().zip(profiles) {
-            let mut profile = stored.unwrap_or_default();
-            if let Some(labels) = labels.as_ref().filter(|_| profile.is_imported()) {
-                profile.show.clone_from(labels);
-                profile.set_terms(self.limit, record.quota, record.anchor);
-                let key = name_key(&self.policy.id, record.caller());
-                notes.push(Note { key, lasts: ttl, bytes: codec::encode(&profile).into() });
-            }
+            let Some(show) = labels.clone() else { continue };
+            let mut profile =
+                Profile { version: Version::Import(now.0), show, ..stored.unwrap_or_default() };
+            profile.set_terms(self.limit, record.quota, record.anchor);
+
+            let window = (self.limit.id, WindowId(record.window_id));
+            let history = ProfileHistory::new(profile, [window], expires);
+            updates.push((name_key(&self.policy.id, record.caller()), history.encode().into()));
         }
 
-        let directory = self.queries.limiter().store().directory();
-        directory.write_notes(&notes).await.map_err(|error| error.to_string())
+        let limiter = self.queries.limiter();
+        let stored = store_histories(limiter.store().directory(), &updates, Origin::Local, now);
+        limiter.callers().names.replicate(stored.await.map_err(|error| error.to_string())?);
+        Ok(())
     }
 }

@@ -10,16 +10,19 @@ use hashbrown::{HashMap, hash_map::Entry};
 use parking_lot::Mutex;
 use tidegate_core::{
     check::CheckTicket,
-    engine::Completion,
+    engine::{Completion, StoreResult},
     ids::Key,
     policy::PolicySet,
     store::{CoalescedCommands, StoreCommand, StoreReply},
-    store_guard::{CallPriority, StoreFailure},
+    store_guard::CallPriority,
 };
-use tidegate_store::{Permit, StoreError};
+use tidegate_store::{CallStatus, LateReply, Permit, StoreError};
 use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 
-use super::{LimiterDecision, LimiterInner};
+use super::{
+    LimiterInner,
+    decide::{CheckOutcome, NOT_CHARGED},
+};
 use crate::service::CheckError;
 
 /// The number of locks.
@@ -29,9 +32,6 @@ const CALLS_AT_ONCE: u32 = 2;
 /// Kinds of checks of the same records that wait separately. Where a window begins or policies are replaced, some
 /// checks still use the previous ones.
 const KINDS_MAX: usize = 4;
-
-/// The result of a check that waited.
-pub(super) type CoalescedResult = Result<LimiterDecision, CheckError>;
 
 /// Coalesces checks by their first record (single-flight).
 pub(super) struct CheckCoalescer {
@@ -59,7 +59,19 @@ struct CheckBatch {
 
 struct BatchedCheck {
     ticket: CheckTicket,
-    answer: oneshot::Sender<CoalescedResult>,
+    client: Client,
+}
+
+/// The client of a batched check, until its wait has ended.
+struct Client(Option<oneshot::Sender<CheckOutcome>>);
+
+impl Client {
+    fn respond(self, outcome: CheckOutcome) {
+        // If the client has gone away, its check is counted all the same.
+        if let Some(sender) = self.0 {
+            let _ = sender.send(outcome);
+        }
+    }
 }
 
 /// The role of a check in coalescing.
@@ -67,7 +79,7 @@ pub(super) enum CoalesceRole {
     /// It goes to the store now; others wait until its slot is dropped.
     Leader(CallSlot, StoreCommand, CheckTicket),
     /// It shares a call with others, and receives its result here.
-    Follower(oneshot::Receiver<CoalescedResult>),
+    Follower(oneshot::Receiver<CheckOutcome>),
     /// It goes to the store now, and no other check waits for it.
     Alone(StoreCommand, CheckTicket),
 }
@@ -112,8 +124,9 @@ pub(super) fn join(
         let slot = CallSlot { inner: Arc::clone(inner), key, permit: None, refused: false };
         return CoalesceRole::Leader(slot, command, ticket);
     }
-    let (answer, waits) = oneshot::channel();
-    match group.enqueue(policies, command, BatchedCheck { ticket, answer }) {
+    let (sender, waits) = oneshot::channel();
+    let client = Client(Some(sender));
+    match group.enqueue(policies, command, BatchedCheck { ticket, client }) {
         Ok(()) => CoalesceRole::Follower(waits),
         Err(apart) => {
             let (command, member) = *apart;
@@ -194,11 +207,12 @@ impl CallSlot {
         op: &'static str,
         command: StoreCommand,
         ticket: CheckTicket,
-    ) -> CoalescedResult {
+    ) -> CheckOutcome {
         let inner = Arc::clone(&self.inner);
-        let answer = inner.run_check(op, command, ticket, &mut self.permit).await;
-        self.refused = answer.as_ref().is_ok_and(|(decision, _)| !decision.allowed);
-        answer
+        let outcome = inner.run_check(op, command, ticket, &mut self.permit).await;
+        self.refused =
+            matches!(&outcome, CheckOutcome::Decided(Ok((decision, _))) if !decision.allowed);
+        outcome
     }
 
     /// Sends batches until no check waits any more.
@@ -224,29 +238,32 @@ impl CallSlot {
         while !commands.is_empty() {
             // Checks that were answered without the store are counted already, and must not be charged there.
             for member in commands.remove_if(|member| member.ticket.is_answered()) {
-                self.conclude(&policies, member, Err(StoreFailure::Timeout.into()));
+                self.conclude(&policies, member, Err(NOT_CHARGED.into()));
             }
             let Some(command) = commands.next_command() else { break };
-            let answer = match self.acquire_permit(&command, priority) {
+            let status = match self.acquire_permit(&command, priority) {
                 Ok(()) => self.inner.call_with("check", &command, &mut self.permit).await.0,
-                Err(why) => Err(why),
+                Err(error) => self.inner.reject_call(error),
             };
-            match answer {
-                Ok(reply) => {
-                    let is_admission = matches!(reply, StoreReply::Done { admitted: true, .. });
-                    for (mut member, reply) in commands.handle(&reply) {
-                        if is_admission {
-                            member.ticket.note_derived_reply();
-                        }
+
+            // Only the checks that the call included are in doubt.
+            if status.error().is_some_and(|error| !error.kind.was_not_applied()) {
+                for member in commands.take_unsent() {
+                    self.conclude(&policies, member, Err(NOT_CHARGED.into()));
+                }
+            }
+            match status {
+                CallStatus::Finished(Ok(reply)) => {
+                    for (member, reply) in split_reply(&mut commands, &reply) {
                         self.conclude(&policies, member, Ok(reply));
                     }
                 }
-                Err(failure) => {
-                    self.inner.note_failure(&failure);
+                CallStatus::Finished(Err(failure)) => {
                     for member in commands.abandon() {
                         self.conclude(&policies, member, Err(failure.clone()));
                     }
                 }
+                CallStatus::TimedOut(reply) => return self.time_out(commands, reply),
             }
         }
         self.refused = commands.was_refused();
@@ -255,23 +272,34 @@ impl CallSlot {
         }
     }
 
+    /// Ends the wait of a call's clients, and leaves their tickets to its late reply.
+    fn time_out(&self, mut commands: CoalescedCommands<BatchedCheck>, reply: LateReply) {
+        let clients: Vec<_> =
+            commands.tags_mut().map(|member| Client(member.client.0.take())).collect();
+        let guard = self.inner.on_late_reply(reply, clients.len(), move |inner, result| {
+            complete_late_batch(inner, commands, result);
+        });
+        for client in clients {
+            client.respond(CheckOutcome::TimedOut(guard.clone()));
+        }
+    }
+
     /// Completes one check of a batch. If its window did not fit, it is sent once more.
     fn conclude(
         &self,
         policies: &Arc<PolicySet>,
-        BatchedCheck { ticket, answer }: BatchedCheck,
+        BatchedCheck { ticket, client }: BatchedCheck,
         reply: Result<StoreReply, StoreError>,
     ) {
-        // If the client has gone away, its check is counted all the same.
         match self.inner.conclude(self.inner.clock.now(), ticket, reply) {
             (Completion::Decided(decision), failure) => {
-                let _ = answer.send(Ok((decision, failure)));
+                client.respond(CheckOutcome::Decided(Ok((decision, failure))));
             }
             (Completion::Retry(command, ticket), _) => {
-                self.requeue(policies, command, BatchedCheck { ticket, answer });
+                self.requeue(policies, command, BatchedCheck { ticket, client });
             }
             (Completion::IdempotencyMismatch, _) => {
-                let _ = answer.send(Err(CheckError::IdempotencyMismatch));
+                client.respond(CheckOutcome::Decided(Err(CheckError::IdempotencyMismatch)));
             }
         }
     }
@@ -283,11 +311,43 @@ impl CallSlot {
             groups.entry(self.key).or_default().enqueue(policies, command, member)
         };
         if let Err(apart) = waits {
-            let (command, BatchedCheck { ticket, answer }) = *apart;
+            let (command, BatchedCheck { ticket, client }) = *apart;
             let inner = Arc::clone(&self.inner);
             tokio::spawn(async move {
-                let _ = answer.send(inner.run_if_admitted("check", command, ticket, None).await);
+                client.respond(inner.run_if_admitted("check", command, ticket, None).await);
             });
         }
+    }
+}
+
+/// Removes the checks that a reply decides, and returns each with its own part of the reply.
+fn split_reply(
+    commands: &mut CoalescedCommands<BatchedCheck>,
+    reply: &StoreReply,
+) -> Vec<(BatchedCheck, StoreReply)> {
+    let mut decided = commands.handle(reply);
+    if matches!(reply, StoreReply::Done { admitted: true, .. }) {
+        for (member, _) in &mut decided {
+            member.ticket.note_derived_reply();
+        }
+    }
+    decided
+}
+
+fn complete_late_batch(
+    inner: &LimiterInner,
+    mut commands: CoalescedCommands<BatchedCheck>,
+    result: StoreResult,
+) {
+    if let Ok(reply) = &result {
+        for (member, reply) in split_reply(&mut commands, reply) {
+            inner.complete_late(member.ticket, Ok(reply));
+        }
+    }
+
+    // A reply leaves checks undecided only if it denied their total cost.
+    let failure = result.err().unwrap_or(NOT_CHARGED);
+    for member in commands.abandon() {
+        inner.complete_late(member.ticket, Err(failure));
     }
 }

@@ -3,20 +3,21 @@
 use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject, CheckTicket, EarlyAnswer, Purpose},
+    check::{CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, EarlyAnswer, Purpose},
     engine::{CheckPlan, Completion, StoreResult},
     ids::Secret,
     store::{StoreCommand, StoreReply, can_coalesce},
     store_guard::StoreFailure,
     time::MonoTime,
 };
-use tidegate_store::{Permit, Store, StoreError};
+use tidegate_store::{CallStatus, Permit, Store, StoreError};
 use tokio::time::{self, Instant};
 use tracing::error;
 
 use super::{
     Limiter, LimiterDecision, LimiterInner,
     coalesce::{self, CoalesceRole},
+    late::LateReplyGuard,
     span,
     uncancellable::Uncancellable,
     without_limits,
@@ -29,6 +30,16 @@ const EVALUATION_MAX: Duration = Duration::from_millis(1);
 /// The permit that a check of a batch has waited for, or why it got none. Other checks have `Ok(None)`, and request
 /// their permits when they are planned.
 pub(super) type EarlyPermit = Result<Option<Permit>, StoreError>;
+
+/// Completes a check that the store has certainly not charged, where no call of its own has failed.
+pub(super) const NOT_CHARGED: StoreFailure = StoreFailure::Unreachable;
+
+/// How a client's wait for Redis ends.
+pub(super) enum CheckOutcome {
+    Decided(Result<LimiterDecision, CheckError>),
+    /// The client needs a fallback decision, while the check's ticket awaits the late reply.
+    TimedOut(LateReplyGuard),
+}
 
 /// A check to decide.
 #[derive(Clone, Copy)]
@@ -95,7 +106,7 @@ impl Limiter {
         Ok(ControlFlow::Break(decision))
     }
 
-    /// Decides a check by Redis, or by `on_store_failure` once the deadline has passed.
+    /// Decides a check by Redis, or by `on_store_failure` once the deadline has passed or its call has timed out.
     async fn decide_within(
         &self,
         check: &PendingCheck<'_>,
@@ -106,46 +117,60 @@ impl Limiter {
         let deciding = self.decide_by_redis(check, permit, &early);
         let mut deciding = pin!(deciding);
         let mut deadline = Instant::now() + deadline;
-        loop {
-            if let Ok(answer) = time::timeout_at(deadline, deciding.as_mut()).await {
-                return answer;
+        let outcome = loop {
+            if let Ok(outcome) = time::timeout_at(deadline, deciding.as_mut()).await {
+                break outcome?;
             }
-            if early.begin() {
-                break;
+            if let Some(result) = self.decide_early(check, &early) {
+                self.0.metrics.store_failed(StoreFailure::Timeout);
+                return result;
             }
             deadline = Instant::now() + EVALUATION_MAX;
+        };
+
+        match outcome {
+            CheckOutcome::Decided(result) => result,
+            CheckOutcome::TimedOut(_guard) => {
+                self.decide_early(check, &early).expect("the guard holds back the reply")
+            }
         }
-        // The call to the store goes on, and completes its own ticket.
-        let why = StoreFailure::Timeout.into();
-        let answer = self.decide_without_reply(check, why, true);
-        if !answer.as_ref().is_ok_and(|(decision, _)| decision.allowed) {
-            early.note_refusal();
-        }
-        answer
     }
 
-    /// Decides a check by `on_store_failure`, with a ticket of its own. `is_early`: the first ticket still waits for the
-    /// store, and counts the check. Otherwise it is lost.
-    fn decide_without_reply(
+    /// Decides a check by `on_store_failure` while its call goes on. Returns `None` if the reply is being evaluated.
+    fn decide_early(
         &self,
         check: &PendingCheck<'_>,
-        why: StoreError,
-        is_early: bool,
-    ) -> Result<LimiterDecision, CheckError> {
-        let (inner, PendingCheck { subjects, purpose, options, .. }) = (&self.0, *check);
-        let (policies, secret, now) = (self.policies(), self.secret(), inner.clock.now());
-        let plan = inner.engine.plan_with(&policies, &secret, now, subjects, purpose, options);
-        Ok(match plan? {
-            CheckPlan::Unmatched | CheckPlan::Unlimited => (without_limits(), None),
-            CheckPlan::Send(_, mut ticket) => {
-                if is_early {
-                    ticket.give_early_answer();
-                }
-                inner.without_store(ticket, why)
+        early: &EarlyAnswer,
+    ) -> Option<Result<LimiterDecision, CheckError>> {
+        let inner = &self.0;
+        let result = match self.plan_again(check) {
+            Ok(ControlFlow::Continue(ticket)) => {
+                let decision = inner.engine.answer_early(inner.clock.now(), &ticket, early)?;
+                inner.wake_tasks();
+                return Some(Ok((decision, Some(StoreFailure::Timeout.into()))));
             }
-            CheckPlan::Replayed(decision) => (*decision, None),
-            CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
-        })
+            Ok(ControlFlow::Break(decision)) => Ok((decision, None)),
+            Err(error) => Err(error),
+        };
+        let allowed = result.as_ref().is_ok_and(|(decision, _)| decision.allowed);
+        early.claim(allowed).then_some(result)
+    }
+
+    /// Plans a second ticket for a fallback decision, because the call to the store owns the first.
+    fn plan_again(
+        &self,
+        check: &PendingCheck<'_>,
+    ) -> Result<ControlFlow<Decision, CheckTicket>, CheckError> {
+        let PendingCheck { subjects, purpose, options, .. } = *check;
+        let policies = self.policies();
+        let now = self.0.clock.now();
+
+        match self.0.engine.plan_with(&policies, &self.secret(), now, subjects, purpose, options)? {
+            CheckPlan::Send(_, ticket) => Ok(ControlFlow::Continue(ticket)),
+            CheckPlan::Unmatched | CheckPlan::Unlimited => Ok(ControlFlow::Break(without_limits())),
+            CheckPlan::Replayed(decision) => Ok(ControlFlow::Break(*decision)),
+            CheckPlan::IdempotencyMismatch => Err(CheckError::IdempotencyMismatch),
+        }
     }
 
     /// Decides a check by the reply of Redis. Its client may be answered before, through `early`.
@@ -154,12 +179,13 @@ impl Limiter {
         check: &PendingCheck<'_>,
         permit: EarlyPermit,
         early: &EarlyAnswer,
-    ) -> Result<LimiterDecision, CheckError> {
+    ) -> Result<CheckOutcome, CheckError> {
+        let decided = |decision| Ok(CheckOutcome::Decided(Ok(decision)));
         let (inner, purpose, op) = (&self.0, check.purpose, op_of(check.purpose));
         let (policies, secret) = (inner.policies.load(), self.secret());
         let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
         let (command, mut ticket) = match self.plan(limits, &secret, check)? {
-            ControlFlow::Break(decision) => return Ok(decision),
+            ControlFlow::Break(decision) => return decided(decision),
             ControlFlow::Continue(call) => call,
         };
         // Ends when the store has answered, or when the client is answered without it.
@@ -168,7 +194,7 @@ impl Limiter {
         // A check keeps a permit that its own call does not use until it is answered, so that batches stay bounded.
         let (on_one_server, mut permit) = match (inner.store.access(&command), permit) {
             (Ok(access), Ok(permit)) => (access.is_some(), permit),
-            (Err(why), _) | (_, Err(why)) => return Ok(inner.without_store(ticket, why)),
+            (Err(why), _) | (_, Err(why)) => return decided(inner.without_store(ticket, why)),
         };
         let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
         let role = if coalesces {
@@ -189,15 +215,20 @@ impl Limiter {
             CoalesceRole::Leader(mut slot, command, ticket) => {
                 slot.permit = permit;
                 match slot.acquire_permit(&command, ticket.priority()) {
-                    Err(why) => return Ok(inner.without_store(ticket, why)),
+                    Err(why) => return decided(inner.without_store(ticket, why)),
                     Ok(()) => Uncancellable::new(slot.run_one(op, command, ticket)).await,
                 }
             }
         };
-        answered.unwrap_or_else(|| {
-            error!("a check failed unexpectedly; it is answered by on_store_failure");
-            let why = StoreError::new(StoreFailure::Broken, "a check broke".into());
-            self.decide_without_reply(check, why, false)
+        if let Some(outcome) = answered {
+            return Ok(outcome);
+        }
+
+        error!("a check failed unexpectedly; it is answered by on_store_failure");
+        let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
+        decided(match self.plan_again(check)? {
+            ControlFlow::Continue(ticket) => inner.without_store(ticket, error),
+            ControlFlow::Break(decision) => (decision, None),
         })
     }
 }
@@ -205,42 +236,60 @@ impl Limiter {
 impl LimiterInner {
     /// Runs a check at the store, or answers it without the store if the guard rejects it.
     pub(super) async fn run_if_admitted(
-        &self,
+        self: &Arc<Self>,
         op: &'static str,
         command: StoreCommand,
         ticket: CheckTicket,
         permit: Option<Permit>,
-    ) -> Result<LimiterDecision, CheckError> {
+    ) -> CheckOutcome {
         match self.store.admit(&command, ticket.priority(), permit) {
             Ok(mut permit) => self.run_check(op, command, ticket, &mut permit).await,
-            Err(why) => Ok(self.without_store(ticket, why)),
+            Err(why) => CheckOutcome::Decided(Ok(self.without_store(ticket, why))),
         }
     }
 
     /// Runs a check at the store, and once more if its windows did not fit the store's clock.
     pub(super) async fn run_check(
-        &self,
+        self: &Arc<Self>,
         op: &'static str,
         mut command: StoreCommand,
         mut ticket: CheckTicket,
         permit: &mut Option<Permit>,
-    ) -> Result<LimiterDecision, CheckError> {
+    ) -> CheckOutcome {
         loop {
-            let (answer, answered_at) = self.call_with(op, &command, permit).await;
-            if let Err(failure) = &answer {
-                self.note_failure(failure);
-                // A check with an idempotency key may be sent again.
-                if !failure.kind.was_not_applied() && ticket.try_resend() {
-                    continue;
+            let (status, replied_at) = self.call_with(op, &command, permit).await;
+            let result = match status {
+                CallStatus::Finished(result) => result,
+                CallStatus::TimedOut(reply) => {
+                    let complete = |inner: &Self, result| inner.complete_late(ticket, result);
+                    return CheckOutcome::TimedOut(self.on_late_reply(reply, 1, complete));
                 }
+            };
+
+            // A check with an idempotency key may be sent again.
+            let is_reply_lost = result.as_ref().is_err_and(|error| !error.kind.was_not_applied());
+            if is_reply_lost && ticket.try_resend() {
+                continue;
             }
-            match self.conclude(answered_at, ticket, answer) {
-                (Completion::Decided(decision), failure) => return Ok((decision, failure)),
+
+            match self.conclude(replied_at, ticket, result) {
+                (Completion::Decided(decision), failure) => {
+                    return CheckOutcome::Decided(Ok((decision, failure)));
+                }
                 (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
                 (Completion::IdempotencyMismatch, _) => {
-                    return Err(CheckError::IdempotencyMismatch);
+                    return CheckOutcome::Decided(Err(CheckError::IdempotencyMismatch));
                 }
             }
+        }
+    }
+
+    /// Completes a check whose client no longer waits.
+    pub(super) fn complete_late(&self, ticket: CheckTicket, result: StoreResult) {
+        let now = self.clock.now();
+        if let Completion::Retry(_, ticket) = self.complete(now, ticket, result) {
+            // The client disconnected without a decision, so another call would serve no one.
+            self.complete(now, ticket, Err(NOT_CHARGED));
         }
     }
 

@@ -22,7 +22,7 @@ use tidegate_core::{
     store_guard::{CallPriority, StoreFailure},
     time::{Micros, MonoTime},
 };
-use tidegate_store::{Permit, Store, StoreError, ThrottledLog};
+use tidegate_store::{CallStatus, Permit, Store, StoreError, ThrottledLog};
 use tidegate_system::{
     clock::{self, SystemClock},
     guard::Mutexes,
@@ -40,6 +40,7 @@ use crate::{callers::CallerTables, telemetry::Metrics};
 use canary::CanaryComparison;
 use coalesce::CheckCoalescer;
 use decide::{EarlyPermit, PendingCheck};
+use late::LateCalls;
 use relief::UnsentResets;
 
 pub use canary::CanaryCounts;
@@ -51,6 +52,7 @@ mod coalesce;
 mod decide;
 mod descriptors;
 mod in_memory;
+mod late;
 mod relief;
 mod span;
 #[cfg(test)]
@@ -98,6 +100,7 @@ struct LimiterInner {
     canary: CanaryComparison,
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
+    late_calls: LateCalls,
     waiting: Mutex<WaitingRoom>,
     /// Until the start is over, checks are answered by `on_store_failure`.
     started: AtomicBool,
@@ -137,6 +140,7 @@ impl Limiter {
             callers: CallerTables::default(),
             unsent_resets: UnsentResets::default(),
             coalescer: CheckCoalescer::default(),
+            late_calls: LateCalls::default(),
             waiting: Mutex::default(),
             started: AtomicBool::new(false),
             frames_requested: Notify::new(),
@@ -253,7 +257,7 @@ impl Limiter {
         op: &'static str,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
-        self.0.call(op, CallPriority::Background, command).await
+        self.0.call(op, CallPriority::Background, command).await.into_result()
     }
 
     /// Decides a check, and records the result. A check of a batch has a `turn`: its permit, and the part of its
@@ -372,12 +376,17 @@ impl LimiterInner {
         op: &'static str,
         priority: CallPriority,
         command: &StoreCommand,
-    ) -> Result<StoreReply, StoreError> {
-        let answer = match self.store.admit(command, priority, None) {
+    ) -> CallStatus {
+        match self.store.admit(command, priority, None) {
             Ok(mut permit) => self.call_with(op, command, &mut permit).await.0,
-            Err(why) => Err(why),
-        };
-        answer.inspect_err(|failure| self.note_failure(failure))
+            Err(error) => self.reject_call(error),
+        }
+    }
+
+    /// Records a call that the guard did not admit.
+    fn reject_call(&self, error: StoreError) -> CallStatus {
+        self.note_failure(&error);
+        CallStatus::Finished(Err(error))
     }
 
     /// Runs a command at the store, and also returns when it was answered.
@@ -386,16 +395,18 @@ impl LimiterInner {
         op: &'static str,
         command: &StoreCommand,
         permit: &mut Option<Permit>,
-    ) -> (Result<StoreReply, StoreError>, MonoTime) {
+    ) -> (CallStatus, MonoTime) {
         let sent_at = self.clock.now();
-        let answer = self.store.apply(command).await;
+        let status = self.store.call(command).await;
         let answered_at = self.clock.now();
         let took = answered_at.since(sent_at);
         self.metrics.store_answered(op, clock::duration(took));
+
+        let error = status.error().inspect(|error| self.note_failure(error));
         if let Some(permit) = permit {
-            permit.note(took, &answer);
+            permit.note(took, error.as_ref());
         }
-        (answer, answered_at)
+        (status, answered_at)
     }
 
     fn note_failure(&self, failure: &StoreError) {

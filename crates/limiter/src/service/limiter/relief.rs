@@ -1,21 +1,15 @@
-//! Gives a caller more room: a credit from an operator, or a reset by a service.
+//! Gives a caller more room: a credit or a reset.
 
 use std::sync::Arc;
 
 use tidegate_core::{
     check::{CheckLimits, MatchedLimit},
-    engine::{
-        CallerReset, Credit, CreditAnswer, CreditError, CreditStep, DirectReset, LIFT_BAN_AFTER,
-    },
+    engine::{CallerReset, Credit, CreditAnswer, CreditError, CreditStep, ResetStep},
     ids::CallerHasher,
     policy::Limit,
     store_guard::CallPriority,
 };
-use tidegate_system::clock;
-use tokio::{
-    sync::{Mutex, mpsc, oneshot},
-    time::sleep,
-};
+use tokio::sync::{Mutex, mpsc};
 
 use super::Limiter;
 use crate::{
@@ -25,9 +19,6 @@ use crate::{
 
 /// The most resets that wait to be sent to other regions.
 const UNSENT_MAX: usize = 8_192;
-
-/// How often another region's reset is sent again, a second apart: after a failure, and to lift a ban.
-const REPEATS_MAX: usize = 3;
 
 /// The resets that this node has carried out, until they are sent to the other regions.
 pub(crate) struct UnsentResets {
@@ -90,55 +81,45 @@ impl Limiter {
         let LimitOfCaller { attributes, policy, limit } = of;
         let (caller, anchor) =
             (policy.caller(&self.secret(), attributes), policy.anchor_of(limit, attributes));
-        let reset = CallerReset { id: 0, at: self.cluster_time(), caller, limit: limit.id, anchor };
-        // First, so that a reset is refused as a whole.
-        self.0.unsent_resets.sender.try_send(reset).map_err(|_| ReliefError::Full)?;
-        let limiter = self.clone();
-        // The task owns the tickets, and lifts the ban also if the service goes away.
-        let task = tokio::spawn(async move {
-            let first = limiter.reset_once(reset, true, false).await;
-            if first != DirectReset::Banned {
-                return first;
-            }
-            sleep(clock::duration(LIFT_BAN_AFTER)).await;
-            limiter.reset_once(reset, true, true).await
-        });
-        matches!(task.await, Ok(DirectReset::Done)).then_some(()).ok_or(ReliefError::NotReset)
+        let reset = CallerReset { at: self.cluster_time(), caller, limit: limit.id, anchor };
+        if reset.needs_message(&self.policies()) {
+            // Queued first, so that a full queue rejects the whole reset.
+            self.0.unsent_resets.sender.try_send(reset).map_err(|_| ReliefError::Full)?;
+        }
+        self.reset_locally(reset, true).await
     }
 
-    /// Carries out the reset of another region's service. It completes after the first call to the store.
-    pub(crate) async fn follow_reset(&self, reset: CallerReset) {
-        let (limiter, (called, first_call)) = (self.clone(), oneshot::channel::<()>());
-        // The task owns the tickets.
-        tokio::spawn(async move {
-            let mut result = limiter.reset_once(reset, false, false).await;
-            drop(called);
-            for _ in 0..REPEATS_MAX {
-                if result == DirectReset::Done {
-                    return;
-                }
-                sleep(clock::duration(LIFT_BAN_AFTER)).await;
-                result = limiter.reset_once(reset, false, result == DirectReset::Banned).await;
-            }
-        });
-        let _ = first_call.await;
-    }
-
-    async fn reset_once(
+    /// Applies a reset to the local store. `is_origin` is false for another region's message.
+    pub(crate) async fn reset_locally(
         &self,
         reset: CallerReset,
         is_origin: bool,
-        lifts_ban: bool,
-    ) -> DirectReset {
-        let (inner, resets) = (&self.0, self.0.engine.resets());
-        let planned =
-            resets.plan_direct(&self.policies(), inner.clock.now(), reset, is_origin, lifts_ban);
-        // Without the limit, nothing of it counts.
-        let Some((command, ticket)) = planned else { return DirectReset::Done };
-        let reply = self.call_if_started("refund", CallPriority::FailsClosed, &command).await;
-        let result = resets.handle_direct(inner.clock.now(), ticket, &reply);
-        inner.wake_tasks();
-        result
+    ) -> Result<(), ReliefError> {
+        let limiter = self.clone();
+        // The task finishes the reset even if the client disconnects.
+        let task = tokio::spawn(async move {
+            // A call that crosses the end of a window can fail on a healthy store.
+            if limiter.try_reset(reset, is_origin).await.is_ok() {
+                return Ok(());
+            }
+            limiter.try_reset(reset, is_origin).await
+        });
+        task.await.unwrap_or(Err(ReliefError::NotReset))
+    }
+
+    async fn try_reset(&self, reset: CallerReset, is_origin: bool) -> Result<(), ReliefError> {
+        let resets = self.0.engine.resets();
+        let mut step = resets.begin(&self.policies(), self.0.clock.now(), reset, is_origin);
+        loop {
+            let (command, ticket) = match step {
+                ResetStep::Send(command, ticket) => (command, ticket),
+                ResetStep::Done => return Ok(()),
+                ResetStep::Failed => return Err(ReliefError::NotReset),
+            };
+            let result = self.call_if_started("refund", CallPriority::FailsClosed, &command).await;
+            step = resets.handle(self.0.clock.now(), ticket, &result);
+            self.0.wake_tasks();
+        }
     }
 
     pub(crate) fn unsent_resets(&self) -> &UnsentResets {

@@ -12,6 +12,7 @@ use tidegate_core::{
     store_guard::{CallPriority, StoreFailure},
     time::{Anchor, WindowId},
 };
+use tidegate_store::CallStatus;
 
 use super::Limiter;
 use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest, bounds::COST_MAX};
@@ -99,28 +100,44 @@ impl Limiter {
         }
     }
 
-    /// Runs a command, and sends it once more if it has an idempotency key and its result is unknown.
-    async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> StoreResult {
-        let send = || self.call_if_started(op, CallPriority::FailsClosed, command);
+    /// Runs a command, and sends it once more if it has an idempotency key and its reply is lost.
+    async fn run_idempotent(&self, op: &'static str, command: &StoreCommand) -> CallStatus {
+        let send = || self.send_if_started(op, CallPriority::FailsClosed, command);
         match send().await {
-            Err(failure) if command.idempotency.is_some() && !failure.was_not_applied() => {
-                send().await
+            CallStatus::Finished(Err(lost))
+                if command.idempotency.is_some() && !lost.kind.was_not_applied() =>
+            {
+                match send().await {
+                    // The first attempt is still in doubt.
+                    CallStatus::Finished(Err(_)) => CallStatus::Finished(Err(lost)),
+                    status => status,
+                }
             }
-            result => result,
+            status => status,
         }
     }
 
     /// Runs a command at the store, unless the node is still starting.
+    async fn send_if_started(
+        &self,
+        op: &'static str,
+        priority: CallPriority,
+        command: &StoreCommand,
+    ) -> CallStatus {
+        if !self.has_started() {
+            return CallStatus::Finished(Err(StoreFailure::Unreachable.into()));
+        }
+        self.0.call(op, priority, command).await
+    }
+
+    /// Like [`send_if_started`](Self::send_if_started), but gives up at the timeout.
     pub(super) async fn call_if_started(
         &self,
         op: &'static str,
         priority: CallPriority,
         command: &StoreCommand,
     ) -> StoreResult {
-        if !self.has_started() {
-            return Err(StoreFailure::Unreachable);
-        }
-        self.0.call(op, priority, command).await.map_err(|failure| failure.kind)
+        self.send_if_started(op, priority, command).await.into_result().map_err(|error| error.kind)
     }
 
     /// Runs a refund. A task owns its ticket.
@@ -131,8 +148,16 @@ impl Limiter {
     ) -> CallerRefundResult {
         let limiter = self.clone();
         let task = tokio::spawn(async move {
-            let outcome = limiter.run_idempotent("refund", &command).await;
             let inner = &limiter.0;
+            let outcome = match limiter.run_idempotent("refund", &command).await {
+                CallStatus::Finished(result) => result.map_err(|error| error.kind),
+                CallStatus::TimedOut(reply) => {
+                    inner.on_late_reply(reply, 1, move |inner, result| {
+                        inner.engine.handle_caller_refund(inner.clock.now(), ticket, &result);
+                    });
+                    return CallerRefundResult::NoReply;
+                }
+            };
             let result = inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome);
             inner.wake_tasks();
             result

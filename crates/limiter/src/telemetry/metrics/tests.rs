@@ -60,6 +60,9 @@ fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision 
         staleness: None,
         regions: Vec::new(),
         worst_over_admission: None,
+        window_total: 0,
+        reset_generation: 0,
+        record: None,
         allocation: None,
         elsewhere: None,
     };

@@ -105,9 +105,11 @@ pub(super) fn problem(error: &QueryError) -> HttpProblem {
         QueryError::NotFound(_) => StatusCode::NOT_FOUND,
         QueryError::Unsupported(_) => StatusCode::BAD_REQUEST,
         QueryError::Busy => StatusCode::TOO_MANY_REQUESTS,
-        QueryError::MissingRegions(_) | QueryError::NotReady { .. } | QueryError::WindowExpired => {
-            StatusCode::SERVICE_UNAVAILABLE
-        }
+        QueryError::MissingRegions(_)
+        | QueryError::NotReady { .. }
+        | QueryError::NodesNotReady(_)
+        | QueryError::StoreChanged(_)
+        | QueryError::WindowExpired => StatusCode::SERVICE_UNAVAILABLE,
     };
     HttpProblem::new(status, error.to_string())
 }
@@ -186,6 +188,7 @@ async fn export(
         ("tidegate-show", show.collect::<Vec<_>>().join(",")),
         ("tidegate-regions", export.regions().join(",")),
         ("tidegate-missing-regions", export.missing_regions().join(",")),
+        ("tidegate-missing-nodes", export.missing_nodes().join(",")),
     ];
     let chunks = stream::unfold(Some(export), async |export| next_lines(export?).await);
     Ok((headers, Body::from_stream(chunks.flatten())).into_response())

@@ -18,7 +18,7 @@ use tidegate_core::{
     policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
-    RecentCheck, UsageError,
+    RecentCheck, ReliefError, UsageError,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::{Metrics, MetricsSample},
 };
@@ -57,7 +57,7 @@ mod usage;
 #[cfg(feature = "webhooks")]
 mod webhooks;
 
-/// The status of a node, for operators. Every method but `usage` answers from memory, without waiting.
+/// The status of a node, for operators. Every method but `usage` and `reset` responds from memory, without waiting.
 pub trait Admin: Send + Sync + 'static {
     /// Whether checks should be sent here.
     fn ready(&self) -> Readiness;
@@ -74,8 +74,11 @@ pub trait Admin: Send + Sync + 'static {
     /// Its region.
     fn region(&self) -> String;
 
-    /// Resets each caller's usage of a limit in all regions. Returns false if there are too many resets.
-    fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool;
+    /// Resets each caller's usage of a limit; see [`ClusterQueries::reset`].
+    fn reset<'a>(
+        &'a self,
+        limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
+    ) -> BoxFuture<'a, Result<Vec<String>, ReliefError>>;
 
     /// Lists and exports the callers of all regions; `None` without a limiter.
     fn queries(&self) -> Option<ClusterQueries>;

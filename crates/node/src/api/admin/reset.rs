@@ -14,7 +14,10 @@ use super::{
     Admin, AdminState,
     selector::{Labels, Resolver, Selector, Target, as_attributes, audit_event},
 };
-use crate::{api::http::parse_body, audit::Actor};
+use crate::{
+    api::http::{errors::to_problem, parse_body},
+    audit::Actor,
+};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -34,6 +37,9 @@ struct ResetRequest {
 struct ResetResponse<'a> {
     policies: Vec<&'a str>,
     limits: Vec<ResetLimit<'a>>,
+    /// The regions that missed the reset of a regional limit or bucket.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_regions: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -44,7 +50,7 @@ struct ResetLimit<'a> {
     key: &'a Labels,
 }
 
-/// Answers when this node has begun to refund the caller, and announces it to the others.
+/// Responds once the local store has the reset.
 pub(super) async fn reset(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,
@@ -65,11 +71,10 @@ pub(super) async fn reset(
     };
     let targets =
         resolver.targets(Selector::new(name.as_deref(), id.as_deref(), &attributes)?).await?;
-    if !dry_run {
-        apply(&*node, &actor, &targets).await?;
-    }
+    let missing_regions =
+        if dry_run { Vec::new() } else { apply(&*node, &actor, &targets).await? };
 
-    let mut body = ResetResponse { policies: Vec::new(), limits: Vec::new() };
+    let mut body = ResetResponse { policies: Vec::new(), limits: Vec::new(), missing_regions };
     for (caller, limit) in &targets {
         let policy = &caller.policy.name;
         body.policies.push(policy);
@@ -80,22 +85,19 @@ pub(super) async fn reset(
 }
 
 /// Resets the targets, and records in the audit log how much usage that erased.
-async fn apply(node: &dyn Admin, actor: &Actor, targets: &[Target<'_>]) -> Result<(), HttpProblem> {
+async fn apply(
+    node: &dyn Admin,
+    actor: &Actor,
+    targets: &[Target<'_>],
+) -> Result<Vec<String>, HttpProblem> {
     let queries = node.queries();
     let reads: Vec<_> =
         targets.iter().map(|target| current_usage(queries.as_ref(), target)).collect();
     let amounts = join_all(reads).await;
 
-    if !node.reset(targets) {
-        let detail = "this node has received more resets than it can announce at a time, 16 limits in 5 s: try again \
-                      in 5 s, or name one by `limit`";
-        return Err(HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
-    }
-
-    for (target, amount) in targets.iter().zip(amounts) {
-        actor.record(&audit_event("reset", target, amount));
-    }
-    Ok(())
+    let event = |(target, amount)| audit_event("reset", target, amount);
+    let events: Vec<_> = targets.iter().zip(amounts).map(event).collect();
+    actor.track(&events, node.reset(targets)).await.map_err(to_problem)
 }
 
 async fn current_usage(

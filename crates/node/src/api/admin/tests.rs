@@ -62,11 +62,14 @@ impl Admin for FakeAdmin {
         None
     }
 
-    fn reset(&self, limits: &[(ResolvedCaller<'_>, &Limit)]) -> bool {
+    fn reset<'a>(
+        &'a self,
+        limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
+    ) -> BoxFuture<'a, Result<Vec<String>, ReliefError>> {
         let names =
             limits.iter().map(|(caller, limit)| format!("{}/{}", caller.policy.name, limit.name));
         self.resets.lock().extend(names);
-        true
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -249,6 +249,9 @@ fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -
         staleness: (policy.limits[index].scope == Scope::Global).then(|| Micros::from_millis(140)),
         regions: Vec::new(),
         worst_over_admission: None,
+        window_total: used,
+        reset_generation: 0,
+        record: None,
         allocation: None,
         elsewhere: None,
     }

@@ -1,8 +1,10 @@
 -- A record's holds: the translation of crates/core/src/store/hold.rs. They are a long list (lists.lua), the first to
 -- end at the front. A reservation is any hold that does not roll back.
 
-local function new_hold(ends, id, made, window_id, amount, on_expiry)
-  return {ends = ends, id = id, made = made, window_id = window_id, amount = amount, on_expiry = on_expiry}
+local function new_hold(ends, id, made, window_id, amount, on_expiry, position)
+  return {
+    ends = ends, id = id, made = made, window_id = window_id, amount = amount, on_expiry = on_expiry, position = position,
+  }
 end
 
 local function make_holds()
@@ -31,7 +33,7 @@ local function make_holds()
   end
 
   function kind.write(hold)
-    return pack(HOLD_FIELDS, hold.ends, hold.id, hold.made, hold.window_id, hold.amount, hold.on_expiry)
+    return pack(HOLD_FIELDS, hold.ends, hold.id, hold.made, hold.window_id, hold.amount, hold.on_expiry, hold.position)
   end
 
   function kind.tally(page, hold, sign)
@@ -50,7 +52,8 @@ local function make_holds()
     if one.made ~= other.made then return one.made < other.made end
     if one.window_id ~= other.window_id then return one.window_id < other.window_id end
     if one.amount ~= other.amount then return one.amount < other.amount end
-    return one.on_expiry < other.on_expiry
+    if one.on_expiry ~= other.on_expiry then return one.on_expiry < other.on_expiry end
+    return one.position < other.position
   end
 
   function Holds.of(record, pages)
@@ -128,14 +131,14 @@ local function make_holds()
     holds:fill(all)
   end
 
-  -- Empties the reservations and places of a window and of earlier ones. Returns whether any had an amount.
-  function Holds.empty_through(holds, window_id)
+  -- Empties the reservations and slots that a reset has refunded. Returns whether any had an amount.
+  function Holds.empty_where(holds, is_refunded)
     local has_emptied, twins = false, {}
     holds:visit_all(function(page) return page[RESERVED] > 0 end, function(hold, index)
-      if reserved_of(hold) == 0 or hold.window_id > window_id then return nil end
+      if reserved_of(hold) == 0 or not is_refunded(hold) then return nil end
       if index > 1 and holds:get(index - 1).id == hold.id then twins[#twins + 1] = index end
       has_emptied = true
-      return new_hold(hold.ends, hold.id, hold.made, hold.window_id, 0, hold.on_expiry)
+      return new_hold(hold.ends, hold.id, hold.made, hold.window_id, 0, hold.on_expiry, hold.position)
     end)
     -- The amount decides the order only among holds with one ID.
     for _, index in ipairs(twins) do

@@ -1,5 +1,5 @@
 -- Any merge: the translation of crates/core/src/store/merge.rs. A merge decides nothing, so it needs no
--- drafts. It leaves a record's holds as it has read them.
+-- drafts.
 
 -- Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
 local function track_recovered_refunds(record, entry)
@@ -11,6 +11,31 @@ local function track_recovered_refunds(record, entry)
 
   local holds = holds_of(record, record.hold_pages)
   if Holds.has_older(holds, entry[WINDOW_ID]) then record[field] = min(record[field] + restored, COUNT_MAX) end
+end
+
+-- Empties the reservations that another region's reset has refunded, so that settling them refunds no later usage.
+local function empty_refunded_holds(record, entry)
+  if not record.hold_pages or entry[REGION] ~= OWN_REGION or entry[EPOCH] ~= record.tag then return end
+  local refunded = entry[REFUNDED] or 0
+  local _, known = counts_in(record, entry[WINDOW_ID])
+  if refunded <= known then return end
+
+  local holds = holds_of(record, record.hold_pages)
+  Holds.empty_where(holds, function(hold)
+    return hold.window_id == entry[WINDOW_ID] and hold.made >= epoch and hold.position <= refunded
+  end)
+  record.hold_pages = holds.pages
+end
+
+-- Clears a ban that a tombstone covers: see `Entry::ban_tombstone`.
+local function clear_lifted_ban(record, rule, window_id)
+  local ends = window_id * rule.length + max(now + rule.algorithm.reset(record, rule) - rule.starts, 0)
+  for _, entry in ipairs(record.entries) do
+    local from = entry[EPOCH] * 1000000
+    if entry[REGION] == NO_REGION and from <= ends and ends < from + entry[USED] then
+      record.meter.units, record.meter.debt = 0, 0
+    end
+  end
 end
 
 -- Merges one entry into a record: into its entries, or into its own counts.
@@ -52,6 +77,7 @@ local function merge(operation)
   drop_before(record, window_id - 2)
   for _, entry in ipairs(entries) do
     track_recovered_refunds(record, entry)
+    empty_refunded_holds(record, entry)
     merge_into(record, entry)
   end
   record.expires = max(record.expires, expires)
@@ -64,6 +90,7 @@ local function merge(operation)
     local algorithm, meter, used_by = rule.algorithm, meter_of(record, rule), latest_use(rule)
     if growth < 0 then algorithm.refund(meter, rule, -growth, used_by) end
     algorithm.merge(meter, rule, max(growth, 0), used_by, sent)
+    if basis == BUCKET then clear_lifted_ban(record, rule, window_id) end
     local reset = algorithm.reset(record, rule)
     numbers = {1, 1, STATUS, min(algorithm.used(record, rule), COUNT_MAX), 0, reset}
     record.expires = max(record.expires, now + reset)

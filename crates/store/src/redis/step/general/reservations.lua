@@ -9,9 +9,10 @@ local function add_hold(record, hold)
 end
 
 -- The hold that an operation makes for its amount.
-local function hold_for(operation)
+local function hold_for(record, operation)
   local terms = operation.terms
-  return new_hold(now + terms.lasts, terms.id, now, operation.window_id, operation.amount, terms.on_expiry)
+  local position = counts_in(record, operation.window_id)
+  return new_hold(now + terms.lasts, terms.id, now, operation.window_id, operation.amount, terms.on_expiry, position)
 end
 
 -- Refunds a part of a hold, if the record still has its window. A rollback is a refund too: a sibling may have sent
@@ -56,16 +57,16 @@ local function change_hold(record, operation)
   local work, terms = operation.work, operation.terms
   local ends, rolls_back = now + terms.lasts, terms.on_expiry == EXPIRY_ROLLBACK
   local hold, index = Holds.find(record.holds, terms.id, work == CONFIRM or work == SETTLE and rolls_back)
-  if work == RESTORE then return hold ~= nil or add_hold(record, hold_for(operation)) end
+  if work == RESTORE then return hold ~= nil or add_hold(record, hold_for(record, operation)) end
   if not hold then return false end
   record.holds:replace(index, 1)
   local rest = max(hold.amount - operation.amount, 0)
   if work == SETTLE then
     refund_hold(record, operation.rule, hold, rest)
   elseif work == EXTEND then
-    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, hold.on_expiry))
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, hold.on_expiry, hold.position))
   elseif not rolls_back then
-    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, terms.on_expiry))
+    add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, terms.on_expiry, hold.position))
   end
   if work == SETTLE or not record.holds.pages[1] then prune_recovered_refunds(record) end
   return true

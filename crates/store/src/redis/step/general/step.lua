@@ -17,8 +17,8 @@
 --   {WRONG_WINDOW, the newest window ID of each operation's record or 0}
 --   {IDEMPOTENCY_MISMATCH}
 --   {REPEATED, how many numbers of a progress follow, nonce, time of the first run, its answer}
---   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each refused charge with
---   reservations in its way: its index from 0 on, their amount, the wait for them, and whether there are too many}
+--   {admitted, for each operation: passes (of a refund 1 + its amount) and a detail; then for each peek or denied charge with
+--   open reservations: its index from 0 on, their amount, the wait for them, and whether there are too many}
 -- A detail is NO_DETAIL, or STATUS with used, wait and reset. Here the access follows it for STRICT, unless skipped.
 -- An answer is `admitted`, and for each operation: window ID, passes, used, refunded, use of other entries, and a detail.
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
@@ -30,14 +30,18 @@ local function decide(draft, operation)
   local may_do_nothing = work == REFUND or work == CHARGE and amount == 0 and not operation.terms
   local has_changed = passes and (refunded > 0 or not may_do_nothing)
   if work == CHARGE and passes and operation.terms then
-    add_hold(record, hold_for(operation))
+    add_hold(record, hold_for(record, operation))
   elseif work == CHARGE and not passes then
     operation.held, operation.held_for = holds_in_the_way(record, operation)
     operation.too_many = operation.terms and Holds.is_full(record.holds) and 1 or 0
+  elseif work == PEEK and record.holds and operation.basis ~= PLACES then
+    operation.held, operation.held_for = Holds.status(record.holds, 1)
+    operation.too_many = 0
   elseif work == REFUND and passes and amount == COUNT_MAX then
     -- A reset has refunded what is held. The end of a hold must not refund later use.
     local used, given_back = counts_of(record, operation.window_id)
-    local has_emptied = record.holds and used <= given_back and Holds.empty_through(record.holds, operation.window_id)
+    local has_emptied = record.holds and used <= given_back
+      and Holds.empty_where(record.holds, function(hold) return hold.window_id <= operation.window_id end)
     has_changed = has_changed or has_emptied
   end
   -- The next operation on this record may have another rule.

@@ -117,7 +117,7 @@ byId("free").onclick = async () => {
       "div",
       html("p", "This sets the usage of the ticked limits back to 0, in every region:"),
       html("ul.rows", choices.map(resetRow)),
-      cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the connection is back.`),
+      cut.length > 0 && html("p", `Usage in ${list(cut)} is reset only when the connection is back. Regional limits and buckets there need another reset then.`),
       html("p", "The limits themselves do not change. You cannot undo this."),
     ),
   );

@@ -1,0 +1,201 @@
+//! Refunds checks that the store charged after their clients had been denied.
+//!
+//! A batch is retried under one idempotency key. Refunding twice would exceed a `strict` limit, so once the store may
+//! have forgotten that key or the charge, the units count as uncertain instead.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use core::mem;
+
+use super::{PendingUsage, StoreResult, node::NodeState, records::Records, refund::Refunds};
+use crate::{
+    check::plan::PlannedLimit,
+    counts::{CallTime, RecordWindow},
+    guard::{Guard, GuardFamily},
+    ids::Key,
+    policy::Counting,
+    store::{
+        COUNT_MAX, CallerBucket, EpochTag, Idempotency, Operation, StoreCommand, StoreReply, Work,
+    },
+    store_guard::StoreFailure,
+    time::{Micros, MonoTime, StoreTime, WindowId},
+};
+
+/// The most records that wait for a refund.
+const MAX_WAITING: usize = 65_536;
+const MAX_BATCH_OPERATIONS: usize = 64;
+const RETRY_INTERVAL: Micros = Micros::from_millis(50);
+/// How long a batch is retried. The store keeps its idempotency key for twice as long.
+const RETRY_PERIOD: Micros = Micros::from_secs(300);
+
+/// The shard that holds a charge, and its epoch at that time.
+type Origin = (CallerBucket, EpochTag);
+
+#[derive(Debug, Clone, Copy)]
+struct Reversal {
+    record: RecordWindow,
+    units: u64,
+}
+
+#[derive(Debug, Clone)]
+struct Batch {
+    origin: Origin,
+    idempotency: Idempotency,
+    deadline: MonoTime,
+    reversals: Vec<Reversal>,
+}
+
+#[derive(Debug, Default)]
+struct ReversalQueue {
+    waiting: BTreeMap<(Origin, Key, WindowId), Reversal>,
+    /// The batch that is in flight, or waits for a retry.
+    batch: Option<Batch>,
+    is_in_flight: bool,
+    not_before: MonoTime,
+}
+
+impl ReversalQueue {
+    fn iter(&self) -> impl Iterator<Item = &Reversal> {
+        self.waiting.values().chain(self.batch.iter().flat_map(|batch| &batch.reversals))
+    }
+
+    fn next_call(&self) -> Option<MonoTime> {
+        (!self.is_in_flight && self.iter().next().is_some()).then_some(self.not_before)
+    }
+}
+
+/// Sends reversals to the store, one batch at a time.
+pub(crate) struct Reversals<G: GuardFamily> {
+    node: Arc<NodeState<G>>,
+    records: Arc<Records<G>>,
+    refunds: Arc<Refunds<G>>,
+    queue: G::GuardOf<ReversalQueue>,
+}
+
+impl<G: GuardFamily> Reversals<G> {
+    pub(crate) fn new(
+        node: Arc<NodeState<G>>,
+        records: Arc<Records<G>>,
+        refunds: Arc<Refunds<G>>,
+    ) -> Self {
+        Self { node, records, refunds, queue: Guard::new(ReversalQueue::default()) }
+    }
+
+    /// Queues a refund of the cost that the store charged to a limit in `epoch`.
+    pub(crate) fn add(&self, plan: &PlannedLimit, epoch: EpochTag) {
+        let Some(record) = self.node.record_of(plan).filter(|_| plan.cost > 0) else { return };
+        let origin = (self.node.bucket_of(record.key.caller), epoch);
+        let slot = (origin, record.key, record.window_id);
+
+        self.queue.with(|queue| {
+            if queue.waiting.len() >= MAX_WAITING && !queue.waiting.contains_key(&slot) {
+                return self.node.count_uncertain(plan.cost);
+            }
+            let reversal = queue.waiting.entry(slot).or_insert(Reversal { record, units: 0 });
+            // The largest amount would reset the caller.
+            reversal.units = reversal.units.saturating_add(plan.cost).min(COUNT_MAX - 1);
+        });
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        self.queue.with(|queue| queue.iter().next().is_some())
+    }
+
+    pub(crate) fn pending(&self) -> Vec<PendingUsage> {
+        let usage = |&Reversal { record, units }: &Reversal| PendingUsage {
+            key: record.key,
+            window_id: record.window_id,
+            units,
+            in_doubt: true,
+        };
+        self.queue.with(|queue| queue.iter().map(usage).collect())
+    }
+
+    /// Drops all reversals, and counts them as uncertain.
+    pub(crate) fn abandon(&self) {
+        self.give_up(self.queue.with(mem::take).iter());
+    }
+
+    fn give_up<'a>(&self, reversals: impl Iterator<Item = &'a Reversal>) {
+        reversals.for_each(|reversal| self.node.count_uncertain(reversal.units));
+    }
+
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
+        self.queue.with(|queue| queue.next_call())
+    }
+
+    /// The next command, if one is due.
+    pub(crate) fn poll(&self, now: MonoTime) -> Option<StoreCommand> {
+        let batch = self.queue.with(|queue| {
+            queue.next_call().filter(|due| *due <= now)?;
+            loop {
+                let batch = queue.batch.take().or_else(|| self.next_batch(queue, now))?;
+                let (shard, epoch) = batch.origin;
+                if now < batch.deadline
+                    && self.node.epoch_of(shard).map(EpochTag::of) == Some(epoch)
+                {
+                    queue.is_in_flight = true;
+                    return Some(queue.batch.insert(batch).clone());
+                }
+                self.give_up(batch.reversals.iter());
+            }
+        })?;
+
+        let operations = batch.reversals.iter().map(|reversal| self.operation(now, reversal));
+        Some(StoreCommand::idempotent(batch.idempotency, operations.collect()))
+    }
+
+    fn next_batch(&self, queue: &mut ReversalQueue, now: MonoTime) -> Option<Batch> {
+        let (&(origin, ..), _) = queue.waiting.first_key_value()?;
+        let mut reversals = Vec::new();
+        while reversals.len() < MAX_BATCH_OPERATIONS
+            && let Some(entry) = queue.waiting.first_entry().filter(|entry| entry.key().0 == origin)
+        {
+            reversals.push(entry.remove());
+        }
+
+        let idempotency = self.node.random_idempotency(RETRY_PERIOD.times(2));
+        Some(Batch { origin, idempotency, deadline: now + RETRY_PERIOD, reversals })
+    }
+
+    fn operation(&self, now: MonoTime, reversal: &Reversal) -> Operation {
+        let work = Work::Refund { amount: reversal.units };
+        let mut operation = self.node.operation_on(reversal.record, work, now);
+        // An ended window is still exported. But a log may have dropped the entry by then, and would refund another.
+        if !matches!(reversal.record.shape.counting, Counting::SlidingLog) {
+            operation.not_after = StoreTime(u64::MAX);
+        }
+        operation
+    }
+
+    /// Handles the result of the command in flight.
+    pub(crate) fn handle(&self, time: CallTime, result: &StoreResult) {
+        let should_retry = result.as_ref().is_err_and(|failure| *failure != StoreFailure::Record);
+        let finished = self.queue.with(|queue| {
+            queue.is_in_flight = false;
+            if should_retry {
+                queue.not_before = time.now + RETRY_INTERVAL;
+                return None;
+            }
+            queue.batch.take()
+        });
+        let Some(Batch { reversals, .. }) = finished else { return };
+
+        match result {
+            Ok(StoreReply::Done { operations, .. }) => {
+                for (reversal, reply) in reversals.iter().zip(operations) {
+                    let is_current = self.refunds.observe(time, reversal.record, reply);
+                    let refunded = if is_current { reply.refund } else { 0 };
+                    self.node.count_uncertain(reversal.units.saturating_sub(refunded));
+                }
+            }
+            // An earlier attempt succeeded, but its counts have not been cached or replicated.
+            Ok(StoreReply::Repeated { .. }) => {
+                for Reversal { record, .. } in reversals {
+                    self.refunds.end_refusals(time.now, &record.key);
+                    self.records.refresh_at(time.now, record);
+                }
+            }
+            _ => self.give_up(reversals.iter()),
+        }
+    }
+}

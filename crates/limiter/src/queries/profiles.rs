@@ -1,0 +1,248 @@
+//! Replicates callers' profiles wherever their counts go, so that both survive the loss of a store.
+//!
+//! Each change is pushed to the other regions once. Anti-entropy repairs whatever that misses.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+    time::Duration,
+};
+
+use bincode::{Decode, Encode};
+use futures_util::{StreamExt as _, stream};
+use tidegate_core::{
+    ids::{Caller, Key, LimitId},
+    policy::Scope,
+};
+use tidegate_store::directory::CallerSlice;
+use tokio::time::{self, Instant};
+use tracing::{debug, warn};
+
+use super::{ClusterQueries, listed, regions::RegionQuery};
+use crate::{
+    callers::{HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, names_of, store_histories},
+    control::ConnectionState,
+};
+
+/// A batch must fit into one request to a peer.
+const MAX_BATCH_BYTES: usize = 3 * MAX_HISTORY_BYTES;
+const MAX_BATCHES_IN_FLIGHT: usize = 4;
+const PUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const DIFF_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of hashes in a slice's digest. With ten million callers, each covers about 150.
+const DIGEST_GROUPS: u64 = 1024;
+/// The routine pause after a slice, as a multiple of the time that it took.
+const PAUSE_FACTOR: u32 = 100;
+const TICK: Duration = Duration::from_secs(1);
+
+/// Encoded histories, each with its caller and [`names_of`] its policy.
+type Batch = Vec<([u8; 16], u32, Arc<[u8]>)>;
+
+#[derive(Debug, Clone, Encode, Decode)]
+pub(super) enum ProfileQuery {
+    /// Changes from another region.
+    Merge(Batch),
+    /// The unwritten profiles of a stopping node in the same region.
+    Adopt(Batch),
+    /// Requests the profiles of a slice that do not match the sender's digest.
+    Diff { policy: u32, slice: u8, digest: BTreeMap<u64, u64> },
+}
+
+impl ClusterQueries {
+    pub(super) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, String> {
+        let limiter = self.limiter();
+        match query {
+            ProfileQuery::Merge(batch) => self.merge_profiles(batch).await?,
+            ProfileQuery::Adopt(batch) => {
+                for update in unpack(batch) {
+                    limiter.callers().names.adopt(update);
+                }
+            }
+            ProfileQuery::Diff { policy, slice, digest: remote } => {
+                let mut batch = self.read_profiles(*policy, *slice).await?;
+                let local = digest(&batch);
+                batch.retain(|(id, ..)| local.get(&group_of(id)) != remote.get(&group_of(id)));
+                return Ok(batch);
+            }
+        }
+        Ok(Batch::new())
+    }
+
+    /// Pushes changes to the other regions. Never returns.
+    pub(crate) async fn push_profiles(&self) {
+        let names = &self.limiter().callers().names;
+        loop {
+            names.has_unsent.notified().await;
+            self.push(names.take_unsent()).await;
+        }
+    }
+
+    /// Pulls the profiles that the local store lacks, one slice at a time. Never returns.
+    pub(crate) async fn repair_profiles(&self) {
+        let mut slice: u8 = rand::random();
+        let mut last_state = None;
+        let mut urgent_slices = 0_usize;
+        let mut due = Instant::now();
+        loop {
+            // A new epoch may mean lost data, and a region that reconnects may have changes that were never pushed.
+            let regions = self.connected_regions();
+            let state = Some((self.limiter().store().epochs(), regions.clone()));
+            if state != last_state {
+                last_state = state;
+                urgent_slices = CallerSlice::COUNT;
+            }
+            if regions.is_empty() || urgent_slices == 0 && Instant::now() < due {
+                time::sleep(TICK).await;
+                continue;
+            }
+
+            let started = Instant::now();
+            slice = slice.wrapping_add(1);
+            let result = self.repair_slice(&regions, slice).await;
+            let nodes = 1 + self.peers_in(self.own_region()).len() as u32;
+            let mut pause = started.elapsed().min(TICK) * nodes;
+            due = Instant::now() + (pause * PAUSE_FACTOR).max(TICK);
+            urgent_slices = urgent_slices.saturating_sub(1);
+
+            if let Err(error) = result {
+                // Other tasks report stores and regions that are down.
+                debug!("could not compare labels with other regions: {error}");
+                urgent_slices = CallerSlice::COUNT;
+                pause = pause * 10 + TICK;
+            }
+            time::sleep(pause).await;
+        }
+    }
+
+    /// Hands a stopping node's unwritten profiles to a sibling, or else to the other regions.
+    pub(crate) async fn hand_off_profiles(&self, deadline: Instant) {
+        let names = &self.limiter().callers().names;
+        let unwritten = async {
+            for peer in self.peers_in(self.own_region()) {
+                for batch in pack(names.unwritten()) {
+                    let query = RegionQuery::Profiles(ProfileQuery::Adopt(batch.clone()));
+                    let request = self.send(&peer, self.own_region(), &query);
+                    if !matches!(time::timeout(PUSH_TIMEOUT, request).await, Ok(Ok(_))) {
+                        break;
+                    }
+                    names.mark_written(unpack(&batch));
+                }
+            }
+            names.mark_written(self.push(names.unwritten()).await);
+        };
+        let all = async { tokio::join!(unwritten, self.push(names.take_unsent())) };
+        let _ = time::timeout_at(deadline, all).await;
+
+        let callers = names.unwritten().len();
+        if callers > 0 {
+            warn!(callers, "no store or peer confirmed some labels, so exports may lack them");
+        }
+    }
+
+    /// Returns the updates that at least one region has stored.
+    async fn push(&self, mut updates: Vec<HistoryUpdate>) -> Vec<HistoryUpdate> {
+        let replicated = self.replicated_policies();
+        updates.retain(|(key, _)| replicated.contains(&key.limit.0));
+
+        let send = |batch: Batch| async move {
+            let updates = unpack(&batch).collect();
+            let query = RegionQuery::Profiles(ProfileQuery::Merge(batch));
+            let regions = self.connected_regions();
+            let responses = self.gather::<Batch>(&regions, &query, PUSH_TIMEOUT).await;
+            if responses.answered.is_empty() { Vec::new() } else { updates }
+        };
+        let requests: Vec<_> = pack(updates).into_iter().map(send).collect();
+        stream::iter(requests).buffer_unordered(MAX_BATCHES_IN_FLIGHT).concat().await
+    }
+
+    async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<(), String> {
+        let mut result = Ok(());
+        for policy in self.replicated_policies() {
+            let digest = digest(&self.read_profiles(policy, slice).await?);
+            let query = RegionQuery::Profiles(ProfileQuery::Diff { policy, slice, digest });
+            let mut responses = self.gather::<Batch>(regions, &query, DIFF_TIMEOUT).await;
+            for (_, batch) in &responses.answered {
+                self.merge_profiles(batch).await?;
+            }
+            if let Some((_, error)) = responses.missing.pop() {
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    async fn read_profiles(&self, policy: u32, slice: u8) -> Result<Batch, String> {
+        let directory = self.limiter().store().directory();
+        let notes = directory.find_notes(LimitId(policy), CallerSlice::new(slice.into()), b"");
+        let notes = notes.await.map_err(|error| error.to_string())?;
+        Ok(notes.into_iter().map(|(id, bytes)| (id.to_bytes(), policy, bytes.into())).collect())
+    }
+
+    async fn merge_profiles(&self, batch: &Batch) -> Result<(), String> {
+        let replicated = self.replicated_policies();
+        let updates: Vec<_> =
+            unpack(batch).filter(|(key, _)| replicated.contains(&key.limit.0)).collect();
+
+        let directory = self.limiter().store().directory();
+        for chunk in updates.chunks(MAX_UPDATES) {
+            store_histories(directory, chunk, Origin::Remote, self.limiter().cluster_time())
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// The labels of a policy with only regional limits stay in their region, like its counts.
+    fn replicated_policies(&self) -> BTreeSet<u32> {
+        listed(&self.limiter().policies())
+            .filter(|policy| policy.limits.iter().any(|limit| limit.scope == Scope::Global))
+            .map(|policy| names_of(&policy.id).0)
+            .collect()
+    }
+
+    fn connected_regions(&self) -> Vec<String> {
+        let mut regions = self.control.region_states();
+        regions.retain(|_, state| *state == ConnectionState::Connected);
+        regions.into_keys().collect()
+    }
+}
+
+fn pack(updates: Vec<HistoryUpdate>) -> Vec<Batch> {
+    let mut batches: Vec<Batch> = Vec::new();
+    let mut free = 0;
+    for (key, bytes) in updates {
+        let size = size_of::<HistoryUpdate>() + bytes.len();
+        if size > free {
+            batches.push(Batch::new());
+            free = MAX_BATCH_BYTES;
+        }
+        free = free.saturating_sub(size);
+        batches.last_mut().expect("one was added").push((
+            key.caller.to_bytes(),
+            key.limit.0,
+            bytes,
+        ));
+    }
+    batches
+}
+
+fn unpack(batch: &Batch) -> impl Iterator<Item = HistoryUpdate> {
+    batch.iter().map(|(id, policy, bytes)| {
+        (Key { caller: Caller::from_bytes(*id), limit: LimitId(*policy) }, Arc::clone(bytes))
+    })
+}
+
+fn group_of(caller: &[u8; 16]) -> u64 {
+    Caller::from_bytes(*caller).0[1] % DIGEST_GROUPS
+}
+
+/// The hash function may differ between releases, which only costs bandwidth during an upgrade.
+fn digest(batch: &Batch) -> BTreeMap<u64, u64> {
+    let mut digest = BTreeMap::new();
+    for profile in batch {
+        *digest.entry(group_of(&profile.0)).or_default() ^=
+            BuildHasherDefault::<DefaultHasher>::new().hash_one(profile);
+    }
+    digest
+}
