@@ -43,8 +43,8 @@ const fn caller<'a>(route: &'a str, api_key: &'a str) -> [(&'a str, &'a str); 2]
 }
 
 async fn start(settings: &str) -> (RedisServer, Forwarder, Cluster) {
-    let redis = RedisServer::start().await.expect("a valid response");
-    let forwarder = Forwarder::start(redis.port()).await.expect("a valid response");
+    let redis = RedisServer::start().await.expect("redis-server starts");
+    let forwarder = Forwarder::start(redis.port()).await.expect("a free port");
     let store = redis_store(&forwarder.url(), settings);
     let cluster = ClusterBuilder::new(&["eu"], POLICIES).store("eu", 1, &store).start().await;
     cluster.wait_for_stores().await;
