@@ -125,6 +125,10 @@ class Server:
         self.process.terminate()
         self.process.wait()
 
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
 
 class Program(Server):
     """A server of `bench/programs`, on the server's core."""
@@ -162,13 +166,13 @@ class Redis(Server, RedisStore):
 class RedisCluster(RedisStore):
     """Three servers, which share the callers."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, core=GENERATOR_CORE):
         self.servers = []
         for at in range(3):
             home = directory / f"redis-{at}"
             home.mkdir()
             bus = ["--cluster-enabled", "yes", "--cluster-port", free_port()]
-            self.servers.append(Redis(home, *bus))
+            self.servers.append(Redis(home, *bus, core=core))
         addresses = [f"127.0.0.1:{server.port}" for server in self.servers]
         create = ["redis-cli", "--cluster", "create", *addresses, "--cluster-yes"]
         subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
@@ -185,17 +189,17 @@ class RedisCluster(RedisStore):
 
 
 class Node(Server):
-    """A node. `settings` may have more of the top level, and further tables."""
+    """A node. `settings` may have more of the top level, and further tables. `listen` is added to `[listen]`."""
 
-    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings=""):
+    def __init__(self, tidegate, directory, policies, redis=None, store="", core=SERVER_CORE, settings="", listen='deadline = "10s"', flags=()):
         http, self.admin = free_port(), free_port()
         config = directory / f"node-{http}.toml"
         config.write_text(
             f'policies = "{policies}"\n{settings}'
-            f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\ndeadline = "10s"\n'
+            f'[listen]\nhttp = "127.0.0.1:{http}"\nadmin = "127.0.0.1:{self.admin}"\n{listen}\n'
             + (self.store(redis, http) if redis else store)
         )
-        super().__init__(core, http, tidegate, "serve", "--config", config)
+        super().__init__(core, http, tidegate, "serve", "--config", config, *flags)
         self.await_ready()
 
     @staticmethod
@@ -234,6 +238,48 @@ class Node(Server):
         """Its resident memory, in bytes."""
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(status.split("VmRSS:")[1].split()[0]) * 1024
+
+
+def cluster_settings(tidegate, directory, regions):
+    """Creates the certificates and secret for one node in each region, and yields each node's `settings`."""
+
+    def certs(*arguments):
+        subprocess.run([tidegate, "certs", *arguments], check=True, capture_output=True, cwd=directory)
+
+    certs("ca", "--out", "ca")
+    (directory / "secret").touch(mode=0o600)
+    (directory / "secret").write_text("ab" * 16)
+    addresses = [f"127.0.0.1:{free_port()}" for _ in regions]
+    weights = ", ".join(f"{name} = 1" for name in regions)
+    for name, address in zip(regions, addresses):
+        certs("node", "--ca", "ca", "--region", name, "--node", name, "--out", name)
+        yield (
+            f'region = "{name}"\nnode = "{name}"\n[cluster]\nlisten = "{address}"\nseeds = {json.dumps(addresses)}\n'
+            f'ca = "ca/ca.pem"\ncert = "{name}/node.pem"\nkey = "{name}/node.key"\nsecret_file = "secret"\n'
+            f"regions = {{ {weights} }}\n"
+        )
+
+
+def wait_for_peers(nodes):
+    """Waits until all nodes are connected, and have finished their initial anti-entropy pass."""
+
+    def is_settled(node):
+        is_syncing = node.metric("tidegate_sweep_needed") or node.metric("tidegate_store_recovering")
+        return node.metric("tidegate_peer_connected") == len(nodes) - 1 and not is_syncing
+
+    deadline = time.monotonic() + 60
+    while not all(map(is_settled, nodes)):
+        if time.monotonic() > deadline:
+            raise SystemExit("the nodes did not connect and synchronize within 60 s")
+        time.sleep(0.2)
+
+
+def print_table(title, columns):
+    """Prints `{column: {row: text}}` as Markdown."""
+    print(f"\n| {title} | {' | '.join(columns)} |\n|---{'|--:' * len(columns)}|")
+    for row in next(iter(columns.values())):
+        print(f"| {row} | {' | '.join(cells[row] for cells in columns.values())} |")
+    print(flush=True)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from itertools import product
 from pathlib import Path
 
 from harness import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, SERVER_CORE, Load, Node, Program, Redis, RedisCluster
-from harness import cpu_seconds, free_port, open_loop, send_callers
+from harness import cluster_settings, cpu_seconds, open_loop, send_callers, wait_for_peers
 
 TEXTBOOK = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
 HOURLY = 'quantity = 5000, window = "1h"'
@@ -33,6 +33,8 @@ LIMITS = {
     "a `strict` fixed window": [f'{HOURLY}, consistency = "strict"'],
 }
 CHECK = REQUESTS["check"]
+# Few enough that a short warm-up creates nearly every record.
+CLUSTER_CALLERS = 10_000
 
 
 def cpu_of(*servers):
@@ -102,9 +104,9 @@ class Trial(ExitStack):
         return self.cost(server, [[server]], REQUESTS["bare"], 1)[1]
 
 
-def checks(trial, on_cluster=False):
+def checks(trial):
     """Redis' CPU for a check, in textbook scripts."""
-    redis = trial.own(RedisCluster(trial.directory) if on_cluster else Redis(trial.directory))
+    redis = trial.own(Redis(trial.directory))
     for name, limits in LIMITS.items():
         redis.query("flushall")
         with Trial(trial.arguments, trial.program) as row:
@@ -126,26 +128,49 @@ def checks(trial, on_cluster=False):
 
 
 def cluster(trial):
-    """Redis' CPU for a check on a Redis Cluster of three."""
-    return checks(trial, on_cluster=True)
+    """Redis CPU per check on a cluster of three, relative to one server."""
+    stores = {"one server": trial.own(Redis(trial.directory)), "cluster": trial.own(RedisCluster(trial.directory))}
+    for name in ("a fixed window", "two sliding windows"):
+        with Trial(trial.arguments, trial.program) as row:
+            nodes = {kind: warm_node(row, LIMITS[name], redis) for kind, redis in stores.items()}
+
+            # Alternate between the stores, since the machine's speed drifts.
+            samples = {kind: [] for kind in stores}
+            for _, kind in product(range(3), stores):
+                samples[kind].append(sample_batching(row, nodes[kind], stores[kind]))
+
+        for kind, runs in samples.items():
+            for metric in runs[0]:
+                yield f"{name}, {kind}: {metric}", statistics.median(run[metric] for run in runs)
+        ratios = (sharded["µs of Redis"] / single["µs of Redis"] for single, sharded in zip(*samples.values()))
+        yield f"{name}: cluster / one server", statistics.median(ratios)
 
 
-def three_regions(trial, policies):
-    """Starts three regions. Returns their stores and their nodes."""
-    names, home = ["eu", "us", "ap"], trial.directory
-    run = lambda *words: subprocess.run([trial.program, "certs", *words], check=True, capture_output=True, cwd=home)
-    run("ca", "--out", "ca")
-    (home / "secret").write_text("ab" * 16)
-    addresses, stores, nodes = [f"127.0.0.1:{free_port()}" for _ in names], [], []
-    for name, address in zip(names, addresses):
-        run("node", "--ca", "ca", "--region", name, "--node", name, "--out", name)
-        settings = (
-            f'region = "{name}"\nnode = "{name}"\n[cluster]\nlisten = "{address}"\nseeds = {json.dumps(addresses)}\n'
-            f'ca = "ca/ca.pem"\ncert = "{name}/node.pem"\nkey = "{name}/node.key"\nsecret_file = "secret"\n'
-            "regions = { eu = 1, us = 1, ap = 1 }\n"
-        )
-        stores.append(trial.own(Redis(home)))
-        nodes.append(trial.node(policies, stores[-1], settings=settings))
+def warm_node(trial, limits, redis):
+    redis.query("flushall")
+    node = trial.node(policy(limits), redis)
+    trial.load.run(node, CHECK, CLUSTER_CALLERS, 3)
+    return node
+
+
+def sample_batching(trial, node, redis):
+    calls = script_calls(redis)
+    failed = node.store_errors()
+    requests, cpu = trial.cost(node, [redis.servers], callers=CLUSTER_CALLERS)
+    return {
+        "µs of Redis": cpu,
+        "checks per call": requests / (script_calls(redis) - calls),
+        "checks a second": requests / trial.arguments.seconds,
+        "% failed or shed": (node.store_errors() - failed) / requests * 100,
+    }
+
+
+def start_regions(trial, policies, names=("eu", "us", "ap")):
+    """Starts a Redis and a node in each region. Returns the stores and the nodes."""
+    stores = [trial.own(Redis(trial.directory)) for _ in names]
+    settings = cluster_settings(trial.program, trial.directory, names)
+    nodes = [trial.node(policies, store, settings=text) for store, text in zip(stores, settings)]
+    wait_for_peers(nodes)
     return stores, nodes
 
 
@@ -155,49 +180,6 @@ def wait_for_merges(*servers):
         time.sleep(1)
         if cpu_of(*servers) - before < 0.15:
             return
-
-
-def regions(trial):
-    """Three regions with two sliding windows. Every caller is known in all of them, and one region has the load."""
-    stores, nodes = three_regions(trial, policy(TWO_WINDOWS))
-    empty = stores[0].memory()
-    settle = lambda: wait_for_merges(*stores, *nodes)
-    time.sleep(3)
-    # The two load generators name their callers differently.
-    for node, name in product(nodes, ("key-{:06}", "key-{}")):
-        send_callers(node.port, 0, MANY, name=name)
-        settle()
-    groups = [stores[:1], stores[1:], nodes[:1], nodes[1:]]
-    sent = lambda: sum(node.metric("tidegate_peer_bytes_total", 'direction="sent"') for node in nodes)
-    merged = lambda: sum(node.metric("tidegate_merges_total") for node in nodes[1:])
-    before = [*(cpu_of(*group) for group in groups), sent(), merged()]
-    # An open loop, since the merges must keep up on two cores.
-    count = open_loop(trial.program, nodes[0], 5_000, 10, MANY)["sent"]
-    settle()
-    after = [*(cpu_of(*group) for group in groups), sent(), merged()]
-    own, others, node, other_nodes, crossed, merges = ((now - at) / count for now, at in zip(after, before))
-    textbook = trial.textbook()
-    yield "at 5,000 checks a second, the check: µs of Redis", own * 1e6
-    yield "its merges in one other region: µs of Redis", others / 2 * 1e6
-    yield "the check and its merges: textbook scripts", (own + others) * 1e6 / textbook
-    yield "the check: µs of its node", node * 1e6
-    yield "its merges in one other region: µs of the node", other_nodes / 2 * 1e6
-    yield "bytes to one other region", crossed / 2
-    yield "changes merged in one other region", merges / 2
-    before = [cpu_of(*group) for group in groups] + [merged()]
-    count, *_ = trial.cost(nodes[0], [])
-    settle()
-    own, others, node, other_nodes = ((cpu_of(*group) - at) * 1e6 for group, at in zip(groups, before))
-    yield "under full load, the check: µs of Redis", own / count
-    yield "under full load, its merges in one other region: µs of Redis", others / 2 / count
-    yield "under full load, the check and its merges: textbook scripts", (own + others) / count / textbook
-    yield "under full load, the check: µs of its node", node / count
-    yield "under full load, its merges in one other region: µs of the node", other_nodes / 2 / count
-    if merges := merged() - before[-1]:
-        yield "merging one change: textbook scripts", others / merges / textbook
-    yield "the textbook script: µs", textbook
-    yield "bytes of Redis for a caller", (stores[0].memory() - empty) / (2 * MANY)
-    yield "MiB of the busy node", nodes[0].resident() / 2**20
 
 
 def memory(trial):
@@ -334,8 +316,7 @@ def show(trial):
 
 def lists(trial):
     """Three regions, and a million named callers. Seconds of each query, and what checks notice of an export."""
-    stores, nodes = three_regions(trial, named(policy([MONTHLY])))
-    time.sleep(3)
+    stores, nodes = start_regions(trial, named(policy([MONTHLY])))
     for at, node in enumerate(nodes):
         send_callers(node.port, at * 10 * MANY // 3, (at + 1) * 10 * MANY // 3, per_second=20_000)
     wait_for_merges(*stores, *nodes)
@@ -365,7 +346,7 @@ def lists(trial):
     yield "bytes of Redis for a caller, of whom a third have their name there", stores[0].memory() / (10 * MANY)
 
 
-PARTS = {part.__name__: part for part in (checks, cluster, regions, memory, latency, expiry, refusals, holds, batches, show, lists)}
+PARTS = {part.__name__: part for part in (checks, cluster, memory, latency, expiry, refusals, holds, batches, show, lists)}
 
 
 def main():

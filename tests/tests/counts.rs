@@ -89,6 +89,49 @@ async fn spend_in_thirds<'a>(cluster: &Cluster, route: &'a str) -> [(&'a str, &'
 }
 
 #[tokio::test]
+async fn a_busy_region_holds_back_a_quiet_caller_until_it_appears_elsewhere() {
+    // A bucket's level survives the end of an hour, and takes 12 minutes to drain one unit.
+    let policies = wide_policy().replace(
+        "quantity = 90, window = '400d'",
+        "quantity = 5, window = '1h', algorithm = 'token-bucket'",
+    );
+    let cluster = ClusterBuilder::new(&REGIONS, &policies).redis(1).start().await;
+    cluster.wait_until_replicated().await;
+    let [eu, us, ap] = REGIONS.map(|region| cluster.nodes_in(region)[0]);
+
+    let mut round = 0;
+    let api_key = eventually(BEFORE_SLOW_SWEEP, "eu holds back a caller", async || {
+        round += 1;
+        Callers::new("/wide", round * 50..(round + 1) * 50).charge(eu, 1).await;
+        let held_back = eu.metric("tidegate_held_back_changes_total").await?;
+        ensure(held_back > 0.0, || "eu is not busy".into())?;
+
+        let api_key = format!("quiet-{round}");
+        let caller = [("api_key", &*api_key), ("route", "/wide")];
+        assert!(eu.check(&caller, 1).await.allowed);
+
+        // Once a later change has arrived, the quiet caller's is not merely in flight.
+        let loud = Callers::new("/wide", 1_000_000 + round..1_000_001 + round);
+        loud.charge(eu, 2).await;
+        loud.wait_for_use(ap, 2, BEFORE_SLOW_SWEEP).await;
+
+        let usages = ap.usages(&caller).await?;
+        ensure(usages.iter().all(|limit| limit["used"] == 0), || format!("{usages:?}"))?;
+        Ok(api_key)
+    })
+    .await;
+
+    let caller = [("api_key", &*api_key), ("route", "/wide")];
+    assert!(us.check(&caller, 1).await.allowed);
+    eventually(BEFORE_SLOW_SWEEP, "a third region has both units", async || {
+        let usages = ap.usages(&caller).await?;
+        ensure(usages.iter().all(|limit| limit["used"] == 2), || format!("{usages:?}"))
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
     let policies = GlobalPolicy::all(90, 400 * 86_400);
     let file: String = policies.iter().map(|policy| &*policy.text).collect();

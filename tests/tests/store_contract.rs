@@ -63,7 +63,7 @@ mod parts;
 mod rented;
 
 /// Three buckets that are on three servers of a cluster.
-const ON_THREE_SERVERS: [u16; 3] = [0, 8, 20];
+const ON_THREE_SERVERS: [u16; 3] = [0, 4, 10];
 
 /// A store, the task that keeps it connected, and its servers.
 struct StoreFixture {

@@ -8,10 +8,10 @@ import { TidegateStore } from "tidegate";
 import { DEAD, fakeNode, get, listen, timeoutMs } from "./support/http.mjs";
 import { policy, startNode, temporaryDirectory, WINDOW_MS } from "./support/node.mjs";
 
-const counter = (name, quantity = 1e9) => policy(name, `counter = "${name}"`, ["key"], quantity);
+const counter = (name, quantity = 2) => policy(name, `counter = "${name}"`, ["key"], quantity);
 const policies = [
   counter("login"),
-  counter("small", 5),
+  counter("huge", 1e9),
   counter("shared"),
   policy("overlap", 'counter = "shared"', [], 5),
   policy("others", 'counter = { not = "**" }', [], 5),
@@ -34,7 +34,7 @@ test("TidegateStore", async (t) => {
     for (const key of ["a +&b", "k".repeat(20_000), "\ud800"]) {
       const [a, b] = [await start(key), await start(key)];
       assert.deepEqual([await a.status(), await b.status(), await a.status()], [200, 200, 429]);
-      assert.equal((await b.limiter.getKey(key)).totalHits, 3);
+      assert.equal((await b.limiter.getKey(key)).totalHits, 2);
       await b.limiter.resetKey(key);
       assert.equal(await a.status(), 200);
     }
@@ -58,12 +58,31 @@ test("TidegateStore", async (t) => {
     assert.equal(await (await start("k", { passOnStoreError: true }, { url })).status(), 429);
   });
 
-  await t.test("the decrement of a refused request frees no unit", async (t) => {
-    const { store, status } = await start("failed", { limit: 1, skipFailedRequests: true });
+  await t.test("the lower of `limit` and the quota applies, with the window's Retry-After", async () => {
+    for (const [limit, admitted] of [
+      [1, 1],
+      [5, 2],
+      [() => 1, 1],
+      [() => 5, 2],
+    ]) {
+      const { service, status } = await start(`limit ${limit}`, { limit });
+      for (let hits = 0; hits < admitted; hits += 1) assert.equal(await status(), 200);
+      const denial = await get(service);
+      assert.equal(denial.status, 429);
+      assert.ok(Number(denial.headers["retry-after"]) > 0);
+    }
+  });
+
+  await t.test("the decrement of a denied request frees no unit", async (t) => {
+    const { store, status } = await start("failed", { skipFailedRequests: true });
     const decrement = t.mock.method(store, "decrement");
-    assert.deepEqual([await status(), await status(), await status()], [200, 429, 429]);
+    for (const expected of [200, 200, 429, 429]) assert.equal(await status(), expected);
     await Promise.all(decrement.mock.calls.map(({ result }) => result));
-    assert.equal((await store.get("failed")).totalHits, 1);
+    assert.equal((await store.get("failed")).totalHits, 2);
+
+    // An admitted request that fails later is still refunded.
+    await store.decrement("failed");
+    assert.equal(await status(), 200);
   });
 
   await t.test("refunds carry the token, and a missing token is reported", async (t) => {
@@ -94,14 +113,15 @@ test("TidegateStore", async (t) => {
   });
 
   await t.test("a wrong policy is an error that names the fix", async () => {
-    for (const [policy, windowMs, message] of [
+    for (const [policy, windowMs, message, limit = 2] of [
       ["absent", WINDOW_MS, /is missing/],
       ["login", 1000, /`windowMs` is 1000/],
-      ["small", WINDOW_MS, /needs quantity/],
+      ["huge", WINDOW_MS, /set quantity = 2/],
+      ["huge", WINDOW_MS, /needs a real quota/, () => 2],
       ["shared", WINDOW_MS, /match of "overlap"/],
     ]) {
       let reported;
-      const { status } = await start("k", { windowMs }, { policy, onError: (error) => (reported = error) });
+      const { status } = await start("k", { windowMs, limit }, { policy, onError: (error) => (reported = error) });
       assert.equal(await status(), 500);
       assert.match(reported.message, message);
     }

@@ -31,9 +31,10 @@ pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
 
 /// Buckets of a store that lies on several servers.
 ///
-/// A call has callers of one bucket only, and each bucket has an epoch to probe. So there are only 32, and a region
-/// can use at most 32 servers. A caller's bucket and shard come from the same bits, so healing reads few shards.
-pub const BUCKETS: usize = 32;
+/// Only checks in the same bucket can share a call, so more buckets make each check more expensive. The price of having
+/// few is that a region can use at most 16 primaries. A caller's bucket and engine shard come from the same bits, so
+/// healing reads few shards.
+pub const BUCKETS: usize = 16;
 
 /// One of the parts that the callers of a store are divided into; all of them are bucket 0 of a store that is one
 /// server.
@@ -83,6 +84,6 @@ mod tests {
     #[test]
     fn one_bucket_is_everywhere_and_one_of_many_in_few_shards() {
         assert!(CallerBucket::ALL.shards(1, 64).eq(0..64));
-        assert!(CallerBucket(1).shards(BUCKETS, 64).eq([1, 33]));
+        assert!(CallerBucket(1).shards(BUCKETS, 64).eq([1, 17, 33, 49]));
     }
 }

@@ -116,6 +116,8 @@ pub struct RunReport {
     pub lost: u64,
     /// The part of it that another store has.
     pub lost_though_known: u64,
+    /// Units of quiet callers in live windows that busy regions have not replicated. They are not part of `lost`.
+    pub held_back: u64,
     /// UDP payload between regions under load, per admitted request: frames and what QUIC adds to them.
     pub bytes_per_admitted: f64,
     /// UDP payload between regions in a month of 30 days, in units of 10^9 bytes.
@@ -264,6 +266,9 @@ impl fmt::Display for RunReport {
             "Admitted above the bound: {}. Missing in some store at the end: {}, of which another store has {}.",
             self.wrong_admits, self.lost, self.lost_though_known
         )?;
+        if self.held_back > 0 {
+            writeln!(f, "Usage of quiet callers that stayed in its region: {}.", self.held_back)?;
+        }
         writeln!(
             f,
             "Regions differ by {:.1} points in the share of requests that they admitted.",

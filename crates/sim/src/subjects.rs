@@ -49,6 +49,8 @@ pub(crate) struct CountedKey {
     pub consistency: Consistency,
     /// Whether a refusal of this limit refuses (not so in shadow).
     pub enforced: bool,
+    /// Whether exports or threshold events need all of its usage in every region.
+    pub is_reported: bool,
     /// The fallback when the store does not answer.
     pub on_store_failure: OnStoreFailure,
 }
@@ -267,6 +269,7 @@ impl Subjects {
                         region,
                         consistency: limit.consistency,
                         enforced: !policy.shadow,
+                        is_reported: !policy.show.is_empty() || !limit.notify.is_empty(),
                         on_store_failure: policy.on_store_failure,
                     };
                     if regional {

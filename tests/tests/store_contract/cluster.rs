@@ -115,6 +115,47 @@ async fn a_command_over_several_servers_is_all_or_nothing() {
 }
 
 #[tokio::test]
+async fn a_denied_command_creates_no_record_under_its_other_limits() {
+    let (s, charges) = spread().await;
+    let exhausted = charges(&s, 40).remove(1);
+    assert!(admitted(&s.outcome(vec![exhausted.clone()]).await));
+
+    let terms =
+        HoldTerms { id: HoldId(7), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+    let keyed = Idempotency {
+        id: RequestId([9, 9]),
+        fingerprint: 0,
+        nonce: 7,
+        ttl: Micros::from_secs(60),
+        refusals: false,
+    };
+    let neighbor =
+        Operation { key: Key { limit: LimitId(2), ..exhausted.key }, ..exhausted.clone() };
+
+    // Across three servers, and then within one.
+    for operations in [charges(&s, 1), vec![neighbor, exhausted]] {
+        for (basis, hold, idempotency) in [
+            (Basis::Count, None, None),
+            (Basis::Count, None, Some(keyed)),
+            (Basis::Count, Some(terms), None),
+            (Basis::Places, Some(terms), Some(keyed)),
+        ] {
+            let mut command = StoreCommand { idempotency, ..StoreCommand::new(operations.clone()) };
+            command.operations[0].basis = basis;
+            command.operations[0].work = Work::Charge { cost: 1, hold };
+            let reply = s.store.apply(&command).await.expect("a reply");
+            assert!(matches!(reply, StoreReply::Done { admitted: false, .. }), "{reply:?}");
+
+            let mut records = 0;
+            for server in 0..3 {
+                records += s.servers().server(server).records().await.len();
+            }
+            assert_eq!(records, 1, "{command:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
     let (s, charges) = spread().await;
     let named = |key, fingerprint, nonce, operations| {
@@ -177,10 +218,18 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
     assert!(admitted(&s.outcome(charges(&s, 1)).await));
     // The last server of the command.
     let owner = s.servers().owner(s.servers().slot_of_bucket(ON_THREE_SERVERS[2]).await).await;
+
+    // A full server serves the read and rejects the hold.
+    s.servers().command::<()>(owner, &["CONFIG", "SET", "maxmemory", "1"]).await;
+    let failed = s.store.apply(&StoreCommand::new(charges(&s, 20))).await;
+    assert!(failed.is_err(), "{failed:?}");
+
+    // A dead one already fails the read.
     let servers = s.cluster.as_mut().expect("a cluster");
     servers.server_mut(owner).kill().expect("killed");
     let failed = s.store.apply(&StoreCommand::new(charges(&s, 20))).await;
-    assert!(failed.is_err(), "{failed:?}");
+    assert!(failed.as_ref().is_err_and(|error| error.kind.was_not_applied()), "{failed:?}");
+
     let rest = &charges(&s, 1)[..2];
     eventually(
         Duration::from_secs(20),
@@ -204,7 +253,7 @@ async fn records_are_on_all_servers_and_each_bucket_has_a_marker_of_its_own() {
     for at in 0..3 {
         let server = s.servers().server(at);
         let (here, markers) = (server.records().await.len(), server.epochs().await.len());
-        assert!((10..=12).contains(&here) && here == markers, "{here}, {markers} on {at}");
+        assert!((5..=6).contains(&here) && here == markers, "{here}, {markers} on {at}");
         records += here;
     }
     assert_eq!(records, BUCKETS);
@@ -353,7 +402,9 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     eventually(SEEN, "it is found again, in other epochs", async || {
         let (unavailable, epochs) = (s.store.unavailable(), s.store.epochs());
         let newer = before.iter().zip(epochs).filter(|((_, old), (_, new))| new > old).count();
-        ensure(unavailable.is_empty() && newer >= 10, || format!("{unavailable:?}, {newer} newer"))
+        ensure(unavailable.is_empty() && newer >= BUCKETS / 3, || {
+            format!("{unavailable:?}, {newer} newer")
+        })
     })
     .await;
 }

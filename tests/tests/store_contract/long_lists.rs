@@ -154,7 +154,8 @@ async fn a_call_touches_little_of_full_lists() {
         twins.apply(&StoreCommand::new(vec![reserve(id, 1)])).await;
     }
     let longest = server.server().records().await.iter().map(|record| record.value.len()).max();
-    assert!(longest < Some(2_500), "{longest:?}");
+    // No field is longer than one page: 64 holds of 43 bytes.
+    assert!(longest <= Some(64 * 43), "{longest:?}");
 
     let calls = async |command: &str| -> u64 {
         let info: String = server.server().command(&["INFO", "commandstats"]).await.expect("info");

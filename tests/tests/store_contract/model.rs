@@ -237,7 +237,7 @@ async fn redis_answers_as_memory_does() {
 
 #[tokio::test]
 async fn a_cluster_answers_as_memory_does() {
-    let s = StoreFixture::cluster().await.in_bucket(20);
+    let s = StoreFixture::cluster().await.in_bucket(10);
     answers_as_memory_does(&s, s.servers().server(s.index().await.1), 5_000).await;
 }
 

@@ -14,7 +14,7 @@ async fn behind(program: ProxyProgram) {
         let markers: Vec<String> = server.command(&["KEYS", "*epoch"]).await.expect("answered");
         assert!(markers.len() >= 5, "the buckets are not spread evenly: {markers:?}");
     }
-    s = s.in_bucket(10);
+    s = s.in_bucket(14);
     contract(&s).await;
     s = s.in_bucket(11);
     holds::contract(&s).await;

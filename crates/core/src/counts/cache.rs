@@ -6,7 +6,7 @@
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::mem;
 
-use super::{Change, ChangeKind};
+use super::{Change, ChangeKind, HoldBack, QuietRule};
 use crate::{
     ids::{Caller, Key, LimitId, RegionNumber},
     key_table::KeyTable,
@@ -48,12 +48,24 @@ impl OverAdmission {
 /// Which entries of a window are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Extent {
+    /// Like `Present`, but a busy node sends nothing while the caller is [quiet](QuietRule).
+    UnlessQuiet,
     /// The one that the store charges.
     Present,
     /// All of the local region, including its transfers and its usage in earlier epochs.
     Region,
     /// Those of all regions, after a reset.
     All,
+}
+
+/// The changes that move from the cache to the outboxes at one time.
+#[derive(Debug, Default)]
+pub(crate) struct Flush {
+    pub(crate) changes: Vec<Change>,
+    /// The number of quiet callers' changes, whether sent or held back.
+    pub(crate) quiet: u64,
+    /// Whether a change was evicted before it could be sent.
+    pub(crate) has_lost: bool,
 }
 
 /// All entries that a reply about a window shows, the store's own ones too.
@@ -89,6 +101,8 @@ pub(crate) struct CachedRecord {
     measured_before: WindowId,
     /// Its last item in the list of changes to send, until that is taken.
     pub(super) unsent: Option<(WindowId, Extent)>,
+    /// Whether the previous window's held-back usage has been sent during the current window.
+    has_sent_previous: bool,
     /// Whether it was used since the last search for a record to evict passed it.
     was_used: bool,
     /// Its share of [`RecordCache::extra_slots`].
@@ -145,6 +159,24 @@ impl CachedRecord {
 
         let is_included = live.peek().is_some_and(|first| first.window_id == ended.window_id);
         (!is_included && ended.is_of_use(now)).then_some(ended).into_iter().chain(live)
+    }
+
+    /// The change that reports new usage in a window.
+    fn change(&self, caller: Caller, window_id: WindowId, extent: Extent) -> Change {
+        let is_sent = |entry: &&Entry| match extent {
+            Extent::UnlessQuiet | Extent::Present => entry.is_local_usage_in(self.epoch),
+            Extent::Region => entry.is_own(),
+            Extent::All => true,
+        };
+        Change {
+            caller,
+            shape: self.shape,
+            window_id,
+            kind: ChangeKind::Fresh,
+            entries: self.entries.of(window_id).filter(is_sent).copied().collect(),
+            weight: Change::weigh(Change::weighed(&self.shape, window_id), self.entries.all()),
+            empty_at: self.empty_at,
+        }
     }
 
     /// The oldest window that the store retains, with any anchor.
@@ -303,9 +335,13 @@ impl RecordCache {
             quantity_max: 0,
             measured_before: WindowId(0),
             unsent: None,
+            has_sent_previous: false,
             was_used: false,
             extra_slots: 0,
         })?;
+        if record.entries.all().last().is_some_and(|newest| newest.window_id < window_id) {
+            record.has_sent_previous = false;
+        }
         // A caller that comes once, such as an invented key, is evicted before those that return.
         record.was_used = !record.entries.is_empty();
         record.quantity_max = record.quantity_max.max(shape.quantity);
@@ -362,27 +398,32 @@ impl RecordCache {
         }
     }
 
-    /// Appends the changes that are to be sent to `out`. Returns false if one was evicted before.
-    pub(crate) fn take_unsent(&mut self, out: &mut Vec<Change>) -> bool {
+    /// Moves the pending changes to `flush`, except those that `rule` holds back.
+    pub(crate) fn take_unsent(&mut self, rule: QuietRule, flush: &mut Flush) {
         for (key, window_id, extent) in self.unsent.drain(..) {
             let Some(record) = self.table.get_mut(&key) else { continue };
             record.unsent = None;
-            let is_sent = |entry: &&Entry| match extent {
-                Extent::Present => entry.is_local_usage_in(record.epoch),
-                Extent::Region => entry.is_own(),
-                Extent::All => true,
-            };
-            let windows = Change::weighed(&record.shape, window_id);
-            out.push(Change {
-                kind: ChangeKind::Fresh,
-                entries: record.entries.of(window_id).filter(is_sent).copied().collect(),
-                weight: Change::weigh(windows, record.entries.all()),
-                empty_at: record.empty_at,
-                ..Change::copy(key.caller, record.shape, window_id, &Entries::new())
-            });
+
+            let is_quiet = extent == Extent::UnlessQuiet
+                && rule.is_quiet(&record.shape, window_id, &record.entries);
+            flush.quiet += u64::from(is_quiet);
+            if is_quiet && rule.hold_back == HoldBack::Active {
+                continue;
+            }
+
+            // The present entry's total omits usage that was held back in an earlier epoch or window.
+            let may_have_held =
+                rule.may_have_held(&record.shape) && record.entries.all().iter().all(Entry::is_own);
+            let extent = if may_have_held { extent.max(Extent::Region) } else { extent };
+            let change = record.change(key.caller, window_id, extent);
+            if may_have_held && !mem::replace(&mut record.has_sent_previous, true) {
+                flush.changes.extend(rule.held_previous(&change, &record.entries));
+            }
+            flush.changes.push(change);
         }
+
         self.trim();
-        !mem::take(&mut self.has_lost_unsent)
+        flush.has_lost |= mem::take(&mut self.has_lost_unsent);
     }
 
     /// Appends copies of the wanted records to `out`, from slot `from` on. Each record lowers `budget` by its load, and

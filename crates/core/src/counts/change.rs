@@ -7,11 +7,8 @@ use crate::{
     ids::{Caller, Key},
     policy::LimitShape,
     store::{COUNT_MAX, Entries, Entry},
-    time::{ClusterTime, Micros, WindowId},
+    time::{ClusterTime, WindowId},
 };
-
-/// The longest window whose [lone units](Change::is_lone_unit) a busy node does not send.
-const SHORT_WINDOW: Micros = Micros::from_secs(2);
 
 /// Why entries are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,16 +83,6 @@ impl Change {
         // The end of the last window shows by how much a limit was exceeded.
         let is_live = self.window_id.next() >= self.shape.window.latest().id_at(now);
         self.empty_at > now || is_live && !self.entries.is_empty()
-    }
-
-    /// Whether it reports a caller's only unit in a short window, under a limit that has room for two in each of
-    /// `regions` regions. Most changes of a limit for each second are such, and none comes near its limit.
-    pub(crate) fn is_lone_unit(&self, regions: u64) -> bool {
-        let capacity = self.shape.bucket().map_or(u64::MAX, |bucket| bucket.capacity);
-        self.weight == 1
-            && self.shape.quantity.min(capacity) >= 2 * regions
-            && !self.shape.is_strict()
-            && self.shape.window.usual_length() <= SHORT_WINDOW
     }
 
     /// The [load](Entries::load) of writing back one record, given the copies of its windows.

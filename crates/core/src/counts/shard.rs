@@ -157,7 +157,9 @@ impl Shard {
                 let is_sent = is_hot || own.counts.refunded > known.refunded;
                 extent = is_sent.then_some(Extent::Present);
             }
-            if record.epoch != own.epoch && !record.entries.is_empty() {
+            // A failover must not replicate every quiet caller.
+            let may_stay_local = extent == Some(Extent::UnlessQuiet) && record.unsent.is_none();
+            if record.epoch != own.epoch && !record.entries.is_empty() && !may_stay_local {
                 // The last change of the epoch before may still wait to be sent, and is no longer the present one.
                 extent = extent.or(record.unsent.map(|(_, waiting)| waiting));
                 extent = extent.map(|extent| extent.max(Extent::Region));

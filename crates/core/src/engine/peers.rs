@@ -7,6 +7,7 @@ use rand::Rng;
 
 use super::{EngineSettings, gossip_pacing::GossipPacing, node::NodeState};
 use crate::{
+    counts::Flush,
     forecast::RegionLink,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
@@ -176,14 +177,16 @@ impl<G: GuardFamily> Peers<G> {
     }
 
     /// Moves the changes that wait in the cache to the outboxes.
-    pub(crate) fn queue_changes(&self, replication: &mut Replication) {
+    pub(crate) fn queue_changes(&self, now: MonoTime, replication: &mut Replication) {
         if !self.pacing.take_changed() {
             return;
         }
-        let (mut changes, mut is_whole) = (Vec::new(), true);
+
+        let rule = replication.node_quiet_rule(now);
+        let mut flush = Flush::default();
         for shard in &self.node.shards {
-            is_whole &= shard.with(|shard| shard.cache.take_unsent(&mut changes));
+            shard.with(|shard| shard.cache.take_unsent(rule, &mut flush));
         }
-        replication.queue(changes, is_whole);
+        replication.queue(now, flush);
     }
 }

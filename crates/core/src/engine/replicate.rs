@@ -95,7 +95,7 @@ impl<G: GuardFamily> Engine<G> {
         let is_quiet = self.peers.replication.with(|replication| {
             if is_due || is_leaving {
                 // Changes for a region without a route wait in its outbox too, and not in the cache.
-                self.peers.queue_changes(replication);
+                self.peers.queue_changes(now, replication);
             }
             if is_leaving {
                 replication.leave();
@@ -131,7 +131,7 @@ impl<G: GuardFamily> Engine<G> {
         let clock = self.node.clock.with(|clock| clock.reading(now));
         self.peers.replication.with(|replication| {
             if replication.is_route_due(now) {
-                self.peers.queue_changes(replication);
+                self.peers.queue_changes(now, replication);
             }
             let period = self.peers.pacing.interval(now, self.node.settings.gossip);
             replication.poll_frame(now, clock, period)

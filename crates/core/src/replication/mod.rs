@@ -21,6 +21,7 @@ use crate::{
 };
 
 use clocks::RegionClocks;
+use load::Load;
 use peer::ReplicationPeer;
 use quarantine::NodeQuarantine;
 use routes::{Destination, round_of};
@@ -38,6 +39,7 @@ pub(crate) use routes::RegionFreshness;
 mod clocks;
 mod escrow;
 mod frames;
+mod load;
 mod outbox;
 mod peer;
 mod quarantine;
@@ -100,6 +102,8 @@ pub struct ReplicationStats {
     pub resends: u64,
     /// Changes that this node's sweep has sent, summed over the regions.
     pub swept: u64,
+    /// Changes of quiet callers that this node did not send because it was busy.
+    pub held_back: u64,
 }
 
 /// Replication with all peers of one node.
@@ -116,6 +120,7 @@ pub(crate) struct Replication {
     outbox_max: usize,
     /// Whether this node has had any changes.
     has_queued: bool,
+    load: Load,
     /// When routes are chosen anew.
     review_at: MonoTime,
     sweeps: Sweeps,
@@ -164,6 +169,7 @@ impl Replication {
             destinations: BTreeMap::new(),
             outbox_max,
             has_queued: false,
+            load: Load::default(),
             review_at: MonoTime(0),
             sweeps: Sweeps::default(),
             sweep_requests: SweepRequests::default(),

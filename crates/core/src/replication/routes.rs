@@ -4,7 +4,7 @@ use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
 use super::{MISSED_MAX, Replication, outbox::Outbox, peer::ReplicationPeer, sweep::Intake};
 use crate::{
-    counts::Change,
+    counts::{Change, Flush},
     escrow::REGIONS_MAX,
     forecast::RegionLink,
     ids::{NodeId, RegionName, RegionNumber, StoreEpoch},
@@ -16,8 +16,6 @@ use crate::{
 const REVIEW: Micros = Micros::from_millis(100);
 /// The time within which the last frames with counts of a lost store arrive.
 const SECOND_SWEEP_AFTER: Micros = Micros::from_secs(4);
-/// A node with this many changes at a time is busy: by default, with 1,280 a second.
-const BUSY_CHANGES: usize = 64;
 
 /// Another region.
 #[derive(Debug)]
@@ -42,6 +40,8 @@ pub(super) struct Destination {
     pub(super) has_merged: bool,
     /// Whether its outbox was stalled, or had copies, when the own store lost its memory.
     may_hold_lost: bool,
+    /// When one of its nodes last reported being busy.
+    busy_at: Option<MonoTime>,
 }
 
 impl Destination {
@@ -73,6 +73,8 @@ pub(crate) struct RegionFreshness {
     pub(crate) name: RegionName,
     /// When its newest frame was sent; `None` if it never sent any.
     pub(crate) as_of: Option<MonoTime>,
+    /// When one of its nodes last reported that it holds back quiet callers.
+    pub(crate) busy_at: Option<MonoTime>,
 }
 
 impl RegionFreshness {
@@ -106,23 +108,22 @@ impl Replication {
             has_dead_node: false,
             has_merged: false,
             may_hold_lost: false,
+            busy_at: None,
         };
         self.destinations.insert(region, new);
         self.sweeps.presume(region, now);
         true
     }
 
-    /// Queues changes of this node for all other regions. Without `is_whole`, some were lost before.
-    pub(crate) fn queue(&mut self, mut changes: Vec<Change>, is_whole: bool) {
-        if changes.len() >= BUSY_CHANGES {
-            // Their merges would cost other stores more than the checks did. The caller's next change has the total.
-            let regions = self.destinations.len() as u64 + 1;
-            changes.retain(|change| !change.is_lone_unit(regions));
-        }
+    /// Queues changes of this node for all other regions.
+    pub(crate) fn queue(&mut self, now: MonoTime, flush: Flush) {
+        let Flush { changes, quiet, has_lost } = flush;
+        self.record_quiet_changes(now, quiet);
+
         self.has_queued |= !changes.is_empty();
         let changes: Vec<_> = changes.into_iter().map(Arc::new).collect();
         for destination in self.destinations.values_mut() {
-            destination.outbox.has_dropped |= !is_whole;
+            destination.outbox.has_dropped |= has_lost;
             for change in &changes {
                 self.stats.overflowed +=
                     u64::from(!destination.outbox.push(Arc::clone(change), false));
@@ -140,6 +141,11 @@ impl Replication {
             }
         }
         is_whole
+    }
+
+    /// All other regions that this node has met.
+    pub(crate) fn other_regions(&self) -> Vec<RegionNumber> {
+        self.destinations.keys().copied().collect()
     }
 
     /// Changes that no other region has acknowledged yet, summed over the regions.
@@ -193,8 +199,7 @@ impl Replication {
             return;
         }
         self.review_at = now + REVIEW;
-        let regions: Vec<_> = self.destinations.keys().copied().collect();
-        for region in regions {
+        for region in self.other_regions() {
             let direct = self.peers_in(region).filter(|peer| peer.connected).collect::<Vec<_>>();
             let mut nodes: Vec<_> =
                 direct.iter().copied().filter(|peer| !peer.is_silent(now)).collect();
@@ -238,6 +243,7 @@ impl Replication {
         NodeReport {
             epoch: self.store_epoch.0,
             has_left: self.has_left(),
+            is_busy: self.load.is_busy(now),
             sweep_requests: self.sweep_requests.count(),
             slow_cursor: if is_for_sibling { self.sweeps.slow_cursor } else { 0 },
             links,
@@ -259,6 +265,10 @@ impl Replication {
         let is_of_sweeper = sweeper == from;
         let before = self.peers.get_mut(from).and_then(|peer| peer.report.take());
         if let Some(destination) = self.destinations.get_mut(&region) {
+            if report.is_busy {
+                destination.busy_at = Some(now);
+            }
+
             // A node that learns of an epoch after its siblings has until then merged into the replaced server.
             let is_late =
                 before.as_ref().is_some_and(|known| (1..report.epoch).contains(&known.epoch))
@@ -298,6 +308,9 @@ impl Replication {
             self.sweeps.slow_cursor = report.slow_cursor;
         }
         let is_sibling = region == self.own_number;
+        if is_sibling && report.is_busy {
+            self.load.mark_region_busy(now);
+        }
         for link in report.links.iter().filter(|_| is_sibling) {
             if let Ok(name) = RegionName::new(&link.name)
                 && link.delay.is_some()
@@ -481,7 +494,7 @@ impl Replication {
     pub(crate) fn views(&self, now: MonoTime) -> Vec<RegionFreshness> {
         let view = |(region, to): (&RegionNumber, &Destination)| {
             let as_of = self.link(now, *region).map(|link| link.as_of);
-            RegionFreshness { region: *region, name: to.name.clone(), as_of }
+            RegionFreshness { region: *region, name: to.name.clone(), as_of, busy_at: to.busy_at }
         };
         let mut views: Vec<_> = self.destinations.iter().map(view).collect();
         views.sort_unstable_by(|a, b| a.name.cmp(&b.name));

@@ -1,5 +1,9 @@
-//! Two-phase commit, for a command whose records are on several servers. It becomes one step for each server, in a fixed
-//! order, each of which leaves a hold. Then all holds are confirmed, or rolled back.
+//! Two-phase commit, for a command whose records are on several servers.
+//!
+//! 1. **Read.** All servers evaluate their charges in parallel, without applying them. If a limit is exhausted, the
+//!    command is denied here, so it creates no record and holds nothing.
+//! 2. **Prepare.** Each server holds its charges, in a fixed order. This fails only if the capacity was taken since.
+//! 3. **Commit.** All holds are confirmed, or rolled back.
 //!
 //! If the node that made a hold is gone or cannot reach its store, the hold expires, and is refunded.
 //!
@@ -14,17 +18,20 @@
 use alloc::{boxed::Box, vec, vec::Vec};
 
 use super::{
-    CommandAnswer, HoldId, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
+    Basis, CommandAnswer, HoldId, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
     OperationReply, StoreCommand, StoreReply, Work,
 };
 use crate::{
-    ids::{Key, StoreEpoch},
+    ids::{Key, LimitId, StoreEpoch},
     time::{Micros, StoreTime, WindowId},
 };
 
 /// The next step of a two-phase commit.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TwoPhaseStep {
+    /// Send each command to the server of its key, in parallel; then call [`TwoPhaseCommit::handle_reads`]. They charge
+    /// nothing, so if one fails, the commit can be dropped.
+    Read(Vec<(Key, StoreCommand)>),
     /// Send a command to the server of this key; then call [`TwoPhaseCommit::handle`].
     Send(Key, StoreCommand),
     /// Send each command to the server of its key, in parallel; then call [`TwoPhaseCommit::handle_all`].
@@ -43,7 +50,7 @@ pub struct TwoPhaseCommit {
     operations: Vec<Operation>,
     /// The ID of holds that have none of their own.
     id: HoldId,
-    /// How many servers have replied.
+    /// How many servers have replied in the prepare phase.
     replied: usize,
     refused: bool,
     replies: Vec<Option<OperationReply>>,
@@ -61,8 +68,6 @@ struct TwoPhasePart {
     operations: Vec<usize>,
     /// Whether it holds its charge.
     holds: bool,
-    /// The epoch in which its server has shown that it has the decided charge.
-    charged_in: Option<StoreEpoch>,
 }
 
 impl TwoPhasePart {
@@ -113,12 +118,7 @@ impl TwoPhaseCommit {
             let server = server_of(&operation.key);
             match parts.iter_mut().find(|part| part.server == server) {
                 Some(part) => part.operations.push(at),
-                None => parts.push(TwoPhasePart {
-                    server,
-                    operations: vec![at],
-                    holds: false,
-                    charged_in: None,
-                }),
+                None => parts.push(TwoPhasePart { server, operations: vec![at], holds: false }),
             }
         }
         if parts.len() < 2 {
@@ -146,6 +146,37 @@ impl TwoPhaseCommit {
 
     /// The first step.
     pub fn begin(&mut self) -> TwoPhaseStep {
+        if !self.charges() {
+            return self.next();
+        }
+
+        let reads = self.parts.iter().map(|part| {
+            let key = self.key(part);
+            let mut command = self.part_command(part, Operation::clone);
+            command.operations.push(veto(key));
+            (key, command)
+        });
+        let reads = reads.collect();
+
+        // The reads record the caller's earlier denials, which must count only once.
+        for operation in &mut self.operations {
+            operation.refused = 0;
+        }
+        TwoPhaseStep::Read(reads)
+    }
+
+    /// Takes one reply for each command of [`TwoPhaseStep::Read`], in the same order.
+    pub fn handle_reads(&mut self, replies: Vec<StoreReply>) -> TwoPhaseStep {
+        for (index, reply) in replies.into_iter().enumerate() {
+            if let Some(step) = self.record_reply(index, reply) {
+                return step;
+            }
+        }
+
+        // The veto denies every read, so only the individual results show whether there is capacity.
+        self.refused = self.operations.iter().zip(&self.replies).any(|(operation, reply)| {
+            operation.enforce && reply.as_ref().is_some_and(|reply| !reply.passes)
+        });
         self.next()
     }
 
@@ -163,32 +194,40 @@ impl TwoPhaseCommit {
     }
 
     fn handle_prepared(&mut self, reply: StoreReply) -> TwoPhaseStep {
+        self.refused |= matches!(reply, StoreReply::Done { admitted: false, .. });
+        if let Some(step) = self.record_reply(self.replied, reply) {
+            return step;
+        }
+        self.replied += 1;
+        self.next()
+    }
+
+    /// Records a part's reply to a read or a prepare. Returns the next step if the reply cuts the phase short.
+    fn record_reply(&mut self, index: usize, reply: StoreReply) -> Option<TwoPhaseStep> {
         let charges = self.charges();
-        let before = self.rollback_first().len();
-        let part = &mut self.parts[self.replied];
+        let before = self.rollback_first(&self.parts[index]).len();
+        let part = &mut self.parts[index];
         match reply {
             StoreReply::Done { admitted, now, epoch, operations, .. } => {
                 if part.is_home() {
                     self.first = Some((now, epoch));
                 }
                 part.holds = admitted;
-                self.refused |= !admitted;
                 for (at, reply) in part.operations.iter().zip(operations.into_iter().skip(before)) {
                     self.replies[*at] = Some(reply);
                 }
-                self.replied += 1;
-                self.next()
+                None
             }
             StoreReply::WrongWindow { now, epoch, newest } => {
                 let mut all = vec![WindowId(0); self.operations.len()];
                 for (at, window_id) in part.operations.iter().zip(newest.into_iter().skip(before)) {
                     all[*at] = window_id;
                 }
-                let epoch = self.epoch_beside(epoch);
+                let epoch = self.epoch_beside(index, epoch);
                 let reply = StoreReply::WrongWindow { now, epoch, newest: all };
-                TwoPhaseStep::Done(reply, self.rollback())
+                Some(TwoPhaseStep::Done(reply, self.rollback()))
             }
-            reply @ StoreReply::Repeated { .. } if charges => self.repeated(reply),
+            reply @ StoreReply::Repeated { .. } if charges => Some(self.repeated(reply)),
             StoreReply::Repeated { now, epoch, first } => {
                 if part.is_home() {
                     self.first = Some((now, epoch));
@@ -203,12 +242,12 @@ impl TwoPhaseCommit {
                     self.replies[*at] = Some(reply.clone());
                 }
                 self.remembered.get_or_insert(first);
-                self.replied += 1;
-                self.next()
+                None
             }
             StoreReply::IdempotencyMismatch { now, epoch } => {
-                let epoch = self.epoch_beside(epoch);
-                TwoPhaseStep::Done(StoreReply::IdempotencyMismatch { now, epoch }, self.rollback())
+                let epoch = self.epoch_beside(index, epoch);
+                let reply = StoreReply::IdempotencyMismatch { now, epoch };
+                Some(TwoPhaseStep::Done(reply, self.rollback()))
             }
         }
     }
@@ -256,7 +295,6 @@ impl TwoPhaseCommit {
         }
         for part in &mut self.parts {
             part.holds = !part.is_home();
-            part.charged_in = part.is_home().then(|| reply.epoch());
         }
         self.commit(reply, undo)
     }
@@ -293,7 +331,6 @@ impl TwoPhaseCommit {
     ) -> TwoPhaseStep {
         let (mut known, mut lost) = (answers.len() == ending.called.len(), Vec::new());
         for (part, answer) in ending.called.iter().zip(answers) {
-            self.parts[*part].charged_in = answer.as_ref().map(StoreReply::epoch);
             let operations = match answer {
                 Some(StoreReply::Done { admitted: true, .. }) => continue,
                 Some(StoreReply::Done { .. }) if self.idempotency.is_some() && !ending.charges => {
@@ -338,13 +375,32 @@ impl TwoPhaseCommit {
         TwoPhaseStep::SendAll(commands)
     }
 
-    /// The rollbacks before the operations of the next server. A command with an idempotency key may be sent again after
+    /// The rollbacks before the operations of a part. A command with an idempotency key may be sent again after
     /// a lost reply, and its earlier holds would be in its way.
-    fn rollback_first(&self) -> Vec<Operation> {
-        let named = self.idempotency.is_some() && self.charges();
-        let part = self.parts.get(self.replied).filter(|_| named);
-        let operations = part.into_iter().flat_map(|part| &part.operations);
-        operations.map(|at| self.ended(*at, false)).collect()
+    fn rollback_first(&self, part: &TwoPhasePart) -> Vec<Operation> {
+        if self.idempotency.is_none() || !self.charges() {
+            return Vec::new();
+        }
+        part.operations.iter().map(|at| self.ended(*at, false)).collect()
+    }
+
+    /// The command that reads or prepares a part, with `convert` applied to each of its operations.
+    fn part_command(
+        &self,
+        part: &TwoPhasePart,
+        convert: impl Fn(&Operation) -> Operation,
+    ) -> StoreCommand {
+        let mut operations = self.rollback_first(part);
+        operations.extend(part.operations.iter().map(|at| convert(&self.operations[*at])));
+
+        // The home checks whether the charge was decided before, and later stores the decision.
+        let idempotency = match self.idempotency {
+            Some(idempotency) if self.charges() => {
+                part.is_home().then_some(Idempotency { ttl: Micros::ZERO, ..idempotency })
+            }
+            idempotency => idempotency,
+        };
+        StoreCommand { idempotency, ..StoreCommand::new(operations) }
     }
 
     /// The key under which servers other than the home store a decided command.
@@ -360,9 +416,9 @@ impl TwoPhaseCommit {
 
     /// The epoch of the first operation's server, given the epoch of the server that was called. The whole reply must not
     /// have the epoch of another server. 0 if it is not known.
-    fn epoch_beside(&self, epoch: StoreEpoch) -> StoreEpoch {
+    fn epoch_beside(&self, index: usize, epoch: StoreEpoch) -> StoreEpoch {
         let known = self.first.map_or(StoreEpoch(0), |(_, epoch)| epoch);
-        if self.parts[self.replied].is_home() { epoch } else { known }
+        if self.parts[index].is_home() { epoch } else { known }
     }
 
     /// Ends the command, since a server has not replied; `done`: it may have carried out its call. Returns whether
@@ -378,19 +434,13 @@ impl TwoPhaseCommit {
     }
 
     fn next(&mut self) -> TwoPhaseStep {
-        if let Some(part) = self.parts.get(self.replied) {
-            let mut operations = self.rollback_first();
-            operations.extend(part.operations.iter().map(|at| self.prepare(&self.operations[*at])));
-            let command = StoreCommand::new(operations);
-            // The home checks whether the charge was decided before, and later stores the decision.
-            let idempotency = match self.idempotency {
-                Some(idempotency) if self.charges() => {
-                    part.is_home().then_some(Idempotency { ttl: Micros::ZERO, ..idempotency })
-                }
-                idempotency => idempotency,
-            };
-            return TwoPhaseStep::Send(self.key(part), StoreCommand { idempotency, ..command });
+        // A denied charge takes no further holds. The remaining parts keep the replies to their reads.
+        let is_denied = self.refused && self.charges();
+        if !is_denied && let Some(part) = self.parts.get(self.replied) {
+            let command = self.part_command(part, |operation| self.prepare(operation));
+            return TwoPhaseStep::Send(self.key(part), command);
         }
+
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(mut first) = self.remembered.take() {
             // One server's stored answer says nothing about the others, which may have left their part out.
@@ -514,8 +564,6 @@ impl TwoPhaseCommit {
         Operation {
             work,
             enforce: confirmed,
-            // The first phase has recorded the denials.
-            refused: 0,
             basis: operation.basis.for_ended_hold(),
             ..operation.clone()
         }
@@ -529,6 +577,15 @@ impl TwoPhaseCommit {
         };
         self.parts.iter().filter(|part| part.holds).filter_map(of).collect()
     }
+}
+
+/// A charge that never passes, on the same server as `key`. It turns a command into a dry run: the server evaluates the
+/// other charges exactly as if an exhausted limit of its own had denied the request.
+fn veto(key: Key) -> Operation {
+    // A separate record, which is never written, keeps the command on the Redis script's fast path.
+    let key = Key { limit: LimitId(0), ..key };
+    let work = Work::Charge { cost: 1, hold: None };
+    Operation { max_used: 0, ..Operation::new(key, WindowId(0), Basis::Count, work) }
 }
 
 /// The operations of those commands that are for the server of a key.

@@ -138,6 +138,20 @@ impl World {
         self.tables[server_of(key) as usize].apply(command, self.now).expect("room")
     }
 
+    /// Begins a commit, and returns the step that follows its reads.
+    fn read(&mut self, commit: &mut TwoPhaseCommit) -> TwoPhaseStep {
+        match commit.begin() {
+            TwoPhaseStep::Read(reads) => {
+                commit.handle_reads(reads.iter().map(|(key, read)| self.ask(key, read)).collect())
+            }
+            step => step,
+        }
+    }
+
+    fn record(&self, caller: u64) -> Option<Record> {
+        self.tables[server_of(&key(caller)) as usize].get(&key(caller), self.now)
+    }
+
     /// Begins a check. With a known idempotency key it repeats the first one.
     fn begin(&mut self, asked: TestCheck) {
         let first = asked.name.map(|name| self.names.entry(name).or_insert((asked.clone(), None)));
@@ -155,10 +169,8 @@ impl World {
         let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         match TwoPhaseCommit::new(&command, server_of, HoldId(self.commands)) {
             Some(mut spread) => {
-                let TwoPhaseStep::Send(key, command) = spread.begin() else {
-                    panic!("nothing to ask")
-                };
-                self.begun.push((spread, (key, command), asked));
+                let next = self.read(&mut spread);
+                self.advance(spread, next, asked);
             }
             // One place: one step.
             None => {
@@ -201,9 +213,15 @@ impl World {
         }
         let (mut spread, (key, command), asked) = self.begun.remove(which % self.begun.len());
         let reply = self.ask(&key, &command);
-        let mut next = spread.handle(reply);
+        let next = spread.handle(reply);
+        self.advance(spread, next, asked);
+    }
+
+    /// Runs a check up to its next sequential call, or to its end.
+    fn advance(&mut self, mut spread: TwoPhaseCommit, mut next: TwoPhaseStep, asked: TestCheck) {
         loop {
             next = match next {
+                TwoPhaseStep::Read(_) => panic!("a commit reads only once"),
                 TwoPhaseStep::Send(key, command) => {
                     self.begun.push((spread, (key, command), asked));
                     return;
@@ -244,9 +262,10 @@ impl World {
     fn run(&mut self, command: &StoreCommand) -> StoreReply {
         let mut spread =
             TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("several places");
-        let mut next = spread.begin();
+        let mut next = self.read(&mut spread);
         loop {
             next = match next {
+                TwoPhaseStep::Read(_) => panic!("a commit reads only once"),
                 TwoPhaseStep::Send(key, command) => spread.handle(self.ask(&key, &command)),
                 TwoPhaseStep::SendAll(commands) => {
                     let answers = commands.into_iter().map(|(key, c)| Some(self.ask(&key, &c)));
@@ -337,14 +356,46 @@ proptest! {
 }
 
 #[test]
-fn what_was_undone_is_not_in_the_answer() {
+fn an_exhausted_limit_leaves_no_record_on_other_servers() {
+    let terms =
+        HoldTerms { id: HoldId(77), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+    let keyed = Idempotency::new(RequestId([1, 2]), Micros::from_secs(60));
+
+    for exhausted in 0..SERVERS {
+        let mut world = World::new();
+        world.begin(TestCheck { callers: [exhausted].into(), cost: QUANTITY, name: None });
+        let before = [0, 1, 2].map(|caller| world.record(caller));
+
+        for (hold, idempotency) in [(None, None), (Some(terms), None), (None, Some(keyed))] {
+            let charges = [0, 1, 2].map(|caller| world.charge(caller, 1, hold));
+            let command = StoreCommand { idempotency, ..StoreCommand::new(charges.into()) };
+            let reply = world.run(&command);
+
+            assert!(matches!(reply, StoreReply::Done { admitted: false, .. }), "{reply:?}");
+            assert_eq!([0, 1, 2].map(|caller| world.record(caller)), before);
+        }
+    }
+}
+
+#[test]
+fn an_exhausted_shadow_limit_denies_nothing_and_counts_its_denials_once() {
     let mut world = World::new();
-    world.begin(TestCheck { callers: [1].into(), cost: 10, name: None });
-    let charges = [(0, 4), (1, 4)].map(|(c, cost)| world.charge(c, cost, None));
-    let shadow = Operation { enforce: false, ..world.charge(2, 13, None) };
-    let command = StoreCommand::new(charges.into_iter().chain([shadow]).collect());
+    world.begin(TestCheck { callers: [1].into(), cost: QUANTITY, name: None });
+    let shadow = Operation { enforce: false, refused: 3, ..world.charge(1, 1, None) };
+
+    world.run(&StoreCommand::new([world.charge(0, 1, None), shadow].into()));
+
+    assert_eq!((world.used(0), world.used(1)), (1, QUANTITY));
+    assert_eq!(world.record(1).expect("a record").own_entries()[0].refused, 3);
+}
+
+#[test]
+fn a_lost_race_is_refunded_and_takes_no_further_holds() {
+    let mut world = World::new();
+    let command = StoreCommand::new([0, 1, 2].map(|caller| world.charge(caller, 4, None)).into());
     let mut spread = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("three places");
-    let mut next = spread.begin();
+    let mut next = world.read(&mut spread);
+    world.begin(TestCheck { callers: [1].into(), cost: 10, name: None });
     let (reply, undo) = loop {
         next = match next {
             TwoPhaseStep::Send(key, command) => spread.handle(world.ask(&key, &command)),
@@ -354,7 +405,8 @@ fn what_was_undone_is_not_in_the_answer() {
     };
     let StoreReply::Done { admitted: false, operations, .. } = reply else { panic!("{reply:?}") };
     let reported: Vec<_> = operations.iter().map(|o| (o.passes, o.counts.used)).collect();
-    assert_eq!(reported, [(true, 0), (false, 10), (false, 0)]);
+    assert_eq!(reported, [(true, 0), (false, 10), (true, 0)]);
+    assert_eq!(world.record(2), None);
     assert_eq!(undo.len(), 1, "one place holds something");
     let (key, command) = &undo[0];
     world.ask(key, command);
@@ -508,7 +560,7 @@ fn named(world: &World, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
 /// Runs a check with an idempotency key until its home has decided, and no further.
 fn decide_only(world: &mut World, command: &StoreCommand) {
     let mut spread = TwoPhaseCommit::new(command, server_of, HoldId(9)).expect("two places");
-    let mut next = spread.begin();
+    let mut next = world.read(&mut spread);
     while let TwoPhaseStep::Send(key, command) = next {
         next = spread.handle(world.ask(&key, &command));
     }
@@ -530,7 +582,7 @@ fn what_is_sent_again_is_not_in_its_own_way() {
     let command =
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) };
     let mut lost = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
-    let TwoPhaseStep::Send(key, first) = lost.begin() else { panic!("nothing to ask") };
+    let TwoPhaseStep::Send(key, first) = world.read(&mut lost) else { panic!("nothing to ask") };
     world.ask(&key, &first);
     assert_eq!(lost.fail(true), (false, Vec::new()));
     assert!(matches!(world.run(&command), StoreReply::Done { admitted: true, .. }));
@@ -546,7 +598,7 @@ fn a_repeat_is_not_refused_for_its_own_charge() {
         world.begin(TestCheck { callers: [1, 2].into(), cost: 7, name: Some(0) });
     }
     // Both call the home; then the first is admitted, and then the repeat is answered.
-    for which in [0, 0, 0, 1, 0, 0] {
+    for which in [0, 0, 0, 1, 0] {
         world.step(which);
     }
     assert!(world.begun.is_empty());
@@ -604,7 +656,9 @@ fn a_decision_that_was_not_sent_is_undone() {
         let mut world = World::new();
         let command = named(&world, 1, None);
         let mut spread = TwoPhaseCommit::new(&command, server_of, HoldId(9)).expect("two places");
-        let TwoPhaseStep::Send(key, first) = spread.begin() else { panic!("nothing to ask") };
+        let TwoPhaseStep::Send(key, first) = world.read(&mut spread) else {
+            panic!("nothing to ask")
+        };
         let TwoPhaseStep::Send(key, second) = spread.handle(world.ask(&key, &first)) else {
             panic!("{key:?}")
         };

@@ -95,6 +95,8 @@ pub(crate) struct NodeReport {
     pub(crate) epoch: u64,
     /// Whether it stops, and the other regions have all its changes.
     pub(crate) has_left: bool,
+    /// Whether it holds back the changes of quiet callers.
+    pub(crate) is_busy: bool,
     /// How often it has requested a sweep of the other regions, since its store had refused their changes.
     pub(crate) sweep_requests: u32,
     /// For siblings: the cursor at which the slow sweep goes on.

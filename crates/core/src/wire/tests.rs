@@ -132,6 +132,7 @@ fn section() -> impl Strategy<Value = Section> {
             |((epoch, has_left), links)| Section::Node(NodeReport {
                 epoch,
                 has_left,
+                is_busy: !has_left,
                 sweep_requests: epoch as u32,
                 slow_cursor: !epoch,
                 links
@@ -252,7 +253,14 @@ fn a_frame_of_version_0_3_has_these_bytes() {
     let link =
         LinkReport { region: 2, name: "us".into(), delay: Some(3), losses: 4, needs_sweep: true };
     let links = vec![link];
-    let report = NodeReport { epoch: 5, has_left: false, sweep_requests: 6, slow_cursor: 7, links };
+    let report = NodeReport {
+        epoch: 5,
+        has_left: false,
+        is_busy: true,
+        sweep_requests: 6,
+        slow_cursor: 7,
+        links,
+    };
     let limit = WireLimit::of(&shape(Counting::Strict), WindowId(20));
     let request = WireRequest { caller: [21; 16], limit, total: 22, unit: 23, refused: true };
     let clock =
@@ -282,7 +290,7 @@ fn a_frame_of_version_0_3_has_these_bytes() {
         052223012425019502fd00401e18240a060000010000000000000001000000000000000109010d4575726f70652f5a7572696368\
         0564000002fcffffffff0300000300010900fc40420f00056402070401000300fbe8030002000000000000000100000000000000\
         010900fc40420f000564030005020103000301fcffffffff0300000000031d1b1a1cfd00401e18240a060000031e000000000102\
-        2002050221fb2c01030dfd00401e18240a060001011819040d0500060701020275730103040105120801090a0100010b010c010d0e\
+        2002050221fb2c01030dfd00401e18240a060001011819040e050001060701020275730103040105120801090a0100010b010c010d0e\
         01010f0110061e151515151515151515151515151515150900fc40420f0014640300161701";
     assert_eq!(
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),

@@ -413,6 +413,11 @@ fn add_replication(
         "Changes that this node's sweep has sent, summed over the regions",
         stats.replication.swept,
     );
+    out.counter(
+        "tidegate_held_back_changes",
+        "Changes of quiet callers that this node did not replicate because it was busy",
+        stats.replication.held_back,
+    );
 }
 
 /// The store's circuit breaker, and the adaptive limit (AIMD) on calls that wait for it.

@@ -12,6 +12,7 @@ use super::{
     EntryId, Observation, StoredEntry,
     clocks::ObservedClocks,
     losses::{self, RegionLosses},
+    quiet::BusyRegions,
 };
 use crate::{
     meter::MeterKind,
@@ -220,6 +221,7 @@ pub(crate) struct Book {
     pub alive: Vec<bool>,
     /// The loss history of each region.
     pub losses: Vec<RegionLosses>,
+    pub(super) busy: BusyRegions,
     /// When a node last failed to use its store. Open circuit breakers outlast the fault that caused them.
     last_store_failure: SimTime,
     /// Windows whose use begins before this may expire early too.
@@ -246,6 +248,7 @@ impl Book {
             lives: Vec::new(),
             alive: Vec::new(),
             losses: vec![RegionLosses::default(); regions],
+            busy: BusyRegions::default(),
             last_store_failure: SimTime(0),
             expires_until: SimTime(0),
             fallen: Vec::new(),
@@ -431,6 +434,7 @@ impl Book {
             }
             Observation::Answered { life, store, allowed: true, is_named, charges } => {
                 for charge in charges {
+                    self.busy.record_charge(at, life, self.lives[life].region);
                     let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
                     else {
                         continue;
@@ -476,17 +480,19 @@ impl Book {
                 self.expires_until = self.expires_until.max(until);
                 self.open.iter_mut().flatten().for_each(|window| window.may_expire = true);
             }
-            Observation::StoreLost { region } => {
-                for window in self.open.iter_mut().flatten() {
-                    window.has_lost = true;
-                    for entry in &mut window.entries {
-                        entry.stored[region] = Counts::default();
-                    }
-                }
-            }
+            Observation::StoreLost { region } => self.clear_store(region),
             _ => {}
         }
         closed
+    }
+
+    fn clear_store(&mut self, region: usize) {
+        for window in self.open.iter_mut().flatten() {
+            window.has_lost = true;
+            for entry in &mut window.entries {
+                entry.stored[region] = Counts::default();
+            }
+        }
     }
 
     /// Notes a key's entries in a region's store. For an ended window, the book keeps the highest counts.

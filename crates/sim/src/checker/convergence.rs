@@ -2,7 +2,7 @@
 //!
 //! A store can talk while its region has a living node. Once the load and the last fault have ended, all of them soon
 //! have the same entries of every live window. A window that is over must have had the same use in all of them, unless
-//! there was a fault meanwhile.
+//! there was a fault meanwhile. The only exception is [usage that a busy region may hold back](super::quiet).
 
 use tidegate_core::{
     store::Counts,
@@ -22,6 +22,8 @@ pub(crate) struct Losses {
     pub lost: u64,
     /// The part of it that another store has.
     pub though_known: u64,
+    /// Units of quiet callers that were not replicated. They do not count as lost.
+    pub held_back: u64,
 }
 
 /// Checks that all stores have equal totals soon after the load and the last fault have ended.
@@ -53,6 +55,12 @@ impl Convergence {
             let used = |region: usize| entry.stored[region].used;
             let least = book.stores_of(window.key).map(used).min().unwrap_or(entry.charged);
             let most = book.stores_of(window.key).map(used).max().unwrap_or(0);
+            if book.may_hold_back(window, entry.id.region, at) {
+                self.losses.held_back += most.saturating_sub(least);
+                self.losses.lost += entry.charged.saturating_sub(most);
+                continue;
+            }
+
             self.losses.lost += entry.charged.saturating_sub(least);
             if book.must_converge(window, at) {
                 self.losses.though_known += most - least.min(most);
@@ -68,17 +76,23 @@ impl Convergence {
     }
 }
 
-/// Whether all stores of a window have some part of the largest copy of each entry.
-fn agree<T: PartialEq>(book: &Book, window: &WindowBook, part: impl Fn(Counts) -> T) -> bool {
+/// Whether all stores of a window have some part of the largest copy of each entry that must be replicated.
+fn agree<T: PartialEq>(
+    book: &Book,
+    window: &WindowBook,
+    at: SimTime,
+    part: impl Fn(Counts) -> T,
+) -> bool {
     window.entries.iter().all(|entry| {
         let copies = book.stores_of(window.key).map(|region| entry.stored[region]);
         let largest = part(copies.fold(Counts::default(), Counts::max));
         book.stores_of(window.key).all(|region| part(entry.stored[region]) == largest)
+            || book.may_hold_back(window, entry.id.region, at)
     })
 }
 
-fn is_equal(book: &Book, window: &WindowBook) -> bool {
-    agree(book, window, |counts| counts)
+fn is_equal(book: &Book, window: &WindowBook, at: SimTime) -> bool {
+    agree(book, window, at, |counts| counts)
 }
 
 impl Checker for Convergence {
@@ -92,7 +106,7 @@ impl Checker for Convergence {
             Observation::Sampled { .. } if self.quiet.is_some() && self.since.is_none() => {
                 let is_done = |(key, window_id): &&(usize, WindowId)| {
                     book.window(*key, *window_id).is_none_or(|window| {
-                        is_equal(book, window) || !book.must_converge(window, at)
+                        is_equal(book, window, at) || !book.must_converge(window, at)
                     })
                 };
                 self.equal += self.judged[self.equal..].iter().take_while(is_done).count();
@@ -110,7 +124,7 @@ impl Checker for Convergence {
             && book.undisturbed(window)
             && book.is_outside(window, &book.facts.store_failures);
         // A refund after the window's end affects no decision.
-        if is_calm && !book.is_live(window, at) && !agree(book, window, |counts| counts.used) {
+        if is_calm && !book.is_live(window, at) && !agree(book, window, at, |counts| counts.used) {
             self.report(book, at, window);
         }
     }
@@ -118,7 +132,7 @@ impl Checker for Convergence {
     fn finish(&mut self, book: &Book, at: SimTime) {
         for window in book.windows().filter(|window| book.is_live(window, at)) {
             self.count_losses(book, at, window);
-            if book.must_converge(window, at) && !is_equal(book, window) {
+            if book.must_converge(window, at) && !is_equal(book, window, at) {
                 self.since = None;
                 self.report(book, at, window);
             }
@@ -162,8 +176,30 @@ mod tests {
         bench.book.facts.disturbed.push((SimTime(0), AT + Micros(1)));
         bench.store(AT, 0, [3, 3]);
         bench.checker.finish(&bench.book, AT);
-        assert_eq!(bench.checker.losses, Losses { lost: 1, though_known: 1 });
+        assert_eq!(bench.checker.losses, Losses { lost: 1, though_known: 1, held_back: 0 });
         assert_eq!(bench.checker.violations().count, 1);
+    }
+
+    #[test]
+    fn only_a_busy_region_may_hold_back_and_only_up_to_the_threshold() {
+        for (is_busy, usage, violations) in [(true, 2, 0), (true, 3, 1), (false, 1, 1)] {
+            let mut bench = CheckerBench::new(book(), Convergence::default());
+            if is_busy {
+                bench.make_busy();
+            }
+            bench.admit(0, usage);
+            assert_eq!(bench.finish(), violations, "busy: {is_busy}, usage: {usage}");
+        }
+    }
+
+    #[test]
+    fn a_change_from_another_region_must_release_held_back_usage() {
+        let mut bench = CheckerBench::new(book(), Convergence::default());
+        bench.make_busy();
+        bench.admit(0, 1);
+        bench.admit(1, 1);
+        bench.store(AT, 0, [1, 1]);
+        assert_eq!(bench.finish(), 1);
     }
 
     #[test]

@@ -85,6 +85,7 @@ fn find_uninformed(book: &Book, at: SimTime, item: &UndeliveredCount) -> Option<
     let entry = &window.entries[item.entry];
     book.stores_of(item.key)
         .find(|region| entry.stored[*region].max(item.counts) != entry.stored[*region])
+        .filter(|_| !book.may_hold_back(window, entry.id.region, at))
 }
 
 impl Checker for Liveness {

@@ -1,7 +1,7 @@
 //! The bound of buckets, sliding windows and logs: one ideal meter that counts the admissions of all regions stays
 //! within the capacity.
 //!
-//! The meter may hold more by the admissions that have not been replicated yet, and each refunded unit may be spent
+//! The meter may hold more by the admissions that are in flight or held back, and each refunded unit may be spent
 //! once more. Runs with faults and keys whose quota changes are not checked.
 
 use std::collections::VecDeque;
@@ -46,7 +46,7 @@ impl MeterBound {
         self.clock_lead = self.clock_lead.max(lead.min(CLOCK_ERROR));
     }
 
-    fn check_admission(&mut self, book: &Book, at: SimTime, charge: &Charge) {
+    fn check_admission(&mut self, book: &Book, at: SimTime, life: usize, charge: &Charge) {
         let (facts, audit, run) = (&book.keys[charge.key], &mut self.keys[charge.key], &book.facts);
         let is_calm = run.steady && run.roomy && !run.faulty && run.disturbed.is_empty();
         let Some(spec) = facts.steady_meter().filter(|_| is_calm) else {
@@ -72,7 +72,10 @@ impl MeterBound {
         // The window before fades by the node's clock. Jitter may put that a few milliseconds ahead.
         let is_fading = spec.kind == MeterKind::SlidingWindow;
         let by_clocks = if is_fading { spec.units_in(self.clock_lead) } else { 0.0 };
-        let beyond = audit.excuse(&spec, over - by_clocks - audit.under_way as f64);
+        let other_regions = (0..book.regions).filter(|region| *region != book.lives[life].region);
+        let held_back: u64 =
+            other_regions.map(|region| book.max_held_back(charge.key, region)).sum();
+        let beyond = audit.excuse(&spec, over - by_clocks - (audit.under_way + held_back) as f64);
         self.report(book, at, charge.key, charge.window_id, beyond);
     }
 
@@ -102,8 +105,8 @@ impl Checker for MeterBound {
     fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
         self.keys.resize_with(book.keys.len(), KeyAudit::default);
         match *seen {
-            Observation::Answered { store: Some(true), charges, .. } => {
-                charges.iter().for_each(|charge| self.check_admission(book, at, charge));
+            Observation::Answered { life, store: Some(true), charges, .. } => {
+                charges.iter().for_each(|charge| self.check_admission(book, at, life, charge));
             }
             Observation::Refunded { charges } => {
                 charges
@@ -127,12 +130,17 @@ mod tests {
     #[test]
     fn reports_a_bucket_that_ignores_replicated_usage() {
         // The second admission comes after the first must have arrived, and after 5 units have drained.
-        for (first_cost, violations) in [(15, 0), (16, 1)] {
+        for (is_busy, first_cost, violations) in
+            [(false, 15, 0), (false, 16, 1), (true, 17, 0), (true, 18, 1)]
+        {
             let mut book = book();
             let window = book.keys[0].window;
             book.keys[0].meters =
                 vec![MeterSpec { kind: MeterKind::Bucket, window, quantity: 10, capacity: 10 }];
             let mut bench = CheckerBench::new(book, MeterBound::default());
+            if is_busy {
+                bench.make_busy();
+            }
 
             bench.admit(0, first_cost);
             let charges = &[Charge { key: 0, window_id: WINDOW_ID.next(), cost: 1 }];

@@ -45,6 +45,7 @@ mod invariants;
 mod liveness;
 mod losses;
 mod meter_bound;
+mod quiet;
 mod recovery;
 mod strict_bound;
 #[cfg(test)]

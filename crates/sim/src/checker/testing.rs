@@ -38,6 +38,7 @@ pub(super) fn book() -> Book {
         region: None,
         consistency: Consistency::Eventual,
         enforced: true,
+        is_reported: false,
         on_store_failure: OnStoreFailure::Degrade,
     };
     let schedule = RunSchedule {
@@ -100,6 +101,13 @@ impl<C: Checker> CheckerBench<C> {
             self.checker.close(&self.book, at, &window);
         }
         self.checker.observe(&self.book, at, &seen);
+    }
+
+    /// Makes the first region busy, so that it may hold back 2 units.
+    pub(super) fn make_busy(&mut self) {
+        for _ in 0..1_000 {
+            self.book.busy.record_charge(AT, 0, 0);
+        }
     }
 
     /// A node admits by its store's decision.

@@ -85,6 +85,7 @@ impl Simulation<'_> {
             by_replaced: self.by_replaced,
             lost: losses.lost,
             lost_though_known: losses.though_known,
+            held_back: losses.held_back,
             bytes_per_admitted,
             checkers: checkers.into(),
             limits,

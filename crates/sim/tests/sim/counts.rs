@@ -84,6 +84,78 @@ fn use_without_the_store_is_counted_once() {
 }
 
 #[test]
+fn holding_back_quiet_callers_stays_within_its_bound() {
+    // 20 greedy callers, for each of which two other regions hold back up to 10 units.
+    const MAX_EXTRA_ADMISSIONS: u64 = 20 * 2 * 10;
+    let exportable = ("name = \"greedy\"", "name = 'greedy'\nshow = ['user']");
+
+    let mut table =
+        "| algorithm | denied, always replicated | denied, held back |\n|---|--:|--:|\n".to_owned();
+    for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
+        let with_algorithm = ("fixed-window", algorithm);
+        let held = simulate("quiet-callers.toml", &[with_algorithm]);
+        let replicated = simulate("quiet-callers.toml", &[with_algorithm, exportable]);
+
+        assert_holds(&held);
+        assert_holds(&replicated);
+        assert!(held.held_back > 1_000, "{held}");
+        assert!(held.admitted <= replicated.admitted + MAX_EXTRA_ADMISSIONS, "{held}");
+
+        let denied = |report: &RunReport| report.offered - report.admitted;
+        table += &format!("| `{algorithm}` | {} | {} |\n", denied(&replicated), denied(&held));
+    }
+    assert_documented(
+        "config/scenarios/README.md",
+        ["<!-- quiet -->\n", "<!-- quiet end -->"],
+        &table,
+    );
+}
+
+#[test]
+fn held_back_usage_is_released_in_consecutive_windows() {
+    let changes = [
+        ("\"5s\"", "'1s'"),
+        ("begin = \"2s\"", ""),
+        ("\"4s\"", "'3500ms'"),
+        ("callers = 20000", "callers = 5000\nzipf = 0.7"),
+        ("2400.0", "6000.0"),
+        ("multiple = 5.0", "multiple = 0.5"),
+        ("[topology]", "[topology]\nnodes_per_region = 2"),
+    ];
+    let report = simulate("quiet-callers.toml", &changes);
+    assert_holds(&report);
+    assert!(report.held_back > 0, "{report}");
+}
+
+#[test]
+fn a_lost_region_loses_exactly_what_it_held_back() {
+    let with_fault = |fault: &str| {
+        let topology = format!("{fault}\n[topology]");
+        let changes = [
+            ("\"5s\"", "'1m'"),
+            ("duration = \"4s\"", "duration = '14s'"),
+            ("per_second = 2400.0", "per_second = 900.0\nsplit = 'one'"),
+            ("multiple = 5.0", "multiple = 5.0\nsplit = 'one'"),
+            ("expect = { lost = 0 }", ""),
+            ("[topology]", &topology),
+        ];
+        let report = simulate("quiet-callers.toml", &changes);
+        assert_holds(&report);
+        report
+    };
+
+    let held_back = with_fault("").held_back;
+    assert!(held_back > 1_000);
+
+    let store_lost = with_fault("store_loss = [{ region = 'us-east', at = '4s' }]");
+    assert_eq!(store_lost.lost, 0, "the node's cache restores it: {store_lost}");
+
+    let both_lost =
+        with_fault("restart = [{ node = 'us-east-0', at = '4s', down = '1s', store = 'lost' }]");
+    assert_eq!(both_lost.lost, held_back, "{both_lost}");
+}
+
+#[test]
 fn more_nodes_add_few_bytes_and_the_table_shows_what_is_printed() {
     let variants = Variants::load(&folder().join("bytes.toml")).expect("a good scenario");
     let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");

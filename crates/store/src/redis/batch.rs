@@ -22,13 +22,10 @@ use crate::CallStatus;
 
 /// The most operations of a batch. Other clients wait for Redis meanwhile, for about half a millisecond.
 const OPERATIONS_MAX: usize = 64;
-/// Calls under way to a near server: while one answer is on its way back, Redis runs the next call.
-const CALLS_MIN: usize = 2;
 /// A distant server gets one more call for each such part of its round trip. A command waits about this long at most.
 const ROUND_TRIP_PER_CALL: Duration = Duration::from_micros(250);
 
 /// The commands that wait for a call to one bucket. The guard of its server bounds them.
-#[derive(Default)]
 pub(super) struct CommandQueue(Mutex<QueueState>);
 
 #[derive(Default)]
@@ -36,6 +33,8 @@ struct QueueState {
     waiting: VecDeque<WaitingCommand>,
     /// The tasks that send batches.
     senders: usize,
+    /// How many of them may run if the round trip is negligible.
+    base_senders: usize,
     /// Whether one of them has not taken its first batch yet.
     is_sender_starting: bool,
     /// The time of a call to the server while it is idle; `None` before the first probe.
@@ -49,6 +48,14 @@ struct WaitingCommand {
 }
 
 impl CommandQueue {
+    /// Creates the queue for one of a store's `shards`.
+    pub(super) fn new(shards: usize) -> Self {
+        // A second call keeps a single server busy while a reply is in transit. With several shards, the other shards'
+        // calls do that, and a second call would only split the batch.
+        let base_senders = if shards == 1 { 2 } else { 1 };
+        Self(Mutex::new(QueueState { base_senders, ..QueueState::default() }))
+    }
+
     /// Records how long a probe took. Load makes that longer, so the estimate rises only slowly.
     pub(super) fn note_round_trip(&self, took: Duration) {
         let round_trip = &mut self.0.lock().round_trip;
@@ -61,7 +68,7 @@ impl CommandQueue {
         queue.waiting.push_back(waiting);
         let further = queue.round_trip.unwrap_or_default().div_duration_f32(ROUND_TRIP_PER_CALL);
         let needs_sender =
-            !queue.is_sender_starting && queue.senders < CALLS_MIN + further as usize;
+            !queue.is_sender_starting && queue.senders < queue.base_senders + further as usize;
         queue.senders += usize::from(needs_sender);
         queue.is_sender_starting |= needs_sender;
         needs_sender

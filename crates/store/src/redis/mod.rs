@@ -241,7 +241,7 @@ impl RedisStore {
                 slot: cluster::slot_of(&names.marker),
                 names,
                 ledger: CallLedger::default(),
-                queue: CommandQueue::default(),
+                queue: CommandQueue::new(settings.buckets()),
             }
         };
         Self {

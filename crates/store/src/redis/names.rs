@@ -9,7 +9,6 @@ use tidegate_core::{
     store::{BUCKETS, CallerBucket, RequestId},
 };
 
-use super::cluster::{SLOTS, slot_of};
 use crate::directory::CallerSlice;
 
 /// The callers of a limit are divided into 2^15 parts. With ten million callers a part has about 300, and Redis still
@@ -48,15 +47,22 @@ impl PartNumber {
     }
 }
 
-/// The hash tag of a bucket's keys. That of bucket 0 is `0`.
+/// The hash tag of each shard.
 ///
-/// Each bucket's slot lies in another of [`BUCKETS`] equal ranges, so that a cluster's servers get equal parts.
-pub fn hash_tag(bucket: CallerBucket) -> String {
-    // twemproxy's default hash hardly mixes the last bytes, so the number comes first.
-    let mut tags = (0..u32::MAX).map(|n| if n == 0 { "0".into() } else { format!("{n}-part") });
-    let range_of = |tag: &str| usize::from(slot_of(tag)) * BUCKETS / SLOTS;
-    let wanted = (range_of("0") + bucket.index()) % BUCKETS;
-    tags.find(|tag| range_of(tag) == wanted).unwrap_or_default()
+/// Their slots are about evenly spaced, which balances a cluster whose primaries own equal slot ranges. They also
+/// balance the example proxies in `config/`. Version 0.2 used all of them, so every shard detects data in that format.
+const HASH_TAGS: [&str; BUCKETS] = [
+    "0", "30-part", "4-part", "20-part", "24-part", "22-part", "23-part", "17-part", "13-part",
+    "10-part", "14-part", "45-part", "44-part", "42-part", "46-part", "2-part",
+];
+
+/// The hash tag of a shard's keys.
+///
+/// # Panics
+///
+/// If the shard's index is not below [`BUCKETS`].
+pub const fn hash_tag(bucket: CallerBucket) -> &'static str {
+    HASH_TAGS[bucket.index()]
 }
 
 /// Builds the names of one bucket's keys.
@@ -120,6 +126,7 @@ mod tests {
     use tidegate_core::ids::Caller;
 
     use super::*;
+    use crate::redis::cluster::{SLOTS, slot_of};
 
     #[test]
     fn the_keys_of_a_bucket_have_one_tag() {
@@ -138,8 +145,8 @@ mod tests {
                 let marker = KeyNames::new("a", CallerBucket(bucket as u16)).marker;
                 buckets[usize::from(slot_of(&marker)) * servers / SLOTS] += 1;
             }
-            let most = BUCKETS.div_ceil(servers) + 1;
-            assert!(buckets.iter().all(|count| *count <= most), "{buckets:?}");
+            let max = BUCKETS.div_ceil(servers);
+            assert!(buckets.iter().all(|count| *count <= max), "{buckets:?}");
         }
     }
 }

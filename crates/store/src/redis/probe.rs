@@ -123,7 +123,15 @@ impl RedisStore {
 
         state.probes = state.probes.wrapping_add(1);
         if self.role() == ServerRole::InCluster {
+            let sent_at = time::Instant::now();
             super::cluster::check_state(&link.connection).await?;
+            // A shard's own probes are rare, and its first one queues behind those of the other shards. Alone, they
+            // would overestimate the round trip, which allows more calls in flight and so shrinks the batches.
+            let round_trip = sent_at.elapsed();
+            for bucket in &buckets {
+                self.buckets[bucket.index()].queue.note_round_trip(round_trip);
+            }
+
             self.read_epochs(&buckets, &link, state).await;
             if let Some(rejection) = buckets.iter().find_map(|bucket| self.rejection_of(*bucket)) {
                 // The server's other shards are suspect too, so the next probe reads them all.

@@ -1,5 +1,5 @@
-//! Commands over callers of several buckets, by two-phase commit: a hold on each of their servers, then confirmed or
-//! rolled back.
+//! Commands over callers of several buckets, by two-phase commit: read all of them, hold the charges if all have
+//! capacity, then confirm or roll back.
 //!
 //! The core decides the order of the steps ([`TwoPhaseCommit`]). Here each step passes its server's guard, within the
 //! remaining time.
@@ -37,6 +37,9 @@ impl RedisStore {
         let mut next = commit.begin();
         loop {
             next = match next {
+                TwoPhaseStep::Read(commands) => {
+                    commit.handle_reads(self.read_each(&commands, within).await?)
+                }
                 TwoPhaseStep::Send(key, command) => {
                     match self.at(&key, &command, until.duration_since(Instant::now())).await {
                         Ok(reply) => commit.handle(reply),
@@ -71,6 +74,17 @@ impl RedisStore {
                 }
             };
         }
+    }
+
+    /// Sends the reads concurrently. They charge nothing, so even after a timeout the command was not applied.
+    async fn read_each(
+        self: &Arc<Self>,
+        commands: &[(Key, StoreCommand)],
+        within: Duration,
+    ) -> Result<Vec<StoreReply>, StoreError> {
+        let reads = commands.iter().map(|(key, command)| self.at(key, command, within));
+        let replies: Result<_, StoreError> = join_all(reads).await.into_iter().collect();
+        replies.map_err(|error| error.into_unapplied(StoreFailure::Unserved))
     }
 
     /// Sends each command to its bucket's server, concurrently. Returns the answers; `None` for a failed call.

@@ -10,7 +10,7 @@ use crate::{
         plan::{self, PlannedLimit},
         refusal,
     },
-    counts::{CallTime, Extent, Observation, ReplySource, entries_of},
+    counts::{CallTime, Extent, Observation, QuietRule, ReplySource, entries_of},
     engine::{Engine, StepTime, StoreResult},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
@@ -328,9 +328,12 @@ impl<G: GuardFamily> Engine<G> {
         let PlannedLimit { key, window_id, cost, .. } = *plan;
         let now = time.now;
         let limit = plan.limit();
+        // Reports include imports, which wait until every region has their usage.
+        let may_hold = purpose == Purpose::Charge && QuietRule::applies_to(&plan.policy, limit);
+        let extent = if may_hold { Extent::UnlessQuiet } else { Extent::Present };
         let source = match purpose {
             Purpose::Usage => ReplySource::Peek,
-            _ if admitted && reply.passes && cost > 0 => ReplySource::Change(Extent::Present),
+            _ if admitted && reply.passes && cost > 0 => ReplySource::Change(extent),
             _ => ReplySource::Refusal,
         };
 

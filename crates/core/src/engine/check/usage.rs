@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use crate::{
     algorithm::sliding_window::still_counts,
     check::{LimitVerdict, RegionUse, plan::PlannedLimit},
+    counts::{HoldBack, QuietRule},
     engine::Engine,
     guard::{Guard, GuardFamily},
     ids::{RegionName, RegionNumber},
@@ -31,8 +32,12 @@ impl<G: GuardFamily> Engine<G> {
         let (limit, window_id, cluster) =
             (&*plan.limit().at_anchor(plan.anchor), plan.window_id, self.node.cluster_time(now));
         let own = self.node.settings.session.id.region.clone();
-        let mut views =
-            Vec::from([RegionFreshness { region: RegionNumber::OWN, name: own, as_of: Some(now) }]);
+        let mut views = Vec::from([RegionFreshness {
+            region: RegionNumber::OWN,
+            name: own,
+            as_of: Some(now),
+            busy_at: None,
+        }]);
         if limit.scope == Scope::Global {
             let (unmet, is_known) = self.peers.view.with(|known| {
                 views.extend(known.regions.iter().cloned());
@@ -45,14 +50,27 @@ impl<G: GuardFamily> Engine<G> {
                 if views.iter().all(|view| view.region != entry.region)
                     && let Ok(name) = RegionName::new(&entry.region.placeholder_name())
                 {
-                    views.push(RegionFreshness { region: entry.region, name, as_of: None });
+                    views.push(RegionFreshness {
+                        region: entry.region,
+                        name,
+                        as_of: None,
+                        busy_at: None,
+                    });
                 }
             }
             let silent = views.iter().filter(|view| view.as_of.is_none());
             let unnamed = silent.filter(|view| view.name.as_str().starts_with("region-")).count();
             let of_unmet =
                 limit.max_per_window().saturating_mul(unmet.saturating_sub(unnamed) as u64);
-            let others = views[1..].iter().map(|view| exposure(limit, entries, view, now, cluster));
+            let max_held_back = self.max_held_back(plan, views.len());
+            let others = views[1..].iter().map(|view| {
+                let in_flight = exposure(limit, entries, view, now, cluster);
+                // Held-back usage outlasts the load, and can count until the next window ends.
+                let lifetime = limit.window.usual_length().times(2);
+                let was_busy = view.busy_at.is_some_and(|at| now.since(at) < lifetime);
+                let held_back = if was_busy { max_held_back } else { 0 };
+                in_flight.saturating_add(held_back).min(limit.max_per_window())
+            });
             let exposure = others.fold(of_unmet, u64::saturating_add);
             verdict.worst_over_admission =
                 is_known.then_some(if limit.is_strict() { 0 } else { exposure });
@@ -68,6 +86,16 @@ impl<G: GuardFamily> Engine<G> {
             RegionUse { region: view.name.clone(), counts, staleness: view.staleness(now) }
         };
         verdict.regions = views.iter().map(use_of).collect();
+    }
+
+    /// The maximum units of this caller that a busy region holds back.
+    fn max_held_back(&self, plan: &PlannedLimit, regions: usize) -> u64 {
+        if !QuietRule::applies_to(&plan.policy, plan.limit()) {
+            return 0;
+        }
+
+        let rule = QuietRule { regions: regions as u64, hold_back: HoldBack::Active };
+        self.node.shape_of(plan.limit()).map_or(0, |shape| rule.threshold(&shape))
     }
 }
 

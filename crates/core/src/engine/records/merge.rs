@@ -6,6 +6,7 @@
 //!
 //! **Read repair.** A change has the weight of all that its sender's store has in the windows that count. If this store has
 //! more, the sender gets the whole record. It would not notice what an eviction or an old dump has taken.
+//! If the difference may be usage that this region has [held back](QuietRule), all regions get the record.
 
 use alloc::{
     boxed::Box,
@@ -18,7 +19,8 @@ use super::{Records, merge_window::MergeWindow};
 use crate::{
     algorithm::Level,
     counts::{
-        CallTime, Change, ChangeKind, Extent, Observation, ReplySource, entries_of, own_entries,
+        CallTime, Change, ChangeKind, Extent, Observation, QuietRule, ReplySource, entries_of,
+        own_entries,
     },
     engine::{DueCommand, StoreResult},
     guard::{Guard, GuardFamily},
@@ -44,6 +46,9 @@ const MAX_WAITING_ENTRIES: usize = 1 << 20;
 const RETRY_AFTER: Micros = Micros::from_millis(100);
 /// How long one of the store's servers may be down before changes for it are left to a sweep.
 const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
+/// The same for a server that is reachable but whose breaker is open. Giving up ends the backpressure on senders and
+/// starts a fast sweep of the whole store, so doing it early would keep an overloaded server overloaded.
+const GIVE_UP_ON_SLOW_AFTER: Micros = Micros::from_secs(15);
 /// Unacknowledged changes come again within this time, so an older result says nothing about a server.
 const RESULT_LASTS: Micros = Micros::from_secs(3);
 /// The use of a fresh change has happened within this time.
@@ -112,8 +117,8 @@ pub(crate) struct MergeQueue {
     halves: Vec<MergeTicket>,
     /// This node's own merges for a server that is down, and when each is tried again.
     deferred: VecDeque<(MonoTime, MergeTicket)>,
-    /// The first and the last failure of an outage of single servers.
-    outage: Option<(MonoTime, MonoTime)>,
+    /// For each failing shard, the first and the last failure since it last merged.
+    outages: BTreeMap<CallerBucket, (MonoTime, MonoTime)>,
     /// When a command last succeeded.
     merged_at: MonoTime,
     /// The bucket of the last command.
@@ -227,12 +232,14 @@ impl MergeQueue {
         Some(MergeTicket::new(self.turn, merges))
     }
 
-    /// Notes that a server of the store is down. Returns whether that has lasted, while other servers have merged.
-    fn note_outage(&mut self, now: MonoTime) -> bool {
-        let known = self.outage.filter(|(_, last)| now.since(*last) < RESULT_LASTS);
-        let since = known.map_or(now, |(since, _)| since);
-        self.outage = Some((since, now));
-        now.since(since) >= GIVE_UP_AFTER
+    /// Records that a shard's server is down or slow. Returns whether that has lasted while other servers have merged.
+    fn record_outage(&mut self, shard: CallerBucket, is_slow: bool, now: MonoTime) -> bool {
+        let known = self.outages.get(&shard).filter(|(_, last)| now.since(*last) < RESULT_LASTS);
+        let since = known.map_or(now, |(since, _)| *since);
+        self.outages.insert(shard, (since, now));
+
+        let timeout = if is_slow { GIVE_UP_ON_SLOW_AFTER } else { GIVE_UP_AFTER };
+        now.since(since) >= timeout
             && self.merged_at > since
             && now.since(self.merged_at) < RESULT_LASTS
     }
@@ -249,7 +256,8 @@ impl MergeQueue {
     }
 
     /// Whether the sender of a change has missed something, if this store now has `weight`.
-    fn has_missed(&mut self, change: &Change, weight: u64, now: MonoTime) -> bool {
+    /// `is_held` means that the local usage in the change's window may never have been sent.
+    fn has_missed(&mut self, change: &Change, weight: u64, is_held: bool, now: MonoTime) -> bool {
         if weight <= change.weight {
             return false;
         }
@@ -261,6 +269,8 @@ impl MergeQueue {
         // A caller that is busy in several regions always has changes on the way.
         let earlier = slot
             .filter(|sample| sample.key == key && now.since(sample.at) < SETTLED_AFTER.times(3));
+        // A caller can be quiet again in each window, so a recent repair of an earlier one must not delay the release.
+        let earlier = earlier.filter(|sample| !is_held || sample.window_id >= window_id);
         if earlier.is_some_and(|sample| now.since(sample.at) < SETTLED_AFTER) {
             return false;
         }
@@ -406,7 +416,7 @@ impl<G: GuardFamily> Records<G> {
     /// Handles the result of a command of merges.
     pub(crate) fn handle_merged(&self, time: CallTime, ticket: MergeTicket, result: &StoreResult) {
         let MergeTicket { bucket, mut merges, load } = ticket;
-        let CallTime { now, cluster, .. } = time;
+        let now = time.now;
         let replies = match result {
             Ok(StoreReply::Done { operations, .. }) if operations.len() == merges.len() => {
                 &operations[..]
@@ -417,6 +427,10 @@ impl<G: GuardFamily> Records<G> {
         for ((change, reason), reply) in merges.iter().zip(replies) {
             is_current &= self.observe_merge(time, change, *reason, reply);
         }
+        if is_current {
+            self.read_repair(time, &merges, replies);
+        }
+
         let is_of_a_record = matches!(result, Err(StoreFailure::Record | StoreFailure::Full));
         let is_of_a_server = self.node.epochs.len() > 1
             && matches!(
@@ -427,7 +441,7 @@ impl<G: GuardFamily> Records<G> {
                     | StoreFailure::Unserved)
             );
         let mut needs_sweep = matches!(result, Err(StoreFailure::Full));
-        let (mut acknowledged, mut repairs) = (Vec::new(), Vec::new());
+        let mut acknowledged = Vec::new();
         self.merges.with(|queue| {
             (queue.calls, queue.in_flight) = (queue.calls - 1, queue.in_flight - merges.len());
             queue.in_flight_load -= load;
@@ -455,49 +469,74 @@ impl<G: GuardFamily> Records<G> {
                     let ticket = MergeTicket::new(bucket, own);
                     queue.deferred.push_back((now + RETRY_AFTER, ticket));
                 }
-                is_done = queue.note_outage(now) && !merges.is_empty();
+                let is_slow = matches!(result, Err(StoreFailure::Open));
+                is_done = queue.record_outage(bucket, is_slow, now) && !merges.is_empty();
                 needs_sweep = is_done;
             } else if !is_done {
                 queue.not_before = now + RETRY_AFTER;
             } else if !replies.is_empty() {
                 queue.merged_at = now;
+                queue.outages.remove(&bucket);
             }
             queue.stats.merged += replies.len() as u64;
             queue.stats.refused += if is_done { (merges.len() - replies.len()) as u64 } else { 0 };
-            for (at, (change, reason)) in merges.into_iter().enumerate() {
+            for (change, reason) in merges {
                 acknowledged.extend(queue.finish(reason, is_done));
-                match (reason, replies.get(at)) {
-                    (MergeReason::Received { from, .. }, Some(reply))
-                        if is_current
-                            && change.kind == ChangeKind::Fresh
-                            && queue.has_missed(&change, weigh(&change, reply, cluster), now) =>
-                    {
-                        queue.stats.repairs += 1;
-                        repairs.push((from, repair(&change, reply, cluster)));
-                    }
-                    (MergeReason::Lost | MergeReason::ForAll, _) if !is_done => {
-                        queue.push(bucket, change, reason);
-                    }
-                    _ => {}
+                if !is_done && !is_received(reason) {
+                    queue.push(bucket, change, reason);
                 }
             }
         });
-        let has_repairs = !repairs.is_empty();
         self.peers.replication.with(|replication| {
             acknowledged.iter().for_each(|(from, number)| replication.acknowledge(from, *number));
-            for (region, changes) in repairs {
-                replication.queue_for(&[region], changes);
-                replication.send_soon_to(now, &[region]);
-            }
             if needs_sweep {
                 replication.handle_refused_merge(now);
             }
         });
         self.peers.note_change(now);
-        if has_repairs {
+    }
+
+    /// Sends the records of which this store has more than a change's sender. This also releases held-back usage.
+    fn read_repair(
+        &self,
+        time: CallTime,
+        merges: &[(Change, MergeReason)],
+        replies: &[OperationReply],
+    ) {
+        let CallTime { now, cluster, .. } = time;
+        let rule = self.peers.replication.with(|replication| replication.region_quiet_rule(now));
+
+        for ((change, reason), reply) in merges.iter().zip(replies) {
+            let MergeReason::Received { from, .. } = *reason else { continue };
+            let is_release = may_have_held(rule, change, reply);
+            if change.kind == ChangeKind::Copy && !is_release {
+                continue;
+            }
+
+            let weight = weigh(change, reply, cluster);
+            let is_held =
+                is_release && (1..=rule.threshold(&change.shape)).contains(&reply.counts.used);
+            if !self.merges.with(|queue| queue.has_missed(change, weight, is_held, now)) {
+                continue;
+            }
+
+            self.merges.with(|queue| queue.stats.repairs += 1);
+            self.peers.replication.with(|replication| {
+                let regions = if is_release { replication.other_regions() } else { [from].into() };
+                replication.queue_for(&regions, repair(change, reply, cluster));
+                replication.send_soon_to(now, &[from]);
+            });
             self.peers.pacing.want_frames();
         }
     }
+}
+
+/// Whether the record in the reply to a change has local usage that may never have been sent.
+fn may_have_held(rule: QuietRule, change: &Change, reply: &OperationReply) -> bool {
+    let has_local_usage = reply.counts.used > 0
+        || reply.previous.used > 0
+        || reply.entries.all().iter().any(Entry::is_own);
+    has_local_usage && rule.may_have_held(&change.shape)
 }
 
 /// The weight of the record in the reply to a change.
@@ -517,4 +556,24 @@ fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Chan
     let entries = entries_of(change.window_id, reply);
     let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
     Change::copies(change.caller, change.shape, &entries, empty_at, now).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_server_keeps_its_backpressure_longer_than_a_dead_one() {
+        let seconds_until_given_up = |is_slow| {
+            let mut queue = MergeQueue::default();
+            (0..60).find(|seconds| {
+                let now = MonoTime(0) + Micros::from_secs(*seconds);
+                queue.merged_at = now;
+                queue.record_outage(CallerBucket(3), is_slow, now)
+            })
+        };
+
+        assert_eq!(seconds_until_given_up(false), Some(1));
+        assert_eq!(seconds_until_given_up(true), Some(15));
+    }
 }

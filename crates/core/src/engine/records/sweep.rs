@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::Records;
 use crate::{
     algorithm::MeterReading,
-    counts::{Change, RecordWindow},
+    counts::{Change, QuietRule, RecordWindow},
     engine::reservations::LOOK_AFTER,
     guard::{Guard, GuardFamily},
     ids::Key,
@@ -46,6 +46,8 @@ impl<G: GuardFamily> Records<G> {
     ) -> Vec<Change> {
         let (cluster, clock) =
             self.node.clock.with(|clock| (clock.cluster_time(now), clock.store_offset(now)));
+        let rule = self.peers.replication.with(|replication| replication.region_quiet_rule(now));
+
         let mut changes = Vec::new();
         for (key, record) in records {
             let Some((policy, usual)) = policies.limit(key.limit) else { continue };
@@ -59,7 +61,13 @@ impl<G: GuardFamily> Records<G> {
                     self.renew_tombstones(key, shape, &record.entries, cluster);
                 }
                 let shows = clock.store_time_of(cluster);
-                changes.extend(self.sweep_record(key, &shape, record, now, cluster, shows));
+                let entries = all_entries(&record);
+                let copies = self.sweep_record(key, &shape, record, now, cluster, shows);
+                let is_held = QuietRule::applies_to(policy, &limit)
+                    && copies.iter().all(|copy| rule.skips(copy, &entries, cluster));
+                if !is_held {
+                    changes.extend(copies);
+                }
             }
         }
         changes
@@ -97,8 +105,7 @@ impl<G: GuardFamily> Records<G> {
             self.refresh_at(at, in_window(hold.window_id));
         }
         // Entries of all regions are sent, so that counts survive a region that is gone for good.
-        let entries: Entries =
-            record.entries.all().iter().copied().chain(record.own_entries()).collect();
+        let entries = all_entries(&record);
         let rule = shape.meter_rule(StoreTime(0)).filter(|_| record.meter.is_some());
         let empty_at = rule.map_or(ClusterTime(0), |rule| {
             let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
@@ -116,4 +123,8 @@ impl<G: GuardFamily> Records<G> {
         let live = Change::copies(key.caller, *shape, &entries, empty_at, cluster);
         ended.into_iter().chain(live).chain(ahead).collect()
     }
+}
+
+fn all_entries(record: &Record) -> Entries {
+    record.entries.all().iter().copied().chain(record.own_entries()).collect()
 }

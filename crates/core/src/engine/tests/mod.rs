@@ -41,6 +41,7 @@ mod heal;
 mod hostile;
 mod idle;
 mod meters;
+mod quiet;
 mod recovery;
 mod refund;
 mod refusals;
@@ -423,6 +424,10 @@ impl World {
         loop {
             let mut apply = |(_, part): (Key, StoreCommand)| self.apply(0, &part).ok();
             step = match step {
+                TwoPhaseStep::Read(parts) => {
+                    let replies = parts.into_iter().map(|part| apply(part).expect("a reply"));
+                    commit.handle_reads(replies.collect())
+                }
                 TwoPhaseStep::Send(key, part) => {
                     commit.handle(apply((key, part)).expect("a reply"))
                 }

@@ -56,24 +56,6 @@ fn a_change_crosses_to_each_region_once_however_many_nodes_they_have() {
 }
 
 #[test]
-fn only_a_busy_node_keeps_lone_units_of_short_windows_to_itself() {
-    // The changes that cross to the other region, if so many callers have each used so many units.
-    let sent = |(quantity, window): (u64, &str), callers, units| {
-        let limit = global(quantity, "eventual", &format!("window = '{window}'"));
-        let mut world = World::of(&limit, &[EU, US]);
-        world.run(5_000);
-        names(callers).iter().for_each(|name| assert!(world.ask(0, name, units)));
-        world.run(500);
-        world.changes_sent(0)
-    };
-    assert_eq!(sent((10, "1s"), 100, 1), 0);
-    assert_eq!(sent((10, "1s"), 10, 1), 10);
-    assert_eq!(sent((10, "1s"), 100, 2), 100);
-    assert_eq!(sent((3, "1s"), 100, 1), 100);
-    assert_eq!(sent((10, "1m"), 100, 1), 100);
-}
-
-#[test]
 fn restarts_of_nodes_lose_no_count_and_add_no_entry() {
     let mut world = swept(&[EU, US], |_| {});
     for round in 1..=20 {
@@ -179,17 +161,17 @@ fn the_known_use_of_a_region_that_a_new_node_has_not_met_counts_once() {
 
 #[test]
 fn the_sweep_brings_what_an_outbox_had_no_room_for() {
-    // The second node has the traffic, and the first one sweeps.
+    // The second node has the traffic, and the first one sweeps. The callers use too much to be held back.
     let (mut world, names) =
         (swept(&[EU, EU, US], |settings| settings.outbox_max = 64), names(2_000));
     for names in names.chunks(50) {
-        names.iter().for_each(|name| assert!(world.ask(1, name, 2)));
+        names.iter().for_each(|name| assert!(world.ask(1, name, 30)));
         world.run_cut(100, |from, to| from != 2 && to != 2);
         assert!(world.nodes[1].status(world.now).unacknowledged <= 64 + 1_024 + 64);
     }
     assert!(world.nodes[1].stats().replication.overflowed > 0);
     world.run(10_000);
-    assert!(world.has_all(US, &names, 2));
+    assert!(world.has_all(US, &names, 30));
     assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
 }
 
@@ -350,7 +332,10 @@ fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep
         let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
         world.run(5_000);
         let (command, ticket) = world.plan(0, 7, &CheckOptions::default());
-        let TwoPhaseStep::Send(_, hold) = world.two_phase(&command).begin() else { panic!() };
+        let mut commit = world.two_phase(&command);
+        let TwoPhaseStep::Read(reads) = commit.begin() else { panic!() };
+        let replies = reads.iter().map(|(_, read)| world.apply(0, read).expect("a reply"));
+        let TwoPhaseStep::Send(_, hold) = commit.handle_reads(replies.collect()) else { panic!() };
         world.apply(0, &hold).expect("a reply");
         assert!(!world.complete(0, ticket, Err(failure)).allowed);
         // The change of the caller's next check has the hold's charge too.

@@ -1,0 +1,103 @@
+//! Quiet callers: usage so far below its quota that a busy node does not replicate it.
+//!
+//! The rule depends only on the record, so all nodes of a region and anti-entropy agree without tracking what was held.
+
+use super::Change;
+use crate::{
+    policy::{Limit, LimitShape, Policy},
+    store::{Entries, Entry},
+    time::{ClusterTime, Micros, WindowId},
+};
+
+/// Usage in longer windows is too valuable to keep in a single store.
+const MAX_WINDOW: Micros = Micros::from_secs(3_600);
+/// A region holds back at most a fifth of a quota, however few regions there are.
+const MIN_QUOTA_DIVISOR: u64 = 5;
+/// Faster callers must become visible early, because other regions forecast their demand.
+const MAX_UNITS_PER_SECOND: u64 = 2;
+/// Callers cross the threshold of such windows too often to send the previous window each time.
+const SHORT_WINDOW: Micros = Micros::from_secs(2);
+
+/// Whether quiet callers are being held back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HoldBack {
+    /// No node of the region is known to have been busy.
+    Never,
+    /// Not at present, but the store may have usage that other regions lack.
+    Inactive,
+    Active,
+}
+
+/// Decides which usage may stay in its region.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct QuietRule {
+    /// The number of regions, including the local one.
+    pub(crate) regions: u64,
+    pub(crate) hold_back: HoldBack,
+}
+
+impl QuietRule {
+    /// Whether a limit's usage may ever be held back. Exports (`show`), events and bans need every change.
+    pub(crate) fn applies_to(policy: &Policy, limit: &Limit) -> bool {
+        limit.is_eventual()
+            && limit.window.usual_length() <= MAX_WINDOW
+            && limit.notify.is_empty()
+            && policy.show.is_empty()
+            && !policy.is_ban()
+    }
+
+    /// Whether the store may have usage under this limit that was never sent.
+    pub(crate) fn may_have_held(self, shape: &LimitShape) -> bool {
+        self.hold_back != HoldBack::Never
+            && !shape.is_strict()
+            && shape.window.usual_length() <= MAX_WINDOW
+    }
+
+    /// Whether a record has only local charges, and those that count in `window_id` are within the threshold.
+    pub(crate) fn is_quiet(
+        self,
+        shape: &LimitShape,
+        window_id: WindowId,
+        record: &Entries,
+    ) -> bool {
+        // Other regions may have the charge that a refund undoes, and they split the next window by denied demand.
+        let is_local_charge =
+            |entry: &Entry| entry.is_own() && entry.counts.refunded == 0 && entry.refused == 0;
+        let usage = Change::weigh(Change::weighed(shape, window_id), record.all());
+
+        record.all().iter().all(is_local_charge) && usage <= self.threshold(shape)
+    }
+
+    /// Whether anti-entropy may skip this copy of one of the record's windows.
+    pub(crate) fn skips(self, copy: &Change, record: &Entries, now: ClusterTime) -> bool {
+        let shape = &copy.shape;
+        // The level of a large bucket can outlive the entries that raised it.
+        let max_drain_time = || {
+            let length = shape.window.usual_length();
+            length.times(self.threshold(shape) + 1).divided_by(shape.quantity.max(1))
+        };
+
+        self.hold_back == HoldBack::Active
+            && self.is_quiet(shape, copy.window_id, record)
+            && copy.empty_at.since(now) <= max_drain_time()
+    }
+
+    /// A copy of the window before a change, if it still counts and may have been held back.
+    pub(super) fn held_previous(self, change: &Change, record: &Entries) -> Option<Change> {
+        let shape = change.shape;
+        let previous = shape.oldest(change.window_id);
+        let is_needed = previous < change.window_id
+            && shape.window.usual_length() > SHORT_WINDOW
+            && (1..=self.threshold(&shape)).contains(&record.net(previous));
+
+        is_needed.then(|| Change::copy(change.caller, shape, previous, record))
+    }
+
+    /// The maximum units of one caller that a region holds back. Summed over all regions, it is within the quota.
+    pub(crate) fn threshold(self, shape: &LimitShape) -> u64 {
+        let burst = shape.bucket().map_or(u64::MAX, |bucket| bucket.capacity);
+        let by_quota = shape.quantity.min(burst) / self.regions.max(MIN_QUOTA_DIVISOR);
+        let by_rate = shape.window.usual_length().times(MAX_UNITS_PER_SECOND).as_millis() / 1_000;
+        by_quota.min(by_rate)
+    }
+}

@@ -1,0 +1,86 @@
+//! How much usage a region may keep from the others.
+//!
+//! This restates the documented rule from observed traffic, so that it can check the engine's implementation.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use tidegate_core::time::Micros;
+
+use super::{Book, WindowBook};
+use crate::queue::SimTime;
+
+/// A node that admits fewer charges than this in every [`BUSY_INTERVAL`] must replicate all of them.
+const BUSY_CHARGES: usize = 500;
+/// One second, plus the time that changes may wait before the node counts them.
+const BUSY_INTERVAL: Micros = Micros::from_millis(1_250);
+const MAX_WINDOW: Micros = Micros::from_secs(3_600);
+/// Up to this length, a region does not send the previous window when a caller crosses the threshold.
+const SHORT_WINDOW: Micros = Micros::from_secs(2);
+
+/// Tracks the regions in which a node has been busy.
+#[derive(Debug, Default)]
+pub(super) struct BusyRegions {
+    /// The times of the last [`BUSY_CHARGES`] charges, by life.
+    recent: Vec<VecDeque<SimTime>>,
+    regions: BTreeSet<usize>,
+}
+
+impl BusyRegions {
+    pub(super) fn record_charge(&mut self, at: SimTime, life: usize, region: usize) {
+        if self.recent.len() <= life {
+            self.recent.resize_with(life + 1, VecDeque::new);
+        }
+
+        let recent = &mut self.recent[life];
+        recent.push_back(at);
+        if recent.len() == BUSY_CHARGES
+            && recent.pop_front().is_some_and(|oldest| at.since(oldest) <= BUSY_INTERVAL)
+        {
+            self.regions.insert(region);
+        }
+    }
+}
+
+impl Book {
+    /// The maximum units of a key that a region may hold back.
+    pub(super) fn max_held_back(&self, key: usize, region: usize) -> u64 {
+        let key = &self.keys[key];
+        let length = key.window.usual_length();
+        let is_exempt =
+            key.is_strict() || key.region.is_some() || key.is_reported || length > MAX_WINDOW;
+        if is_exempt || !self.busy.regions.contains(&region) {
+            return 0;
+        }
+
+        let quota = key.later.iter().map(|(.., quota)| *quota).fold(key.quantity, u64::max);
+        let burst = key.meters.iter().map(|meter| meter.capacity).max().unwrap_or(quota);
+        let by_quota = quota.min(burst) / self.regions.max(5) as u64;
+        by_quota.min(2 * length.as_millis() / 1_000)
+    }
+
+    /// Whether other stores may lack a region's usage in a window.
+    pub(super) fn may_hold_back(&self, window: &WindowBook, region: usize, at: SimTime) -> bool {
+        let mut local_usage = 0;
+        let mut knows_other_regions = false;
+        for entry in &window.entries {
+            let counts = entry.stored[region];
+            if entry.id.region != region {
+                knows_other_regions |= counts.used > 0;
+            } else if counts.refunded > 0 || entry.stored.iter().any(|copy| copy.used > counts.used)
+            {
+                // Refunds are always sent, and a store that lost usage must get it back.
+                return false;
+            } else {
+                local_usage += counts.used;
+            }
+        }
+
+        // Read repair compares sums over two windows, so the sender's unsent previous window can mask this usage.
+        let key = &self.keys[window.key];
+        let may_be_masked = !key.is_fixed() && key.window.usual_length() <= SHORT_WINDOW;
+
+        // A change that arrives after its window has ended releases nothing.
+        let must_release = knows_other_regions && !may_be_masked && self.is_live(window, at);
+        !must_release && (1..=self.max_held_back(window.key, region)).contains(&local_usage)
+    }
+}
