@@ -138,7 +138,10 @@ async fn a_change_outlasts_restarts_with_old_settings_and_the_loss_of_a_store() 
     let table = change(cluster.node("us-0"), "--weight us=10").await;
     assert_eq!(table, ["ap 1 8 % ready", "eu 1 8 % ready", "us 10 83 % ready"]);
     assert_eq!(cluster.node("us-0").metric("tidegate_config_epoch").await, Ok(1.0));
-    assert!(cluster.logs().contains("`cluster.regions` differs"));
+    eventually(SOON, "a node warns about its outdated settings", async || {
+        ensure(cluster.logs().contains("`cluster.regions` differs"), || "no warning".into())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -123,7 +123,10 @@ impl Forger<'_> {
             let (name, delay) = (dice.pick(&REGIONS), dice.one_in(2).then(|| dice.wide()));
             (number_of(name), name, delay, dice.narrow(), dice.one_in(2))
         });
-        bytes((self.epoch(), self.dice.one_in(8), self.dice.narrow(), self.dice.wide(), links))
+        let epoch = self.epoch();
+        let has_left = self.dice.one_in(8);
+        let is_busy = !has_left;
+        bytes((epoch, has_left, is_busy, self.dice.narrow(), self.dice.wide(), links))
     }
 
     fn announcement(&mut self) -> Vec<u8> {
