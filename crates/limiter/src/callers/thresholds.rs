@@ -37,7 +37,7 @@ const RAISED_SLOTS: usize = 1 << 16;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Encode, Decode)]
 #[serde(tag = "type", rename = "limit.threshold")]
 pub struct ThresholdEvent {
-    /// The same in all regions: one for each caller, window, quota, threshold and reset.
+    /// Identical in all regions, and unique per caller, window, quota, threshold and reset.
     #[serde(skip)]
     pub id: String,
     /// When it was raised.

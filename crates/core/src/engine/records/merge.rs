@@ -46,7 +46,7 @@ const MAX_WAITING_ENTRIES: usize = 1 << 20;
 const RETRY_AFTER: Micros = Micros::from_millis(100);
 /// How long one of the store's servers may be down before changes for it are left to a sweep.
 const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
-/// The same for a server that is reachable but whose breaker is open. Giving up ends the backpressure on senders and
+/// How long to wait for a reachable server whose breaker is open. Giving up ends the backpressure on senders and
 /// starts a fast sweep of the whole store, so doing it early would keep an overloaded server overloaded.
 const GIVE_UP_ON_SLOW_AFTER: Micros = Micros::from_secs(15);
 /// Unacknowledged changes come again within this time, so an older result says nothing about a server.
