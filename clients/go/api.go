@@ -32,8 +32,10 @@ type Limit struct {
 	Quantity  int64  `json:"quantity"`
 	Window    string `json:"window,omitempty"` // such as "1m" or "month"
 	Algorithm string `json:"algorithm,omitempty"`
+	Scope     string `json:"scope,omitempty"` // "global" (the default) or "region"
 	Burst     int64  `json:"burst,omitempty"`
 	Policy    string `json:"policy,omitempty"`
+	Ban       string `json:"ban,omitempty"` // how long a caller who exceeds the limit is denied, such as "15m"
 }
 
 // OnFailure chooses what happens to a request that no node decides.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/json"
 	"errors"
 	"io"
 	"net"
@@ -290,4 +291,11 @@ func TestMiddlewareOptions(t *testing.T) {
 	equal(t, "checks", node.received(), []string{
 		`/v1/check {"attributes":{"api_key":"a","ip":"192.0.2.7","method":"POST","route":"/api/login"},"cost":1}`,
 	})
+}
+
+func TestLimitEncodesItsScope(t *testing.T) {
+	body, err := json.Marshal(Limit{Name: "l", Scope: "region"})
+	if string(body) != `{"name":"l","quantity":0,"scope":"region"}` {
+		t.Fatal(string(body), err)
+	}
 }

@@ -46,7 +46,7 @@ def test_a_node_serves_the_document(url):
 def test_generated_requests_get_documented_answers(api, url):
     operations = [result.ok() for result in api.get_all_operations()]
     operations = [operation for operation in operations if "operators" not in operation.tags]
-    assert len(operations) == 11
+    assert len(operations) == 12
     for operation in operations:
 
         @given(operation.as_strategy())

@@ -290,7 +290,10 @@ async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
         ),
         (json!({ "name": "new", "quantity": 1, "window": "1m", "burst": 2 }), "limits[0].burst"),
         (json!({ "name": "shared", "quantity": 1, "policy": "team" }), "limits[0].policy"),
-        (json!({ "name": "new", "quantity": 1, "window": "1m", "scope": "global" }), "limits"),
+        (
+            json!({ "name": "new", "quantity": 1, "window": "1m", "algorithm": "sliding-log", "scope": "global" }),
+            "limits[0].scope",
+        ),
         (
             json!({ "name": "new", "quantity": 1, "window": "1m", "algorithm": "concurrency" }),
             "attributes",
@@ -333,4 +336,102 @@ fn the_example_keeps_its_promises() {
         "{}",
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
     );
+}
+
+const AD_HOC_POLICIES: &str = r#"
+[[policy]]
+name = "adapters"
+match = { key = "*" }
+key = ["key"]
+request_limits = true
+
+[[policy]]
+name = "configured"
+match = { user = "*" }
+key = ["user"]
+limit = [{ name = "quota", quantity = 2, window = "400d" }]
+"#;
+
+fn ad_hoc_check(limit: &Value, cost: u64) -> Value {
+    json!({ "attributes": { "key": "k" }, "limits": [limit], "cost": cost })
+}
+
+async fn wait_for_remaining(cluster: &Cluster, limit: &Value, remaining: u64) {
+    for node in cluster.nodes() {
+        eventually(SOON, &format!("{remaining} left of {limit} at {}", node.name), async || {
+            let body = post(node, "/v1/check", ad_hoc_check(limit, 0)).await.json();
+            let is_expected =
+                body["degraded"] != true && body["limits"][0]["remaining"] == remaining;
+            ensure(is_expected, || body.to_string())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn request_limits_are_shared_recovered_and_reset_across_regions() {
+    let mut cluster = cluster(AD_HOC_POLICIES).await;
+    let limits = [
+        json!({ "name": "l", "quantity": 10, "window": "400d" }),
+        json!({ "name": "l", "quantity": 10, "window": "400d", "algorithm": "sliding-window" }),
+        json!({ "name": "l", "quantity": 10, "window": "400d", "algorithm": "leaky-bucket" }),
+        json!({ "name": "l", "quantity": 4, "window": "400d", "algorithm": "token-bucket", "burst": 10 }),
+        json!({ "name": "banning", "quantity": 10, "window": "400d", "ban": "2h" }),
+    ];
+    for limit in &limits {
+        for (node, remaining) in cluster.nodes().zip([7, 4, 1]) {
+            accepted(node, "/v1/check", ad_hoc_check(limit, 3)).await;
+            wait_for_remaining(&cluster, limit, remaining).await;
+        }
+        let denied = post(cluster.nodes_in("eu")[0], "/v1/check", ad_hoc_check(limit, 2)).await;
+        assert_eq!(denied.status, 429);
+    }
+    wait_for_remaining(&cluster, &limits[4], 0).await;
+
+    // No cache survives, and no node sees a request until anti-entropy has restored the limits and the ban.
+    cluster.stop_all().await;
+    cluster.redis("eu").wipe().await;
+    cluster.start_all().await;
+    eventually(SOON, "the records are restored", async || {
+        let count = cluster.redis("eu").records().await.len();
+        ensure(count > limits.len(), || count.to_string())
+    })
+    .await;
+
+    for (limit, remaining) in limits.iter().zip([1, 1, 1, 1, 0]) {
+        wait_for_remaining(&cluster, limit, remaining).await;
+        let reset =
+            json!({ "attributes": { "key": "k" }, "limit": limit["name"], "limits": [limit] });
+        accepted(cluster.nodes_in("us")[0], "/v1/reset", reset).await;
+        wait_for_remaining(&cluster, limit, 10).await;
+    }
+}
+
+#[tokio::test]
+async fn a_flood_of_request_limits_leaves_configured_limits_enforced() {
+    let site = Site::new(AD_HOC_POLICIES);
+    let redis = RedisServer::start_with(&["--maxmemory", "4mb"]).await.unwrap();
+    let stores =
+        [store_with_long_timeout(&redis.url()), "kind = 'memory'\nrecords_max = 4096".into()];
+    for (name, store) in ["eu-0", "eu-1"].into_iter().zip(stores) {
+        let served = serve(&site, name, &store).await;
+        let mut rejected = 0;
+        for key in 0..1_500 {
+            let limit =
+                |n| json!({ "name": format!("l{key}-{n}"), "quantity": 9, "window": "400d" });
+            let limits: Vec<_> = (0..16).map(limit).collect();
+            let check = json!({ "attributes": { "key": key.to_string() }, "limits": limits });
+            let body = accepted(&served.node, "/v1/check", check).await;
+            rejected += u32::from(body["degraded"] == true);
+        }
+        assert!(rejected > 100, "{name} rejected only {rejected}");
+
+        for user in 0..20 {
+            for status in [200, 200, 429] {
+                let response = served.node.check_raw(&[("user", &user.to_string())], 1).await;
+                assert_eq!(response.status, status);
+                assert_ne!(response.json()["degraded"], true, "{name}");
+            }
+        }
+    }
 }

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, ffi::OsString, fs, net::TcpListener, path::PathBuf};
 
+use hyper::Method;
 use serde::Deserialize;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tidegate_tests::{
     SOON,
@@ -174,4 +176,45 @@ async fn without_arguments_it_greets_with_a_request_that_works() {
 
     let node = NodeClient::new("eu", "eu-0", &address(0), &address(2), &address(3));
     assert_eq!(node.check(&[("api_key", "ada")], 1).await.quantity, Some(5));
+
+    let settings = format!("TIDEGATE_URL=http://{} TIDEGATE_TOKEN=tidegate-dev-token", address(10));
+    assert!(greeting.contains(&settings), "{greeting}");
+    let us = NodeClient::new("us", "us-0", &address(10), &address(12), &address(13));
+    assert_adapter_calls_are_global(&node, &us).await;
+}
+
+/// Checks, refunds and resets a request limit in `eu`, and reads each result in `us`.
+async fn assert_adapter_calls_are_global(eu: &NodeClient, us: &NodeClient) {
+    let post = async |node: &NodeClient, path: &str, key: &str, mut body: Value| {
+        body["attributes"] = json!({ "adapter": "test", "key": key });
+        body["limits"] = json!([
+            { "name": "other", "quantity": 10, "window": "400d" },
+            { "name": "rate", "quantity": 10, "window": "400d", "scope": "global" },
+        ]);
+        assert_eq!(node.request(Method::POST, path, &[], body.to_string()).await.status, 401);
+
+        let token = [("authorization", "Bearer tidegate-dev-token")];
+        let response = node.request(Method::POST, path, &token, body.to_string()).await;
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        response.json()
+    };
+    let wait_for_usage = async |key: &str, expected: [u64; 2]| {
+        eventually(SOON, "us has the usage of eu", async || {
+            let usage = post(us, "/v1/usage", key, json!({})).await;
+            let used = [0, 1].map(|index| usage["policies"][index]["limits"][0]["used"].as_u64());
+            ensure(used == expected.map(Some), || usage.to_string())
+        })
+        .await;
+    };
+
+    // The cost exceeds the example policy's quota, which must not apply.
+    let check = post(eu, "/v1/check", "ada", json!({ "cost": 8 })).await;
+    wait_for_usage("ada", [8, 8]).await;
+    wait_for_usage("bob", [0, 0]).await;
+
+    post(eu, "/v1/refund", "ada", json!({ "label": check["limits"][0]["label"] })).await;
+    wait_for_usage("ada", [7, 7]).await;
+
+    post(eu, "/v1/reset", "ada", json!({ "limit": "rate" })).await;
+    wait_for_usage("ada", [7, 0]).await;
 }

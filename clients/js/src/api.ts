@@ -22,6 +22,10 @@ export interface RequestLimit {
   window?: string;
   algorithm?: string;
   burst?: number;
+  /** How long a caller who exceeds the limit stays denied, such as `"15m"`. */
+  ban?: string;
+  /** Default for a new name: `global`. */
+  scope?: "global" | "region";
   policy?: string;
 }
 
@@ -113,7 +117,9 @@ export function read<Body>(call: Call<Body>, answer: Answer, node: string): Answ
   const fromNode = headers["content-type"]?.startsWith(PROBLEM_TYPE) && typeof parse(text)?.detail === "string";
   // For a check, a 404 means a wrong URL. For other calls, it means an unknown limit or reservation.
   const isMistake = fromNode && (call.checks ? MISTAKES.includes(status) : status < 500);
-  const message = `${node} answered ${status}: ${text.slice(0, 500).replace(/\s+/g, " ")}`;
+  const detail: string = fromNode ? parse(text).detail : text;
+  let message = `${node} answered ${status}: ${detail.slice(0, 500).replace(/\s+/g, " ")}`;
+  if (fromNode && status === 401) message += " (check `token`, which a storage backend also reads from TIDEGATE_TOKEN)";
   throw new TidegateError(isMistake ? "rejected" : "bad_answer", message);
 }
 
@@ -145,9 +151,7 @@ export function settle(reservation: string, { cost, costs }: Amounts, final: boo
   return { path: "/v1/settle", body: json({ reservation, actual: cost, costs, final }), read: okWith("limits") };
 }
 
-export function refund(
-  what: { reservation: string } | { attributes: Attributes; cost: number; label: number },
-): Call<unknown> {
+export function refund(what: { reservation: string } | (CheckRequest & { label: number })): Call<unknown> {
   return { path: "/v1/refund", body: json(what), read: okWith("settled") };
 }
 
@@ -170,10 +174,11 @@ export function usage(attributes: Attributes): Call<Usage> {
   return { path: `/v1/usage?${new URLSearchParams(normalizeAttributes(attributes))}`, read: okWith("policies") };
 }
 
-export function reset(attributes: Attributes, limit: string, policy?: string): Call<unknown> {
+export function reset(attributes: Attributes, limit: string | RequestLimit, policy?: string): Call<unknown> {
+  const target = typeof limit === "string" ? { limit } : { limit: limit.name, limits: [limit] };
   return {
     path: "/v1/reset",
-    body: json({ attributes: normalizeAttributes(attributes), limit, policy }),
+    body: json({ attributes: normalizeAttributes(attributes), ...target, policy }),
     read: okWith("limit"),
   };
 }

@@ -12,7 +12,7 @@ import { afterTransfers, shape, untilAllowed } from "./waiting.js";
 export interface ClientOptions {
   /** The nodes of this region: `http://…`, `https://…` or `unix:PATH`. */
   url: string | readonly string[];
-  /** The service token, for `report`, `reset`, limits in a request, and the refunds of `TidegateStore`. */
+  /** The service token, for `report`, `reset` and limits in a request. */
   token?: string;
   /** How long to wait for a response once the request is written. Delays in this process do not count. Default: 1 s. */
   timeoutMs?: number;
@@ -50,7 +50,8 @@ export interface ReserveOptions extends CheckOptions {
 export class Client {
   private readonly region: Region;
   private readonly coalescer: Coalescer;
-  private readonly onFailure: OnFailure;
+  /** @internal */
+  readonly onFailure: OnFailure;
   private readonly onError: (error: TidegateError) => void;
 
   constructor(options: ClientOptions) {
@@ -152,8 +153,8 @@ export class Client {
     return this.call(() => this.region.call(api.report(request)));
   }
 
-  /** Clears one limit of one caller, such as after a good login. */
-  async reset(attributes: api.Attributes, limit: string, policy?: string): Promise<void> {
+  /** Clears one limit of one caller, such as after a good login. `limit` is a name or a request limit. */
+  async reset(attributes: api.Attributes, limit: string | api.RequestLimit, policy?: string): Promise<void> {
     await this.call(() => this.region.call(api.reset(attributes, limit, policy)));
   }
 
@@ -162,14 +163,19 @@ export class Client {
     for (const node of this.region.nodes) node.transport.close();
   }
 
-  /** @internal Makes a check for `TidegateStore`, which needs the decision or an exception. */
-  count(attributes: api.Attributes): Promise<api.Decision> {
-    return this.call(() => this.sendCheck({ attributes }));
+  /** @internal Makes a check for an adapter, which needs the decision or an exception. */
+  checkOrThrow(request: api.CheckRequest): Promise<api.Decision> {
+    return this.call(() => this.sendCheck(request));
   }
 
-  /** @internal Refunds checks of `TidegateStore`. */
-  async refund(attributes: api.Attributes, cost: number, label: number): Promise<void> {
-    await this.call(() => this.region.call(api.refund({ attributes, cost, label })));
+  /** @internal Reports an adapter's hit. A request is waiting for it, so like a check it avoids frozen nodes. */
+  reportHit(request: api.CheckRequest): Promise<api.Decision> {
+    return this.call(() => this.region.call({ ...api.report(request), checks: 1 }));
+  }
+
+  /** @internal Refunds one hit of an adapter. */
+  async refund(request: api.CheckRequest, windowId: number): Promise<void> {
+    await this.call(() => this.region.call(api.refund({ ...request, cost: 1, label: windowId })));
   }
 
   /** @internal Passes an error to `onError`, and returns it. */

@@ -11,7 +11,6 @@ export type ErrorCode =
   | "too_long"
   | "missing_key"
   | "rejected"
-  | "policy"
   | "untrusted_proxy"
   | "unsettled";
 
@@ -19,7 +18,6 @@ const STATUS: Partial<Record<ErrorCode, number>> = {
   too_long: 400,
   missing_key: 400,
   rejected: 500,
-  policy: 500,
   untrusted_proxy: 500,
 };
 const WARNING_INTERVAL_MS = 10_000;

@@ -7,3 +7,4 @@ export type { Problem } from "./problem.js";
 export type { Reservation } from "./reservation.js";
 export { NotAllowedError, type CheckResult, type OnFailure } from "./result.js";
 export { TidegateStore, type StoreOptions } from "./store.js";
+export { TidegateThrottlerStorage } from "./throttler.js";

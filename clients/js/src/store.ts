@@ -1,21 +1,15 @@
 import { createHash } from "node:crypto";
-import type { LimitState } from "./api.js";
-import { attributeText } from "./attributes.js";
-import { clientFrom, type Client, type ClientOptions, type ClientSource } from "./client.js";
-import { mayFailOpen, TidegateError } from "./error.js";
-import { refuseOptions, requireOption } from "./options.js";
-import { STORE_REASONS } from "./result.js";
+import { Adapter, type AdapterOptions } from "./adapter.js";
+import type { LimitState, RequestLimit } from "./api.js";
+import { mayFailOpen, type TidegateError } from "./error.js";
+import { refuseOptions } from "./options.js";
 
-/** How far the policy's quota may exceed `limit`, so that the two can be changed in separate deployments. */
-const MAX_QUOTA_RATIO = 2;
-/** The placeholder that 0.2 required. */
-const LEGACY_QUOTA = 1_000_000_000;
-const MAX_DENIED_KEYS = 100_000;
-const PLAIN_KEY = /^[ -~]{1,256}$/;
+const MAX_UNCHARGED_KEYS = 100_000;
+const LIMIT_NAME = /^[\w.-]{1,32}$/;
 
-export type StoreOptions = ClientSource<Omit<ClientOptions, "onFailure">> & {
-  /** The name of the policy that counts. The store sends it as the attribute `counter`. */
-  policy: string;
+export type StoreOptions = AdapterOptions & {
+  /** Separates this limiter's counts from those of others. By default, limiters with the same rate share them. */
+  prefix?: string;
 };
 
 interface LimiterOptions {
@@ -31,141 +25,107 @@ interface Hits {
   resetTime: Date;
 }
 
-/**
- * A store for express-rate-limit.
- *
- * The policy's quota must be the real `limit`, because busy nodes do not replicate usage that is far below the quota.
- */
+/** A store for express-rate-limit and hono-rate-limiter. Each limiter needs its own instance. */
 export class TidegateStore {
-  /** The policy's name. express-rate-limit distinguishes stores by this field. */
-  readonly prefix: string;
+  prefix?: string;
   readonly localKeys = false;
-  private readonly client: Client;
-  private windowMs?: number;
-  private passOnStoreError = false;
-  private windowId?: number;
-  /** Undefined if `limit` is a function, whose results a store never sees. */
-  private limit?: number;
-  private mayDecrement = false;
-  /** Denied hits in the current window, by key. The node did not charge them, so their decrements must not refund. */
-  private readonly deniedHits = new Map<string, number>();
+  private readonly adapter: Adapter;
+  private readonly hasOnFailure: boolean;
+  private options!: LimiterOptions;
+  private limit!: RequestLimit;
+  /** Undefined if `limit` is a function, whose results a store never sees. The node then only counts. */
+  private quota?: number;
+  private windowId = 0;
+  /** Hits in the current window that were denied or failed open, by key. Their decrements must not refund. */
+  private readonly unchargedHits = new Map<string, number>();
 
-  constructor({ policy, ...source }: StoreOptions) {
-    requireOption(Boolean(policy), "`policy` is missing: name the node's policy for this store");
-    if ("onFailure" in source)
-      refuseOptions({ onFailure: source.onFailure }, "set `passOnStoreError` in express-rate-limit");
-    this.prefix = policy;
-    this.client = clientFrom(source);
+  constructor({ prefix, ...options }: StoreOptions = {}) {
+    if ("policy" in options) refuseOptions({ policy: options.policy }, "rename it to `prefix`");
+    this.prefix = prefix;
+    this.hasOnFailure = !options.client && options.onFailure !== undefined;
+    this.adapter = new Adapter("express-rate-limit", options);
   }
 
   init(options: LimiterOptions): void {
-    this.windowMs = options.windowMs;
-    this.limit = typeof options.limit === "number" ? options.limit : undefined;
-    this.passOnStoreError = Boolean(options.passOnStoreError);
-    this.mayDecrement = Boolean(options.skipFailedRequests || options.skipSuccessfulRequests);
+    const window = `${Math.ceil(options.windowMs)}ms`;
+    this.options = options;
+    this.quota = Number.isInteger(options.limit) ? Number(options.limit) : undefined;
+    this.prefix ??= `${this.quota ?? "hits"}-per-${window}`;
+    this.limit = {
+      name: LIMIT_NAME.test(this.prefix) ? this.prefix : digest(this.prefix),
+      // Busy nodes do not replicate usage far below the quota, so an unknown quota must be the smallest possible.
+      quantity: this.quota ?? 1,
+      window,
+      algorithm: "fixed-window",
+    };
   }
 
   async increment(key: string): Promise<Hits> {
     try {
-      return await this.count(key);
+      if (this.quota === undefined) return this.track(await this.adapter.report(key, this.limit));
+
+      const count = await this.adapter.check(key, this.limit);
+      const hits = this.track(count);
+      if (count.allowed) return hits;
+      await this.recordUncharged(key);
+      return { ...hits, totalHits: this.quota + 1 };
     } catch (error) {
-      if (!this.passOnStoreError || mayFailOpen(error as TidegateError)) throw error;
-      // `passOnStoreError` passes the request after any exception, so only a count can deny it.
-      return uncountedDenial();
+      return this.handleFailure(key, error as TidegateError);
     }
   }
 
-  private async count(key: string): Promise<Hits> {
-    const attributes = this.attributes(key);
-    const decision = await this.client.count(attributes);
-    if (STORE_REASONS.includes(decision.reason) && !decision.allowed) {
-      throw this.client.log(new TidegateError("store", `the node did not count: ${decision.reason}`));
+  private async handleFailure(key: string, error: TidegateError): Promise<Hits> {
+    const { passOnStoreError, windowMs } = this.options;
+    // Only express-rate-limit has a setting of its own, which applies unless the store has `onFailure`.
+    const libraryDecides = passOnStoreError !== undefined && !this.hasOnFailure;
+    if (libraryDecides && mayFailOpen(error)) throw error;
+
+    if (this.adapter.failsOpen(error)) {
+      await this.recordUncharged(key).catch(() => {});
+      return { totalHits: 1, resetTime: new Date(Date.now() + windowMs) };
     }
-
-    const counter = this.counterIn(decision.limits);
-    if (counter.label > (this.windowId ?? 0)) this.deniedHits.clear();
-    this.windowId = counter.label;
-    return decision.allowed ? hitsOf(counter) : this.deny(attributes.key, counter);
-  }
-
-  /** Returns a count that makes express-rate-limit deny the request too. */
-  private deny(key: string, counter: LimitState): Hits {
-    if (this.mayDecrement) {
-      const denied = this.deniedHits.get(key) ?? 0;
-      if (denied === 0 && this.deniedHits.size >= MAX_DENIED_KEYS) return uncountedDenial();
-      this.deniedHits.set(key, denied + 1);
-    }
-
-    const totalHits = this.limit === undefined ? Number.MAX_SAFE_INTEGER : this.limit + 1;
-    return { ...hitsOf(counter), totalHits };
-  }
-
-  /** Removes one of the key's denied hits, and returns whether it had any. */
-  private takeDeniedHit(key: string): boolean {
-    const denied = this.deniedHits.get(key) ?? 0;
-    if (denied > 1) this.deniedHits.set(key, denied - 1);
-    else this.deniedHits.delete(key);
-    return denied > 0;
+    // `passOnStoreError` passes the request after any exception, so only a count can deny it.
+    if (passOnStoreError) return uncountedDenial();
+    throw error;
   }
 
   async decrement(key: string): Promise<void> {
-    if (this.windowId === undefined) return;
-    try {
-      const attributes = this.attributes(key);
-      if (!this.takeDeniedHit(attributes.key)) await this.client.refund(attributes, 1, this.windowId);
-    } catch {
-      // Already logged. The response has ended, so a rejection could go unhandled and end the process.
-    }
+    if (this.takeUncharged(key)) return;
+    // A failure is already logged, and must not fail a request that has been handled.
+    await this.adapter.refund(key, this.limit, this.windowId).catch(() => {});
   }
 
   async get(key: string): Promise<Hits> {
-    return hitsOf(await this.read(key));
+    return this.track(await this.adapter.check(key, this.limit, 0));
   }
 
   async resetKey(key: string): Promise<void> {
-    // Unlike `/v1/reset`, a refund also works on nodes that have no token configured.
-    const { used, label } = await this.read(key);
-    if (used > 0) await this.client.refund(this.attributes(key), used, label);
-    this.deniedHits.delete(this.attributes(key).key);
+    await this.adapter.reset(key, this.limit);
+    this.unchargedHits.delete(digest(key));
   }
 
-  private async read(key: string): Promise<LimitState> {
-    const { policies } = await this.client.usage(this.attributes(key));
-    return this.counterIn(policies.flatMap(({ policy, limits }) => limits.map((limit) => ({ ...limit, policy }))));
+  /** Follows the node's current window, and converts its state for the library. */
+  private track({ label, used, reset_after_ms }: LimitState): Hits {
+    if (label > this.windowId) this.unchargedHits.clear();
+    this.windowId = label;
+    return { totalHits: used, resetTime: new Date(Date.now() + reset_after_ms) };
   }
 
-  private attributes(key: unknown): { counter: string; key: string } {
-    let text;
-    try {
-      text = attributeText("key", key);
-      if (!text) throw new TidegateError("missing_key", "`keyGenerator` returned no key, or the connection is gone");
-    } catch (error) {
-      throw this.client.log(error as TidegateError);
-    }
-    // Hashing keeps an unusual key from making the check too long or malformed.
-    return { counter: this.prefix, key: PLAIN_KEY.test(text) ? text : createHash("sha256").update(text).digest("hex") };
+  private async recordUncharged(key: string): Promise<void> {
+    if (!this.options.skipFailedRequests && !this.options.skipSuccessfulRequests) return;
+    const id = digest(key);
+    if (this.unchargedHits.size < MAX_UNCHARGED_KEYS) this.unchargedHits.set(id, (this.unchargedHits.get(id) ?? 0) + 1);
+    // Without space to remember the hit, charge it, so that its decrement frees nothing.
+    else await this.adapter.report(key, this.limit);
   }
 
-  /** Finds the store's limit. It examines every answer, since a node can reload its policies. */
-  private counterIn(limits: LimitState[]): LimitState {
-    const mistake = (text: string) =>
-      this.client.log(new TidegateError("policy", `the policy "${this.prefix}" ${text}`));
-    const counter = limits.find(({ policy }) => policy === this.prefix);
-    if (!counter) throw mistake(`is missing: add it, with match = { counter = "${this.prefix}" } and key = ["key"]`);
-    const other = limits.find((limit) => limit !== counter);
-    if (other?.policy === this.prefix) throw mistake("must have only one limit");
-    if (other) throw mistake(`must apply alone: add counter = { not = "**" } to the match of "${other.policy}"`);
-    if (counter.algorithm !== "fixed-window") throw mistake('needs algorithm = "fixed-window"');
-    if (this.limit && counter.quantity > MAX_QUOTA_RATIO * this.limit) {
-      throw mistake(`has a quota of ${counter.quantity}, far above \`limit\`: set quantity = ${this.limit}`);
-    }
-    if (this.limit === undefined && counter.quantity >= LEGACY_QUOTA) {
-      throw mistake("needs a real quota: set `quantity` to the largest value that `limit` returns");
-    }
-    if (counter.window_ms !== this.windowMs) {
-      throw mistake(`has a window of ${counter.window_ms} ms, but \`windowMs\` is ${this.windowMs}: make them equal`);
-    }
-    return counter;
+  /** Removes one of the key's uncharged hits, and returns whether it had any. */
+  private takeUncharged(key: string): boolean {
+    const id = digest(key);
+    const hits = this.unchargedHits.get(id) ?? 0;
+    if (hits > 1) this.unchargedHits.set(id, hits - 1);
+    else this.unchargedHits.delete(id);
+    return hits > 0;
   }
 }
 
@@ -174,6 +134,6 @@ function uncountedDenial(): Hits {
   return { totalHits: Number.MAX_SAFE_INTEGER, resetTime: new Date() };
 }
 
-function hitsOf({ used, reset_after_ms }: LimitState): Hits {
-  return { totalHits: used, resetTime: new Date(Date.now() + reset_after_ms) };
+function digest(text: string): string {
+  return createHash("sha256").update(String(text)).digest("hex").slice(0, 32);
 }

@@ -1,9 +1,10 @@
+import time
 from contextlib import ExitStack
 
 import django
 import pytest
 from django.conf import settings
-from servers import ADMIT, FakeNode, real_node, tcp_server
+from servers import ADMIT, PATIENCE, FakeNode, node_with_token, tcp_server
 
 settings.configure(
     ALLOWED_HOSTS=["*"], SECRET_KEY="test", REST_FRAMEWORK={"UNAUTHENTICATED_USER": None}
@@ -22,16 +23,28 @@ POLICIES = "".join(
     for name, match, key in [
         ("api", 'route = "/api/**"', ["api_key", "ip"]),
         ("network", 'ip = "192.0.2.0/24"', ["ip"]),
-        ("rate", 'rate = "2/3600s"', ["counter"]),
-        ("wrong-quantity", 'rate = "3/3600s"', ["counter"]),
-        ("wrong-window", 'rate = "2/60s"', ["counter"]),
     ]
 )
+POLICIES += """
+    [[policy]]
+    name = "adapters"
+    match = { adapter = "**" }
+    key = [["adapter", "key"]]
+    request_limits = true
+"""
+
+
+@pytest.fixture
+def hour_end():
+    """Returns the end of an hourly window that the test will not cross."""
+    while (left := 3600 - time.time() % 3600) < PATIENCE:
+        time.sleep(left + 1)
+    return round(time.time() + left)
 
 
 @pytest.fixture(scope="session")
 def url(tmp_path_factory):
-    with real_node(tmp_path_factory.mktemp("node"), POLICIES) as (address, _):
+    with node_with_token(tmp_path_factory.mktemp("node"), POLICIES) as (address, _):
         yield f"http://{address}"
 
 

@@ -13,6 +13,7 @@ from threading import Thread
 
 PROGRAM = os.environ.get("TIDEGATE", Path(__file__).parents[3] / "target/debug/tidegate")
 PATIENCE = 60  # Seconds. Only a failing test waits this long.
+TOKEN = "service/token-for-the-python-tests"
 ADMIT = {"status": 200, "headers": {}, "body": {"allowed": True, "limits": []}}
 HANGS = {"failure": "hangs"}
 Received = namedtuple("Received", "path headers checks")
@@ -71,6 +72,11 @@ def real_node(folder, policies="", http="127.0.0.1:0", listen=""):
     finally:
         process.kill()
         process.wait()
+
+
+def node_with_token(folder, policies, **options):
+    (folder / "token").write_text(TOKEN)
+    return real_node(folder, policies, listen='token_file = "token"', **options)
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from django.test import RequestFactory, override_settings
 from django.utils.asyncio import async_unsafe
 from django.utils.decorators import method_decorator
 from django.views import View
-from servers import PATIENCE
+from servers import PATIENCE, TOKEN
 
 from tidegate import PolicyError
 from tidegate.django import ratelimit
@@ -19,8 +19,8 @@ requests = RequestFactory()
 
 
 @pytest.fixture(autouse=True)
-def settings(url):
-    with override_settings(TIDEGATE={"url": url, "timeout": PATIENCE}):
+def settings(url, hour_end):
+    with override_settings(TIDEGATE={"url": url, "timeout": PATIENCE, "token": TOKEN}):
         yield
 
 
@@ -86,10 +86,16 @@ def test_an_async_class_may_have_the_decorator_on_dispatch():
     assert statuses == [200, 200, 429]
 
 
-@pytest.mark.parametrize("rate", ["3/h", "2/m", "9/s"])
-def test_a_wrong_or_missing_policy_is_an_error(rate):
-    with pytest.raises(PolicyError):
-        ratelimit(key="ip", rate=rate)(view)(requests.get("/"))
+def test_stacked_rates_have_separate_counters():
+    limited = ratelimit("stack", "ip", "3/h")(ratelimit("stack", "ip", "2/h")(view))
+    assert statuses_from(limited, ["7.0.0.1"] * 3) == [200, 200, 429]
+
+
+def test_a_missing_token_is_an_error(url, monkeypatch):
+    monkeypatch.setenv("TIDEGATE_URL", url)
+    monkeypatch.delenv("TIDEGATE_TOKEN", raising=False)
+    with override_settings(TIDEGATE={"timeout": PATIENCE}), pytest.raises(PolicyError):
+        ratelimit(key="ip", rate="2/h")(view)(requests.get("/"))
 
 
 @pytest.mark.parametrize(

@@ -1,90 +1,197 @@
 """The storage, with `limits`, Flask-Limiter and slowapi against a real node."""
 
+import asyncio
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from threading import Barrier
+from unittest.mock import patch
+from urllib.parse import quote
+
 import fastapi
 import flask
 import flask_limiter
 import pytest
 import slowapi
-from limits import parse, strategies
+from limits import aio, parse, strategies
 from limits.storage import storage_from_string
-from servers import PATIENCE, real_node
+from servers import PATIENCE, TOKEN, node_with_token, wait_until
 from services import asgi_get
+from slowapi.middleware import SlowAPIASGIMiddleware, SlowAPIMiddleware
 
 import tidegate.limits
+from tidegate import _calls
+
+pytestmark = pytest.mark.usefixtures("hour_end")
+each_strategy = pytest.mark.parametrize("strategy", strategies.STRATEGIES)
 
 
-def limiter_for(url, **options):
-    uri = url.replace("http:", "tidegate:")
-    return strategies.FixedWindowRateLimiter(storage_from_string(uri, timeout=PATIENCE, **options))
+def uri_for(url):
+    return url.replace("http://", f"tidegate://:{quote(TOKEN, safe='')}@")
+
+
+def limiter_for(url, strategy="fixed-window", **options):
+    storage = storage_from_string(uri_for(url), timeout=PATIENCE, **options)
+    return strategies.STRATEGIES[strategy](storage)
 
 
 def options_for(url):
-    return {
-        "storage_uri": url.replace("http:", "tidegate:"),
-        "storage_options": {"timeout": PATIENCE},
-        "headers_enabled": True,
-    }
+    return {"storage_uri": uri_for(url), "storage_options": {"timeout": PATIENCE}}
 
 
-def assert_two_an_hour(get):
-    responses = [get() for _ in range(3)]
-    assert [r.status_code for r in responses] == [200, 200, 429]
-    assert [r.headers["x-ratelimit-remaining"] for r in responses] == ["1", "0", "0"]
-    assert 3000 < int(responses[2].headers["retry-after"]) < 3610
+@pytest.fixture(scope="module")
+def redis_uri(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("redis")
+    command = ["redis-server", "--port", "0", "--unixsocket", "sock", "--save", ""]
+    uri = f"redis+unix://{folder}/sock"
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(storage_from_string(uri).check)
+            yield uri
+        finally:
+            process.kill()
 
 
-def test_flask_limiter(url):
+def flask_service(key, view=lambda: "ok", deduct_when=None, **options):
     app = flask.Flask(__name__)
-    limiter = flask_limiter.Limiter(lambda: "flask", app=app, **options_for(url))
-    app.get("/")(limiter.limit("2/hour")(lambda: "ok"))
-    assert_two_an_hour(lambda: app.test_client().get("/"))
+    limiter = flask_limiter.Limiter(lambda: key, app=app, headers_enabled=True, **options)
+    app.get("/")(limiter.shared_limit("2/hour", "page", deduct_when=deduct_when)(view))
+    return lambda: app.test_client().get("/")
 
 
-def test_slowapi(url):
+def sync_page(request: fastapi.Request):
+    return fastapi.Response()
+
+
+async def async_page(request: fastapi.Request):
+    return fastapi.Response()
+
+
+def slowapi_service(key, view=async_page, middleware=None, **options):
     app = fastapi.FastAPI()
-    app.state.limiter = slowapi.Limiter(lambda: "slowapi", **options_for(url))
+    app.state.limiter = slowapi.Limiter(lambda: key, ["2/hour"], headers_enabled=True, **options)
     app.add_exception_handler(429, slowapi._rate_limit_exceeded_handler)
-
-    @app.get("/")
-    @app.state.limiter.limit("2/hour")
-    async def page(request: fastapi.Request):
-        return fastapi.Response()
-
-    assert_two_an_hour(lambda: asgi_get(app, "/"))
+    if middleware:
+        app.add_middleware(middleware)
+    app.get("/")(view if middleware else app.state.limiter.limit("2/hour")(view))
+    return lambda: asgi_get(app, "/")
 
 
-@pytest.mark.parametrize("key", ["ü &+/9/1/day", "k" * 20_000], ids=["odd", "long"])
-def test_checks_and_queries_use_the_same_counter(url, key):
-    limiter, rate = limiter_for(url), parse("2/hour")
-    assert limiter.storage.check()
-    assert limiter.test(rate, key)
-    assert [limiter.hit(rate, key, cost=cost) for cost in (0, 3, 2)] == [True, False, True]
-    assert not limiter.test(rate, key)
+SERVICES = {
+    "flask": flask_service,
+    "slowapi-async": slowapi_service,
+    "slowapi-sync": partial(slowapi_service, view=sync_page),
+    "slowapi-middleware": partial(slowapi_service, middleware=SlowAPIMiddleware),
+    "slowapi-asgi": partial(slowapi_service, middleware=SlowAPIASGIMiddleware),
+}
 
 
-@pytest.mark.parametrize("rate", ["3/hour", "2/minute", "9/year"])
-def test_the_error_has_the_policy_that_fixes_it(url, rate, tmp_path_factory):
-    with pytest.raises(tidegate.PolicyError) as error:
-        limiter_for(url).hit(parse(rate), "k")
+@each_strategy
+@pytest.mark.parametrize("service", SERVICES)
+def test_matches_redis_with_one_call_per_request(url, redis_uri, hour_end, service, strategy):
+    create = partial(SERVICES[service], f"{service}/{strategy}", strategy=strategy)
+    get_ours = create(**options_for(url))
+    get_redis = create(storage_uri=redis_uri)
+    start = time.time()
+
+    for status in (200, 200, 429, 429):
+        with patch.object(_calls, "Request", wraps=_calls.Request) as calls:
+            ours = get_ours()
+        redis = get_redis()
+        assert calls.call_count == 1
+        assert ours.status_code == redis.status_code == status
+        assert ours.text == redis.text
+
+        # Redis starts a window at the first hit, and Tidegate on the hour.
+        shift = 0 if strategy == "moving-window" else hour_end - (start + 3600)
+        if strategy == "sliding-window-counter" and status == 429:
+            shift = min(0, shift + 1800)  # One of the two hits has to age out.
+        tolerance = 2 + time.time() - start
+        for name in ("x-ratelimit-reset", "retry-after"):
+            actual = float(ours.headers.pop(name))
+            expected = float(redis.headers.pop(name))
+            # With Redis, a sliding window's TTL wraps to 0 during its first millisecond.
+            if strategy != "sliding-window-counter" or status == 429:
+                assert actual == pytest.approx(expected + shift, abs=tolerance)
+            else:
+                end = hour_end - start if name == "retry-after" else hour_end
+                assert actual == pytest.approx(end, abs=tolerance)
+        assert dict(ours.headers) == dict(redis.headers)
+        time.sleep(0.002)  # Leave that first millisecond.
+
+
+@pytest.mark.parametrize("service", [flask_service, slowapi_service])
+def test_concurrent_requests_report_their_own_results(url, service):
+    both_charged = Barrier(2, timeout=PATIENCE)
+
+    def view(request: fastapi.Request = None):
+        both_charged.wait()
+        return fastapi.Response() if request else "ok"
+
+    get = service("concurrent", view, **options_for(url))
+    with ThreadPoolExecutor(2) as pool:
+        remaining = pool.map(lambda _: get().headers["x-ratelimit-remaining"], range(2))
+    assert sorted(remaining) == ["0", "1"]
+
+
+def test_a_result_does_not_outlive_its_request(url):
+    get = flask_service("deduct", deduct_when=lambda _: True, **options_for(url))
+    assert get().status_code == 200
+    assert limiter_for(url).hit(parse("2/hour"), "deduct", "page")
+    assert get().status_code == 429
+
+
+def test_queries_from_a_view_are_never_cached(url):
+    limiter = limiter_for(url)
+    rate = parse("2/hour")
+
+    def view():
+        return [limiter.hit(rate, "v"), limiter_for(url).hit(rate, "v"), limiter.test(rate, "v")]
+
+    assert flask_service("view", view, **options_for(url))().json == [True, True, False]
+
+
+@each_strategy
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize(
+    ("key", "quota"), [("ü &+/9/1/day", 2), ("k" * 20_000, 5000)], ids=["odd", "large"]
+)
+def test_hit_query_and_clear_share_a_counter(url, strategy, mode, key, quota):
+    limiter = limiter_for(url, strategy)
+    if mode == "async":
+        storage = storage_from_string(f"async+{uri_for(url)}", timeout=PATIENCE)
+        limiter = aio.strategies.STRATEGIES[strategy](storage)
+    run = asyncio.run if mode == "async" else lambda result: result
+    counter = (parse(f"{quota}/hour"), key, mode, strategy)
+
+    assert run(limiter.storage.check())
+    assert not run(limiter.hit(parse("0/hour")))
+    assert run(limiter.test(*counter))
+    hits = [run(limiter.hit(*counter, cost=cost)) for cost in (quota + 1, quota, 0, 1)]
+    assert hits == [False, True, True, False]
+    assert not run(limiter.test(*counter))
+
+    run(limiter.clear(*counter))
+    assert run(limiter.get_window_stats(*counter)).remaining == quota
+
+
+def test_the_error_has_the_policy_that_fixes_it(tmp_path_factory):
     folder = tmp_path_factory.mktemp("fix")
-    with real_node(folder, str(error.value).split("\n\n")[1], f"unix:{folder}/sock"):
-        limiter = limiter_for(f"tidegate+unix://{folder}/sock", on_failure="closed")
-        assert limiter.hit(parse(rate), "k")
+    with node_with_token(folder, "") as (address, _), pytest.raises(tidegate.PolicyError) as error:
+        limiter_for(f"http://{address}").hit(parse("9/year"))
+
+    with node_with_token(folder, str(error.value).split("\n", 1)[1], http=f"unix:{folder}/sock"):
+        limiter = limiter_for(f"tidegate+unix://{folder}/sock", on_failure="closed", token=TOKEN)
+        assert limiter.hit(parse("9/year"))
 
 
-def test_the_error_names_a_policy_that_interferes(tmp_path):
-    policy = """
-    [[policy]]
-    name = "no-preflights"
-    match = { method = { not = "OPTIONS" } }
-    key = ["ip"]
-    limit = [{ name = "minute", quantity = 100, window = "1m" }]
-    """
-    with real_node(tmp_path, policy) as (address, _):
-        limiter = limiter_for(f"http://{address}")
-        for call in (limiter.hit, limiter.test):
-            with pytest.raises(tidegate.PolicyError, match='100/60s of the policy "no-preflights"'):
-                call(parse("2/hour"), "k")
+def test_url_and_token_default_to_the_environment(url, monkeypatch):
+    monkeypatch.setenv("TIDEGATE_URL", url)
+    monkeypatch.setenv("TIDEGATE_TOKEN", TOKEN)
+    assert limiter_for("tidegate://", on_failure="closed").hit(parse("7/hour"))
+    with pytest.raises(tidegate.PolicyError, match="TIDEGATE_TOKEN"):
+        limiter_for("tidegate://:wrong@").hit(parse("7/hour"))
 
 
 def test_a_dead_node(fake, url):
@@ -102,22 +209,7 @@ def test_a_refusal_because_of_the_store(fake):
     with pytest.raises(tidegate.UnavailableError):
         limiter_for(url).hit(parse("2/hour"))
 
-    app = flask.Flask(__name__)
-    limiter = flask_limiter.Limiter(lambda: "flask", app=app, **options_for(url))
-    app.get("/")(limiter.limit("2/hour")(lambda: "ok"))
-    response = app.test_client().get("/")
+    response = flask_service("flask", **options_for(url))()
     assert (response.status_code, response.headers["retry-after"]) == (503, "7")
     assert "The rate limiter failed" in response.text
     assert "x-ratelimit-limit" not in response.headers
-
-
-def test_what_cannot_work_is_refused(url):
-    storage = limiter_for(url).storage
-    for call in (
-        storage.reset,
-        lambda: storage.clear("k"),
-        lambda: strategies.MovingWindowRateLimiter(storage),
-        lambda: strategies.SlidingWindowCounterRateLimiter(storage),
-    ):
-        with pytest.raises(NotImplementedError):
-            call()

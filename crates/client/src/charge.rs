@@ -39,6 +39,12 @@ pub struct CustomLimit<'a> {
     /// Such as `token-bucket`. Default: that of the policy's limit, or `fixed-window`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub algorithm: Option<&'a str>,
+    /// `global` or `region`. A new limit is global by default, if its algorithm supports that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<&'a str>,
+    /// How long a caller who exceeds a new limit is denied, from `1ms` to `400d`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ban: Option<&'a str>,
     /// The size of a bucket, in units.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,

@@ -271,6 +271,21 @@ pub struct HoldId(pub u64);
 pub struct LimitId(pub u32);
 
 impl LimitId {
+    /// Shared by all limits that only requests define. It is large, so that a scan of Redis reaches them last.
+    pub const AD_HOC: Self = Self(0xffff_ff00);
+    /// Shared by the bans of those limits.
+    pub const AD_HOC_BAN: Self = Self(Self::AD_HOC.0 + 1);
+
+    /// Whether this is [`AD_HOC`](Self::AD_HOC) or [`AD_HOC_BAN`](Self::AD_HOC_BAN).
+    pub const fn is_ad_hoc(self) -> bool {
+        matches!(self, Self::AD_HOC | Self::AD_HOC_BAN)
+    }
+
+    /// How much of a table this limit may fill. Half is reserved for configured limits.
+    pub(crate) const fn share_of(self, capacity: usize) -> usize {
+        if self.is_ad_hoc() { capacity.div_ceil(2) } else { capacity }
+    }
+
     /// The number of the limit that these parts describe.
     pub fn of(parts: &[&str]) -> Self {
         let zero = Secret([0; 16]);

@@ -140,11 +140,13 @@ impl<'a> AuditEvent<'a> {
     ) -> Self {
         let mut verdicts =
             usage.into_iter().flat_map(|usage| usage.limits.iter().chain(&usage.hidden));
-        let verdict = verdicts.find(|verdict| verdict.limit().id == target.limit.id);
+        let caller = target.policy.caller(secret, target.attributes);
+        let verdict = verdicts
+            .find(|verdict| verdict.limit().id == target.limit.id && verdict.caller == caller);
         Self {
             policy: Some(&target.policy.name),
             limit: Some(&target.limit.name),
-            caller: Some(target.policy.caller(secret, target.attributes)),
+            caller: Some(caller),
             amount: verdict.map(|verdict| verdict.used),
             ..Self::new("reset")
         }

@@ -417,6 +417,27 @@ fn a_child_dies_with_its_parent_even_by_sigkill() {
 }
 
 #[test]
+fn setup_adds_the_policy_and_token_for_adapters() {
+    let home = tempfile::tempdir().expect("a folder");
+    let dir = home.path().display();
+    let read = |name: &str| fs::read_to_string(home.path().join(name)).expect(name);
+    let given = "[[policy]]\nname = 'all'\nkey = ['ip']\nlimit = [{ name = 'l', quantity = 1, window = '1m' }]";
+    fs::write(home.path().join("given.toml"), given).expect("writes");
+
+    for region in ["eu=10.0.0.1", "us=10.0.0.2 --helm"] {
+        let line =
+            format!("setup --out {dir} --redis redis://r --policies {dir}/given.toml {region}");
+        let output = run(&line.split(' ').collect::<Vec<_>>());
+        assert!(String::from_utf8_lossy(&output.stdout).contains("TIDEGATE_TOKEN="), "{output:?}");
+        assert!(stderr(&output).contains(r#""all" counts all checks from adapters"#), "{output:?}");
+    }
+
+    assert_eq!(read("policies.toml").matches("request_limits = true").count(), 1);
+    assert!(read("eu/node.toml").contains(r#"token_file = "service-token""#));
+    assert!(read("us/secret.yaml").contains(read("service-token").trim()));
+}
+
+#[test]
 fn setup_keeps_what_exists_and_refuses_what_would_split_a_cluster() {
     let home = tempfile::tempdir().expect("a folder");
     let out = home.path().join("cluster");
@@ -429,6 +450,7 @@ fn setup_keeps_what_exists_and_refuses_what_would_split_a_cluster() {
     let key = read("eu/node.key");
     assert_eq!(code(&setup("redis://{region} eu=eu.example sa=10.0.0.3")), Some(0));
     assert_eq!((read("eu/node.key"), read("eu/secret")), (key, read("sa/secret")));
+    assert_eq!(read("eu/service-token"), read("sa/service-token"));
     assert!(read("sa/node.toml").contains(r#"seeds = ["eu.example:7946", "10.0.0.2:7000"]"#));
 
     let refuses = |more: &str, error: &str| {

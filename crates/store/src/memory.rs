@@ -117,6 +117,11 @@ impl MemoryStore {
 
     /// Carries out one command.
     pub fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
+        if command.operations.iter().any(|operation| self.exceeds_ad_hoc_share(operation)) {
+            let reason =
+                "request limits have filled their half of the store: raise `store.records_max`";
+            return Err(StoreError::new(StoreFailure::Full, reason.to_owned()));
+        }
         if command.operations.first().is_some_and(|first| first.work == Work::Merge) {
             return self.merge(&command.operations);
         }
@@ -132,6 +137,15 @@ impl MemoryStore {
         let locked = needed.into_iter().map(|at| (at, self.shards[at].lock()));
         let tables: Vec<_> = locked.collect();
         self.apply_in(&mut LockedShards { tables, epoch: self.epoch }, command)
+    }
+
+    fn exceeds_ad_hoc_share(&self, Operation { key, work, .. }: &Operation) -> bool {
+        let only_reads = matches!(work, Work::Charge { cost: 0, hold: None });
+        let may_insert = matches!(work, Work::Charge { .. } | Work::Report { .. } | Work::Merge);
+        key.limit.is_ad_hoc()
+            && may_insert
+            && !only_reads
+            && self.shards[shard_of(key)].lock().exceeds_ad_hoc_share(key)
     }
 
     /// Carries out merges one by one, so that checks wait for one shard only. After an error, the earlier ones stay

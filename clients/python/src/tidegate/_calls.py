@@ -12,6 +12,7 @@ from ._errors import InvalidCheckError
 from ._steps import T
 
 Attributes = Mapping[str, str]
+Limits = Sequence[Mapping[str, Any]] | None
 Call = tuple[Request, Callable[[Response], T]]
 """A request and its reader, which raises `ValueError` if the response is not a node's answer."""
 
@@ -20,7 +21,7 @@ class Fields(TypedDict, total=False):
     """The optional fields of a check, a reservation or a report."""
 
     costs: Mapping[str, int] | None
-    limits: Sequence[Mapping[str, Any]] | None
+    limits: Limits
     idempotency_key: str | None
 
 
@@ -90,13 +91,14 @@ def usage(attributes: Attributes) -> Call[list[Mapping[str, Any]]]:
     return Request("GET", f"/v1/usage?{urlencode(attributes, errors='replace')}"), read
 
 
-def reset(attributes: Attributes, limit: str, policy: str | None) -> Call[None]:
+def reset(attributes: Attributes, limit: str, policy: str | None, limits: Limits) -> Call[None]:
     def read(response: Response) -> None:
         # A 404 means that no limit fits.
         if not isinstance(_answer(response, (*MISTAKES, 404)), dict):
             raise ValueError("the answer is not JSON")
 
-    return post("/v1/reset", {"attributes": attributes, "limit": limit}, policy=policy), read
+    body = {"attributes": attributes, "limit": limit}
+    return post("/v1/reset", body, policy=policy, limits=limits), read
 
 
 def _charge(

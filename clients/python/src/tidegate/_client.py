@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from . import _calls
 from ._address import Address, tls_context
 from ._backoff import Backoff
-from ._calls import Attributes, Fields
+from ._calls import Attributes, Fields, Limits
 from ._connection import Request
 from ._decision import Decision
 from ._errors import NotAllowedError
@@ -227,13 +227,17 @@ class Client:
         """`report` for asyncio."""
         return await run_async(self._region.call(*_calls.report(attributes, cost, **fields)))
 
-    def reset(self, attributes: Attributes, limit: str, policy: str | None = None) -> None:
-        """Clears one limit of one caller."""
-        run(self._region.call(*_calls.reset(attributes, limit, policy)))
+    def reset(
+        self, attributes: Attributes, limit: str, policy: str | None = None, limits: Limits = None
+    ) -> None:
+        """Clears one limit of one caller. Pass `limits` if checks define that limit."""
+        run(self._region.call(*_calls.reset(attributes, limit, policy, limits)))
 
-    async def areset(self, attributes: Attributes, limit: str, policy: str | None = None) -> None:
+    async def areset(
+        self, attributes: Attributes, limit: str, policy: str | None = None, limits: Limits = None
+    ) -> None:
         """`reset` for asyncio."""
-        await run_async(self._region.call(*_calls.reset(attributes, limit, policy)))
+        await run_async(self._region.call(*_calls.reset(attributes, limit, policy, limits)))
 
     def close(self) -> None:
         """Closes the connections. A later call opens new ones."""

@@ -115,6 +115,8 @@ def mistake_in(response: Response, statuses: Sequence[int] = MISTAKES) -> str | 
     """Returns the mistake that a node has found. The refusal of a proxy is none."""
     if response.status in statuses and PROBLEM_TYPE in response.headers.get("content-type", ""):
         match problem := response.json():
+            case {"status": response.status, "errors": [{"field": name, "message": message}]}:
+                return f"{name}: {message}"
             case {"status": response.status, "detail": str(detail)}:
                 return str(problem.get("errors") or detail)
     return None

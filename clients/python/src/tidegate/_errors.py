@@ -35,4 +35,4 @@ class InvalidCheckError(TidegateError):
 
 
 class PolicyError(TidegateError):
-    """The node has no policy for a rate that the service's code names."""
+    """A rate in the service's code needs the service token or the `adapters` policy."""

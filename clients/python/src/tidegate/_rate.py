@@ -1,57 +1,54 @@
-"""Rates in a service's code. Each selects a policy, so that it can count in all regions."""
+"""Rates that are defined in a service's code, and sent to the node with each check."""
 
 import hashlib
-from collections.abc import Mapping, Sequence
+import os
 from dataclasses import dataclass
 from typing import Any
 
+from ._decision import Decision
 from ._errors import PolicyError
 
-COUNTER_LENGTH_MAX = 512
+LIMIT_NAME = "rate"
+MAX_KEY_LENGTH = 512
 
 
 @dataclass(frozen=True)
 class Rate:
-    """A quantity in a window of seconds."""
+    """A quota per window of `seconds`."""
 
     quantity: int
     seconds: int
 
     def __post_init__(self) -> None:
-        if self.quantity < 1 or self.seconds < 1:
-            raise ValueError(f"a rate needs a quantity and a window above 0, not {self}")
+        if self.quantity < 0 or self.seconds < 1:
+            raise ValueError(f"a rate needs a quota of 0 or more and a window above 0, not {self}")
 
     def __str__(self) -> str:
         return f"{self.quantity}/{self.seconds}s"
 
-    def attributes(self, counter: str) -> dict[str, str]:
-        """Returns the attributes that select this rate's policy, and one counter in it."""
-        if len(counter) > COUNTER_LENGTH_MAX:
-            # Otherwise a customer could provoke an error, which a framework may swallow.
-            counter = hashlib.sha256(counter.encode(errors="replace")).hexdigest()
-        return {"rate": str(self), "counter": counter}
+    def limits(self, algorithm: str = "fixed-window") -> list[dict[str, Any]]:
+        """Returns the `limits` field of a request."""
+        limit = {"name": LIMIT_NAME, "quantity": self.quantity, "window": f"{self.seconds}s"}
+        return [{**limit, "algorithm": algorithm}]
 
-    def require_limit(self, limits: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-        """Returns the node's limit with this rate, or raises `PolicyError`."""
-        for limit in limits:
-            if (limit["quantity"], limit["window_ms"]) == (self.quantity, self.seconds * 1000):
-                return limit
-        found = ", ".join(
-            f'{one["quantity"]}/{one["window_ms"] / 1000:.12g}s of the policy "{one["policy"]}"'
-            for one in limits
-        )
-        advice = (
-            'A policy for other requests needs a match such as route = "/**". ' if found else ""
-        )
-        raise PolicyError(
-            f"The code names the rate {self}, but the node applies {found or 'no limit'}. "
-            f"{advice}The node needs this policy:\n\n"
-            "[[policy]]\n"
-            f'name = "rate-{self.quantity}-{self.seconds}s"\n'
-            f'match = {{ rate = "{self}" }}\n'
-            'key = ["counter"]\n'
-            "[[policy.limit]]\n"
-            'name = "rate"\n'
-            f"quantity = {self.quantity}\n"
-            f'window = "{self.seconds}s"\n'
-        )
+
+def adapter_attributes(adapter: str, key: str) -> dict[str, str]:
+    if len(key) > MAX_KEY_LENGTH:
+        # Otherwise a customer could provoke an error, which a framework may swallow.
+        key = hashlib.sha256(key.encode(errors="replace")).hexdigest()
+    return {"adapter": adapter, "key": key}
+
+
+def environment_options() -> dict[str, Any]:
+    """Returns the client options that an adapter defaults to."""
+    variables = {"url": "TIDEGATE_URL", "token": "TIDEGATE_TOKEN"}
+    return {option: value for option, name in variables.items() if (value := os.getenv(name))}
+
+
+def require_setup(decision: Decision) -> None:
+    """Raises `PolicyError` if the node rejected a rate for lack of the policy or the token."""
+    error = str(decision.error) if decision.outcome == "invalid" else ""
+    if "request_limits" in error:
+        raise PolicyError(error)
+    if "token" in error:
+        raise PolicyError(f"{error} (set TIDEGATE_TOKEN or the `token` option)")

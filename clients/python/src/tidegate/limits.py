@@ -1,104 +1,231 @@
-"""The storage `tidegate://` for the package `limits`. Importing this module registers it."""
+"""Storages for the `limits` package. Importing this module registers their URI schemes."""
 
 import sys
 import time
-from collections.abc import Mapping
-from typing import Any
-from urllib.parse import urlsplit
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlsplit
 
+from limits import storage
+from limits.aio import storage as aio
 from limits.limits import TIME_TYPES
-from limits.storage import Storage
 
 from ._client import Client
-from ._errors import InvalidCheckError, OverloadedError, TidegateError, UnavailableError
+from ._decision import Decision
+from ._errors import InvalidCheckError, TidegateError, UnavailableError
 from ._log import ThrottledLog
-from ._rate import Rate
+from ._rate import LIMIT_NAME, Rate, adapter_attributes, environment_options, require_setup
+from ._request_cache import request_cache
 
-__all__ = ["TidegateStorage"]
+__all__ = ["AsyncTidegateStorage", "TidegateStorage"]
 
 _SCHEMES = {"tidegate": "http", "tidegate+https": "https", "tidegate+unix": "unix"}
+_FIXED = "fixed-window"
+_SLIDING = "sliding-window"
+_MOVING = "sliding-log"
+_MAX_LOG_QUOTA = 1000
+_NO_RESET = "a service cannot reset all callers; use clear() for one, or `tidegate reset`"
 
 
-class TidegateStorage(Storage):
-    """A storage for the strategy `fixed-window`. Its options are those of `Client`."""
+class _Window(NamedTuple):
+    """The state of a counter after a check."""
 
-    STORAGE_SCHEME = list(_SCHEMES)  # noqa: RUF012 (the base class forbids ClassVar)
+    rate: Rate
+    allowed: bool
+    used: int
+    reset_at: float
+
+    def as_count(self) -> int:
+        # `limits` compares this with the quota, and must reach the node's decision.
+        return self.used if self.allowed else self.rate.quantity + 1
+
+    def as_moving(self) -> tuple[float, int]:
+        return (self.reset_at - self.rate.seconds if self.used else time.time()), self.used
+
+    def as_sliding(self) -> tuple[int, float, int, float]:
+        # The node has weighted the previous window. `limits` takes the TTL modulo the window.
+        ttl = min(max(0, self.reset_at - time.time()), self.rate.seconds - 0.001)
+        return 0, 0, self.used, ttl
+
+
+class _Adapter:
+    """The logic that the sync and async storages share."""
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
-        super().__init__(uri, wrap_exceptions)
-        parts = urlsplit(uri)
-        urls = [
-            parts._replace(scheme=_SCHEMES[parts.scheme], netloc=host).geturl()
-            for host in parts.netloc.split(",")
-        ]
-        self._client = Client(urls, **options)
+        super().__init__(uri, wrap_exceptions)  # type: ignore[call-arg]
+        self._client = Client(**(environment_options() | options | _uri_options(uri)))
         self._log = ThrottledLog()
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return TidegateError
 
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        if amount == 0:  # A check of cost 0 is refused when the limit is used up.
-            return self.get(key)
+    def _read(self, decision: Decision, key: str, cost: int) -> _Window:
         rate = _rate_in(key)
-        decision = self._client.check(rate.attributes(key), amount)
+        require_setup(decision)
         if decision.outcome == "invalid":
             raise InvalidCheckError(decision.error)
         if decision.outcome == "unavailable":
-            if decision.allowed:
-                return 0
-            # Flask-Limiter has no answer for a failed storage, so Flask would answer 500.
-            flask = sys.modules.get("flask")
-            if not decision._may_fail_open and flask and flask.has_request_context():
-                flask.abort(503, decision.message, retry_after=decision.retry_after)
-            raise UnavailableError(decision.error)
+            self._require_fail_open(decision, cost)
+            return _Window(rate, True, 0, time.time())
         if decision._slot:
-            # A storage never learns when the response ends, so the slot would leak.
-            decision.release()
             self._log.warn("the limits storage cannot enforce concurrency limits; use a middleware")
-        limit = rate.require_limit(decision.answer["limits"])
-        # `limits` compares the result with the quantity, and must reach the node's decision.
-        return _used(limit) if decision.allowed else rate.quantity + 1
+
+        # The node denies a cost of 0 once the quota is used up, but `limits` allows it.
+        allowed = decision.allowed or cost == 0
+        for limit in decision.answer["limits"]:
+            if (limit["name"], limit["window_ms"]) == (LIMIT_NAME, rate.seconds * 1000):
+                used = max(0, rate.quantity - (limit["remaining"] or 0))
+                reset_ms = limit["reset_after_ms"]
+                if limit["algorithm"] == _SLIDING and reset_ms > limit["window_ms"]:
+                    reset_ms -= limit["window_ms"]  # Report the end of the current window.
+                reset_ms = decision.answer["retry_after_ms"] or reset_ms
+                return _Window(rate, allowed, used, time.time() + reset_ms / 1000)
+
+        # The caller is exempt or blocked.
+        return _Window(rate, allowed, 0 if decision.allowed else rate.quantity, time.time())
+
+    def _require_fail_open(self, decision: Decision, cost: int) -> None:
+        query_without_store = cost == 0 and decision.answer
+        if decision.allowed or (query_without_store and self._client.on_failure == "open"):
+            return
+
+        # Flask-Limiter does not handle storage errors, so Flask would respond with 500.
+        flask = sys.modules.get("flask")
+        if cost and not decision._may_fail_open and flask and flask.has_request_context():
+            flask.abort(503, decision.message, retry_after=decision.retry_after)
+        raise UnavailableError(decision.error)
+
+
+class TidegateStorage(
+    _Adapter, storage.Storage, storage.MovingWindowSupport, storage.SlidingWindowCounterSupport
+):
+    """The storage for `tidegate://:TOKEN@HOST:PORT`. Its options are those of `Client`."""
+
+    STORAGE_SCHEME = list(_SCHEMES)  # noqa: RUF012 (the base class forbids ClassVar)
+
+    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return self._check(key, _FIXED, amount).as_count()
 
     def get(self, key: str) -> int:
-        limit = self._query(key)
-        return _used(limit) if limit else 0
+        return self._check(key, _FIXED).used
 
     def get_expiry(self, key: str) -> float:
-        limit = self._query(key)
-        return time.time() + (float(limit["reset_after_ms"]) / 1000 if limit else 0)
+        return self._check(key, _FIXED).reset_at
+
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return self._check(key, _MOVING, amount).allowed
+
+    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        return self._check(key, _MOVING).as_moving()
+
+    def acquire_sliding_window_entry(
+        self, key: str, limit: int, expiry: int, amount: int = 1
+    ) -> bool:
+        return self._check(key, _SLIDING, amount).allowed
+
+    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        return self._check(key, _SLIDING).as_sliding()
+
+    def clear(self, key: str) -> None:
+        for algorithm in (_FIXED, _MOVING):  # Both strategies call this method.
+            self._client.reset(limit=LIMIT_NAME, **_request(key, algorithm))
+
+    def clear_sliding_window(self, key: str, expiry: int) -> None:
+        self._client.reset(limit=LIMIT_NAME, **_request(key, _SLIDING))
+
+    def reset(self) -> int | None:
+        raise NotImplementedError(_NO_RESET)
 
     def check(self) -> bool:
         try:
-            self._usage({"counter": "health"})
+            self._client.usage(adapter_attributes("limits", "health"))
         except UnavailableError:
             return False
         return True
 
-    def reset(self) -> int | None:
-        raise NotImplementedError("only an operator can reset counters, with `tidegate reset`")
+    def _check(self, key: str, algorithm: str, cost: int = 0) -> _Window:
+        """Charges `cost`. A cost of 0 is a query, which reuses this request's last result."""
+        cache: dict[object, _Window] = request_cache()
+        if cost or (self, key) not in cache:
+            decision = self._client.check(cost=cost, **_request(key, algorithm))
+            decision.release()  # A storage never learns when the response ends.
+            cache[self, key] = self._read(decision, key, cost)
+        return cache[self, key]
 
-    def clear(self, key: str) -> None:
-        raise NotImplementedError("clear a counter with `Client.reset` or `tidegate reset`")
 
-    def _usage(self, attributes: Mapping[str, str]) -> list[Mapping[str, Any]]:
-        return self._client.usage(attributes)
+class AsyncTidegateStorage(
+    _Adapter, aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport
+):
+    """The storage for `async+tidegate://:TOKEN@HOST:PORT`, used with `limits.aio`."""
 
-    def _query(self, key: str) -> Mapping[str, Any] | None:
-        rate = _rate_in(key)
+    STORAGE_SCHEME = [f"async+{scheme}" for scheme in _SCHEMES]  # noqa: RUF012
+
+    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return (await self._check(key, _FIXED, amount)).as_count()
+
+    async def get(self, key: str) -> int:
+        return (await self._check(key, _FIXED)).used
+
+    async def get_expiry(self, key: str) -> float:
+        return (await self._check(key, _FIXED)).reset_at
+
+    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return (await self._check(key, _MOVING, amount)).allowed
+
+    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        return (await self._check(key, _MOVING)).as_moving()
+
+    async def acquire_sliding_window_entry(
+        self, key: str, limit: int, expiry: int, amount: int = 1
+    ) -> bool:
+        return (await self._check(key, _SLIDING, amount)).allowed
+
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        return (await self._check(key, _SLIDING)).as_sliding()
+
+    async def clear(self, key: str) -> None:
+        for algorithm in (_FIXED, _MOVING):  # Both strategies call this method.
+            await self._client.areset(limit=LIMIT_NAME, **_request(key, algorithm))
+
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        await self._client.areset(limit=LIMIT_NAME, **_request(key, _SLIDING))
+
+    async def reset(self) -> int | None:
+        raise NotImplementedError(_NO_RESET)
+
+    async def check(self) -> bool:
         try:
-            return rate.require_limit(self._usage(rate.attributes(key)))
-        except UnavailableError as error:
-            if self._client.on_failure == "open" and not isinstance(error, OverloadedError):
-                self._log.warn(f"failing open, so usage is reported as 0: {error}")
-                return None
-            raise
+            await self._client.ausage(adapter_attributes("limits", "health"))
+        except UnavailableError:
+            return False
+        return True
+
+    async def _check(self, key: str, algorithm: str, cost: int = 0) -> _Window:
+        decision = await self._client.acheck(cost=cost, **_request(key, algorithm))
+        await decision.arelease()
+        return self._read(decision, key, cost)
 
 
-def _used(limit: Mapping[str, Any]) -> int:
-    # A bucket's `remaining` may be above its quantity.
-    return max(0, int(limit["quantity"] - (limit["remaining"] or 0)))
+def _uri_options(uri: str) -> dict[str, Any]:
+    parts = urlsplit(uri.removeprefix("async+"))
+    if not parts.scheme.endswith("unix") and "@" in parts.path + parts.query + parts.fragment:
+        raise ValueError("percent-encode the token in the storage URI, or set TIDEGATE_TOKEN")
+
+    credentials, _, hosts = parts.netloc.rpartition("@")
+    options: dict[str, Any] = {}
+    if credentials:
+        options["token"] = unquote(credentials.split(":", 1)[-1])
+    if hosts or parts.path:
+        parts = parts._replace(scheme=_SCHEMES[parts.scheme])
+        options["url"] = [parts._replace(netloc=host).geturl() for host in hosts.split(",")]
+    return options
+
+
+def _request(key: str, algorithm: str) -> dict[str, Any]:
+    rate = _rate_in(key)
+    if algorithm == _MOVING and rate.quantity > _MAX_LOG_QUOTA:
+        algorithm = _SLIDING
+    return {"attributes": adapter_attributes("limits", key), "limits": rate.limits(algorithm)}
 
 
 def _rate_in(key: str) -> Rate:

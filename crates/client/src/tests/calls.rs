@@ -210,9 +210,11 @@ async fn each_method_sends_its_request_to_its_endpoint() {
         echoed(reserved.admission().error().unwrap().clone()),
         r#"/v1/reserve Some("a") {"attributes":{"k":"v"},"cost":3,"on_expiry":"charge","ttl_ms":1500}"#
     );
+    let limit =
+        crate::CustomLimit { name: "l", scope: Some("region"), ..crate::CustomLimit::default() };
     assert_eq!(
-        echoed(client.refund(charge, 7).await.unwrap_err()),
-        r#"/v1/refund None {"attributes":{"k":"v"},"cost":3,"label":7}"#
+        echoed(client.refund(charge.limits(&[limit]), 7).await.unwrap_err()),
+        r#"/v1/refund None {"attributes":{"k":"v"},"cost":3,"limits":[{"name":"l","quantity":0,"scope":"region"}],"label":7}"#
     );
     let bad = client.send_check(charge.idempotency_key("a\nb")).await;
     assert!(matches!(bad, Err(Error::BadName(_))), "{bad:?}");

@@ -170,6 +170,7 @@ impl<'a> DescriptorCall<'a> {
         mut target: LimitTarget<'a>,
     ) -> Option<LimitTarget<'a>> {
         let policy = domain.policy_for(target.rate, target.may_refuse())?;
+        let caller = policy.stored_caller(caller);
         if target.is_refund && target.cost > 0 {
             // The store would take the largest count for a reset.
             let cost = core::mem::take(&mut target.cost).min(COUNT_MAX - 1);

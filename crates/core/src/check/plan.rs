@@ -355,6 +355,9 @@ impl CheckLimits {
                 Some(usual) => *usual = plan,
                 None => planned.push(plan),
             }
+            if let Some((bans, index)) = policy.ban_of(0) {
+                planned.push(PlannedLimit::new(bans, index, caller, is_anonymous, 0));
+            }
         }
         Ok(Self { planned, has_matched })
     }
@@ -470,12 +473,16 @@ impl PlannedLimit {
 
     /// The limits of a reservation that still exist, without a cost.
     pub(crate) fn of_reservation(policies: &PolicySet, reservation: &Reservation) -> Vec<Self> {
-        let own: Vec<_> =
+        let mut requested: Vec<_> =
             reservation.limits.iter().filter_map(|limit| policies.resolve_again(limit)).collect();
         let plan = |LimitCharge { key, quantity, anchor, .. }: &LimitCharge| {
-            let own = own.iter().find(|policy| policy.limit(0).id == key.limit);
-            let (policy, index) =
-                own.map(|policy| (policy, 0)).or_else(|| policies.find(key.limit, *quantity))?;
+            // Ad hoc limits that differ only in name or quota are told apart by their order.
+            let position = requested.iter().position(|policy| policy.limit(0).matches_key(*key));
+            let found = position.map(|position| requested.remove(position));
+            let (policy, index) = match &found {
+                Some(policy) => (policy, 0),
+                None => policies.find(key.limit, *quantity)?,
+            };
             Some(Self { anchor: *anchor, ..Self::new(policy, index, key.caller, false, 0) })
         };
         reservation.charged.iter().filter_map(plan).collect()

@@ -61,7 +61,7 @@ const VERSION: u8 = 2;
 /// The version of a token with a [`TokenPrefix`] after that byte.
 const WITH_PREFIX: u8 = 4;
 /// The most bytes of a prefix.
-const PREFIX_MAX: usize = 384 + LIMITS_MAX * 208;
+const PREFIX_MAX: usize = 384 + LIMITS_MAX * 250;
 /// Amounts have this many bits. The rest of the first limit's cost and quantity hold the terms, so that earlier versions
 /// can still settle by the token.
 const AMOUNT_BITS: u32 = COUNT_MAX.count_ones();
@@ -277,6 +277,8 @@ mod tests {
             window: text(32),
             algorithm: text(14),
             burst: Some(COUNT_MAX),
+            ban: text(32),
+            scope: text(6),
         };
         let longest = Reservation {
             lasts: Micros::from_secs(86_400),

@@ -323,7 +323,7 @@ impl RecordCache {
         window_id: WindowId,
     ) -> Option<&mut CachedRecord> {
         if self.table.is_full() && self.table.get(key).is_none() {
-            self.evict();
+            self.evict(key.limit.is_ad_hoc());
         }
         let record = self.table.entry(key, || CachedRecord {
             shape,
@@ -365,15 +365,17 @@ impl RecordCache {
         let defers = !self.unsent.is_empty() && self.extra_slots > LARGE_RECORD_SLOTS * self.len();
         let capacity = if defers { self.capacity.saturating_mul(2) } else { self.capacity };
         while self.len() > 1 && self.len() + self.extra_slots > capacity {
-            self.evict();
+            self.evict(false);
         }
     }
 
     /// Evicts the least valuable record in the next few slots, unless they are all free.
-    fn evict(&mut self) {
+    fn evict(&mut self, prefer_ad_hoc: bool) {
         // The loss of an unsent change costs a sweep of the whole store.
         let evicted = self.table.evict(|record| {
-            u8::from(mem::take(&mut record.was_used)) + 2 * u8::from(record.unsent.is_some())
+            u8::from(mem::take(&mut record.was_used))
+                + 2 * u8::from(prefer_ad_hoc && !record.shape.limit.is_ad_hoc())
+                + 4 * u8::from(record.unsent.is_some())
         });
         let Some(record) = evicted else { return };
 

@@ -207,12 +207,13 @@ impl FallbackShares {
                 return false;
             }
         }
-        if known.is_none() && self.shares.len() >= self.shares_max {
+        let capacity = wanted.key.limit.share_of(self.shares_max);
+        if known.is_none() && self.shares.len() >= capacity {
             if at >= self.search_at {
                 self.shares.retain(|_, share| share.ends > now);
                 self.search_at = at + SEARCH_EVERY;
             }
-            if self.shares.len() >= self.shares_max {
+            if self.shares.len() >= capacity {
                 // Invented keys must not get honest callers refused. This one has its sum, and no share.
                 return has_room;
             }

@@ -142,15 +142,15 @@ impl UnwrittenSums {
         now: ClusterTime,
     ) -> bool {
         let is_in_table = |open: &OpenSum| open.waiting.window_id == sum.window_id;
-        if self.is_full() && !self.sums.get(&sum.slot()).is_some_and(is_in_table) {
+        if self.is_full(sum.key) && !self.sums.get(&sum.slot()).is_some_and(is_in_table) {
             return false;
         }
         self.insert(sum, is_sending, now);
         true
     }
 
-    fn is_full(&self) -> bool {
-        self.sums.len() >= self.sums_max
+    fn is_full(&self, key: Key) -> bool {
+        self.sums.len() >= key.limit.share_of(self.sums_max)
     }
 
     fn insert(&mut self, sum: &mut UnwrittenSum, is_sending: bool, now: ClusterTime) {
@@ -181,10 +181,10 @@ impl UnwrittenSums {
         }
     }
 
-    /// Removes one of the oldest sums that can no longer be written, if the table is full. The others go to the back,
-    /// so that a monthly sum does not hide the seconds behind it.
-    pub(crate) fn evict_if_full(&mut self, now: ClusterTime) -> Option<UnwrittenSum> {
-        if !self.is_full() {
+    /// Removes one of the oldest sums that can no longer be written, if there is no room for `key`. The others go to
+    /// the back, so that a monthly sum does not hide the seconds behind it.
+    pub(crate) fn evict_if_full(&mut self, key: Key, now: ClusterTime) -> Option<UnwrittenSum> {
+        if !self.is_full(key) {
             return None;
         }
         let is_expired = |OpenSum { waiting, sending }: &OpenSum| {

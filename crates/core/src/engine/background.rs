@@ -246,7 +246,7 @@ impl<G: GuardFamily> Engine<G> {
                 self.reservations.handle_places(now, ticket, &reply(result));
             }
             TaskState::Merge(ticket) => {
-                if matches!(result, Err(StoreFailure::Full)) && ticket.has_strict() {
+                if matches!(result, Err(StoreFailure::Full)) && ticket.blocks_strict_recovery() {
                     self.recovery.handle_store_full(now, sent.bucket);
                 }
                 self.records.handle_merged(time(), ticket, &reply(result));

@@ -112,7 +112,7 @@ impl<G: GuardFamily> NodeState<G> {
         now: ClusterTime,
     ) -> bool {
         self.with_shard(sum.key, |shard| {
-            let evicted = shard.unwritten.evict_if_full(now);
+            let evicted = shard.unwritten.evict_if_full(sum.key, now);
             self.record_lost(LossCause::Expired, evicted.map(|sum| sum.usage(false)));
             shard.unwritten.add(sum, is_sending, now)
         })

@@ -12,16 +12,13 @@ use super::{
     records::Records,
 };
 use crate::{
-    check::{
-        CheckSubject, MatchedLimit,
-        plan::{self, WindowValidity},
-    },
+    check::{CheckLimits, CheckOptions, CheckSubject, MatchedLimit, plan::WindowValidity},
     counts::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     guard::GuardFamily,
     ids::{CallerHasher, Key, RequestIdHasher, Secret},
     policy::{Algorithm, Limit, PolicySet, Scope},
     store::{Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work},
-    time::{Micros, MonoTime, StoreTime, WindowId},
+    time::{MonoTime, StoreTime, WindowId},
 };
 
 /// The ticket of such a refund: give it back to [`Engine::handle_caller_refund`], exactly once.
@@ -53,7 +50,7 @@ impl CallerRefundTicket {
 
 impl<G: GuardFamily> Engine<G> {
     /// Plans a refund of a subject's charge in the window `window_id`, under every limit for which that is the current or
-    /// the previous window. `name` is the idempotency key, as in [`CheckOptions`](crate::check::CheckOptions). `None`
+    /// the previous window. `options` supplies the idempotency key and the request's limits. `None`
     /// if there is no such limit, and so nothing to refund.
     pub fn plan_caller_refund(
         &self,
@@ -62,43 +59,35 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         subject: &CheckSubject<'_>,
         window_id: WindowId,
-        name: Option<(&str, Micros)>,
+        options: &CheckOptions<'_>,
     ) -> Option<(StoreCommand, CallerRefundTicket)> {
         let cluster = self.node.cluster_time(now);
         let cost = subject.cost;
         let (mut records, mut operations) = (Vec::new(), Vec::new());
-        // Shadow limits come last, so that they take no enforced limit's place.
-        let mut matching: Vec<_> = policies.matching(subject.attributes).collect();
-        matching.sort_by_key(|policy| policy.shadow);
+
+        // Only the limits that `cost` is charged to are refunded, which excludes bans and limits with a unit.
+        let probe = CheckSubject { cost: 1, ..*subject };
+        let mut planned = CheckLimits::find(policies, secret, &[probe], options).ok()?.planned;
+        planned.retain(|plan| plan.cost > 0 && plan.limit().unit.is_none());
+        // The first caller scopes the idempotency key, which must not depend on shadow policies.
+        planned.sort_by_key(|plan| plan.policy.shadow);
+
         // Of each operation: whether its limit is anchored, and whether its window is running.
         let mut kinds = Vec::new();
-        for policy in matching {
-            let anchor_of = |limit| policy.anchor_of(limit, subject.attributes);
-            let caller = policy.caller(secret, subject.attributes);
-            let applying = policy.limits_for(subject.attributes).map(|index| (policy, index));
-            for (policy, index) in applying.chain(policy.unlimited_for(subject.attributes)) {
-                let limit = policy.limit(index);
-                let limit = &*limit.at_anchor(anchor_of(limit));
-                let current = limit.window.id_at(cluster);
-                let is_known = current == window_id || current == window_id.next();
-                if limit.unit.is_some() {
-                    // The cost is not in its unit.
-                    continue;
-                }
-                // A concurrency limit has no shape, and no counts to refund.
-                let Some(shape) = self.node.shape_of(limit).filter(|_| is_known) else { continue };
-                let key = Key { caller, limit: limit.id };
-                kinds.push((limit.anchor.is_some(), current == window_id));
-                operations.push(self.refunds.operation(now, limit, key, window_id, cost));
-                records.push(RecordWindow { key, shape, window_id });
-            }
+        for plan in &planned {
+            let limit = &*plan.limit().at_anchor(plan.anchor);
+            let current = limit.window.id_at(cluster);
+            let is_known = current == window_id || current == window_id.next();
+            // A concurrency limit has no shape, and no counts to refund.
+            let Some(shape) = self.node.shape_of(limit).filter(|_| is_known) else { continue };
+            kinds.push((limit.anchor.is_some(), current == window_id));
+            operations.push(self.refunds.operation(now, limit, plan.key, window_id, cost));
+            records.push(RecordWindow { key: plan.key, shape, window_id });
         }
         retain_meant(&mut operations, &kinds);
         retain_meant(&mut records, &kinds);
         let first = records.first()?.key.caller;
-        operations.truncate(plan::LIMITS_MAX);
-        records.truncate(plan::LIMITS_MAX);
-        let idempotency = name.map(|(name, kept)| {
+        let idempotency = options.idempotency_key.map(|(name, kept)| {
             let hasher = CallerHasher::new(secret).part("what is given back");
             let of = hasher.numbers(&[cost, window_id.0]).finish();
             let id = RequestIdHasher::for_key(secret, name, first);

@@ -46,7 +46,12 @@ pub struct CallerReset {
 impl CallerReset {
     /// Whether other regions must repeat this reset, because replication does not carry all of it.
     pub fn needs_message(&self, policies: &PolicySet) -> bool {
+        let policies = &*policies.for_key(self.key(), None);
         policies.versions_of_limit(self.limit).any(|limit| !converges(policies, limit))
+    }
+
+    const fn key(&self) -> Key {
+        Key { caller: self.caller, limit: self.limit }
     }
 
     /// The windows to refund, newest first.
@@ -179,6 +184,7 @@ impl<G: GuardFamily> Resets<G> {
             return ResetStep::Failed;
         }
 
+        let policies = &*policies.for_key(reset.key(), None);
         let mut operations = Vec::new();
         let mut targets = Vec::<Target>::new();
         for limit in policies.versions_of_limit(reset.limit) {

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The shortest ban. It may take a second to reach other regions.
-const BAN_MIN: Micros = Micros::from_secs(1);
+pub(super) const BAN_MIN: Micros = Micros::from_secs(1);
 
 /// The time in which one token drains. It is the same for all bans, so that a stored level denotes the same end under
 /// every version of the policy.
@@ -100,7 +100,11 @@ impl Limit {
             wait: Micros::ZERO,
             ban: Some(length),
             notify: [].into(),
-            id: LimitId::of(&[&policy.id, self.stable_id(), kind, self.scope.as_str()]),
+            id: if self.id.is_ad_hoc() {
+                LimitId::AD_HOC_BAN
+            } else {
+                LimitId::of(&[&policy.id, self.stable_id(), kind, self.scope.as_str()])
+            },
         })
     }
 }

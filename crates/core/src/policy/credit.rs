@@ -42,7 +42,6 @@ impl Policy {
         let quantity = limit.quantity.saturating_add(units).min(QUANTITY_MAX);
         let raised = Self {
             of_request: usual.of_request.clone(),
-            is_ad_hoc: usual.is_ad_hoc,
             credited: Some(Box::new(CreditedLimit { policy: Arc::clone(usual), index, units })),
             ..usual.with_limit(Limit { quantity, ..limit.clone() })
         };

@@ -27,7 +27,7 @@ impl Policy {
             }
             self.add_value(&mut hasher, name, attributes);
         }
-        (hasher.finish(), names.is_empty() && !self.key.is_empty())
+        (self.stored_caller(hasher.finish()), names.is_empty() && !self.key.is_empty())
     }
 
     /// Hashes the attributes that name the caller of a request, without the policy's `id`.

@@ -30,7 +30,6 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         reserve_max,
         request_limits,
         of_request: _,
-        is_ad_hoc: _,
         limits,
         tiers,
         overrides,

@@ -46,6 +46,7 @@ use memo::LimitMemos;
 use quantities::AdjustedLimit;
 use rows::PolicyRows;
 
+mod ad_hoc;
 mod anchor;
 mod ban;
 mod budget;
@@ -336,8 +337,6 @@ pub struct Policy {
     pub request_limits: bool,
     /// Set if this is the form of a policy for one limit of one request.
     pub(crate) of_request: Option<Box<RequestLimit>>,
-    /// Whether a request has brought its one limit, and no file has that limit with any quantity.
-    pub(crate) is_ad_hoc: bool,
     /// In file order; at least one, unless requests bring limits.
     pub limits: Vec<Limit>,
     /// Other quantities by the attribute `tier`, sorted by name.
@@ -399,7 +398,6 @@ impl Policy {
             reserve_max: None,
             request_limits: false,
             of_request: None,
-            is_ad_hoc: false,
             limits,
             tiers: Vec::new(),
             overrides: Overrides::default(),

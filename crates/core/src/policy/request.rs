@@ -1,7 +1,7 @@
 //! Limits that come with a request: what a gateway's own database says about this caller.
 //!
-//! Such a limit either sets the quantity of a policy's limit of the same name, or is a regional limit of its own. Only
-//! the policy file can define a global limit, since all regions must know it.
+//! Such a limit either sets the quantity of a policy's limit of the same name, or is an
+//! [ad hoc limit](super::ad_hoc).
 
 use alloc::{
     borrow::ToOwned,
@@ -14,12 +14,13 @@ use alloc::{
 use bincode::{Decode, Encode};
 
 use super::{
-    Algorithm, Attributes, Consistency, Limit, Policy, PolicySet, QUANTITY_MAX, Scope,
-    error::QuotedText, load::check_name, suggest::choices,
+    Algorithm, Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, Scope,
+    error::QuotedText,
+    load::{check_name, why_not_global},
+    suggest::choices,
 };
 use crate::{
     algorithm::Bucket,
-    ids::LimitId,
     time::{CalendarUnit, Micros, Window, Zone},
 };
 
@@ -41,6 +42,10 @@ pub struct RequestLimit {
     pub algorithm: Option<String>,
     /// As in a policy file.
     pub burst: Option<u64>,
+    /// How long a caller who exceeds a new limit is denied, from `1ms` to `400d`.
+    pub ban: Option<String>,
+    /// `global` or `region`. A new limit is global by default, if its algorithm allows that.
+    pub scope: Option<String>,
 }
 
 /// A mistake in a limit of a request.
@@ -60,7 +65,11 @@ type FieldMistake = (&'static str, String);
 
 impl PolicySet {
     /// Each limit of a request as a policy with this one limit. A quantity that an override sets is left out.
-    pub(crate) fn resolve_limits(
+    ///
+    /// # Errors
+    ///
+    /// If a limit is invalid, or no policy accepts it.
+    pub fn resolve_limits(
         &self,
         attributes: &Attributes<'_>,
         limits: &[RequestLimit],
@@ -107,7 +116,10 @@ impl PolicySet {
         }
         let message = match (&*policies, &limit.policy) {
             ([policy], _) => return Ok(policy),
-            ([], None) => "no policy that applies to this request has request_limits = true".into(),
+            ([], None) => "no policy that applies to this request has request_limits = true. For an adapter, add this \
+                to the policy file:\n[[policy]]\nname = 'adapters'\nmatch = { adapter = '**' }\n\
+                key = [['adapter', 'key']]\nrequest_limits = true"
+                .into(),
             ([], Some(name)) => format!(
                 "no policy {} applies to this request and has request_limits = true",
                 QuotedText(name)
@@ -133,7 +145,7 @@ impl Policy {
         }
         let shape = match self.index_of(&wanted.name) {
             Some(position) => wanted.same_shape(&self.limits[position])?,
-            None => wanted.new_shape(&self.id)?,
+            None => wanted.new_shape()?,
         };
         let limit = shape.with_quantity(wanted.quantity).map_err(|wrong| ("quantity", wrong))?;
         // Reservation tokens carry this, and may be settled after a rename.
@@ -142,11 +154,14 @@ impl Policy {
             name: limit.stable_id().into(),
             ..wanted.clone()
         };
-        Ok(Arc::new(Self {
-            of_request: Some(source.into()),
-            is_ad_hoc: self.index_of(&wanted.name).is_none(),
-            ..self.with_limit(wanted.with_burst(limit)?)
-        }))
+        let policy =
+            Self { of_request: Some(source.into()), ..self.with_limit(wanted.with_burst(limit)?) };
+        if !shape.id.is_ad_hoc() {
+            // The ban of a configured limit is planned with its own policy.
+            return Ok(Arc::new(policy));
+        }
+        // Rankings and exports cover only configured limits.
+        Ok(Arc::new(Self { show: Vec::new(), ..policy }.with_bans()))
     }
 
     /// A policy with this one's settings and callers, and one limit.
@@ -177,11 +192,17 @@ impl RequestLimit {
         if self.algorithm.as_deref().is_some_and(|word| word != limit.algorithm.as_str()) {
             return Err(("algorithm", differs()));
         }
+        if self.ban.is_some() && self.ban(limit.algorithm)? != limit.ban {
+            return Err(("ban", differs()));
+        }
+        if self.scope.as_deref().is_some_and(|scope| scope != limit.scope.as_str()) {
+            return Err(("scope", differs()));
+        }
         Ok(limit.clone())
     }
 
-    /// A regional limit with this name, window and algorithm, and a quantity of 1.
-    fn new_shape(&self, policy: &str) -> Result<Limit, FieldMistake> {
+    /// An ad hoc limit with this name, window and algorithm, and a quantity of 1.
+    fn new_shape(&self) -> Result<Limit, FieldMistake> {
         check_name(&self.name).map_err(|wrong| ("name", wrong))?;
         let window = self.window()?;
         let bucket = Bucket::new(1, window, 1);
@@ -193,21 +214,17 @@ impl RequestLimit {
             let (word, known) = (QuotedText(word), choices(word, known));
             return Err(("algorithm", format!("{word} is no algorithm for this window; {known}")));
         };
-        Ok(Limit {
-            name: self.name.as_str().into(),
-            quantity: 1,
-            unit: None,
-            window,
-            anchor: None,
-            algorithm,
-            scope: Scope::Region,
-            consistency: Consistency::Eventual,
-            wait: Micros::ZERO,
-            ban: None,
-            explicit_id: None,
-            notify: [].into(),
-            id: LimitId::of(&[policy, &self.name, word, &window.shape(), Scope::Region.as_str()]),
-        })
+        let limit = Limit::ad_hoc(&self.name, window, algorithm, self.scope(algorithm)?);
+        Ok(Limit { ban: self.ban(algorithm)?, ..limit })
+    }
+
+    fn scope(&self, algorithm: Algorithm) -> Result<Scope, FieldMistake> {
+        match (self.scope.as_deref(), why_not_global(algorithm)) {
+            (None | Some("global"), None) => Ok(Scope::Global),
+            (None | Some("region"), _) => Ok(Scope::Region),
+            (Some("global"), Some((_, reason))) => Err(("scope", reason.into())),
+            _ => Err(("scope", "expected \"global\" or \"region\"".into())),
+        }
     }
 
     fn window(&self) -> Result<Window, FieldMistake> {
@@ -220,6 +237,18 @@ impl RequestLimit {
         let expected =
             "expected \"day\", \"week\", \"month\", \"year\", or a length from \"1ms\" to \"400d\"";
         window.filter(|_| text.len() <= WINDOW_BYTES_MAX).ok_or_else(|| ("window", expected.into()))
+    }
+
+    fn ban(&self, algorithm: Algorithm) -> Result<Option<Window>, FieldMistake> {
+        let Some(text) = &self.ban else { return Ok(None) };
+        if algorithm == Algorithm::Concurrency {
+            return Err(("ban", "does not apply to a concurrency limit: leave it out".into()));
+        }
+        // Unlike in a policy file, it may be under a second: by default, NestJS bans for one window.
+        match text.parse::<Micros>().ok().and_then(Window::new) {
+            Some(length) if text.len() <= WINDOW_BYTES_MAX => Ok(Some(length)),
+            _ => Err(("ban", "expected a length from \"1ms\" to \"400d\"".into())),
+        }
     }
 
     fn with_burst(&self, mut limit: Limit) -> Result<Limit, FieldMistake> {

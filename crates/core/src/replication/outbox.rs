@@ -122,7 +122,7 @@ impl Outbox {
     /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
     pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
         let record = (change.key(), change.window_id);
-        let is_full = self.load >= self.changes_max;
+        let is_full = self.load >= change.shape.limit.share_of(self.changes_max);
         match self.waiting.entry(record) {
             hash_map::Entry::Occupied(mut known) => {
                 self.load -= known.get().entries.load();

@@ -34,6 +34,8 @@ pub struct RecordTable {
     /// Answers to commands with an idempotency key.
     memories: IdempotencyTable,
     records_max: usize,
+    /// How many records belong to ad hoc limits.
+    ad_hoc: usize,
     /// Heap bytes that the records own.
     beside: usize,
     epoch: StoreEpoch,
@@ -55,6 +57,7 @@ impl RecordTable {
             index: Index::new(),
             memories: IdempotencyTable::default(),
             records_max,
+            ad_hoc: 0,
             beside: 0,
             epoch,
             shard_state: ShardState::default(),
@@ -105,6 +108,11 @@ impl RecordTable {
         self.slab.len() == 0
     }
 
+    /// Whether a record for the key of an ad hoc limit would take space that is reserved for configured limits.
+    pub fn exceeds_ad_hoc_share(&self, key: &Key) -> bool {
+        self.ad_hoc >= key.limit.share_of(self.records_max) && self.find(key).is_none()
+    }
+
     /// Bytes held.
     pub fn memory_bytes(&self) -> usize {
         self.slab.memory_bytes()
@@ -146,6 +154,7 @@ impl RecordTable {
             if expired && let Some((key, record)) = self.slab.remove(at) {
                 self.beside -= record.memory_bytes();
                 self.index.remove(key_hash(&key), at);
+                self.ad_hoc -= usize::from(key.limit.is_ad_hoc());
                 forgotten += 1;
             }
         }
@@ -215,6 +224,7 @@ impl Records for RecordTable {
             None => {
                 let at = self.slab.insert((*key, record));
                 self.index.insert(key_hash(key), at);
+                self.ad_hoc += usize::from(key.limit.is_ad_hoc());
                 self.inserted = self.inserted.saturating_add(1);
             }
         }

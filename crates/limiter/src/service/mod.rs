@@ -173,6 +173,8 @@ pub struct RefundRequest<'a> {
     pub cost: u64,
     /// The window that was charged, from the check's [`Decision`].
     pub window: WindowId,
+    /// The limits that came with the check. The protocol must have authenticated the client.
+    pub limits: &'a [RequestLimit],
     /// Refunds with the same key are carried out once.
     pub idempotency_key: Option<&'a str>,
 }
@@ -250,9 +252,10 @@ pub trait RateLimiter: Send + Sync + 'static {
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
 
     /// Reads from the store how much a caller has used, and charges nothing. Each limit of the result has its usage by
-    /// region.
+    /// region. `limits` are those that come with the caller's checks.
     fn usage(
         &self,
         attributes: &Attributes<'_>,
+        limits: &[RequestLimit],
     ) -> impl Future<Output = Result<Decision, UsageError>> + Send;
 }

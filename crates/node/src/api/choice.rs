@@ -1,7 +1,9 @@
 //! Chooses the limits of a reset or a credit, from a caller's attributes and the names that a request gives.
 
+use std::sync::Arc;
+
 use axum::http::StatusCode;
-use tidegate_core::policy::{Attributes, Limit, Policy, PolicySet};
+use tidegate_core::policy::{Attributes, Limit, Policy};
 use tidegate_limiter::LimitOfCaller;
 use tidegate_listener::problem::HttpProblem;
 
@@ -52,13 +54,12 @@ impl From<ChoiceError> for HttpProblem {
 
 /// The limits that a request names, in the order of the file. They all count the same caller.
 fn choose<'a>(
-    in_force: &'a PolicySet,
+    policies: impl Iterator<Item = &'a Arc<Policy>>,
     attributes: &'a Attributes<'a>,
     policy_name: Option<&str>,
     limit_name: Option<&str>,
 ) -> Result<Vec<(&'a Policy, &'a Limit)>, ChoiceError> {
-    let matching = in_force.matching(attributes).map(|policy| &**policy);
-    let chosen = choose_among(matching, attributes, policy_name, limit_name)?;
+    let chosen = choose_among(policies.map(Arc::as_ref), attributes, policy_name, limit_name)?;
     for (policy, limit) in &chosen {
         require_date(policy, limit, attributes)?;
     }
@@ -109,12 +110,12 @@ fn is_shared<'a>(policy: &'a Policy, attributes: &Attributes<'a>) -> bool {
 
 /// Like [`choose`], for a request that is about one limit.
 pub(super) fn choose_one<'a>(
-    in_force: &'a PolicySet,
+    policies: impl Iterator<Item = &'a Arc<Policy>>,
     attributes: &'a Attributes<'a>,
     policy_name: Option<&str>,
     limit_name: Option<&str>,
 ) -> Result<LimitOfCaller<'a>, ChoiceError> {
-    match *choose(in_force, attributes, policy_name, limit_name)? {
+    match *choose(policies, attributes, policy_name, limit_name)? {
         [(policy, limit)] => Ok(LimitOfCaller { attributes, policy, limit }),
         ref several => {
             let names =
@@ -138,6 +139,8 @@ fn require_date(
 
 #[cfg(test)]
 mod tests {
+    use tidegate_core::policy::PolicySet;
+
     use super::*;
 
     const POLICIES: &str = r#"
@@ -169,7 +172,7 @@ limit = [{ name = "monthly", quantity = 999, window = "month" }]
     ) -> Result<String, ChoiceError> {
         let in_force = PolicySet::parse(POLICIES).unwrap();
         let mut names = Vec::new();
-        for (policy, limit) in choose(&in_force, attributes, policy, limit)? {
+        for (policy, limit) in choose(in_force.matching(attributes), attributes, policy, limit)? {
             names.push(format!("{}/{}", policy.name, limit.name));
         }
         Ok(names.join(" "))

@@ -69,7 +69,7 @@ pub(crate) struct Dev {
     /// Names of the regions, at most 10.
     #[arg(long, value_delimiter = ',', default_value = "eu,us,ap", value_name = "NAME,…")]
     pub(crate) regions: Vec<String>,
-    /// Policy file of all nodes. Default: an example, with 5 requests a minute for each API key.
+    /// Policy file of all nodes. Default: an example, with 5 requests a minute for each API key, and the policy for adapters.
     #[arg(long, value_name = "FILE")]
     pub(crate) policies: Option<PathBuf>,
     /// The first port. Node k of region i uses base+100k+10i for HTTP, and the next three ports.
@@ -84,7 +84,7 @@ pub(crate) struct Dev {
     /// Nodes in each region; more than one needs `--store redis`.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes_per_region: u16,
-    /// A file with the token of gateways, for reports and for limits that come with a request.
+    /// A file with the service token. Default: the token `tidegate-dev-token`, if a policy accepts request limits.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// How far the regions are from each other.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    greeting::EXAMPLE_POLICIES,
+    greeting::{self, DEV_TOKEN},
     layout::{DevStore, NodeLayout, RegionLayout},
     wan,
 };
@@ -64,7 +64,14 @@ pub(super) fn write(
 /// Writes the example's policies below `root`, and returns their path.
 pub(super) fn example_policies(root: &Path) -> Result<PathBuf, CliError> {
     let path = root.join("policies.toml");
-    write_file(&path, EXAMPLE_POLICIES)?;
+    write_file(&path, &greeting::example_policies())?;
+    Ok(path)
+}
+
+/// Writes the default service token below `root`, and returns its path.
+pub(super) fn dev_token(root: &Path) -> Result<PathBuf, CliError> {
+    let path = root.join("service-token");
+    write_file(&path, DEV_TOKEN)?;
     Ok(path)
 }
 

@@ -8,10 +8,11 @@ use std::{
 use super::layout::RegionLayout;
 
 /// The limit is small, so that a few requests by hand reach it.
-pub(crate) const EXAMPLE_POLICIES: &str = r#"# Each API key may send 5 requests a minute, to all regions together.
+const EXAMPLE_POLICY: &str = r#"# Each API key may send 5 requests a minute, to all regions together.
 
 [[policy]]
 name = "example"
+match = { adapter = { not = "**" } }
 key = ["api_key"]
 
 [[policy.limit]]
@@ -20,8 +21,31 @@ quantity = 5
 window = "1m"
 "#;
 
+/// The policy that the storage adapters need.
+pub(crate) const ADAPTERS_POLICY: &str = r#"
+# Adapters, such as those for express-rate-limit and slowapi, send their limits with each check.
+[[policy]]
+name = "adapters"
+match = { adapter = "**" }
+key = [["adapter", "key"]]
+request_limits = true
+"#;
+
+/// The default service token. It is fixed so that it survives restarts; the nodes listen only on loopback.
+pub(super) const DEV_TOKEN: &str = "tidegate-dev-token";
+
+/// The policy file that is used without `--policies`.
+pub(crate) fn example_policies() -> String {
+    [EXAMPLE_POLICY, ADAPTERS_POLICY].concat()
+}
+
 /// Prints the addresses and a request to try. Standard output belongs to the lines for programs.
-pub(super) fn print(regions: &[RegionLayout], policies: &Path, is_example: bool) {
+pub(super) fn print(
+    regions: &[RegionLayout],
+    policies: &Path,
+    is_example: bool,
+    token: Option<&str>,
+) {
     let firsts = || regions.iter().filter_map(|region| Some((&region.name, region.nodes.first()?)));
     let Some((_, first)) = firsts().next() else { return };
     let width = regions.iter().map(|region| region.name.len()).max().unwrap_or(0);
@@ -32,6 +56,15 @@ pub(super) fn print(regions: &[RegionLayout], policies: &Path, is_example: bool)
     } else {
         "Give it the attributes that your policies match."
     };
+    let adapters = token.map_or_else(String::new, |token| {
+        let settings: Vec<_> = firsts()
+            .map(|(_, node)| format!("  export TIDEGATE_URL=http://{} TIDEGATE_TOKEN={token}\n", node.http))
+            .collect();
+        format!(
+            "Adapters, refunds and resets need the token. To see one shared limit, run a copy of your app in each region:\n\n{}\n",
+            settings.concat()
+        )
+    });
     let text = format!(
         r#"
 Tidegate is ready. The console is at http://{admin}/
@@ -43,7 +76,7 @@ Try this request. {advice}
 
   curl -i http://{http}/v1/check -d '{{"attributes":{{"api_key":"ada"}}}}'
 
-The nodes follow your changes to {policies}
+{adapters}The nodes follow your changes to {policies}
 Ctrl-C stops them.
 
 "#,

@@ -36,19 +36,22 @@ mod ready;
 mod supervisor;
 mod wan;
 
-pub(crate) use greeting::EXAMPLE_POLICIES;
+pub(crate) use greeting::{ADAPTERS_POLICY, example_policies};
 
 const REDIS: &str = "redis-server";
 
 /// Runs the cluster until a signal stops it, or until it fails.
 pub(crate) fn run(args: &Dev) -> Result<Exit, CliError> {
     let regions = layout::regions(args).map_err(CliError::usage)?;
-    args.policies.as_deref().map(policy::load).transpose()?;
+    let policies = args.policies.as_deref().map(policy::load).transpose()?;
+    // A token also restricts refunds and resets, so there is none unless a policy needs it.
+    let needs_token =
+        policies.is_none_or(|set| set.policies.iter().any(|policy| policy.request_limits));
     runtime()?.block_on(async {
         // Before the first file and the first child: from here on no signal ends this process without stopping them.
         let signal = stop_signal()
             .map_err(|error| CliError::broken(format_args!("cannot receive signals: {error}")))?;
-        LocalCluster::prepare(args, regions)?.run(signal).await
+        LocalCluster::prepare(args, regions, needs_token)?.run(signal).await
     })
 }
 
@@ -59,6 +62,8 @@ struct LocalCluster {
     files: Vec<NodeFiles>,
     policies: PathBuf,
     is_example: bool,
+    /// The service token as a shell word, if a policy accepts request limits.
+    token_hint: Option<String>,
     /// A permit for each ready line.
     announced: Arc<Semaphore>,
     executable: PathBuf,
@@ -69,7 +74,11 @@ struct LocalCluster {
 }
 
 impl LocalCluster {
-    fn prepare(args: &Dev, regions: Vec<RegionLayout>) -> Result<Self, CliError> {
+    fn prepare(
+        args: &Dev,
+        regions: Vec<RegionLayout>,
+        needs_token: bool,
+    ) -> Result<Self, CliError> {
         let own_redis = regions.iter().any(|region| matches!(region.store, DevStore::OwnRedis(_)));
         if own_redis && !is_installed(REDIS) {
             return Err(CliError::usage(
@@ -89,9 +98,18 @@ impl LocalCluster {
                 .map_err(|error| CliError::usage(format_args!("--policies: {error}")))?,
             None => files::example_policies(root.path())?,
         };
-        let token = args.token_file.as_ref().map(std::fs::canonicalize).transpose();
-        let token =
-            token.map_err(|error| CliError::usage(format_args!("--token-file: {error}")))?;
+        let (token, token_hint) = match &args.token_file {
+            Some(path) => {
+                let path = std::fs::canonicalize(path)
+                    .map_err(|error| CliError::usage(format_args!("--token-file: {error}")))?;
+                let hint = needs_token.then(|| format!("$(head -1 '{}')", path.display()));
+                (Some(path), hint)
+            }
+            None if needs_token => {
+                (Some(files::dev_token(root.path())?), Some(greeting::DEV_TOKEN.into()))
+            }
+            None => (None, None),
+        };
         let files = files::write(root.path(), &regions, &policies, token.as_deref(), args.wan)?;
         for node in &files {
             // A URL of --redis-url may be invalid; better reported before the first child starts.
@@ -104,6 +122,7 @@ impl LocalCluster {
             files,
             policies,
             is_example,
+            token_hint,
             announced,
             executable,
             restart: args.restart,
@@ -144,7 +163,7 @@ impl LocalCluster {
     /// Greets when all nodes are ready, and never returns.
     async fn greet<T>(&self) -> T {
         let _ready = self.announced.acquire_many(self.files.len() as u32).await;
-        greeting::print(&self.regions, &self.policies, self.is_example);
+        greeting::print(&self.regions, &self.policies, self.is_example, self.token_hint.as_deref());
         std::future::pending().await
     }
 

@@ -435,7 +435,7 @@ async fn with_current_use(limiter: &Limiter) -> Vec<RecentCheck> {
     let update = async {
         for check in checks.iter_mut().filter(|check| check.allowed && known.insert(check.caller)) {
             let Some(peak) = &mut check.peak else { continue };
-            if let Ok(usage) = limiter.usage(&peak.attributes()).await {
+            if let Ok(usage) = limiter.usage(&peak.attributes(), &[]).await {
                 Arc::make_mut(peak).raise_to(&usage);
             }
         }

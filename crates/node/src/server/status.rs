@@ -170,7 +170,7 @@ impl Admin for NodeStatus {
         &'a self,
         attributes: &'a Attributes<'a>,
     ) -> BoxFuture<'a, Result<Decision, UsageError>> {
-        Box::pin(self.control.limiter().usage(attributes))
+        Box::pin(self.control.limiter().usage(attributes, &[]))
     }
 
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck> {

@@ -16,6 +16,7 @@ use clap::Args;
 use tidegate_core::{
     escrow::RegionWeights,
     ids::{RegionName, RegionNumber},
+    policy::PolicySet,
 };
 use tidegate_limiter::config::{CLUSTER_PORT, NodeAddress};
 use tidegate_store::RedisUrl;
@@ -27,6 +28,7 @@ use crate::cli::{
     exit::{CliError, Exit},
     output, print_error,
 };
+use crate::dev::{ADAPTERS_POLICY, example_policies};
 use texts::RegionFiles;
 
 mod texts;
@@ -34,8 +36,12 @@ mod texts;
 /// The list of regions and their addresses, for later runs.
 const REGIONS_FILE: &str = "regions.txt";
 const POLICIES_FILE: &str = "policies.toml";
+const SERVICE_TOKEN_FILE: &str = "service-token";
 /// What a folder of a region cannot be called.
-const OWN_FILES: [&str; 5] = ["ca", "secret", "admin-token", POLICIES_FILE, REGIONS_FILE];
+const OWN_FILES: [&str; 6] =
+    ["ca", "secret", "admin-token", SERVICE_TOKEN_FILE, POLICIES_FILE, REGIONS_FILE];
+/// The attributes of a typical check from an adapter.
+const ADAPTER_CHECK: [(&str, &str); 2] = [("adapter", "limits"), ("key", "ada")];
 
 #[derive(Debug, Args)]
 pub(crate) struct Setup {
@@ -48,7 +54,7 @@ pub(crate) struct Setup {
     /// The URL of each region's own Redis. {region} stands for the region's name.
     #[arg(long, value_name = "URL")]
     redis: GivenUrl,
-    /// The policy file. Default: an example, with 5 requests a minute for each API key.
+    /// The policy file, to which the policy for adapters is added. Default: an example, with 5 requests a minute for each API key.
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
     /// Write values for the Helm chart and a Secret, in place of files for machines.
@@ -87,10 +93,12 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     if known.is_empty() {
         create_folder(&out.join("ca"), |folder| certs::write_ca(folder, None))?;
         for name in ["secret", "admin-token"] {
-            let [high, low]: [u128; 2] = rand::random();
-            create(&out.join(name), &format!("{high:032x}{low:032x}\n"))?;
+            create(&out.join(name), &random_secret())?;
         }
     }
+    // Directories from earlier versions have no service token yet.
+    create(&out.join(SERVICE_TOKEN_FILE), &random_secret())?;
+    let service_token = &read(&out.join(SERVICE_TOKEN_FILE))?;
     let authority = Authority::read(&out.join("ca")).map_err(CliError::usage)?;
     let (secret, token) = (read(&out.join("secret"))?, read(&out.join("admin-token"))?);
     create(&out.join(POLICIES_FILE), &policies)?;
@@ -101,7 +109,8 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     for (region, redis) in new.iter().zip(&urls) {
         let cert = authority.sign(*region).map_err(CliError::usage)?;
         let (ca, secret, token) = (authority.cert_pem(), &secret, &token);
-        let files = RegionFiles { region, all: &all, ca, cert: &cert, secret, token, redis };
+        let files =
+            RegionFiles { region, all: &all, ca, cert: &cert, secret, token, service_token, redis };
         let files = if args.helm { files.for_helm() } else { files.for_machines(&policies) };
         create_folder(&out.join(region.as_str()), |folder| {
             files.iter().try_for_each(|(name, text)| create(&folder.join(name), text))
@@ -109,6 +118,11 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     }
     output::line(&texts::next_steps(out, &new, args.helm, new.len() < all.len()));
     Ok(Exit::Done)
+}
+
+fn random_secret() -> String {
+    let [high, low]: [u128; 2] = rand::random();
+    format!("{high:032x}{low:032x}\n")
 }
 
 /// The URL of a region's Redis. Errors do not repeat it, since it may have a password.
@@ -179,23 +193,52 @@ fn with_new_regions(
 fn read_policies(args: &Setup) -> Result<String, CliError> {
     let earlier = Some(args.out.join(POLICIES_FILE)).filter(|path| path.exists());
     let Some(path) = earlier.as_ref().or(args.policies.as_ref()) else {
-        return Ok(crate::dev::EXAMPLE_POLICIES.into());
+        return Ok(example_policies());
     };
     let text = read(path)?;
-    if args.policies.as_deref().map(read).transpose()?.is_some_and(|given| given != text) {
+    let text = if earlier.is_some() { text } else { with_adapters(text) };
+    let given = args.policies.as_deref().map(read).transpose()?;
+    if given.is_some_and(|given| given != text && with_adapters(given) != text) {
         return Err(CliError::usage(format_args!(
             "{} has other policies than --policies, and all regions need the same: replace it, or leave --policies out",
             path.display()
         )));
     }
-    let policies = tidegate_core::policy::PolicySet::parse(&text).map_err(|mistakes| {
+    let policies = PolicySet::parse(&text).map_err(|mistakes| {
         let lines: Vec<_> = mistakes.iter().map(|one| one.in_source(path.display())).collect();
         CliError::usage(lines.join("\n"))
     })?;
-    for warning in policies.warnings(true) {
+    for warning in policies.warnings(true).into_iter().chain(adapter_warning(&policies)) {
         print_error(&format_args!("warning: {}: {warning}", path.display()));
     }
     Ok(text)
+}
+
+/// Appends the policy for adapters, unless the file already serves them or would become invalid.
+fn with_adapters(text: String) -> String {
+    let extended = format!("{text}{ADAPTERS_POLICY}");
+    let is_needed = PolicySet::parse(&text).is_ok_and(|policies| !serves_adapters(&policies));
+    if is_needed && PolicySet::parse(&extended).is_ok() { extended } else { text }
+}
+
+fn serves_adapters(policies: &PolicySet) -> bool {
+    policies
+        .matching(&ADAPTER_CHECK)
+        .any(|policy| policy.request_limits && !policy.is_anonymous(&ADAPTER_CHECK))
+}
+
+/// Explains what to change if adapters would not work with these policies.
+fn adapter_warning(policies: &PolicySet) -> Option<String> {
+    if !serves_adapters(policies) {
+        return Some(format!("to use adapters, add this policy:{ADAPTERS_POLICY}"));
+    }
+
+    let catch_all =
+        policies.matching(&ADAPTER_CHECK).find(|policy| policy.is_anonymous(&ADAPTER_CHECK))?;
+    Some(format!(
+        r#"policy "{}" counts all checks from adapters as one caller: if you use adapters, add `adapter = {{ not = "**" }}` to its `match`"#,
+        catch_all.name
+    ))
 }
 
 fn read(path: &Path) -> Result<String, CliError> {

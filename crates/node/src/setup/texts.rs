@@ -14,6 +14,7 @@ pub(super) struct RegionFiles<'a> {
     pub(super) cert: &'a NodeCert,
     pub(super) secret: &'a str,
     pub(super) token: &'a str,
+    pub(super) service_token: &'a str,
     pub(super) redis: &'a str,
 }
 
@@ -42,6 +43,7 @@ impl RegionFiles<'_> {
             ("secret", self.secret.into()),
             (redis, self.redis.into()),
             (token, self.token.into()),
+            ("service-token", self.service_token.into()),
         ]
     }
 
@@ -59,6 +61,7 @@ policies = "policies.toml"
 http = "{any}:8080"  # checks
 admin = "{any}:9090" # metrics, the console, and commands
 admin_token_file = "admin-token"
+token_file = "service-token"
 health = true # /readyz for load balancers, also on port 8080
 
 [store]
@@ -88,7 +91,9 @@ secret_file = "secret"
             r#"region: "{region}"
 replicaCount: 2
 store: {{ kind: redis, existingSecret: tidegate }}
-tokens: {{ operators: {{ existingSecret: tidegate }} }}
+tokens:
+  operators: {{ existingSecret: tidegate }}
+  gateways: {{ existingSecret: tidegate, existingSecretKey: service-token }}
 cluster:
   enabled: true
   existingSecret: tidegate
@@ -147,5 +152,10 @@ pub(super) fn next_steps(
             "This is a new cluster. Keep {out} safe: a further region needs the same --out, and {out}/ca/ca.key can sign for any region."
         )
     };
-    format!("Wrote the files of {} to {out}.\n{start}\n{last}", names.join(", "))
+    let host = if is_helm { "tidegate" } else { "LOCAL-NODE" };
+    let adapters = format!(
+        "Point your app's adapter at the nodes in its region:\n\n  \
+         export TIDEGATE_URL=http://{host}:8080 TIDEGATE_TOKEN=$(head -1 '{out}/service-token')\n"
+    );
+    format!("Wrote the files of {} to {out}.\n{start}\n{adapters}\n{last}", names.join(", "))
 }

@@ -1,6 +1,10 @@
 //! Refunds of admitted requests, by nodes and by the central limiter alike.
 
-use tidegate_core::{check::CheckSubject, store::StoreReply, time::WindowId};
+use tidegate_core::{
+    check::{CheckOptions, CheckSubject},
+    store::StoreReply,
+    time::WindowId,
+};
 
 use super::{Refund, SimEvent, Simulation};
 use crate::{
@@ -74,8 +78,9 @@ impl Simulation<'_> {
         let attributes = borrowed(&self.subjects.all[subject].attributes);
         let request = CheckSubject { attributes: &attributes, cost };
         let (policies, mono) = (self.policies(now, node), here.mono(now));
+        let options = CheckOptions::default();
         let planned =
-            here.engine.plan_caller_refund(policies, &SECRET, mono, &request, window_id, None);
+            here.engine.plan_caller_refund(policies, &SECRET, mono, &request, window_id, &options);
         let Some((command, ticket)) = planned else { return };
         let records: Vec<_> =
             command.operations.iter().map(|operation| (operation.key, window_id)).collect();

@@ -96,6 +96,8 @@ impl StoreError {
             Self::new(StoreFailure::Record, clean)
         } else if message.contains("READONLY") {
             Self::of_replica()
+        } else if message.contains("request limits have filled") {
+            Self::new(StoreFailure::Full, clean)
         } else if message.contains("OOM") {
             Self::refused(format!("{FULL}: {clean}"))
         } else if is_of_a_proxy(message) {

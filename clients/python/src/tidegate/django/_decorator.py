@@ -14,7 +14,7 @@ from .._attributes import Key, key_text
 from .._client import OnFailure
 from .._decision import Decision
 from .._log import ThrottledLog
-from .._rate import Rate
+from .._rate import Rate, adapter_attributes
 from . import _compat
 from ._guard import Check, Plan, View, attributes_of, guard
 from ._settings import load_function, load_on_failure
@@ -41,7 +41,7 @@ def ratelimit(
     cost: int | Callable[[HttpRequest], int] = 1,
     on_failure: str | Callable[[HttpRequest], OnFailure] | None = None,
 ) -> Callable[[V], V]:
-    """Limits a view by the node's policy for `rate`, or else by the policies for its route."""
+    """Limits a view to `rate`, or else by the policies for its route."""
     if callable(group):
         raise ImproperlyConfigured("write @ratelimit(...), with parentheses")
     if rate is not None and key is None:
@@ -81,7 +81,8 @@ def ratelimit(
         if limit is None:
             return BLOCKED
         counter = f"{_compat.counter_prefix()}{name}/{','.join(methods)}/{identify(name, request)}"
-        return Check(limit.attributes(counter), units, mode, limit)
+        attributes = adapter_attributes("django-ratelimit", f"{limit}/{counter}")
+        return Check(attributes, units, mode, limit.limits())
 
     def decorate(view: V) -> V:
         guarded = guard(

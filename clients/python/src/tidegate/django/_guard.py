@@ -9,10 +9,11 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.http import HttpRequest, HttpResponseBase
 
 from .._attributes import Key, request_attributes
+from .._calls import Limits
 from .._client import OnFailure
 from .._decision import Decision
 from .._proxies import AddressError, address_error, asgi_peer, parse_address
-from .._rate import Rate
+from .._rate import require_setup
 from ._release import defer_release
 from ._settings import current_settings
 
@@ -25,15 +26,19 @@ class Check(NamedTuple):
     attributes: dict[str, str]
     cost: int
     on_failure: OnFailure
-    rate: Rate | None = None
+    limits: Limits = None
 
     def send(self) -> Decision:
         client = current_settings().client
-        return client.check(self.attributes, self.cost, on_failure=self.on_failure)
+        return client.check(
+            self.attributes, self.cost, on_failure=self.on_failure, limits=self.limits
+        )
 
     async def asend(self) -> Decision:
         client = current_settings().client
-        return await client.acheck(self.attributes, self.cost, on_failure=self.on_failure)
+        return await client.acheck(
+            self.attributes, self.cost, on_failure=self.on_failure, limits=self.limits
+        )
 
 
 Plan = Check | Decision | None
@@ -131,8 +136,8 @@ def _is_async(view: View) -> bool:
 
 def _apply(decision: Decision, check: Plan, request: Any, block: bool) -> bool:
     """Stores the decision in the request. Returns whether the view may run."""
-    if isinstance(check, Check) and check.rate and decision.answer:
-        check.rate.require_limit(decision.answer["limits"])
+    if isinstance(check, Check) and check.limits:
+        require_setup(decision)
     request.tidegate = decision
     request.limited = getattr(request, "limited", False) or not decision.allowed
     return decision.allowed or (not block and decision.outcome != "invalid")

@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 from .._client import Client, OnFailure
 from .._decision import PROBLEM_TYPE, Decision
 from .._proxies import TrustedProxies
+from .._rate import environment_options
 
 
 class Settings:
@@ -73,10 +74,11 @@ def load_function(option: object) -> Any:
 @cache
 def current_settings() -> Settings:
     options = getattr(settings, "TIDEGATE", None)
-    if options is None:
+    defaults = environment_options()
+    if options is None and "url" not in defaults:
         raise ImproperlyConfigured('add the setting TIDEGATE = {"url": "http://127.0.0.1:8080"}')
     try:
-        return Settings(**options)
+        return Settings(**{**defaults, **(options or {})})
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"TIDEGATE: {error}") from error
 

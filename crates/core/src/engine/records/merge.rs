@@ -24,7 +24,7 @@ use crate::{
     },
     engine::{DueCommand, StoreResult},
     guard::{Guard, GuardFamily},
-    ids::{Key, RegionNumber, Session},
+    ids::{Key, LimitId, RegionNumber, Session},
     partition::key_hash,
     policy::{Counting, LimitShape, PolicySet},
     replication::ReceivedChanges,
@@ -83,9 +83,11 @@ impl MergeTicket {
         Self { bucket, merges, load: 0 }
     }
 
-    /// Whether any of its records belongs to a `strict` limit.
-    pub(crate) fn has_strict(&self) -> bool {
-        self.merges.iter().any(|(change, _)| change.shape.is_strict())
+    /// Whether a full store's rejection means that `strict` records do not fit. Ad hoc limits run out of space
+    /// earlier, so a batch with one proves nothing until it has been split.
+    pub(crate) fn blocks_strict_recovery(&self) -> bool {
+        let shapes = || self.merges.iter().map(|(change, _)| &change.shape);
+        shapes().any(LimitShape::is_strict) && !shapes().any(|shape| shape.limit.is_ad_hoc())
     }
 }
 
@@ -380,6 +382,7 @@ impl<G: GuardFamily> Records<G> {
             }
             // A ban has a level without any use.
             let is_recent = change.kind == ChangeKind::Fresh
+                && change.shape.limit != LimitId::AD_HOC_BAN
                 && found.is_none_or(|(policy, _)| !policy.is_ban())
                 && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
             self.merge_operation(change, is_recent, now)

@@ -20,8 +20,7 @@ const LASTS_MIN: Micros = Micros::from_secs(5);
 const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 
 impl<G: GuardFamily> Records<G> {
-    /// Handles a page of the pass `pass`; `None` if it could not be read. Limits that no policy has are left out, such as
-    /// those that come with requests: a record does not have its window.
+    /// Handles a page of the pass `pass`; `None` if it could not be read. Records of removed limits are skipped.
     pub(crate) fn handle_page(
         &self,
         policies: &PolicySet,
@@ -50,6 +49,7 @@ impl<G: GuardFamily> Records<G> {
 
         let mut changes = Vec::new();
         for (key, record) in records {
+            let policies = policies.for_key(key, Some(record.quantity));
             let Some((policy, usual)) = policies.limit(key.limit) else { continue };
             let Ok(limit) = usual.with_quantity(record.quantity) else { continue };
             let lasts = limit.refill_time().max(limit.window.usual_length());

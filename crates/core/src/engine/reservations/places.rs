@@ -106,6 +106,7 @@ fn restore_operation(
     cluster: ClusterTime,
 ) -> Option<Operation> {
     let charged = open.reservation.charged.get(at)?;
+    let policies = policies.for_key(charged.key, None);
     let (_, limit) = policies.limit(charged.key.limit)?;
     let id = open.reservation.id;
     // A place lasts at most as long as its limit allows.

@@ -1,5 +1,6 @@
 //! Bans, and the resets that lift them.
 use super::*;
+use crate::policy::RequestLimit;
 
 const MINUTE: Micros = Micros::from_secs(60);
 
@@ -216,4 +217,61 @@ fn a_canary_enforces_bans_but_starts_none_that_would_survive_its_rollback() {
 
     world.policies = stable;
     assert!(world.ask(0, "innocent", 1));
+}
+
+/// A policy that accepts request limits. Its own limit, `l`, has a ban of a minute.
+fn request_limit_policy() -> String {
+    global(100, "eventual", "window = '10s'\nban = '1m'")
+        .replace("key =", "request_limits = true\nkey =")
+}
+
+fn request_limit(name: &str, ban: &str) -> RequestLimit {
+    RequestLimit {
+        name: name.into(),
+        quantity: 5,
+        window: Some("10s".into()),
+        ban: Some(ban.into()),
+        ..RequestLimit::default()
+    }
+}
+
+#[test]
+fn a_request_limit_validates_its_ban() {
+    let policies = PolicySet::parse(&request_limit_policy()).unwrap();
+    let invalid_field =
+        |limit| policies.resolve_limits(&[], &[limit]).err().map(|error| error.field);
+
+    for (name, ban) in [("new", "1ms"), ("new", "400d"), ("l", "60s")] {
+        assert_eq!(invalid_field(request_limit(name, ban)), None, "{name} {ban}");
+    }
+    for (name, ban) in [("new", "0s"), ("new", "401d"), ("new", "month"), ("l", "2m")] {
+        assert_eq!(invalid_field(request_limit(name, ban)), Some("ban"), "{name} {ban}");
+    }
+
+    let concurrency =
+        RequestLimit { algorithm: Some("concurrency".into()), ..request_limit("new", "1m") };
+    assert_eq!(invalid_field(concurrency), Some("ban"));
+}
+
+#[test]
+fn a_request_limits_ban_outlasts_its_window_in_all_regions() {
+    let mut world = World::of(&request_limit_policy(), &[EU, US]);
+    let denial = |world: &mut World, node, name, cost| {
+        let limits = [request_limit(name, "30s")];
+        let options = CheckOptions { limits: &limits, ..CheckOptions::default() };
+        world.check_with(node, cost, &options).reason
+    };
+    assert_eq!(denial(&mut world, 0, "login", 5), None);
+    assert_eq!(denial(&mut world, 0, "login", 1), Some(Reason::Banned));
+
+    world.run(29_000);
+    for node in 0..2 {
+        assert_eq!(denial(&mut world, node, "login", 1), Some(Reason::Banned));
+        assert_eq!(denial(&mut world, node, "search", 1), None);
+    }
+
+    world.run(1_100);
+    for node in 0..2 {
+        assert_eq!(denial(&mut world, node, "login", 1), None);
+    }
 }

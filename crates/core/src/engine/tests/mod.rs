@@ -563,7 +563,7 @@ impl World {
             self.now,
             &subject,
             window_id,
-            name,
+            &CheckOptions { idempotency_key: name, ..CheckOptions::default() },
         )?;
         let result = self.apply(at, &command);
         Some(self.nodes[at].handle_caller_refund(self.now, ticket, &result))

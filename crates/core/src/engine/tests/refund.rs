@@ -18,7 +18,7 @@ fn plan_refund(world: &World, cost: u64) -> (StoreCommand, CallerRefundTicket) {
         world.now,
         &subject,
         HOUR,
-        None,
+        &CheckOptions::default(),
     );
     planned.expect("the window is known")
 }

@@ -8,7 +8,7 @@ use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc
 
 use super::{Algorithm, Consistency, Limit, OnStoreFailure, Policy, Scope, load::limit_id};
 use crate::{
-    ids::{Caller, CallerHasher, Secret},
+    ids::{Caller, CallerHasher, LimitId, Secret},
     time::Micros,
 };
 
@@ -235,11 +235,14 @@ impl Domain {
         if let Some(policy) = self.by_rate.get(&(rate, refuses)) {
             return Some(Arc::clone(policy));
         }
-        let policy = self.settings.policy(&self.name, rate, refuses)?;
-        let limit = policy.limit(0);
+        let mut policy = self.settings.policy(&self.name, rate, refuses)?;
+        let limit = &mut policy.limits[0];
         let is_known = self.policy.limits.iter().any(|known| known.id == limit.id);
-        (is_known || !limit.is_strict())
-            .then(|| Arc::new(Policy { is_ad_hoc: !is_known, ..policy }))
+        if !is_known && limit.is_eventual() {
+            // Anti-entropy cannot find this window in the tree.
+            limit.id = LimitId::AD_HOC;
+        }
+        (is_known || !limit.is_strict()).then(|| Arc::new(policy))
     }
 
     fn hasher(&self, secret: &Secret) -> CallerHasher {

@@ -382,7 +382,7 @@ fn check_global(fields: &Fields<'_>, algorithm: Algorithm) -> Option<()> {
 }
 
 /// The field that keeps a limit with this algorithm from being global, and the reason with its remedy.
-fn why_not_global(algorithm: Algorithm) -> Option<(&'static str, &'static str)> {
+pub(super) fn why_not_global(algorithm: Algorithm) -> Option<(&'static str, &'static str)> {
     Some(match algorithm {
         Algorithm::SlidingLog => (
             "algorithm",

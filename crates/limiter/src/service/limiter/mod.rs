@@ -17,7 +17,7 @@ use tidegate_core::{
     },
     engine::{Engine, EngineStatus, UpdateAnswer},
     ids::{Caller, Secret},
-    policy::{Attributes, CheckBudget, PolicySet},
+    policy::{Attributes, CheckBudget, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
     store_guard::{CallPriority, StoreFailure},
     time::{Micros, MonoTime},
@@ -533,8 +533,12 @@ impl RateLimiter for Limiter {
         self.0.recent.of(caller)
     }
 
-    async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
-        let options = CheckOptions::default();
+    async fn usage(
+        &self,
+        attributes: &Attributes<'_>,
+        limits: &[RequestLimit],
+    ) -> Result<Decision, UsageError> {
+        let options = CheckOptions { limits, ..CheckOptions::default() };
         let subjects = &[CheckSubject { attributes, cost: 1 }];
         let (now, purpose) = (self.0.clock.now(), Purpose::Usage);
         let check = PendingCheck { now, subjects, purpose, options: &options, span: None };

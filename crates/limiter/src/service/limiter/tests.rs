@@ -55,7 +55,7 @@ fn limiter() -> Limiter {
 }
 
 async fn used(limiter: &Limiter, user: &str) -> u64 {
-    limiter.usage(&[("route", "/plain"), ("user", user)]).await.unwrap().limits[0].used
+    limiter.usage(&[("route", "/plain"), ("user", user)], &[]).await.unwrap().limits[0].used
 }
 
 #[tokio::test]

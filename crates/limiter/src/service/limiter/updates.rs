@@ -73,23 +73,18 @@ impl Limiter {
         &self,
         request: RefundRequest<'_>,
     ) -> Result<u64, SettleError> {
-        let RefundRequest { attributes, cost, window, idempotency_key } = request;
+        let RefundRequest { attributes, cost, window, limits, idempotency_key } = request;
         let inner = &self.0;
         let (policies, secret) = (self.policies(), self.secret());
         let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
         // The largest amount would reset the caller.
         let subject = CheckSubject { attributes, cost: cost.min(COST_MAX - 1) };
         let now = inner.clock.now();
+        let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
         // A refund has the bounds of a check.
-        CheckLimits::find(&policies, &secret, &[subject], &CheckOptions::default())?;
-        let planned = inner.engine.plan_caller_refund(
-            &policies,
-            &secret,
-            now,
-            &subject,
-            window,
-            idempotency_key,
-        );
+        CheckLimits::find(&policies, &secret, &[subject], &options)?;
+        let planned =
+            inner.engine.plan_caller_refund(&policies, &secret, now, &subject, window, &options);
         let (command, ticket) = planned.ok_or(SettleError::NotFound)?;
         match self.run_refund(command, ticket).await {
             CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),

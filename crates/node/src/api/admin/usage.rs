@@ -97,7 +97,7 @@ async fn by_attributes(
     report.add_callers(queries, &callers).await?;
 
     let limiter = queries.limiter();
-    let mut decision = limiter.usage(attributes).await.map_err(to_problem)?;
+    let mut decision = limiter.usage(attributes, &[]).await.map_err(to_problem)?;
     decision
         .limits
         .retain(|verdict| callers.iter().all(|caller| caller.policy.name != verdict.policy.name));

@@ -116,7 +116,7 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .route("/v1/authorize", any(authorize::any::<L>))
         .route("/v1/authorize/", any(authorize::any::<L>))
         .route("/v1/authorize/{*path}", any(authorize::any::<L>))
-        .route("/v1/usage", get(usage::get::<L>))
+        .route("/v1/usage", get(usage::get::<L>).post(usage::post::<L>))
         .route("/v1/reserve", post(reserve::reserve::<L>))
         .route("/v1/report", post(reserve::report::<L>))
         .route("/v1/settle", post(reserve::settle::<L>))

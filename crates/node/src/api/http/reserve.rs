@@ -160,6 +160,7 @@ pub(crate) async fn refund<L: RateLimiter>(
 ) -> Result<Response, HttpProblem> {
     const SPAN: &str = "rate_limit.refund";
     let access = api.authorize_refund(request.headers(), peer_of(&request));
+    let limits_access = api.require_any_token(request.headers(), None).map(drop);
     let trace = api.trace(request.headers());
     let (key, body) = key_and_body(request).await?;
     if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
@@ -178,16 +179,16 @@ pub(crate) async fn refund<L: RateLimiter>(
     // A reservation proves its own charge. Attributes prove nothing, so they need a token.
     let actor = access?;
     let (body, [label]) = json::check_with(&body, [&LABEL])?;
-    let message = "is not supported in a refund: reserve and settle instead";
-    let CheckBody { pairs, cost, costs, .. } =
-        body.if_allowed(|| Err(HttpProblem::field("limits", message)))?;
+    let CheckBody { pairs, cost, costs, limits } = body.if_allowed(|| limits_access)?;
     if !costs.is_empty() {
+        let message = "is not supported in a refund: reserve and settle instead";
         return Err(HttpProblem::field("costs", message));
     }
     let refund = RefundRequest {
         attributes: &borrowed(&pairs),
         cost,
         window: WindowId(label),
+        limits: &limits,
         idempotency_key: key.as_deref(),
     };
     let charged = traced(trace, SPAN, api.refund(&actor, refund)).await?;

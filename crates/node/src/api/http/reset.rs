@@ -8,6 +8,7 @@ use axum::{
     response::Response,
 };
 use serde::{Deserialize, Serialize};
+use tidegate_core::check::{LIMITS_MAX, PlanError};
 use tidegate_limiter::RateLimiter;
 use tidegate_listener::{
     body::{self, BODY_BYTES_MAX},
@@ -15,7 +16,7 @@ use tidegate_listener::{
     response,
 };
 
-use super::{Api, access::peer_of, errors::to_problem, parse_body};
+use super::{Api, access::peer_of, errors::to_problem, json::LimitObject, parse_body};
 use crate::{api::choice::choose_one, audit::AuditEvent};
 
 /// One limit of one caller.
@@ -28,6 +29,9 @@ struct ResetBody {
     policy: Option<String>,
     /// The name of the limit.
     limit: String,
+    /// The limits that come with the caller's checks.
+    #[serde(default)]
+    limits: Vec<LimitObject>,
 }
 
 /// The limit under which the caller starts anew.
@@ -46,12 +50,22 @@ pub(super) async fn post<L: RateLimiter>(
     let access = api.require_any_token(request.headers(), peer_of(&request));
     let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
     let actor = access?;
-    let ResetBody { attributes, policy, limit } = parse_body(&body)?;
+    let ResetBody { attributes, policy, limit, limits } = parse_body(&body)?;
+    if limits.len() > LIMITS_MAX {
+        return Err(HttpProblem::field("limits", format!("at most {LIMITS_MAX} are allowed")));
+    }
+    let limits: Vec<_> = limits.into_iter().map(Into::into).collect();
     let attributes: Vec<_> = attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
-    let in_force = api.limiter.policies();
-    let chosen = choose_one(&in_force, &attributes, policy.as_deref(), Some(&limit))?;
 
-    let usage = api.limiter.usage(&attributes).await.ok();
+    let in_force = api.limiter.policies();
+    let resolved = in_force
+        .resolve_limits(&attributes, &limits)
+        .map_err(|error| to_problem(PlanError::RequestLimit(error.into())))?;
+    let ad_hoc = resolved.iter().filter(|policy| policy.limit(0).id.is_ad_hoc());
+    let candidates = in_force.matching(&attributes).chain(ad_hoc);
+    let chosen = choose_one(candidates, &attributes, policy.as_deref(), Some(&limit))?;
+
+    let usage = api.limiter.usage(&attributes, &limits).await.ok();
     let event = AuditEvent::reset(chosen, &api.limiter.secret(), usage.as_ref());
     actor.track(&[event], api.limiter.reset(chosen)).await.map_err(to_problem)?;
     Ok(response::json(

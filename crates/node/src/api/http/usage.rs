@@ -1,4 +1,4 @@
-//! `GET /v1/usage`: how much a caller has used, without charging anything.
+//! `/v1/usage`: how much a caller has used, without charging anything.
 
 use std::sync::Arc;
 
@@ -11,13 +11,17 @@ use serde::{Serialize, Serializer};
 use tidegate_core::{
     check::{Decision, LimitVerdict, RegionUse},
     ids::Caller,
-    policy::{Attributes, Policy},
+    policy::{Attributes, Policy, RequestLimit},
     time::Micros,
 };
 use tidegate_limiter::{RateLimiter, RecentCheck};
-use tidegate_listener::{problem::HttpProblem, response};
+use tidegate_listener::{
+    body::{self, BODY_BYTES_MAX},
+    problem::HttpProblem,
+    response,
+};
 
-use super::{Api, answer, attributes::borrowed, errors::to_problem, query};
+use super::{Api, answer, attributes::borrowed, errors::to_problem, json, query};
 
 /// The most recent checks in one answer, for each policy.
 const RECENT_MAX: usize = 10;
@@ -124,10 +128,28 @@ pub(crate) async fn get<L: RateLimiter>(
     if query.cost.is_some() {
         return Err(HttpProblem::field("cost", "a query for usage has no cost: leave it out"));
     }
-    let attributes = borrowed(&query.attributes);
-    let decision = api.limiter.usage(&attributes).await.map_err(to_problem)?;
+    respond(&api, &borrowed(&query.attributes), &[]).await
+}
+
+/// Takes the body of a check, because a query string cannot carry `limits`.
+pub(crate) async fn post<L: RateLimiter>(
+    State(api): State<Arc<Api<L>>>,
+    request: Request,
+) -> Result<Response, HttpProblem> {
+    let access = api.authenticate(&request.headers().into());
+    let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
+    let check = json::check(&body)?.if_allowed(|| access)?;
+    respond(&api, &borrowed(&check.pairs), &check.limits).await
+}
+
+async fn respond<L: RateLimiter>(
+    api: &Api<L>,
+    attributes: &Attributes<'_>,
+    limits: &[RequestLimit],
+) -> Result<Response, HttpProblem> {
+    let decision = api.limiter.usage(attributes, limits).await.map_err(to_problem)?;
     let recent = |caller| api.limiter.recent_checks(caller);
-    let usage = Usage::new(api.region.as_str(), &decision, &attributes, recent);
+    let usage = Usage::new(api.region.as_str(), &decision, attributes, recent);
     Ok(response::json(StatusCode::OK, &usage))
 }
 

@@ -239,10 +239,14 @@ impl Overlay<'_> {
         if let Some(("unix" | "redis+unix", socket)) = servers.split_once("://") {
             return self.redis_socket_url(socket);
         }
+        let servers = match merge_server_urls(&servers.replace(", ", ",")) {
+            Ok(merged) => merged,
+            Err(message) => return environment.refuse(NAME, message),
+        };
         // The store's messages advise schemes such as rediss-cluster://, so these work here too.
         let (scheme, servers) = servers.split_once("://").unwrap_or(("", &servers));
         let has_tls = environment.is_on("REDIS_TLS") || scheme.starts_with("rediss");
-        let servers = super::with_host(servers).replace(", ", ",");
+        let servers = super::with_host(servers);
         let (kind, servers) = match environment
             .word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"])
         {
@@ -328,4 +332,35 @@ fn namespace(prefix: &str) -> String {
         }
     }
     name
+}
+
+/// Rewrites a list whose servers are URLs as one URL: `main,redis://a:1,redis://b:2` becomes `redis://main,a:1,b:2`.
+fn merge_server_urls(list: &str) -> Result<String, &'static str> {
+    if !list.contains(",redis://") && !list.contains(",rediss://") {
+        return Ok(list.to_owned());
+    }
+
+    let mut scheme = "redis";
+    let mut shared_login = None;
+    let mut addresses = Vec::new();
+    for entry in list.split(',') {
+        let server = match entry.split_once("://") {
+            None => entry,
+            Some(("redis", server)) => server,
+            Some(("rediss", server)) => {
+                scheme = "rediss";
+                server
+            }
+            Some(_) => return Err("each server must be host:port, or a redis:// or rediss:// URL"),
+        };
+
+        let (login, address) = server.split_at(server.rfind('@').map_or(0, |at| at + 1));
+        if *shared_login.get_or_insert(login) != login {
+            return Err(
+                "move the credentials from this list to REDIS_AUTH, or to REDIS_SENTINEL_AUTH for sentinels",
+            );
+        }
+        addresses.push(address.trim_end_matches("/0").trim_end_matches('/'));
+    }
+    Ok(format!("{scheme}://{}{}", shared_login.unwrap_or_default(), addresses.join(",")))
 }

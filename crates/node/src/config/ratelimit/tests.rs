@@ -50,6 +50,9 @@ fn the_variables_for_redis_become_a_url() {
         ("REDIS_URL=main,a:1 REDIS_TYPE=sentinel REDIS_TLS=1", "rediss-sentinel://a:1/main"),
         ("REDIS_URL=redis-proxy://a:1 REDIS_AUTH=p", "redis-proxy://:p@a:1"),
         ("REDIS_URL=/run/r?.sock REDIS_SOCKET_TYPE=unix REDIS_AUTH=p", "unix://:p@/run/r%3F.sock"),
+        ("REDIS_URL=m,redis://a:1,redis://b:2 REDIS_TYPE=sentinel", "redis-sentinel://a:1,b:2/m"),
+        ("REDIS_URL=a:1,rediss://b:2/ REDIS_TYPE=cluster", "rediss-cluster://a:1,b:2"),
+        ("REDIS_URL=redis://:p@a/0,redis://:p@b/0 REDIS_TYPE=cluster", "redis-cluster://:p@a,b"),
         ("REDIS_URL=r:1 REDIS_SOCKET_TYPE=unix", "redis://r:1"),
         ("REDIS_URL=a:1,b:2 REDIS_TYPE=CLUSTER REDIS_TLS=True", "rediss-cluster://a:1,b:2"),
     ] {
@@ -96,6 +99,7 @@ fn a_mistake_names_its_variable_and_no_password() {
         ("REDIS_URL=", "REDIS_URL"),
         ("REDIS_URL=/run/redis.sock REDIS_TLS=true", "REDIS_URL"),
         ("REDIS_AUTH_FILE=/missing", "REDIS_AUTH_FILE"),
+        ("REDIS_URL=m,redis://:hidden@a:1 REDIS_TYPE=sentinel", "REDIS_URL"),
         ("REDIS_URL=r:port", "REDIS_URL"),
         ("REDIS_TYPE=SENTINEL", "REDIS_URL"),
         ("REDIS_TLS=true REDIS_TLS_CLIENT_CERT=/c", "REDIS_TLS_CLIENT_CERT"),

@@ -159,7 +159,7 @@ async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
     );
     stop.send(()).unwrap();
     time::timeout(TIMEOUT, eu_running).await.expect("it ends in time").unwrap().unwrap();
-    assert_eq!(us_status.control.limiter().usage(&CALLER).await.unwrap().limits[0].used, 7);
+    assert_eq!(us_status.control.limiter().usage(&CALLER, &[]).await.unwrap().limits[0].used, 7);
     us_running.abort();
 }
 

@@ -31,6 +31,7 @@ local function charge_all(stream, key)
     local expiry = needed_expiry > stored_expiry and needed_expiry or stored_expiry
     local needed, level, passes = cost > 0 and cost or 1, '', nil
     if is_refused then cost = 0 end
+    if found == '' and cost > 0 and not accepts_caller(hash, caller) then return end
 
     if basis == BUCKET then
       local _, capacity, unit, drain, tick

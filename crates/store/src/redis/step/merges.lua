@@ -23,6 +23,7 @@ local function merge_all(stream, key)
     local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
       read_plain(hash, caller, 0)
     if not found or tag ~= present_tag or window_id + 1 < own_window_id then return nil end
+    if found == '' and not accepts_caller(hash, caller) then return nil end
     -- Only the general step knows whether a window is full.
     if #found >= MAX_ENTRIES * ENTRY_BYTES then return nil end
 

@@ -15,6 +15,31 @@ local function list_part(hash, list)
   redis.pcall('ZADD', list, number, number)
 end
 
+-- Whether a hash belongs to `LimitId::AD_HOC` or `LimitId::AD_HOC_BAN`.
+local function is_ad_hoc(hash)
+  return string.sub(hash, -12, -5) == '7fffff80'
+end
+
+-- Whether a hash accepts a new caller. Ad hoc limits leave the last quarter of `maxmemory` to configured ones, and are
+-- bounded even on a server that does not report one.
+local is_memory_low
+local function accepts_caller(hash, caller)
+  if not is_ad_hoc(hash) then return true end
+  local MAX_FIELDS, PURGE_ONE_IN = 128, 16
+  if is_memory_low == nil then
+    local _, info = pcall(redis.call, 'INFO', 'memory')
+    local used, limit = string.match(tostring(info), 'used_memory:(%d+).-\nmaxmemory:([1-9]%d*)')
+    is_memory_low = used ~= nil and tonumber(used) > 0.75 * tonumber(limit)
+  end
+  if not is_memory_low and redis.call('HLEN', hash) < MAX_FIELDS then return true end
+
+  -- Only writes purge otherwise, so a full hash would stay full.
+  if (string.byte(caller) + floor(now / 1000000)) % PURGE_ONE_IN == 0 then
+    purge(hash, redis.call('HSCAN', hash, '0', 'COUNT', MAX_FIELDS)[2])
+  end
+  return false
+end
+
 -- Keeps a hash until a caller's `expiry`. A usual record of its limit would expire at `usual`. The hash enters `list`,
 -- if given.
 local function keep_part(hash, caller, expiry, usual, list)
@@ -56,6 +81,7 @@ local function write_record(hash, caller, value, stored_expiry, expiry, usual)
   if expiry == stored_expiry then return end
   local period = ceil(expiry / PERIOD_SECONDS)
   if period > ceil(stored_expiry / PERIOD_SECONDS) then
-    keep_part(hash, caller, period * PERIOD_SECONDS, usual, KEYS[2])
+    -- Ad hoc limits mix windows in one hash, and a long one must not delay the purging of the others.
+    keep_part(hash, caller, period * PERIOD_SECONDS, is_ad_hoc(hash) and 0 or usual, KEYS[2])
   end
 end

@@ -23,7 +23,8 @@ use tidegate_listener::problem::{FieldErrors, HttpProblem};
 use super::attributes::{AttributePairs, excerpt};
 
 pub(super) use costs::UnitCosts;
-use value::{Leaf, LimitObject, Text};
+pub(super) use value::LimitObject;
+use value::{Leaf, Text};
 
 mod costs;
 mod value;

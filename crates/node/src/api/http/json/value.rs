@@ -21,13 +21,19 @@ pub(crate) struct LimitObject {
     algorithm: Option<String>,
     /// The size of a bucket.
     burst: Option<u64>,
+    /// How long a caller who exceeds the limit is denied, such as `15m`.
+    ban: Option<String>,
+    /// `global` or `region`.
+    scope: Option<String>,
     /// The policy's name, if several could be meant.
     policy: Option<String>,
 }
 
 impl From<LimitObject> for RequestLimit {
-    fn from(LimitObject { name, quantity, window, algorithm, burst, policy }: LimitObject) -> Self {
-        Self { policy, name, quantity, window, algorithm, burst }
+    fn from(
+        LimitObject { name, quantity, window, algorithm, burst, ban, scope, policy }: LimitObject,
+    ) -> Self {
+        Self { policy, name, quantity, window, algorithm, burst, ban, scope }
     }
 }
 

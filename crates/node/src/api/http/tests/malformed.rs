@@ -208,7 +208,6 @@ async fn unknown_paths_and_methods_are_problems() {
     assert_eq!(refused_post("/check", "{}").await, (405, vec![]));
     assert_eq!(head_of("/check?api_key=k").await, 405, "a HEAD would charge and tell nothing");
     assert_eq!(refused_get("/v1/check/batch").await, (405, vec![]));
-    assert_eq!(refused_post("/v1/usage", "").await, (405, vec![]));
     let (_, front) = FakeLimiter::deciding(admitted()).into_front();
     assert_eq!(get(&front, "/v1/check").await.header("allow"), Some("POST"));
 }

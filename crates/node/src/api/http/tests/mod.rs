@@ -162,7 +162,11 @@ impl RateLimiter for FakeLimiter {
         self.settles.clone()
     }
 
-    async fn usage(&self, attributes: &Attributes<'_>) -> Result<Decision, UsageError> {
+    async fn usage(
+        &self,
+        attributes: &Attributes<'_>,
+        _: &[tidegate_core::policy::RequestLimit],
+    ) -> Result<Decision, UsageError> {
         self.remember(attributes, 0);
         self.usage.clone()
     }

@@ -97,6 +97,7 @@ local function merge(operation)
     keep_meter(record)
   end
   local form = stored_form(record)
+  require_space(record)
   -- A meter changes with every merge, since it has the time.
   if record.found and (growth == 0 or form.value == record.found.value) then list_part(KEYS[key], KEYS[2]) end
   write(record, form, expires)

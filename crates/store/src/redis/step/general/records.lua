@@ -230,6 +230,12 @@ local function is_empty(record)
     and not (meter and meter[KIND] == BUCKET and meter[LEVEL] > 0)
 end
 
+-- Fails the command if it would add a record that its hash does not accept.
+local function require_space(record)
+  if record.found or is_empty(record) or accepts_caller(KEYS[record.key], record.caller) then return end
+  error('request limits have filled their share of Redis: raise `maxmemory`, or move them to the policy file', 0)
+end
+
 -- Writes a record if it has changed. `usual` is the time that its operation alone needs it until.
 local function write(record, form, usual)
   local found, hash = record.found, KEYS[record.key]

@@ -127,6 +127,7 @@ return function(command)
   for _, draft in pairs(drafts) do
     draft.outcome = outcome_of(draft, admitted)
     draft.form = stored_form(draft.outcome)
+    require_space(draft.outcome)
   end
   local answer = idempotency and {admitted and 1 or 0}
   local result = result_of(operations, admitted, answer)

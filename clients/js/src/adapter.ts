@@ -1,0 +1,87 @@
+// Shared by the storage backends for other libraries, which keep their rates in code and send them with each call.
+
+import { createHash } from "node:crypto";
+import type { CheckRequest, Decision, LimitState, RequestLimit } from "./api.js";
+import { attributeText } from "./attributes.js";
+import { clientFrom, type Client, type ClientOptions, type ClientSource } from "./client.js";
+import { mayFailOpen, TidegateError } from "./error.js";
+import { requireOption } from "./options.js";
+
+const PLAIN_KEY = /^[ -~]{1,256}$/;
+
+/** `url` and `token` default to the environment variables `TIDEGATE_URL` and `TIDEGATE_TOKEN`. */
+export type AdapterOptions = ClientSource<Partial<ClientOptions>>;
+
+/** The node's decision, and the state of the adapter's limit after it. */
+export type Count = LimitState & { allowed: boolean };
+
+/** Counts one library's hits. Every failure is passed to `onError` and thrown as a `TidegateError`. */
+export class Adapter {
+  readonly client: Client;
+
+  constructor(
+    private readonly library: string,
+    options: AdapterOptions,
+  ) {
+    this.client = clientFrom(options.client ? options : withEnvironment(options));
+  }
+
+  /** Charges `cost` if the limit allows it. A cost of 0 only reads. */
+  async check(key: unknown, limit: RequestLimit, cost = 1): Promise<Count> {
+    return this.countIn(await this.client.checkOrThrow({ ...this.request(key, limit), cost }), limit);
+  }
+
+  /** Charges one hit, even beyond the quota. */
+  async report(key: unknown, limit: RequestLimit): Promise<Count> {
+    const decision = await this.client.reportHit(this.request(key, limit));
+    // Without its store, a node queues the hit and returns a stale count, which would limit nobody.
+    if (decision.degraded) {
+      const code = decision.reason === "overload" ? "store" : "bad_answer";
+      throw this.client.log(new TidegateError(code, `the node has no current count: ${decision.reason}`));
+    }
+    return this.countIn(decision, limit);
+  }
+
+  async refund(key: unknown, limit: RequestLimit, windowId: number): Promise<void> {
+    await this.client.refund(this.request(key, limit), windowId);
+  }
+
+  async reset(key: unknown, limit: RequestLimit): Promise<void> {
+    await this.client.reset(this.request(key, limit).attributes, limit);
+  }
+
+  /** Whether `onFailure` allows a request whose hit failed with this error. */
+  failsOpen(error: unknown): boolean {
+    return this.client.onFailure === "open" && mayFailOpen(error as TidegateError);
+  }
+
+  private request(key: unknown, limit: RequestLimit): CheckRequest {
+    try {
+      return { attributes: { adapter: this.library, key: keyText(key) }, limits: [limit] };
+    } catch (error) {
+      throw this.client.log(error as TidegateError);
+    }
+  }
+
+  private countIn({ allowed, reason, limits }: Decision, limit: RequestLimit): Count {
+    const state = limits.find(({ name }) => name === limit.name);
+    if (state) return { ...state, allowed };
+    throw this.client.log(new TidegateError("store", `the node did not count: ${reason}`));
+  }
+}
+
+function withEnvironment(options: Partial<ClientOptions>): ClientOptions {
+  const { url = process.env.TIDEGATE_URL, token = process.env.TIDEGATE_TOKEN } = options;
+  const advice = "`tidegate dev` and `tidegate setup` print it";
+  requireOption(!!url, `pass \`url\` or set TIDEGATE_URL: ${advice}`);
+  requireOption(!!token, `pass the service token as \`token\` or set TIDEGATE_TOKEN: ${advice}`);
+  return { ...options, url, token };
+}
+
+function keyText(key: unknown): string {
+  const text = key === "" ? key : attributeText("key", key);
+  if (text === undefined)
+    throw new TidegateError("missing_key", "the key generator returned no key, or the connection is gone");
+  // Hashing keeps an unusual key from making the check too long or malformed.
+  return PLAIN_KEY.test(text) ? text : createHash("sha256").update(text).digest("hex");
+}

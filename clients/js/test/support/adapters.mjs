@@ -1,0 +1,55 @@
+import { Redis } from "ioredis";
+import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
+import { timeoutMs } from "./http.mjs";
+import { start, startNode, temporaryDirectory, WINDOW_MS } from "./node.mjs";
+
+export const ADAPTERS_POLICY = `
+[[policy]]
+name = "adapters"
+match = { adapter = "**" }
+key = [["adapter", "key"]]
+request_limits = true
+`;
+
+/** Starts a node with a service token, and returns the options of an adapter that uses it. */
+export async function startAdapterNode(t, policies = ADAPTERS_POLICY) {
+  const token = "the-service-token";
+  const token_file = `${temporaryDirectory(t)}/token`;
+  writeFileSync(token_file, token, { mode: 0o600 });
+  const { url } = await startNode(t, policies, { token_file });
+  return { url, token, timeoutMs, onError() {} };
+}
+
+/** Runs Redis until the test `t` ends, and returns a client. */
+export async function startRedis(t) {
+  const path = `${temporaryDirectory(t)}/redis`;
+  const redis = new Redis({ path, lazyConnect: true });
+  t.after(() => redis.disconnect());
+  for await (const line of start(t, "redis-server", ["--port", "0", "--unixsocket", path, "--save", ""])) {
+    if (/ready to accept/i.test(line)) return redis;
+  }
+  throw new Error("Redis did not start");
+}
+
+/**
+ * Asserts that two lists of responses are equal, except for when the window ends: Redis starts a window at the first
+ * hit, and Tidegate aligns it to the clock. The limiters must use `WINDOW_MS`.
+ */
+export function assertParity(tidegate, redis) {
+  const now = Date.now();
+  assert.deepEqual(
+    tidegate.map((response) => maskWindowEnd(response, now - (now % WINDOW_MS) + WINDOW_MS)),
+    redis.map((response) => maskWindowEnd(response, now + WINDOW_MS)),
+  );
+}
+
+/** Masks only the expected end, as a Unix time or in seconds from now, so that a wrong time still fails. */
+function maskWindowEnd({ headers: { date, ...headers }, ...response }, endMs) {
+  const isNear = (seconds, ms) => Math.abs(seconds * 1000 - ms) < 2 * timeoutMs;
+  const mask = (seconds) => (isNear(seconds, endMs) ? "END" : isNear(seconds, endMs - Date.now()) ? "LEFT" : seconds);
+  for (const [name, value] of Object.entries(headers)) {
+    headers[name] = value.replace(/reset|retry-after/.test(name) ? /\d+/ : /(?<=\b(?:t|reset)=)\d+/g, mask);
+  }
+  return { ...response, headers };
+}

@@ -1,0 +1,98 @@
+import { ThrottlerStorageRedisService } from "@nest-lab/throttler-storage-redis";
+import { Controller, Get, Module } from "@nestjs/common";
+import { APP_GUARD, NestFactory } from "@nestjs/core";
+import { Throttle, ThrottlerGuard, ThrottlerModule } from "@nestjs/throttler";
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { TidegateThrottlerStorage } from "tidegate";
+import { assertParity, startAdapterNode, startRedis } from "./support/adapters.mjs";
+import { DEAD, fakeNode, get, listen, timeoutMs, until } from "./support/http.mjs";
+import { WINDOW_MS } from "./support/node.mjs";
+
+/** The argument of `@Throttle` for each route. */
+const ROUTES = {
+  plain: {},
+  named: { other: { limit: 1 } },
+  block: { default: { limit: 1, blockDuration: 500 }, other: { limit: Infinity } },
+};
+
+/** Starts a Nest app with two throttlers, and returns its URL. */
+async function startApp(t, storage) {
+  class Routes {
+    plain() {}
+    named() {}
+    block() {}
+  }
+  for (const [name, overrides] of Object.entries(ROUTES)) {
+    const method = Object.getOwnPropertyDescriptor(Routes.prototype, name);
+    Reflect.decorate([Get(name), Throttle(overrides)], Routes.prototype, name, method);
+  }
+  Controller()(Routes);
+
+  const throttlers = [
+    { ttl: WINDOW_MS, limit: 2 },
+    { ttl: WINDOW_MS, limit: 5, name: "other" },
+  ];
+  // This key omits the throttler's name, so the storage has to keep the two counts apart.
+  const generateKey = (context) => context.switchToHttp().getRequest().url;
+  class App {}
+  Module({
+    imports: [ThrottlerModule.forRoot({ throttlers, storage, generateKey })],
+    controllers: [Routes],
+    providers: [{ provide: APP_GUARD, useClass: ThrottlerGuard }],
+  })(App);
+
+  const app = await NestFactory.create(App, { logger: false, abortOnError: false });
+  await app.init();
+  return listen(t, app.getHttpServer());
+}
+
+test("Nest gives the same responses as with its Redis storage", async (t) => {
+  async function responses(storage) {
+    const url = await startApp(t, storage);
+    const all = [];
+    for (const path of ["/plain", "/plain", "/plain", "/plain?user=2", "/named", "/named", "/block", "/block"]) {
+      const response = await get(url, path);
+      // A block starts at the denial in both storages, so its length is compared exactly.
+      const { "retry-after": wait, "retry-after-other": otherWait, ...headers } = response.headers;
+      all.push({ ...response, headers, wait, otherWait });
+    }
+    return all;
+  }
+
+  const actual = await responses(new TidegateThrottlerStorage(await startAdapterNode(t)));
+  assertParity(actual, await responses(new ThrottlerStorageRedisService(await startRedis(t))));
+  assert.equal(actual.map(({ status }) => status).join(), "200,200,429,200,200,429,200,429");
+});
+
+test("a block outlasts the window, and ends after blockDuration", async (t) => {
+  const storage = new TidegateThrottlerStorage(await startAdapterNode(t));
+  const isBlocked = async (ms) => (await storage.increment(`key-${ms}`, 500, 1, ms, "any name")).isBlocked;
+
+  await until(() => isBlocked(WINDOW_MS));
+  await sleep(1000);
+  assert.ok(await isBlocked(WINDOW_MS));
+
+  for (const ms of [0, 700]) {
+    await until(() => isBlocked(ms));
+    await until(async () => !(await isBlocked(ms)));
+  }
+});
+
+test("a request makes one call per throttler", async (t) => {
+  const decision = { allowed: true, limits: [{ name: "throttler", used: 1, reset_after_ms: 1 }] };
+  const node = await fakeNode(t, (response) => response.end(JSON.stringify(decision)));
+  const url = await startApp(t, new TidegateThrottlerStorage({ url: node.url, token: "token", timeoutMs }));
+
+  assert.equal((await get(url, "/plain")).status, 200);
+  assert.equal(node.requests.length, 2);
+});
+
+test("an outage fails open, or is a 500 that does not reveal the node's address", async (t) => {
+  const storage = (onFailure) => new TidegateThrottlerStorage({ url: DEAD, token: "token", onFailure, onError() {} });
+  assert.equal((await get(await startApp(t, storage()), "/plain")).status, 200);
+
+  const { body } = await get(await startApp(t, storage("closed")), "/plain");
+  assert.deepEqual(JSON.parse(body), { statusCode: 500, message: "Internal server error" });
+});
