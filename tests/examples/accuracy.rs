@@ -15,11 +15,10 @@ use std::{
 use clap::Parser;
 use serde_json::Value;
 use tidegate_core::time::Micros;
-use tidegate_sim::customers::{Customer, Outcome};
 use tidegate_tests::{
     SOON,
     cluster::ClusterBuilder,
-    customers::{CustomerTrial, REGIONS, play},
+    customers::{Customer, CustomerTrial, Outcome, REGIONS, play},
     ensure,
     load::{CheckLoad, Flow, LoadResults, WindowAccuracy},
     replay::GlobalPolicy,

@@ -5,11 +5,10 @@
 use std::time::Duration;
 
 use tidegate_core::time::Micros;
-use tidegate_sim::customers::Customer;
 use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
-    customers::{CustomerTrial, REGIONS, play},
+    customers::{Customer, CustomerTrial, REGIONS, play},
     ensure, eventually,
 };
 

@@ -139,7 +139,9 @@ async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_not
     primary.kill().unwrap();
     eventually(SOON, "each bucket with a loss begins an epoch", async || {
         let now = replica.epochs().await;
-        ensure(epochs.iter().all(|(marker, old)| now[marker] > *old), || format!("{now:?}"))
+        ensure(epochs.iter().all(|(marker, old)| now.get(marker) > Some(old)), || {
+            format!("{now:?}")
+        })
     })
     .await;
     let noticed_after = failed.elapsed();

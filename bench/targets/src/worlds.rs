@@ -186,7 +186,7 @@ impl WorldRanges {
             load.insert("cost".into(), Value::Table(table([("uniform", most)])));
         }
         if dice.pick(4) == 0 {
-            load.insert("bursty".into(), Value::Table(Table::new()));
+            load.insert("bursty".into(), Value::Boolean(true));
         }
         load
     }

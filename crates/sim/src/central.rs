@@ -1,7 +1,10 @@
 //! The ideal central limiter: it sees every arrival of every region at once, in order, without delay. What it admits is
 //! what could have been admitted; the shortfall against it is under-admission.
 
-use tidegate_core::time::{ClusterTime, Micros, WindowId};
+use tidegate_core::{
+    ids::LimitId,
+    time::{ClusterTime, Micros, WindowId},
+};
 
 use crate::{
     checker::Charge,
@@ -17,6 +20,11 @@ struct CentralUse {
     used: u64,
     meter: IdealMeter,
     banned_until: ClusterTime,
+    reached_quota: bool,
+    /// Units requested during the whole run.
+    demand: u64,
+    /// Whether any limit denied one of those requests.
+    was_denied: bool,
 }
 
 impl CentralUse {
@@ -28,15 +36,19 @@ impl CentralUse {
         if now < self.banned_until {
             return false;
         }
+        // A request that costs nothing still needs one unit of headroom.
+        let cost = cost.max(1);
         let has_room = match facts.meter(now) {
             Some(spec) => self.meter.has_room(spec, now, cost),
             None => {
                 self.used + cost <= facts.min_quantity(window_id) + facts.credit(window_id, now)
             }
         };
-        if let Some(lasts) = facts.ban.filter(|_| !has_room && cost <= facts.quantity) {
+        let capacity = || facts.meter(now).map_or(facts.quantity, |meter| meter.capacity);
+        if let Some(lasts) = facts.ban.filter(|_| !has_room && cost <= capacity()) {
             self.banned_until = now + lasts;
         }
+        self.reached_quota |= !has_room && capacity() > 0;
         has_room
     }
 }
@@ -61,13 +73,21 @@ impl CentralLimiter {
         held: Option<Micros>,
         mut charged: impl FnMut(usize, WindowId, u64),
     ) -> bool {
-        let Arrival { region, subject, cost } = request;
-        let keys = || subjects.keys_of(subject, region);
-        let mut enforced = keys().filter(|key| subjects.keys[*key].enforced);
-        if !enforced.all(|key| self.0[key].has_room(&subjects.keys[key], now, cost)) {
+        // Evaluate every limit even after a denial, because each one may start its own ban.
+        let mut is_allowed = true;
+        for (key, cost) in subjects.costs_of(request) {
+            let limit = &subjects.keys[key];
+            self.0[key].demand = self.0[key].demand.saturating_add(cost);
+            is_allowed &= self.0[key].has_room(limit, now, cost) || !limit.enforced;
+        }
+        if !is_allowed {
+            for (key, _) in subjects.costs_of(request) {
+                self.0[key].was_denied = true;
+            }
             return false;
         }
-        for key in keys() {
+
+        for (key, cost) in subjects.costs_of(request) {
             let (facts, count) = (&subjects.keys[key], &mut self.0[key]);
             if count.has_room(facts, now, cost) {
                 count.used += cost;
@@ -78,6 +98,21 @@ impl CentralLimiter {
             }
         }
         true
+    }
+
+    /// Whether any caller ever ran out of quota under a limit.
+    pub(crate) fn reached_quota(&self, subjects: &Subjects, limit: LimitId) -> bool {
+        subjects
+            .keys
+            .iter()
+            .zip(&self.0)
+            .any(|(key, usage)| key.key.limit == limit && usage.reached_quota)
+    }
+
+    /// Whether any limit denied the caller who requested the most units of `limit`.
+    pub(crate) fn denied_heaviest_caller(&self, subjects: &Subjects, limit: LimitId) -> bool {
+        let callers = subjects.keys.iter().zip(&self.0).filter(|(key, _)| key.key.limit == limit);
+        callers.max_by_key(|(_, usage)| usage.demand).is_some_and(|(_, usage)| usage.was_denied)
     }
 
     /// Refunds a charge. In a window that no longer counts it makes no room.

@@ -2,6 +2,7 @@
 
 use std::{
     error::Error,
+    ffi::OsStr,
     fs,
     io::{self, IsTerminal, Write},
     path::Path,
@@ -11,7 +12,7 @@ use std::{
 
 use serde::Serialize;
 
-/// How often progress is printed, in runs.
+/// How often progress is printed to a log, in runs.
 const PROGRESS: u64 = 100;
 
 /// Whether everything that a command checks holds, or a mistake in its input.
@@ -36,8 +37,9 @@ pub fn json_line(result: &impl Serialize) -> String {
 
 /// Prints now and then how many runs are done. On a terminal, each line replaces the one before.
 pub fn print_count(done: u64, total: u64, what: &str) {
-    if done.is_multiple_of(PROGRESS) || done == total {
-        let end = if io::stderr().is_terminal() && done < total { '\r' } else { '\n' };
+    let is_terminal = io::stderr().is_terminal();
+    if is_terminal || done.is_multiple_of(PROGRESS) || done == total {
+        let end = if is_terminal && done < total { '\r' } else { '\n' };
         print_error(&format!("{done} of {total} {what}{end}"));
     }
 }
@@ -47,14 +49,14 @@ pub fn threads(jobs: Option<u16>) -> usize {
     jobs.map_or_else(|| thread::available_parallelism().map_or(1, usize::from), usize::from)
 }
 
-/// Quotes a path for a shell.
-pub fn quoted(path: &Path) -> String {
-    let path = path.display().to_string();
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
-    if !path.is_empty() && path.chars().all(plain) {
-        path
+/// Quotes an argument for a shell.
+pub fn quoted(argument: impl AsRef<OsStr>) -> String {
+    let text = argument.as_ref().to_string_lossy();
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "/._-+,=%".contains(c);
+    if !text.is_empty() && text.chars().all(is_safe) {
+        text.into_owned()
     } else {
-        format!("'{}'", path.replace('\'', "'\\''"))
+        format!("'{}'", text.replace('\'', "'\\''"))
     }
 }
 

@@ -30,8 +30,3 @@ pub(crate) fn or_off<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Micros
         text => text.parse().map(Some).map_err(D::Error::custom),
     }
 }
-
-/// Reads a list of two durations.
-pub(crate) fn pair<'de, D: Deserializer<'de>>(list: D) -> Result<[Micros; 2], D::Error> {
-    Ok(<[DurationText; 2]>::deserialize(list)?.map(|text| text.0))
-}

@@ -80,7 +80,7 @@ pub struct Exploration {
     /// The most that any window of any seed was over, in percent.
     pub over_worst_pct: f64,
     /// The largest part of honest callers' requests that any seed refused, in percent.
-    pub honest_refused_pct: f64,
+    pub wrongful_denials_pct: f64,
     /// The first of those that failed, by seed.
     pub failures: Vec<FailedSeed>,
 }
@@ -211,8 +211,8 @@ impl Exploration {
         }
         self.unanswered += total.unanswered;
         self.over_worst_pct = self.over_worst_pct.max(report.over.worst_pct);
-        self.honest_refused_pct =
-            self.honest_refused_pct.max(report.honest_refused_pct.unwrap_or(0.0));
+        self.wrongful_denials_pct =
+            self.wrongful_denials_pct.max(report.wrongful_denials_pct.unwrap_or(0.0));
         self.wrong_admits += report.wrong_admits;
         self.refunded += report.refunded;
         self.by_replaced += report.by_replaced;
@@ -244,7 +244,7 @@ impl fmt::Display for Exploration {
             writeln!(f, "| {what} | {number} |")?;
         }
         writeln!(f, "| over, worst | {} |", percent(self.over_worst_pct))?;
-        writeln!(f, "| honest refused, worst | {} |", percent(self.honest_refused_pct))?;
+        writeln!(f, "| wrongful denials, worst | {} |", percent(self.wrongful_denials_pct))?;
         writeln!(f, "| longest time to normal | {:.0} ms |", self.normal_ms)?;
         writeln!(f, "| longest convergence | {:.0} ms |", self.convergence_ms)?;
         for (name, times) in &self.violations {

@@ -1,6 +1,8 @@
 //! Units admitted in each window, by the regions and by the central limiter. Also which part of its requests each
 //! region admitted.
 
+use std::ops::Range;
+
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use tidegate_core::time::{ClusterTime, Micros, Window, WindowId};
@@ -18,6 +20,8 @@ pub const CELLS_MAX: u64 = 8_000_000;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct WindowAdmissions {
+    /// Unlike `admitted`, this is not reduced by refunds.
+    charged: u64,
     admitted: u64,
     central: u64,
     /// The most by which a meter exceeded its capacity.
@@ -40,6 +44,8 @@ pub struct Accuracy {
     pub over: Deviation,
     /// Refused although the central limiter admitted it, in percent of what that admitted.
     pub under: Deviation,
+    /// Units charged, before refunds.
+    pub charged: u64,
     /// Windows measured.
     pub windows: u64,
     /// Of these, windows that the run covers only in part.
@@ -74,8 +80,8 @@ struct RegionAdmissions {
 /// Admissions by key and window.
 #[derive(Debug)]
 pub(crate) struct AdmissionLedger {
-    /// By key: its measured windows, and the index of their first cell.
-    rows: Vec<(MeasuredWindows, usize)>,
+    /// By key.
+    rows: Vec<LedgerRow>,
     cells: Vec<WindowAdmissions>,
     served: Vec<RegionAdmissions>,
     /// By key: the admissions of all regions in one meter.
@@ -95,6 +101,22 @@ pub(crate) struct MeasuredWindows {
     pub(crate) count: u64,
     /// Whether the run covers these windows only in part.
     cut_off: bool,
+}
+
+/// The cells of one key.
+#[derive(Debug)]
+struct LedgerRow {
+    /// The windows that means are taken over.
+    measured: MeasuredWindows,
+    /// All windows that overlap the measured time. A quota can be exceeded in a partial one too.
+    tracked: Range<u64>,
+    first_cell: usize,
+}
+
+impl MeasuredWindows {
+    const fn ids(self) -> Range<u64> {
+        self.first.0..self.first.0 + self.count
+    }
 }
 
 /// The windows that lie wholly in the measured time. If there is none, as with a month in a run of a minute, those that
@@ -124,8 +146,14 @@ impl AdmissionLedger {
         let (mut rows, mut total) = (Vec::new(), 0_u64);
         for key in &subjects.keys {
             let measured = measured_windows(key.window, schedule);
-            rows.push((measured, total as usize));
-            total = total.saturating_add(measured.count);
+            let first = key.window.id_at(schedule.cluster_time(schedule.measured_from));
+            let last = key.window.id_at(schedule.cluster_time(schedule.measured_to) - Micros(1));
+            rows.push(LedgerRow {
+                measured,
+                tracked: first.0..last.next().0,
+                first_cell: total as usize,
+            });
+            total = total.saturating_add(last.next().0 - first.0);
         }
         if total > CELLS_MAX {
             return Err(TooManyWindowsError(total));
@@ -217,10 +245,24 @@ impl AdmissionLedger {
         }
     }
 
+    /// The usage of a key at true time; `None` for fixed windows, which have no meter.
+    pub(crate) fn meter_level(
+        &mut self,
+        key: usize,
+        counted: &CountedKey,
+        now: ClusterTime,
+    ) -> Option<f64> {
+        Some(self.meters[key].level(counted.meter(now)?, now))
+    }
+
     fn index(&self, key: usize, window_id: WindowId) -> Option<usize> {
-        let (row, at) = self.rows[key];
-        let index = window_id.0.checked_sub(row.first.0)?;
-        (index < row.count).then(|| at + index as usize)
+        let LedgerRow { tracked, first_cell, .. } = &self.rows[key];
+        tracked.contains(&window_id.0).then(|| first_cell + (window_id.0 - tracked.start) as usize)
+    }
+
+    fn cells_of(&self, key: usize, windows: &Range<u64>) -> &[WindowAdmissions] {
+        let Some(first) = self.index(key, WindowId(windows.start)) else { return &[] };
+        &self.cells[first..][..(windows.end - windows.start) as usize]
     }
 
     fn cell(&mut self, key: usize, window_id: WindowId) -> Option<&mut WindowAdmissions> {
@@ -236,6 +278,7 @@ impl AdmissionLedger {
     /// Records a region's admission. Windows that are not measured are ignored.
     pub(crate) fn record_admission(&mut self, key: usize, window_id: WindowId, cost: u64) {
         if let Some(cell) = self.cell(key, window_id) {
+            cell.charged += cost;
             cell.admitted += cost;
         }
     }
@@ -271,26 +314,39 @@ impl AdmissionLedger {
         wanted: impl Fn(usize) -> bool,
     ) -> Vec<WindowDeviation> {
         let keys = (0..self.rows.len()).filter(|key| wanted(*key));
-        keys.flat_map(|key| self.deviations(key, &subjects.keys[key])).collect()
+        keys.flat_map(|key| {
+            self.deviations(key, &subjects.keys[key], self.rows[key].measured.ids())
+        })
+        .collect()
     }
 
-    /// The enforced key and the window that were over the most.
-    pub(crate) fn worst_window(&self, subjects: &Subjects) -> Option<(usize, WindowId)> {
-        let enforced = subjects.keys.iter().enumerate().filter(|(_, facts)| facts.enforced);
-        let windows = enforced
-            .flat_map(|(key, facts)| self.deviations(key, facts).map(move |window| (key, window)));
-        let (key, worst) = windows.max_by(|(_, a), (_, b)| a.over_pct.total_cmp(&b.over_pct))?;
-        Some((key, subjects.keys[key].window.id_at(worst.begins)))
+    /// The selected key with the highest over-admission in any window.
+    pub(crate) fn worst_key(
+        &self,
+        subjects: &Subjects,
+        select: impl Fn(&CountedKey) -> bool,
+    ) -> Option<usize> {
+        let selected = subjects.keys.iter().enumerate().filter(|(_, facts)| select(facts));
+        let windows = selected.flat_map(|(key, facts)| {
+            self.deviations(key, facts, self.rows[key].tracked.clone())
+                .map(move |window| (key, window))
+        });
+        let (key, _) = windows.max_by(|(_, a), (_, b)| a.over_pct.total_cmp(&b.over_pct))?;
+        Some(key)
     }
 
-    /// The measured windows of one key.
-    fn deviations(&self, key: usize, facts: &CountedKey) -> impl Iterator<Item = WindowDeviation> {
-        let (row, at) = self.rows[key];
-        let cells = &self.cells[at..at + row.count as usize];
+    /// The deviations of one key in a range of its windows.
+    fn deviations(
+        &self,
+        key: usize,
+        facts: &CountedKey,
+        windows: Range<u64>,
+    ) -> impl Iterator<Item = WindowDeviation> {
+        let cells = self.cells_of(key, &windows);
         let admitted: u64 = cells.iter().map(|cell| cell.admitted).sum();
         let central: u64 = cells.iter().map(|cell| cell.central).sum();
         let peak = cells.iter().map(|cell| cell.peak).max().unwrap_or(0);
-        cells.iter().zip(row.first.0..).map(move |(cell, window_id)| {
+        cells.iter().zip(windows).map(move |(cell, window_id)| {
             let begins = facts.window.start(WindowId(window_id));
             let meter = facts.meter(begins);
             let quantity = meter
@@ -316,12 +372,17 @@ impl AdmissionLedger {
     /// The accuracy of the keys that `wanted` selects.
     pub(crate) fn accuracy(&self, subjects: &Subjects, wanted: impl Fn(usize) -> bool) -> Accuracy {
         let mut accuracy = Accuracy::default();
-        for (key, (row, _)) in self.rows.iter().enumerate().filter(|(key, _)| wanted(*key)) {
-            for window in self.deviations(key, &subjects.keys[key]) {
+        for (key, row) in self.rows.iter().enumerate().filter(|(key, _)| wanted(*key)) {
+            accuracy.charged +=
+                self.cells_of(key, &row.tracked).iter().map(|cell| cell.charged).sum::<u64>();
+            for window in self.deviations(key, &subjects.keys[key], row.tracked.clone()) {
+                accuracy.over.worst_pct = accuracy.over.worst_pct.max(window.over_pct);
+            }
+            for window in self.deviations(key, &subjects.keys[key], row.measured.ids()) {
                 accuracy.over.add(window.over_pct, window.mean_over_pct);
                 accuracy.under.add(window.under_pct, window.mean_under_pct);
                 accuracy.windows += 1;
-                accuracy.cut_off += u64::from(row.cut_off);
+                accuracy.cut_off += u64::from(row.measured.cut_off);
             }
         }
         for deviation in [&mut accuracy.over, &mut accuracy.under] {

@@ -5,18 +5,18 @@
 //! limiter sees the same arrivals, and over- and under-admission are measured against it.
 //!
 //! [`run`] is the entry point. [`scenario`] is the input of a run, [`report`] its result, [`simulation`] the run
-//! itself, `checker` the properties that must hold. [`advise`] chooses a consistency for each limit, and [`page`]
+//! itself, `checker` the properties that must hold. [`chaos`] tests a policy file against faults, and [`page`]
 //! shows results with charts.
 //!
 //! How to write a scenario and read a report is described in `docs/reference/simulator.md`.
 
-pub mod advise;
 mod central;
+pub mod chaos;
 mod checker;
-pub mod compare;
 pub mod console;
-pub mod customers;
+pub mod cost;
 pub mod duration;
+pub mod explain;
 pub mod explore;
 mod frames;
 mod guard;
@@ -37,7 +37,6 @@ pub mod scenario;
 pub mod simulation;
 pub mod source;
 mod store;
-mod story;
 mod subjects;
 pub mod swarm;
 pub mod table;
@@ -46,34 +45,29 @@ pub mod topology;
 mod trace;
 pub mod workload;
 
+use explain::{CallerRecorder, ExplainError, Explanation, find_subjects};
 use ledger::TooManyWindowsError;
-use queue::SimTime;
 use report::RunReport;
 use scenario::Scenario;
 use simulation::Simulation;
 
 /// Runs a scenario with a seed.
 pub fn run(scenario: &Scenario, seed: u64) -> Result<RunReport, TooManyWindowsError> {
-    run_with_progress(scenario, seed, || ())
+    Ok(Simulation::new(scenario, seed)?.run())
 }
 
-/// Runs a scenario with a seed, and calls `step` after each hundredth of its time.
-pub fn run_with_progress(
+/// Replays a seed and returns the timeline of `caller`. `None` selects the most affected caller, at the cost of a
+/// second run. Fails if the caller is [unknown](explain::check_caller) or the scenario is too large.
+pub fn explain(
     scenario: &Scenario,
     seed: u64,
-    mut step: impl FnMut(),
-) -> Result<RunReport, TooManyWindowsError> {
-    let mut simulation = Simulation::new(scenario, seed)?;
-    for percent in 1..=100 {
-        simulation.run_until(SimTime(scenario.schedule.end.0 / 100 * percent));
-        step();
-    }
-    let mut report = simulation.run();
-    drop(simulation);
-    // Only the end of a run shows which caller was affected most, so its story takes another one.
-    for missed in &mut report.missed {
-        let Some(end) = missed.end else { continue };
-        missed.story = Simulation::new(scenario, seed)?.story(end);
-    }
-    Ok(report)
+    caller: Option<&str>,
+) -> Result<Explanation, ExplainError> {
+    let caller = match caller {
+        Some(caller) => caller.to_owned(),
+        None => Simulation::new(scenario, seed)?.most_affected_caller(),
+    };
+    let subjects = find_subjects(scenario, &caller)?;
+    let recorder = CallerRecorder::new(scenario, subjects);
+    Ok(Explanation { caller, seed, ..Simulation::new(scenario, seed)?.explain(recorder) })
 }

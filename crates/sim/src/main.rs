@@ -1,30 +1,31 @@
 //! The simulator's command line: `tidegate-sim`.
 //!
 //! Exit 0: no checker found a violation, and every expectation is met. 1: a violation was found, or an expectation
-//! was missed. 2: a mistake in the scenario or the usage.
+//! was missed. 2: the input or the command line is invalid.
 
 use std::{
-    io::{self, IsTerminal},
+    env,
+    error::Error,
     ops::Range,
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use serde::Serialize;
 use tidegate_sim::{
-    advise::advise,
-    compare::compare,
+    chaos::{ChaosTest, Fault},
     console::{
         CommandResult, exit_code, json_line, print, print_count, print_error, quoted, threads,
         write,
     },
+    explain,
+    explain::{ExplainError, Explanation, check_caller},
     explore::explore,
     page::Page,
     run,
-    scenario::{AdviceInput, RequestSource, Scenario, ScenarioError, Variants},
+    scenario::{RequestSource, Scenario},
     source::ScenarioSource,
-    swarm::{FaultKind, names},
 };
 
 /// A run with many callers mostly waits for memory, and this allocator uses huge pages.
@@ -41,14 +42,12 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Choose a consistency for each global limit, and say why.
-    Advise(Compare),
+    /// Test a policy file or a scenario against partitions, crashes and store loss.
+    Chaos(Chaos),
     /// Run one scenario, or one world of a swarm, and print its report.
     Run(Run),
     /// Run a scenario or a swarm with many seeds.
     Explore(Explore),
-    /// Run the variants of a scenario on the same requests, side by side.
-    Compare(Compare),
 }
 
 #[derive(Debug, Args)]
@@ -60,58 +59,57 @@ struct Run {
     seed: Option<u64>,
     #[command(flatten)]
     out: Out,
-    #[command(flatten)]
-    faults: Faults,
-    /// Also write the scenario that the seed draws to this file, for a swarm or with --faults.
+    /// Also write the scenario that the seed draws to this file, for a swarm.
     #[arg(long, value_name = "PATH")]
     drawn: Option<PathBuf>,
-}
-
-/// Random faults in a scenario.
-#[derive(Debug, Args)]
-struct Faults {
-    /// Add random faults to the scenario: everyday ones, or these kinds, such as --faults=cut,crash.
-    #[arg(long, value_name = "KINDS", num_args = 0.., require_equals = true, value_delimiter = ',', value_parser = fault_kind)]
-    faults: Option<Vec<FaultKind>>,
-}
-
-impl Faults {
-    fn source(&self, path: &Path) -> Result<ScenarioSource, ScenarioError> {
-        match &self.faults {
-            Some(kinds) => ScenarioSource::load_with_faults(path, kinds),
-            None => ScenarioSource::load(path),
-        }
-    }
-
-    /// The option as it was given, with a space before it.
-    fn option(&self) -> String {
-        match self.faults.as_deref() {
-            None => String::new(),
-            Some([]) => " --faults".into(),
-            Some(kinds) => format!(" --faults={}", names(kinds).join(",")),
-        }
-    }
 }
 
 /// Where a result goes.
 #[derive(Debug, Args)]
 struct Out {
-    /// Also write the report to this file: with charts as .html, their numbers as .csv or .json, else as Markdown.
-    /// May be given several times.
+    /// Also write the report to this file: .html with charts, .json, or otherwise Markdown. Can be repeated.
     #[arg(long, value_name = "PATH")]
     report: Vec<PathBuf>,
     /// Write the result as JSON to this file. Without a path, print it instead of the report.
     #[arg(long, value_name = "PATH", num_args = 0..=1)]
     json: Option<Option<PathBuf>>,
+    /// Show the decisions for one caller, such as user=alice. Default: the caller who was affected most.
+    #[arg(long, value_name = "CALLER", num_args = 0..=1)]
+    explain: Option<Option<String>>,
+}
+
+/// The JSON output of `chaos` and `run`.
+#[derive(Serialize)]
+struct JsonOutput<'a, T> {
+    passed: bool,
+    #[serde(flatten)]
+    report: &'a T,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    explanation: Option<Explanation>,
 }
 
 #[derive(Debug, Args)]
-struct Compare {
-    /// The scenario file, such as config/scenarios/advise.toml or config/scenarios/compare.toml.
-    scenario: PathBuf,
-    /// The seed of all random numbers, instead of the file's own.
+struct Chaos {
+    /// A policy file, or a scenario file with your own traffic.
+    file: PathBuf,
+    /// The regions to deploy a policy file to, such as us-east,eu-west.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    regions: Vec<String>,
+    /// Fail if a run exceeds this threshold, such as `over_admission=5%` or `wrongful_denials=1%`. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    expect: Vec<String>,
+    /// The number of seeds. Default: one per region, or one with --seed.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    seeds: Option<u64>,
+    /// The first seed.
     #[arg(long)]
     seed: Option<u64>,
+    /// Run only this fault.
+    #[arg(long)]
+    fault: Option<Fault>,
+    /// Run only this variant, and let it decide the exit code.
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
+    variant: Option<String>,
     /// How many simulations run at a time. Default: one for each core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
@@ -126,8 +124,6 @@ struct Explore {
     /// The seeds, from the first to just before the last, such as 0..200.
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     seeds: Range<u64>,
-    #[command(flatten)]
-    faults: Faults,
     /// How many seeds run at a time. Default: one for each core.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
@@ -141,10 +137,9 @@ struct Explore {
 
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
-        Command::Advise(arguments) => give_advice(&arguments),
+        Command::Chaos(arguments) => run_chaos(&arguments),
         Command::Run(arguments) => simulate(&arguments),
         Command::Explore(arguments) => explore_seeds(&arguments),
-        Command::Compare(arguments) => compare_variants(&arguments),
     };
     exit_code("tidegate-sim", outcome)
 }
@@ -157,13 +152,8 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
     if range.is_empty() { Err("there is no seed in this range".into()) } else { Ok(range) }
 }
 
-fn fault_kind(name: &str) -> Result<FaultKind, String> {
-    FaultKind::from_str(name, false)
-        .map_err(|_| format!("the kinds are {}", names(FaultKind::value_variants()).join(", ")))
-}
-
-fn command_line(command: &str, scenario: &Path, seed: u64) -> String {
-    format!("tidegate-sim {command} {} --seed {seed}", quoted(scenario))
+fn run_command(scenario: &Path, seed: u64) -> String {
+    format!("tidegate-sim run {} --seed {seed}", quoted(scenario))
 }
 
 /// Reports the lines of access logs that could not be read.
@@ -177,60 +167,77 @@ fn warn_of_skipped_lines(scenario: &Scenario) {
 }
 
 fn simulate(arguments: &Run) -> CommandResult {
-    let source = arguments.faults.source(&arguments.scenario)?;
+    let source = ScenarioSource::load(&arguments.scenario)?;
     let seed = arguments.seed.unwrap_or(source.seed());
     if let Some(path) = &arguments.drawn {
-        let nothing =
-            "`--drawn` is for swarms and `--faults` only: a scenario is not drawn from a seed";
+        let nothing = "`--drawn` is for swarms only: a scenario is not drawn from a seed";
         write(path, &source.drawn(seed).ok_or(nothing)?.text)?;
     }
     let mut scenario = source.scenario(seed)?.into_owned();
     warn_of_skipped_lines(&scenario);
+    arguments.out.check_caller(&scenario)?;
+
     scenario.has_timeline = arguments.out.has_charts();
     let report = run(&scenario, seed)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
-    let command = command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
-    let page = Page::of_run(&scenario, &report, command);
-    arguments.out.hand_out(&report.to_string(), &report, &page)?;
-    Ok(report.holds())
+    let command = run_command(&arguments.scenario, seed);
+    let explanation = arguments.out.explanation(&scenario, seed)?;
+
+    let output = JsonOutput { passed: report.holds(), report: &report, explanation };
+    arguments.out.emit(Page::of_run(&report, &command), &output)?;
+    Ok(output.passed)
 }
 
-fn compare_variants(arguments: &Compare) -> CommandResult {
-    let mut variants = Variants::load(&arguments.scenario)?;
-    warn_of_skipped_lines(&variants.all[0].scenario);
-    for variant in &mut variants.all {
-        variant.scenario.has_timeline = arguments.out.has_charts();
-    }
-    let progress = show_progress(format!("{} variants", variants.all.len()));
-    let seed = arguments.seed.unwrap_or(variants.seed);
-    let comparison = compare(&variants, seed, threads(arguments.jobs), progress)
-        .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
-    let command = command_line("compare", &arguments.scenario, seed);
-    let page = Page::of_comparison(&variants.all[0].scenario, &comparison, command);
-    arguments.out.hand_out(&comparison.to_string(), &comparison, &page)?;
-    Ok(comparison.holds())
+fn run_chaos(arguments: &Chaos) -> CommandResult {
+    let test = arguments.load()?;
+    warn_of_skipped_lines(&test.variants[0].scenario);
+    arguments.out.check_caller(&test.variants[0].scenario)?;
+
+    let progress = |done, total| print_count(done, total, "runs");
+    let report = test.run(&arguments.base_command(), threads(arguments.jobs), progress)?;
+
+    let case = report.case_to_explain().ok_or("there is no seed to run; choose a smaller seed")?;
+    let explanation = arguments.out.explanation(&test.scenario_of(case)?, case.report.seed)?;
+
+    let words: Vec<_> = env::args_os().skip(1).map(quoted).collect();
+    let page = Page::of_chaos(&report, &format!("tidegate-sim {}", words.join(" ")));
+    let output = JsonOutput { passed: report.holds(), report: &report, explanation };
+    arguments.out.emit(page, &output)?;
+    Ok(output.passed)
 }
 
-fn give_advice(arguments: &Compare) -> CommandResult {
-    let input = AdviceInput::load(&arguments.scenario)?;
-    warn_of_skipped_lines(&input.scenario);
-    let seed = arguments.seed.unwrap_or(input.scenario.seed);
-    let advice = advise(&input, seed, threads(arguments.jobs), show_progress("all runs".into()))
-        .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
-    let command = command_line("advise", &arguments.scenario, seed);
-    let page = Page::of_advice(&input.scenario, &advice, command);
-    arguments.out.hand_out(&page.to_string(), &advice, &page)?;
-    Ok(advice.holds())
-}
-
-/// Prints which percentage of `what` is done: each one to a terminal, and each quarter to a file.
-fn show_progress(what: String) -> impl Fn(usize) + Sync {
-    let watched = io::stderr().is_terminal();
-    move |percent| {
-        if watched || percent.is_multiple_of(25) {
-            let end = if watched && percent < 100 { '\r' } else { '\n' };
-            print_error(&format!("{percent} % of {what}{end}"));
+impl Chaos {
+    /// Loads the file and applies the options to it.
+    fn load(&self) -> Result<ChaosTest, Box<dyn Error>> {
+        let mut test = ChaosTest::load(&self.file, &self.regions)?;
+        if let Some(name) = &self.variant {
+            test.select_variant(name)?;
         }
+        if let Some(fault) = self.fault {
+            test.select_fault(fault)?;
+        }
+        if self.seed.is_some() || self.seeds.is_some() {
+            let first = self.seed.unwrap_or(test.seeds.start);
+            test.seeds = first..first.saturating_add(self.seeds.unwrap_or(1));
+        }
+
+        for scenario in test.variants.iter_mut().map(|variant| &mut variant.scenario) {
+            scenario.has_timeline = self.out.has_charts();
+            for expectation in &self.expect {
+                scenario.expect.set(expectation).map_err(|error| format!("--expect: {error}"))?;
+            }
+        }
+        Ok(test)
+    }
+
+    /// The command line without the options that select runs or outputs.
+    fn base_command(&self) -> String {
+        let mut words = vec!["tidegate-sim chaos".to_owned(), quoted(&self.file)];
+        if !self.regions.is_empty() {
+            words.push(format!("--regions {}", quoted(self.regions.join(","))));
+        }
+        words.extend(self.expect.iter().map(|value| format!("--expect {}", quoted(value))));
+        words.join(" ")
     }
 }
 
@@ -241,18 +248,38 @@ fn ending(path: &Path) -> String {
 impl Out {
     /// Whether a report needs series over time.
     fn has_charts(&self) -> bool {
-        self.report.iter().any(|path| matches!(&*ending(path), "html" | "csv" | "json"))
+        self.report.iter().any(|path| matches!(&*ending(path), "html" | "json"))
     }
 
-    /// Prints and writes a result as requested.
-    fn hand_out(&self, markdown: &str, result: &impl Serialize, page: &Page) -> Result<(), String> {
-        let json = json_line(result);
+    /// Rejects an unknown caller before any time is spent on simulation.
+    fn check_caller(&self, scenario: &Scenario) -> Result<(), ExplainError> {
+        self.explain.iter().flatten().try_for_each(|caller| check_caller(scenario, caller))
+    }
+
+    fn explanation(
+        &self,
+        scenario: &Scenario,
+        seed: u64,
+    ) -> Result<Option<Explanation>, ExplainError> {
+        self.explain.as_ref().map(|caller| explain(scenario, seed, caller.as_deref())).transpose()
+    }
+
+    /// Prints the result, and writes the requested files.
+    fn emit(&self, mut page: Page, output: &JsonOutput<'_, impl Serialize>) -> Result<(), String> {
+        if let Some(explanation) = &output.explanation {
+            page = page.with_explanation(explanation);
+        }
+        let markdown = page.to_string();
+        let json = json_line(output);
+
         for path in &self.report {
             match &*ending(path) {
                 "html" => write(path, &page.to_html())?,
-                "csv" => write(path, &page.to_csv())?,
+                "csv" => {
+                    return Err("CSV reports were removed; write a .json report instead".into());
+                }
                 "json" => write(path, &json)?,
-                _ => write(path, markdown)?,
+                _ => write(path, &markdown)?,
             }
         }
         match &self.json {
@@ -260,17 +287,17 @@ impl Out {
             Some(Some(path)) => write(path, &json)?,
             None => {}
         }
-        print(markdown)
+        print(&markdown)
     }
 }
 
 fn explore_seeds(arguments: &Explore) -> CommandResult {
-    let source = arguments.faults.source(&arguments.scenario)?;
+    let source = ScenarioSource::load(&arguments.scenario)?;
     // Any error in one seed's scenario is a mistake, not a violation.
     let first = source.scenario(arguments.seeds.start)?;
     warn_of_skipped_lines(&first);
     let jobs = threads(arguments.jobs);
-    let replay = |seed| command_line("run", &arguments.scenario, seed) + &arguments.faults.option();
+    let replay = |seed| run_command(&arguments.scenario, seed);
     let total = arguments.seeds.end - arguments.seeds.start;
     let result = explore(&source, arguments.seeds.clone(), jobs, &replay, |done, failed| {
         print_count(done, total, &format!("seeds, {failed} failed"));

@@ -174,7 +174,7 @@ impl NodeLife {
         &self,
         policies: &PolicySet,
         subject: &LoadSubject,
-        cost: u64,
+        amount: u64,
         now: SimTime,
         options: &CheckOptions<'_>,
     ) -> CheckPlan {
@@ -191,7 +191,10 @@ impl NodeLife {
         for (slot, (name, value)) in attributes.iter_mut().zip(&subject.attributes) {
             *slot = (name, value);
         }
+        let (cost, costs) = subject.costs.request(amount);
+        let options = &CheckOptions { costs: &costs, ..*options };
         let check = [CheckSubject { attributes, cost }];
+        let policies = subject.isolated.as_deref().unwrap_or(policies);
         self.engine
             .plan_with(policies, &SECRET, self.mono(now), &check, Purpose::Charge, options)
             .expect("the scenario was checked for subjects that meet too many limits")

@@ -3,7 +3,10 @@
 //! A caller is *honest* if the central limiter refuses at most 1 % of its requests. Refusals of other callers cost
 //! nothing that they were entitled to, so they would only blur the figure.
 
+use std::{collections::BTreeMap, ops::Range};
+
 use serde::Serialize;
+use tidegate_core::{check::Decision, ids::LimitId};
 
 use crate::{
     queue::SimTime,
@@ -14,53 +17,9 @@ use crate::{
 /// The central limiter refuses at most this many of an honest caller's 100 requests.
 const HONEST_REFUSALS_MAX: u64 = 1;
 
-/// The steps of a chart, at most.
-pub const CHART_STEPS: usize = 60;
-
-/// The measured time of a run, in steps of equal length.
-#[derive(Debug, Clone, Copy)]
-pub struct TimeSteps {
-    from: SimTime,
-    to: SimTime,
-    /// How many steps there are.
-    pub count: usize,
-}
-
-impl TimeSteps {
-    /// Divides the measured time.
-    pub const fn new(schedule: &RunSchedule, count: usize) -> Self {
-        Self { from: schedule.measured_from, to: schedule.measured_to, count }
-    }
-
-    /// The steps of charts: whole seconds if possible, so that windows of a second cause no ripple.
-    pub fn of_charts(schedule: &RunSchedule) -> Self {
-        let length = schedule.measured_to.since(schedule.measured_from).0;
-        let mut counts = (CHART_STEPS / 5..=CHART_STEPS).rev();
-        let whole = counts.find(|count| length.is_multiple_of(*count as u64 * 1_000_000));
-        Self::new(schedule, whole.unwrap_or(CHART_STEPS))
-    }
-
-    /// The step of an instant; `None` outside the measured time.
-    pub fn of(self, at: SimTime) -> Option<usize> {
-        let step = || at.since(self.from).0 * self.count as u64 / self.to.since(self.from).0;
-        (self.from <= at && at < self.to).then(|| step() as usize)
-    }
-
-    /// The last instant of a step.
-    pub fn last_of(self, step: usize) -> SimTime {
-        let length = self.to.since(self.from).0 * (step as u64 + 1) / self.count as u64;
-        SimTime(self.from.0 + length.saturating_sub(1))
-    }
-
-    /// The length of a step, in seconds.
-    pub fn seconds(self) -> f64 {
-        self.to.since(self.from).0 as f64 / 1e6 / self.count as f64
-    }
-}
-
-/// One caller's requests of one step. A request that is retried counts once.
+/// One caller's requests. A request that is retried counts once.
 #[derive(Debug, Clone, Copy, Default)]
-struct StepRequests {
+struct CallerRequests {
     offered: u32,
     central: u32,
     admitted: u32,
@@ -78,11 +37,12 @@ pub struct RequestTally {
 }
 
 impl RequestTally {
-    fn of(steps: &[StepRequests]) -> Self {
-        let (admitted, central) =
-            (sum(steps, |step| step.admitted), sum(steps, |step| step.central));
-        let falsely_refused = central.saturating_sub(admitted);
-        Self { offered: sum(steps, |step| step.offered), admitted, falsely_refused }
+    fn of(requests: CallerRequests) -> Self {
+        Self {
+            offered: requests.offered.into(),
+            admitted: requests.admitted.into(),
+            falsely_refused: requests.central.saturating_sub(requests.admitted).into(),
+        }
     }
 
     fn plus(self, more: Self) -> Self {
@@ -99,10 +59,6 @@ impl RequestTally {
     }
 }
 
-fn sum(steps: &[StepRequests], field: fn(&StepRequests) -> u32) -> u64 {
-    steps.iter().map(|step| u64::from(field(step))).sum()
-}
-
 /// The honest callers of a load, or its other callers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CallerGroup {
@@ -115,9 +71,6 @@ pub struct CallerGroup {
     /// Their requests.
     #[serde(flatten)]
     pub requests: RequestTally,
-    /// Their requests in each step.
-    #[serde(skip)]
-    pub steps: Vec<RequestTally>,
 }
 
 impl CallerGroup {
@@ -127,28 +80,34 @@ impl CallerGroup {
     }
 }
 
-/// The requests of all honest callers, in all steps or in one.
-pub fn honest_requests(groups: &[CallerGroup], step: Option<usize>) -> RequestTally {
+/// The requests of all honest callers.
+pub fn honest_requests(groups: &[CallerGroup]) -> RequestTally {
     let honest = groups.iter().filter(|group| group.honest);
-    let each = honest.map(|group| step.map_or(group.requests, |step| group.steps[step]));
+    let each = honest.map(|group| group.requests);
     each.fold(RequestTally::default(), RequestTally::plus)
 }
 
-/// Measured requests by caller and by the step of their arrival.
+/// Measured requests by caller.
 #[derive(Debug)]
 pub(crate) struct CallerOutcomes {
-    steps: TimeSteps,
-    cells: Vec<StepRequests>,
+    measured: Range<SimTime>,
+    cells: Vec<CallerRequests>,
+    /// By subject and limit: requests that this limit allowed and another one denied.
+    denied_by_others: BTreeMap<(usize, LimitId), u64>,
 }
 
 impl CallerOutcomes {
     /// No requests yet.
-    pub(crate) fn new(subjects: &Subjects, steps: TimeSteps) -> Self {
-        Self { steps, cells: vec![StepRequests::default(); subjects.all.len() * steps.count] }
+    pub(crate) fn new(subjects: &Subjects, schedule: &RunSchedule) -> Self {
+        Self {
+            measured: schedule.measured_from..schedule.measured_to,
+            cells: vec![CallerRequests::default(); subjects.all.len()],
+            denied_by_others: BTreeMap::new(),
+        }
     }
 
-    fn cell(&mut self, subject: usize, arrived: SimTime) -> Option<&mut StepRequests> {
-        self.cells.get_mut(subject * self.steps.count + self.steps.of(arrived)?)
+    fn cell(&mut self, subject: usize, arrived: SimTime) -> Option<&mut CallerRequests> {
+        self.cells.get_mut(subject).filter(|_| self.measured.contains(&arrived))
     }
 
     /// Records a request, and the answer of the central limiter.
@@ -171,10 +130,45 @@ impl CallerOutcomes {
         }
     }
 
-    /// Each subject that sent a measured request, and its steps.
-    fn callers(&self) -> impl Iterator<Item = (usize, &[StepRequests])> {
-        let all = self.cells.chunks(self.steps.count).enumerate();
-        all.filter(|(_, steps)| steps.iter().any(|step| step.offered > 0))
+    /// Records the last decision on a measured request, so that a denial is attributed to the right limits.
+    pub(crate) fn record_final_decision(&mut self, subject: usize, decision: &Decision) {
+        if decision.limits.iter().all(|verdict| verdict.allowed || verdict.policy.shadow) {
+            return;
+        }
+        for verdict in decision.limits.iter().filter(|verdict| verdict.allowed) {
+            *self.denied_by_others.entry((subject, verdict.limit().id)).or_default() += 1;
+        }
+    }
+
+    /// The requests of honest callers under an enforced limit. An unanswered request counts against all its limits.
+    /// Also returns the subject with the most wrongful denials.
+    pub(crate) fn honest_under(
+        &self,
+        subjects: &Subjects,
+        limit: LimitId,
+    ) -> (RequestTally, Option<usize>) {
+        let mut worst = (0, None);
+        let mut total = RequestTally::default();
+        for (subject, requests) in self.callers().filter(|(_, requests)| is_honest(*requests)) {
+            let mut keys = subjects.keys_of(subject, 0).map(|key| &subjects.keys[key]);
+            if keys.any(|key| key.enforced && key.key.limit == limit) {
+                let mut tally = RequestTally::of(requests);
+                let by_others = self.denied_by_others.get(&(subject, limit)).unwrap_or(&0);
+                let denied = tally.offered.saturating_sub(tally.admitted + by_others);
+                tally.falsely_refused = tally.falsely_refused.min(denied);
+                if tally.falsely_refused > worst.0 {
+                    worst = (tally.falsely_refused, Some(subject));
+                }
+                total = total.plus(tally);
+            }
+        }
+        (total, worst.1)
+    }
+
+    /// Each subject that sent a measured request, and its requests.
+    fn callers(&self) -> impl Iterator<Item = (usize, CallerRequests)> {
+        let all = self.cells.iter().copied().enumerate();
+        all.filter(|(_, requests)| requests.offered > 0)
     }
 
     /// The groups that have callers: load by load, the honest ones first.
@@ -185,30 +179,32 @@ impl CallerOutcomes {
                 honest,
                 callers: 0,
                 requests: RequestTally::default(),
-                steps: vec![RequestTally::default(); self.steps.count],
             })
         });
         let mut groups: Vec<CallerGroup> = empty.collect();
-        for (subject, steps) in self.callers() {
-            let group = &mut groups[2 * subjects.load_of(subject) + usize::from(!is_honest(steps))];
+        for (subject, requests) in self.callers() {
+            let group =
+                &mut groups[2 * subjects.load_of(subject) + usize::from(!is_honest(requests))];
             group.callers += 1;
-            group.requests = group.requests.plus(RequestTally::of(steps));
-            for (tally, step) in group.steps.iter_mut().zip(steps.chunks(1)) {
-                *tally = tally.plus(RequestTally::of(step));
-            }
+            group.requests = group.requests.plus(RequestTally::of(requests));
         }
         groups.retain(|group| group.callers > 0);
         groups
     }
 
-    /// The honest subject with the most false refusals.
-    pub(crate) fn most_refused(&self) -> Option<usize> {
-        let honest = self.callers().filter(|(_, steps)| is_honest(steps));
-        honest.max_by_key(|(_, steps)| RequestTally::of(steps).falsely_refused).map(|(at, _)| at)
+    /// The honest subject with the largest share of wrongful denials, or else the subject with the most denials.
+    pub(crate) fn most_denied(&self) -> Option<usize> {
+        let worst = self.callers().max_by_key(|&(_, requests)| {
+            let tally = RequestTally::of(requests);
+            let wrongful = if is_honest(requests) { tally.falsely_refused } else { 0 };
+            let wrongful_ppm = (wrongful * 1_000_000).div_ceil(tally.offered);
+            (wrongful_ppm, tally.offered.saturating_sub(tally.admitted))
+        });
+        worst.map(|(subject, _)| subject)
     }
 }
 
-fn is_honest(steps: &[StepRequests]) -> bool {
-    let offered = sum(steps, |step| step.offered);
-    100 * (offered - sum(steps, |step| step.central)) <= HONEST_REFUSALS_MAX * offered
+fn is_honest(requests: CallerRequests) -> bool {
+    100 * u64::from(requests.offered - requests.central)
+        <= HONEST_REFUSALS_MAX * u64::from(requests.offered)
 }

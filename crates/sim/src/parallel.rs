@@ -1,18 +1,13 @@
 //! Runs simulations on several threads.
 
 use std::{
-    collections::BTreeMap,
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, Ordering},
         mpsc,
     },
     thread,
-};
-
-use crate::{
-    ledger::TooManyWindowsError, report::RunReport, run_with_progress, scenario::Scenario,
 };
 
 /// Results that may wait for the calling thread.
@@ -52,25 +47,4 @@ pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         format!("panicked: {}", text.unwrap_or("without a message"))
     })
-}
-
-/// Runs scenarios with one seed, and returns their reports in order. `progress` receives how much is done, in percent.
-pub(crate) fn run_all(
-    scenarios: &[&Scenario],
-    seed: u64,
-    threads: usize,
-    progress: impl Fn(usize) + Sync,
-) -> Result<Vec<RunReport>, TooManyWindowsError> {
-    let (mut reports, steps) = (BTreeMap::new(), AtomicUsize::new(0));
-    let step = || {
-        let steps = steps.fetch_add(1, Ordering::Relaxed) + 1;
-        if steps % scenarios.len() == 0 {
-            progress(steps / scenarios.len());
-        }
-    };
-    let run = |n| run_with_progress(scenarios[n as usize], seed, step);
-    for_each(0..scenarios.len() as u64, threads, run, |n, report| {
-        reports.insert(n, report);
-    });
-    reports.into_values().collect()
 }

@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
+use tidegate_core::time::Micros;
 
 use crate::{
-    customers::Answer,
+    cost::CheckCost,
     ledger::{Accuracy, AnswerLatency, Deviation},
     outcomes::CallerGroup,
     rare::RareState,
-    story::StoryEnd,
-    table::{percent, percent_if_any, table},
+    scenario::Expectations,
     timeline::Timeline,
 };
 
@@ -31,6 +31,21 @@ pub struct RegionReport {
     pub unanswered: u64,
 }
 
+/// The answer to one request of a script, or to its retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Answer {
+    /// The request's time in its script.
+    pub sent: Micros,
+    /// Its cost.
+    pub cost: u64,
+    /// Whether it was refused before.
+    pub is_retry: bool,
+    /// Whether it is admitted.
+    pub allowed: bool,
+    /// Whether the answer names the store as its reason.
+    pub blames_store: bool,
+}
+
 /// One checker's line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckerReport {
@@ -48,20 +63,48 @@ pub struct CheckerReport {
 pub struct MissedExpectation {
     /// Its key in `expect`.
     pub key: &'static str,
-    /// What was measured, and which caller was affected most.
+    /// The limit and its result, or why there is none.
     pub message: String,
-    /// The last decisions on that caller before `end`.
-    pub story: Vec<String>,
-    /// The event that shows the miss; `None` if no single event does.
-    #[serde(skip)]
-    pub(crate) end: Option<StoryEnd>,
 }
 
 impl fmt::Display for MissedExpectation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        self.story.iter().try_for_each(|decision| write!(f, "\n  - {decision}"))
+        f.write_str(&self.message)
     }
+}
+
+/// The results of one limit, over all its tiers and overrides.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct LimitReport {
+    /// `policy/limit`.
+    pub name: String,
+    /// Its `unit` setting.
+    pub unit: Option<String>,
+    /// `eventual` or `strict`; `None` for a regional limit.
+    pub consistency: Option<&'static str>,
+    /// Whether its policy is in shadow mode.
+    pub shadow: bool,
+    /// Units charged in the measured windows, before refunds.
+    pub charged: u64,
+    /// Whether any caller ran out of quota under the ideal limiter.
+    pub reached_quota: bool,
+    /// Whether the quota was not reached because another limit denied its heaviest caller.
+    pub hidden: bool,
+    /// The caller with the highest over-admission, if there was any.
+    pub most_over_admitted: Option<String>,
+    /// The caller with the most wrongful denials, if there were any.
+    pub most_denied: Option<String>,
+    /// The worst window of any caller, in percent of the quota. `None` if nothing was charged.
+    pub over_admission_pct: Option<f64>,
+    /// Requests of [honest](crate::outcomes) callers that it was enforced on.
+    pub honest_requests: u64,
+    /// How many of those it denied, or no node answered, although the ideal limiter admitted them.
+    pub wrongful_denials: u64,
+    /// The same in percent. `None` if there were no such requests, or none was charged or denied.
+    pub wrongful_denials_pct: Option<f64>,
+    /// Deviations by window.
+    #[serde(skip)]
+    pub accuracy: Accuracy,
 }
 
 /// A whole run.
@@ -86,7 +129,7 @@ pub struct RunReport {
     pub under: Deviation,
     /// The part of [honest](crate::outcomes) callers' requests that was refused although the central limiter admitted
     /// it, in percent; null if no caller is honest.
-    pub honest_refused_pct: Option<f64>,
+    pub wrongful_denials_pct: Option<f64>,
     /// Measured requests by group of callers.
     pub groups: Vec<CallerGroup>,
     /// The difference between regions in the share of requests that they admitted, in percentage points.
@@ -120,8 +163,11 @@ pub struct RunReport {
     pub held_back: u64,
     /// UDP payload between regions under load, per admitted request: frames and what QUIC adds to them.
     pub bytes_per_admitted: f64,
-    /// UDP payload between regions in a month of 30 days, in units of 10^9 bytes.
-    pub gb_per_month: f64,
+    /// Store calls, merges and bytes per offered request.
+    pub cost: CheckCost,
+    /// The thresholds that the run was judged by.
+    #[serde(skip)]
+    pub expect: Expectations,
     /// The scenario's expectations that the run has missed.
     pub missed: Vec<MissedExpectation>,
     /// The run over time, if it was recorded.
@@ -129,9 +175,10 @@ pub struct RunReport {
     pub timeline: Option<Timeline>,
     /// The results of the checkers.
     pub checkers: Vec<CheckerReport>,
-    /// Accuracy of each limit, in the order in which loads meet them.
-    #[serde(skip)]
-    pub limits: Vec<(String, Accuracy)>,
+    /// Every limit of the policy file, in file order.
+    pub limits: Vec<LimitReport>,
+    /// Warnings about the policies.
+    pub warnings: Vec<String>,
     /// How many keys were followed through every step, if not all.
     #[serde(skip)]
     pub followed: Option<usize>,
@@ -170,123 +217,5 @@ impl RunReport {
     /// Whether no checker found a violation, and every expectation is met.
     pub fn holds(&self) -> bool {
         self.violations() == 0 && self.missed.is_empty()
-    }
-}
-
-impl fmt::Display for RunReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# {}\n", self.name)?;
-        writeln!(f, "Seed {}, {} events, trace {}.\n", self.seed, self.events, self.trace_hash)?;
-
-        let total = self.total();
-        let regions = self.order.iter().map(|name| (name.as_str(), self.regions[name]));
-        let rows = regions.chain([("all", total)]).map(|(name, r)| {
-            let numbers = [r.offered, r.admitted, r.refused, r.without_store, r.unanswered];
-            [name.to_owned()].into_iter().chain(numbers.map(|n| n.to_string())).collect()
-        });
-        let head = ["region", "offered", "admitted", "refused", "without store", "unanswered"];
-        table(f, &head, rows)?;
-
-        let limits = self.limits.iter().map(|(name, a)| {
-            let windows = match (a.windows, a.cut_off) {
-                (windows, 0) => windows.to_string(),
-                (windows, _) => format!("{windows} cut off"),
-            };
-            let measured = |value| if a.windows == 0 { "-".to_owned() } else { percent(value) };
-            vec![
-                name.clone(),
-                windows,
-                measured(a.over.mean_pct),
-                measured(a.over.worst_pct),
-                measured(a.under.mean_pct),
-                measured(a.under.worst_pct),
-            ]
-        });
-        writeln!(f)?;
-        let head = ["limit", "windows", "over, mean", "over, worst", "under, mean", "under, worst"];
-        table(f, &head, limits)?;
-
-        let groups = self.groups.iter().map(|group| {
-            let requests = group.requests;
-            let numbers =
-                [group.callers, requests.offered, requests.admitted].map(|n| n.to_string());
-            let refused = percent_if_any(requests.falsely_refused_pct());
-            [group.name()].into_iter().chain(numbers).chain([refused]).collect()
-        });
-        writeln!(f)?;
-        let head = ["group", "callers", "offered", "admitted", "falsely refused"];
-        table(f, &head, groups)?;
-
-        writeln!(f)?;
-        match self.convergence_ms {
-            _ if self.followed == Some(0) => {}
-            Some(ms) => {
-                writeln!(f, "After the load all stores had equal totals within {ms:.0} ms.")?;
-            }
-            None => writeln!(
-                f,
-                "After the load all stores should have had equal totals in time, and did NOT."
-            )?,
-        }
-        if let Some(ms) = self.normal_ms {
-            writeln!(f, "After the last fault everything worked again within {ms:.0} ms.")?;
-        }
-        let AnswerLatency { p50_ms, p99_ms, max_ms } = self.latency;
-        if max_ms > 0.0 {
-            writeln!(
-                f,
-                "The last answer to a request came after {p50_ms:.1} ms (median), {p99_ms:.1} ms (p99), {max_ms:.1} ms at most."
-            )?;
-        }
-        if let Some(followed @ 1..) = self.followed {
-            writeln!(
-                f,
-                "This run is large, so only its first {followed} keys were followed through every step."
-            )?;
-        }
-        if self.refunded > 0 {
-            writeln!(f, "Refunded: {} units.", self.refunded)?;
-        }
-        if self.leased > 0 {
-            writeln!(f, "Admitted by clients, from leases: {} requests.", self.leased)?;
-        }
-        if self.by_replaced > 0 {
-            writeln!(f, "Commands carried out by replaced servers: {}.", self.by_replaced)?;
-        }
-        let causes = self.breaker_opened.iter().filter(|(_, times)| **times > 0);
-        let causes: Vec<_> = causes.map(|(cause, times)| format!("{cause} {times}")).collect();
-        if !causes.is_empty() {
-            writeln!(f, "Circuit breakers opened: {}.", causes.join(", "))?;
-        }
-        if total.shed > 0 {
-            writeln!(f, "Shed, since too many calls waited for a store: {}.", total.shed)?;
-        }
-        writeln!(
-            f,
-            "Admitted above the bound: {}. Missing in some store at the end: {}, of which another store has {}.",
-            self.wrong_admits, self.lost, self.lost_though_known
-        )?;
-        if self.held_back > 0 {
-            writeln!(f, "Usage of quiet callers that stayed in its region: {}.", self.held_back)?;
-        }
-        writeln!(
-            f,
-            "Regions differ by {:.1} points in the share of requests that they admitted.",
-            self.fairness_points
-        )?;
-        writeln!(
-            f,
-            "Between regions {:.2} bytes of UDP payload were sent per admitted request, or {:.1} GB a month.\n",
-            self.bytes_per_admitted, self.gb_per_month
-        )?;
-
-        let checkers =
-            self.checkers.iter().map(|c| vec![c.name.to_owned(), c.violations.to_string()]);
-        table(f, &["checker", "violations"], checkers)?;
-        for checker in self.failed_checkers() {
-            writeln!(f, "\n{}:", checker.name)?;
-            checker.messages.iter().try_for_each(|message| writeln!(f, "- {message}"))?;
-        }
-        self.missed.iter().try_for_each(|missed| writeln!(f, "\n- {missed}"))
     }
 }

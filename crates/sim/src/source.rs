@@ -3,8 +3,8 @@
 use std::{borrow::Cow, path::Path};
 
 use crate::{
-    scenario::{Scenario, ScenarioError, read, settings::error_at},
-    swarm::{FaultKind, RandomFaults, RandomScenario, Swarm},
+    scenario::{Scenario, ScenarioError, read},
+    swarm::{FaultKind, RandomScenario, Swarm},
 };
 
 /// Where a run's scenario comes from.
@@ -12,8 +12,6 @@ use crate::{
 pub enum ScenarioSource {
     /// The same for every seed.
     One(Box<Scenario>),
-    /// One scenario, with faults that are drawn from the seed.
-    WithFaults(Box<RandomFaults>),
     /// Drawn from the seed.
     Swarm(Swarm),
 }
@@ -33,20 +31,10 @@ impl ScenarioSource {
         Ok(Self::Swarm(swarm))
     }
 
-    /// Reads a scenario file, to which each seed adds faults: see [`RandomFaults::load`].
-    pub fn load_with_faults(path: &Path, kinds: &[FaultKind]) -> Result<Self, ScenarioError> {
-        if let Self::Swarm(_) = Self::load(path)? {
-            let why = "a swarm draws its own faults; leave out --faults, and set `swarm.faults`";
-            return Err(error_at(&path.display().to_string(), why));
-        }
-        Ok(Self::WithFaults(Box::new(RandomFaults::load(path, kinds)?)))
-    }
-
     /// The seed, unless the command line has another.
     pub const fn seed(&self) -> u64 {
         match self {
             Self::One(scenario) => scenario.seed,
-            Self::WithFaults(faults) => faults.scenario.seed,
             Self::Swarm(swarm) => swarm.seed,
         }
     }
@@ -64,9 +52,6 @@ impl ScenarioSource {
     ) -> Result<Cow<'_, Scenario>, ScenarioError> {
         match self {
             Self::One(scenario) => Ok(Cow::Borrowed(scenario)),
-            Self::WithFaults(faults) => {
-                faults.parse(&faults.draw_with(seed, kinds)).map(Cow::Owned)
-            }
             Self::Swarm(swarm) => {
                 let (text, name) = (swarm.draw_with(seed, kinds).text, format!("world {seed}"));
                 Scenario::parse(&text, &name, Path::new(".")).map(Cow::Owned)
@@ -78,7 +63,6 @@ impl ScenarioSource {
     pub fn drawn(&self, seed: u64) -> Option<RandomScenario> {
         match self {
             Self::One(_) => None,
-            Self::WithFaults(faults) => Some(faults.draw_with(seed, &faults.kinds(seed))),
             Self::Swarm(swarm) => Some(swarm.draw(seed)),
         }
     }

@@ -6,22 +6,20 @@
 use std::collections::BTreeMap;
 
 use tidegate_core::{
-    ids::{Key, Secret},
-    policy::{Consistency, Limit, OnStoreFailure, PolicySet, Scope},
+    ids::Key,
+    policy::{Attributes, Consistency, Limit, OnStoreFailure, PolicySet, Scope},
     time::{ClusterTime, Micros, Window, WindowId},
 };
 
+pub(crate) use crate::workload::SECRET;
 use crate::{
     meter::{MeterKind, MeterSpec},
     scenario::{Reload, RunSchedule, ScenarioCredit, ScenarioLoad},
-    workload::borrowed,
+    workload::{Arrival, LoadCosts, applicable_limits, borrowed},
 };
 
 /// How long nodes whose clocks agree may be in different windows.
 const CLOCKS_APART: Micros = Micros::from_secs(1);
-
-/// The secret of every simulated cluster: fingerprints must repeat from run to run.
-pub(crate) const SECRET: Secret = Secret(*b"tidegate-sim-key");
 
 /// A key that is counted, and its limit's properties for the checkers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,6 +131,8 @@ pub(crate) struct SubjectLimit {
     first: u32,
     /// Whether each region has a key of its own.
     regional: bool,
+    /// The constant charge per request, or `None` if each request's amount is charged.
+    pub fixed_cost: Option<u64>,
 }
 
 impl SubjectLimit {
@@ -149,6 +149,26 @@ pub(crate) struct LoadSubject {
     pub attributes: Vec<(String, String)>,
     /// The limits that apply to it, in the order in which a decision lists them.
     pub limits: Vec<SubjectLimit>,
+    /// The units that its requests are charged in.
+    pub costs: LoadCosts,
+    /// Replaces the node's policies if its requests stand for prior usage of one limit.
+    pub isolated: Option<Box<PolicySet>>,
+}
+
+/// Policies that charge a caller's counter of the limit `name`, as `policy/limit`, and nothing else.
+fn isolate(policies: &PolicySet, attributes: &Attributes<'_>, name: &str) -> Box<PolicySet> {
+    let isolated = policies.matching(attributes).filter_map(|policy| {
+        let mut limits = policy.limits_for(attributes).map(|index| policy.limit(index));
+        let limit = limits.find(|limit| format!("{}/{}", policy.name, limit.name) == name)?;
+
+        let mut isolated = policy.derive(vec![limit.clone()]);
+        isolated.key.clone_from(&policy.key);
+        isolated.show.clone_from(&policy.show);
+        isolated.shadow = policy.shadow;
+        isolated.on_store_failure = policy.on_store_failure;
+        Some(isolated.into())
+    });
+    Box::new(PolicySet::new(isolated.collect()))
 }
 
 /// All subjects and keys of a run.
@@ -180,6 +200,20 @@ impl Subjects {
         self.all[subject].limits.iter().map(move |limit| limit.key_in(region))
     }
 
+    /// Like [`keys_of`](Self::keys_of), with the request's cost under each key.
+    pub(crate) fn costs_of(&self, request: Arrival) -> impl Iterator<Item = (usize, u64)> {
+        let limits = self.all[request.subject].limits.iter();
+        limits.map(move |limit| {
+            (limit.key_in(request.region), limit.fixed_cost.unwrap_or(request.cost))
+        })
+    }
+
+    /// Whether a key is charged the request's amount, which a settlement may change, rather than a constant.
+    pub(crate) fn charges_amount(&self, request: Arrival, key: usize) -> bool {
+        let mut limits = self.all[request.subject].limits.iter();
+        limits.any(|limit| limit.key_in(request.region) == key && limit.fixed_cost.is_none())
+    }
+
     /// Finds every subject and key of a scenario.
     pub(crate) fn new(policies: &PolicySet, loads: &[ScenarioLoad], regions: usize) -> Self {
         let mut subjects = Self { regions, ..Self::default() };
@@ -187,8 +221,20 @@ impl Subjects {
             subjects.first_of_load.push(subjects.all.len());
             for n in 0..load.callers.count() {
                 let attributes = load.attributes_of(n);
-                let met = subjects.meet(policies, &attributes);
-                subjects.all.push(LoadSubject { attributes, limits: met });
+                let prior_usage_of = load.prior_usage_of.as_ref();
+                let isolated =
+                    prior_usage_of.map(|name| isolate(policies, &borrowed(&attributes), name));
+                let limits = subjects.meet(
+                    isolated.as_deref().unwrap_or(policies),
+                    &attributes,
+                    &load.costs,
+                );
+                subjects.all.push(LoadSubject {
+                    attributes,
+                    limits,
+                    costs: load.costs.clone(),
+                    isolated,
+                });
             }
         }
         subjects
@@ -232,55 +278,59 @@ impl Subjects {
         let mut limits = BTreeMap::new();
         for subject in &self.all {
             let attributes = borrowed(&subject.attributes);
-            for policy in policies.matching(&attributes) {
-                let caller = policy.caller(&SECRET, &attributes);
-                for limit in policy.limits_for(&attributes).map(|position| policy.limit(position)) {
-                    limits.insert(Key { caller, limit: limit.id }, limit.clone());
-                }
-            }
+            let applicable = applicable_limits(policies, &attributes, &subject.costs)
+                .expect("the scenario was validated");
+            limits.extend(applicable.into_iter().map(|(key, _, limit)| (key, limit.clone())));
         }
         limits
     }
 
-    fn meet(&mut self, policies: &PolicySet, attributes: &[(String, String)]) -> Vec<SubjectLimit> {
+    fn meet(
+        &mut self,
+        policies: &PolicySet,
+        attributes: &[(String, String)],
+        costs: &LoadCosts,
+    ) -> Vec<SubjectLimit> {
         let attributes = borrowed(attributes);
         let mut met = Vec::new();
-        for policy in policies.matching(&attributes) {
-            let caller = policy.caller(&SECRET, &attributes);
+        let limits =
+            applicable_limits(policies, &attributes, costs).expect("the scenario was validated");
+        for (key, policy, limit) in limits {
             let identity: Vec<_> =
                 policy.identity(&attributes).iter().map(|(n, v)| format!("{n}={v}")).collect();
             let shown = if identity.is_empty() { "everyone".into() } else { identity.join(" ") };
-            for limit in policy.limits_for(&attributes).map(|position| policy.limit(position)) {
-                let regional = limit.scope == Scope::Region;
-                let key = Key { caller, limit: limit.id };
-                let index = if regional { &mut self.regional } else { &mut self.global };
-                let first = *index.entry(key).or_insert_with(|| {
-                    let first = self.keys.len();
-                    let facts = |region| CountedKey {
-                        key,
-                        limit: format!("{}/{}", policy.name, limit.name),
-                        caller: shown.clone(),
-                        quantity: limit.quantity,
-                        later: Vec::new(),
-                        credits: Vec::new(),
-                        ban: limit.ban.map(Window::usual_length),
-                        window: limit.window.at_anchor(policy.anchor_of(limit, &attributes)),
-                        meters: MeterSpec::of(limit).into_iter().collect(),
-                        region,
-                        consistency: limit.consistency,
-                        enforced: !policy.shadow,
-                        is_reported: !policy.show.is_empty() || !limit.notify.is_empty(),
-                        on_store_failure: policy.on_store_failure,
-                    };
-                    if regional {
-                        self.keys.extend((0..self.regions).map(|region| facts(Some(region))));
-                    } else {
-                        self.keys.push(facts(None));
-                    }
-                    first
-                });
-                met.push(SubjectLimit { first: first as u32, regional });
-            }
+            let regional = limit.scope == Scope::Region;
+            let index = if regional { &mut self.regional } else { &mut self.global };
+            let first = *index.entry(key).or_insert_with(|| {
+                let first = self.keys.len();
+                let facts = |region| CountedKey {
+                    key,
+                    limit: format!("{}/{}", policy.name, limit.name),
+                    caller: shown.clone(),
+                    quantity: limit.quantity,
+                    later: Vec::new(),
+                    credits: Vec::new(),
+                    ban: limit.ban.map(Window::usual_length),
+                    window: limit.window.at_anchor(policy.anchor_of(limit, &attributes)),
+                    meters: MeterSpec::of(limit).into_iter().collect(),
+                    region,
+                    consistency: limit.consistency,
+                    enforced: !policy.shadow,
+                    is_reported: !policy.show.is_empty() || !limit.notify.is_empty(),
+                    on_store_failure: policy.on_store_failure,
+                };
+                if regional {
+                    self.keys.extend((0..self.regions).map(|region| facts(Some(region))));
+                } else {
+                    self.keys.push(facts(None));
+                }
+                first
+            });
+            met.push(SubjectLimit {
+                first: first as u32,
+                regional,
+                fixed_cost: costs.fixed_cost(limit),
+            });
         }
         met
     }
@@ -341,8 +391,10 @@ pub(crate) mod testing {
             end: None,
             reserve: 0.0,
             retries: 0.0,
+            costs: LoadCosts::default(),
             leases: None,
             streams: None,
+            prior_usage_of: None,
         };
         Subjects::new(&policies, &[load("/read", "a"), load("/write", "b"), load("/read", "b")], 2)
     }

@@ -29,8 +29,3 @@ pub fn table(
 pub(crate) fn percent(value: f64) -> String {
     format!("{value:.2} %")
 }
-
-/// A number of percent, or a dash if there was nothing to measure.
-pub(crate) fn percent_if_any(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".to_owned(), percent)
-}

@@ -1,28 +1,51 @@
-//! The table `expect`: thresholds that a run must keep.
+//! The `expect` table: thresholds that a run must meet.
 
-use serde::{Deserialize, Deserializer, de::Error};
+use serde::{Deserialize, Deserializer, Serialize, de::Error};
 
-/// The most that a run may measure. `None`: anything.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Deserialize)]
+/// Upper bounds on a run's results. A bound on something that was not measured is never met.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Expectations {
-    /// Over-admission in the worst window of any caller, in percent.
+    /// Over-admission of each limit in the worst window of any caller, in percent.
     #[serde(deserialize_with = "percentage")]
-    pub over_worst: Option<f64>,
-    /// The part of honest callers' requests that is refused, in percent.
+    pub over_admission: Option<f64>,
+    /// Wrongful denials in percent of honest callers' requests, for each enforced limit and overall.
     #[serde(deserialize_with = "percentage")]
-    pub honest_refused: Option<f64>,
+    pub wrongful_denials: Option<f64>,
     /// Admitted units of live windows that some store lacks at the end.
     pub lost: Option<u64>,
     /// Bytes between regions for each admitted request.
     pub bytes_per_admitted: Option<u64>,
 }
 
-fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    let number = text.strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
-    match number {
-        Some(number) if number.is_finite() && number >= 0.0 => Ok(Some(number)),
-        _ => Err(D::Error::custom(format_args!("\"{text}\" is no percentage such as \"0.5%\""))),
+impl Expectations {
+    /// Sets one threshold from text such as `over_admission=5%`. Fails on an unknown key or an invalid value.
+    pub fn set(&mut self, assignment: &str) -> Result<(), String> {
+        let (key, value) = assignment.split_once('=').unwrap_or((assignment, ""));
+        let value = value.trim();
+        let count = || value.parse().map_err(|_| format!("\"{value}\" is not a whole number"));
+        match key.trim() {
+            "over_admission" => self.over_admission = Some(parse_percentage(value)?),
+            "wrongful_denials" => self.wrongful_denials = Some(parse_percentage(value)?),
+            "lost" => self.lost = Some(count()?),
+            "bytes_per_admitted" => self.bytes_per_admitted = Some(count()?),
+            _ => {
+                return Err(format!(
+                    "unknown expectation `{key}`; use over_admission, wrongful_denials, lost or bytes_per_admitted"
+                ));
+            }
+        }
+        Ok(())
     }
+}
+
+fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
+    parse_percentage(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
+}
+
+fn parse_percentage(text: &str) -> Result<f64, String> {
+    text.strip_suffix('%')
+        .and_then(|number| number.trim().parse::<f64>().ok())
+        .filter(|number| number.is_finite() && *number >= 0.0)
+        .ok_or_else(|| format!("\"{text}\" is not a percentage such as \"0.5%\""))
 }

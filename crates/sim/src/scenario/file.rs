@@ -109,7 +109,7 @@ pub(super) struct ScenarioFile {
     /// Later configurations of regions and weights, in order.
     #[serde(default)]
     pub(super) config: Vec<RegionChangeTable>,
-    /// For `compare`: the settings that each variant changes.
+    /// For `chaos`: the settings that each variant changes.
     #[serde(default)]
     pub(super) variant: Vec<toml::Table>,
 }

@@ -10,7 +10,7 @@ use serde::{
 use super::file::one;
 use crate::{
     duration::DurationText,
-    workload::{AccessLog, Bursts, LeasingClients},
+    workload::{AccessLog, LeasingClients},
 };
 
 #[derive(Debug, Deserialize)]
@@ -26,12 +26,16 @@ pub(super) struct LoadTable {
     pub(super) batch: Option<u32>,
     #[serde(default, deserialize_with = "number_or_table")]
     pub(super) cost: Option<CostValue>,
+    pub(super) unit: Option<String>,
+    #[serde(default)]
+    pub(super) costs: BTreeMap<String, u64>,
     pub(super) multiple: Option<f64>,
     pub(super) per_second: Option<f64>,
     #[serde(default, deserialize_with = "name_or_table")]
     pub(super) split: Option<SplitTable>,
     pub(super) weights: Option<BTreeMap<String, f64>>,
-    pub(super) bursty: Option<Bursts>,
+    #[serde(default)]
+    pub(super) bursty: bool,
     pub(super) trace: Option<String>,
     pub(super) log: Option<AccessLog>,
     pub(super) start: Option<DurationText>,
@@ -60,7 +64,6 @@ pub(super) struct SplitTable {
     pub(super) region: Option<String>,
     pub(super) period: Option<DurationText>,
     pub(super) share: Option<f64>,
-    pub(super) swing: Option<f64>,
     pub(super) base: Option<f64>,
     pub(super) add: Option<f64>,
     pub(super) every: Option<DurationText>,
@@ -93,7 +96,6 @@ fn name_or_table<'de, D: Deserializer<'de>>(
 #[serde(rename_all = "lowercase")]
 pub(super) enum CostValue {
     Uniform([u64; 2]),
-    Geometric(f64),
     Pareto(Pareto),
     List(Vec<(u64, f64)>),
     /// It is written as a number, and all others as tables.

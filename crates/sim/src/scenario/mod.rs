@@ -8,7 +8,7 @@ use std::{
 use serde::Deserialize;
 use tidegate_core::{
     breaker::BreakerSettings,
-    policy::{PolicyError, PolicySet},
+    policy::PolicySet,
     time::{ClusterTime, Micros},
 };
 
@@ -17,9 +17,11 @@ pub use faults::{
     StoreFault, StoreLoss, drifted,
 };
 
-pub use advice_input::AdviceInput;
+pub(crate) use build::coverage::check_loads;
 pub use credits::ScenarioCredit;
 pub use expect::Expectations;
+pub use policies::read_policies;
+pub(crate) use policies::{parse_policies, policy_text};
 pub use reloads::Reload;
 pub use variants::{Variant, Variants};
 
@@ -28,7 +30,6 @@ use crate::{duration, queue::SimTime, topology::Topology};
 pub(crate) use file::one;
 use settings::error_at;
 
-mod advice_input;
 mod build;
 mod credits;
 mod expect;
@@ -36,6 +37,7 @@ mod faults;
 mod file;
 mod file_faults;
 mod file_load;
+mod policies;
 mod reloads;
 pub mod settings;
 mod variants;
@@ -249,7 +251,7 @@ impl Scenario {
     pub fn parse(text: &str, name: &str, folder: &Path) -> Result<Self, ScenarioError> {
         let file = file::parse(text, name)?;
         if !file.variant.is_empty() {
-            let message = "it has variants, which `tidegate-sim compare` runs side by side";
+            let message = "it has variants, which `tidegate-sim chaos` runs side by side";
             return Err(error_at(name, message));
         }
         let (policies, called) = policy_text(&file.policies, name, folder)?;
@@ -260,25 +262,6 @@ impl Scenario {
 
 pub(crate) fn folder_of(path: &Path) -> PathBuf {
     path.parent().map(PathBuf::from).unwrap_or_default()
-}
-
-/// The text of policies, and its name in errors. `source` is the policies themselves if it has more than one line, and
-/// a path otherwise.
-fn policy_text(source: &str, name: &str, folder: &Path) -> Result<(String, String), ScenarioError> {
-    let called = format!("{name}: policies");
-    if source.contains('\n') {
-        return Ok((source.to_owned(), called));
-    }
-    let path = folder.join(source);
-    let text = read(&path).map_err(|error| error_at(&called, &error.to_string()))?;
-    Ok((text, path.display().to_string()))
-}
-
-fn parse_policies(text: &str, called: &str) -> Result<PolicySet, ScenarioError> {
-    PolicySet::parse(text).map_err(|mistakes| {
-        let line = |m: &PolicyError| format!("{called}:{}: {}: {}", m.line, m.location, m.message);
-        ScenarioError(mistakes.iter().map(line).collect())
-    })
 }
 
 /// Reads a scenario file, or a file of the same size at most.

@@ -41,7 +41,10 @@ pub(super) fn differ_in_quantities(a: &PolicySet, b: &PolicySet) -> bool {
         let same_requests = a.name == b.name && a.matches == b.matches && a.key == b.key;
         let same_answers = a.shadow == b.shadow && a.on_store_failure == b.on_store_failure;
         let modes = |policy: &Policy| {
-            policy.limits.iter().map(|limit| limit.consistency).collect::<Vec<_>>()
+            let limits = policy.limits.iter();
+            limits
+                .map(|limit| (limit.consistency, limit.unit.clone(), limit.ban))
+                .collect::<Vec<_>>()
         };
         same_requests && same_answers && ids(a) == ids(b) && modes(a) == modes(b)
     };

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde::Deserialize;
-use tidegate_core::policy::{PolicyError, PolicySet};
+use tidegate_core::policy::{PolicyError, PolicySet, Scope};
 use toml::{Table, Value};
 
 use super::{Scenario, ScenarioError, build, file, parse_policies, policy_text};
@@ -63,16 +63,23 @@ pub fn with_inline_policies(
     Ok(table)
 }
 
-/// The policies with some keys of every global limit replaced.
-fn change_limits(policies: &str, given: &Table, location: &str) -> Result<String, ScenarioError> {
-    // Policies that are no TOML have no global limit either.
-    let mut table: Table = policies.parse().unwrap_or_default();
-    let lists = table.get_mut("policy").and_then(Value::as_array_mut).into_iter().flatten();
-    let global: Vec<_> = lists
+/// Replaces some keys in every global limit of a policy file.
+pub(crate) fn change_limits(
+    text: &str,
+    given: &Table,
+    location: &str,
+) -> Result<String, ScenarioError> {
+    // The default scope depends on the algorithm, so only the node's parser knows which limits are global.
+    let parsed = parse_policies(text, location)?;
+    let mut table: Table =
+        toml::from_str(text).map_err(|error| error_at(location, error.message()))?;
+    let policies = table.get_mut("policy").and_then(Value::as_array_mut).into_iter().flatten();
+    let global: Vec<_> = policies
         .filter_map(|policy| policy.get_mut("limit").and_then(Value::as_array_mut))
         .flatten()
-        .filter_map(Value::as_table_mut)
-        .filter(|limit| limit.get("scope").and_then(Value::as_str) == Some("global"))
+        .zip(parsed.policies.iter().flat_map(|policy| &policy.limits))
+        .filter(|(_, limit)| limit.scope == Scope::Global)
+        .filter_map(|(raw, _)| raw.as_table_mut())
         .collect();
     if global.is_empty() {
         let names: Vec<_> = given.keys().map(|name| format!("`{name}`")).collect();
@@ -83,6 +90,9 @@ fn change_limits(policies: &str, given: &Table, location: &str) -> Result<String
     for limit in global {
         if algorithm.is_some_and(|name| !name.ends_with("-bucket")) {
             limit.remove("burst");
+        }
+        if given.get("consistency").and_then(Value::as_str) == Some("eventual") {
+            limit.remove("wait");
         }
         limit.extend(given.clone());
     }

@@ -1,4 +1,4 @@
-//! A scenario in several variants, for `compare`: settings differ, and requests are the same.
+//! A scenario in several variants, for `chaos`: settings differ, and requests are the same.
 //!
 //! A variant replaces some keys of the scenario. It may change anything but the requests and their time: limits and
 //! their mode, gossip, nodes and links, stores, faults.
@@ -25,6 +25,8 @@ const OF_LIMITS: [&str; 3] = ["consistency", "algorithm", "burst"];
 pub struct Variant {
     /// Its name.
     pub name: String,
+    /// Whether the user configured it. `chaos` adds other variants for comparison.
+    pub configured: bool,
     /// The whole scenario.
     pub scenario: Scenario,
 }
@@ -34,8 +36,6 @@ pub struct Variant {
 pub struct Variants {
     /// The scenario's name.
     pub name: String,
-    /// The seed, unless the command line has another.
-    pub seed: u64,
     /// At least one; all have the same requests.
     pub all: Vec<Variant>,
 }
@@ -80,7 +80,7 @@ impl Variants {
                 mistakes.push(format!("{location}: another variant has the same name"));
             }
             match variant(&base, given, &location, folder) {
-                Ok(scenario) => all.push(Variant { name: called, scenario }),
+                Ok(scenario) => all.push(Variant { name: called, configured: true, scenario }),
                 Err(error) => mistakes.extend(error.0),
             }
         }
@@ -93,7 +93,7 @@ impl Variants {
             )));
         }
         if mistakes.is_empty() {
-            Ok(Self { name: file.name, seed: file.seed, all })
+            Ok(Self { name: file.name, all })
         } else {
             Err(ScenarioError(mistakes))
         }

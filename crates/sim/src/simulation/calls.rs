@@ -188,7 +188,12 @@ impl Simulation<'_> {
     fn answer_early(&mut self, now: SimTime, call: usize, request: Request, pending: PendingCheck) {
         let PendingCheck { mut ticket, mut permit, called_at, .. } = pending;
         let Some(life) = self.nodes[request.node].living(request.life) else {
-            return self.record_unanswered(now, request.region, request.spec.client);
+            return self.record_unanswered(
+                now,
+                request.region,
+                request.spec.subject(),
+                request.spec.client,
+            );
         };
         let mono = life.mono(now);
         permit.note(mono.since(life.mono(called_at)), &Err(StoreFailure::Timeout));
@@ -271,7 +276,12 @@ impl Simulation<'_> {
         let PendingCheck { mut ticket, mut permit, called_at, again } = pending;
         let Some(life) = self.nodes[request.node].living(request.life) else {
             // The node died during the call: the client receives no answer.
-            return self.record_unanswered(now, request.region, request.spec.client);
+            return self.record_unanswered(
+                now,
+                request.region,
+                request.spec.subject(),
+                request.spec.client,
+            );
         };
         let mono = life.mono(now);
         permit.note(mono.since(life.mono(called_at)), &answer);

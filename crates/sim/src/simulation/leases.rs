@@ -198,7 +198,11 @@ impl Simulation<'_> {
             && let Some((SimLease { by, reservation }, actual)) =
                 client.leases.poll_ended(client_time(now))
         {
-            let settlement = self.settlements.insert(ClientSettlement { by, reservation, actual });
+            let settlement = self.settlements.insert(ClientSettlement {
+                by,
+                reservation,
+                actual: actual.into(),
+            });
             self.queue.push(now, SimEvent::Settle { settlement });
         }
     }

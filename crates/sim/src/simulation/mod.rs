@@ -15,20 +15,20 @@ use tidegate_core::{
 use crate::{
     central::CentralLimiter,
     checker::{Book, Charge, Checkers, Observation, RunFacts, StepOperation, StoredEntry},
-    customers::Answer,
+    cost::StoreWork,
+    explain::CallerRecorder,
     guard::SimCallPermit,
     ledger::{AdmissionLedger, TooManyWindowsError},
     network::SimNetwork,
     node::SimNode,
-    outcomes::{CallerOutcomes, TimeSteps},
+    outcomes::CallerOutcomes,
     pool::EntryPool,
     queue::{EventQueue, SimTime},
     rare::RareState,
-    report::{RegionReport, RunReport},
+    report::{Answer, RegionReport, RunReport},
     rng::RandomStream,
     scenario::{ClockFault, Reload, Scenario},
     store::SimStore,
-    story::{StoryEnd, StoryRecorder},
     subjects::Subjects,
     timeline::TimelineRecorder,
     trace::TraceHash,
@@ -40,6 +40,8 @@ use streams::SimStreams;
 
 mod calls;
 mod credits;
+mod expectations;
+mod explain;
 mod frames;
 mod leases;
 mod lifecycle;
@@ -213,7 +215,7 @@ pub struct Simulation<'a> {
     ledger: AdmissionLedger,
     outcomes: CallerOutcomes,
     timeline: Option<TimelineRecorder>,
-    story: Option<StoryRecorder>,
+    explained: Option<CallerRecorder<'a>>,
     panel: Checkers,
     calls: EntryPool<CallInFlight>,
     flights: EntryPool<FrameInFlight>,
@@ -252,6 +254,7 @@ pub struct Simulation<'a> {
     next_read: usize,
     bytes_before_load: u64,
     bytes_under_load: u64,
+    store_work: StoreWork,
     /// The charges of the last step of any store.
     steps: Vec<StepOperation>,
     /// Buffers that are reused for each request.
@@ -267,6 +270,7 @@ impl<'a> Simulation<'a> {
         let topology = &scenario.topology;
         let regions = topology.regions.len();
         let schedule = &scenario.schedule;
+        scenario.policies.set_time(schedule.cluster_time(schedule.load_start));
         let mut subjects = Subjects::new(&scenario.policies, &scenario.loads, regions);
         subjects.change(&scenario.reloads, schedule);
         subjects.credit(&scenario.credits, &scenario.policies, schedule);
@@ -281,11 +285,6 @@ impl<'a> Simulation<'a> {
             SimStore::new(scenario.store, faults.collect(), time, random)
         });
         let book = Book::new(subjects.keys.clone(), regions, facts(scenario, &subjects));
-        let steps = if scenario.has_timeline {
-            TimeSteps::of_charts(schedule)
-        } else {
-            TimeSteps::new(schedule, 1)
-        };
         let region_numbers = topology.regions.iter().map(|r| RegionNumber::of(&r.name));
         let mut world = Self {
             scenario,
@@ -301,11 +300,9 @@ impl<'a> Simulation<'a> {
             balance: RandomStream::new(seed, "balance", 0),
             central: CentralLimiter::new(&subjects),
             ledger,
-            outcomes: CallerOutcomes::new(&subjects, steps),
-            timeline: scenario
-                .has_timeline
-                .then(|| TimelineRecorder::new(scenario, &subjects, seed)),
-            story: None,
+            outcomes: CallerOutcomes::new(&subjects, schedule),
+            timeline: scenario.has_timeline.then(|| TimelineRecorder::new(scenario)),
+            explained: None,
             panel: Checkers::new(book),
             calls: EntryPool::default(),
             flights: EntryPool::default(),
@@ -333,6 +330,7 @@ impl<'a> Simulation<'a> {
             next_read: 0,
             bytes_before_load: 0,
             bytes_under_load: 0,
+            store_work: StoreWork::default(),
             steps: Vec::new(),
             records: Vec::new(),
             entries: Vec::new(),
@@ -342,13 +340,6 @@ impl<'a> Simulation<'a> {
         };
         world.prepare();
         Ok(world)
-    }
-
-    /// Runs to the scenario's end, and returns the decisions that lead to an event.
-    pub(crate) fn story(mut self, end: StoryEnd) -> Vec<String> {
-        self.story = Some(StoryRecorder::new(end));
-        self.run_until(self.scenario.schedule.end);
-        self.story.map(StoryRecorder::finish).unwrap_or_default()
     }
 
     /// Schedules all events that are known in advance.

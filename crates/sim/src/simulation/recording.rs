@@ -1,6 +1,9 @@
-//! Counts rare states, and passes decisions and charges to the timeline and the story, in runs that have them.
+//! Counts rare states and store calls, and passes decisions and charges to the charts and the explained caller.
 
-use tidegate_core::check::{Decision, Reason};
+use tidegate_core::{
+    check::{Decision, Reason},
+    store::{Operation, Work},
+};
 
 use super::Simulation;
 use crate::{
@@ -20,11 +23,16 @@ impl Simulation<'_> {
     pub(super) fn record_decision(&mut self, now: SimTime, request: Arrival, decision: &Decision) {
         let is_recovering = !decision.allowed && decision.reason == Some(Reason::StoreRecovering);
         self.count_rare(RareState::Recovery, is_recovering.into());
-        if let Some(timeline) = &mut self.timeline {
-            timeline.record_staleness(now, request.region, decision);
-        }
-        if let Some(story) = &mut self.story {
-            story.record(&self.subjects, self.scenario, now, request, decision);
+        self.explain_decision(now, request, decision);
+    }
+
+    /// Counts a call that a store executes while the load runs.
+    pub(super) fn count_store_call(&mut self, now: SimTime, operations: &[Operation]) {
+        if now >= self.scenario.schedule.load_start && !self.quiet {
+            let merges =
+                operations.iter().filter(|operation| matches!(operation.work, Work::Merge));
+            self.store_work.calls += 1;
+            self.store_work.merges += merges.count() as u64;
         }
     }
 
@@ -50,7 +58,11 @@ impl Simulation<'_> {
     }
 
     fn chart_units(&mut self, now: SimTime, region: usize, charge: &Charge, units: f64) {
+        if let Some(recorder) = &mut self.explained {
+            let total = recorder.totals.entry((charge.key, charge.window_id)).or_default();
+            *total = (*total + units).max(0.0);
+        }
         let Some(timeline) = &mut self.timeline else { return };
-        timeline.record_units(now, region, (charge.key, charge.window_id), units);
+        timeline.record(now, Some(region), charge.key, units);
     }
 }

@@ -31,6 +31,7 @@ impl Simulation<'_> {
         }
         let (server, time) = (self.server_of(now, node), self.store_time(region, now));
         self.by_replaced += u64::from(server == ServerChoice::Replaced);
+        self.count_store_call(now, &command.operations);
         let transfers = self.pending_transfers(now, node, command);
         let reply = self.stores[region].table(server).apply(command, time)?;
         self.steps.clear();

@@ -49,6 +49,9 @@ impl Simulation<'_> {
             for charge in &charges {
                 self.central.refund(&self.subjects, true_time, charge);
                 self.ledger.record_central_refund(charge.key, charge.window_id, charge.cost);
+                if let Some(timeline) = &mut self.timeline {
+                    timeline.record(now, None, charge.key, -(charge.cost as f64));
+                }
             }
             return;
         };

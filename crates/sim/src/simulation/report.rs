@@ -1,18 +1,18 @@
 //! Sums up a run that has ended, and compares it with the scenario's expectations.
 
-use tidegate_core::{breaker::TripReason, time::Micros};
+use tidegate_core::{
+    breaker::TripReason,
+    policy::{Limit, Policy, Scope},
+    time::Micros,
+};
 
 use super::Simulation;
 use crate::{
+    explain::subject_name,
     ledger::{Accuracy, WindowDeviation},
     outcomes::honest_requests,
-    report::{CheckerReport, MissedExpectation, RunReport},
-    story::StoryEnd,
-    table::percent,
+    report::{CheckerReport, LimitReport, RunReport},
 };
-
-/// Seconds of a month of 30 days.
-const MONTH_S: f64 = 30.0 * 86_400.0;
 
 impl Simulation<'_> {
     /// Every measured window of the enforced limits, in the order of keys and time.
@@ -33,43 +33,44 @@ impl Simulation<'_> {
         });
         let (timeline, answers) = (self.timeline.take(), std::mem::take(&mut self.answers));
         let Self { scenario, subjects, ledger, panel, .. } = &*self;
-        let (keys, expect) = (&subjects.keys, scenario.expect);
-        let mut limits: Vec<(String, Accuracy)> = Vec::new();
-        for facts in keys {
-            if limits.iter().all(|(limit, _)| *limit != facts.limit) {
-                let accuracy = ledger.accuracy(subjects, |key| keys[key].limit == facts.limit);
-                limits.push((facts.limit.clone(), accuracy));
-            }
+        let keys = &subjects.keys;
+        let mut limits = Vec::new();
+        for policy in &scenario.policies.policies {
+            limits.extend(policy.limits.iter().map(|limit| self.limit_report(policy, limit)));
         }
+        let mut warnings = scenario.warnings();
+        let untested = limits.iter().filter(|limit| limit.charged > 0 && !limit.reached_quota);
+        warnings.extend(untested.map(|limit| {
+            format!(
+                "{}: no caller reached the quota, so this traffic could not exceed it",
+                limit.name
+            )
+        }));
+
         let Accuracy { over, under, .. } = ledger.accuracy(subjects, |key| keys[key].enforced);
         let groups = self.outcomes.groups(scenario, subjects);
-        let honest_refused_pct = honest_requests(&groups, None).falsely_refused_pct();
+        let wrongful_denials_pct = honest_requests(&groups).falsely_refused_pct();
+        let offered = self.counts.iter().map(|count| count.offered).sum();
         let admitted: u64 = self.counts.iter().map(|count| count.admitted).sum();
         let (bytes, losses) = (self.bytes_under_load as f64, panel.convergence.losses);
         let bytes_per_admitted = if admitted == 0 { 0.0 } else { bytes / admitted as f64 };
-        let missed = [
-            missed_amount("lost", losses.lost as f64, expect.lost),
-            missed_amount("bytes_per_admitted", bytes_per_admitted, expect.bytes_per_admitted),
-            expect.over_worst.and_then(|most| self.missed_over_worst(over.worst_pct, most)),
-            expect.honest_refused.and_then(|most| self.missed_honest(honest_refused_pct, most)),
-        ];
-        let load_s = scenario.schedule.seconds_of_load(scenario.schedule.load_end);
         let (order, causes) = (scenario.topology.region_names(), TripReason::ALL);
         let millis = |span: Micros| span.0 as f64 / 1e3;
-        RunReport {
+        let report = RunReport {
             name: scenario.name.clone(),
             seed: self.seed,
             trace_hash: format!("{:016x}", self.trace.value()),
             events: self.events,
-            offered: self.counts.iter().map(|count| count.offered).sum(),
+            offered,
             admitted,
             over,
             under,
-            honest_refused_pct,
-            timeline: timeline.map(|timeline| timeline.finish(scenario, subjects, &groups)),
+            wrongful_denials_pct,
+            timeline: timeline.map(|timeline| timeline.finish(scenario, subjects)),
+            expect: scenario.expect,
             groups,
-            gb_per_month: bytes / load_s * MONTH_S / 1e9,
-            missed: missed.into_iter().flatten().collect(),
+            missed: Vec::new(),
+            warnings,
             answers,
             fairness_points: ledger.spread(),
             latency: ledger.latency(),
@@ -87,50 +88,40 @@ impl Simulation<'_> {
             lost_though_known: losses.though_known,
             held_back: losses.held_back,
             bytes_per_admitted,
+            cost: self.store_work.per_check(self.bytes_under_load, offered),
             checkers: checkers.into(),
             limits,
             order,
+        };
+        RunReport { missed: scenario.expect.missed_by(&report), ..report }
+    }
+
+    fn limit_report(&self, policy: &Policy, limit: &Limit) -> LimitReport {
+        let subjects = &self.subjects;
+        let accuracy =
+            self.ledger.accuracy(subjects, |key| subjects.keys[key].key.limit == limit.id);
+        let worst_key = self
+            .ledger
+            .worst_key(subjects, |key| accuracy.over.worst_pct > 0.0 && key.key.limit == limit.id);
+        let reached_quota = self.central.reached_quota(subjects, limit.id);
+        let (honest, most_denied) = self.outcomes.honest_under(subjects, limit.id);
+        let is_charged = accuracy.charged > 0;
+        let is_tested = is_charged || honest.falsely_refused > 0;
+        LimitReport {
+            name: format!("{}/{}", policy.name, limit.name),
+            unit: limit.unit.as_deref().map(str::to_owned),
+            consistency: (limit.scope == Scope::Global).then(|| limit.consistency.as_str()),
+            shadow: policy.shadow,
+            charged: accuracy.charged,
+            reached_quota,
+            hidden: !reached_quota && self.central.denied_heaviest_caller(subjects, limit.id),
+            most_over_admitted: worst_key.map(|key| subjects.keys[key].caller.clone()),
+            most_denied: most_denied.map(|subject| subject_name(subjects, subject)),
+            over_admission_pct: is_charged.then_some(accuracy.over.worst_pct),
+            honest_requests: honest.offered,
+            wrongful_denials: honest.falsely_refused,
+            wrongful_denials_pct: honest.falsely_refused_pct().filter(|_| is_tested),
+            accuracy,
         }
     }
-
-    fn missed_over_worst(&self, measured: f64, most: f64) -> Option<MissedExpectation> {
-        let (key, window_id) =
-            (measured > most).then(|| self.ledger.worst_window(&self.subjects))??;
-        let facts = &self.subjects.keys[key];
-        let caller = format!("{} under {}", facts.caller, facts.limit);
-        let end = StoryEnd::Admission { key, window_id };
-        Some(exceeded("over_worst", [measured, most], &caller, end))
-    }
-
-    fn missed_honest(&self, measured: Option<f64>, most: f64) -> Option<MissedExpectation> {
-        let key = "honest_refused";
-        let Some(measured) = measured else {
-            // Otherwise a limit that is far too low would pass.
-            let message = format!("`{key}` cannot be measured: no caller stays within its limit.");
-            return Some(MissedExpectation { key, message, story: Vec::new(), end: None });
-        };
-        let subject = (measured > most).then(|| self.outcomes.most_refused())??;
-        let attributes = self.subjects.all[subject].attributes.iter();
-        let caller: Vec<_> = attributes.map(|(name, value)| format!("{name}={value}")).collect();
-        Some(exceeded(key, [measured, most], &caller.join(" "), StoryEnd::Refusal { subject }))
-    }
-}
-
-fn exceeded(
-    key: &'static str,
-    [measured, most]: [f64; 2],
-    caller: &str,
-    end: StoryEnd,
-) -> MissedExpectation {
-    let measured = percent(measured);
-    let message = format!(
-        "`{key}` is {measured}, and {most} % at most is expected. Most affected: {caller}."
-    );
-    MissedExpectation { key, message, story: Vec::new(), end: Some(end) }
-}
-
-fn missed_amount(key: &'static str, measured: f64, most: Option<u64>) -> Option<MissedExpectation> {
-    let most = most.filter(|most| measured > *most as f64)?;
-    let message = format!("`{key}` is {}, and {most} at most is expected.", libm::ceil(measured));
-    Some(MissedExpectation { key, message, story: Vec::new(), end: None })
 }

@@ -14,9 +14,10 @@ use super::{
 };
 use crate::{
     checker::{Charge, Observation},
-    customers::Answer,
+    explain::Cause,
     node::SimNode,
     queue::SimTime,
+    report::Answer,
     scenario::RetryTiming,
     workload::Arrival,
 };
@@ -63,20 +64,21 @@ impl Simulation<'_> {
         let idempotency_key = self.draw_idempotency_key(subject);
         let reserve =
             if idempotency_key == 0 { self.draw_reservation(now, subject, cost) } else { None };
-        // What the central limiter refunds, and when.
-        let (refund_after, refund_cost) = match reserve {
-            Some(plan) => plan.refund(cost),
-            None => (refunded, cost),
-        };
+        let refund_after = reserve.map_or(refunded, |plan| plan.lasts().0 as u32);
         let refunded = if reserve.is_some() { 0 } else { refunded };
-        let Self { central, subjects, ledger, .. } = self;
+        let Self { central, subjects, ledger, timeline, .. } = self;
         let measured = ledger.record_request(region, now);
         let mut charged = Vec::new();
         let held = reserve.map(ReservationPlan::lasts);
         let record = |key, window_id, cost| {
             ledger.record_central_admission(key, window_id, cost);
-            if refund_after > 0 && refund_cost > 0 && subjects.keys[key].has_counts() {
-                charged.push(Charge { key, window_id, cost: refund_cost.min(cost) });
+            if let Some(timeline) = timeline {
+                timeline.record(now, None, key, cost as f64);
+            }
+            let cost = reserve
+                .map_or(cost, |plan| plan.refund(cost, subjects.charges_amount(arrival, key)));
+            if refund_after > 0 && cost > 0 && subjects.keys[key].has_counts() {
+                charged.push(Charge { key, window_id, cost });
             }
         };
         let is_central_admitted = central.offer(subjects, arrival, true_time, held, record);
@@ -85,11 +87,11 @@ impl Simulation<'_> {
 
         let client = self.draw_client(now, region, subject);
         if client.is_some_and(|client| self.admit_by_lease(now, client, cost, measured)) {
-            return;
+            return self.explain_unchecked(now, region, subject, Cause::LEASED);
         }
         *target = target.or_else(|| self.draw_node(region));
         let Some((node, life)) = *target else {
-            return self.record_unanswered(now, region, None);
+            return self.record_unanswered(now, region, subject, None);
         };
         let spec = RequestSpec {
             // A subject and a cost fit: a scenario bounds both.
@@ -154,12 +156,14 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         region: usize,
+        subject: usize,
         client: Option<ClientCall>,
     ) {
         if client.is_some_and(ClientCall::is_lease) {
             return;
         }
         self.counts[region].unanswered += 1;
+        self.explain_unchecked(now, region, subject, Cause::NO_RESPONSE);
         self.panel.observe(now, &Observation::Unanswered { region });
     }
 
@@ -167,7 +171,7 @@ impl Simulation<'_> {
         let policies = self.policies(now, node);
         let region = self.nodes[node].region;
         let Some(life) = self.nodes[node].serving(life) else {
-            return self.record_unanswered(now, region, spec.client);
+            return self.record_unanswered(now, region, spec.subject(), spec.client);
         };
         let request = Request { spec, node, life: life.number, region };
         let key = (spec.idempotency_key > 0).then(|| format!("request-{}", spec.idempotency_key));
@@ -183,7 +187,10 @@ impl Simulation<'_> {
         let idempotency_key = key.as_deref().map(|key| (key, KEYS_REMEMBERED));
         let options = CheckOptions { idempotency_key, reserve, ..CheckOptions::default() };
         match life.plan(policies, &self.subjects.all[spec.subject()], spec.cost(), now, &options) {
-            CheckPlan::Unmatched | CheckPlan::Unlimited => self.count_answer(&request, true),
+            CheckPlan::Unmatched | CheckPlan::Unlimited => {
+                self.explain_unchecked(now, region, spec.subject(), Cause::ADMITTED);
+                self.count_answer(&request, true);
+            }
             CheckPlan::Send(command, ticket) => match self.admit(now, node) {
                 Ok(permit) => {
                     let pending = PendingCheck { ticket, permit, called_at: now, again: None };
@@ -197,6 +204,8 @@ impl Simulation<'_> {
             // The node has answered the key before, without its store.
             CheckPlan::Replayed(decision) => {
                 if !self.wait_for_units(now, &request, &decision) {
+                    let arrival = Arrival { region, subject: spec.subject(), cost: spec.cost() };
+                    self.explain_decision(now, arrival, &decision);
                     self.count_answer(&request, decision.allowed);
                 }
             }
@@ -213,7 +222,12 @@ impl Simulation<'_> {
         why: StoreFailure,
     ) {
         let Some(life) = &self.nodes[request.node].life else {
-            return self.record_unanswered(now, request.region, request.spec.client);
+            return self.record_unanswered(
+                now,
+                request.region,
+                request.spec.subject(),
+                request.spec.client,
+            );
         };
         match life.engine.complete(life.mono(now), ticket, Err(why)) {
             Completion::Decided(decision) => self.decide(now, request, None, true, &decision),
@@ -269,7 +283,10 @@ impl Simulation<'_> {
                     let spec = RequestSpec { again: spec.again + 1, waiter: None, ..spec };
                     self.queue.push(at, SimEvent::Check { node, life, spec });
                 }
-                None if spec.measured => self.ledger.record_latency(now.since(spec.arrived)),
+                None if spec.measured => {
+                    self.ledger.record_latency(now.since(spec.arrived));
+                    self.outcomes.record_final_decision(subject, decision);
+                }
                 None => {}
             }
             self.count_answer(&request, decision.allowed);
@@ -291,7 +308,7 @@ impl Simulation<'_> {
         charges.clear();
         self.charges = charges;
         if let (Some(plan), Some(reservation)) = (spec.reserve, decision.reservation.as_deref()) {
-            self.settle_later(now, (node, life), plan, reservation.clone());
+            self.settle_later(now, (node, life), subject, plan, reservation.clone());
         }
         if let Some(call) = spec.client.filter(|_| !waits) {
             self.answer_client(now, call, (node, life), decision);
@@ -339,7 +356,7 @@ impl Simulation<'_> {
     /// Shows a refusal to the checkers if one store for all regions would have admitted the request.
     fn audit_refusal(&mut self, now: SimTime, request: &Request, decision: &Decision) {
         let Self { subjects, ledger, panel, refunds_lost, scenario, .. } = self;
-        let (life, cost) = (request.life, request.spec.cost());
+        let life = request.life;
         let verdicts =
             subjects.keys_of(request.spec.subject(), request.region).zip(&decision.limits);
         let enforced = verdicts.filter(|(key, _)| subjects.keys[*key].enforced);
@@ -347,20 +364,21 @@ impl Simulation<'_> {
         let has_room = |(key, verdict): (usize, &LimitVerdict)| {
             let room = ledger.room(key, &subjects.keys[key], true_time, verdict.window_id);
             // For a window that is not measured the node's own decision counts.
-            room.map_or(verdict.allowed, |room| cost <= room)
+            room.map_or(verdict.allowed, |room| verdict.cost.max(1) <= room)
         };
         if !enforced.clone().all(has_room) {
             return;
         }
         // Regions that refuse the last request transfer its units among each other, until its client retries.
-        let wanted = cost * if scenario.retries > 0 { 1 } else { panel.book.regions as u64 };
+        let requests = if scenario.retries > 0 { 1 } else { panel.book.regions as u64 };
         // Leases may hold the units that are left.
         let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
         let mut strict_charges = Vec::new();
         for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
             let (facts, window_id) = (&subjects.keys[key], verdict.window_id);
             let room = ledger.room(key, facts, true_time, window_id).unwrap_or_default();
-            if facts.is_strict() && *refunds_lost + wanted <= room && !has_leases {
+            let cost = verdict.cost.max(1);
+            if facts.is_strict() && *refunds_lost + requests * cost <= room && !has_leases {
                 strict_charges.push(Charge { key, window_id, cost });
             }
         }

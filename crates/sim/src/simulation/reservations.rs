@@ -4,7 +4,7 @@ use tidegate_core::{
     check::Reservation,
     engine::{UpdateAnswer, UpdateError, UpdateStep},
     ids::HoldId,
-    store::{HoldTerms, OnExpiry},
+    store::{Amounts, HoldTerms, OnExpiry},
     time::Micros,
 };
 
@@ -35,11 +35,12 @@ impl ReservationPlan {
         if self.settled_after == 0 { RESERVATION_TTL } else { Micros(self.settled_after.into()) }
     }
 
-    /// When the unused part is refunded, in microseconds after the admission, and how much that is.
-    pub(super) fn refund(self, cost: u64) -> (u32, u64) {
+    /// How much of a charge is refunded when the reservation ends. Constant costs are refunded only on expiry.
+    pub(super) fn refund(self, cost: u64, is_variable: bool) -> u64 {
         match self.settled_after {
-            0 => (RESERVATION_TTL.0 as u32, cost),
-            after => (after, cost - u64::from(self.actual)),
+            0 => cost,
+            _ if is_variable => cost - u64::from(self.actual),
+            _ => 0,
         }
     }
 }
@@ -49,7 +50,7 @@ pub(super) struct ClientSettlement {
     /// The node that made the reservation, and its life. No other settles it.
     pub(super) by: (usize, usize),
     pub(super) reservation: Reservation,
-    pub(super) actual: u64,
+    pub(super) actual: Amounts,
 }
 
 /// A hold in a store.
@@ -133,16 +134,31 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         by: (usize, usize),
+        subject: usize,
         plan: ReservationPlan,
         reservation: Reservation,
     ) {
         let ReservationPlan { settled_after, actual } = plan;
         if settled_after > 0 {
-            let settlement = ClientSettlement { by, reservation, actual: actual.into() };
+            let actual = self.settled_amounts(subject, &reservation, actual.into());
+            let settlement = ClientSettlement { by, reservation, actual };
             let settlement = self.settlements.insert(settlement);
             let at = SimTime(now.0 + u64::from(settled_after));
             self.queue.push(at, SimEvent::Settle { settlement });
         }
+    }
+
+    /// The usage in each unit of a reservation whose request has used `amount`.
+    pub(super) fn settled_amounts(
+        &self,
+        subject: usize,
+        reservation: &Reservation,
+        amount: u64,
+    ) -> Amounts {
+        let (cost, costs) = self.subjects.all[subject].costs.request(amount);
+        reservation
+            .use_of(&self.scenario.policies, Some(cost), &costs, true)
+            .expect("the scenario's units were validated")
     }
 
     /// Settles a reservation through the node that made it. If that has stopped, the reservation expires.
@@ -169,7 +185,11 @@ impl Simulation<'_> {
             let Some(key) = key.filter(|key| self.subjects.keys[*key].has_counts()) else {
                 continue;
             };
-            let cost = if may_be_refunded { charged.cost.saturating_sub(actual) } else { 0 };
+            let cost = if may_be_refunded {
+                charged.cost.saturating_sub(actual.get(charged.slot))
+            } else {
+                0
+            };
             let refund = Charge { key, window_id: charged.window_id, cost };
             let uncounted = cost.saturating_sub(after[at].saturating_sub(before[at]));
             refunds.push(RefundedKey { refund, uncounted });

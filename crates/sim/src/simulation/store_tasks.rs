@@ -25,6 +25,9 @@ impl Simulation<'_> {
             return;
         }
         let fate = self.stores[region].draw_timing(now);
+        if fate.step.is_some() {
+            self.count_store_call(now, &[]);
+        }
         let reading = self.store_time(region, now);
         let server = self.server_of(now, node);
         let epoch = self.stores[region].table(server).epoch();
@@ -95,6 +98,9 @@ impl Simulation<'_> {
     ) -> Result<StoreAnswer, StoreFailure> {
         let (region, server) = (self.nodes[node].region, self.server_of(now, node));
         let fate = self.stores[region].draw_timing(now);
+        if fate.step.is_some() {
+            self.count_store_call(now, &[]);
+        }
         let reply = fate.step.map(|_| call(self.stores[region].table(server)));
         let in_time = fate.answers[0].is_some_and(|after| after <= self.scenario.store.timeout);
         reply.filter(|_| in_time).ok_or(StoreFailure::Timeout)

@@ -57,31 +57,35 @@ impl Simulation<'_> {
         arrival: Arrival,
         settings: StreamSettings,
     ) {
-        let Arrival { region, subject, cost } = arrival;
+        let Arrival { region, subject, .. } = arrival;
         if now + settings.lasts + settings.time_to_live() >= self.scenario.schedule.load_end {
             return;
         }
         self.counts[region].offered += 1;
         let true_time = self.scenario.schedule.cluster_time(now);
-        let Self { central, subjects, ledger, .. } = self;
+        let Self { central, subjects, ledger, timeline, .. } = self;
         let is_measured = ledger.record_request(region, now);
         let is_central_admitted =
             central.offer(subjects, arrival, true_time, None, |key, window_id, cost| {
                 ledger.record_central_admission(key, window_id, cost);
+                if let Some(timeline) = timeline {
+                    timeline.record(now, None, key, cost as f64);
+                }
             });
         self.outcomes.record_request(subject, now, is_central_admitted);
         let node = self.draw_running_node(now, region);
         let Some(decision) = node.and_then(|node| self.check_stream(now, node, subject, settings))
         else {
-            return self.record_unanswered(now, region, None);
+            return self.record_unanswered(now, region, subject, None);
         };
         self.counts[region].admitted += u64::from(decision.allowed);
         self.counts[region].refused += u64::from(!decision.allowed);
         let mut charges = Vec::new();
-        for (key, verdict) in self.subjects.keys_of(subject, region).zip(&decision.limits) {
+        for ((key, cost), verdict) in self.subjects.costs_of(arrival).zip(&decision.limits) {
             let window_id = verdict.window_id;
             let (facts, charge) = (&self.subjects.keys[key], Charge { key, window_id, cost });
-            if decision.allowed {
+            // A shadow limit is measured by the requests that it would have admitted.
+            if decision.allowed && verdict.allowed {
                 self.ledger.record_charge(facts, true_time, &charge, None);
                 self.panel.observe(now, &Observation::StreamAdmitted { region, key, window_id });
                 let in_store = Key { caller: verdict.caller, limit: verdict.limit().id };
@@ -91,17 +95,22 @@ impl Simulation<'_> {
                 charges.push(charge);
             }
         }
-        self.record_decision(now, arrival, &decision);
-        if !decision.allowed {
-            return;
-        }
         for charge in &charges {
             self.chart_charge(now, region, charge);
+        }
+        self.record_decision(now, arrival, &decision);
+        if is_measured {
+            self.outcomes.record_final_decision(subject, &decision);
+        }
+        if !decision.allowed {
+            return;
         }
         if is_measured {
             self.ledger.record_passed(region);
             self.outcomes.record_admission(subject, now);
         }
+        // Constant costs were charged by the check, and do not grow with the stream.
+        charges.retain(|charge| self.subjects.charges_amount(arrival, charge.key));
         self.streams.started += 1;
         // A reservation that was admitted without the store stays charged in full.
         let accepted =
@@ -242,14 +251,18 @@ impl Simulation<'_> {
     ) -> Option<UpdateStep> {
         let (life, policies) = (self.nodes[node].life.as_ref()?, self.policies(now, node));
         if let Some(reservation) = open.reservation.clone() {
+            let used = self.settled_amounts(open.arrival.subject, &reservation, used);
             return Some(life.engine.settle(policies, life.mono(now), reservation, used, is_final));
         }
-        let attributes = borrowed(&self.subjects.all[open.arrival.subject].attributes);
-        let subject =
-            CheckSubject { attributes: &attributes, cost: used.saturating_sub(open.accepted) };
+        let caller = &self.subjects.all[open.arrival.subject];
+        let amount = used.saturating_sub(open.accepted);
+        let in_unit = caller.costs.unit.as_deref().map(|unit| (unit, amount));
+        let cost = if in_unit.is_some() { 0 } else { amount };
+        let subject = CheckSubject { attributes: &borrowed(&caller.attributes), cost };
         let key = format!("stream-{}-{}-{used}", open.number, open.accepted);
         let idempotency_key = Some((key.as_str(), KEYS_REMEMBERED));
-        let options = CheckOptions { idempotency_key, ..CheckOptions::default() };
+        let options =
+            CheckOptions { idempotency_key, costs: in_unit.as_slice(), ..CheckOptions::default() };
         life.engine.report(policies, &SECRET, life.mono(now), subject, &options).ok()
     }
 

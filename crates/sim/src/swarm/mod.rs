@@ -22,11 +22,9 @@ use crate::{
 };
 
 pub use fault_kind::{FaultKind, names};
-pub use own::RandomFaults;
 
 mod fault_kind;
 mod faults;
-mod own;
 mod world;
 
 /// How long the load goes on after the recovery time, so that the recovery can be observed.

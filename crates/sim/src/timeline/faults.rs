@@ -25,7 +25,7 @@ pub struct FaultBand {
 }
 
 /// The faults of links, nodes and stores, in the order of their beginnings.
-pub(super) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
+pub(crate) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     let Scenario { topology, faults, schedule, .. } = scenario;
     let (regions, nodes) = (topology.region_names(), topology.nodes());
     let node = |at: usize| format!("{}-{}", regions[nodes[at].0], at % topology.regions[0].nodes);

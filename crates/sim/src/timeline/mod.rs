@@ -1,122 +1,109 @@
-//! A run over time, for charts: what the busiest caller of each limit got, refusals, staleness, and faults.
+//! Chart data: the usage of one caller per limit over time, and the faults.
 //!
 //! Times are seconds since the load began, as in a scenario file.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
-use tidegate_core::{check::Decision, time::WindowId};
 
 pub use faults::FaultBand;
-pub use usage::{LimitUsage, UsageScale};
+pub(crate) use faults::bands as fault_bands;
 
-use crate::{
-    outcomes::{CallerGroup, TimeSteps, honest_requests},
-    queue::SimTime,
-    scenario::Scenario,
-    subjects::Subjects,
-};
-use usage::UsageRecorder;
+use crate::{queue::SimTime, scenario::Scenario, subjects::Subjects};
 
 mod faults;
-mod usage;
 
-/// Some series of numbers over the same steps.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct TimeSeries {
-    /// When the first step begins.
-    pub start_s: f64,
-    /// The length of a step.
-    pub step_s: f64,
-    /// The name of each series.
-    pub names: Vec<String>,
-    /// By series, then by step.
-    pub values: Vec<Vec<f64>>,
-}
+/// The number of equal steps into which a timeline divides the measured time.
+pub const STEPS: usize = 60;
 
-/// The measured time of a run.
+/// A run over time.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Timeline {
-    /// For each limit, the admissions of its busiest caller, by region.
+    /// The end of the warm-up, whose usage is not included.
+    pub start_s: f64,
+    /// The measured time, in seconds.
+    pub duration_s: f64,
+    /// One entry per charged limit, except concurrency limits.
     pub limits: Vec<LimitUsage>,
-    /// Admitted requests per second, by group of callers.
-    pub admitted: TimeSeries,
-    /// The part of honest callers' requests that was refused, in percent.
-    pub honest_refused_pct: TimeSeries,
-    /// By region: the age of the oldest counts of another region by which it decided, in seconds.
-    pub staleness_s: TimeSeries,
-    /// The faults.
+    /// The faults, by start time.
     pub faults: Vec<FaultBand>,
+}
+
+/// The cumulative usage of a limit's busiest caller: units after each step, net of refunds.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct LimitUsage {
+    /// Policy and limit, as `policy/limit`.
+    pub limit: String,
+    /// The caller.
+    pub caller: String,
+    /// Units admitted by each region, in the scenario's order.
+    pub regions: Vec<Vec<f64>>,
+    /// Units admitted by the central limiter.
+    pub central: Vec<f64>,
 }
 
 /// Collects a [`Timeline`] during a run.
 #[derive(Debug)]
 pub(crate) struct TimelineRecorder {
-    steps: TimeSteps,
-    limits: Vec<UsageRecorder>,
-    staleness_s: Vec<Vec<f64>>,
+    start: SimTime,
+    end: SimTime,
+    /// Units by key, region and step. The central limiter has no region.
+    units: BTreeMap<(usize, Option<usize>, usize), f64>,
 }
 
 impl TimelineRecorder {
-    /// A recorder for the run of a seed.
-    pub(crate) fn new(scenario: &Scenario, subjects: &Subjects, seed: u64) -> Self {
-        let steps = TimeSteps::of_charts(&scenario.schedule);
-        Self {
-            steps,
-            limits: UsageRecorder::of_busiest_keys(scenario, subjects, seed, steps),
-            staleness_s: vec![vec![0.0; steps.count]; scenario.topology.regions.len()],
-        }
+    pub(crate) const fn new(scenario: &Scenario) -> Self {
+        let schedule = &scenario.schedule;
+        Self { start: schedule.measured_from, end: schedule.measured_to, units: BTreeMap::new() }
     }
 
-    /// Records units that a region has admitted, or refunded if they are negative.
-    pub(crate) fn record_units(
-        &mut self,
-        now: SimTime,
-        region: usize,
-        at: (usize, WindowId),
-        units: f64,
-    ) {
-        let (key, window_id) = at;
-        if let Some(limit) = self.limits.iter_mut().find(|limit| limit.key == key) {
-            limit.record(now, region, window_id, units);
-        }
-    }
-
-    /// Records how old the counts behind a decision were.
-    pub(crate) fn record_staleness(&mut self, now: SimTime, region: usize, decision: &Decision) {
-        let oldest = decision.limits.iter().filter_map(|verdict| verdict.staleness).max();
-        if let (Some(step), Some(age)) = (self.steps.of(now), oldest) {
-            let seconds = &mut self.staleness_s[region][step];
-            *seconds = seconds.max(age.0 as f64 / 1e6);
-        }
-    }
-
-    /// The timeline of a run that has ended.
-    pub(crate) fn finish(
-        self,
-        scenario: &Scenario,
-        subjects: &Subjects,
-        groups: &[CallerGroup],
-    ) -> Timeline {
-        let step_s = self.steps.seconds();
-        let start_s = scenario.schedule.seconds_of_load(scenario.schedule.measured_from);
-        let series = |names, values| TimeSeries { start_s, step_s, names, values };
-        let per_second = |group: &CallerGroup| {
-            group.steps.iter().map(|step| step.admitted as f64 / step_s).collect()
+    /// Records units admitted by a region, or by the central limiter if `region` is `None`. Refunds are negative.
+    pub(crate) fn record(&mut self, now: SimTime, region: Option<usize>, key: usize, units: f64) {
+        let step = if (self.start..self.end).contains(&now) {
+            (now.since(self.start).0 * STEPS as u64 / self.end.since(self.start).0) as usize
+        } else {
+            // Warm-up usage is not charted, but it counts when choosing the busiest caller.
+            STEPS
         };
-        let refused = |step| honest_requests(groups, Some(step)).falsely_refused_pct();
-        let regions = scenario.topology.region_names();
-        let usage = |limit: &UsageRecorder| limit.finish(scenario, &subjects.keys[limit.key]);
+        *self.units.entry((key, region, step)).or_default() += units;
+    }
+
+    pub(crate) fn finish(self, scenario: &Scenario, subjects: &Subjects) -> Timeline {
+        let usage = |key: usize| LimitUsage {
+            limit: subjects.keys[key].limit.clone(),
+            caller: subjects.keys[key].caller.clone(),
+            regions: (0..scenario.topology.regions.len())
+                .map(|region| self.cumulative(key, Some(region)))
+                .collect(),
+            central: self.cumulative(key, None),
+        };
         Timeline {
-            limits: self.limits.iter().map(usage).collect(),
-            admitted: series(
-                groups.iter().map(CallerGroup::name).collect(),
-                groups.iter().map(per_second).collect(),
-            ),
-            honest_refused_pct: series(
-                vec!["refused".into()],
-                vec![(0..self.steps.count).map(|step| refused(step).unwrap_or(0.0)).collect()],
-            ),
-            staleness_s: series(regions, self.staleness_s),
-            faults: faults::bands(scenario),
+            start_s: scenario.schedule.seconds_of_load(self.start),
+            duration_s: self.end.since(self.start).0 as f64 / 1e6,
+            limits: self.busiest_keys(subjects).into_iter().map(usage).collect(),
+            faults: fault_bands(scenario),
         }
+    }
+
+    /// Returns the key of each limit with the highest usage relative to its quota.
+    fn busiest_keys(&self, subjects: &Subjects) -> Vec<usize> {
+        let mut busiest = BTreeMap::new();
+        for (key, facts) in subjects.keys.iter().enumerate().filter(|(_, key)| key.has_counts()) {
+            let admitted = self.units.range((key, Some(0), 0)..(key + 1, None, 0));
+            let used = admitted.map(|(_, units)| units).sum::<f64>() / facts.quantity.max(1) as f64;
+            if used > busiest.get(&facts.limit).map_or(0.0, |(_, highest)| *highest) {
+                busiest.insert(&facts.limit, (key, used));
+            }
+        }
+        busiest.into_values().map(|(key, _)| key).collect()
+    }
+
+    fn cumulative(&self, key: usize, region: Option<usize>) -> Vec<f64> {
+        let mut total = 0.0;
+        let totals = (0..STEPS).map(|step| {
+            total += self.units.get(&(key, region, step)).unwrap_or(&0.0);
+            total
+        });
+        totals.collect()
     }
 }

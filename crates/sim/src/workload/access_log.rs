@@ -52,7 +52,6 @@ impl AccessLog {
         };
         let mut reader = RecordingReader::new(regions);
         let time_column = self.time.as_deref().unwrap_or(format.time_column());
-        let mut lines = 0;
         for (region, file) in files {
             let path = folder.join(file);
             let in_file = |why: String| format!("{}: {why}", path.display());
@@ -67,11 +66,11 @@ impl AccessLog {
                 tally.count(number, found.map(drop));
                 Ok(())
             };
-            lines += read_lines(&path, take).map_err(in_file)?;
+            read_lines(&path, take).map_err(in_file)?;
             let warning = tally.warning().map_err(in_file)?;
             reader.recording.warnings.extend(warning.map(in_file));
         }
-        let mut recording = Recording { log_lines: Some(lines), ..reader.recording };
+        let mut recording = reader.recording;
         if recording.requests.is_empty() {
             return Err("there is no request in it".into());
         }
@@ -118,18 +117,18 @@ fn caller_name(text: &str) -> String {
     name
 }
 
-/// Passes every line of a file that is not empty to `take`, with its number. Returns the number of all lines.
+/// Passes every line of a file that is not empty to `take`, with its number.
 fn read_lines(
     path: &Path,
     mut take: impl FnMut(usize, &str) -> Result<(), String>,
-) -> Result<usize, String> {
+) -> Result<(), String> {
     let mut file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
     let (mut bytes, mut number) = (Vec::new(), 0);
     loop {
         bytes.clear();
         let read = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes);
         if read.map_err(|error| error.to_string())? == 0 {
-            return Ok(number);
+            return Ok(());
         }
         number += 1;
         if number > LINES_MAX {

@@ -17,11 +17,6 @@ pub enum Cost {
         /// The most.
         most: u64,
     },
-    /// A geometric distribution: few costs are much above the mean.
-    Geometric {
-        /// The mean, above 1.
-        mean: f64,
-    },
     /// A Pareto distribution, cut off at the most and rounded down: mostly near the least, and now and then far more.
     Pareto {
         /// How steeply larger costs become rare: the smaller, the heavier the tail.
@@ -52,7 +47,6 @@ impl Cost {
         match self {
             Self::Constant(cost) => *cost as f64,
             Self::Uniform { least, most } => (*least + *most) as f64 / 2.0,
-            Self::Geometric { mean } => *mean,
             // The sum over all costs of the chance that one is reached.
             Self::Pareto { shape, least, most } => {
                 let beyond = |cost| 1.0 - pareto_below(*shape, *least, *most, cost);
@@ -74,10 +68,6 @@ impl Cost {
         match self {
             Self::Constant(cost) => *cost,
             Self::Uniform { least, most } => least + random.below(most - least + 1),
-            Self::Geometric { mean } => {
-                let more = libm::log(1.0 - random.fraction()) / libm::log(1.0 - 1.0 / mean);
-                (1 + more as u64).min(COST_MAX)
-            }
             Self::Pareto { shape, least, most } => {
                 let (low, high) = (*least as f64, *most as f64 + 1.0);
                 let tail = 1.0 - libm::pow(low / high, *shape);
@@ -107,7 +97,6 @@ mod tests {
         vec![
             (Cost::Constant(7), 7, 7),
             (Cost::Uniform { least: 3, most: 11 }, 3, 11),
-            (Cost::Geometric { mean: 5.0 }, 1, COST_MAX),
             (Cost::Pareto { shape: 1.5, least: 2, most: 400 }, 2, 400),
             (Cost::Pareto { shape: 1.0, least: 1, most: 1_000 }, 1, 1_000),
             (Cost::list(&[(1, 6.0), (10, 3.0), (100, 1.0)]), 1, 100),

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use serde::Deserialize;
-use tidegate_core::time::Micros;
+use tidegate_core::{policy::Limit, time::Micros};
 
-use super::{Bursts, Cost, Recording, TrafficShape};
+use super::{Cost, Recording, TrafficShape};
 use crate::duration;
 
 /// One stream of requests from every region.
@@ -21,6 +21,8 @@ pub struct ScenarioLoad {
     pub callers: LoadCallers,
     /// Its requests.
     pub requests: RequestSource,
+    /// The units that its requests are charged in.
+    pub costs: LoadCosts,
     /// When it begins, after the beginning of all load …
     pub start: Micros,
     /// … until just before this; `None`: to the load's end.
@@ -33,6 +35,38 @@ pub struct ScenarioLoad {
     pub leases: Option<LeasingClients>,
     /// Set if the costs of its requests are known only afterwards.
     pub streams: Option<StreamSettings>,
+    /// If set, its requests charge only this `policy/limit`. They stand for usage from before the run.
+    pub prior_usage_of: Option<String>,
+}
+
+/// Maps the amount that is drawn or recorded for a request to the `cost` and `costs` of its check.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LoadCosts {
+    /// The unit of the amount. If set, the check's plain `cost` is 1.
+    pub unit: Option<String>,
+    /// Constant costs in other units.
+    pub fixed: Vec<(String, u64)>,
+}
+
+impl LoadCosts {
+    /// Whether its checks have `costs`.
+    pub(crate) const fn has_units(&self) -> bool {
+        self.unit.is_some() || !self.fixed.is_empty()
+    }
+
+    /// The `cost` and `costs` of a check for this amount.
+    pub(crate) fn request(&self, amount: u64) -> (u64, Vec<(&str, u64)>) {
+        let mut costs: Vec<_> = self.fixed.iter().map(|(unit, cost)| (&**unit, *cost)).collect();
+        let Some(unit) = &self.unit else { return (amount, costs) };
+        costs.push((unit, amount));
+        (1, costs)
+    }
+
+    /// The constant charge to a limit, or `None` if it is charged each request's amount.
+    pub(crate) fn fixed_cost(&self, limit: &Limit) -> Option<u64> {
+        let (cost, costs) = self.request(0);
+        (limit.unit.as_deref() != self.unit.as_deref()).then(|| limit.cost_of(cost, &costs))
+    }
 }
 
 /// How gateways handle requests that use their cost evenly over some time.
@@ -110,7 +144,7 @@ pub struct RandomTraffic {
     /// How they are distributed over regions and time.
     pub shape: TrafficShape,
     /// Whether they come in bursts.
-    pub bursts: Option<Bursts>,
+    pub bursty: bool,
     /// What they cost.
     pub cost: Cost,
     /// The exponent of a Zipf distribution: the share of caller `n`, from 1, is in proportion to `n^-zipf`. `None`: all

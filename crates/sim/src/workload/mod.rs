@@ -7,11 +7,12 @@
 use tidegate_core::time::Micros;
 
 pub use access_log::AccessLog;
-pub use bursts::Bursts;
 pub use cost::{COST_MAX, Cost};
+pub(crate) use limits::{SECRET, applicable_limits};
 pub(crate) use load::borrowed;
 pub use load::{
-    LeasingClients, LoadCallers, RandomTraffic, RequestSource, ScenarioLoad, StreamSettings,
+    LeasingClients, LoadCallers, LoadCosts, RandomTraffic, RequestSource, ScenarioLoad,
+    StreamSettings,
 };
 pub use recording::{BYTES_MAX, RecordedRequest, Recording};
 pub use shape::TrafficShape;
@@ -23,6 +24,7 @@ use recording::Replay;
 mod access_log;
 mod bursts;
 mod cost;
+mod limits;
 mod load;
 mod recording;
 mod shape;
@@ -88,8 +90,7 @@ impl RandomArrivals {
         let still = traffic.shape.still(region);
         let rate = traffic.per_second * still.unwrap_or(1.0);
         let shape = still.is_none().then(|| traffic.shape.clone());
-        let bursts =
-            traffic.bursts.map(|bursts| Burstiness::new(bursts, seed, index, load.start.0 as f64));
+        let bursts = traffic.bursty.then(|| Burstiness::new(seed, index, load.start.0 as f64));
         Self {
             region,
             first_subject,

@@ -40,8 +40,6 @@ pub struct Recording {
     pub requests: Vec<RecordedRequest>,
     /// Names of all callers, in the order of their first requests; empty if the file has no such column.
     pub callers: Vec<String>,
-    /// The lines of all files, if it was read from access logs. Some lines are no requests.
-    pub log_lines: Option<usize>,
     /// A warning for each access log with lines that could not be read.
     pub warnings: Vec<String>,
 }

@@ -5,7 +5,14 @@ use super::*;
 const SECOND: u64 = 1_000_000;
 
 fn traffic(per_second: f64, shape: TrafficShape) -> RandomTraffic {
-    RandomTraffic { zipf: None, batch: 1, per_second, shape, bursts: None, cost: Cost::Constant(1) }
+    RandomTraffic {
+        zipf: None,
+        batch: 1,
+        per_second,
+        shape,
+        bursty: false,
+        cost: Cost::Constant(1),
+    }
 }
 
 fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {
@@ -19,8 +26,10 @@ fn load(traffic: RandomTraffic, callers: u64) -> ScenarioLoad {
         end: None,
         reserve: 0.0,
         retries: 0.0,
+        costs: LoadCosts::default(),
         leases: None,
         streams: None,
+        prior_usage_of: None,
     }
 }
 
@@ -106,12 +115,7 @@ fn every_shape_has_the_mean_that_was_asked_for_and_its_own_ups_and_downs() {
 
 #[test]
 fn bursts_keep_the_mean_and_are_far_from_poisson() {
-    let bursts = Bursts {
-        rates: [1.0, 9.0],
-        stays: [Micros::from_secs(3), Micros::from_secs(1)],
-        together: false,
-    };
-    let bursty = RandomTraffic { bursts: Some(bursts), ..traffic(300.0, even()) };
+    let bursty = RandomTraffic { bursty: true, ..traffic(300.0, even()) };
     let times = times(load(bursty, 1), 4_000);
     let all: usize = times.iter().map(Vec::len).sum();
     assert!((all as f64 / 1_200_000.0 - 1.0).abs() < 0.03, "{all}");
@@ -148,11 +152,9 @@ fn requests(source: &mut ArrivalSource) -> Vec<(SimTime, Arrival)> {
 
 #[test]
 fn one_more_load_changes_none_before_it() {
-    let cost = Cost::Geometric { mean: 3.0 };
-    let bursts =
-        Some(Bursts { rates: [1.0, 5.0], stays: [Micros::from_secs(1); 2], together: true });
-    let first = load(RandomTraffic { cost, bursts, ..traffic(100.0, even()) }, 5);
-    let more = load(RandomTraffic { bursts, ..traffic(500.0, even()) }, 1);
+    let cost = Cost::Uniform { least: 1, most: 5 };
+    let first = load(RandomTraffic { cost, bursty: true, ..traffic(100.0, even()) }, 5);
+    let more = load(RandomTraffic { bursty: true, ..traffic(500.0, even()) }, 1);
     let alone = ArrivalSource::all(std::slice::from_ref(&first), &[0], 7, Micros::from_secs(20));
     let beside = ArrivalSource::all(&[first, more], &[0, 5], 7, Micros::from_secs(20));
     assert_eq!((alone.len(), beside.len()), (3, 6));

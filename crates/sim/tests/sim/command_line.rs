@@ -80,7 +80,7 @@ fn a_table_is_for_people_and_files_get_what_is_asked_for() {
     ]);
     assert_eq!(output.status.code(), Some(0));
     let table = text(&output.stdout);
-    assert!(table.contains("| region") && table.contains("| durability"), "{table}");
+    assert!(table.contains("| region") && table.contains("Invariant violations: 0"), "{table}");
     assert_eq!(fs::read_to_string(report).expect("written"), table);
     let json = fs::read_to_string(json).expect("written");
     let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
@@ -182,8 +182,6 @@ fn mistakes_are_exit_two_and_reported_on_stderr() {
         (&["explore", &bad, "--seeds", "9"], "0..200"),
         (&["explore", &bad, "--seeds", "1..9", "--jobs", "0"], "--jobs"),
         (&["run", &quick, "--drawn", "x.toml"], "--drawn"),
-        (&["compare", &quick], "nothing to compare"),
-        (&["compare", "no-such.toml"], "no-such.toml"),
     ] {
         let output = simulate(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");

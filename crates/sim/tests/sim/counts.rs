@@ -6,7 +6,6 @@ use std::{
 };
 
 use tidegate_sim::{
-    compare::{VariantReport, compare},
     report::RunReport,
     run,
     scenario::{Scenario, Variants},
@@ -158,14 +157,15 @@ fn a_lost_region_loses_exactly_what_it_held_back() {
 #[test]
 fn more_nodes_add_few_bytes_and_the_table_shows_what_is_printed() {
     let variants = Variants::load(&folder().join("bytes.toml")).expect("a good scenario");
-    let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");
-    assert!(comparison.holds(), "{comparison}");
-    let [one, _, eight] = &comparison.variants[..] else { panic!("three variants") };
-    assert_eq!(one.report.admitted, one.report.offered, "{comparison}");
-    let ratio = eight.report.bytes_per_admitted / one.report.bytes_per_admitted;
-    assert!(ratio <= 1.25, "{comparison}");
+    let reports: Vec<_> =
+        variants.all.iter().map(|variant| run(&variant.scenario, 1).unwrap()).collect();
+    let [one, _, eight] = &reports[..] else { panic!("three variants") };
+    assert_eq!(one.admitted, one.offered, "{one}");
+    assert!(eight.bytes_per_admitted / one.bytes_per_admitted <= 1.25, "{one}{eight}");
+
     let mut table = "| variant | checks | bytes for each check |\n|---|--:|--:|\n".to_owned();
-    for VariantReport { variant, report } in &comparison.variants {
+    for (variant, report) in variants.all.iter().map(|variant| &variant.name).zip(&reports) {
+        assert!(report.holds(), "{variant}: {report}");
         table +=
             &format!("| {variant} | {} | {:.1} |\n", report.offered, report.bytes_per_admitted);
     }

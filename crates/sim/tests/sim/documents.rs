@@ -10,15 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidegate_sim::{compare::compare, scenario::Variants};
-
 /// The root of the repository.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Splits a text around the part between two marks.
-fn split<'a>(text: &'a str, [start, end]: [&str; 2]) -> [&'a str; 3] {
+pub(crate) fn split<'a>(text: &'a str, [start, end]: [&str; 2]) -> [&'a str; 3] {
     let from = text.find(start).unwrap_or_else(|| panic!("{start:?} is missing")) + start.len();
     let to = from + text[from..].find(end).unwrap_or_else(|| panic!("{end:?} is missing"));
     [&text[..from], &text[from..to], &text[to..]]
@@ -39,20 +37,4 @@ pub(crate) fn assert_documented(document: &str, marks: [&str; 2], printed: &str)
     let is_stable = |line: &&str| !line.starts_with("Seed ");
     let is_equal = shown.lines().filter(is_stable).eq(printed.lines().filter(is_stable));
     assert!(is_equal, "{document} should say this, and WRITE_DOCUMENTS=1 writes it:\n{printed}");
-}
-
-/// The lines of all tables in a report.
-fn tables_of(report: &str) -> String {
-    report.split_inclusive('\n').filter(|line| line.starts_with('|')).collect()
-}
-
-#[test]
-fn the_guide_to_a_cut_shows_what_is_printed() {
-    let guide = include_str!("../../../../docs/reference/simulator.md");
-    let [_, scenario, _] = split(guide, ["`cut.toml`:**\n\n```toml\n", "```"]);
-    let variants = Variants::parse(scenario, "cut.toml", &root()).expect("a good scenario");
-    let comparison = compare(&variants, 1, 1, |_| ()).expect("little to measure");
-    assert!(comparison.holds(), "{comparison}");
-    let marks = ["compare cut.toml\n```\n\n```text\n", "```"];
-    assert_documented("docs/reference/simulator.md", marks, &tables_of(&comparison.to_string()));
 }

@@ -66,7 +66,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("clock-skew", any),
         // Of 13 units one for each of four other regions, and under `eventual` one more that was under way.
         ("leftovers", |r| {
-            let of = |name| r.limits.iter().find(|(n, _)| n == name).map(|(_, a)| a);
+            let of = |name| r.limits.iter().find(|l| l.name == name).map(|l| l.accuracy);
             let (about, exact) = (of("about/budget"), of("exact/budget"));
             about.is_some_and(|a| a.over.worst_pct <= 38.5 && a.under.worst_pct <= 30.8)
                 && exact.is_some_and(|a| a.over.worst_pct == 0.0 && a.under.worst_pct <= 30.8)
@@ -86,12 +86,12 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("nodes-replaced", |r| r.over.worst_pct == 0.0 && r.under.mean_pct < 5.0),
         // Forged usage denies honest requests, and forged transfers are spent.
         ("peer-lies", |r| {
-            let exact = r.limits.iter().find(|(name, _)| name == "exact/budget");
-            r.under.worst_pct > 40.0 && exact.is_some_and(|(_, a)| a.over.worst_pct > 0.0)
+            let exact = r.limits.iter().find(|l| l.name == "exact/budget").map(|l| l.accuracy);
+            r.under.worst_pct > 40.0 && exact.is_some_and(|a| a.over.worst_pct > 0.0)
         }),
         ("quantity-changed", |r| {
-            let exact = r.limits.iter().find(|(name, _)| name == "api/exact");
-            exact.is_some_and(|(_, a)| a.over.worst_pct == 0.0 && a.under.mean_pct < 2.0)
+            let exact = r.limits.iter().find(|l| l.name == "api/exact").map(|l| l.accuracy);
+            exact.is_some_and(|a| a.over.worst_pct == 0.0 && a.under.mean_pct < 2.0)
         }),
         ("refunds", |r| r.refunded > 5_000 && r.under.mean_pct < 6.0 && r.normal_ms.is_some()),
         ("region-crashed", unanswered),

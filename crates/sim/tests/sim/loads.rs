@@ -81,16 +81,15 @@ fn the_mean_of_every_load_is_the_multiple_that_it_states() {
         ("split = \"moving\"", third),
         ("split = { shape = \"moving\", period = \"2s\", share = 0.5 }", third),
         ("split = \"sine\"", third),
-        ("split = { shape = \"sine\", period = \"7s\", swing = 1.0 }", third),
+        ("split = { shape = \"sine\", period = \"7s\" }", third),
         // 0.5 always and evenly, the other 2.5 in flashes from one region.
         ("split = \"flash\"", [500.0 + 100.0 / 3.0, 100.0 / 3.0, 100.0 / 3.0]),
         (
             "split = { shape = \"flash\", base = 1.5, region = \"us\", every = \"4s\", lasts = \"1s\" }",
             [100.0, 400.0, 100.0],
         ),
-        ("bursty = {}", third),
-        ("bursty = { rates = [0.0, 1.0], stays = [\"500ms\", \"250ms\"], together = true }", third),
-        ("split = \"80/20\"\nbursty = { rates = [4.0, 1.0] }", [480.0, 60.0, 60.0]),
+        ("bursty = true", third),
+        ("split = \"80/20\"\nbursty = true", [480.0, 60.0, 60.0]),
     ] {
         let (regions, units) = rates(&format!("multiple = 3.0\n{load}"));
         // Bursts last for seconds, so 840 seconds have few of them.
@@ -119,7 +118,6 @@ fn a_multiple_counts_what_requests_cost() {
     for cost in [
         "cost = 4",
         "cost = { uniform = [1, 9] }",
-        "cost = { geometric = 4.0 }",
         "cost = { pareto = { shape = 1.5, most = 100 } }",
         "cost = { list = [[1, 9], [31, 1]] }",
     ] {
@@ -145,7 +143,7 @@ fn runs_with_every_load_hold() {
         "multiple = 3.0\nsplit = \"moving\"",
         "multiple = 1.5\nsplit = \"sine\"\ncost = { uniform = [1, 5] }",
         "split = { shape = \"flash\", add = 10.0 }",
-        "multiple = 2.0\nbursty = { together = true }",
+        "multiple = 2.0\nbursty = true",
         "callers = 5\nmultiple = 2.0\ncost = { pareto = { shape = 1.2, most = 50 } }",
     ] {
         let report = result(load);
@@ -169,7 +167,7 @@ fn what_a_dead_store_refuses_is_lost_by_honest_callers() {
     let scenario = Scenario::parse(&text, "s.toml", &folder("loads")).expect("good");
     let report = run(&scenario, 3).expect("little");
     // A third of the requests comes to a region that refuses all of it, in six windows of the ten measured.
-    assert!((17.0..23.0).contains(&report.honest_refused_pct.unwrap()), "{report}");
+    assert!((17.0..23.0).contains(&report.wrongful_denials_pct.unwrap()), "{report}");
     assert!((55.0..65.0).contains(&report.fairness_points), "{report}");
 }
 
@@ -188,7 +186,7 @@ fn a_trace_is_what_comes() {
     assert_eq!(offered, [600, 1_200, 600]);
     assert_eq!(report.admitted, 2_400, "100 units a second of each caller, of 200");
     // Twelve windows less two, of three callers.
-    assert_eq!(report.limits[0].1.windows, 30);
+    assert_eq!(report.limits[0].accuracy.windows, 30);
     assert_eq!(report.seed, 1);
 }
 
@@ -215,7 +213,7 @@ fn mistakes_in_a_trace_are_reported_with_file_and_line() {
         ("trace = \"long.csv\"", &["900000 ms", "`end`"]),
         ("trace = \"named.csv\"\ncallers = 3", &["`callers` beside a trace"]),
         (
-            "trace = \"named.csv\"\nmultiple = 3.0\nbursty = {}\ncost = 2",
+            "trace = \"named.csv\"\nmultiple = 3.0\nbursty = true\ncost = 2",
             &["`multiple` beside `trace`", "`bursty`", "`cost`"],
         ),
     ] {
@@ -235,10 +233,10 @@ fn mistakes_in_loads_are_reported_all_at_once() {
     for (load, parts) in [
         ("multiple = 3.0\nsplit = \"odd\"", &["\"odd\"", "\"moving\"", "`weights`"] as &[_]),
         (
-            "multiple = 3.0\nsplit = { shape = \"moving\", share = 1.5, swing = 0.1, period = \"0ms\" }",
+            "multiple = 3.0\nsplit = { shape = \"moving\", share = 1.5, base = 0.1, period = \"0ms\" }",
             &[
                 "split.share: 1.5",
-                "split.swing is for \"sine\", not for \"moving\"",
+                "split.base is for \"flash\", not for \"moving\"",
                 "split.period must be 1ms",
             ],
         ),
@@ -256,23 +254,17 @@ fn mistakes_in_loads_are_reported_all_at_once() {
         ),
         ("split = \"uniform\"", &["give either `multiple`"]),
         ("multiple = 3.0\nsplit = \"one\"\nweights = { eu = 1.0 }", &["contradict"]),
-        (
-            "multiple = 3.0\nbursty = { rates = [0.0, 0.0], stays = [\"1s\", \"0ms\"] }",
-            &["bursty.rates", "bursty.stays"],
-        ),
-        ("multiple = 3.0\nbursty = { speed = 3 }", &["speed"]),
         ("multiple = 3.0\ncost = 0", &["`cost` must be 1 to 1000000"]),
         ("multiple = 3.0\ncost = -3", &["`cost` must be 1"]),
         ("multiple = 3.0\ncost = \"dear\"", &["{ uniform = [1, 10] }"]),
         ("multiple = 3.0\ncost = { uniform = [9, 1] }", &["the least first"]),
-        ("multiple = 3.0\ncost = { geometric = 1.0 }", &["above 1"]),
         (
             "multiple = 3.0\ncost = { pareto = { shape = 0.0, most = 2000000 } }",
             &["pareto.shape", "1000000"],
         ),
         ("multiple = 3.0\ncost = { list = [[1, 0.0]] }", &["weights must be above 0"]),
         ("multiple = 3.0\ncost = { list = [] }", &["1 to 1000"]),
-        ("multiple = 3.0\ncost = { normal = 3 }", &["normal", "geometric"]),
+        ("multiple = 3.0\ncost = { normal = 3 }", &["normal", "pareto"]),
     ] {
         let message = parse_in("loads", load).expect_err(load).to_string();
         for part in parts.iter().chain(&["s.toml"]) {

@@ -2,15 +2,19 @@
 
 mod algorithms;
 mod budgets;
+mod chaos;
 mod command_line;
-mod compare;
 mod counts;
-mod customers;
 mod decide;
 mod documents;
+mod explain;
 mod faults;
 mod loads;
+mod policy_keys;
+mod reports;
 mod runs;
 mod scenarios;
 mod scratch;
 mod swarm;
+mod traffic;
+mod variants;

@@ -9,7 +9,7 @@ use tidegate_sim::{
     console::json_line,
     report::RunReport,
     run,
-    scenario::{AdviceInput, Scenario, Variants},
+    scenario::{Scenario, Variants},
     source::ScenarioSource,
 };
 
@@ -126,7 +126,7 @@ split = "80/20"
     let report = result(&scenario, 1);
     assert_holds(&report);
     let accuracy = |name: &str| {
-        report.limits.iter().find(|(limit, _)| limit == name).expect("it is measured").1
+        report.limits.iter().find(|limit| limit.name == name).expect("it is measured").accuracy
     };
     assert_eq!(accuracy("api/here").windows, 5 * 5 * 2, "windows, callers and regions");
     assert_eq!(accuracy("api/here").over.worst_pct, 0.0, "regional limits are exact");
@@ -165,10 +165,7 @@ fn every_shipped_scenario_is_good() {
     for entry in fs::read_dir(folder()).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
         let name = path.file_name().expect("a file").to_string_lossy().into_owned();
-        if name == "advise.toml" {
-            AdviceInput::load(&path).unwrap_or_else(|error| panic!("{error}"));
-            names.push(name);
-        } else if ["compare.toml", "customers.toml"].contains(&&*name) {
+        if ["compare.toml", "customers.toml"].contains(&&*name) {
             let variants = Variants::load(&path).unwrap_or_else(|error| panic!("{error}"));
             assert!(variants.all.len() >= 2);
             names.push(name);
@@ -181,7 +178,6 @@ fn every_shipped_scenario_is_good() {
     }
     names.sort();
     let expected = [
-        "advise.toml",
         "billing-months.toml",
         "budgets.toml",
         "compare.toml",

@@ -3,12 +3,12 @@
 use std::{path::Path, sync::Arc};
 
 use tidegate_core::{
-    check::LIMITS_MAX,
     policy::{ATTRIBUTES_MAX, Algorithm, Limit, Policy, PolicySet, Scope},
+    store::COUNT_MAX,
     time::Micros,
 };
 
-use super::{ScenarioMistakes, shapes};
+use super::{ScenarioMistakes, coverage, shapes};
 use crate::{
     scenario::{
         CALLERS_MAX, LoadCallers, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad,
@@ -16,13 +16,13 @@ use crate::{
         read_at_most,
     },
     topology::Topology,
-    workload::{BYTES_MAX, COST_MAX, Cost, LeasingClients, Recording, StreamSettings, borrowed},
+    workload::{
+        BYTES_MAX, COST_MAX, Cost, LeasingClients, LoadCosts, Recording, StreamSettings, borrowed,
+    },
 };
 
 /// Requests per second, at most: more than can be simulated.
 const PER_SECOND_MAX: f64 = 10_000_000.0;
-/// The largest mean of a geometric cost: far enough from the largest cost that nothing is cut off.
-const GEOMETRIC_MEAN_MAX: f64 = 10_000.0;
 /// The range of a Pareto cost's shape, from the heaviest tail to the lightest.
 const PARETO_SHAPES: std::ops::RangeInclusive<f64> = 0.1..=100.0;
 /// With a larger exponent, the first caller has all requests.
@@ -67,11 +67,13 @@ pub(super) fn build(
             caller: file.caller.clone(),
             callers,
             requests: RequestSource::Recorded(recording.clone().unwrap_or_default()),
+            costs: build_costs(notes, &location, file),
             start,
             end,
             reserve: file.reserve,
             retries: file.retries,
             leases: file.leases,
+            prior_usage_of: None,
             streams: file.streams.as_ref().map(|streams| StreamSettings {
                 lasts: streams.lasts.0,
                 reserve: streams.reserve,
@@ -104,23 +106,14 @@ pub(super) fn build(
         if load.leases.is_some() && !matched_limits(&load, policies).iter().all(is_fixed) {
             notes.add(&location, "clients take leases of fixed windows only; leave out `leases`");
         }
-        let attributes = load.attributes_of(0);
-        let first = borrowed(&attributes);
-        let met: usize =
-            policies.matching(&first).map(|policy| policy.limits_for(&first).count()).sum();
-        if met > LIMITS_MAX {
-            let message = format_args!(
-                "{met} limits apply to its requests; one check may have at most {LIMITS_MAX}"
-            );
-            notes.add(&location, message);
-        }
         match subject(&load, policies) {
             None => notes.add(
                 &location,
-                "no policy applies to its requests; see `match` in the policies and `attributes` here",
+                "no policy applies to its requests, or all their limits are \"unlimited\"; see `match` in the policies and `attributes` here",
             ),
             Some(limit) if recording.is_none() => {
-                load.requests = RequestSource::Random(traffic(notes, &location, file, limit, topology));
+                let traffic = traffic(notes, &location, file, &load.costs, limit, topology);
+                load.requests = RequestSource::Random(traffic);
             }
             Some(_) => {}
         }
@@ -132,8 +125,25 @@ pub(super) fn build(
             "load",
             format_args!("{callers} callers in all; at most {CALLERS_MAX} are simulated"),
         );
+    } else {
+        notes.0.extend(coverage::check_loads(&loads, policies).err());
     }
     loads
+}
+
+fn build_costs(notes: &mut ScenarioMistakes, location: &str, file: &LoadTable) -> LoadCosts {
+    let costs =
+        LoadCosts { unit: file.unit.clone(), fixed: file.costs.clone().into_iter().collect() };
+    if file.unit.as_ref().is_some_and(|unit| file.costs.contains_key(unit)) {
+        notes.add(location, "its `unit` is also listed in `costs`; remove one of them");
+    }
+    if file.costs.values().any(|cost| *cost > COUNT_MAX) {
+        notes.add(location, format_args!("`costs` must be 0 to {COUNT_MAX}"));
+    }
+    if costs.has_units() && file.leases.is_some() {
+        notes.add(location, "clients cannot lease limits with a unit; remove `leases`");
+    }
+    costs
 }
 
 fn check_streams(
@@ -228,7 +238,8 @@ fn allowed(limit: &Limit, callers: u64) -> f64 {
 
 /// By how much a load exceeds what one of its limits allows.
 pub(super) fn multiple_of(load: &ScenarioLoad, limit: &Limit) -> f64 {
-    load.units_per_second() / allowed(limit, load.callers.count())
+    let fixed_demand = load.costs.fixed_cost(limit).map(|cost| load.per_second() * cost as f64);
+    fixed_demand.unwrap_or_else(|| load.units_per_second()) / allowed(limit, load.callers.count())
 }
 
 /// Records loads that reach beyond the end of all load.
@@ -260,13 +271,14 @@ fn traffic(
     notes: &mut ScenarioMistakes,
     location: &str,
     file: &LoadTable,
+    costs: &LoadCosts,
     limit: &Limit,
     topology: &Topology,
 ) -> RandomTraffic {
     let cost =
         file.cost.as_ref().map_or(Cost::Constant(1), |cost| build_cost(notes, location, cost));
-    // What the limit allows, in requests.
-    let allowed_requests = allowed(limit, file.callers) / cost.mean();
+    let mean_cost = costs.fixed_cost(limit).map_or(cost.mean(), |fixed| fixed.max(1) as f64);
+    let allowed_requests = allowed(limit, file.callers) / mean_cost;
     let added = file.split.as_ref().filter(|split| split.shape == "flash");
     let added = added.and_then(|split| {
         split.add.map(|add| shapes::mean_of_flash(split, add, limit.window.usual_length()))
@@ -295,7 +307,6 @@ fn traffic(
     let window = limit.window.usual_length();
     let shape =
         shapes::build(notes, location, file, topology, window, per_second / allowed_requests);
-    let bursts = file.bursty.inspect(|bursts| shapes::check_bursts(notes, location, bursts));
     let (zipf, batch) = (file.zipf, file.batch.unwrap_or(1));
     if zipf.is_some_and(|zipf| !(0.0..=ZIPF_MAX).contains(&zipf)) {
         notes.add(
@@ -307,7 +318,7 @@ fn traffic(
         notes
             .add(location, format_args!("`batch` is {batch}; a batch has 1 to {BATCH_MAX} checks"));
     }
-    RandomTraffic { per_second, shape, bursts, cost, zipf, batch }
+    RandomTraffic { per_second, shape, bursty: file.bursty, cost, zipf, batch }
 }
 
 fn build_cost(notes: &mut ScenarioMistakes, location: &str, file: &CostValue) -> Cost {
@@ -333,12 +344,6 @@ fn build_cost(notes: &mut ScenarioMistakes, location: &str, file: &CostValue) ->
                 notes.add(location, format_args!("`cost.pareto.shape` must be {from} to {to}"));
             }
             Cost::Pareto { shape: pareto.shape, least: pareto.least, most: pareto.most }
-        }
-        CostValue::Geometric(mean) => {
-            if !(*mean > 1.0 && *mean <= GEOMETRIC_MEAN_MAX) {
-                notes.add(location, format_args!("`cost.geometric` is the mean; it must be above 1 and at most {GEOMETRIC_MEAN_MAX}"));
-            }
-            Cost::Geometric { mean: *mean }
         }
         CostValue::List(list) => {
             if list.is_empty() || list.len() > LIST_MAX {

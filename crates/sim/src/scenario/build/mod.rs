@@ -18,6 +18,7 @@ use crate::{
     topology::{LinkQuality, RegionSpec, Topology},
 };
 
+pub(super) mod coverage;
 mod faults;
 mod loads;
 mod shapes;
@@ -92,6 +93,8 @@ pub(super) fn build(
     }
     let mut topology = build_topology(&mut notes, &file.topology);
     store::check(&mut notes, &file.store);
+    let date = file.date.map_or(EPOCH, |date| date.0);
+    policies.set_time(date);
     let loads = loads::build(&mut notes, &file.load, &topology, &policies, folder);
     let limit = loads.first().and_then(|load| Some((load, loads::subject(load, &policies)?)));
     let schedule = limit.and_then(|(load, limit)| {
@@ -103,12 +106,24 @@ pub(super) fn build(
     let Some(schedule) = schedule else { return Err(notes.into_error(name)) };
     loads::check_times(&mut notes, &loads, &schedule);
     if let Some(refunds) = file.refunds {
+        if loads.iter().any(|load| load.costs.has_units()) {
+            notes.add("refunds", "limits with a unit cannot be refunded; use the load's `reserve`");
+        }
         notes.share("refunds.share", refunds.share);
         if !(Micros::from_millis(1)..=Micros::from_secs(60)).contains(&refunds.after) {
             notes.add("refunds.after", "must be from 1ms to 60s");
         }
     }
     let reloads = build_reloads(&mut notes, &file.reload, &policies, &schedule, folder);
+    let end = schedule.cluster_time(schedule.load_end);
+    notes.0.extend(coverage::check_overrides(&policies, date, end).err());
+    for reload in &reloads {
+        reload.policies.set_time(date);
+        notes.0.extend(coverage::check_overrides(&reload.policies, date, end).err());
+        if notes.0.is_empty() {
+            notes.0.extend(coverage::check_reload(&loads, &policies, &reload.policies).err());
+        }
+    }
     let mut credits = Vec::new();
     for (number, table) in (1..).zip(&file.credit) {
         let (location, at) = (format!("credit {number}"), schedule.load_start + table.at.0);

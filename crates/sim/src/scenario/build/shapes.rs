@@ -9,7 +9,7 @@ use crate::{
     duration::DurationText,
     scenario::file_load::{LoadTable, SplitTable},
     topology::Topology,
-    workload::{Bursts, TrafficShape},
+    workload::TrafficShape,
 };
 
 /// The names of all shapes.
@@ -18,7 +18,7 @@ const SHAPES: [&str; 6] = ["uniform", "80/20", "one", "moving", "sine", "flash"]
 const SETTINGS: [(&str, &[&str]); 4] = [
     ("one", &["region"]),
     ("moving", &["period", "share"]),
-    ("sine", &["period", "swing"]),
+    ("sine", &["period"]),
     ("flash", &["region", "base", "add", "every", "lasts"]),
 ];
 /// How long a moving load stays in one region, and that region's share.
@@ -78,10 +78,8 @@ pub(super) fn build(
             TrafficShape::Moving { regions, period, share }
         }
         "sine" => {
-            let swing = split.swing.unwrap_or(SWING);
-            notes.share(&format!("{location}: split.swing"), swing);
             let period = period_or(notes, location, split.period, DAY);
-            TrafficShape::Sine { regions, period, swing }
+            TrafficShape::Sine { regions, period, swing: SWING }
         }
         "flash" => flash(notes, location, split, [regions, region], window, multiple),
         other => {
@@ -101,7 +99,6 @@ fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &SplitTab
         ("region", split.region.is_some()),
         ("period", split.period.is_some()),
         ("share", split.share.is_some()),
-        ("swing", split.swing.is_some()),
         ("base", split.base.is_some()),
         ("add", split.add.is_some()),
         ("every", split.every.is_some()),
@@ -194,16 +191,6 @@ fn weights(
     TrafficShape::Still(weights.iter().map(|weight| weight / sum).collect())
 }
 
-pub(super) fn check_bursts(notes: &mut ScenarioMistakes, location: &str, bursts: &Bursts) {
-    let [a, b] = bursts.rates;
-    if !(a >= 0.0 && b >= 0.0 && (a + b).is_finite() && a + b > 0.0) {
-        notes.add(location, "bursty.rates are two numbers of 0 or more, such as [1.0, 9.0]: how the rates of the two states compare");
-    }
-    if !bursts.stays.iter().all(|stay| (SPAN_MIN..=SPAN_MAX).contains(stay)) {
-        notes.add(location, "bursty.stays are two spans of 1ms to 400d, such as [\"3s\", \"1s\"]: how long the states last on average");
-    }
-}
-
 /// Records settings that do not apply to a recorded load.
 pub(super) fn unfit_beside_trace(notes: &mut ScenarioMistakes, location: &str, load: &LoadTable) {
     let given = [
@@ -211,7 +198,7 @@ pub(super) fn unfit_beside_trace(notes: &mut ScenarioMistakes, location: &str, l
         ("per_second", load.per_second.is_some()),
         ("split", load.split.is_some()),
         ("weights", load.weights.is_some()),
-        ("bursty", load.bursty.is_some()),
+        ("bursty", load.bursty),
         ("cost", load.cost.is_some()),
         ("zipf", load.zipf.is_some()),
         ("batch", load.batch.is_some()),

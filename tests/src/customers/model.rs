@@ -1,102 +1,29 @@
 //! Customers who are not steady: they burst, log in, spray, fail over, or meet an outage.
 //!
-//! A [`Script`] has the requests and the fault of one customer under one limit. `advise` simulates it, and the cluster
-//! tests send the same requests to real nodes.
+//! A [`Script`] has the requests and the fault of one customer under one limit. Tests run it both in the
+//! simulator and against real nodes.
 
 use std::sync::Arc;
 
-use serde::Serialize;
 use tidegate_core::{policy::Limit, time::Micros};
-
-pub use scripts::Script;
-
-use crate::{
+use tidegate_sim::{
     queue::SimTime,
+    report::Answer,
     scenario::{
         Expectations, RequestSource, RetryTiming, RunSchedule, Scenario, ScenarioLoad, StoreFault,
     },
     workload::Recording,
 };
 
-mod scripts;
+use super::scripts::{Customer, HomeFault, Script};
 
 /// The time before a script's first window, in which regions meet and open their limits.
 const LEAD_IN: Micros = Micros::from_secs(10);
 /// The time after its last request, for retries.
 const LAST_RETRY: Micros = Micros::from_secs(2);
 
-/// What a customer does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Customer {
-    /// Sends the whole limit at once to one region, and retries once.
-    Bursts,
-    /// Sends one request every 2 s to one region, and never retries.
-    LogsIn,
-    /// Sends three times the limit to all regions at once, in every window.
-    Sprays,
-    /// Uses a third of the limit in one region. That is cut off, and the customer requests the rest in the next one.
-    FailsOver,
-    /// Sends requests to a region whose store is frozen.
-    MeetsOutage,
-}
-
-impl Customer {
-    /// All of them. The sixth customer is busy, and is an ordinary load.
-    pub const ALL: [Self; 5] =
-        [Self::Bursts, Self::LogsIn, Self::Sprays, Self::FailsOver, Self::MeetsOutage];
-
-    /// What it does, in a few words.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Bursts => "Bursts",
-            Self::LogsIn => "Logs in",
-            Self::Sprays => "Sprays",
-            Self::FailsOver => "Fails over",
-            Self::MeetsOutage => "Meets an outage",
-        }
-    }
-}
-
-/// Where a customer is, and under which limit.
-#[derive(Debug, Clone, Copy)]
-pub struct Setting<'a> {
-    /// The limit, with the customer's quantity.
-    pub limit: &'a Limit,
-    /// The cost of its usual request, 1 or more.
-    pub cost: u64,
-    /// The number of regions, 2 or more.
-    pub regions: u32,
-    /// The index of its own region.
-    pub home: u32,
-}
-
-/// What fails in the customer's own region, until its script ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HomeFault {
-    /// It reaches no other region.
-    Cut,
-    /// Its store does not answer.
-    FrozenStore,
-}
-
-/// The answer to one request of a script, or to its retry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
-    /// The request's time in its script.
-    pub sent: Micros,
-    /// Its cost.
-    pub cost: u64,
-    /// Whether it was refused before.
-    pub is_retry: bool,
-    /// Whether it is admitted.
-    pub allowed: bool,
-    /// Whether the answer names the store as its reason.
-    pub blames_store: bool,
-}
-
 /// What a customer got, in requests of its usual cost.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
     /// Which customer.
     pub customer: Customer,

@@ -4,8 +4,8 @@ use std::{fs, process::Command};
 
 use tidegate_core::time::Micros;
 use tidegate_sim::{
-    compare::{VariantComparison, compare},
     queue::SimTime,
+    report::RunReport,
     scenario::{Scenario, ScenarioError, Variants},
     workload::ArrivalSource,
 };
@@ -44,13 +44,13 @@ cost = { uniform = [1, 3] }
 "#;
 
 fn parse(variants: &str) -> Result<Variants, ScenarioError> {
-    Variants::parse(&format!("{BASE}{variants}"), "s.toml", &folder("compare"))
+    Variants::parse(&format!("{BASE}{variants}"), "s.toml", &folder("variants"))
 }
 
 #[track_caller]
-fn result(variants: &str) -> VariantComparison {
+fn result(variants: &str) -> Vec<RunReport> {
     let variants = parse(variants).unwrap_or_else(|error| panic!("{error}"));
-    compare(&variants, 7, 2, |_| ()).expect("little to measure")
+    variants.all.iter().map(|variant| tidegate_sim::run(&variant.scenario, 7).unwrap()).collect()
 }
 
 const TWO: &str =
@@ -74,8 +74,8 @@ fn all_variants_see_the_same_requests() {
     assert!(first.len() > 1_000);
     assert!(variants.all.iter().all(|variant| requests(&variant.scenario) == first));
 
-    let comparison = compare(&variants, 7, 2, |_| ()).expect("little");
-    let report = |n: usize| &comparison.variants[n].report;
+    let reports = result(&format!("{TWO}{more}"));
+    let report = |n: usize| &reports[n];
     for n in 1..4 {
         assert_eq!(report(n).offered, report(0).offered);
         assert_ne!(report(n).trace_hash, report(0).trace_hash);
@@ -89,31 +89,28 @@ fn all_variants_see_the_same_requests() {
 
 #[test]
 fn a_variant_differs_in_what_it_names_and_repeats() {
-    let comparison = result(TWO);
-    assert_eq!(comparison, result(TWO));
-    let [eventual, slow] = &comparison.variants[..] else { panic!("two") };
-    assert!(slow.report.under.mean_pct > eventual.report.under.mean_pct, "{comparison}");
-    assert!(
-        slow.report.bytes_per_admitted < 0.7 * eventual.report.bytes_per_admitted,
-        "{comparison}"
-    );
+    let reports = result(TWO);
+    assert_eq!(reports, result(TWO));
+    let [eventual, slow] = &reports[..] else { panic!("two") };
+    assert!(slow.under.mean_pct > eventual.under.mean_pct, "{eventual}{slow}");
+    assert!(slow.bytes_per_admitted < 0.7 * eventual.bytes_per_admitted, "{eventual}{slow}");
     // By itself it is the same run.
     let alone = BASE.to_owned();
-    let scenario = Scenario::parse(&alone, "s.toml", &folder("compare")).expect("good");
-    assert_eq!(tidegate_sim::run(&scenario, 7).expect("little"), eventual.report);
+    let scenario = Scenario::parse(&alone, "s.toml", &folder("variants")).expect("good");
+    assert_eq!(tidegate_sim::run(&scenario, 7).expect("little"), *eventual);
 }
 
 #[test]
 fn policies_may_differ_in_place_and_in_a_file() {
     let wider = "[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquantity = 200\n\
         window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"eventual\"\n";
-    fs::write(folder("compare").join("wider.toml"), wider).expect("a writable folder");
-    let comparison = result(&format!(
+    fs::write(folder("variants").join("wider.toml"), wider).expect("a writable folder");
+    let reports = result(&format!(
         "{TWO}[[variant]]\nname = \"file\"\npolicies = \"wider.toml\"\n[[variant]]\nname = \"here\"\npolicies = '''\n{wider}'''\n"
     ));
     let names = |n: usize| {
-        let limits = &comparison.variants[n].report.limits;
-        limits.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>()
+        let limits = &reports[n].limits;
+        limits.iter().map(|limit| limit.name.as_str()).collect::<Vec<_>>()
     };
     assert_eq!(names(0), ["api/second", "api/here"]);
     assert_eq!((names(2), names(3)), (vec!["api/second"], vec!["api/second"]));
@@ -121,8 +118,8 @@ fn policies_may_differ_in_place_and_in_a_file() {
 
 #[test]
 fn a_mode_is_set_on_global_limits_and_what_is_not_built_is_refused() {
-    let comparison = result("[[variant]]\nname = \"eventual\"\nconsistency = \"eventual\"\n");
-    assert_eq!(comparison.variants[0].report.limits.len(), 2, "the regional one has no mode");
+    let reports = result("[[variant]]\nname = \"eventual\"\nconsistency = \"eventual\"\n");
+    assert_eq!(reports[0].limits.len(), 2, "the regional one has no mode");
     let message =
         parse("[[variant]]\nname = \"exact\"\nconsistency = \"exactly\"\n").expect_err("no mode");
     for part in ["s.toml: variant \"exact\"", "limit \"second\"", "consistency", "exactly"] {
@@ -175,7 +172,8 @@ fn mistakes_are_reported_with_the_variant() {
     let many: String = (0..17).map(|n| format!("[[variant]]\nname = \"{n}\"\n")).collect();
     assert!(parse(&many).expect_err("many").to_string().contains("at most 16"));
     // Mistakes in the shared part are reported with their line.
-    let message = Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &folder("compare"));
+    let message =
+        Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &folder("variants"));
     assert!(message.expect_err("unknown").to_string().contains("line 1"));
 }
 
@@ -187,41 +185,27 @@ fn simulate(arguments: &[&str]) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn the_command_prints_one_table_or_json_and_exits_as_a_run() {
+fn chaos_runs_all_variants_and_each_one_decides_the_exit_code() {
     let path = folder("command").join("compare.toml");
     fs::write(&path, format!("{BASE}{TWO}")).expect("a writable folder");
     let path = path.display().to_string();
-    let (code, table, _) = simulate(&["compare", &path, "--seed", "7"]);
-    assert_eq!(code, Some(0));
-    let rows: Vec<_> = table.lines().filter(|line| line.starts_with('|')).collect();
-    assert_eq!(rows.len(), 4, "{table}");
-    assert!(rows[2].starts_with("| eventual ") && rows[3].starts_with("| slow "), "{table}");
-
-    let (code, json, _) = simulate(&["compare", &path, "--seed", "7", "--json"]);
+    let (code, json, _) = simulate(&["chaos", &path, "--fault=none", "--seed=7", "--json"]);
     assert_eq!(code, Some(0));
     let json: serde_json::Value = serde_json::from_str(&json).expect("only JSON");
-    assert_eq!((&json["name"], &json["seed"]), (&"quick".into(), &7.into()));
-    for (n, name) in ["eventual", "slow"].into_iter().enumerate() {
-        let variant = &json["variants"][n];
-        assert_eq!(variant["variant"], name);
-        for field in ["over", "under"] {
-            assert!(variant[field]["worst_pct"].is_f64(), "{field}: {json}");
-        }
-        assert!(variant["fairness_points"].is_f64() && variant["trace_hash"].is_string(), "{json}");
-        let offered = variant["offered"].to_string();
-        assert!(rows[n + 2].contains(&offered), "{offered} is not in {table}");
+    for (n, report) in result(TWO).iter().enumerate() {
+        assert_eq!(json["cases"][n]["variant"], ["eventual", "slow"][n]);
+        assert_eq!(json["cases"][n]["report"]["trace_hash"], report.trace_hash);
     }
 
     // Counts cannot reach another continent in five milliseconds.
-    let hasty =
-        format!("{BASE}{TWO}").replace("windows = 6", "windows = 6\nconverge_within = \"5ms\"");
+    let hasty = format!("{BASE}{TWO}converge_within = '5ms'");
     let hasty_path = folder("command").join("hasty.toml").display().to_string();
     fs::write(&hasty_path, hasty).expect("a writable folder");
-    let (code, table, _) = simulate(&["compare", &hasty_path]);
+    let (code, table, _) = simulate(&["chaos", &hasty_path, "--fault=none"]);
     assert_eq!(code, Some(1), "{table}");
-    assert!(table.contains("slow, convergence:"), "{table}");
+    assert!(table.contains("convergence") && table.contains("--variant slow"), "{table}");
 
     let (code, out, message) = simulate(&["run", &path]);
     assert_eq!((code, out.as_str()), (Some(2), ""));
-    assert!(message.contains("compare"), "{message}");
+    assert!(message.contains("chaos"), "{message}");
 }

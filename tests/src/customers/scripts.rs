@@ -1,9 +1,57 @@
 //! The requests of each customer, scaled to a limit.
 
-use tidegate_core::time::Micros;
+use tidegate_core::{policy::Limit, time::Micros};
+use tidegate_sim::workload::RecordedRequest;
 
-use super::{Customer, HomeFault, Setting};
-use crate::workload::RecordedRequest;
+/// What a customer does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Customer {
+    /// Sends the whole limit at once to one region, and retries once.
+    Bursts,
+    /// Sends one request every 2 s to one region, and never retries.
+    LogsIn,
+    /// Sends three times the limit to all regions at once, in every window.
+    Sprays,
+    /// Uses a third of the limit in one region. That is cut off, and the customer requests the rest in the next one.
+    FailsOver,
+    /// Sends requests to a region whose store is frozen.
+    MeetsOutage,
+}
+
+impl Customer {
+    /// What it does, in a few words.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Bursts => "Bursts",
+            Self::LogsIn => "Logs in",
+            Self::Sprays => "Sprays",
+            Self::FailsOver => "Fails over",
+            Self::MeetsOutage => "Meets an outage",
+        }
+    }
+}
+
+/// Where a customer is, and under which limit.
+#[derive(Debug, Clone, Copy)]
+pub struct Setting<'a> {
+    /// The limit, with the customer's quantity.
+    pub limit: &'a Limit,
+    /// The cost of its usual request, 1 or more.
+    pub cost: u64,
+    /// The number of regions, 2 or more.
+    pub regions: u32,
+    /// The index of its own region.
+    pub home: u32,
+}
+
+/// What fails in the customer's own region, until its script ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HomeFault {
+    /// It reaches no other region.
+    Cut,
+    /// Its store does not answer.
+    FrozenStore,
+}
 
 /// The most requests that a customer sends to a region at once, and the time between them.
 const BURST_MAX: u64 = 1_000;

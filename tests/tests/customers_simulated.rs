@@ -2,11 +2,8 @@
 
 use std::path::Path;
 
-use tidegate_sim::{
-    customers::{Customer, Outcome, Script, Setting},
-    run,
-    scenario::Scenario,
-};
+use tidegate_sim::{run, scenario::Scenario};
+use tidegate_tests::customers::{Customer, Outcome, Script, Setting};
 
 const EVENTUAL: &str = "consistency = 'eventual'";
 const STRICT: &str = "consistency = 'strict'";

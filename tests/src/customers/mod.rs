@@ -1,4 +1,4 @@
-//! Plays the simulator's [customers](tidegate_sim::customers) against a real cluster.
+//! Plays scripted customers against a real cluster or the simulator.
 
 use std::{path::Path, time::Duration};
 
@@ -6,11 +6,7 @@ use tidegate_core::{
     policy::{Limit, PolicySet},
     time::{ClusterTime, Micros},
 };
-use tidegate_sim::{
-    customers::{Answer, Customer, HomeFault, Outcome, Script, Setting},
-    scenario::Scenario,
-    workload::RecordedRequest,
-};
+use tidegate_sim::{report::Answer, scenario::Scenario, workload::RecordedRequest};
 use tidegate_system::clock::{self, unix_time};
 use tokio::{
     task::JoinSet,
@@ -18,6 +14,12 @@ use tokio::{
 };
 
 use crate::{cluster::Cluster, node::NodeClient};
+
+pub use model::Outcome;
+pub use scripts::{Customer, HomeFault, Script, Setting};
+
+mod model;
+mod scripts;
 
 /// The regions of the cluster.
 pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];

@@ -1,0 +1,130 @@
+//! The parts of the verdict that `run` and `chaos` share.
+
+use super::{Block, Cell, Tone};
+use crate::{
+    report::{LimitReport, RunReport},
+    scenario::Expectations,
+};
+
+pub(super) const COLUMNS: [&str; 4] =
+    ["limit", "consistency", "over-admission", "wrongful denials"];
+
+/// One of the two ways in which a limit can be wrong.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Measure {
+    OverAdmission,
+    WrongfulDenials,
+}
+
+impl Measure {
+    pub(super) const fn of(self, limit: &LimitReport) -> Option<f64> {
+        match self {
+            Self::OverAdmission => limit.over_admission_pct,
+            Self::WrongfulDenials => limit.wrongful_denials_pct,
+        }
+    }
+
+    /// Shows the measurement, or why there is none. A missing measurement must never look like zero.
+    pub(super) fn cell(self, limit: &LimitReport) -> Cell {
+        let (text, tone) = match self.of(limit) {
+            Some(0.0) if matches!(self, Self::OverAdmission) && !limit.reached_quota => {
+                ("quota not reached".into(), Tone::Warning)
+            }
+            Some(value) => (percent(value), Tone::Strong),
+            None if limit.over_admission_pct.is_none() => ("never charged".into(), Tone::Warning),
+            None if limit.shadow => ("not enforced".into(), Tone::Muted),
+            None => ("no honest caller".into(), Tone::Warning),
+        };
+        Cell { text, tone, ..Cell::default() }
+    }
+}
+
+/// Formats a percentage without rounding a small one to zero.
+pub(super) fn percent(value: f64) -> String {
+    if value > 0.0 && value < 0.01 {
+        return "<0.01%".into();
+    }
+    let decimals = if value < 1.0 { 2 } else { 1 };
+    format!("{}%", format!("{value:.decimals$}").trim_end_matches('0').trim_end_matches('.'))
+}
+
+pub(super) fn consistency(limit: &LimitReport) -> String {
+    let shadow = if limit.shadow { ", shadow" } else { "" };
+    format!("{}{shadow}", limit.consistency.unwrap_or("regional"))
+}
+
+pub(super) fn definitions() -> Block {
+    let text = "Over-admission: usage above the quota, for the worst caller and window. Faster callers may get more.\n\
+        Wrongful denials: the share of requests denied to callers who stay within their limits.";
+    Block::Text(Tone::Muted, text.into())
+}
+
+pub(super) fn headline(reports: &[&RunReport]) -> (&'static str, Tone) {
+    let mut limits = reports.iter().flat_map(|report| &report.limits);
+    if reports.iter().any(|report| report.violations() > 0) {
+        ("Failed: an invariant was violated", Tone::Bad)
+    } else if reports.iter().any(|report| !report.holds()) {
+        ("Failed: an expectation was not met", Tone::Bad)
+    } else if limits.clone().any(|limit| limit.over_admission_pct.is_none()) {
+        ("Incomplete: a limit was never charged", Tone::Warning)
+    } else if limits.any(|limit| !limit.reached_quota) {
+        ("Incomplete: a quota was never reached", Tone::Warning)
+    } else if reports.iter().any(|report| report.expect != Expectations::default()) {
+        ("Passed: every expectation was met", Tone::Good)
+    } else {
+        ("Measured: no expectations were set", Tone::Plain)
+    }
+}
+
+/// Lists the violations and missed expectations of a run.
+pub(super) fn failures(report: &RunReport) -> impl Iterator<Item = String> {
+    let violations = report.failed_checkers().flat_map(|checker| {
+        checker.messages.iter().map(|message| format!("`{}`: {message}", checker.name))
+    });
+    violations.chain(report.missed.iter().map(|missed| missed.message.clone()))
+}
+
+/// Lists each distinct warning once.
+pub(super) fn warnings(reports: &[&RunReport]) -> Vec<Block> {
+    let warnings = distinct(reports.iter().flat_map(|report| &report.warnings));
+    warnings.iter().map(|text| Block::Text(Tone::Warning, format!("Warning: {text}"))).collect()
+}
+
+/// Removes duplicates and keeps the order.
+pub(super) fn distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut seen = Vec::new();
+    for item in items {
+        if !seen.contains(&item) {
+            seen.push(item);
+        }
+    }
+    seen
+}
+
+/// Shows the cost of each labeled run.
+pub(super) fn cost<'a>(runs: impl Iterator<Item = (String, &'a RunReport)>) -> Vec<Block> {
+    let rows = runs.map(|(label, report)| {
+        [
+            label,
+            format!("{:.2}", report.cost.store_calls),
+            format!("{:.2}", report.cost.merges),
+            format!("{:.1}", report.cost.bytes),
+        ]
+    });
+    let note = "Background work is included, so heavier traffic costs less per check.";
+    vec![
+        Block::table(["run", "store calls", "merges", "cross-region bytes"], rows),
+        Block::Text(Tone::Muted, note.into()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::percent;
+
+    #[test]
+    fn small_percentages_are_not_rounded_to_zero() {
+        let expected = ["0%", "<0.01%", "0.25%", "2.3%", "100%"];
+        assert_eq!([0.0, 0.001, 0.25, 2.34, 100.0].map(percent), expected);
+    }
+}
