@@ -1,4 +1,4 @@
-"""Measures the clients in services. `scripts/bench-clients` builds everything and calls it."""
+"""Measures the clients in services. `scripts/bench clients` builds everything and calls it."""
 
 import argparse
 import asyncio

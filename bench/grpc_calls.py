@@ -1,4 +1,4 @@
-"""Measures Envoy's rate-limit service beside an empty tonic service. `scripts/scale grpc` builds both and calls it.
+"""Measures Envoy's rate-limit service beside an empty tonic service. `scripts/bench scale grpc` builds both and calls it.
 
 The generator writes prepared HTTP/2 frames, since a gRPC library would be slower than the servers.
 """

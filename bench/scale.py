@@ -1,4 +1,4 @@
-"""Measures one node with many policies, over gRPC, or against another build. `scripts/scale` builds everything and calls it.
+"""Measures one node with many policies, over gRPC, or against another build. `scripts/bench scale` builds everything and calls it.
 
 The node has one core. Redis and the load generators share the other one.
 """

@@ -17,7 +17,7 @@ jobs:
         with:
           persist-credentials: false
       - if: github.event_name == 'push'
-        run: ./scripts/publish check
+        run: ./scripts/internal/publish check
 
   test:
     needs: check
@@ -85,7 +85,7 @@ jobs:
       - uses: actions/download-artifact@v8
         with:
           path: target/files
-      - run: ./scripts/publish collect target/files
+      - run: ./scripts/internal/publish collect target/files
       - uses: actions/attest@v4
         with:
           subject-checksums: target/files/SHA256SUMS
@@ -96,7 +96,7 @@ jobs:
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
       - id: image
-        run: ./scripts/publish image target/files >>"$GITHUB_OUTPUT"
+        run: ./scripts/internal/publish image target/files >>"$GITHUB_OUTPUT"
       - uses: actions/attest@v4
         with:
           subject-name: ${{ steps.image.outputs.name }}
@@ -104,4 +104,4 @@ jobs:
           push-to-registry: true
       - env:
           GH_TOKEN: ${{ github.token }}
-        run: ./scripts/publish release target/files
+        run: ./scripts/internal/publish release target/files

@@ -11,7 +11,7 @@ import subprocess
 import time
 from pathlib import Path
 
-# Programs that scripts/tools.sh has unpacked start from this folder.
+# Programs that scripts/internal/tools.sh has unpacked start from this folder.
 TOOLS = os.environ["TIDEGATE_TOOLS"]
 
 # What every container sees of the machine.

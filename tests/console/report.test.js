@@ -28,7 +28,7 @@ load = [
 store_fault = [{ region = "us", start = "5s", end = "9s", gone = 1.0 }]
 `;
 
-test("a report draws its charts, fits a narrow screen, and loads nothing", async (t) => {
+test("a report shows its verdict and tables, fits a narrow screen, and loads nothing", async (t) => {
   const folder = mkdtempSync(join(tmpdir(), "tidegate-"));
   t.after(() => rmSync(folder, { recursive: true }));
   const [scenario, report] = [join(folder, "scenario.toml"), join(folder, "out.html")];
@@ -46,12 +46,7 @@ test("a report draws its charts, fits a narrow screen, and loads nothing", async
 
   assert.deepEqual(errors, []);
   assert.deepEqual(requests, [address]);
-  // A chart counts as drawn if one of its series is wide enough to see.
-  const areDrawn = await page
-    .locator(".charts svg")
-    .evaluateAll((charts) =>
-      charts.map((chart) => [...chart.querySelectorAll("path")].some((path) => path.getBBox().width > 200)),
-    );
-  assert.ok(areDrawn.length >= 2 && areDrawn.every(Boolean), `charts drawn: ${areDrawn}`);
+  assert.ok(await page.locator("h1").innerText());
+  assert.ok(await page.locator("table td").first().isVisible());
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
 });

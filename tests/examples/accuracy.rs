@@ -1,5 +1,5 @@
 //! Measures how far global limits are from one central limiter, on real clusters and in the simulator.
-//! Both have the same delays between regions. `scripts/accuracy` runs this program.
+//! Both have the same delays between regions. `scripts/bench accuracy` runs this program.
 
 use std::{
     env,

@@ -1,5 +1,5 @@
 //! Measures three regions with two nodes and a Redis each, and very many callers: memory, the time to start, rolling
-//! restarts, and the time to heal after a wiped Redis and after a cut. `scripts/scale counts` runs it.
+//! restarts, and the time to heal after a wiped Redis and after a cut. `scripts/bench scale counts` runs it.
 
 use std::{
     collections::BTreeMap, error::Error, fs, io::Write as _, ops::Range, path::PathBuf,

@@ -4,14 +4,13 @@ import json
 import os
 import subprocess
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
+import requests
 import schemathesis
 from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi import checks
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "crates/node/schemas/openapi.json"
 TOKEN = "0123456789abcdef0123456789abcdef"
 CHECKS = [
     not_a_server_error,
@@ -22,17 +21,25 @@ CHECKS = [
 ]
 
 
-@pytest.fixture(scope="session")
-def document():
-    document = json.loads(DOCUMENT.read_text())
-    # Clients must accept new fields. Here a field that the document lacks is a mistake.
-    for schema in document["components"]["schemas"].values():
+@pytest.fixture(scope="module")
+def document(url):
+    """The document that the module's node serves."""
+    document = requests.get(f"{url}/openapi.json").json()
+    schemas = document["components"]["schemas"]
+
+    # Clients must accept new fields, but here an undocumented field is an error.
+    for schema in [variant for named in schemas.values() for variant in named.get("oneOf", [named])]:
+        # The parts of a flattened struct would reject each other's fields, so they are merged.
+        for part in schema.pop("allOf", []):
+            part = schemas[part["$ref"].split("/")[-1]] if "$ref" in part else part
+            schema.setdefault("properties", {}).update(part["properties"])
+            schema.setdefault("required", []).extend(part["required"])
         if "properties" in schema:
             schema["additionalProperties"] = False
     return document
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def api(document):
     return schemathesis.openapi.from_dict(document)
 

@@ -1,10 +1,7 @@
 """Sends requests that schemathesis makes from /openapi.json to a node, and compares the answers with the document."""
 
-import json
-
 import pytest
-import requests
-from conftest import CHECKS, DOCUMENT, TOKEN
+from conftest import CHECKS, TOKEN
 from hypothesis import HealthCheck, given, settings
 
 GATEWAY = {"Authorization": f"Bearer {TOKEN}"}
@@ -36,11 +33,6 @@ def url(tmp_path_factory, start_node):
     for name, text in [("node.toml", CONFIG), ("policies.toml", POLICIES), ("token", TOKEN)]:
         (home / name).write_text(text)
     return start_node("serve", "--config", home / "node.toml")["http"]
-
-
-def test_a_node_serves_the_document(url):
-    served = requests.get(f"{url}/openapi.json").json()
-    assert served == json.loads(DOCUMENT.read_text().replace("$VERSION", served["info"]["version"]))
 
 
 def test_generated_requests_get_documented_answers(api, url):

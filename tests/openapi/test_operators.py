@@ -87,6 +87,11 @@ def eu(home, start_node):
 
 
 @pytest.fixture(scope="module")
+def url(eu):
+    return eu["admin"]
+
+
+@pytest.fixture(scope="module")
 def hooks(home, eu, spawn, start_node):
     """The URLs of a `tidegate webhook`."""
     redis, port = free_port(socket.SOCK_STREAM), free_port(socket.SOCK_STREAM)
@@ -129,7 +134,7 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     assert send("POST /v1/callers/usage", body={"name": "acme"}).json()["callers"]
     assert send("GET /v1/cluster/status").json()["regions"]
     (row,) = send("GET /v1/export", query=query | {"window": "current", "allow_missing": "true"}).text.splitlines()
-    jsonschema_rs.validate(document["components"]["schemas"]["ExportRow"], json.loads(row))
+    jsonschema_rs.validate(document | {"$ref": "#/components/schemas/ExportRow"}, json.loads(row))
     exported = json.loads(row)
     imported = {name: exported[name] for name in ("id", "used", "regions", "window_start", "window_end", "policy", "limit")}
     imported |= {"attributes": exported["show"], "quota": 10}

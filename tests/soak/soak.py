@@ -1,4 +1,4 @@
-"""Runs a cluster under load and faults, and lets the checker judge the history. `scripts/soak` starts it.
+"""Runs a cluster under load and faults, and lets the checker judge the history. `scripts/internal/soak` starts it.
 
 A soak has rounds. In each, clients use new accounts while faults strike. Then the cluster recovers, and the accounts are
 read back. At the end, those of all rounds are read again, since later faults must not have changed them.
@@ -193,7 +193,7 @@ def report(soak, findings):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="scripts/soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/internal/soak", description=__doc__)
     parser.add_argument("seconds", type=int, nargs="?", default=LONG, help="for how long rounds begin")
     parser.add_argument("seed", type=int, nargs="?", default=random.randrange(1_000_000), help="chooses the faults")
     every_fault = [*itertools.chain(*DECKS.values()), "none"]

@@ -1,6 +1,6 @@
 """The checker finds each broken promise in a small history, and accepts what the documents allow.
 
-`scripts/mutations` tests it against broken nodes too.
+`scripts/internal/mutations` tests it against broken nodes too.
 """
 
 import itertools

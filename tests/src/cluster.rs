@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, time::Duration};
 
 use serde_json::json;
-use tidegate_core::wan::typical_round_trip;
+use tidegate_model::latency::typical_round_trip;
 use tokio::time::sleep;
 
 use crate::{

@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use hyper::Method;
 use serde_json::{Value, json};
-use tidegate_client::{Check, Client};
+use tidegate_client::{Client, Decision};
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep},
@@ -41,7 +41,7 @@ pub fn direct_client(address: &str, timeout: Duration) -> Client {
     client
         .connect_timeout(timeout)
         .without_circuit_breaker()
-        .connections_max(65_536)
+        .max_connections(65_536)
         .build()
         .expect("a URL")
 }
@@ -134,9 +134,9 @@ impl NodeClient {
     /// # Panics
     ///
     /// If the answer is an error.
-    pub async fn check(&self, attributes: &Attributes<'_>, cost: u64) -> Check {
+    pub async fn check(&self, attributes: &Attributes<'_>, cost: u64) -> Decision {
         let answer = self.check_raw(attributes, cost).await;
-        let check: Check = serde_json::from_slice(&answer.body).unwrap_or_else(|error| {
+        let check: Decision = serde_json::from_slice(&answer.body).unwrap_or_else(|error| {
             panic!("{}: {error}: {} {}", self.name, answer.status, answer.text())
         });
         assert_eq!(answer.status, if check.allowed { 200 } else { 429 }, "{check:?}");
@@ -148,14 +148,14 @@ impl NodeClient {
     /// # Errors
     ///
     /// The error, or an answer that neither admits nor refuses.
-    pub async fn try_check(&self, attributes: &Attributes<'_>) -> Result<Check, String> {
+    pub async fn try_check(&self, attributes: &Attributes<'_>) -> Result<Decision, String> {
         let body = json!({ "attributes": object(attributes) }).to_string();
         let url = format!("http://{}/v1/check", self.http);
         let answer = self.client.request(Method::POST, &url, &[], body).await;
         let answer = answer.map_err(|error| format!("{}: {error}", self.name))?;
         serde_json::from_slice(&answer.body)
             .ok()
-            .filter(|check: &Check| answer.status == if check.allowed { 200 } else { 429 })
+            .filter(|check: &Decision| answer.status == if check.allowed { 200 } else { 429 })
             .ok_or_else(|| format!("{}: {} {}", self.name, answer.status, answer.text()))
     }
 

@@ -18,7 +18,7 @@ window = "400d"
 const FIVE_MISTAKES: &str = r#"
 [[policy]]
 name = "public-api"
-key = "api_key"
+key = [""]
 on_store_failure = "shrug"
 [[policy.limit]]
 name = "hourly"
@@ -29,7 +29,7 @@ scope = "galaxy"
 const LINES: [u32; 5] = [4, 5, 8, 9, 10];
 
 #[tokio::test]
-async fn every_mistake_in_a_policy_file_is_reported_at_once() {
+async fn every_invalid_value_in_a_policy_file_is_reported_at_once() {
     let site = Site::new(FIVE_MISTAKES);
     let file = site.home().join("policies.toml");
     let reported = |text: &str| {

@@ -127,7 +127,7 @@ async fn a_renewed_reservation_keeps_its_estimate_whether_it_settles_or_its_clie
     let client = client(&cluster, LeaseSettings::default());
     let ttl = Duration::from_millis(1_500);
     let work = async move {
-        let options = ReserveOptions { ttl, ..ReserveOptions::default() };
+        let options = ReserveOptions::default().ttl(ttl);
         let charge = Charge::new(&[("route", "/eventual")]);
         let settled = client.reserve(charge.cost(7), options).await.unwrap();
         let abandoned = client.reserve(charge.cost(80), options).await.unwrap();
@@ -147,7 +147,7 @@ async fn a_renewed_reservation_keeps_its_estimate_whether_it_settles_or_its_clie
 async fn a_bucket_is_leased_only_if_bursts_are_allowed() {
     let cluster = cluster().await;
     for allow_bursts in [false, true] {
-        let client = client(&cluster, LeaseSettings { allow_bursts, ..LeaseSettings::default() });
+        let client = client(&cluster, LeaseSettings::default().allow_bursts(allow_bursts));
         assert_eq!(spend(&client, "/bucket", 1).await < 2_000, allow_bursts);
     }
 }

@@ -1,6 +1,6 @@
 //! The stores hold the counts, and nodes are replaceable: restarts, lost stores, long cuts and invented keys.
 //!
-//! Each region has a Redis. `scripts/scale counts` measures the same with millions of callers.
+//! Each region has a Redis. `scripts/bench scale counts` measures the same with millions of callers.
 
 use std::time::Duration;
 

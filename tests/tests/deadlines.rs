@@ -14,7 +14,8 @@ use tidegate_core::{
     time::Micros,
 };
 use tidegate_limiter::{
-    CheckRequest, Limiter, LimiterConfig, LimiterSettings, RateLimiter as _, telemetry::Metrics,
+    CheckRequest, Limiter, LimiterConfig, RateLimiter as _, internal::LimiterSettings,
+    telemetry::Metrics,
 };
 use tidegate_store::{RedisSettings, RedisUrl, Store};
 use tidegate_system::clock::SystemClock;
@@ -69,7 +70,7 @@ async fn wait_for_frozen_redis(
     );
     limiter.start();
     let check = async |idempotency_key| {
-        let request = CheckRequest { idempotency_key, ..CheckRequest::new(&[("api_key", "k")], 1) };
+        let request = CheckRequest::new(&[("api_key", "k")], 1).idempotency_key(idempotency_key);
         limiter.check(request).await.expect("a decision")
     };
     eventually(SOON, "the store decides", async || {

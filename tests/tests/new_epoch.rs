@@ -42,7 +42,6 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
     }
     let before = redis.records().await.len() as u64;
     assert_eq!(before, 2 * KEYS, "two records for each");
-    let epoch = served.node.metric("tidegate_store_epoch").await.unwrap();
 
     redis.wipe().await;
     // Without any request.
@@ -51,12 +50,6 @@ async fn a_new_node_finds_the_counts_that_another_one_restored() {
         ensure(now == before, || format!("{now} of {before} records"))
     })
     .await;
-    eventually(SOON, "the metric counts them", async || {
-        let healed = served.node.metric("tidegate_healed_records_total").await?;
-        ensure(healed >= 2.0 * KEYS as f64, || format!("{healed} records"))
-    })
-    .await;
-    assert!(served.node.metric("tidegate_store_epoch").await.unwrap() > epoch);
     assert_eq!(served.node.metric("tidegate_store_epochs_total").await.unwrap(), 1.0);
     eventually(SOON, "the log has a line about the recovery", async || {
         ensure(

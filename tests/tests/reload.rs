@@ -6,7 +6,7 @@ use rustix::{
     fs::{CWD, FileType, Mode, OFlags, mknodat, open},
     io::Errno,
 };
-use tidegate_client::{Answer, Client};
+use tidegate_client::{Client, Response};
 use tidegate_node::{
     config::NodeConfig,
     server::{Options, Server},
@@ -62,7 +62,7 @@ async fn a_changed_file_is_reloaded_also_behind_the_links_of_a_config_map() {
     accepts(&address, Duration::from_secs(10)).await;
     let quantity = async || {
         let answer = client.send_check(&[("api_key", "k")]).await.map_err(|e| e.to_string())?;
-        answer.check.quantity.ok_or_else(|| "no limit".to_owned())
+        answer.decision.quantity.ok_or_else(|| "no limit".to_owned())
     };
     assert_eq!(quantity().await, Ok(5));
     version("v2", 50);
@@ -89,7 +89,7 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
     let (reload, mut reloads) = mpsc::channel::<()>(1);
     let node = tokio::spawn(server.run(pending(), async move || reloads.recv().await.is_some()));
     accepts(&address, Duration::from_secs(10)).await;
-    let check = async || -> Answer {
+    let check = async || -> Response {
         client
             .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(2))
             .await
@@ -109,7 +109,7 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
     };
     let rejected = async || count("tidegate_policy_reload_total{result=\"rejected\"}").await;
 
-    assert_eq!(check().await.check.remaining, Some(3));
+    assert_eq!(check().await.decision.remaining, Some(3));
     let both = format!("{}{}", policies(9, "region"), policies(9, "galaxy"));
     // In the first file one limit is valid and one is not: neither is applied.
     for text in [both.as_str(), "not TOML"] {
@@ -124,7 +124,7 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
             .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(4))
             .await
             .expect("answered")
-            .check;
+            .decision;
         assert_eq!((answer.quantity, answer.remaining), (Some(5), Some(3)), "{text}");
         // The node is still ready.
         let ready = get("/readyz").await;
@@ -139,7 +139,7 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
             .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(6))
             .await
             .expect("answered")
-            .check;
+            .decision;
         ensure(check.quantity == Some(7), || format!("{:?}", check.quantity))?;
         Ok(check)
     })
@@ -151,7 +151,7 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
     })
     .await;
     assert_eq!(count("tidegate_policy_reload_ok").await, 1);
-    assert_eq!(check().await.check.remaining, Some(3));
+    assert_eq!(check().await.decision.remaining, Some(3));
     node.abort();
 }
 
@@ -175,7 +175,8 @@ async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
     let (reload, mut reloads) = mpsc::channel::<()>(1);
     let running = tokio::spawn(server.run(pending(), async move || reloads.recv().await.is_some()));
     accepts(&address, Duration::from_secs(10)).await;
-    let quantity = async || client.send_check(&[("api_key", "k")]).await.map(|a| a.check.quantity);
+    let quantity =
+        async || client.send_check(&[("api_key", "k")]).await.map(|a| a.decision.quantity);
     assert_eq!(quantity().await.expect("answered"), Some(5));
 
     point_to("slow");

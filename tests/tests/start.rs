@@ -59,7 +59,7 @@ async fn regions_find_each_other_from_one_seed_in_any_order() {
 }
 
 /// The answer to the first connection that a node accepts, whether it is ready or not.
-async fn first_answer(served: &TestNode) -> tidegate_client::Check {
+async fn first_answer(served: &TestNode) -> tidegate_client::Decision {
     eventually(SOON, "a connection is accepted", async || {
         // The node must answer each connection that it accepts. Otherwise the next line panics.
         TcpStream::connect(&served.node.http).await.map_err(|error| error.to_string())?;

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
-    breaker::BreakerSettings,
     ids::{Caller, Key, LimitId, RegionName, RegionNumber, StoreEpoch},
     store::{
         BUCKETS, Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
         Operation, OperationReply, PageRequest, ShardCall, ShardChange, ShardReply, StoreCommand,
         StoreReply, Work,
     },
+    store_guard::breaker::BreakerSettings,
     store_guard::{CallAdmissionSettings, StoreFailure},
     time::{Micros, StoreTime, WindowId},
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use serde_json::json;
-use tidegate_client::Check;
+use tidegate_client::Decision;
 use tidegate_tests::{
     SOON,
     cluster::{Cluster, ClusterBuilder},
@@ -59,7 +59,7 @@ impl Lab {
         assert_eq!(self.0.spend_all(&[("api_key", "k")], left).await, left);
     }
 
-    async fn check(&self, at: usize, caller: &str, cost: u64) -> Check {
+    async fn check(&self, at: usize, caller: &str, cost: u64) -> Decision {
         self.nodes(at).next().expect("a node runs").check(&[("api_key", caller)], cost).await
     }
 }

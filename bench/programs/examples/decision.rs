@@ -13,14 +13,13 @@ use std::{
     hint::black_box,
     io::Write as _,
     num::{NonZeroU32, NonZeroUsize},
-    slice, thread,
+    thread,
 };
 
 use clap::Parser;
 use governor::{DefaultKeyedRateLimiter, Quota};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
-    PrefetchStep,
     check::{CheckLimits, CheckOptions, CheckSubject, Purpose},
     engine::{CheckPlan, Completion, Engine, EngineSettings},
     ids::{Boot, NodeId, Secret, Session},
@@ -230,7 +229,6 @@ impl Decides for InProcess {
         let (clock, engine) = (self.clock, &self.engine);
         let (now, options) = (clock.now(), CheckOptions::default());
         let limits = CheckLimits::find(&self.policies, &SECRET, &subject, &options)?;
-        self.store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
         let plan = engine.plan_limits(limits, &SECRET, now, &subject, Purpose::Charge, &options);
         let CheckPlan::Send(command, ticket) = plan else { return Err("nothing to ask".into()) };
         let reply = Ok(self.store.apply(&command)?);

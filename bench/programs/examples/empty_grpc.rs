@@ -1,4 +1,4 @@
-//! A tonic service that admits every call: `scripts/scale grpc` measures a node beside it.
+//! A tonic service that admits every call: `scripts/bench scale grpc` measures a node beside it.
 //!
 //! tonic decodes the request and encodes an answer of one field. No router and no layer stands before it.
 

@@ -1,4 +1,4 @@
-//! Answers a number of requests over one connection, and ends. `scripts/instructions` counts the instructions of a
+//! Answers a number of requests over one connection, and ends. `scripts/internal/instructions` counts the instructions of a
 //! request with it, from the bytes that arrive to the bytes that are sent.
 //!
 //! The server has one thread, and the client another one. Both work in turn, so that a run can be repeated exactly.
@@ -20,7 +20,7 @@ use tidegate_core::{
     policy::PolicySet,
     time::Micros,
 };
-use tidegate_limiter::{Limiter, LimiterSettings, telemetry::Metrics};
+use tidegate_limiter::{Limiter, internal::LimiterSettings, telemetry::Metrics};
 use tidegate_listener::Connections;
 use tidegate_node::{
     api::http::{self, Api, Gateway},

@@ -1,4 +1,4 @@
-//! An axum service behind one of several limiters. `scripts/bench-clients` measures it.
+//! An axum service behind one of several limiters. `scripts/bench clients` measures it.
 //!
 //! Each limiter identifies callers by `X-API-Key`.
 

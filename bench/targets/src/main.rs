@@ -10,7 +10,8 @@ use std::{fs, path::PathBuf, process::ExitCode};
 
 use clap::Parser;
 use tidegate_sim::console::{
-    CommandResult, exit_code, json_line, print, print_count, print_error, quoted, threads, write,
+    CommandResult, exit_code, json_line, print, print_error, progress_reporter, quoted, threads,
+    write,
 };
 
 use report::MissedTarget;
@@ -58,8 +59,9 @@ fn main() -> ExitCode {
 fn measure_targets(arguments: &Cli) -> CommandResult {
     let Cli { folder, short, only, jobs, json, keep } = arguments;
     let all = target::load(folder, only, *short)?;
+    let show_progress = progress_reporter();
     let results = runs::measure_all(&all, folder, threads(*jobs), |done, total| {
-        print_count(done, total, "runs");
+        show_progress(done, total, "runs");
     });
     if let Some(folder) = keep {
         fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;

@@ -59,7 +59,8 @@ fn drawn(cell: &GridCell, folder: &Path) -> Result<Scenario, String> {
 
 fn run(job: &Job<'_>, folder: &Path) -> RunSample {
     let run = |scenario: &Scenario| {
-        catch_panic(|| RunSample::run(scenario, job.seed)).and_then(std::convert::identity)
+        catch_panic(|| RunSample::run(scenario, job.seed))
+            .unwrap_or_else(|panic| Err(panic.to_string()))
     };
     let sample = match &job.cell.plan {
         CellScenario::Fixed { scenario, .. } => run(scenario),

@@ -1,4 +1,4 @@
-// An Express service for `scripts/bench-clients`: node service.mjs nothing|redis|client URL --listen HOST:PORT
+// An Express service for `scripts/bench clients`: node service.mjs nothing|redis|client URL --listen HOST:PORT
 
 import express from "express";
 import { Redis } from "ioredis";

@@ -7,10 +7,8 @@
 //! let line = format.read("1700000000.250 k1 \"GET /orders HTTP/1.1\"")?;
 //! assert_eq!(line.column("http_x_api_key")?, "k1");
 //! assert_eq!(unix_micros(&line.column(format.time_column())?)?, 1_700_000_000_250_000);
-//! # Ok::<(), String>(())
+//! # Ok::<(), tidegate_access_log::LogError>(())
 //! ```
-//!
-//! Every error is a sentence for people, without the file and the line.
 
 use std::{borrow::Cow, str::FromStr};
 
@@ -31,6 +29,36 @@ const ENVOY: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH
 /// The columns in which nginx and Envoy write the time, the most precise first.
 const TIME_COLUMNS: [&str; 4] = ["msec", "START_TIME", "time_iso8601", "time_local"];
 
+/// A log format is invalid, or a log does not match it. Messages do not name the file.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum LogError {
+    #[error("the column at `{0}` has no end")]
+    UnterminatedColumn(String),
+    #[error("nothing separates the column `{0}` from the next")]
+    AdjacentColumns(String),
+    #[error(
+        "`{0}` has no column; write nginx, envoy, json, or your format with its $variables or %OPERATORS%"
+    )]
+    NoColumns(String),
+    #[error("it does not fit the format: expected `{0}` at its start")]
+    MissingPrefix(String),
+    #[error("it does not fit the format: expected `{expected}` after the column `{column}`")]
+    MissingSeparator { expected: String, column: String },
+    #[error("it is no JSON object")]
+    NotJson,
+    #[error("no column is called `{name}`; there are {known}")]
+    UnknownColumn { name: String, known: String },
+    #[error(
+        "`{0}` is no time such as 2027-03-28T10:00:00Z, 28/Mar/2027:10:00:00 +0000 or 1806228000.250"
+    )]
+    InvalidTime(String),
+    #[error("{first}. No other line can be read either")]
+    NoReadableLines { first: String },
+    #[error("skipped {skipped} of {total} lines as unreadable. The first is {first}")]
+    SkippedLines { skipped: usize, total: usize, first: String },
+}
+
 /// The format of a log: `nginx`, `envoy`, `json`, or the text of a `log_format` of nginx or a format string of Envoy.
 #[derive(Debug, Clone)]
 pub struct LogFormat(Option<LinePattern>);
@@ -46,9 +74,9 @@ enum LineColumns<'a> {
 }
 
 impl FromStr for LogFormat {
-    type Err = String;
+    type Err = LogError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, LogError> {
         let pattern = match text {
             "json" => return Ok(Self(None)),
             "nginx" => NGINX,
@@ -67,12 +95,10 @@ impl LogFormat {
     }
 
     /// Splits a line into its columns. Text after the end of the format is ignored.
-    pub fn read<'a>(&'a self, line: &'a str) -> Result<LogLine<'a>, String> {
+    pub fn read<'a>(&'a self, line: &'a str) -> Result<LogLine<'a>, LogError> {
         let columns = match &self.0 {
             Some(pattern) => LineColumns::Text(pattern.split(line)?),
-            None => LineColumns::Json(
-                serde_json::from_str(line).map_err(|_| "it is no JSON object".to_owned())?,
-            ),
+            None => LineColumns::Json(serde_json::from_str(line).map_err(|_| LogError::NotJson)?),
         };
         Ok(LogLine(columns))
     }
@@ -80,9 +106,10 @@ impl LogFormat {
 
 impl LogLine<'_> {
     /// The value of a column. In JSON, `a.b` also names the field `b` of the object `a`, and `null` reads as `-`.
-    pub fn column(&self, name: &str) -> Result<Cow<'_, str>, String> {
-        let missing = |names: Vec<&str>| {
-            format!("no column is called `{name}`; there are {}", names.join(", "))
+    pub fn column(&self, name: &str) -> Result<Cow<'_, str>, LogError> {
+        let missing = |names: Vec<&str>| LogError::UnknownColumn {
+            name: name.into(),
+            known: names.join(", "),
         };
         match &self.0 {
             LineColumns::Text(columns) => {
@@ -110,7 +137,7 @@ fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
 /// Microseconds since 1970 of a time in RFC 3339, in the form of nginx's `$time_local`, or in Unix time.
 ///
 /// Unix time may be in seconds, milliseconds, microseconds or nanoseconds: its size says which.
-pub fn unix_micros(text: &str) -> Result<u64, String> {
+pub fn unix_micros(text: &str) -> Result<u64, LogError> {
     let micros = match text.parse::<f64>() {
         Ok(number) if number < 1e11 => Some(number * 1e6),
         Ok(number) if number < 1e14 => Some(number * 1e3),
@@ -122,9 +149,10 @@ pub fn unix_micros(text: &str) -> Result<u64, String> {
             time.ok().map(|time| time.as_microsecond() as f64)
         }
     };
-    micros.filter(|micros| *micros >= 0.0).map(|micros| micros.round() as u64).ok_or_else(|| {
-        format!("`{text}` is no time such as 2027-03-28T10:00:00Z, 28/Mar/2027:10:00:00 +0000 or 1806228000.250")
-    })
+    micros
+        .filter(|micros| *micros >= 0.0)
+        .map(|micros| micros.round() as u64)
+        .ok_or_else(|| LogError::InvalidTime(text.into()))
 }
 
 #[cfg(test)]
@@ -132,7 +160,7 @@ mod tests {
     use super::*;
 
     /// The time of a line, and one more column.
-    fn read(format: &str, line: &str, column: &str) -> Result<(u64, String), String> {
+    fn read(format: &str, line: &str, column: &str) -> Result<(u64, String), LogError> {
         let format: LogFormat = format.parse()?;
         let line = format.read(line)?;
         Ok((unix_micros(&line.column(format.time_column())?)?, line.column(column)?.into_owned()))
@@ -175,7 +203,7 @@ mod tests {
             ("json", r#"{"time": "NaN"}"#, "is no time"),
             ("json", r#"{"time": -1}"#, "is no time"),
         ] {
-            let error = read(format, line, "time").unwrap_err();
+            let error = read(format, line, "time").unwrap_err().to_string();
             assert!(error.contains(expected), "{format}: {error}");
         }
     }

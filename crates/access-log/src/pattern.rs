@@ -1,5 +1,7 @@
 //! A format of nginx or Envoy: columns, and the text between them.
 
+use crate::LogError;
+
 /// A parsed format. A column ends where the text after it first appears in the line.
 #[derive(Debug, Clone)]
 pub(crate) struct LinePattern {
@@ -11,7 +13,7 @@ pub(crate) struct LinePattern {
 
 impl LinePattern {
     /// Parses a format with the columns `$name` and `${name}` of nginx, or `%NAME%` of Envoy.
-    pub(crate) fn parse(format: &str) -> Result<Self, String> {
+    pub(crate) fn parse(format: &str) -> Result<Self, LogError> {
         let sign = if format.contains('$') { '$' } else { '%' };
         let (prefix, mut rest) = text_before(format, sign);
         let mut columns = Vec::new();
@@ -25,18 +27,16 @@ impl LinePattern {
                 }
             };
             let (name, more) =
-                name_and_more.ok_or_else(|| format!("the column at `{rest}` has no end"))?;
+                name_and_more.ok_or_else(|| LogError::UnterminatedColumn(rest.into()))?;
             let (text, next) = text_before(more, sign);
             if text.is_empty() && !next.is_empty() {
-                return Err(format!("nothing separates the column `{name}` from the next"));
+                return Err(LogError::AdjacentColumns(name.into()));
             }
             columns.push((name.to_owned(), text.to_owned()));
             rest = next;
         }
         if columns.is_empty() {
-            return Err(format!(
-                "`{format}` has no column; write nginx, envoy, json, or your format with its $variables or %OPERATORS%"
-            ));
+            return Err(LogError::NoColumns(format.into()));
         }
         Ok(Self { prefix: prefix.to_owned(), columns })
     }
@@ -46,17 +46,17 @@ impl LinePattern {
     }
 
     /// The name and the value of each column of a line.
-    pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<Vec<(&'a str, &'a str)>, String> {
-        let unfit = |text: &str, position: &str| {
-            format!("it does not fit the format: expected `{text}` {position}")
-        };
-        let mut rest =
-            line.strip_prefix(&self.prefix).ok_or_else(|| unfit(&self.prefix, "at its start"))?;
+    pub(crate) fn split<'a>(&'a self, line: &'a str) -> Result<Vec<(&'a str, &'a str)>, LogError> {
+        let mut rest = line
+            .strip_prefix(&self.prefix)
+            .ok_or_else(|| LogError::MissingPrefix(self.prefix.clone()))?;
         let mut values = Vec::with_capacity(self.columns.len());
         for (name, after) in &self.columns {
             let parts = if after.is_empty() { Some((rest, "")) } else { rest.split_once(after) };
-            let (value, more) =
-                parts.ok_or_else(|| unfit(after, &format!("after the column `{name}`")))?;
+            let (value, more) = parts.ok_or_else(|| LogError::MissingSeparator {
+                expected: after.clone(),
+                column: name.clone(),
+            })?;
             values.push((name.as_str(), value));
             rest = more;
         }

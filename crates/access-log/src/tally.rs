@@ -1,5 +1,9 @@
 //! Counts the lines of a log that cannot be read. Real logs have lines that are cut off, and other messages.
 
+use std::fmt::Display;
+
+use crate::LogError;
+
 /// The lines of one file that were read, and those that were skipped.
 #[derive(Debug, Default)]
 pub struct LineTally {
@@ -11,12 +15,12 @@ pub struct LineTally {
 
 impl LineTally {
     /// Counts the line with this number as read, or as skipped for the reason in `result`.
-    pub fn count(&mut self, number: usize, result: Result<(), String>) {
+    pub fn count(&mut self, number: usize, result: Result<(), impl Display>) {
         match result {
             Ok(()) => self.read += 1,
             Err(why) => {
                 self.skipped += 1;
-                self.first.get_or_insert_with(|| format!("line {number}: {why}"));
+                self.first.get_or_insert_with(|| format!("line {number}: {why:#}"));
             }
         }
     }
@@ -31,13 +35,13 @@ impl LineTally {
     /// # Errors
     ///
     /// More than nine lines in ten were skipped, so the format or a column is wrong.
-    pub fn warning(&self) -> Result<Option<String>, String> {
-        let Some(first) = &self.first else { return Ok(None) };
+    pub fn warning(&self) -> Result<Option<String>, LogError> {
+        let Some(first) = self.first.clone() else { return Ok(None) };
         if self.read == 0 {
-            return Err(format!("{first}. No other line can be read either"));
+            return Err(LogError::NoReadableLines { first });
         }
-        let (skipped, all) = (self.skipped, self.skipped + self.read);
-        let text = format!("skipped {skipped} of {all} lines as unreadable. The first is {first}");
-        if skipped > 9 * self.read { Err(text) } else { Ok(Some(text)) }
+        let skipped = self.skipped;
+        let error = LogError::SkippedLines { skipped, total: skipped + self.read, first };
+        if skipped > 9 * self.read { Err(error) } else { Ok(Some(error.to_string())) }
     }
 }

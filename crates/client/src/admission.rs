@@ -15,10 +15,10 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
-    answer::{Answer, RATELIMIT, REMAINING},
     error::Error,
-    lines::AnswerLine,
+    lines::ResponseLine,
     problem,
+    response::{RATELIMIT, REMAINING, Response},
     slot::{Slot, SlotGuard},
 };
 
@@ -27,37 +27,39 @@ const INTEGER_MAX: u64 = 999_999_999_999_999;
 
 /// What happens to a request if no node decides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum OnFailure {
     /// It passes (fail open).
     #[default]
     Open,
-    /// It is answered with 503 (fail closed).
+    /// It gets 503 (fail closed).
     Closed,
 }
 
 /// How a request was decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Outcome {
     /// A node has admitted it.
     Admitted,
     /// The client has admitted it, by a lease.
     Leased,
-    /// A node has refused it.
-    Refused,
-    /// The rate limiter has failed. If no node has decided the request, [`OnFailure`] has. If a node has refused it
+    /// A node has denied it.
+    Denied,
+    /// The rate limiter has failed. If no node has decided the request, [`OnFailure`] has. If a node has denied it
     /// because of its store, or this process is [overloaded](Error::Overloaded), it never passes.
     Unavailable,
-    /// The check has a mistake. It never passes, since its sender may have provoked that.
+    /// The check is invalid. It never passes, since its sender may have provoked that.
     Invalid,
 }
 
 impl Outcome {
-    /// Its name in metrics and spans, in lower case.
+    /// Returns the label used in metrics and spans: `admitted`, `leased`, `refused`, `unavailable` or `invalid`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Admitted => "admitted",
             Self::Leased => "leased",
-            Self::Refused => "refused",
+            Self::Denied => "refused",
             Self::Unavailable => "unavailable",
             Self::Invalid => "invalid",
         }
@@ -74,12 +76,12 @@ pub struct Admission(pub(crate) Grounds);
 #[derive(Debug, Clone)]
 pub(crate) enum Grounds {
     /// A node's decision, and the concurrency slots that a check took.
-    Node(Arc<Answer>, Option<Arc<Slot>>),
-    /// A line of a shared answer that admits the request at once.
-    Line(Arc<AnswerLine>),
-    /// The answer that made the newest lease, its age, and the units that the client has not spent.
+    Node(Arc<Response>, Option<Arc<Slot>>),
+    /// A line of a shared response that admits the request at once.
+    Line(Arc<ResponseLine>),
+    /// The response that made the newest lease, its age, and the units that the client has not spent.
     Lease {
-        answer: Arc<Answer>,
+        response: Arc<Response>,
         age: Duration,
         left: u64,
     },
@@ -102,11 +104,11 @@ impl Admission {
     pub fn outcome(&self) -> Outcome {
         match &self.0 {
             Grounds::Line(_) => Outcome::Admitted,
-            Grounds::Node(answer, _) if answer.allowed => Outcome::Admitted,
-            Grounds::Node(answer, _) if answer.is_store_failure() => Outcome::Unavailable,
-            Grounds::Node(..) => Outcome::Refused,
+            Grounds::Node(response, _) if response.allowed => Outcome::Admitted,
+            Grounds::Node(response, _) if response.is_store_failure() => Outcome::Unavailable,
+            Grounds::Node(..) => Outcome::Denied,
             Grounds::Lease { .. } => Outcome::Leased,
-            Grounds::Failure(error, _) if error.is_mistake() => Outcome::Invalid,
+            Grounds::Failure(error, _) if error.is_invalid_request() => Outcome::Invalid,
             Grounds::Failure(..) => Outcome::Unavailable,
         }
     }
@@ -115,14 +117,16 @@ impl Admission {
     /// invalid check has 400 if it is too long, and otherwise 500.
     pub fn status(&self) -> StatusCode {
         match &self.0 {
-            Grounds::Node(answer, _) if answer.is_store_failure() => {
+            Grounds::Node(response, _) if response.is_store_failure() => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Grounds::Node(answer, _) if !answer.allowed => StatusCode::TOO_MANY_REQUESTS,
+            Grounds::Node(response, _) if !response.allowed => StatusCode::TOO_MANY_REQUESTS,
             Grounds::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {
                 StatusCode::BAD_REQUEST
             }
-            Grounds::Failure(error, _) if error.is_mistake() => StatusCode::INTERNAL_SERVER_ERROR,
+            Grounds::Failure(error, _) if error.is_invalid_request() => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
             Grounds::Failure(error, _) if matches!(**error, Error::Overloaded { .. }) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -144,33 +148,34 @@ impl Admission {
 
     pub(crate) fn write_headers(&self, headers: &mut HeaderMap) {
         if self.status() == StatusCode::SERVICE_UNAVAILABLE {
-            let wait = self.answer().and_then(|answer| answer.headers.get(RETRY_AFTER)).cloned();
+            let wait =
+                self.response().and_then(|response| response.headers.get(RETRY_AFTER)).cloned();
             headers.insert(RETRY_AFTER, wait.unwrap_or_else(|| 1_u16.into()));
             return;
         }
         match &self.0 {
-            Grounds::Node(answer, _) => headers.extend(answer.headers.clone()),
+            Grounds::Node(response, _) => headers.extend(response.headers.clone()),
             Grounds::Line(line) => line.write_headers(headers),
-            Grounds::Lease { answer, age, left } => {
-                headers.extend(lease_headers(answer, *age, *left));
+            Grounds::Lease { response, age, left } => {
+                headers.extend(lease_headers(response, *age, *left));
             }
             Grounds::Failure(..) => {}
         }
     }
 
     /// The body for the sender of a request that is not allowed, as `application/problem+json`.
-    /// That of a refusal names the limit, and when it has room again.
+    /// That of a denial names the limit, and when it has room again.
     pub fn problem(&self) -> Value {
-        match self.answer().filter(|_| self.outcome() == Outcome::Refused) {
-            Some(answer) => problem::of_refusal(answer),
+        match self.response().filter(|_| self.outcome() == Outcome::Denied) {
+            Some(response) => problem::of_refusal(response),
             None => problem::of_status(self.status()),
         }
     }
 
     /// How long the request has to wait, if a limit with `shaper = true` delays it.
     pub fn delay(&self) -> Option<Duration> {
-        let Grounds::Node(answer, _) = &self.0 else { return None };
-        answer.check.delay_ms.filter(|millis| *millis > 0).map(Duration::from_millis)
+        let Grounds::Node(response, _) = &self.0 else { return None };
+        response.decision.delay_ms.filter(|millis| *millis > 0).map(Duration::from_millis)
     }
 
     /// Frees the slots that this check took in `concurrency` limits. Other limits stay charged.
@@ -195,20 +200,20 @@ impl Admission {
         }
     }
 
-    /// The time until a refused request passes, if no other one comes. `None` if waiting does not help.
+    /// The time until a denied request passes, if no other one comes. `None` if waiting does not help.
     pub fn retry_after(&self) -> Option<Duration> {
-        self.answer()?.check.retry_after_ms.map(Duration::from_millis)
+        self.response()?.decision.retry_after_ms.map(Duration::from_millis)
     }
 
     pub(crate) fn reason(&self) -> Option<&str> {
-        self.answer()?.check.reason.as_deref()
+        self.response()?.decision.reason.as_deref()
     }
 
-    /// The node's answer, if a node has decided.
-    pub fn answer(&self) -> Option<&Answer> {
+    /// The node's response, if a node has decided.
+    pub fn response(&self) -> Option<&Response> {
         match &self.0 {
-            Grounds::Node(answer, _) => Some(answer),
-            Grounds::Line(line) => line.answer(),
+            Grounds::Node(response, _) => Some(response),
+            Grounds::Line(line) => line.response(),
             Grounds::Lease { .. } | Grounds::Failure(..) => None,
         }
     }
@@ -244,11 +249,11 @@ impl axum::response::IntoResponse for Admission {
     }
 }
 
-/// The headers of a lease's answer, brought up to date. The node counts all of the lease as used, but `left` are not.
-fn lease_headers(answer: &Answer, age: Duration, left: u64) -> HeaderMap {
-    let mut headers = answer.headers.clone();
+/// The headers of a lease's response, brought up to date. The node counts all of the lease as used, but `left` are not.
+fn lease_headers(response: &Response, age: Duration, left: u64) -> HeaderMap {
+    let mut headers = response.headers.clone();
     let mut states = String::with_capacity(64);
-    for limit in &answer.check.limits {
+    for limit in &response.decision.limits {
         let separator = if states.is_empty() { "" } else { ", " };
         let remaining = limit.remaining.saturating_add(left).min(INTEGER_MAX);
         let seconds = limit.reset_after_ms.saturating_sub(age.as_millis() as u64).div_ceil(1_000);
@@ -261,7 +266,7 @@ fn lease_headers(answer: &Answer, age: Duration, left: u64) -> HeaderMap {
     {
         headers.insert(RATELIMIT, states);
     }
-    if let Some(remaining) = answer.check.remaining {
+    if let Some(remaining) = response.decision.remaining {
         headers.insert(REMAINING, remaining.saturating_add(left).into());
     }
     headers

@@ -17,6 +17,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// What becomes of a reservation that is not settled in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum OnExpiry {
     /// All that was not settled is refunded.
     Refund,
@@ -26,6 +27,8 @@ pub enum OnExpiry {
 
 /// The terms of a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+#[non_exhaustive]
 pub struct ReserveOptions {
     /// How long it survives without a renewal, 1 ms to 24 h. An open reservation renews itself
     /// every third of this time, or of a `concurrency` limit's window if that is shorter.
@@ -33,6 +36,18 @@ pub struct ReserveOptions {
     pub ttl: Duration,
     /// Sets whether an expired reservation is charged or refunded. Default: the estimate stays charged.
     pub on_expiry: OnExpiry,
+}
+
+impl ReserveOptions {
+    /// Sets [`ttl`](field@Self::ttl).
+    pub const fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl, ..self }
+    }
+
+    /// Sets [`on_expiry`](field@Self::on_expiry).
+    pub const fn on_expiry(self, on_expiry: OnExpiry) -> Self {
+        Self { on_expiry, ..self }
+    }
 }
 
 impl Default for ReserveOptions {
@@ -156,13 +171,15 @@ impl Call {
         let body = serde_json::to_vec(body).expect("strings and numbers always become JSON");
         let is_batch = endpoint == Endpoint::Post("check/batch");
         check_length(body.len(), if is_batch { BATCH_BYTES_MAX } else { BODY_BYTES_MAX })?;
-        let value = |key| HeaderValue::from_str(key).map_err(|_| Error::BadName(key.to_owned()));
+        let value = |key| {
+            HeaderValue::from_str(key).map_err(|_| Error::InvalidIdempotencyKey(key.to_owned()))
+        };
         let idempotency_key = key.map(value).transpose()?;
         Ok(Self { idempotency_key, ..Self::new(endpoint, body.into()) })
     }
 }
 
 /// A node may close the connection on a longer request. That would look like its failure, and could fail open.
-fn check_length(bytes: usize, bytes_max: usize) -> Result<(), Error> {
-    if bytes > bytes_max { Err(Error::TooLong { bytes, bytes_max }) } else { Ok(()) }
+fn check_length(bytes: usize, max_bytes: usize) -> Result<(), Error> {
+    if bytes > max_bytes { Err(Error::TooLong { bytes, max_bytes }) } else { Ok(()) }
 }

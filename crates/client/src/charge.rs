@@ -28,6 +28,8 @@ pub struct Charge<'a> {
 /// A limit that comes with a request. It needs the [token](crate::ClientBuilder::token), and a policy with
 /// `request_limits = true`.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
+#[must_use]
+#[non_exhaustive]
 pub struct CustomLimit<'a> {
     /// The name of one of the policy's limits, or a new name.
     pub name: &'a str,
@@ -53,6 +55,50 @@ pub struct CustomLimit<'a> {
     pub policy: Option<&'a str>,
 }
 
+impl<'a> CustomLimit<'a> {
+    /// Creates a limit of `quantity` units per window, 0 to 2^53 - 1.
+    ///
+    /// ```
+    /// use tidegate_client::{Charge, CustomLimit};
+    ///
+    /// let limits = [CustomLimit::new("exports", 10).window("1h")];
+    /// let charge = Charge::new(&[("api_key", "k")]).limits(&limits);
+    /// ```
+    pub fn new(name: &'a str, quantity: u64) -> Self {
+        Self { name, quantity, ..Self::default() }
+    }
+
+    /// Sets [`window`](field@Self::window).
+    pub fn window(self, window: impl Into<Option<&'a str>>) -> Self {
+        Self { window: window.into(), ..self }
+    }
+
+    /// Sets [`algorithm`](field@Self::algorithm).
+    pub fn algorithm(self, algorithm: impl Into<Option<&'a str>>) -> Self {
+        Self { algorithm: algorithm.into(), ..self }
+    }
+
+    /// Sets [`scope`](field@Self::scope).
+    pub fn scope(self, scope: impl Into<Option<&'a str>>) -> Self {
+        Self { scope: scope.into(), ..self }
+    }
+
+    /// Sets [`ban`](field@Self::ban).
+    pub fn ban(self, ban: impl Into<Option<&'a str>>) -> Self {
+        Self { ban: ban.into(), ..self }
+    }
+
+    /// Sets [`policy`](field@Self::policy).
+    pub fn policy(self, policy: impl Into<Option<&'a str>>) -> Self {
+        Self { policy: policy.into(), ..self }
+    }
+
+    /// Sets [`burst`](field@Self::burst).
+    pub fn burst(self, burst: impl Into<Option<u64>>) -> Self {
+        Self { burst: burst.into(), ..self }
+    }
+}
+
 impl<'a> Charge<'a> {
     /// A charge of 1. `attributes` are at most 32 pairs of a name and a value, each name once.
     pub const fn new(attributes: &'a [(&'a str, &'a str)]) -> Self {
@@ -74,7 +120,7 @@ impl<'a> Charge<'a> {
         Self { limits, ..self }
     }
 
-    /// Makes it safe to repeat the request, on every node of the region: it is charged once, and gets the first answer.
+    /// Makes it safe to repeat the request, on every node of the region: it is charged once, and gets the first response.
     ///
     /// A key has 1 to 255 printable ASCII characters, and is remembered for an hour by default.
     pub const fn idempotency_key(self, key: &'a str) -> Self {

@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 /// Why a client cannot be built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum BuildError {
     /// A node's URL is invalid.
     #[error("`{url}` is not the URL of a node: {reason}; try `http://127.0.0.1:8080`")]
@@ -17,7 +18,7 @@ pub enum BuildError {
     },
     /// TLS cannot be used.
     #[error(transparent)]
-    Certificate(#[from] BadCertificate),
+    Certificate(#[from] CertificateError),
     /// A trusted proxy is invalid.
     #[error("`{0}` is not a valid trusted proxy: expected an IP address, a CIDR range or `unix`")]
     TrustedProxy(String),
@@ -34,17 +35,19 @@ pub enum BuildError {
 /// Certificates that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} cannot be used: {reason}")]
-pub struct BadCertificate {
-    /// Which one.
+#[non_exhaustive]
+pub struct CertificateError {
+    /// The certificate or key that is invalid.
     pub what: &'static str,
     /// What is wrong with it.
     pub reason: String,
 }
 
-/// Why a request has no usable answer.
+/// Why a request has no usable response.
 ///
-/// A refused check is no error: it is an [`Answer`](crate::Answer) that is not `allowed`.
+/// A denied check is not an error: it is a [`Response`](crate::Response) that is not `allowed`.
 #[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The client could not connect to the node. Nothing was charged.
     #[error("no node can be reached at {url}: {reason}")]
@@ -54,7 +57,7 @@ pub enum Error {
         /// Why, such as `Connection refused (os error 111)`.
         reason: String,
     },
-    /// The node did not send a complete answer before the deadline. It may have charged the request.
+    /// The node did not send a complete response before the deadline. It may have charged the request.
     #[error("{url} did not answer within {after:?}; the check may have been charged")]
     TimedOut {
         /// The URL of the node.
@@ -62,7 +65,7 @@ pub enum Error {
         /// The deadline, which [`ClientBuilder::timeout`](crate::ClientBuilder::timeout) sets.
         after: Duration,
     },
-    /// The connection broke before the answer was complete. The node may have charged the request.
+    /// The connection broke before the response was complete. The node may have charged the request.
     #[error("the connection to {url} broke: {reason}; the check may have been charged")]
     Interrupted {
         /// The URL of the node.
@@ -82,49 +85,49 @@ pub enum Error {
     },
     /// The request is longer than a node accepts. Nothing was sent.
     #[error(
-        "the request has {bytes} bytes, and a node accepts {bytes_max}: shorten its attributes"
+        "the request has {bytes} bytes, and a node accepts {max_bytes}: shorten its attributes"
     )]
     TooLong {
-        /// Its length.
+        /// Its length, in bytes.
         bytes: usize,
-        /// The greatest length.
-        bytes_max: usize,
+        /// The maximum: 16 KiB, or 1 MiB for a batch.
+        max_bytes: usize,
     },
     /// The idempotency key has characters that are not printable ASCII. Nothing was sent.
     #[error("`{0}` is not a valid idempotency key: expected 1 to 255 printable ASCII characters")]
-    BadName(String),
-    /// The node answered with an error. A check or reservation was not charged.
+    InvalidIdempotencyKey(String),
+    /// The node responded with an error. A check or reservation was not charged.
     ///
-    /// With a status below 500, the request has a mistake, and a retry fails too. With 503, the node or its store is
+    /// With a status below 500, the request is invalid, and a retry fails too. With 503, the node or its store is
     /// overloaded or unavailable. A refund or a settlement may have been made all the same.
     #[error("the node refused the request: {0}")]
-    Refused(Problem),
-    /// The answer is not in the format of a Tidegate node. The URL may belong to another server.
+    Rejected(Problem),
+    /// The response is not in the format of a Tidegate node. The URL may belong to another server.
     #[error("{url} answered {status}, but not in the format of a Tidegate node: {excerpt}")]
-    NotUnderstood {
+    InvalidResponse {
         /// The URL of the node.
         url: String,
         /// The HTTP status.
         status: u16,
-        /// The first 120 characters of the answer.
+        /// The first 120 characters of the response.
         excerpt: String,
     },
 }
 
 impl Error {
-    /// Whether the request has a mistake, so that no node would accept it.
-    pub const fn is_mistake(&self) -> bool {
+    /// Whether the request is invalid, so that no node would accept it.
+    pub const fn is_invalid_request(&self) -> bool {
         matches!(
             self,
-            Self::BadName(_)
+            Self::InvalidIdempotencyKey(_)
                 | Self::TooLong { .. }
-                | Self::Refused(Problem { status: 400 | 401 | 403 | 409 | 413 | 422, .. })
+                | Self::Rejected(Problem { status: 400 | 401 | 403 | 409 | 413 | 422, .. })
         )
     }
 
     /// For a settlement or a release, this means that the reservation has expired.
     pub(crate) const fn is_not_found(&self) -> bool {
-        matches!(self, Self::Refused(Problem { status: 404, .. }))
+        matches!(self, Self::Rejected(Problem { status: 404, .. }))
     }
 
     pub(crate) fn queue_full() -> Self {
@@ -136,8 +139,9 @@ impl Error {
     }
 }
 
-/// An error that a node answers with: `application/problem+json`, as in RFC 9457.
+/// An error that a node responds with: `application/problem+json`, as in RFC 9457.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct Problem {
     /// The name of the HTTP status, such as `Bad Request`.
     pub title: String,
@@ -145,14 +149,15 @@ pub struct Problem {
     pub status: u16,
     /// An explanation for people.
     pub detail: String,
-    /// The mistakes in single fields, at most 32. Empty if the error is about no field.
+    /// The errors in individual fields, at most 32. Empty if the error is about no field.
     #[serde(default)]
-    pub errors: Vec<Mistake>,
+    pub errors: Vec<FieldError>,
 }
 
-/// A mistake in one field of a request.
+/// An error in one field of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Mistake {
+#[non_exhaustive]
+pub struct FieldError {
     /// The path of the field, such as `attributes.api_key`.
     pub field: String,
     /// What is wrong, and what was expected.
@@ -162,8 +167,8 @@ pub struct Mistake {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}: {}", self.status, self.title, self.detail)?;
-        // If there is only one mistake, the detail describes it already.
-        for Mistake { field, message } in self.errors.iter().filter(|_| self.errors.len() > 1) {
+        // If there is only one error, the detail describes it already.
+        for FieldError { field, message } in self.errors.iter().filter(|_| self.errors.len() > 1) {
             write!(f, "; {field}: {message}")?;
         }
         Ok(())

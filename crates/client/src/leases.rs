@@ -20,10 +20,10 @@ use tracing::debug;
 
 use crate::{
     admission::{Admission, Grounds},
-    answer::{Answer, Check, Verdict},
     call::{Call, OnExpiry, ReserveOptions, UseSoFar},
     charge::Charge,
     nodes::{Node, Nodes},
+    response::{Decision, LimitStatus, Response},
     sync::{Mutex, lock},
     telemetry,
 };
@@ -35,11 +35,13 @@ const PURGE_EVERY: Duration = Duration::from_secs(2);
 
 /// Settings of leases: see [`ClientBuilder::lease`](crate::ClientBuilder::lease).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+#[non_exhaustive]
 pub struct LeaseSettings {
     /// How long a lease is spent at most, 10 ms to 60 s. A changed policy applies that much later. Default: 2 s.
     pub duration: Duration,
     /// For how many different lists of attributes the client measures demand. Default: 10,000.
-    pub callers_max: usize,
+    pub max_callers: usize,
     /// Whether buckets, sliding windows and sliding logs are leased too. Default: only fixed windows.
     ///
     /// Units are then spent later than they were charged. The long-term rate holds, but a burst may exceed the limit
@@ -47,9 +49,26 @@ pub struct LeaseSettings {
     pub allow_bursts: bool,
 }
 
+impl LeaseSettings {
+    /// Sets [`duration`](field@Self::duration).
+    pub const fn duration(self, duration: Duration) -> Self {
+        Self { duration, ..self }
+    }
+
+    /// Sets [`max_callers`](field@Self::max_callers).
+    pub const fn max_callers(self, max_callers: usize) -> Self {
+        Self { max_callers, ..self }
+    }
+
+    /// Sets [`allow_bursts`](field@Self::allow_bursts).
+    pub const fn allow_bursts(self, allow_bursts: bool) -> Self {
+        Self { allow_bursts, ..self }
+    }
+}
+
 impl Default for LeaseSettings {
     fn default() -> Self {
-        Self { duration: DURATION_DEFAULT, callers_max: 10_000, allow_bursts: false }
+        Self { duration: DURATION_DEFAULT, max_callers: 10_000, allow_bursts: false }
     }
 }
 
@@ -75,7 +94,7 @@ pub(crate) type CallerLeases = Arc<Mutex<LeaseHolder<LeaseReservation>>>;
 /// The reservation behind a lease.
 pub(crate) struct LeaseReservation {
     token: String,
-    answer: Arc<Answer>,
+    response: Arc<Response>,
     sent: Duration,
     node: Arc<Node>,
     _work: OwnedSemaphorePermit,
@@ -95,7 +114,7 @@ impl Leases {
             return Some(Arc::clone(caller));
         }
         let now = self.origin.elapsed();
-        let is_full = |table: &CallerTable| table.by_attributes.len() >= self.settings.callers_max;
+        let is_full = |table: &CallerTable| table.by_attributes.len() >= self.settings.max_callers;
         if is_full(&table) && table.purge_at <= now {
             table.by_attributes.retain(|_, caller| !lock(caller).is_idle(now));
             table.purge_at = now + PURGE_EVERY;
@@ -119,8 +138,8 @@ impl Leases {
         // Read under the lock, so that a thread that waited for it spends nothing late.
         let now = self.origin.elapsed();
         let admission = holder.spend(now, cost).map(|(lease, left)| {
-            let (answer, age) = (Arc::clone(&lease.answer), now.saturating_sub(lease.sent));
-            Admission(Grounds::Lease { answer, age, left })
+            let (response, age) = (Arc::clone(&lease.response), now.saturating_sub(lease.sent));
+            Admission(Grounds::Lease { response, age, left })
         });
         self.settle_ended(&mut holder, now);
         if let Some(request) = holder.poll_request(now)
@@ -138,9 +157,10 @@ impl Leases {
         &self,
         caller: &CallerLeases,
         sent: Instant,
-        answer: Option<&Answer>,
+        response: Option<&Response>,
     ) {
-        let headroom = answer.and_then(|answer| self.headroom(sent - self.origin, &answer.check));
+        let headroom =
+            response.and_then(|response| self.headroom(sent - self.origin, &response.decision));
         lock(caller).handle_answer(headroom);
     }
 
@@ -160,19 +180,20 @@ impl Leases {
         call: Call,
         work: OwnedSemaphorePermit,
     ) {
-        let (mut answer, node) = match self.nodes.send_patiently::<Answer>(&call, |_| true).await {
-            Ok(answered) => answered,
-            Err(error) => return debug!(%error, "a lease could not be reserved"),
-        };
-        let Some(token) = answer.check.reservation.take() else { return };
+        let (mut response, node) =
+            match self.nodes.send_patiently::<Response>(&call, |_| true).await {
+                Ok(answered) => answered,
+                Err(error) => return debug!(%error, "a lease could not be reserved"),
+            };
+        let Some(token) = response.decision.reservation.take() else { return };
         // A policy may hold less than was requested.
         let units =
-            answer.check.reserved.take().map_or(request.units, |held| held.min(request.units));
+            response.decision.reserved.take().map_or(request.units, |held| held.min(request.units));
         let request = LeaseRequest { units, ..request };
-        let headroom = self.headroom(request.sent, &answer.check);
+        let headroom = self.headroom(request.sent, &response.decision);
         let lease = LeaseReservation {
             token,
-            answer: answer.into(),
+            response: response.into(),
             sent: request.sent,
             node,
             _work: work,
@@ -198,8 +219,8 @@ impl Leases {
         }
     }
 
-    fn headroom(&self, sent: Duration, check: &Check) -> Option<Headroom> {
-        let can_be_leased = |limit: &Verdict| match limit.algorithm.as_str() {
+    fn headroom(&self, sent: Duration, check: &Decision) -> Option<Headroom> {
+        let can_be_leased = |limit: &LimitStatus| match limit.algorithm.as_str() {
             // A lease reserves only `cost`, so it would not notice when a limit with a unit is used up.
             _ if limit.unit.is_some() => false,
             "fixed-window" => true,

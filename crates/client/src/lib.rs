@@ -12,7 +12,8 @@
 //! ```no_run
 //! use tidegate_client::{Client, OnFailure};
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::builder().node("http://127.0.0.1:8080").on_failure(OnFailure::Open).build()?;
 //! let admission = client.check(&[("api_key", "k"), ("route", "/orders")]).await;
 //! if !admission.is_allowed() {
@@ -30,18 +31,17 @@
 //! |---|---|---|
 //! | [`Error::Unreachable`], [`Error::CircuitOpen`] | no | Retry, or decide without Tidegate. |
 //! | [`Error::Overloaded`] | no, unless the runtime shut down | Deny the request: this process is the bottleneck. |
-//! | [`Error::TimedOut`], [`Error::Interrupted`], [`Error::NotUnderstood`] | perhaps | Decide without Tidegate. |
-//! | [`Error::Refused`], [`Error::TooLong`] | no | Correct the request. Only a status of 503 is worth a retry. |
+//! | [`Error::TimedOut`], [`Error::Interrupted`], [`Error::InvalidResponse`] | perhaps | Decide without Tidegate. |
+//! | [`Error::Rejected`], [`Error::TooLong`] | no | Correct the request. Only a status of 503 is worth a retry. |
 //!
 //! To retry after any error, give the charge an [idempotency key](Charge::idempotency_key).
 
 pub use admission::{Admission, OnFailure, Outcome};
-pub use answer::{Answer, Check, Settlement, Verdict};
 pub use call::{OnExpiry, ReserveOptions};
 pub use charge::{Charge, CustomLimit};
-pub use client::{Client, ClientBuilder, TIMEOUT_DEFAULT};
-pub use connector::{Certificates, Connector, NodeStream};
-pub use error::{BadCertificate, BuildError, Error, Mistake, Problem, root_cause};
+pub use client::{Client, ClientBuilder};
+pub use connector::Certificates;
+pub use error::{BuildError, CertificateError, Error, FieldError, Problem};
 pub use layer::{
     ActualCost, GlobalKeyExtractor, HeaderKeyExtractor, KeyExtractor, KeyMissing,
     PeerIpKeyExtractor, RateLimit, RateLimitLayer, RequestKey, ResponseBody, SmartIpKeyExtractor,
@@ -49,10 +49,19 @@ pub use layer::{
 pub use leases::LeaseSettings;
 pub use nodes::NodeHealth;
 pub use reservation::Reservation;
+pub use response::{Decision, LimitStatus, Response, Settlement};
 pub use usage::{LimitUsage, PolicyUsage, RegionUsage, Usage};
 
+/// Shared with the Tidegate server. Not part of the public API: it may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        connector::{Connector, NodeStream},
+        error::root_cause,
+    };
+}
+
 mod admission;
-mod answer;
 mod call;
 mod charge;
 mod client;
@@ -64,6 +73,7 @@ mod lines;
 mod nodes;
 mod problem;
 mod reservation;
+mod response;
 mod sharing;
 mod slot;
 mod sync;

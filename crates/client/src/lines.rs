@@ -1,4 +1,4 @@
-//! The answer to checks that share a request: a line for each, with its status, headers and body between tabs.
+//! The response to checks that share a request: a line for each, with its status, headers and body between tabs.
 
 use std::{
     mem,
@@ -6,37 +6,37 @@ use std::{
 };
 
 use bytes::Bytes;
-use hyper::{HeaderMap, Response, StatusCode, header::HeaderValue};
+use hyper::{HeaderMap, StatusCode, header::HeaderValue};
 use memchr::{memchr_iter, memmem::Finder, memrchr};
 
-use crate::answer::{Answer, RATE_LIMIT_HEADERS, ReadAnswer};
+use crate::response::{FromHttp, RATE_LIMIT_HEADERS, Response};
 
 static DELAY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("delay_ms"));
 static SLOT: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(r#""reservation""#));
 
-/// The lines of one answer.
-pub(crate) struct AnswerLines(pub(crate) Vec<AnswerLine>);
+/// The lines of one response.
+pub(crate) struct ResponseLines(pub(crate) Vec<ResponseLine>);
 
-/// The answer to one check. Few services read the body of an admitted check, so it is parsed on demand.
+/// The response to one check. Few services read the body of an admitted check, so it is parsed on demand.
 #[derive(Debug)]
-pub(crate) struct AnswerLine {
+pub(crate) struct ResponseLine {
     pub(crate) status: StatusCode,
     /// Whether the check is admitted, with no delay to wait for and no slot to release.
     pub(crate) passes_at_once: bool,
     headers: Bytes,
     body: Bytes,
-    parsed: OnceLock<Option<Box<Answer>>>,
+    parsed: OnceLock<Option<Box<Response>>>,
 }
 
-impl ReadAnswer for AnswerLines {
-    fn read(response: &Response<Bytes>) -> Option<Self> {
+impl FromHttp for ResponseLines {
+    fn read(response: &hyper::Response<Bytes>) -> Option<Self> {
         let all = Some(response.body()).filter(|_| response.status() == StatusCode::OK)?;
         let read_line = |line: &[u8]| {
             let (head, body) = line.split_at(memrchr(b'\t', line)? + 1);
             let (status, headers) = head.split_at_checked(3)?;
             let status = StatusCode::from_bytes(status).ok()?;
             let is_admitted = status == StatusCode::OK && body.starts_with(br#"{"allowed":true"#);
-            Some(AnswerLine {
+            Some(ResponseLine {
                 status,
                 passes_at_once: is_admitted
                     && DELAY.find(body).is_none()
@@ -50,7 +50,7 @@ impl ReadAnswer for AnswerLines {
     }
 }
 
-impl AnswerLine {
+impl ResponseLine {
     /// Adds its rate-limit headers to `headers`.
     pub(crate) fn write_headers(&self, headers: &mut HeaderMap) {
         headers.reserve(RATE_LIMIT_HEADERS.len());
@@ -67,15 +67,15 @@ impl AnswerLine {
     }
 
     /// The response that the check would have got alone.
-    pub(crate) fn to_response(&self) -> Response<Bytes> {
-        let mut response = Response::new(self.body.clone());
+    pub(crate) fn to_response(&self) -> hyper::Response<Bytes> {
+        let mut response = hyper::Response::new(self.body.clone());
         *response.status_mut() = self.status;
         self.write_headers(response.headers_mut());
         response
     }
 
-    pub(crate) fn answer(&self) -> Option<&Answer> {
-        self.parsed.get_or_init(|| Answer::read(&self.to_response()).map(Box::new)).as_deref()
+    pub(crate) fn response(&self) -> Option<&Response> {
+        self.parsed.get_or_init(|| Response::read(&self.to_response()).map(Box::new)).as_deref()
     }
 }
 

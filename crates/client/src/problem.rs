@@ -3,11 +3,11 @@
 use hyper::{StatusCode, header::RETRY_AFTER};
 use serde_json::{Value, json};
 
-use crate::answer::{Answer, Check, Verdict};
+use crate::response::{Decision, LimitStatus, Response};
 
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 const LIMITER_FAILED: &str = "The rate limiter failed, please try again later.";
-/// The type of a refusal, from the IETF's draft "`RateLimit` header fields for HTTP".
+/// The type of a denial, from the IETF's draft "`RateLimit` header fields for HTTP".
 const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
 
 /// A problem that is about no limit.
@@ -20,10 +20,10 @@ pub(crate) fn of_status(status: StatusCode) -> Value {
     problem
 }
 
-/// A refusal, with the limit and when it has room again.
-pub(crate) fn of_refusal(answer: &Answer) -> Value {
-    let limit = answer.check.limit.as_deref().unwrap_or_default();
-    let mut detail = match answer.check.reason.as_deref().unwrap_or_default() {
+/// A denial, with the limit and when it has room again.
+pub(crate) fn of_refusal(response: &Response) -> Value {
+    let limit = response.decision.limit.as_deref().unwrap_or_default();
+    let mut detail = match response.decision.reason.as_deref().unwrap_or_default() {
         "quota_elsewhere" | "reserve_max" | "too_many_reservations" => {
             format!(r#"The limit "{limit}" has no room at the moment."#)
         }
@@ -32,15 +32,15 @@ pub(crate) fn of_refusal(answer: &Answer) -> Value {
         "cost_exceeds_limit" => {
             format!(r#"This request needs more than the limit "{limit}" allows."#)
         }
-        _ => match answer.check.remaining {
+        _ => match response.decision.remaining {
             Some(left @ 1..) => format!(r#"The limit "{limit}" has only {left} left."#),
             _ => format!(r#"The limit "{limit}" is used up."#),
         },
     };
     let mut problem = of_status(StatusCode::TOO_MANY_REQUESTS);
-    let wait = answer.headers.get(RETRY_AFTER).and_then(|wait| wait.to_str().ok()?.parse().ok());
+    let wait = response.headers.get(RETRY_AFTER).and_then(|wait| wait.to_str().ok()?.parse().ok());
     if let Some(seconds) = wait {
-        detail = match later_window_end(&answer.check) {
+        detail = match later_window_end(&response.decision) {
             Some(end) => format!(
                 "{detail} It starts anew in {}, or has room sooner if open requests use less.",
                 in_words(end)
@@ -56,8 +56,8 @@ pub(crate) fn of_refusal(answer: &Answer) -> Value {
 }
 
 /// The seconds until a used-up fixed window ends, if a retry is advised sooner because reservations may be refunded.
-fn later_window_end(check: &Check) -> Option<u64> {
-    let is_named = |limit: &&Verdict| {
+fn later_window_end(check: &Decision) -> Option<u64> {
+    let is_named = |limit: &&LimitStatus| {
         (Some(&limit.policy), Some(&limit.name)) == (check.policy.as_ref(), check.limit.as_ref())
     };
     let limit =

@@ -20,10 +20,10 @@ use tracing::warn;
 
 use crate::{
     admission::Admission,
-    answer::Check,
     call::{Call, UseSoFar},
     error::Error,
     nodes::{Node, Nodes},
+    response::Decision,
     sync::{Mutex, lock},
     telemetry,
 };
@@ -222,8 +222,10 @@ impl NodeHold {
         used.cost.get_or_insert(0);
 
         let call = Call::settle(&token, &used, false)?;
-        let result =
-            self.nodes.send_patiently::<Check>(&call, |node| Arc::ptr_eq(node, &self.node)).await;
+        let result = self
+            .nodes
+            .send_patiently::<Decision>(&call, |node| Arc::ptr_eq(node, &self.node))
+            .await;
         if result.as_ref().is_err_and(Error::is_not_found) {
             self.has_room.store(false, Ordering::Relaxed);
         }
@@ -239,7 +241,7 @@ impl NodeHold {
 
 /// Caps `ttl` at the window of each concurrency limit, since that is when its slot expires.
 fn shortest_hold(admission: &Admission, ttl: Duration) -> Duration {
-    let limits = admission.answer().into_iter().flat_map(|answer| &answer.check.limits);
+    let limits = admission.response().into_iter().flat_map(|response| &response.decision.limits);
     limits
         .filter(|limit| limit.algorithm == "concurrency")
         .map(|limit| Duration::from_millis(limit.window_ms))

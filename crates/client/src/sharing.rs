@@ -15,11 +15,11 @@ use tokio::{
 
 use crate::{
     admission::Grounds,
-    answer::{Answer, ReadAnswer as _},
     call::{BODY_BYTES_MAX, Call, Endpoint},
     error::Error,
-    lines::{AnswerLine, AnswerLines},
+    lines::{ResponseLine, ResponseLines},
     nodes::{MAX_QUEUED, Node, Nodes},
+    response::{FromHttp as _, Response},
     slot::{Slot, SlotGuard},
     sync::{Mutex, lock},
 };
@@ -72,8 +72,8 @@ impl SharedChecks {
                 Reply::SendAlone => {}
             }
         }
-        let (answer, node) = Box::pin(self.nodes.decide::<Answer>(&call)).await?;
-        Ok(grounds_of(answer, &self.nodes, &node))
+        let (response, node) = Box::pin(self.nodes.decide::<Response>(&call)).await?;
+        Ok(grounds_of(response, &self.nodes, &node))
     }
 
     fn enqueue(self: &Arc<Self>, body: Bytes) -> Result<oneshot::Receiver<Reply>, Error> {
@@ -152,15 +152,15 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
         fails_open: false,
     };
     let error = match nodes.decide(&call).await {
-        Ok((AnswerLines(lines), node)) if lines.len() == group.len() => {
+        Ok((ResponseLines(lines), node)) if lines.len() == group.len() => {
             for (check, line) in group.into_iter().zip(lines) {
                 let _ = check.reply.send(reply_to(line, &nodes, &node));
             }
             return;
         }
-        Ok((AnswerLines(lines), node)) => {
+        Ok((ResponseLines(lines), node)) => {
             let excerpt = format!("{} lines for {} checks", lines.len(), group.len());
-            Error::NotUnderstood { url: node.name.clone(), status: 200, excerpt }
+            Error::InvalidResponse { url: node.name.clone(), status: 200, excerpt }
         }
         Err(error) => error,
     };
@@ -169,7 +169,7 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
     }
 }
 
-fn reply_to(line: AnswerLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
+fn reply_to(line: ResponseLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     if line.passes_at_once {
         return Reply::Decision(Grounds::Line(line.into()), SlotGuard::default());
     }
@@ -177,9 +177,9 @@ fn reply_to(line: AnswerLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     if line.status == StatusCode::TOO_EARLY {
         return Reply::SendAlone;
     }
-    match Answer::read_or_error(&node.name, line.to_response()) {
-        Ok(answer) => {
-            let grounds = grounds_of(answer, nodes, node);
+    match Response::read_or_error(&node.name, line.to_response()) {
+        Ok(response) => {
+            let grounds = grounds_of(response, nodes, node);
             let guard = grounds.slot_guard();
             Reply::Decision(grounds, guard)
         }
@@ -187,7 +187,7 @@ fn reply_to(line: AnswerLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     }
 }
 
-fn grounds_of(answer: Answer, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Grounds {
-    let slot = answer.check.reservation.clone().map(|token| Slot::new(nodes, node, token));
-    Grounds::Node(answer.into(), slot)
+fn grounds_of(response: Response, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Grounds {
+    let slot = response.decision.reservation.clone().map(|token| Slot::new(nodes, node, token));
+    Grounds::Node(response.into(), slot)
 }

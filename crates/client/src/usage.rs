@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// The answer to [`Client::usage`](crate::Client::usage).
+/// The response to [`Client::usage`](crate::Client::usage).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct Usage {
     /// The region of the node.
     pub region: String,
@@ -13,8 +14,9 @@ pub struct Usage {
     pub policies: Vec<PolicyUsage>,
 }
 
-/// A caller's use of one policy.
+/// A caller's usage of one policy.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct PolicyUsage {
     /// The name of the policy.
     pub policy: String,
@@ -22,8 +24,9 @@ pub struct PolicyUsage {
     pub limits: Vec<LimitUsage>,
 }
 
-/// A caller's use of one limit.
+/// A caller's usage of one limit.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct LimitUsage {
     /// The name of the limit.
     pub name: String,
@@ -35,12 +38,13 @@ pub struct LimitUsage {
     pub remaining: u64,
     /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
     pub reset_after_ms: u64,
-    /// The use in each region, by its name.
+    /// The usage in each region, by its name.
     pub regions: BTreeMap<String, RegionUsage>,
 }
 
-/// A caller's use of one limit in one region.
+/// A caller's usage of one limit in one region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct RegionUsage {
     /// How many units were charged.
     pub used: u64,

@@ -1,123 +1,191 @@
-//! A bounded table of entries by key, which expire.
+//! A bounded map that can be scanned, swept and evicted from incrementally.
+//!
+//! Values live in a [`Slab`], indexed by a [`HashTable`]. A plain hash map moves its entries when it grows, so a scan
+//! that releases the lock between pages could miss a count that healing, a resync or a snapshot must copy.
 
-use crate::{ids::Key, index::Index, partition::key_hash, slab::Slab};
+use hashbrown::HashTable;
+use slab::Slab;
 
-/// Slots that one eviction looks at.
+use crate::{ids::Key, sharding::mix};
+
+/// The number of slots that one eviction examines.
 const EVICTION_SLOTS: u32 = 64;
+/// The scanned range grows by this many slots at a time.
+const SLOT_INCREMENT: u32 = 64;
 
-/// Entries by key. A sweep goes round and removes those that are over.
-#[derive(Debug)]
+/// Values by key. A value keeps its slot until it is removed, and slot order never depends on hashes.
+#[derive(Debug, Clone)]
 pub(crate) struct KeyTable<T> {
     slab: Slab<(Key, T)>,
-    index: Index,
-    entries_max: usize,
-    /// Where the next sweep begins.
-    hand: u32,
-    /// Where the next eviction begins.
-    victim: u32,
+    index: HashTable<u32>,
+    max_entries: usize,
+    slots: u32,
+    sweep_cursor: u32,
+    eviction_cursor: u32,
+}
+
+/// Callers are keyed fingerprints, so clients cannot provoke collisions and no random seed is needed.
+const fn hash(key: &Key) -> u64 {
+    let [first, second] = key.caller.0;
+    let mixed = mix(first ^ mix(second ^ key.limit.0 as u64));
+    mixed ^ (mixed >> 32)
 }
 
 impl<T> KeyTable<T> {
-    /// An empty table.
-    pub(crate) const fn new(entries_max: usize) -> Self {
-        Self { slab: Slab::new(), index: Index::new(), entries_max, hand: 0, victim: 0 }
+    pub(crate) const fn new(max_entries: usize) -> Self {
+        Self {
+            slab: Slab::new(),
+            index: HashTable::new(),
+            max_entries,
+            slots: 0,
+            sweep_cursor: 0,
+            eviction_cursor: 0,
+        }
     }
 
-    pub(crate) const fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.slab.len()
     }
 
-    /// The number of slots, free ones included: scans go from 0 to here.
-    pub(crate) fn slots(&self) -> u32 {
-        self.slab.slots()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slab.is_empty()
     }
 
-    /// The entry at a slot.
+    pub(crate) fn is_full(&self) -> bool {
+        self.len() >= self.max_entries
+    }
+
+    /// The number of slots, including free ones. A full scan covers `0..slots()`.
+    pub(crate) const fn slots(&self) -> u32 {
+        self.slots
+    }
+
     pub(crate) fn at(&self, slot: u32) -> Option<&(Key, T)> {
-        self.slab.get(slot)
+        self.slab.get(slot as usize)
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.slab.len() == 0
+    /// Bytes allocated by the table itself.
+    pub(crate) fn allocation_size(&self) -> usize {
+        self.slab.capacity() * size_of::<Option<(Key, T)>>() + self.index.allocation_size()
     }
 
-    pub(crate) const fn is_full(&self) -> bool {
-        self.slab.len() >= self.entries_max
+    /// Bytes allocated by the table and its values.
+    pub(crate) fn memory_bytes(&self, heap_bytes: impl Fn(&T) -> usize) -> usize {
+        let owned: usize = self.slab.iter().map(|(_, (_, value))| heap_bytes(value)).sum();
+        self.allocation_size() + owned
     }
 
-    /// Bytes held, with the heap bytes that each entry owns.
-    pub(crate) fn memory_bytes(&self, of_entry: impl Fn(&T) -> usize) -> usize {
-        let entries = (0..self.slab.slots()).filter_map(|at| self.slab.get(at));
-        let owned: usize = entries.map(|(_, entry)| of_entry(entry)).sum();
-        self.slab.memory_bytes() + self.index.memory_bytes() + owned
-    }
-
-    fn find(&self, key: &Key) -> Option<u32> {
-        if self.is_empty() {
-            return None;
-        }
-        self.index.find(key_hash(key), |at| self.slab.get(at).is_some_and(|(of, _)| of == key))
+    fn find(&self, key: &Key) -> Option<usize> {
+        let slot = self.index.find(hash(key), |&slot| self.slab[slot as usize].0 == *key)?;
+        Some(*slot as usize)
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<&T> {
-        Some(&self.slab.get(self.find(key)?)?.1)
+        self.find(key).map(|slot| &self.slab[slot].1)
     }
 
     pub(crate) fn get_mut(&mut self, key: &Key) -> Option<&mut T> {
-        Some(&mut self.slab.get_mut(self.find(key)?)?.1)
+        self.find(key).map(|slot| &mut self.slab[slot].1)
     }
 
-    /// The entry of a key, which `new` makes if there is none. `None` if there is no room for it.
+    /// Returns the value of `key`, inserting `new()` if it is absent, or `None` if the table is too full for that.
     pub(crate) fn entry(&mut self, key: &Key, new: impl FnOnce() -> T) -> Option<&mut T> {
-        let at = match self.find(key) {
-            Some(at) => at,
-            None if self.is_full() => return None,
-            None => {
-                let at = self.slab.insert((*key, new()));
-                self.index.insert(key_hash(key), at);
-                at
-            }
-        };
-        Some(&mut self.slab.get_mut(at)?.1)
+        match self.find(key) {
+            Some(slot) => Some(&mut self.slab[slot].1),
+            None if self.is_full() => None,
+            None => Some(self.insert_unique(key, new())),
+        }
     }
 
-    /// Removes the next entry whose `worth` is 0, or else the least worth of the few that it was shown. Returns it.
-    pub(crate) fn evict(&mut self, mut worth: impl FnMut(&mut T) -> u8) -> Option<T> {
-        let (slots, mut least) = (self.slab.slots(), None);
-        for _ in 0..EVICTION_SLOTS.min(slots) {
-            let at = self.victim % slots;
-            self.victim = at + 1;
-            let Some((_, entry)) = self.slab.get_mut(at) else { continue };
-            let worth = worth(entry);
-            if least.is_none_or(|(least, _)| worth <= least) {
-                least = Some((worth, at));
+    /// Inserts a key. The caller has checked that it is absent and that there is capacity for it.
+    pub(crate) fn insert_unique(&mut self, key: &Key, value: T) -> &mut T {
+        if self.len() == self.slab.capacity() {
+            // These tables hold most of a node's memory and never shrink, so doubling would be wasteful.
+            self.slab.reserve_exact((self.len() / 8).max(SLOT_INCREMENT as usize));
+        }
+
+        let slot = self.slab.insert((*key, value));
+        self.index.insert_unique(hash(key), slot as u32, |&slot| hash(&self.slab[slot as usize].0));
+        if slot as u32 == self.slots {
+            self.slots += SLOT_INCREMENT;
+        }
+        &mut self.slab[slot].1
+    }
+
+    pub(crate) fn remove_at(&mut self, slot: u32) -> Option<(Key, T)> {
+        let (key, value) = self.slab.try_remove(slot as usize)?;
+        if let Ok(entry) = self.index.find_entry(hash(&key), |&other| other == slot) {
+            entry.remove();
+        }
+        Some((key, value))
+    }
+
+    /// Removes the value with the lowest `priority` in the next few slots, stopping early at priority 0.
+    pub(crate) fn evict(&mut self, mut priority: impl FnMut(&mut T) -> u8) -> Option<T> {
+        let mut victim = None;
+        for _ in 0..EVICTION_SLOTS.min(self.slots) {
+            let slot = self.eviction_cursor % self.slots;
+            self.eviction_cursor = slot + 1;
+            let Some((_, value)) = self.slab.get_mut(slot as usize) else { continue };
+
+            let priority = priority(value);
+            if victim.is_none_or(|(lowest, _)| priority <= lowest) {
+                victim = Some((priority, slot));
             }
-            if worth == 0 {
+            if priority == 0 {
                 break;
             }
         }
-        let (_, at) = least?;
-        let (key, entry) = self.slab.remove(at)?;
-        self.index.remove(key_hash(&key), at);
-        Some(entry)
+
+        let (_, slot) = victim?;
+        self.remove_at(slot).map(|(_, value)| value)
     }
 
-    /// Removes the entries that are over from the next [part](Slab::sweep_length) of the table.
-    pub(crate) fn sweep(&mut self, is_over: impl FnMut(&mut T) -> bool) {
-        self.sweep_slots(self.slab.sweep_length(), is_over);
+    /// The slots that one sweep examines: 1%, so that a full pass takes 10 s at ten sweeps per second.
+    pub(crate) fn sweep_length(&self) -> u32 {
+        (self.slots / 100).clamp(8, 4_096).min(self.slots)
     }
 
-    /// Removes the entries that are over from the next `count` slots.
-    pub(crate) fn sweep_slots(&mut self, count: u32, mut is_over: impl FnMut(&mut T) -> bool) {
-        let slots = self.slab.slots();
-        for _ in 0..count.min(slots) {
-            let at = self.hand % slots;
-            self.hand = at + 1;
-            if self.slab.get_mut(at).is_some_and(|(_, entry)| is_over(entry))
-                && let Some((key, _)) = self.slab.remove(at)
-            {
-                self.index.remove(key_hash(&key), at);
+    /// Removes expired values from the next [`sweep_length`](Self::sweep_length) slots.
+    pub(crate) fn sweep(&mut self, is_expired: impl FnMut(&mut T) -> bool) {
+        self.sweep_slots(self.sweep_length(), is_expired);
+    }
+
+    /// Removes expired values from the next `count` slots.
+    pub(crate) fn sweep_slots(&mut self, count: u32, mut is_expired: impl FnMut(&mut T) -> bool) {
+        for _ in 0..count.min(self.slots) {
+            let slot = self.sweep_cursor % self.slots;
+            self.sweep_cursor = slot + 1;
+            if self.slab.get_mut(slot as usize).is_some_and(|(_, value)| is_expired(value)) {
+                self.remove_at(slot);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Caller, LimitId};
+
+    #[test]
+    fn values_keep_their_slots_while_the_table_grows_to_its_bound() {
+        let key = |n: u32| Key { caller: Caller([n.into(), 0]), limit: LimitId(1) };
+        let mut table = KeyTable::new(1_000);
+        for n in 0..100 {
+            table.entry(&key(n), || n);
+        }
+        table.sweep_slots(100, |n| *n >= 50);
+        for n in 100..2_000 {
+            table.entry(&key(n), || n);
+        }
+
+        assert_eq!((0..table.slots()).filter_map(|slot| table.at(slot)).count(), 1_000);
+        assert_eq!(table.index.len(), 1_000);
+        for n in 0..50 {
+            assert_eq!(table.at(n), Some(&(key(n), n)));
+            assert_eq!(table.get(&key(n)), Some(&n));
+            assert_eq!(table.get(&key(n + 50)), None);
         }
     }
 }

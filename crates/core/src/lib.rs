@@ -46,7 +46,7 @@
 //!
 //! [`engine::Engine::poll_frame`] sends changes to one node of each other region. There
 //! [`engine::Engine::handle_frame`] queues them, and [`engine::Engine::poll_store`] merges them into the store. The
-//! counts are a CRDT: a merge takes the maximum of each number ([`store::Entry::merge`]).
+//! counts are a CRDT: a merge takes the maximum of each number (see [`gcounter`]).
 //!
 //! # Driving an engine
 //!
@@ -61,37 +61,29 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-pub mod algorithm;
-pub mod amount;
-pub mod breaker;
 pub mod check;
-pub mod counts;
 pub mod engine;
-pub mod escrow;
+pub mod gcounter;
 pub mod guard;
-pub mod ids;
 pub mod invariants;
-pub mod partition;
-pub mod policy;
+pub mod node_tables;
+pub mod region_weights;
+pub mod sharding;
 pub mod store;
 pub mod store_guard;
-pub mod time;
-pub mod wan;
 
 mod clock;
 mod forecast;
-mod index;
 mod key_table;
 mod memory;
-mod prefetch;
 mod replication;
-mod slab;
 mod wire;
 
 pub use clock::ClockStatus;
 pub use memory::MemoryUsage;
-pub use prefetch::PrefetchStep;
 pub use replication::{
     PeerStatus, QuarantineNotice, RegionStatus, ReplicationStats, TrafficTotals,
 };
+pub use tidegate_model::{algorithm, amount, ids, time};
+pub use tidegate_policy as policy;
 pub use wire::{FRAME_BYTES_MAX, FrameError, Hello, HelloError};

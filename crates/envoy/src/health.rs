@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use axum::{Router, extract::State, response::Response, routing::post};
 use futures_util::{StreamExt as _, stream};
-use tidegate_grpc::call::{self, GrpcCall};
 use tokio::time::sleep;
 use tonic::Status;
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
 };
 
-use crate::IsReady;
+use crate::{
+    IsReady,
+    call::{self, GrpcCall},
+};
 
 /// The empty name means the whole node. Probes that were written for envoyproxy/ratelimit use `ratelimit`.
 const SERVICES: [&str; 4] = [
@@ -31,7 +33,7 @@ pub(super) fn routes(is_ready: IsReady) -> Router {
 }
 
 async fn check(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
-    call::respond(match status(&is_ready, &call) {
+    call::respond(match status(&is_ready, &call).await {
         Ok(ServingStatus::ServiceUnknown) => {
             Err(Status::not_found(format!("the services are {SERVICES:?}")))
         }
@@ -42,7 +44,7 @@ async fn check(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
 /// The stream ends after any status but `SERVING`, so that it does not hold up a node that stops. Clients then call
 /// again.
 async fn watch(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
-    let first = match status(&is_ready, &call) {
+    let first = match status(&is_ready, &call).await {
         Ok(first @ ServingStatus::Serving) => first,
         status => return call::respond(status.map(answer)),
     };
@@ -53,11 +55,11 @@ async fn watch(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
         ServingStatus::NotServing
     };
     let statuses = stream::iter([first]).chain(stream::once(last));
-    call::succeed(statuses.map(|status| call::encode(&answer(status))))
+    call::respond_with_stream(statuses.map(answer))
 }
 
-fn status(is_ready: &IsReady, call: &GrpcCall) -> Result<ServingStatus, Status> {
-    let HealthCheckRequest { service } = call.message()?;
+async fn status(is_ready: &IsReady, call: &GrpcCall) -> Result<ServingStatus, Status> {
+    let HealthCheckRequest { service } = call.message().await?;
     Ok(match (SERVICES.contains(&&*service), is_ready()) {
         (false, _) => ServingStatus::ServiceUnknown,
         (true, true) => ServingStatus::Serving,

@@ -5,11 +5,11 @@
 use std::sync::Arc;
 
 use axum::Router;
-use tidegate_grpc::call;
 use tidegate_listener::HttpService;
 
 pub use messages::{FILE_DESCRIPTOR_SET, authorization, rate_limit, xds};
 
+pub mod call;
 pub mod descriptors;
 mod health;
 mod messages;

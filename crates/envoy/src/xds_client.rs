@@ -4,18 +4,21 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use axum::{body::Body, http::uri::Authority};
+use axum::{
+    BoxError,
+    http::uri::{Authority, PathAndQuery},
+};
 use futures_util::stream;
 use prost::Message as _;
-use tidegate_core::policy::Draft;
-use tidegate_grpc::client::{self, GrpcTarget, ResponseMessages};
-use tidegate_system::{client_tls::ClientTls, sanitize::sanitize};
+use tidegate_policy::{DescriptorDocument, DescriptorTable, Located};
+use tidegate_system::{client_tls::ClientTls, grpc_client, sanitize::sanitize};
 use tokio::{
     sync::{mpsc, watch},
     task,
     time::{self, Instant},
 };
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
 use tracing::{error, info, warn};
 
 use crate::{
@@ -49,7 +52,8 @@ pub struct XdsConfig {
 }
 
 /// Puts documents in force if all are valid, or returns their mistakes. Each has the name of its source. It may block.
-pub type LoadDescriptors = Box<dyn Fn(&[(String, Draft)]) -> Result<(), String> + Send + Sync>;
+pub type LoadDescriptors =
+    Box<dyn Fn(&[(String, DescriptorDocument)]) -> Result<(), BoxError> + Send + Sync>;
 
 /// Puts in force what the management server sends. The last valid descriptors stay while it is unreachable.
 pub struct XdsClient {
@@ -74,7 +78,7 @@ impl XdsClient {
             warn!(
                 "no descriptors arrive from {} (CONFIG_GRPC_XDS_SERVER_URL), those in force stay: {}",
                 self.xds.server,
-                sanitize(status.message())
+                grpc_client::describe(&status)
             );
             time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
             pause = PAUSE_MAX.min(2 * pause);
@@ -83,8 +87,10 @@ impl XdsClient {
 
     /// Answers the responses of one stream, until it fails.
     async fn subscribe(self: &Arc<Self>) -> Result<Infallible, Status> {
-        let target = GrpcTarget { server: self.xds.server.clone(), tls: self.xds.tls.clone() };
-        let mut connection = target.connect().await.map_err(Status::unavailable)?;
+        let mut client = grpc_client::lazy(self.xds.server.clone(), self.xds.tls.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
+        client.ready().await.map_err(|error| Status::from_error(error.into()))?;
+
         // Each stream begins without a version: a server that has restarted may reuse one for other resources.
         let mut request = DiscoveryRequest {
             node: Some(Node { id: self.xds.node_id.clone(), user_agent_name: "tidegate".into() }),
@@ -93,25 +99,25 @@ impl XdsClient {
         };
         let (requests, mut queue) = mpsc::channel(1);
         let send = async |request: &DiscoveryRequest| {
-            let sent = requests.send(Ok::<_, Infallible>(client::encode(request))).await;
+            let sent = requests.send(request.clone()).await;
             sent.map_err(|_| Status::unavailable("the server has closed the stream"))
         };
         send(&request).await?;
-        let body = Body::from_stream(stream::poll_fn(move |cx| queue.poll_recv(cx)));
-        let response = connection.sender.send_request(target.request(STREAM_RESOURCES, body)).await;
-        let response = response.map_err(|error| client::broken(&error))?;
-        let mut responses = ResponseMessages::new(response, RESPONSE_BYTES_MAX)?;
+        let call = Request::new(stream::poll_fn(move |cx| queue.poll_recv(cx)));
+        let path = PathAndQuery::from_static(STREAM_RESOURCES);
+        let mut responses = client.streaming(call, path, ProstCodec::new()).await?.into_inner();
+
         let mut rejected = None;
-        while let Some(message) = responses.next().await? {
-            let DiscoveryResponse { version_info, resources, type_url, nonce } =
-                client::decode(&message)?;
+        while let Some(response) = responses.message().await? {
+            let DiscoveryResponse { version_info, resources, type_url, nonce } = response;
             if type_url != RATE_LIMIT_CONFIG {
                 continue;
             }
             request.response_nonce = nonce;
             if rejected.as_ref() == Some(&resources) {
                 time::sleep(NACK_PAUSE).await;
-            } else if let Err(message) = self.load(resources.clone()).await {
+            } else if let Err(error) = self.load(resources.clone()).await {
+                let message = error.to_string();
                 request.error_detail =
                     Some(ErrorDetail { code: Code::InvalidArgument.into(), message });
                 rejected = Some(resources);
@@ -126,7 +132,7 @@ impl XdsClient {
     }
 
     /// Puts all resources in force, or none. Large sets take long, so it uses another thread.
-    async fn load(self: &Arc<Self>, resources: Vec<prost_types::Any>) -> Result<(), String> {
+    async fn load(self: &Arc<Self>, resources: Vec<prost_types::Any>) -> Result<(), BoxError> {
         let client = Arc::clone(self);
         let load = move || {
             let documents: Result<Vec<_>, _> = resources.iter().map(document).collect();
@@ -134,66 +140,76 @@ impl XdsClient {
                 documents.inspect_err(|error| error!("descriptors not reloaded: {error}"))?;
             (client.put_in_force)(&documents)
         };
-        task::spawn_blocking(load).await.map_err(|error| error.to_string())?
+        task::spawn_blocking(load).await?
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ResourceError {
+    #[error("expected resources of the type {RATE_LIMIT_CONFIG}, found {0}")]
+    UnexpectedType(String),
+    #[error("a resource cannot be read: {0}")]
+    Decode(#[from] prost::DecodeError),
 }
 
 /// The name of a resource, and its content in the shape of a descriptor file.
-fn document(resource: &prost_types::Any) -> Result<(String, Draft), String> {
+fn document(resource: &prost_types::Any) -> Result<(String, DescriptorDocument), ResourceError> {
     if resource.type_url != RATE_LIMIT_CONFIG {
-        let found = sanitize(&resource.type_url);
-        return Err(format!("expected resources of the type {RATE_LIMIT_CONFIG}, found {found}"));
+        return Err(ResourceError::UnexpectedType(sanitize(&resource.type_url)));
     }
     // The decoder bounds the depth.
-    let RateLimitConfig { name, domain, descriptors } =
-        RateLimitConfig::decode(&*resource.value)
-            .map_err(|error| format!("a resource cannot be read: {error}"))?;
+    let RateLimitConfig { name, domain, descriptors } = RateLimitConfig::decode(&*resource.value)?;
     let source =
         format!("xDS resource {}", sanitize(if name.is_empty() { &domain } else { &name }));
-    Ok((source, table([("domain", text(domain)), ("descriptors", list(descriptors, descriptor))])))
+    let table = DescriptorTable {
+        domain: text(domain),
+        descriptors: list(descriptors, descriptor),
+        ..DescriptorTable::default()
+    };
+    Ok((source, Box::new(table).into()))
 }
 
-fn descriptor(descriptor: RateLimitDescriptor) -> Draft {
-    table([
-        ("key", text(descriptor.key)),
-        ("value", text(descriptor.value)),
-        ("rate_limit", descriptor.rate_limit.map(limit)),
-        ("descriptors", list(descriptor.descriptors, self::descriptor)),
-        ("shadow_mode", flag(descriptor.shadow_mode)),
-        ("detailed_metric", flag(descriptor.detailed_metric)),
-        ("quota_mode", flag(descriptor.quota_mode)),
-    ])
+fn descriptor(descriptor: RateLimitDescriptor) -> DescriptorTable {
+    DescriptorTable {
+        key: text(descriptor.key),
+        value: text(descriptor.value),
+        rate_limit: descriptor.rate_limit.map(|policy| Box::new(limit(policy)).into()),
+        descriptors: list(descriptor.descriptors, self::descriptor),
+        shadow_mode: Some(descriptor.shadow_mode.into()),
+        detailed_metric: Some(descriptor.detailed_metric.into()),
+        quota_mode: Some(descriptor.quota_mode.into()),
+        ..DescriptorTable::default()
+    }
 }
 
-fn limit(limit: RateLimitPolicy) -> Draft {
+fn limit(limit: RateLimitPolicy) -> DescriptorTable {
     let unit = match Unit::try_from(limit.unit) {
         Ok(Unit::Unknown) => String::new(),
         Ok(unit) => unit.as_str_name().to_lowercase(),
         Err(_) => limit.unit.to_string(),
     };
-    let quantity = Draft::integer(limit.requests_per_unit.into());
-    table([
-        ("unit", text(unit)),
-        ("requests_per_unit", (!limit.unlimited).then_some(quantity)),
-        ("unlimited", flag(limit.unlimited)),
-        ("name", text(limit.name)),
-        ("replaces", list(limit.replaces, |other| table([("name", text(other.name))]))),
-    ])
+    DescriptorTable {
+        unit: text(unit),
+        requests_per_unit: Some(u64::from(limit.requests_per_unit).into()),
+        unlimited: Some(limit.unlimited.into()),
+        name: text(limit.name),
+        replaces: list(limit.replaces, |other| DescriptorTable {
+            name: text(other.name),
+            ..DescriptorTable::default()
+        }),
+        ..DescriptorTable::default()
+    }
 }
 
-/// A table of the fields that are present. In Protocol Buffers, a default means that a field is absent.
-fn table<const N: usize>(fields: [(&str, Option<Draft>); N]) -> Draft {
-    Draft::table(fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
+/// In Protocol Buffers, an empty string means that the field is absent.
+fn text(text: String) -> Option<Located<String>> {
+    (!text.is_empty()).then(|| text.into())
 }
 
-fn text(text: String) -> Option<Draft> {
-    (!text.is_empty()).then(|| Draft::text(text))
-}
-
-fn flag(is_on: bool) -> Option<Draft> {
-    is_on.then(|| Draft::flag(true))
-}
-
-fn list<T>(items: Vec<T>, draft: fn(T) -> Draft) -> Option<Draft> {
-    (!items.is_empty()).then(|| Draft::list(items.into_iter().map(draft).collect()))
+fn list<T>(
+    items: Vec<T>,
+    table: fn(T) -> DescriptorTable,
+) -> Option<Located<Vec<Located<Box<DescriptorTable>>>>> {
+    let tables: Vec<_> = items.into_iter().map(|item| Box::new(table(item)).into()).collect();
+    (!tables.is_empty()).then(|| tables.into())
 }

@@ -35,7 +35,7 @@ use crate::{
     telemetry::Metrics,
 };
 
-/// Collects what a limiter starts with: see [`Limiter::builder`].
+/// Configures and starts a [`Limiter`]. Created by [`Limiter::builder`].
 #[must_use]
 pub struct LimiterBuilder {
     config: LimiterConfig,
@@ -45,7 +45,7 @@ pub struct LimiterBuilder {
 }
 
 impl Limiter {
-    /// A limiter of one region that counts in memory, and has no policies yet.
+    /// Returns a builder for a single-region limiter with an in-memory store and no policies.
     pub fn builder() -> LimiterBuilder {
         LimiterBuilder {
             config: LimiterConfig::default(),
@@ -57,34 +57,36 @@ impl Limiter {
 }
 
 impl LimiterBuilder {
-    /// Its name, its store and its cluster.
+    /// Sets the node's identity, store and cluster.
     pub fn config(self, config: LimiterConfig) -> Self {
         Self { config, ..self }
     }
 
-    /// Its first policies, from [`LimiterConfig::read_policies`].
+    /// Sets the initial policies, usually from [`LimiterConfig::read_policies`].
     /// [`LimiterControl::change_policies`] replaces them.
     pub fn policies(self, policies: impl Into<Arc<PolicySet>>) -> Self {
         Self { policies: policies.into(), ..self }
     }
 
     /// Counts in these metrics, which other parts of the process share.
+    #[doc(hidden)]
     pub fn metrics(self, metrics: Arc<Metrics>) -> Self {
         Self { metrics, ..self }
     }
 
     /// Sends all datagrams for other nodes through this injector of faults, if there is one.
+    #[doc(hidden)]
     pub fn faults(self, faults: Option<Arc<FaultInjector>>) -> Self {
         Self { faults, ..self }
     }
 
-    /// Starts the limiter in the current tokio runtime, and waits until it can decide.
+    /// Starts the limiter on the current Tokio runtime, and waits until it can serve checks.
     ///
-    /// A store or a seed that does not answer is no error. It delays the start by some seconds.
+    /// An unreachable store or seed node is not an error, but delays startup by a few seconds.
     ///
     /// # Errors
     ///
-    /// A file, an address or a certificate of the configuration cannot be used.
+    /// Returns a [`LimiterError`] if a configured file, address, certificate or snapshot cannot be used.
     pub async fn start(self) -> Result<(Limiter, LimiterTasks), LimiterError> {
         let tasks = self.prepare().await?.spawn()?;
         tasks.control().started().await;
@@ -93,6 +95,7 @@ impl LimiterBuilder {
 
     /// The part of [`start`](Self::start) that has no effect, and may take seconds. It looks up the advertised name, and
     /// measures the round trip to Redis.
+    #[doc(hidden)]
     pub async fn prepare(mut self) -> Result<PreparedLimiter, LimiterError> {
         let mut advertise = None;
         if let Some(cluster) = &mut self.config.cluster {

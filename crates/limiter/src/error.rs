@@ -10,8 +10,9 @@ use tidegate_cluster::{membership::MembershipError, transport::TransportError};
 
 /// Why a limiter cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum LimiterError {
-    /// The policies have these mistakes, each with its file and line.
+    /// The policies are invalid. Each message names a file and line.
     #[error("{}", .0.join("\n"))]
     Policies(Vec<String>),
     /// The address for peers cannot be listened on.
@@ -93,7 +94,24 @@ pub enum LimiterError {
     Membership(#[from] MembershipError),
     /// A background task has ended. Global limits no longer hold, so the process should stop.
     #[error("the limiter stopped: {0}")]
-    Broken(String),
+    Broken(TaskError),
+}
+
+/// The reason that a limiter's background task ended early.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TaskError {
+    /// The named task panicked. The panic hook has already reported the details.
+    #[error("{0} panicked: this is a bug")]
+    Panicked(&'static str),
+    /// The named task returned before it was asked to stop.
+    #[error("{0} ended")]
+    Exited(&'static str),
+    /// The QUIC endpoint failed for the given reason.
+    #[error(
+        "this node cannot receive from peers, because the transport of `cluster.listen` failed ({0}): restart the node"
+    )]
+    TransportDown(String),
 }
 
 impl LimiterError {

@@ -1,54 +1,89 @@
-//! Tidegate's limiter, to run inside your service. It is a full node without HTTP: it shares its region's store, and
-//! exchanges counts with other regions.
+//! A multi-region rate limiter that runs inside your service.
 //!
-//! ```no_run
-//! use tidegate_limiter::{CheckRequest, Limiter, LimiterConfig, RateLimiter as _};
+//! A [`Limiter`] is a full Tidegate node without the HTTP server: it shares its region's store and replicates counts
+//! to other regions. By default, it runs alone and counts in memory:
 //!
-//! # async fn serve() -> Result<(), Box<dyn std::error::Error>> {
-//! let config = LimiterConfig::load("limiter.toml")?;
-//! let policies = config.read_policies("policies.toml")?;
-//! let (limiter, tasks) = Limiter::builder().config(config).policies(policies).start().await?;
+//! ```
+//! use tidegate_limiter::{CheckRequest, Limiter, PolicySet, RateLimiter as _};
 //!
-//! let decision = limiter.check(CheckRequest::new(&[("api_key", "acme")], 1)).await?;
-//! assert!(decision.allowed);
+//! const POLICIES: &str = r#"
+//!     [[policy]]
+//!     name = "api"
+//!     key = ["api_key"]
+//!
+//!     [[policy.limit]]
+//!     name = "hourly"
+//!     quantity = 100
+//!     window = "1h"
+//!     algorithm = "sliding-window"
+//! "#;
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let policies = PolicySet::parse(POLICIES).expect("valid policies");
+//! let (limiter, tasks) = Limiter::builder().policies(policies).start().await?;
+//!
+//! let request = CheckRequest::new(&[("api_key", "acme")], 60);
+//! assert!(limiter.check(request).await?.allowed);
+//! assert!(!limiter.check(request).await?.allowed);
 //!
 //! tasks.stop().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`RateLimiter`] has the calls of a [`Limiter`], and [`LimiterControl`] has its status. `docs/reference/embedding.md` is the
-//! guide. The feature `traces` adds spans for OpenTelemetry.
+//! - [`RateLimiter`] checks, reserves, settles and refunds.
+//! - [`LimiterConfig`] selects Redis and joins a cluster.
+//! - [`LimiterControl`] reports readiness and metrics, and replaces policies.
+//! - [`LimiterTasks`] reports background failures and shuts down gracefully.
+//!
+//! See `docs/reference/embedding.md` for a guide.
 
 pub use tidegate_core::{
-    check::{Decision, Reason},
-    policy::PolicySet,
+    check::{Decision, LimitVerdict, PlanError, Reason, Reservation},
+    engine::Settlement,
+    policy::{PolicySet, RequestLimit},
+    time::{Micros, WindowId},
 };
 
-pub use builder::{LimiterBuilder, PreparedLimiter};
-pub use callers::{CallerId, EventData, RankBy, ThresholdEvent, UtcTime};
-pub use config::LimiterConfig;
-pub use control::LimiterControl;
-pub use error::LimiterError;
-pub use network::ClusterNetwork;
-pub use service::*;
+pub use builder::LimiterBuilder;
+pub use error::{LimiterError, TaskError};
+pub use service::{
+    AdjustmentError, BatchError, CheckError, CheckRequest, FailedCheck, Limiter, RateLimiter,
+    RefundRequest, ReportRequest, ResetTarget, SettleError, SettleRequest, UsageError, bounds,
+};
 pub use tasks::LimiterTasks;
+#[doc(inline)]
+pub use {
+    config::{ConfigError, ConfigProblem, LimiterConfig},
+    control::{LimiterControl, NodeProblem, ProblemKind},
+};
 
-/// What a trial of a store shares with the start of a limiter.
+/// Shared with the Tidegate server. Like everything marked `#[doc(hidden)]`, this is not part of the public API.
 #[doc(hidden)]
-pub mod trial {
-    pub use crate::background::round_trip::{CALL_MAX, connect_and_measure};
+pub mod internal {
+    pub use crate::{
+        background::round_trip::{CALL_MAX, connect_and_measure},
+        builder::PreparedLimiter,
+        callers::{CallerId, EventData, ParseCallerIdError, RankBy, ThresholdEvent, UtcTime},
+        network::ClusterNetwork,
+        service::{CanaryCounts, DescriptorRequest, LimiterSettings, RecentCheck, RecordedRequest},
+    };
 }
 
 mod background;
 mod builder;
 mod callers;
 mod codec;
+#[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
 pub mod control;
 mod error;
 mod network;
+#[doc(hidden)]
 pub mod queries;
 mod service;
 mod tasks;
+#[doc(hidden)]
 pub mod telemetry;

@@ -6,12 +6,7 @@ use tidegate_cluster::{
 };
 use tidegate_system::certs::Validity;
 
-/// Why this node cannot receive from peers any more.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "this node cannot receive from peers, because the transport of `cluster.listen` failed ({0}): restart the node"
-)]
-pub(crate) struct TransportDown(pub(crate) String);
+use crate::error::TaskError;
 
 /// The transport and the membership; none without a cluster.
 pub struct ClusterNetwork(pub(crate) Option<(Transport, Membership)>);
@@ -35,9 +30,9 @@ impl ClusterNetwork {
     /// Waits until the transport accepts no more peers, and returns why; never completes without a cluster.
     ///
     /// A node that continued would exceed its limits more and more.
-    pub(crate) async fn transport_down(&self) -> TransportDown {
+    pub(crate) async fn transport_down(&self) -> TaskError {
         match &self.0 {
-            Some((transport, _)) => TransportDown(transport.ended().await),
+            Some((transport, _)) => TaskError::TransportDown(transport.ended().await),
             None => std::future::pending().await,
         }
     }
@@ -48,9 +43,9 @@ impl ClusterNetwork {
         ca: &[u8],
         cert: &[u8],
         key: &[u8],
-    ) -> Result<bool, String> {
+    ) -> Result<bool, tidegate_cluster::transport::TransportError> {
         let Some((transport, _)) = &self.0 else { return Ok(false) };
-        transport.replace_credentials(ca, cert, key).map_err(|error| error.to_string())
+        transport.replace_credentials(ca, cert, key)
     }
 
     /// When this node's certificate is valid, where it has one.

@@ -12,7 +12,7 @@ use crate::{
         siblings, start, store_calls, store_warnings, strict, until,
     },
     control::LimiterControl,
-    error::LimiterError,
+    error::{LimiterError, TaskError},
     queries::ClusterQueries,
 };
 
@@ -33,7 +33,7 @@ pub struct LimiterTasks {
 struct TaskGroup {
     /// What they do, for errors.
     name: &'static str,
-    tasks: JoinSet<Result<(), String>>,
+    tasks: JoinSet<Result<(), TaskError>>,
     stop: CancellationToken,
 }
 
@@ -42,25 +42,20 @@ impl TaskGroup {
         Self { name, tasks: JoinSet::new(), stop: CancellationToken::new() }
     }
 
-    /// The panic itself is logged already.
-    fn panicked(&self) -> String {
-        format!("{} panicked: this is a bug", self.name)
-    }
-
     /// Why a task has ended before the stop.
-    async fn failure(&mut self) -> String {
+    async fn failure(&mut self) -> TaskError {
         match self.tasks.join_next().await {
-            Some(Ok(Err(why))) => why,
-            Some(Err(_)) => self.panicked(),
-            Some(Ok(Ok(()))) | None => format!("{} ended", self.name),
+            Some(Ok(Err(error))) => error,
+            Some(Err(_)) => TaskError::Panicked(self.name),
+            Some(Ok(Ok(()))) | None => TaskError::Exited(self.name),
         }
     }
 
-    async fn stop(&mut self) -> Result<(), String> {
+    async fn stop(&mut self) -> Result<(), TaskError> {
         self.stop.cancel();
         let mut result = Ok(());
         while let Some(ended) = self.tasks.join_next().await {
-            result = result.and(ended.unwrap_or_else(|_| Err(self.panicked())));
+            result = result.and(ended.unwrap_or(Err(TaskError::Panicked(self.name))));
         }
         result
     }
@@ -104,7 +99,7 @@ impl LimiterTasks {
             Ok(())
         });
         let run = Box::pin(driver.run(replication.stop.clone().cancelled_owned()));
-        replication.tasks.spawn(async { run.await.map_err(|down| down.to_string()) });
+        replication.tasks.spawn(run);
         Self { control, queries, store, replication }
     }
 
@@ -114,23 +109,29 @@ impl LimiterTasks {
     }
 
     /// Lists and exports the callers of all regions.
+    #[doc(hidden)]
     pub const fn queries(&self) -> &ClusterQueries {
         &self.queries
     }
 
-    /// Completes if a task fails. Then take no more checks, and call [`stop`](Self::stop). It may be cancelled.
+    /// Waits until a background task fails. Global limits are no longer enforced after that, so stop serving checks
+    /// and call [`stop`](Self::stop). This method is cancel safe.
     pub async fn failure(&mut self) -> LimiterError {
         LimiterError::Broken(tokio::select! {
-            why = self.store.failure() => why,
-            why = self.replication.failure() => why,
-            down = self.control.network.transport_down() => down.to_string(),
+            error = self.store.failure() => error,
+            error = self.replication.failure() => error,
+            error = self.control.network.transport_down() => error,
         })
     }
 
-    /// Stops in order, within five seconds. Call it after the last check has been answered.
+    /// Shuts down gracefully, within five seconds. Call it after the last check has completed.
     ///
-    /// It writes pending usage to the store or hands it to a peer, sends other regions the remaining changes, and
-    /// writes the last snapshot.
+    /// This writes pending usage to the store or hands it to a peer, replicates the remaining changes, and writes a
+    /// final snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LimiterError::Broken`] if a background task failed. The shutdown still runs to completion.
     pub async fn stop(mut self) -> Result<(), LimiterError> {
         let deadline = Instant::now() + HANDOFF_TIMEOUT;
         let stopped = self.store.stop().await;

@@ -90,6 +90,13 @@ pub struct RequestBody<'b> {
     permit: BodyPermit<'b>,
 }
 
+impl RequestBody<'_> {
+    /// Shares the content without copying. It counts against the budget only while `self` lives.
+    pub fn to_bytes(&self) -> Bytes {
+        self.bytes.clone()
+    }
+}
+
 impl Deref for RequestBody<'_> {
     type Target = [u8];
 

@@ -9,7 +9,7 @@ pub use connections::{ConnectionStats, Connections};
 pub use front::HttpService;
 pub use grouping::runtime_builder;
 pub use socket::{Listener, is_left_behind};
-pub use tls::ServerTls;
+pub use tls::{ServerTls, ServerTlsError};
 
 pub use body::refused as bodies_refused;
 pub use refuse::TURNED_AWAY_MAX;

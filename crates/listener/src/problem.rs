@@ -7,14 +7,15 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::response::{HeaderLines, RawResponse};
 
 /// The most mistakes that one answer lists; the rest would only repeat them.
 pub const MISTAKES_MAX: usize = 32;
 
-/// One thing wrong in a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+/// One invalid part of a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct FieldError {
     /// Where: `cost`, `attributes.api_key`, `checks[3].cost`, `body`, or a header's name.
     pub field: String,
@@ -72,18 +73,21 @@ pub struct HttpProblem {
     errors: Vec<FieldError>,
 }
 
-/// An error (RFC 9457).
-#[derive(Serialize)]
-struct ProblemJson<'a> {
+/// Errors have the media type `application/problem+json` (RFC 9457). A denied check is not an error: it is a 429 with
+/// the usual body.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Problem)]
+pub struct ProblemJson<'a> {
     /// Always `about:blank`.
     r#type: &'static str,
     /// The name of the status.
     title: &'a str,
-    /// The status of the answer.
+    /// 400 for an invalid request, 401 or 403 for missing access, 408 for a slow body, 413 or 431 for an oversized
+    /// request. 503 means that the node is overloaded or its store is unavailable.
     status: u16,
-    /// What is wrong, for people.
+    /// A human-readable explanation.
     detail: &'a str,
-    /// Up to 32 mistakes in the request.
+    /// Up to 32 validation errors.
     errors: &'a [FieldError],
 }
 

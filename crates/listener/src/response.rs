@@ -74,13 +74,6 @@ impl HeaderLines {
         self
     }
 
-    /// Appends a part that was written before.
-    #[inline]
-    pub fn append(&mut self, part: &Self) -> &mut Self {
-        self.0.extend_from_slice(&part.0);
-        self
-    }
-
     /// Appends a number.
     pub fn number(&mut self, number: u64) -> &mut Self {
         self.0.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());

@@ -1,6 +1,11 @@
 //! TLS with clients and operators. The certificate can be replaced while the listeners run.
 
-use std::{fs, io, path::Path, sync::Arc};
+use std::{
+    error::Error,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -18,6 +23,20 @@ use crate::ListenTls;
 
 /// The protocols that a client may choose from, the preferred one first.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// The certificate, key or client CA of the listeners could not be loaded.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ServerTlsError {
+    #[error("cannot read listen.{field} `{path}`: {error}")]
+    Read { field: &'static str, path: PathBuf, error: io::Error },
+    #[error("listen.{field} `{path}` cannot be used: {error}")]
+    Invalid { field: &'static str, path: PathBuf, error: Box<dyn Error + Send + Sync> },
+    #[error("listen.key `{0}` cannot be used: it is not the key of the certificate in listen.cert")]
+    KeyMismatch(PathBuf),
+    #[error(transparent)]
+    Rustls(#[from] rustls::Error),
+}
 
 /// The TLS settings of the listeners.
 #[derive(Debug)]
@@ -43,8 +62,8 @@ impl ServerTls {
     ///
     /// # Errors
     ///
-    /// A sentence on the setting and the file that is wrong.
-    pub fn read(files: &ListenTls) -> Result<Self, String> {
+    /// A file is unreadable or invalid.
+    pub fn read(files: &ListenTls) -> Result<Self, ServerTlsError> {
         let contents = FileContents::read(files)?;
         let config = ArcSwap::from_pointee(contents.config(files)?);
         Ok(Self { files: files.clone(), contents: Mutex::new(contents), config })
@@ -55,7 +74,7 @@ impl ServerTls {
     /// # Errors
     ///
     /// As for [`read`](Self::read). The old certificate stays in force.
-    pub fn reload(&self) -> Result<bool, String> {
+    pub fn reload(&self) -> Result<bool, ServerTlsError> {
         let contents = FileContents::read(&self.files)?;
         if *self.contents.lock() == contents {
             return Ok(false);
@@ -92,17 +111,14 @@ impl ServerTls {
 }
 
 impl FileContents {
-    fn read(files: &ListenTls) -> Result<Self, String> {
-        let read = |field: &str, path: &Path| {
-            fs::read(path).map_err(|error| {
-                format!("cannot read listen.{field} `{}`: {error}", path.display())
-            })
+    fn read(files: &ListenTls) -> Result<Self, ServerTlsError> {
+        let read = |field: &'static str, path: &Path| {
+            fs::read(path).map_err(|error| ServerTlsError::Read { field, path: path.into(), error })
         };
         let client_ca = files.client_ca.as_deref().map(|path| read("client_ca", path));
         let cert = read("cert", &files.cert)?;
-        let validity = certs::certificates(&cert)
-            .and_then(|chain| certs::validity(&chain[0]).map_err(|error| error.to_string()))
-            .map_err(|error| wrong("cert", &files.cert, &error))?;
+        let chain = certs::certificates(&cert).map_err(unusable("cert", &files.cert))?;
+        let validity = certs::validity(&chain[0]).map_err(unusable("cert", &files.cert))?;
         Ok(Self {
             cert,
             key: read("key", &files.key)?,
@@ -111,42 +127,42 @@ impl FileContents {
         })
     }
 
-    fn config(&self, files: &ListenTls) -> Result<ServerConfig, String> {
-        let chain = certs::certificates(&self.cert).map_err(|e| wrong("cert", &files.cert, &e))?;
+    fn config(&self, files: &ListenTls) -> Result<ServerConfig, ServerTlsError> {
+        let chain = certs::certificates(&self.cert).map_err(unusable("cert", &files.cert))?;
         let key = PrivateKeyDer::from_pem_slice(&self.key);
-        let key = key.map_err(|error| wrong("key", &files.key, &error))?;
+        let key = key.map_err(unusable("key", &files.key))?;
 
         let provider = certs::crypto_provider();
         let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?;
+            .with_safe_default_protocol_versions()?;
         let config = match self.client_ca.as_ref().zip(files.client_ca.as_deref()) {
             None => config.with_no_client_auth(),
             Some((pem, path)) => {
-                let wrong = |error: &dyn std::fmt::Display| wrong("client_ca", path, error);
                 let mut roots = RootCertStore::empty();
-                for authority in certs::certificates(pem).map_err(|error| wrong(&error))? {
-                    roots.add(authority).map_err(|error| wrong(&error))?;
+                for authority in certs::certificates(pem).map_err(unusable("client_ca", path))? {
+                    roots.add(authority).map_err(unusable("client_ca", path))?;
                 }
                 let verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-                config.with_client_cert_verifier(verifier.map_err(|error| wrong(&error))?)
+                config.with_client_cert_verifier(verifier.map_err(unusable("client_ca", path))?)
             }
         };
         let config = config.with_single_cert(chain, key);
         let mut config = config.map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => {
-                wrong("key", &files.key, &"it is not the key of the certificate in listen.cert")
-            }
-            other => wrong("cert", &files.cert, &other),
+            rustls::Error::InconsistentKeys(_) => ServerTlsError::KeyMismatch(files.key.clone()),
+            other => unusable("cert", &files.cert)(other),
         })?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
         Ok(config)
     }
 }
 
-fn wrong(field: &str, path: &Path, why: &dyn std::fmt::Display) -> String {
-    format!("listen.{field} `{}` cannot be used: {why}", path.display())
+/// Attributes an error to the file in `listen.{field}`.
+fn unusable<E: Error + Send + Sync + 'static>(
+    field: &'static str,
+    path: &Path,
+) -> impl FnOnce(E) -> ServerTlsError {
+    move |error| ServerTlsError::Invalid { field, path: path.into(), error: error.into() }
 }
 
 impl std::fmt::Debug for FileContents {

@@ -9,7 +9,7 @@ use tidegate_core::{
     check::Decision,
     ids::{Caller, Secret},
 };
-use tidegate_limiter::{CallerId, LimitOfCaller};
+use tidegate_limiter::{ResetTarget, internal::CallerId};
 use tidegate_system::secret::BearerToken;
 use tracing::info;
 
@@ -134,7 +134,7 @@ impl<'a> AuditEvent<'a> {
 
     /// A reset. `usage` was read just before it, and is `None` if the store was unavailable.
     pub(crate) fn reset(
-        target: LimitOfCaller<'a>,
+        target: ResetTarget<'a>,
         secret: &Secret,
         usage: Option<&Decision>,
     ) -> Self {

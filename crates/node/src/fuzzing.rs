@@ -103,7 +103,7 @@ fn receive_frame(bytes: &[u8]) -> u64 {
 
 /// A hello behind its length, as it is sent on the stream.
 pub fn hello(bytes: &[u8]) {
-    if let Ok(hello) = transport::unpacked_hello(bytes) {
+    if let Some(hello) = transport::unpacked_hello(bytes) {
         assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
     }
 }

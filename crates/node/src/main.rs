@@ -86,9 +86,22 @@ enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
+    /// Print the command reference as Markdown.
+    #[command(hide = true)]
+    MarkdownHelp,
     /// Run another program that dies with its parent process.
     #[command(hide = true)]
     ExecChild(dev::exec_child::ExecChild),
+}
+
+/// Appends each option's environment variable to its help, because clap-markdown omits them.
+fn with_variables_in_help(command: clap::Command) -> clap::Command {
+    command.mut_subcommands(with_variables_in_help).mut_args(|option| {
+        let help = option.get_long_help().or(option.get_help());
+        let Some((help, variable)) = help.zip(option.get_env()) else { return option };
+        let help = format!("{help} (environment variable `{}`)", variable.display());
+        option.long_help(help)
+    })
 }
 
 /// Runs the command, and returns the exit code of the process.
@@ -160,6 +173,12 @@ fn run(command: Command) -> Result<Exit, CliError> {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut shown, "tidegate", &mut script);
             output::line(String::from_utf8_lossy(&script).trim_end());
+            Ok(Exit::Done)
+        }
+        Command::MarkdownHelp => {
+            let command = with_variables_in_help(Arguments::command());
+            let options = clap_markdown::MarkdownOptions::new().show_footer(false);
+            output::line(&clap_markdown::help_markdown_command_custom(&command, &options));
             Ok(Exit::Done)
         }
         Command::Certs(arguments) => certs(&arguments),

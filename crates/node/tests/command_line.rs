@@ -207,7 +207,7 @@ fn a_policy_file_is_checked_line_by_line() {
     let warnings = stderr(&warned);
     let is_warning = |line: &&str| line.contains("warning: ") && line.contains("strict");
     assert_eq!(warnings.lines().filter(is_warning).count(), 1, "{warnings}");
-    let wrong = check("[[policy]]\nname = \"a\"\nkey = 7\n");
+    let wrong = check("[[policy]]\nname = \"a\"\nkey = [[]]\n");
     assert_eq!(code(&wrong), Some(2));
     let text = String::from_utf8_lossy(&wrong.stdout).into_owned();
     let begin = format!("{}:", file.display());

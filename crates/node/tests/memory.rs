@@ -8,10 +8,10 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     check::{CheckSubject, CheckTicket, Purpose},
     engine::{CheckPlan, Completion, Engine, EngineSettings, StoreAnswer, StoreCall, StoreRequest},
-    escrow::{RegionWeights, Regions},
     guard::OneThread,
     ids::{Boot, NodeId, RegionNumber, Secret, Session, StoreEpoch},
     policy::PolicySet,
+    region_weights::{RegionWeights, Regions},
     store::{Counts, EpochTag, OperationReply, RecordTable, StoreCommand, StoreReply, Work},
     time::{ClusterTime, MonoTime, StoreTime},
 };

@@ -4,12 +4,13 @@ use std::{
     error::Error,
     ffi::OsStr,
     fs,
-    io::{self, IsTerminal, Write},
-    path::Path,
+    io::{self, Write},
+    path::{Path, PathBuf},
     process::ExitCode,
     thread,
 };
 
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 /// How often progress is printed to a log, in runs.
@@ -35,12 +36,21 @@ pub fn json_line(result: &impl Serialize) -> String {
     serde_json::to_string(result).expect("numbers and names can always be written as JSON") + "\n"
 }
 
-/// Prints now and then how many runs are done. On a terminal, each line replaces the one before.
-pub fn print_count(done: u64, total: u64, what: &str) {
-    let is_terminal = io::stderr().is_terminal();
-    if is_terminal || done.is_multiple_of(PROGRESS) || done == total {
-        let end = if is_terminal && done < total { '\r' } else { '\n' };
-        print_error(&format!("{done} of {total} {what}{end}"));
+/// Returns a function that shows "`done` of `total` `what`": as a bar on a terminal, and as occasional lines in a log.
+pub fn progress_reporter() -> impl Fn(u64, u64, &str) {
+    let style = ProgressStyle::with_template("{bar:30} {msg}, {eta} left");
+    let bar = ProgressBar::no_length().with_style(style.expect("the template is valid"));
+    move |done, total, what| {
+        let message = format!("{done} of {total} {what}");
+        if done == total {
+            bar.finish_and_clear();
+        }
+        if done == total || (bar.is_hidden() && done.is_multiple_of(PROGRESS)) {
+            return print_error(&format!("{message}\n"));
+        }
+        bar.set_length(total);
+        bar.set_position(done);
+        bar.set_message(message);
     }
 }
 
@@ -60,9 +70,19 @@ pub fn quoted(argument: impl AsRef<OsStr>) -> String {
     }
 }
 
+/// A result could not be written.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum OutputError {
+    #[error("{path}: {error}")]
+    File { path: PathBuf, error: io::Error },
+    #[error("stdout: {0}")]
+    Stdout(io::Error),
+}
+
 /// Writes a file; an error names it.
-pub fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
+pub fn write(path: &Path, text: &str) -> Result<(), OutputError> {
+    fs::write(path, text).map_err(|error| OutputError::File { path: path.into(), error })
 }
 
 /// Prints to stderr; if that fails, nothing can be done.
@@ -71,9 +91,9 @@ pub fn print_error(text: &str) {
 }
 
 /// Prints to stdout, and nothing else does. A closed stdout is no error.
-pub fn print(text: &str) -> Result<(), String> {
+pub fn print(text: &str) -> Result<(), OutputError> {
     match io::stdout().lock().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("stdout: {error}")),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(OutputError::Stdout(error)),
         _ => Ok(()),
     }
 }

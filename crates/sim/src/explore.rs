@@ -8,10 +8,12 @@ use std::{collections::BTreeMap, fmt, ops::Range};
 use serde::Serialize;
 
 use crate::{
-    parallel::{catch_panic, for_each},
+    TooManyWindowsError,
+    parallel::{Panic, catch_panic, for_each},
     rare::{Occurrences, RareState},
     report::RunReport,
     run,
+    scenario::ScenarioError,
     source::ScenarioSource,
     swarm::{FaultKind, names},
     table::percent,
@@ -85,16 +87,27 @@ pub struct Exploration {
     pub failures: Vec<FailedSeed>,
 }
 
+/// A run ended without a report.
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error(transparent)]
+    Scenario(#[from] ScenarioError),
+    #[error(transparent)]
+    TooLarge(#[from] TooManyWindowsError),
+    #[error(transparent)]
+    Panic(#[from] Panic),
+}
+
 /// One seed's run.
 struct SeedResult {
     kinds: Vec<FaultKind>,
-    report: Result<RunReport, String>,
+    report: Result<RunReport, RunError>,
 }
 
 /// Runs one seed; an error says why there is no report.
-fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> Result<RunReport, String> {
-    let scenario = source.scenario_with(seed, kinds).map_err(|error| error.to_string())?;
-    catch_panic(|| run(&scenario, seed))?.map_err(|error| error.to_string())
+fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> Result<RunReport, RunError> {
+    let scenario = source.scenario_with(seed, kinds)?;
+    Ok(catch_panic(|| run(&scenario, seed))??)
 }
 
 /// Runs every seed on `jobs` threads. `progress` receives how many are done and how many of them failed.
@@ -176,7 +189,7 @@ impl Exploration {
             }
             Err(why) => {
                 *self.violations.entry("panic".to_owned()).or_default() += 1;
-                (None, vec![why.clone()])
+                (None, vec![why.to_string()])
             }
         };
         self.failed += 1;

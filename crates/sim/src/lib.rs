@@ -6,7 +6,7 @@
 //!
 //! [`run`] is the entry point. [`scenario`] is the input of a run, [`report`] its result, [`simulation`] the run
 //! itself, `checker` the properties that must hold. [`chaos`] tests a policy file against faults, and [`page`]
-//! shows results with charts.
+//! renders the results.
 //!
 //! How to write a scenario and read a report is described in `docs/reference/simulator.md`.
 
@@ -28,7 +28,6 @@ mod node;
 pub mod outcomes;
 pub mod page;
 pub mod parallel;
-mod pool;
 pub mod queue;
 pub mod rare;
 pub mod report;
@@ -40,7 +39,6 @@ mod store;
 mod subjects;
 pub mod swarm;
 pub mod table;
-pub mod timeline;
 pub mod topology;
 mod trace;
 pub mod workload;

@@ -16,8 +16,8 @@ use serde::Serialize;
 use tidegate_sim::{
     chaos::{ChaosTest, Fault},
     console::{
-        CommandResult, exit_code, json_line, print, print_count, print_error, quoted, threads,
-        write,
+        CommandResult, exit_code, json_line, print, print_error, progress_reporter, quoted,
+        threads, write,
     },
     explain,
     explain::{ExplainError, Explanation, check_caller},
@@ -67,7 +67,7 @@ struct Run {
 /// Where a result goes.
 #[derive(Debug, Args)]
 struct Out {
-    /// Also write the report to this file: .html with charts, .json, or otherwise Markdown. Can be repeated.
+    /// Also write the report to this file: .html, .json, or otherwise Markdown. Can be repeated.
     #[arg(long, value_name = "PATH")]
     report: Vec<PathBuf>,
     /// Write the result as JSON to this file. Without a path, print it instead of the report.
@@ -144,12 +144,12 @@ fn main() -> ExitCode {
     exit_code("tidegate-sim", outcome)
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, String> {
+fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
     let wanted = "write the first seed and the one after the last, such as 0..200";
     let (first, end) = text.split_once("..").ok_or(wanted)?;
     let number = |part: &str| part.parse::<u64>().map_err(|_| wanted);
     let range = number(first)?..number(end)?;
-    if range.is_empty() { Err("there is no seed in this range".into()) } else { Ok(range) }
+    if range.is_empty() { Err("there is no seed in this range") } else { Ok(range) }
 }
 
 fn run_command(scenario: &Path, seed: u64) -> String {
@@ -173,11 +173,10 @@ fn simulate(arguments: &Run) -> CommandResult {
         let nothing = "`--drawn` is for swarms only: a scenario is not drawn from a seed";
         write(path, &source.drawn(seed).ok_or(nothing)?.text)?;
     }
-    let mut scenario = source.scenario(seed)?.into_owned();
+    let scenario = source.scenario(seed)?;
     warn_of_skipped_lines(&scenario);
     arguments.out.check_caller(&scenario)?;
 
-    scenario.has_timeline = arguments.out.has_charts();
     let report = run(&scenario, seed)
         .map_err(|error| format!("{}: {error}", arguments.scenario.display()))?;
     let command = run_command(&arguments.scenario, seed);
@@ -193,7 +192,8 @@ fn run_chaos(arguments: &Chaos) -> CommandResult {
     warn_of_skipped_lines(&test.variants[0].scenario);
     arguments.out.check_caller(&test.variants[0].scenario)?;
 
-    let progress = |done, total| print_count(done, total, "runs");
+    let show_progress = progress_reporter();
+    let progress = move |done, total| show_progress(done, total, "runs");
     let report = test.run(&arguments.base_command(), threads(arguments.jobs), progress)?;
 
     let case = report.case_to_explain().ok_or("there is no seed to run; choose a smaller seed")?;
@@ -222,7 +222,6 @@ impl Chaos {
         }
 
         for scenario in test.variants.iter_mut().map(|variant| &mut variant.scenario) {
-            scenario.has_timeline = self.out.has_charts();
             for expectation in &self.expect {
                 scenario.expect.set(expectation).map_err(|error| format!("--expect: {error}"))?;
             }
@@ -246,11 +245,6 @@ fn ending(path: &Path) -> String {
 }
 
 impl Out {
-    /// Whether a report needs series over time.
-    fn has_charts(&self) -> bool {
-        self.report.iter().any(|path| matches!(&*ending(path), "html" | "json"))
-    }
-
     /// Rejects an unknown caller before any time is spent on simulation.
     fn check_caller(&self, scenario: &Scenario) -> Result<(), ExplainError> {
         self.explain.iter().flatten().try_for_each(|caller| check_caller(scenario, caller))
@@ -265,7 +259,11 @@ impl Out {
     }
 
     /// Prints the result, and writes the requested files.
-    fn emit(&self, mut page: Page, output: &JsonOutput<'_, impl Serialize>) -> Result<(), String> {
+    fn emit(
+        &self,
+        mut page: Page,
+        output: &JsonOutput<'_, impl Serialize>,
+    ) -> Result<(), Box<dyn Error>> {
         if let Some(explanation) = &output.explanation {
             page = page.with_explanation(explanation);
         }
@@ -283,11 +281,11 @@ impl Out {
             }
         }
         match &self.json {
-            Some(None) => return print(&json),
+            Some(None) => return Ok(print(&json)?),
             Some(Some(path)) => write(path, &json)?,
             None => {}
         }
-        print(&markdown)
+        Ok(print(&markdown)?)
     }
 }
 
@@ -299,8 +297,9 @@ fn explore_seeds(arguments: &Explore) -> CommandResult {
     let jobs = threads(arguments.jobs);
     let replay = |seed| run_command(&arguments.scenario, seed);
     let total = arguments.seeds.end - arguments.seeds.start;
+    let show_progress = progress_reporter();
     let result = explore(&source, arguments.seeds.clone(), jobs, &replay, |done, failed| {
-        print_count(done, total, &format!("seeds, {failed} failed"));
+        show_progress(done, total, &format!("seeds, {failed} failed"));
     });
     print(&if arguments.json { json_line(&result) } else { result.to_string() })?;
     let missing = if arguments.require_rare_states { result.never_reached() } else { Vec::new() };

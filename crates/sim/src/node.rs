@@ -3,9 +3,9 @@
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, Purpose, WaitingRoom},
     engine::{CheckPlan, Engine, EngineSettings},
-    escrow::Regions,
     ids::{Boot, NodeId, Session},
     policy::{ATTRIBUTES_MAX, PolicySet},
+    region_weights::Regions,
     time::{ClusterTime, Micros, MonoTime},
 };
 

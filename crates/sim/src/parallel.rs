@@ -39,12 +39,19 @@ pub fn for_each<T: Send>(
     });
 }
 
+/// A caught panic.
+#[derive(Debug, thiserror::Error)]
+#[error("panicked: {}", payload.as_deref().unwrap_or("without a message"))]
+pub struct Panic {
+    payload: Option<String>,
+}
+
 /// Runs a function; a panic in it becomes an error with its message.
-pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, Panic> {
     // Everything that a panic leaves behind is dropped with it.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        format!("panicked: {}", text.unwrap_or("without a message"))
+        Panic { payload: text.map(String::from) }
     })
 }

@@ -11,7 +11,6 @@ use crate::{
     outcomes::CallerGroup,
     rare::RareState,
     scenario::Expectations,
-    timeline::Timeline,
 };
 
 /// The outcomes of one region's requests.
@@ -170,9 +169,6 @@ pub struct RunReport {
     pub expect: Expectations,
     /// The scenario's expectations that the run has missed.
     pub missed: Vec<MissedExpectation>,
-    /// The run over time, if it was recorded.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub timeline: Option<Timeline>,
     /// The results of the checkers.
     pub checkers: Vec<CheckerReport>,
     /// Every limit of the policy file, in file order.

@@ -2,27 +2,24 @@
 
 use std::fmt;
 
+use comfy_table::{CellAlignment, Table, presets};
+
 /// A table whose columns are as wide as their widest cell, in Markdown.
 pub fn table(
     f: &mut fmt::Formatter<'_>,
     head: &[&str],
     rows: impl Iterator<Item = Vec<String>>,
 ) -> fmt::Result {
-    let head = head.iter().map(ToString::to_string).collect();
-    let mut rows: Vec<Vec<String>> = [head].into_iter().chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: Vec<usize> = (0..rows[0].len()).filter_map(width).collect();
-    // Names are aligned to the left, and numbers to the right.
-    let rules = widths[1..].iter().map(|width| "-".repeat(width - 1) + ":");
-    rows.insert(1, ["-".repeat(widths[0])].into_iter().chain(rules).collect());
-    for row in &rows {
-        write!(f, "| {:<width$} |", row[0], width = widths[0])?;
-        for (cell, width) in row.iter().zip(&widths).skip(1) {
-            write!(f, " {cell:>width$} |")?;
-        }
-        writeln!(f)?;
+    let mut table = Table::new();
+    table.load_style(presets::ASCII_MARKDOWN).set_header(head).add_rows(rows);
+    for column in table.column_iter_mut().skip(1) {
+        column.set_cell_alignment(CellAlignment::Right);
     }
-    Ok(())
+
+    // The preset's delimiter row lacks the colons that right-align every column but the first when rendered.
+    let mut lines: Vec<_> = table.lines().collect();
+    lines[1] = lines[1].replace("--|", ": |").replace("|-", "| ").replacen(':', "-", 1);
+    writeln!(f, "{}", lines.join("\n"))
 }
 
 /// A number of percent, as people read it.

@@ -1,11 +1,11 @@
 //! The topology: regions, their nodes, and the distances between them.
 
 use tidegate_core::{
-    escrow::RegionWeights,
     ids::{NodeId, RegionName, RegionNumber},
+    region_weights::RegionWeights,
     time::Micros,
-    wan::typical_round_trip,
 };
+use tidegate_model::latency::typical_round_trip;
 
 use crate::queue::SimTime;
 

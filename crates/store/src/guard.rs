@@ -16,7 +16,7 @@ use std::{
 use parking_lot::Mutex;
 use rand::Rng;
 use tidegate_core::{
-    breaker::{BreakerState, BreakerTransition, TripReason},
+    store_guard::breaker::{BreakerState, BreakerTransition, TripReason},
     store_guard::{
         CallAdmission, CallAdmissionSettings, CallAdmissionStatus, CallPermit, CallPriority,
         StoreFailure,
@@ -274,7 +274,7 @@ impl Drop for Permit {
 mod tests {
     use futures_util::FutureExt as _;
     use rand::{SeedableRng, rngs::StdRng};
-    use tidegate_core::{breaker, store_guard::CallPriority::FailsClosed};
+    use tidegate_core::{store_guard::CallPriority::FailsClosed, store_guard::breaker};
 
     use super::*;
 

@@ -24,8 +24,8 @@ pub use memory::MemoryStore;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use redis::fuzz_reply;
 pub use redis::{
-    LuaScript, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl, ServerFindings,
-    SideConnection, StaticScript, hash_tag,
+    LoginError, LoginFileError, LuaScript, RedisSettings, RedisStore, RedisTlsConnector, RedisUrl,
+    ServerFindings, SideConnection, StaticScript, UrlError, hash_tag,
 };
 pub use throttled_log::ThrottledLog;
 pub use warning::StoreWarning;

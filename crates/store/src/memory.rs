@@ -5,8 +5,6 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
-    PrefetchStep,
-    check::CheckLimits,
     ids::{Caller, Key, LimitId, StoreEpoch},
     store::{
         IdempotencyRecord, Operation, PageRequest, Record, RecordPage, RecordTable, Records,
@@ -106,13 +104,6 @@ impl MemoryStore {
     /// The epoch of its records.
     pub const fn epoch(&self) -> StoreEpoch {
         self.epoch
-    }
-
-    /// Prefetches the records of checks whose commands follow soon.
-    pub fn prefetch(&self, checks: &[CheckLimits], step: PrefetchStep) {
-        for key in checks.iter().flat_map(CheckLimits::keys) {
-            self.shards[shard_of(key)].lock().prefetch(key, step);
-        }
     }
 
     /// Carries out one command.

@@ -293,16 +293,21 @@ pub fn validity(der: &[u8]) -> Result<Validity, CertsError> {
     })
 }
 
+/// PEM text does not contain a certificate chain.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    /// It has no certificate section.
+    #[error("there is no `BEGIN CERTIFICATE` in it")]
+    NoCertificate,
+    /// A section is malformed.
+    #[error(transparent)]
+    Malformed(#[from] rustls::pki_types::pem::Error),
+}
+
 /// The certificates in a PEM text; at least one.
-pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(certificates) if certificates.is_empty() => {
-            Err("there is no `BEGIN CERTIFICATE` in it".into())
-        }
-        Ok(certificates) => Ok(certificates),
-        Err(error) => Err(error.to_string()),
-    }
+pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()?;
+    if chain.is_empty() { Err(PemError::NoCertificate) } else { Ok(chain) }
 }
 
 fn parse_uri(uri: &str) -> Result<Subject, CertsError> {

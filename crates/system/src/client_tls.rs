@@ -1,7 +1,8 @@
 //! TLS for the connections that a node opens over TCP: to Redis, PostgreSQL and gRPC servers.
 
 use std::{
-    fmt, fs,
+    error::Error,
+    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -32,12 +33,22 @@ pub struct ClientTls {
     pub variables: [&'static str; 3],
 }
 
+/// A TLS client could not be configured.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ClientTlsError {
+    #[error("{setting}: `{path}` cannot be used: {error}")]
+    File { setting: &'static str, path: PathBuf, error: Box<dyn Error + Send + Sync> },
+    #[error(transparent)]
+    Rustls(#[from] rustls::Error),
+}
+
 /// Reads the authorities, the certificate and the key.
 ///
 /// # Errors
 ///
-/// A sentence that names the setting and its file.
-pub fn tls_config(tls: &ClientTls) -> Result<ClientConfig, String> {
+/// A file is unreadable or invalid.
+pub fn tls_config(tls: &ClientTls) -> Result<ClientConfig, ClientTlsError> {
     tls_config_with(tls, Arc::new(ServerVerifier::read(tls)?))
 }
 
@@ -45,34 +56,40 @@ pub fn tls_config(tls: &ClientTls) -> Result<ClientConfig, String> {
 pub fn tls_config_with(
     tls: &ClientTls,
     verifier: Arc<ServerVerifier>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, ClientTlsError> {
     let [_, cert_name, key_name] = tls.variables;
     let config = ClientConfig::builder_with_provider(certs::crypto_provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
+        .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     Ok(match &tls.client {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
             let secret = PrivateKeyDer::from_pem_slice(&read(key_name, key)?);
-            let secret = secret.map_err(|error| wrong(key_name, key, &error))?;
+            let secret = secret.map_err(|error| unusable(key_name, key, error))?;
             let config = config.with_client_auth_cert(certificates(cert_name, cert)?, secret);
-            config.map_err(|error| wrong(key_name, key, &error))?
+            config.map_err(|error| unusable(key_name, key, error))?
         }
     })
 }
 
-fn wrong(setting: &str, path: &Path, why: &dyn fmt::Display) -> String {
-    format!("{setting}: `{}` cannot be used: {why}", path.display())
+fn unusable(
+    setting: &'static str,
+    path: &Path,
+    error: impl Error + Send + Sync + 'static,
+) -> ClientTlsError {
+    ClientTlsError::File { setting, path: path.into(), error: error.into() }
 }
 
-fn read(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| wrong(setting, path, &error))
+fn read(setting: &'static str, path: &Path) -> Result<Vec<u8>, ClientTlsError> {
+    fs::read(path).map_err(|error| unusable(setting, path, error))
 }
 
-fn certificates(setting: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    certs::certificates(&read(setting, path)?).map_err(|error| wrong(setting, path, &error))
+fn certificates(
+    setting: &'static str,
+    path: &Path,
+) -> Result<Vec<CertificateDer<'static>>, ClientTlsError> {
+    certs::certificates(&read(setting, path)?).map_err(|error| unusable(setting, path, error))
 }
 
 /// Verifies a server's certificate: an authority has signed it, or it is itself in the file of authorities (certificate
@@ -91,13 +108,15 @@ pub struct ServerVerifier {
 
 impl ServerVerifier {
     /// Reads the authorities.
-    pub fn read(tls: &ClientTls) -> Result<Self, String> {
+    pub fn read(tls: &ClientTls) -> Result<Self, ClientTlsError> {
         let [setting, ..] = tls.variables;
         let (mut authorities, mut pinned) = (RootCertStore::empty(), Vec::new());
         if let Some(path) = &tls.ca {
             pinned = certificates(setting, path)?;
             for authority in &pinned {
-                authorities.add(authority.clone()).map_err(|error| wrong(setting, path, &error))?;
+                authorities
+                    .add(authority.clone())
+                    .map_err(|error| unusable(setting, path, error))?;
             }
         } else {
             authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

@@ -7,6 +7,8 @@ pub mod client_tls;
 pub mod clock;
 pub mod file_watch;
 pub mod files;
+#[cfg(feature = "grpc")]
+pub mod grpc_client;
 pub mod guard;
 pub mod log_throttle;
 pub mod reload_state;

@@ -1,5 +1,7 @@
 //! Reloads files, and keeps whether the last attempt was rejected, for operators who do not read the log.
 
+use std::fmt::Display;
+
 use parking_lot::Mutex;
 use tokio::{sync::watch, task};
 use tracing::{error, info};
@@ -33,7 +35,7 @@ impl ReloadState {
     }
 
     /// Records and logs a reload: whether it has changed anything, or its mistakes.
-    pub fn record(&self, result: &Result<bool, String>) {
+    pub fn record(&self, result: &Result<bool, impl Display>) {
         match result {
             Ok(has_changed) => {
                 if *has_changed {
@@ -43,7 +45,7 @@ impl ReloadState {
             }
             Err(error) => {
                 error!("{} not reloaded, the old ones stay in force: {error}", self.what);
-                self.reject(error);
+                self.reject(&error.to_string());
             }
         }
     }

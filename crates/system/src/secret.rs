@@ -4,7 +4,7 @@ use std::{
     fmt::{self, Write},
     fs::File,
     hint::black_box,
-    io::Read,
+    io::{self, Read},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -19,6 +19,34 @@ const BYTES_MIN: usize = 16;
 /// The most hexadecimal digits of a secret.
 const DIGITS_MAX: usize = 128;
 
+/// The content of a secret file or token file is invalid. The message never includes that content.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidSecret {
+    #[error("is empty")]
+    Empty,
+    #[error("has {0} bytes, at least {BYTES_MIN} are needed")]
+    TooShort(usize),
+    #[error("has more than {BYTES_MAX} bytes")]
+    TooLong,
+    #[error("has {0} hexadecimal digits, not 32 to {DIGITS_MAX}")]
+    HexLength(usize),
+    #[error("has a comment, but every line must be a token")]
+    Comment,
+    #[error("has characters that do not fit into a header")]
+    NotPrintable,
+}
+
+/// A secret file or token file could not be loaded.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SecretFileError {
+    #[error("{path} cannot be read: {error}")]
+    Read { path: PathBuf, error: io::Error },
+    #[error("{path} {error}: write one with: openssl rand -hex 32")]
+    Invalid { path: PathBuf, error: InvalidSecret },
+}
+
 /// The admin token or the service token. It is never logged.
 ///
 /// Its file has one accepted value per line, so that the old and the new one both work during a rotation. Clones share
@@ -31,12 +59,12 @@ pub struct BearerToken {
 
 impl BearerToken {
     /// Reads a token file; the error says what is wrong with it.
-    pub fn read(file: &Path) -> Result<Self, String> {
+    pub fn read(file: &Path) -> Result<Self, SecretFileError> {
         Ok(Self { file: Some(file.into()), ..read_file(file, Self::from_bytes)? })
     }
 
     /// Parses the content of a token file. Each line must be as long as a secret, and valid in a header.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidSecret> {
         Ok(Self { accepted: Arc::new(RwLock::new(parse_tokens(bytes)?)), file: None })
     }
 
@@ -46,7 +74,7 @@ impl BearerToken {
     }
 
     /// Reads the file again, and returns whether it has changed. After an error, the previous values stay valid.
-    pub fn reload(&self) -> Result<bool, String> {
+    pub fn reload(&self) -> Result<bool, SecretFileError> {
         let Some(file) = &self.file else { return Ok(false) };
         let tokens = read_file(file, parse_tokens)?;
 
@@ -72,24 +100,24 @@ impl BearerToken {
     }
 }
 
-fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSecret> {
     // Reading stops here, so the last token may be truncated.
     if bytes.len() > BYTES_MAX {
-        return Err(format!("has more than {BYTES_MAX} bytes"));
+        return Err(InvalidSecret::TooLong);
     }
     let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
     if lines.is_empty() {
-        return Err("is empty".into());
+        return Err(InvalidSecret::Empty);
     }
 
     for line in &lines {
         // Otherwise a token that was commented out would still work, with a `#` in front.
         if lines.len() > 1 && line.starts_with(b"#") {
-            return Err("has a comment, but every line must be a token".into());
+            return Err(InvalidSecret::Comment);
         }
         if !strong_secret(line)?.iter().all(u8::is_ascii_graphic) {
-            return Err("has characters that do not fit into a header".into());
+            return Err(InvalidSecret::NotPrintable);
         }
     }
     Ok(lines.into_iter().map(<[u8]>::to_vec).collect())
@@ -112,40 +140,40 @@ impl fmt::Debug for BearerToken {
 }
 
 /// Reads the secret that hashes callers from a file; the error says what is wrong with it.
-pub fn read(file: &Path) -> Result<Secret, String> {
+pub fn read(file: &Path) -> Result<Secret, SecretFileError> {
     read_file(file, from_bytes)
 }
 
-fn read_file<T>(file: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
+fn read_file<T>(
+    file: &Path,
+    parse: fn(&[u8]) -> Result<T, InvalidSecret>,
+) -> Result<T, SecretFileError> {
     let mut bytes = Vec::new();
     // One byte more shows that the file is too long.
     File::open(file)
         .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
-    let remedy = "write one with: openssl rand -hex 32";
-    parse(&bytes).map_err(|wrong| format!("{} {wrong}: {remedy}", file.display()))
+        .map_err(|error| SecretFileError::Read { path: file.into(), error })?;
+    parse(&bytes).map_err(|error| SecretFileError::Invalid { path: file.into(), error })
 }
 
 /// The content of a secret file without the white space around it, if it is long enough: 32 to 128 hexadecimal digits,
 /// or 16 bytes or more of another kind.
-fn strong_secret(bytes: &[u8]) -> Result<&[u8], String> {
+fn strong_secret(bytes: &[u8]) -> Result<&[u8], InvalidSecret> {
     let bytes = bytes.trim_ascii();
     let is_hex = bytes.iter().all(u8::is_ascii_hexdigit);
     match bytes.len() {
-        0 => Err("is empty".into()),
-        length if length > BYTES_MAX => Err(format!("has more than {BYTES_MAX} bytes")),
+        0 => Err(InvalidSecret::Empty),
+        length if length > BYTES_MAX => Err(InvalidSecret::TooLong),
         length if is_hex && !(2 * BYTES_MIN..=DIGITS_MAX).contains(&length) => {
-            Err(format!("has {length} hexadecimal digits, not 32 to {DIGITS_MAX}"))
+            Err(InvalidSecret::HexLength(length))
         }
-        length if length < BYTES_MIN => {
-            Err(format!("has {length} bytes, at least {BYTES_MIN} are needed"))
-        }
+        length if length < BYTES_MIN => Err(InvalidSecret::TooShort(length)),
         _ => Ok(bytes),
     }
 }
 
 /// Makes the key that callers are hashed with from the content of a secret file.
-fn from_bytes(bytes: &[u8]) -> Result<Secret, String> {
+fn from_bytes(bytes: &[u8]) -> Result<Secret, InvalidSecret> {
     let bytes = strong_secret(bytes)?;
     let is_hex = bytes.iter().all(u8::is_ascii_hexdigit);
     let mut text = String::new();

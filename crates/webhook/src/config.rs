@@ -24,8 +24,6 @@ pub struct WebhookConfig {
     pub drops_oldest: bool,
     /// How long a delivery may wait before it fails.
     pub age_max: Duration,
-    /// How long a delivery is remembered.
-    pub remember: Duration,
     /// How long the receiver may take to answer.
     pub timeout: Duration,
     /// How often the receiver may reject a delivery before it fails.

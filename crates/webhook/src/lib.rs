@@ -5,7 +5,7 @@
 //!
 //! [`Notifier`] sends Tidegate's own events, with the same signatures.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, error::Error, path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use axum::http::HeaderMap;
@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use http_body_util::Full;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use parking_lot::Mutex;
-use tidegate_client::{Certificates, Connector};
+use tidegate_client::{Certificates, internal::Connector};
 use tidegate_core::time::MonoTime;
 use tidegate_limiter::{
     Limiter,
@@ -38,6 +38,7 @@ use signature::SenderKeys;
 pub use config::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
 pub use notifier::{Notifier, NotifyConfig};
 pub use queue::{Admission, FailedDelivery, QueueStatus};
+pub use signature::{SecretsError, SignatureError};
 pub use status::SenderStatus;
 
 mod config;
@@ -94,17 +95,33 @@ pub struct Sender {
 #[derive(Debug)]
 pub enum WebhookError {
     /// Its signature, its time or its id is wrong.
-    Invalid(String),
+    Invalid(SignatureError),
     /// Redis has not confirmed it.
     StoreUnavailable,
 }
 
+/// Webhooks or notifications could not be set up, or their secrets could not be reloaded.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum WebhookSetupError {
+    #[error("{path} (`{setting}`) {error}")]
+    Secrets { path: PathBuf, setting: &'static str, error: SecretsError },
+    #[error("{setting}: {error}")]
+    Receiver { setting: String, error: Box<dyn Error + Send + Sync> },
+    #[error("webhooks wait in Redis: set `store.kind = \"redis\"`")]
+    RequiresRedis,
+    #[error(transparent)]
+    Panicked(#[from] task::JoinError),
+}
+
 impl Sender {
-    fn new(config: &SenderConfig) -> Result<Self, String> {
+    fn new(config: &SenderConfig) -> Result<Self, WebhookSetupError> {
         let connector =
             Connector::new(&config.deliver_to, &Certificates { ca: None, client: None });
-        let connector = connector
-            .map_err(|error| format!("webhook.sender.{}.deliver_to: {error}", config.name))?;
+        let connector = connector.map_err(|error| WebhookSetupError::Receiver {
+            setting: format!("webhook.sender.{}.deliver_to", config.name),
+            error: error.into(),
+        })?;
         Ok(Self {
             config: config.clone(),
             keys: ArcSwap::from_pointee(SenderKeys::read(
@@ -141,7 +158,7 @@ impl Sender {
             let (scheme, path) = (*scheme, secrets_file.clone());
             let read =
                 task::spawn_blocking(move || SenderKeys::read(scheme, &path, "secrets_file")).await;
-            let stored = read.unwrap_or_else(|panic| Err(panic.to_string())).map(|keys| {
+            let stored = read.unwrap_or_else(|panic| Err(panic.into())).map(|keys| {
                 let count = keys.count();
                 self.keys.store(keys.into());
                 count
@@ -155,13 +172,13 @@ impl Sender {
                     );
                 }
             }
-            *self.keys_error.lock() = stored.err();
+            *self.keys_error.lock() = stored.err().map(|error| error.to_string());
         }
     }
 }
 
 /// Reads the files that the settings name. The error says what is wrong with the first.
-pub fn check_files(config: &WebhookConfig) -> Result<(), String> {
+pub fn check_files(config: &WebhookConfig) -> Result<(), WebhookSetupError> {
     config.senders.iter().try_for_each(|sender| Sender::new(sender).map(drop))
 }
 
@@ -187,9 +204,9 @@ impl Webhooks {
         config: &WebhookConfig,
         node: &LimiterConfig,
         limiter: &Limiter,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, WebhookSetupError> {
         let StoreBackend::Redis(redis) = &node.store else {
-            return Err("webhooks wait in Redis: set `store.kind = \"redis\"`".into());
+            return Err(WebhookSetupError::RequiresRedis);
         };
         let (store, clock) = (limiter.store(), limiter.clock());
         Ok(Self {

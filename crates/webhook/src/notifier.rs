@@ -7,15 +7,15 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use axum::http::{HeaderValue, Request, Uri, header::CONTENT_TYPE};
+use axum::http::{HeaderValue, Request, StatusCode, Uri, header::CONTENT_TYPE};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use parking_lot::Mutex;
-use tidegate_client::{Certificates, Connector};
+use tidegate_client::{Certificates, internal::Connector};
 use tidegate_core::time::{ClusterTime, Micros};
-use tidegate_limiter::{Limiter, ThresholdEvent, telemetry::MetricsSample};
+use tidegate_limiter::{Limiter, internal::ThresholdEvent, telemetry::MetricsSample};
 use tidegate_store::directory::LeasedEvent;
 use tidegate_system::{clock, file_watch::FileWatch, log_throttle::LogThrottle};
 use tokio::{
@@ -25,7 +25,7 @@ use tokio::{
 use tracing::{error, warn};
 
 use crate::{
-    SignatureScheme,
+    SignatureScheme, WebhookSetupError,
     delivery::{ANSWER_BYTES_MAX, root_cause},
     signature::SenderKeys,
 };
@@ -53,9 +53,20 @@ pub struct NotifyConfig {
 }
 
 impl NotifyConfig {
-    fn keys(&self) -> Result<SenderKeys, String> {
+    fn keys(&self) -> Result<SenderKeys, WebhookSetupError> {
         SenderKeys::read(SignatureScheme::Standard, &self.secret_file, "notify.secret_file")
     }
+}
+
+/// An attempt to deliver an event failed.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error("{}", root_cause(.0))]
+    Transport(#[from] hyper_util::client::legacy::Error),
+    #[error("the receiver has answered {0}")]
+    Status(StatusCode),
+    #[error("no answer within {TIMEOUT:?}")]
+    Timeout,
 }
 
 /// Delivers events. All nodes of a region share one queue.
@@ -81,9 +92,12 @@ impl Notifier {
     /// # Errors
     ///
     /// What is wrong with their file, or with the URL.
-    pub fn new(config: &NotifyConfig) -> Result<Self, String> {
+    pub fn new(config: &NotifyConfig) -> Result<Self, WebhookSetupError> {
         let connector = Connector::new(&config.url, &Certificates { ca: None, client: None });
-        let connector = connector.map_err(|error| format!("notify.url: {error}"))?;
+        let connector = connector.map_err(|error| WebhookSetupError::Receiver {
+            setting: "notify.url".into(),
+            error: error.into(),
+        })?;
         Ok(Self {
             config: config.clone(),
             keys: ArcSwap::from_pointee(config.keys()?),
@@ -157,10 +171,7 @@ impl Notifier {
                 failure => {
                     let why = failure.ok().and_then(Result::err);
                     self.failed.fetch_add(1, Relaxed);
-                    self.note_failure(
-                        limiter,
-                        why.unwrap_or_else(|| format!("no answer within {TIMEOUT:?}")),
-                    );
+                    self.note_failure(limiter, why.unwrap_or(SendError::Timeout).to_string());
                     Some(age(&event).divided_by(4).clamp(RETRY.0, RETRY.1))
                 }
             },
@@ -170,7 +181,7 @@ impl Notifier {
         retry.is_none()
     }
 
-    async fn send(&self, event: &ThresholdEvent) -> Result<(), String> {
+    async fn send(&self, event: &ThresholdEvent) -> Result<(), SendError> {
         let body = serde_json::to_vec(event).expect("plain structures become JSON");
         let request = Request::post(&self.config.url).body(Full::from(body.clone()));
         let mut request = request.expect("the configuration has checked the URL");
@@ -181,14 +192,10 @@ impl Notifier {
             &body,
             clock::unix_time().as_secs(),
         );
-        let response = self.client.request(request).await.map_err(|error| root_cause(&error))?;
+        let response = self.client.request(request).await?;
         let status = response.status();
         let _read = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        if status.is_success() {
-            Ok(())
-        } else {
-            Err(format!("the receiver has answered {status}"))
-        }
+        if status.is_success() { Ok(()) } else { Err(SendError::Status(status)) }
     }
 
     fn note_failure(&self, limiter: &Limiter, why: String) {
@@ -205,8 +212,11 @@ impl Notifier {
             watch.changed().await;
             let config = self.config.clone();
             let read = task::spawn_blocking(move || config.keys()).await;
-            let stored = read.unwrap_or_else(|panic| Err(panic.to_string()));
-            let why = stored.map(|keys| self.keys.store(keys.into())).err();
+            let stored = read.unwrap_or_else(|panic| Err(panic.into()));
+            let why = stored
+                .map(|keys| self.keys.store(keys.into()))
+                .err()
+                .map(|error| error.to_string());
             why.iter()
                 .for_each(|why| error!("secrets not reloaded, the old ones stay in force: {why}"));
             *self.keys_error.lock() = why;

@@ -7,11 +7,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tidegate_core::store_guard::StoreFailure;
 use tidegate_store::{SideConnection, StaticScript, Store, StoreError};
+use utoipa::ToSchema;
 
 use crate::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
 
 /// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
 const IDS_MAX: u64 = 1_000_000;
+/// How long repeats of a delivery are dropped. The supported senders retry for about three days.
+const DEDUPLICATION_TTL: Duration = Duration::from_secs(5 * 86_400);
 /// The script's keys, after the prefix of the sender.
 const KEYS: [&str; 7] = ["waiting", "failed", "ids", "state", "reasons", "due", "progress"];
 
@@ -127,30 +130,33 @@ pub(super) struct AttemptEnd {
 }
 
 /// The queue of one sender, as all nodes share it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = WebhookQueue)]
 pub struct QueueStatus {
-    /// Deliveries that wait.
+    /// Pending deliveries.
     pub waiting: u64,
-    /// Deliveries that have failed, and are kept.
+    /// Failed deliveries that are being kept.
     pub failed: u64,
-    /// The bytes of both.
+    /// The total size of both.
     pub bytes: u64,
-    /// How long the first delivery has waited.
+    /// The age of the oldest pending delivery.
     pub oldest_ms: u64,
-    /// Why the last attempt has failed, if it has.
+    /// Why the last attempt failed, if it did.
+    #[schema(required)]
     pub error: Option<String>,
     /// The 10 newest failures.
     pub failures: Vec<FailedDelivery>,
-    /// Whether Redis writes an append-only file; `None` if it does not report that.
+    /// Whether Redis writes an append-only file, or null if it does not report that.
+    #[schema(required)]
     pub durable: Option<bool>,
 }
 
 /// A delivery that has failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FailedDelivery {
-    /// The sender's id of it.
+    /// The ID that the sender assigned.
     pub id: String,
-    /// Why it has failed.
+    /// Why it failed.
     pub reason: String,
     /// When, in milliseconds since 1970.
     pub at_ms: u64,
@@ -187,7 +193,7 @@ impl WebhookQueues {
         config: &WebhookConfig,
     ) -> Result<(Admission, u64), StoreError> {
         let Delivery { id, headers, body, .. } = delivery;
-        let bounds = [millis(config.remember), IDS_MAX, config.queue_max, config.queue_bytes_max];
+        let bounds = [millis(DEDUPLICATION_TTL), IDS_MAX, config.queue_max, config.queue_bytes_max];
         let fingerprint = delivery.fingerprint();
         let arguments = ("add", id, headers, body, &fingerprint, &bounds, config.drops_oldest);
         let (result, dropped): (String, _) = self.run(sender, arguments).await?;

@@ -1,6 +1,6 @@
 //! Verifies the signature of a delivery, and signs it anew for the receiver.
 
-use std::{fs, path::Path};
+use std::{fs, io, path::Path};
 
 use axum::http::{HeaderMap, HeaderValue};
 use base64::{
@@ -11,7 +11,7 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde::Deserialize;
 use sha2::Sha256;
 
-use crate::SignatureScheme;
+use crate::{SignatureScheme, WebhookSetupError};
 
 /// By how many seconds the time of a signature may differ from the node's clock.
 const CLOCK_DIFFERENCE_MAX: u64 = 300;
@@ -26,6 +26,38 @@ const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
 /// Decodes a secret whose padding is cut off. It ignores unused bits, as the libraries of senders do.
 const SECRET_BASE64: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
+
+/// A file of signing secrets is unusable. The message never includes a secret.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SecretsError {
+    #[error("cannot be read: {0}")]
+    Read(io::Error),
+    #[error("has a line that is not whsec_ and base64")]
+    Encoding,
+    #[error("must have 1 to {SECRETS_MAX} secrets, one a line")]
+    Count,
+}
+
+/// A delivery failed verification.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SignatureError {
+    #[error("the header {0} is missing")]
+    MissingHeader(&'static str),
+    #[error("the time of the signature is no number")]
+    InvalidTime,
+    #[error("the signature fits none of the sender's secrets")]
+    Mismatch,
+    #[error("the time of the signature is more than five minutes from this node's clock")]
+    Expired,
+    #[error("the body is no JSON object with an `id`")]
+    MissingId,
+    #[error("an id has 1 to {ID_BYTES_MAX} printable characters of ASCII")]
+    InvalidId,
+    #[error("the header {0} must not contain a dot")]
+    DotInId(&'static str),
+}
 
 /// The secrets of one sender. Each of them is valid.
 pub(super) struct SenderKeys {
@@ -47,14 +79,15 @@ impl SenderKeys {
     pub(super) fn read(
         scheme: SignatureScheme,
         path: &Path,
-        setting: &str,
-    ) -> Result<Self, String> {
-        let text = fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"));
-        text.and_then(|text| Self::parse(scheme, &text))
-            .map_err(|why| format!("{} (`{setting}`) {why}", path.display()))
+        setting: &'static str,
+    ) -> Result<Self, WebhookSetupError> {
+        fs::read_to_string(path)
+            .map_err(SecretsError::Read)
+            .and_then(|text| Self::parse(scheme, &text))
+            .map_err(|error| WebhookSetupError::Secrets { path: path.into(), setting, error })
     }
 
-    fn parse(scheme: SignatureScheme, text: &str) -> Result<Self, String> {
+    fn parse(scheme: SignatureScheme, text: &str) -> Result<Self, SecretsError> {
         let key = |secret: &str| {
             let bytes = match scheme {
                 SignatureScheme::Standard => SECRET_BASE64
@@ -62,15 +95,13 @@ impl SenderKeys {
                     .ok(),
                 SignatureScheme::GitHub | SignatureScheme::Stripe => Some(secret.into()),
             };
-            let bytes = bytes
-                .filter(|bytes| !bytes.is_empty())
-                .ok_or("has a line that is not whsec_ and base64")?;
+            let bytes = bytes.filter(|bytes| !bytes.is_empty()).ok_or(SecretsError::Encoding)?;
             Ok(Hmac::new_from_slice(&bytes).expect("HMAC takes a key of any length"))
         };
         let secrets = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let keys = secrets.map(key).collect::<Result<Vec<_>, String>>()?;
+        let keys = secrets.map(key).collect::<Result<Vec<_>, SecretsError>>()?;
         if !(1..=SECRETS_MAX).contains(&keys.len()) {
-            return Err(format!("must have 1 to {SECRETS_MAX} secrets, one a line"));
+            return Err(SecretsError::Count);
         }
         Ok(Self { scheme, keys })
     }
@@ -87,46 +118,40 @@ impl SenderKeys {
         headers: &HeaderMap,
         body: &[u8],
         now: u64,
-    ) -> Result<String, String> {
+    ) -> Result<String, SignatureError> {
         let SignatureClaim { time, prefix, signatures } = self.claim(headers)?;
         // The comparison takes the same time wherever the two differ.
         let is_valid = |mac: Hmac<Sha256>| {
             signatures.iter().any(|given| mac.clone().verify_slice(given).is_ok())
         };
         if !self.macs(&prefix, body).any(is_valid) {
-            return Err("the signature fits none of the sender's secrets".into());
+            return Err(SignatureError::Mismatch);
         }
         if time.is_some_and(|time| time.abs_diff(now) > CLOCK_DIFFERENCE_MAX) {
-            return Err(
-                "the time of the signature is more than five minutes from this node's clock".into(),
-            );
+            return Err(SignatureError::Expired);
         }
         let id = match self.scheme {
             SignatureScheme::Standard => header(headers, standard_names(headers)[0])?.to_owned(),
             SignatureScheme::GitHub => header(headers, "x-github-delivery")?.to_owned(),
-            SignatureScheme::Stripe => {
-                stripe_id(body).ok_or("the body is no JSON object with an `id`")?
-            }
+            SignatureScheme::Stripe => stripe_id(body).ok_or(SignatureError::MissingId)?,
         };
         if !(1..=ID_BYTES_MAX).contains(&id.len())
             || !id.bytes().all(|byte| byte.is_ascii_graphic())
         {
-            return Err(format!("an id has 1 to {ID_BYTES_MAX} printable characters of ASCII"));
+            return Err(SignatureError::InvalidId);
         }
         Ok(id)
     }
 
-    fn claim(&self, headers: &HeaderMap) -> Result<SignatureClaim, String> {
-        let seconds = |text: &str| {
-            text.parse().map_err(|_| "the time of the signature is no number".to_owned())
-        };
+    fn claim(&self, headers: &HeaderMap) -> Result<SignatureClaim, SignatureError> {
+        let seconds = |text: &str| text.parse().map_err(|_| SignatureError::InvalidTime);
         Ok(match self.scheme {
             SignatureScheme::Standard => {
                 let [id_name, time_name, signature_name] = standard_names(headers);
                 let (id, time) = (header(headers, id_name)?, header(headers, time_name)?);
                 // The signed text is `id.time.body`. With dots in the id, a part of an old body could pass as the time.
                 if id.contains('.') {
-                    return Err(format!("the header {id_name} must not contain a dot"));
+                    return Err(SignatureError::DotInId(id_name));
                 }
                 let entries = header(headers, signature_name)?.split(' ');
                 let signatures =
@@ -207,9 +232,9 @@ fn standard_names(headers: &HeaderMap) -> [&'static str; 3] {
     }
 }
 
-fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, String> {
+fn header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<&'a str, SignatureError> {
     let value = headers.get(name).and_then(|value| value.to_str().ok());
-    value.ok_or_else(|| format!("the header {name} is missing"))
+    value.ok_or(SignatureError::MissingHeader(name))
 }
 
 fn stripe_id(body: &[u8]) -> Option<String> {
@@ -295,7 +320,12 @@ mod tests {
             assert_eq!(both.verify(&headers, body, TIME + 300).as_deref(), Ok(id));
             assert!(other.verify(&headers, body, TIME).is_err());
             assert!(own.verify(&headers, &[body, b" "].concat(), TIME).is_err());
-            assert!(own.verify(&HeaderMap::new(), body, TIME).unwrap_err().contains("is missing"));
+            assert!(
+                own.verify(&HeaderMap::new(), body, TIME)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("is missing")
+            );
             for now in [TIME - 301, TIME + 301] {
                 assert_eq!(
                     own.verify(&headers, body, now).is_ok(),
@@ -337,7 +367,9 @@ mod tests {
         let signature = original["webhook-signature"].to_str().unwrap();
         for names in [STANDARD_HEADERS, SVIX_HEADERS] {
             let shifted = standard_headers(names, ["m1.5.start", "9000", signature]);
-            assert!(keys.verify(&shifted, b"rest", 9_000).unwrap_err().contains("a dot"));
+            assert!(
+                keys.verify(&shifted, b"rest", 9_000).unwrap_err().to_string().contains("a dot")
+            );
         }
     }
 

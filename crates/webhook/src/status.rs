@@ -6,6 +6,7 @@ use serde::Serialize;
 use tidegate_core::time::Micros;
 use tidegate_limiter::telemetry::MetricsSample;
 use tidegate_system::clock;
+use utoipa::ToSchema;
 
 use super::{
     Sender, Webhooks,
@@ -21,11 +22,13 @@ const RECEIVED: [&str; 6] =
     ["queued", "repeated", "invalid", "unread", "full", "store_unavailable"];
 
 /// One sender, for operators.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+#[schema(as = WebhookSender)]
 pub struct SenderStatus {
     /// Its name.
     pub sender: String,
-    /// Its queue; `None` while Redis does not answer.
+    /// Its queue, or null while Redis is unavailable.
+    #[schema(required)]
     pub queue: Option<QueueStatus>,
     /// How full the queue is, by number or by bytes: 0 to 1.
     pub fullness: f64,

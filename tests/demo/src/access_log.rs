@@ -1,6 +1,7 @@
 //! Reads the client addresses of an nginx or Apache access log, in time order.
 
 use std::{
+    error::Error,
     fs::File,
     io::{BufRead, BufReader},
     net::IpAddr,
@@ -36,7 +37,7 @@ impl AccessLog {
     }
 
     fn parse(reader: impl BufRead) -> Result<Self, String> {
-        let format: LogFormat = FORMAT.parse()?;
+        let format: LogFormat = FORMAT.parse().expect("the format is valid");
         let mut requests = Vec::new();
         let mut tally = LineTally::default();
 
@@ -69,7 +70,7 @@ impl AccessLog {
 }
 
 /// Returns a request's time in microseconds since 1970, and its client address.
-fn parse_line(format: &LogFormat, line: &str) -> Result<(u64, String), String> {
+fn parse_line(format: &LogFormat, line: &str) -> Result<(u64, String), Box<dyn Error>> {
     let line = format.read(line)?;
     let address = line.column("remote_addr")?;
 

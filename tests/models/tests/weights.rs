@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use stateright::{Model, Property};
 use tidegate_core::{
-    escrow::{RegionWeights, Regions},
     ids::ConfigEpoch,
+    region_weights::{RegionWeights, Regions},
     store::{Access, AllocationRequest, ShardChange, ShardState},
     time::ClusterTime,
 };

@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn reserve(client: &Client, charge: Charge<'_>, actual: u64) -> Value {
-    let options = ReserveOptions { ttl: Duration::from_secs(3), ..ReserveOptions::default() };
+    let options = ReserveOptions::default().ttl(Duration::from_secs(3));
     let mut answer = match client.reserve(charge, options).await {
         Ok(mut reservation) => {
             let answer = answer_of(reservation.admission());
@@ -84,7 +84,7 @@ async fn check_often(client: &Client, charge: Charge<'_>, count: u64) -> Value {
 }
 
 fn answer_of(admission: &Admission) -> Value {
-    let Some(check) = admission.answer().map(|answer| &answer.check) else {
+    let Some(check) = admission.response().map(|answer| &answer.decision) else {
         let outcome = if admission.outcome() == Outcome::Invalid { "invalid" } else { "unknown" };
         return json!({ "outcome": outcome, "degraded": false, "reason": admission.to_string() });
     };

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tidegate_client::{Answer, Error};
+use tidegate_client::{Error, Response};
 use tidegate_core::time::{ClusterTime, Micros};
 use tokio::time::Instant;
 
@@ -103,17 +103,17 @@ pub struct ClientStats {
 }
 
 impl ClientStats {
-    fn note(&mut self, answer: &Result<Answer, Error>) {
+    fn note(&mut self, answer: &Result<Response, Error>) {
         match answer {
             Ok(answer) => {
                 self.answers += 1;
                 self.admitted += u64::from(answer.allowed);
-                self.degraded += u64::from(answer.check.degraded);
+                self.degraded += u64::from(answer.decision.degraded);
             }
             Err(Error::Unreachable { .. }) => {}
             Err(_) => self.ambiguous += 1,
         }
-        if answer.as_ref().is_ok_and(|answer| !answer.check.degraded) {
+        if answer.as_ref().is_ok_and(|answer| !answer.decision.degraded) {
             self.streak += 1;
             self.streak_began.get_or_insert_with(Instant::now);
         } else {
@@ -159,7 +159,7 @@ pub struct WindowAccuracy {
 }
 
 impl LoadResults {
-    fn note(&mut self, request: SentCheck, answer: Result<Answer, Error>) {
+    fn note(&mut self, request: SentCheck, answer: Result<Response, Error>) {
         let SentCheck { client, node, sent, late } = request;
         let stats = &mut self.clients[client];
         stats.note(&answer);
@@ -171,22 +171,22 @@ impl LoadResults {
                     sent,
                     answered,
                     allowed: answer.allowed,
-                    degraded: answer.check.degraded,
-                    window_id: answer.check.limits.first().map_or(0, |limit| limit.label),
-                    delay: Micros::from_millis(answer.check.delay_ms.unwrap_or(0)),
+                    degraded: answer.decision.degraded,
+                    window_id: answer.decision.limits.first().map_or(0, |limit| limit.label),
+                    delay: Micros::from_millis(answer.decision.delay_ms.unwrap_or(0)),
                 });
                 self.late.push((late, Duration::from_micros(answered.since(sent).0)));
-                self.degraded.0 += u64::from(answer.check.degraded);
-                self.degraded.1 += u64::from(answer.check.degraded && answer.allowed);
+                self.degraded.0 += u64::from(answer.decision.degraded);
+                self.degraded.1 += u64::from(answer.decision.degraded && answer.allowed);
                 for verdict in
-                    answer.check.limits.iter().filter(|limit| limit.algorithm == "fixed-window")
+                    answer.decision.limits.iter().filter(|limit| limit.algorithm == "fixed-window")
                 {
                     let (route, api_key) = (stats.route.clone(), stats.api_key.clone());
                     let window = CallerWindow { route, api_key, window_id: verdict.label };
                     let sum = self.windows.entry(window).or_default();
                     sum.offered += 1;
                     sum.admitted += u64::from(answer.allowed);
-                    sum.degraded += u64::from(answer.check.degraded);
+                    sum.degraded += u64::from(answer.decision.degraded);
                     sum.quantity = verdict.quantity;
                 }
             }

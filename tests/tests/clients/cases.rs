@@ -33,10 +33,11 @@ fn millis(value: &Value) -> Option<Duration> {
 
 impl<'a> StepRequest<'a> {
     fn of(step: &'a Value) -> Self {
-        let limit = |limit: &'a Value| CustomLimit {
-            name: limit["name"].as_str().expect("a name"),
-            quantity: limit["quantity"].as_u64().expect("a quantity"),
-            ..CustomLimit::default()
+        let limit = |limit: &'a Value| {
+            CustomLimit::new(
+                limit["name"].as_str().expect("a name"),
+                limit["quantity"].as_u64().expect("a quantity"),
+            )
         };
         Self {
             step,
@@ -55,17 +56,14 @@ impl<'a> StepRequest<'a> {
 }
 
 fn describe(admission: &Admission) -> Value {
-    let limits = admission.answer().into_iter().flat_map(|answer| &answer.check.limits);
+    let limits = admission.response().into_iter().flat_map(|answer| &answer.decision.limits);
     let remaining: Map<_, _> =
         limits.map(|limit| (limit.name.clone(), limit.remaining.into())).collect();
     json!({ "outcome": admission.outcome().as_str(), "remaining": remaining })
 }
 
 async fn reserve(client: &Client, charge: Charge<'_>, step: &Value) -> Value {
-    let options = ReserveOptions {
-        ttl: millis(&step["ttl_ms"]).unwrap_or(SOON),
-        ..ReserveOptions::default()
-    };
+    let options = ReserveOptions::default().ttl(millis(&step["ttl_ms"]).unwrap_or(SOON));
     let mut reservation = match client.reserve(charge, options).await {
         Ok(reservation) => reservation,
         Err(refusal) => return describe(&refusal),
@@ -159,7 +157,7 @@ async fn every_shared_call_has_its_answer() {
             .build()
             .expect("valid");
         for step in list(&case["steps"]) {
-            let failed = |error: Error| json!({ "outcome": if error.is_mistake() { "invalid" } else { "unavailable" } });
+            let failed = |error: Error| json!({ "outcome": if error.is_invalid_request() { "invalid" } else { "unavailable" } });
             let found = run(&client, step).await.unwrap_or_else(failed);
             let expected = step["expect"].as_object().expect("an object");
             let is_right = expected.iter().all(|(key, value)| found[key] == *value);

@@ -5,9 +5,9 @@
 use bincode::Encode;
 use quinn::Connection;
 use tidegate_core::{
-    escrow::WEIGHT_MAX,
     ids::{RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
+    region_weights::WEIGHT_MAX,
     store::COUNT_MAX,
     time::{CalendarUnit, ClusterTime},
 };

@@ -1,8 +1,8 @@
 //! `strict` limits on every store: recovery, allocations, transfers and weights.
 
 use tidegate_core::{
-    escrow::{RegionWeights, Regions},
     ids::ConfigEpoch,
+    region_weights::{RegionWeights, Regions},
     store::{Access, AllocationRequest, MAX_ENTRIES, RECOVERY_TIMEOUT},
     time::ClusterTime,
 };

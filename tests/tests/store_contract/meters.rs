@@ -2,6 +2,7 @@
 
 use tidegate_core::{
     algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
+    policy::AlgorithmKind,
     store::COUNT_MAX,
     store::{Amounts, CommandAnswer, Idempotency, Progress, ProgressChange, RequestId},
     time::Window,
@@ -234,20 +235,21 @@ impl RandomCommands {
         let mut window_id = now.0 / WINDOW.0;
         window_id -= random.random_range(0..20) / 19;
         let at = WindowBounds { starts: StoreTime(window_id * WINDOW.0), length: WINDOW };
-        let kind = random.random_range(0..6);
+        // Drawing from every algorithm makes the comparison fail until the Lua script implements a new one.
+        let kind = AlgorithmKind::ALL[random.random_range(0..AlgorithmKind::ALL.len())];
         let (quantity, burst) = if random.random_bool(0.9) { (20, 20) } else { (7, 30) };
         let window = Window::new(WINDOW).expect("in range");
         let basis = match kind {
-            0 => Basis::Count,
-            1 => Basis::Meter(Rule::SlidingWindow(at)),
-            2 => Basis::Meter(Rule::SlidingLog(at)),
-            3 => {
+            AlgorithmKind::FixedWindow => Basis::Count,
+            AlgorithmKind::SlidingWindow => Basis::Meter(Rule::SlidingWindow(at)),
+            AlgorithmKind::SlidingLog => Basis::Meter(Rule::SlidingLog(at)),
+            AlgorithmKind::TokenBucket => {
                 let bucket = Bucket::new(quantity, window, burst).expect("it fits");
                 Basis::Meter(Rule::Bucket(at, bucket))
             }
-            5 => Basis::Places,
+            AlgorithmKind::Concurrency => Basis::Places,
             // Two tokens a second, in ticks of a millisecond.
-            _ => {
+            AlgorithmKind::LeakyBucket => {
                 let (capacity, shapes) = (burst, random.random_bool(0.5));
                 let bucket = Bucket { capacity, unit: 1_000, drain: 2, tick: 1_000, shapes };
                 Basis::Meter(Rule::Bucket(at, bucket))
@@ -267,7 +269,7 @@ impl RandomCommands {
             2 => Work::Refund { amount },
             3 if random.random_bool(0.7) => Work::Settle { hold, keep: random.random_range(0..8) },
             3 => Work::Confirm { hold },
-            4 if kind == 5 => Work::Restore { hold, amount },
+            4 if kind == AlgorithmKind::Concurrency => Work::Restore { hold, amount },
             5 => Work::Extend { hold, keep: random.random_range(0..8) },
             6 if random.random_bool(0.01) => Work::Report { cost: random.random_range(0..1 << 48) },
             6 => Work::Report { cost: random.random_range(0..60) },
@@ -277,7 +279,7 @@ impl RandomCommands {
         let caller = random.random_range(0..4);
         let is_plain = caller == 3 && work.hold().is_some();
         let work = if is_plain { Work::Charge { cost: amount, hold: None } } else { work };
-        let key = Key { caller: Caller([caller, 0]), limit: LimitId(kind) };
+        let key = Key { caller: Caller([caller, 0]), limit: LimitId(kind as u32) };
         Operation {
             max_used: random.random_range(10..25),
             max_held: random.random_range(0..60),
@@ -286,7 +288,7 @@ impl RandomCommands {
             shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
             enforce: random.random_bool(0.9),
             // Longer than the test: the server forgets by its own clock.
-            expires: now + Micros::from_secs(100_000_000 + u64::from(kind)),
+            expires: now + Micros::from_secs(100_000_000 + kind as u64),
             ..Operation::new(key, WindowId(window_id), basis, work)
         }
     }

@@ -6,7 +6,7 @@ use hyper::Method;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
-use tidegate_client::Check;
+use tidegate_client::Decision;
 use tidegate_tests::{
     SOON,
     cluster::Cluster,
@@ -114,7 +114,7 @@ struct Charge {
 
 #[derive(Deserialize)]
 struct BatchResponse {
-    results: Vec<Check>,
+    results: Vec<Decision>,
 }
 
 #[derive(Debug, Clone)]
@@ -398,7 +398,7 @@ impl Workload {
     }
 
     /// Sends one batch and records it in the ledger. Returns `None` if the node is down.
-    async fn send(&self, node: &NodeClient, batch: &[Charge]) -> Option<Vec<Check>> {
+    async fn send(&self, node: &NodeClient, batch: &[Charge]) -> Option<Vec<Decision>> {
         let mut requests = Vec::new();
         for &Charge { caller, cost } in batch {
             requests.push(json!({ "attributes": { "api_key": self.key(caller) }, "cost": cost }));
@@ -437,7 +437,7 @@ impl Workload {
 }
 
 impl Ledger {
-    fn record(&mut self, region: &str, Charge { caller, cost }: Charge, check: &Check) {
+    fn record(&mut self, region: &str, Charge { caller, cost }: Charge, check: &Decision) {
         let account = &mut self.accounts[caller];
         account.is_used_up = check.reason.as_deref() == Some("limit") && check.remaining == Some(0);
         if check.allowed {
@@ -464,6 +464,6 @@ impl Ledger {
 }
 
 /// Whether a check was denied for a reason other than the caller's quota.
-fn is_failure(check: &Check) -> bool {
+fn is_failure(check: &Decision) -> bool {
     !check.allowed && !matches!(check.reason.as_deref(), Some("limit" | "quota_elsewhere"))
 }

@@ -15,10 +15,23 @@ use crate::{
 };
 
 /// The default response timeout: 1 s. It covers a node's own deadline of 100 ms plus a `wait` of 500 ms.
-pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Builds a [`Client`]. Only [`node`](Self::node) is required.
+///
+/// ```
+/// use std::time::Duration;
+/// use tidegate_client::{Client, LeaseSettings};
+///
+/// let client = Client::builder()
+///     .node("http://127.0.0.1:8080")
+///     .node("http://127.0.0.1:8081")
+///     .timeout(Duration::from_millis(250))
+///     .lease(LeaseSettings::default().allow_bursts(true))
+///     .build()?;
+/// # Ok::<(), tidegate_client::BuildError>(())
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct ClientBuilder<'a> {
@@ -35,10 +48,10 @@ impl<'a> ClientBuilder<'a> {
         Self {
             urls: Vec::new(),
             nodes: NodeSettings {
-                timeout: TIMEOUT_DEFAULT,
+                timeout: DEFAULT_TIMEOUT,
                 connect_timeout: DEFAULT_CONNECT_TIMEOUT,
                 circuit_breaker: true,
-                connections_max: 64,
+                max_connections: 64,
                 http2: false,
             },
             certificates: Certificates::default(),
@@ -56,7 +69,7 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets how long a node may take to respond to a check, 1 ms to 1 h. Default: [`TIMEOUT_DEFAULT`].
+    /// Sets how long a node may take to respond to a check, 1 ms to 1 h. Default: 1 s.
     ///
     /// Connecting, queueing and stalls of this process do not count. Other calls get at least one second.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
@@ -97,11 +110,11 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets how many checks may be under way to each node, and how many other calls: 1 to 65,536. Default: 64.
+    /// Sets how many checks may be in flight to each node, and how many other calls: 1 to 65,536. Default: 64.
     ///
     /// Up to 10,000 more wait in a queue. In HTTP/1.1, each request has a connection.
-    pub const fn connections_max(mut self, connections: usize) -> Self {
-        self.nodes.connections_max = connections;
+    pub const fn max_connections(mut self, connections: usize) -> Self {
+        self.nodes.max_connections = connections;
         self
     }
 
@@ -112,17 +125,17 @@ impl<'a> ClientBuilder<'a> {
         self
     }
 
-    /// Sets the certificates for `https://` nodes, which need the feature `tls`. Default: the system's authorities.
+    /// Sets the certificates for `https://` nodes, which need the feature `tls`. Default: the system's CAs.
     pub const fn certificates(mut self, certificates: Certificates<'a>) -> Self {
         self.certificates = certificates;
         self
     }
 
-    /// Makes the client. It connects with its first call.
+    /// Builds the client, which connects on its first call.
     ///
     /// # Errors
     ///
-    /// If there is no node, or a URL, a certificate or a setting is invalid.
+    /// Returns a [`BuildError`] if no node was added, or if a URL, certificate or setting is invalid.
     pub fn build(self) -> Result<Client, BuildError> {
         self.validate()?;
         let token = self.token.as_deref().map(HeaderValue::from_str).transpose();
@@ -139,7 +152,7 @@ impl<'a> ClientBuilder<'a> {
     }
 
     fn validate(&self) -> Result<(), BuildError> {
-        let NodeSettings { timeout, connect_timeout, connections_max, .. } = self.nodes;
+        let NodeSettings { timeout, connect_timeout, max_connections, .. } = self.nodes;
         let lease = self.leases.unwrap_or_default();
         let rules = [
             (!self.urls.is_empty(), "node", "at least one URL"),
@@ -149,7 +162,7 @@ impl<'a> ClientBuilder<'a> {
                 "connect_timeout",
                 "1 ms to 1 h",
             ),
-            ((1..=65_536).contains(&connections_max), "connections_max", "1 to 65536"),
+            ((1..=65_536).contains(&max_connections), "max_connections", "1 to 65536"),
             (
                 (10..=60_000).contains(&lease.duration.as_millis()),
                 "lease",

@@ -13,15 +13,15 @@ use tracing::{Instrument as _, field::Empty, info_span};
 use super::Client;
 use crate::{
     admission::{Admission, Grounds, OnFailure, Outcome},
-    answer::Answer,
     call::{Call, ReserveOptions},
     charge::Charge,
     error::Error,
     reservation::{NodeHold, Reservation},
+    response::Response,
     telemetry,
 };
 
-/// The shortest pause of `acquire`. It doubles after each refusal (exponential backoff).
+/// The shortest pause of `acquire`. It doubles after each denial (exponential backoff).
 const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How often a reservation is tried while its units are on their way from another region.
@@ -40,7 +40,7 @@ impl Client {
 
     /// Checks until the request is admitted, and waits for a shaper's delay. It is for calls to a partner's API.
     ///
-    /// After a refusal, it sleeps until the limit has room. The pauses grow, so that many callers put no load on a node.
+    /// After a denial, it sleeps until the limit has room. The pauses grow, so that many callers put no load on a node.
     ///
     /// # Errors
     ///
@@ -78,6 +78,20 @@ impl Client {
     /// # Errors
     ///
     /// The decision, if the request may not go on. With the feature `axum`, a handler can return it as its response.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use tidegate_client::{Admission, Charge, Client, ReserveOptions};
+    ///
+    /// async fn complete(client: &Client) -> Result<(), Admission> {
+    ///     let estimate = Charge::new(&[("api_key", "k")]).cost(800);
+    ///     let mut reservation = client.reserve(estimate, ReserveOptions::default()).await?;
+    ///     reservation.use_cost(120).await;
+    ///     reservation.settle().await; // Refunds the other 680 units.
+    ///     Ok(())
+    /// }
+    /// ```
     pub async fn reserve(
         &self,
         charge: impl Into<Charge<'_>>,
@@ -100,7 +114,7 @@ impl Client {
         let decide = pin!(async { self.0.shared.decide(Call::check(charge)?).await });
         let admission = observed(decide, sent, on_failure).await;
         if let Some((leases, caller)) = &caller {
-            leases.handle_answer(caller, sent, admission.answer());
+            leases.handle_answer(caller, sent, admission.response());
         }
         admission
     }
@@ -117,20 +131,20 @@ impl Client {
             call.fails_open = on_failure == OnFailure::Open;
             let mut tries = 0;
             loop {
-                let (answer, node) = self.0.nodes.decide::<Answer>(&call).await?;
+                let (response, node) = self.0.nodes.decide::<Response>(&call).await?;
                 tries += 1;
                 // Each region begins with its part of a budget, so the first large reservation has to fetch units.
-                let is_elsewhere = answer.check.reason.as_deref() == Some("quota_elsewhere");
-                let wait = answer.check.retry_after_ms.map(Duration::from_millis);
+                let is_elsewhere = response.decision.reason.as_deref() == Some("quota_elsewhere");
+                let wait = response.decision.retry_after_ms.map(Duration::from_millis);
                 match wait
                     .filter(|wait| is_elsewhere && *wait <= TRANSFER_MAX && tries < RESERVE_TRIES)
                 {
                     Some(wait) => sleep(wait).await,
                     None => {
-                        let token = answer.check.reservation.clone();
+                        let token = response.decision.reservation.clone();
                         hold = token
                             .map(|token| NodeHold::new(Arc::clone(&self.0.nodes), node, token));
-                        return Ok(Grounds::Node(answer.into(), None));
+                        return Ok(Grounds::Node(response.into(), None));
                     }
                 }
             }

@@ -8,17 +8,17 @@ use tokio::time::timeout;
 
 use crate::{
     admission::OnFailure,
-    answer::{Answer, BatchAnswer, Check, ReadAnswer, Settlement},
     call::Call,
     charge::Charge,
     error::{BuildError, Error},
     leases::Leases,
     nodes::{NodeHealth, Nodes},
+    response::{BatchResponse, Decision, FromHttp, Response, Settlement},
     sharing::SharedChecks,
     usage::Usage,
 };
 
-pub use builder::{ClientBuilder, TIMEOUT_DEFAULT};
+pub use builder::ClientBuilder;
 
 mod builder;
 mod decide;
@@ -35,16 +35,16 @@ struct ClientParts {
 }
 
 impl Client {
-    /// Makes a client of one node, such as `http://127.0.0.1:8080`, with the default settings.
+    /// Creates a client for one node, such as `http://127.0.0.1:8080`, with the default settings.
     ///
     /// # Errors
     ///
-    /// If `url` is not valid for [`ClientBuilder::node`].
+    /// Returns a [`BuildError`] if `url` is not valid for [`ClientBuilder::node`].
     pub fn new(url: &str) -> Result<Self, BuildError> {
         Self::builder().node(url).build()
     }
 
-    /// Begins a client with several nodes, or other settings.
+    /// Returns a builder, for several nodes or custom settings.
     pub fn builder<'a>() -> ClientBuilder<'a> {
         ClientBuilder::new()
     }
@@ -54,7 +54,7 @@ impl Client {
         self.0.nodes.health()
     }
 
-    /// Settles all leases, and waits up to 2 s for settlements under way. Later checks work, but take no leases.
+    /// Settles all leases, and waits up to 2 s for settlements in flight. Later checks work, but take no leases.
     pub async fn close(&self) {
         if let Some(leases) = &self.0.leases {
             leases.close();
@@ -68,36 +68,38 @@ impl Client {
     /// # Errors
     ///
     /// Each [`Error`] says whether the request may have been charged.
-    /// A refused request is no error, but an [`Answer`] that is not `allowed`.
-    pub async fn send_check(&self, charge: impl Into<Charge<'_>>) -> Result<Answer, Error> {
-        self.0.nodes.decide(&Call::check(charge.into())?).await.map(|(answer, _)| answer)
+    /// A denied request is not an error, but a [`Response`] that is not `allowed`.
+    pub async fn send_check(&self, charge: impl Into<Charge<'_>>) -> Result<Response, Error> {
+        self.0.nodes.decide(&Call::check(charge.into())?).await.map(|(response, _)| response)
     }
 
-    /// Sends 1 to 1,000 checks in one request, and returns their answers in order.
+    /// Sends 1 to 1,000 checks in one request, and returns their responses in order.
     ///
     /// # Errors
     ///
-    /// If one check has a mistake, `limits` or an idempotency key, none is charged.
-    pub async fn batch(&self, checks: &[Charge<'_>]) -> Result<Vec<Check>, Error> {
-        Ok(self.send::<BatchAnswer>(&Call::batch(checks)?).await?.results)
+    /// Returns [`Error::Rejected`] and charges nothing if any check is invalid, or has `limits` or an idempotency key.
+    /// Otherwise it fails like [`send_check`](Self::send_check).
+    pub async fn batch(&self, checks: &[Charge<'_>]) -> Result<Vec<Decision>, Error> {
+        Ok(self.send::<BatchResponse>(&Call::batch(checks)?).await?.results)
     }
 
-    /// Counts use that has happened, also beyond the limits. `allowed` in the answer says whether there is room for more.
+    /// Counts usage that has happened, also beyond the limits. `allowed` in the response says whether there is room for more.
     ///
     /// # Errors
     ///
-    /// It needs the [token](ClientBuilder::token). With an idempotency key, it is safe to retry after any error.
-    pub async fn report(&self, charge: impl Into<Charge<'_>>) -> Result<Check, Error> {
+    /// Returns [`Error::Rejected`] without a valid [token](ClientBuilder::token), or another [`Error`] if no node
+    /// responds. With an idempotency key, it is safe to retry after any error.
+    pub async fn report(&self, charge: impl Into<Charge<'_>>) -> Result<Decision, Error> {
         self.send(&Call::report(charge.into())?).await
     }
 
-    /// Refunds the `cost` of a check. `window` is the [label](crate::Verdict::label) of a limit in its answer.
+    /// Refunds the `cost` of a check. `window` is the [label](crate::LimitStatus::label) of a limit in its response.
     ///
     /// It needs the [token](ClientBuilder::token) if the nodes have any token configured.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] has the status 404 if that is neither the current window nor the previous one. With an
+    /// [`Error::Rejected`] has the status 404 if that is neither the current window nor the previous one. With an
     /// idempotency key, it is safe to retry after any error.
     pub async fn refund(
         &self,
@@ -112,7 +114,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// It needs the [token](ClientBuilder::token). It is always safe to retry.
+    /// Returns [`Error::Rejected`] without a valid [token](ClientBuilder::token), or another [`Error`] if no node
+    /// responds. It is always safe to retry.
     pub async fn reset(
         &self,
         attributes: &[(&str, &str)],
@@ -126,7 +129,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] has the status 503 if the node's store does not answer. It is always safe to retry.
+    /// [`Error::Rejected`] has the status 503 if the node's store does not respond. It is always safe to retry.
     pub async fn usage(&self, attributes: &[(&str, &str)]) -> Result<Usage, Error> {
         self.send(&Call::usage(attributes)?).await
     }
@@ -135,8 +138,8 @@ impl Client {
         self.0.on_failure
     }
 
-    async fn send<T: ReadAnswer>(&self, call: &Call) -> Result<T, Error> {
-        self.0.nodes.send_patiently(call, |_| true).await.map(|(answer, _)| answer)
+    async fn send<T: FromHttp>(&self, call: &Call) -> Result<T, Error> {
+        self.0.nodes.send_patiently(call, |_| true).await.map(|(response, _)| response)
     }
 }
 

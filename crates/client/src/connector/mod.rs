@@ -29,7 +29,7 @@ use tokio::{
 use tower_service::Service;
 
 use crate::{
-    error::{BadCertificate, os_error, root_cause},
+    error::{CertificateError, os_error, root_cause},
     timer::sleep_excluding_stalls,
 };
 use tls::ClientTls;
@@ -43,7 +43,7 @@ const STANDALONE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Certificates for nodes whose URL begins with `https://`, as PEM.
 #[derive(Clone, Copy, Default)]
 pub struct Certificates<'a> {
-    /// The authorities that have signed the nodes' certificates. `None`: those that the system trusts.
+    /// The CAs that have signed the nodes' certificates. `None`: those that the system trusts.
     pub ca: Option<&'a [u8]>,
     /// The client's own certificate and its key, for nodes that require one.
     pub client: Option<(&'a [u8], &'a [u8])>,
@@ -83,7 +83,7 @@ impl Connector {
     /// # Errors
     ///
     /// If a certificate or the key cannot be used.
-    pub fn new(url: &Uri, certificates: &Certificates<'_>) -> Result<Self, BadCertificate> {
+    pub fn new(url: &Uri, certificates: &Certificates<'_>) -> Result<Self, CertificateError> {
         Self::with_protocol(url, certificates, false)
     }
 
@@ -91,7 +91,7 @@ impl Connector {
         url: &Uri,
         certificates: &Certificates<'_>,
         http2: bool,
-    ) -> Result<Self, BadCertificate> {
+    ) -> Result<Self, CertificateError> {
         let mut http = HttpConnector::new();
         http.set_nodelay(true);
         http.enforce_http(false);

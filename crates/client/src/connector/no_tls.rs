@@ -3,14 +3,14 @@
 use std::io;
 
 use super::{ByteStream, Certificates};
-use crate::error::BadCertificate;
+use crate::error::CertificateError;
 
 #[derive(Clone)]
 pub(super) enum ClientTls {}
 
 impl ClientTls {
-    pub(super) fn new(_: &Certificates<'_>, _: bool) -> Result<Self, BadCertificate> {
-        Err(BadCertificate {
+    pub(super) fn new(_: &Certificates<'_>, _: bool) -> Result<Self, CertificateError> {
+        Err(CertificateError {
             what: "`https://`",
             reason: "enable the feature `tls` of tidegate-client".into(),
         })

@@ -9,7 +9,7 @@ use rustls::{
 use tokio_rustls::TlsConnector;
 
 use super::{ByteStream, Certificates};
-use crate::error::BadCertificate;
+use crate::error::CertificateError;
 
 #[derive(Clone)]
 pub(super) struct ClientTls(TlsConnector);
@@ -18,7 +18,7 @@ impl ClientTls {
     pub(super) fn new(
         certificates: &Certificates<'_>,
         http2: bool,
-    ) -> Result<Self, BadCertificate> {
+    ) -> Result<Self, CertificateError> {
         let mut config = client_config(certificates)?;
         config.alpn_protocols = vec![if http2 { "h2" } else { "http/1.1" }.into()];
         Ok(Self(Arc::new(config).into()))
@@ -34,9 +34,9 @@ impl ClientTls {
     }
 }
 
-fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, BadCertificate> {
+fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, CertificateError> {
     let wrong =
-        |what, reason: &dyn fmt::Display| BadCertificate { what, reason: reason.to_string() };
+        |what, reason: &dyn fmt::Display| CertificateError { what, reason: reason.to_string() };
     let mut roots = RootCertStore::empty();
     match certificates.ca {
         None => {
@@ -44,7 +44,7 @@ fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, BadCer
         }
         Some(pem) => {
             const WHAT: &str = "the certificate authority";
-            for authority in parse_certificates(pem).map_err(|error| wrong(WHAT, &error))? {
+            for authority in parse_certificates(WHAT, pem)? {
                 roots.add(authority).map_err(|error| wrong(WHAT, &error))?;
             }
         }
@@ -62,7 +62,7 @@ fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, BadCer
         None => config.with_no_client_auth(),
         Some((certificate, key)) => {
             const WHAT: &str = "the client's certificate";
-            let chain = parse_certificates(certificate).map_err(|error| wrong(WHAT, &error))?;
+            let chain = parse_certificates(WHAT, certificate)?;
             let key = PrivateKeyDer::from_pem_slice(key);
             let key = key.map_err(|error| wrong("the client's key", &error))?;
             config.with_client_auth_cert(chain, key).map_err(|error| wrong(WHAT, &error))?
@@ -71,11 +71,15 @@ fn client_config(certificates: &Certificates<'_>) -> Result<ClientConfig, BadCer
 }
 
 /// The certificates in a PEM text; at least one.
-fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+fn parse_certificates(
+    what: &'static str,
+    pem: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err("there is no `BEGIN CERTIFICATE` in it".into()),
-        Ok(found) => Ok(found),
-        Err(error) => Err(error.to_string()),
-    }
+    let reason = match found {
+        Ok(found) if found.is_empty() => "there is no `BEGIN CERTIFICATE` in it".into(),
+        Ok(found) => return Ok(found),
+        Err(error) => error.to_string(),
+    };
+    Err(CertificateError { what, reason })
 }

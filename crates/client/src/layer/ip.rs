@@ -8,6 +8,7 @@ use std::{
 #[cfg(feature = "axum")]
 use axum::extract::{ConnectInfo, connect_info::MockConnectInfo};
 use hyper::{StatusCode, http::request::Parts};
+use ipnet::IpNet;
 use tracing::{error, warn};
 
 use super::key::{KeyExtractor, KeyMissing, RequestKey};
@@ -45,7 +46,7 @@ impl KeyExtractor for PeerIpKeyExtractor {
 /// is 400.
 #[derive(Debug, Clone)]
 pub struct SmartIpKeyExtractor {
-    networks: Vec<Network>,
+    networks: Vec<IpNet>,
     trusts_unix: bool,
 }
 
@@ -62,7 +63,7 @@ impl SmartIpKeyExtractor {
                 "unix" => extractor.trusts_unix = true,
                 text => {
                     let invalid = || BuildError::TrustedProxy(text.to_owned());
-                    extractor.networks.push(Network::parse(text).ok_or_else(invalid)?);
+                    extractor.networks.push(parse_network(text).ok_or_else(invalid)?);
                 }
             }
         }
@@ -70,7 +71,7 @@ impl SmartIpKeyExtractor {
     }
 
     fn trusts(&self, address: IpAddr) -> bool {
-        self.networks.iter().any(|network| network.contains(address))
+        self.networks.iter().any(|network| network.contains(&address.to_canonical()))
     }
 }
 
@@ -104,30 +105,14 @@ impl KeyExtractor for SmartIpKeyExtractor {
     }
 }
 
-/// A CIDR range.
-#[derive(Debug, Clone, Copy)]
-struct Network {
-    address: IpAddr,
-    host_bits: u32,
-}
-
-impl Network {
-    fn parse(text: &str) -> Option<Self> {
-        let Some((address, prefix)) = text.split_once('/') else {
-            return Some(Self { address: text.parse().ok()?, host_bits: 0 });
-        };
-        let address: IpAddr = address.parse().ok()?;
-        let width: u32 = if address.is_ipv4() { 32 } else { 128 };
-        Some(Self { address, host_bits: width.checked_sub(prefix.parse().ok()?)? })
-    }
-
-    fn contains(self, address: IpAddr) -> bool {
-        let difference = match (self.address.to_canonical(), address.to_canonical()) {
-            (IpAddr::V4(base), IpAddr::V4(other)) => u128::from(base.to_bits() ^ other.to_bits()),
-            (IpAddr::V6(base), IpAddr::V6(other)) => base.to_bits() ^ other.to_bits(),
-            _ => return false,
-        };
-        difference.unbounded_shr(self.host_bits) == 0
+/// Parses a CIDR range or a single address. An IPv4-mapped range becomes the IPv4 range.
+fn parse_network(text: &str) -> Option<IpNet> {
+    let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?;
+    match (network, network.addr().to_canonical()) {
+        (IpNet::V6(_), address @ IpAddr::V4(_)) => {
+            IpNet::new(address, network.prefix_len().saturating_sub(96)).ok()
+        }
+        _ => Some(network),
     }
 }
 

@@ -5,7 +5,7 @@ use hyper::{StatusCode, http::request::Parts};
 /// The attributes that identify the sender of a request, as names and values.
 pub type RequestKey = Vec<(&'static str, String)>;
 
-/// A request has no key. The layer answers it with this status, and sends no check.
+/// A request has no key. The layer responds with this status, and sends no check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyMissing(pub StatusCode);
 

@@ -46,7 +46,7 @@ const GRPC_ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 /// Limits the requests of an HTTP or gRPC service, by [`Client::check`].
 ///
 /// A check has the attributes of the [key](Self::key), and `route` and `method`. The response has the rate-limit
-/// headers, and the [`Admission`] in its extensions. A refusal is `application/problem+json`, if the body's type is axum's,
+/// headers, and the [`Admission`] in its extensions. A denial is `application/problem+json`, if the body's type is axum's,
 /// a `String` or `Full<Bytes>`. In gRPC it is `RESOURCE_EXHAUSTED`, and a failure of the rate limiter is `UNAVAILABLE`.
 ///
 /// Slots of `concurrency` limits are released when the response body ends, or the request fails or is cancelled.
@@ -94,7 +94,7 @@ impl RateLimitLayer {
         Self { key: Arc::new(extractor), ..self }
     }
 
-    /// Sets the cost of a request, 0 to 2^53 - 1. Any other cost is answered with 500.
+    /// Sets the cost of a request, 0 to 2^53 - 1. Any other cost gets 500.
     pub fn cost(self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
         Self { cost: Arc::new(cost), ..self }
     }
@@ -117,7 +117,7 @@ impl RateLimitLayer {
         Self { reserve: Some(ttl), ..self }
     }
 
-    /// Decides a request, and waits for a shaper's delay. The error is the answer to a request that cannot be checked.
+    /// Decides a request, and waits for a shaper's delay. The error is the response to a request that cannot be checked.
     async fn admit(
         &self,
         request: &Parts,

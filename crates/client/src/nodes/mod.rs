@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use crate::{
-    answer::ReadAnswer,
     call::{Call, Endpoint},
     error::Error,
+    response::FromHttp,
     sync::{Mutex, OpenWork, lock},
     telemetry,
 };
@@ -40,6 +40,7 @@ const SETTLE_PAUSES: [Duration; 3] =
 
 /// The state of one node, as this client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeHealth {
     /// Its URL, as it was configured.
     pub url: String,
@@ -54,7 +55,7 @@ pub(crate) struct NodeSettings {
     pub(crate) timeout: Duration,
     pub(crate) connect_timeout: Duration,
     pub(crate) circuit_breaker: bool,
-    pub(crate) connections_max: usize,
+    pub(crate) max_connections: usize,
     pub(crate) http2: bool,
 }
 
@@ -99,13 +100,13 @@ impl Nodes {
         lock(&self.rotation).nodes.iter().map(health).collect()
     }
 
-    /// How many checks may be under way to one node.
+    /// How many checks may be in flight to one node.
     pub(crate) const fn checks_max(&self) -> usize {
-        self.settings.connections_max
+        self.settings.max_connections
     }
 
     /// Sends a call that a customer's request is waiting for. Fails at once if all nodes are down.
-    pub(crate) async fn decide<T: ReadAnswer>(
+    pub(crate) async fn decide<T: FromHttp>(
         self: &Arc<Self>,
         call: &Call,
     ) -> Result<(T, Arc<Node>), Error> {
@@ -113,7 +114,7 @@ impl Nodes {
     }
 
     /// Sends any other call. Available nodes come first, and among them those that `prefers` selects.
-    pub(crate) async fn send_patiently<T: ReadAnswer>(
+    pub(crate) async fn send_patiently<T: FromHttp>(
         self: &Arc<Self>,
         call: &Call,
         prefers: impl Fn(&Arc<Node>) -> bool,
@@ -124,7 +125,7 @@ impl Nodes {
     }
 
     /// Tries nodes until the call has been sent to one. It is never sent twice, since it may be charged.
-    async fn send_with_failover<T: ReadAnswer>(
+    async fn send_with_failover<T: FromHttp>(
         self: &Arc<Self>,
         call: &Call,
         lane: Lane,
@@ -174,7 +175,7 @@ impl Nodes {
         for pause in SETTLE_PAUSES {
             match &result {
                 Ok(_) => break,
-                Err(Error::Refused(problem)) if problem.status < 500 => break,
+                Err(Error::Rejected(problem)) if problem.status < 500 => break,
                 Err(_) => sleep(pause).await,
             }
             result = send(false).await;

@@ -3,7 +3,6 @@
 use std::{mem, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use hyper::Response;
 use tokio::{
     select,
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
@@ -15,11 +14,11 @@ use super::{
     pool::{ConnectionPool, HttpResult},
 };
 use crate::{
-    answer::{Answer, ReadAnswer as _},
     call::{Call, Endpoint, UseSoFar},
     connector::Destination,
     error::Error,
-    lines::AnswerLines,
+    lines::ResponseLines,
+    response::{FromHttp as _, Response},
 };
 
 /// How long a call that timed out is kept open, so that what it reserved can still be released.
@@ -63,7 +62,7 @@ struct Delivery {
     nodes: Arc<Nodes>,
     node: Arc<Node>,
     call: Call,
-    response: Response<Bytes>,
+    response: hyper::Response<Bytes>,
     is_taken: bool,
     /// The work went ahead without this reservation, so it is settled at its estimate instead.
     failed_open: bool,
@@ -84,14 +83,14 @@ impl Node {
 
         let pool = ConnectionPool::new(name.clone(), Arc::clone(url), connector, *settings);
         let queue = || Queue {
-            in_flight: Arc::new(Semaphore::new(settings.connections_max)),
+            in_flight: Arc::new(Semaphore::new(settings.max_connections)),
             waiting: Semaphore::new(MAX_QUEUED),
         };
         Arc::new(Self {
             health: Health::new(name.clone(), Arc::clone(&pool), *settings),
             decisions: queue(),
             others: queue(),
-            lingering: Semaphore::new(2 * settings.connections_max),
+            lingering: Semaphore::new(2 * settings.max_connections),
             url: Arc::clone(url),
             name,
             address,
@@ -175,18 +174,19 @@ impl Node {
 }
 
 impl Delivery {
-    fn take(mut self) -> Response<Bytes> {
+    fn take(mut self) -> hyper::Response<Bytes> {
         self.is_taken = true;
         mem::take(&mut self.response)
     }
 
     /// The tokens of the reservations and slots that this call created.
     fn tokens(&self) -> Vec<String> {
-        let token = |response: &Response<Bytes>| Answer::read(response)?.check.reservation;
+        let token =
+            |response: &hyper::Response<Bytes>| Response::read(response)?.decision.reservation;
         match self.call.endpoint {
             Endpoint::Check | Endpoint::Post("reserve") => Vec::from_iter(token(&self.response)),
             Endpoint::Lines(_) => {
-                let lines = AnswerLines::read(&self.response).into_iter().flat_map(|all| all.0);
+                let lines = ResponseLines::read(&self.response).into_iter().flat_map(|all| all.0);
                 lines.filter_map(|line| token(&line.to_response())).collect()
             }
             _ => Vec::new(),

@@ -105,7 +105,7 @@ impl ConnectionPool {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             // Both of the node's lanes use this pool.
-            .pool_max_idle_per_host(2 * self.settings.connections_max);
+            .pool_max_idle_per_host(2 * self.settings.max_connections);
         #[cfg(feature = "http2")]
         builder.http2_only(self.settings.http2);
         let client = builder.build(self.connector.clone());

@@ -28,7 +28,7 @@ const UNMATCHED: &str = concat!(
     r#""degraded":false,"consistency":null,"staleness_ms":null,"limits":[],"later":1}"#
 );
 
-/// Starts a server that answers every check with this status and body. Returns a client of it, and the bodies of the
+/// Starts a server that responses every check with this status and body. Returns a client of it, and the bodies of the
 /// requests.
 async fn server(status: u16, body: &'static str) -> (Client, mpsc::Receiver<String>) {
     let (sender, bodies) = mpsc::channel(8);
@@ -56,13 +56,13 @@ async fn an_admission_and_a_refusal_are_both_answers() {
     assert_eq!(bodies.recv().await.unwrap(), expected);
     assert_eq!((answer.status, answer.allowed), (429, false));
     assert_eq!(answer.raw, REFUSAL);
-    assert_eq!(answer.check.retry_after_ms, Some(122_300));
-    assert_eq!(answer.check.limits[0].name, "hourly");
+    assert_eq!(answer.decision.retry_after_ms, Some(122_300));
+    assert_eq!(answer.decision.limits[0].name, "hourly");
 
     let (client, _bodies) = server(200, UNMATCHED).await;
     let answer = client.send_check(&[]).await.unwrap();
     assert_eq!((answer.status, answer.allowed), (200, true));
-    assert_eq!(answer.check.policy, None, "an unknown field is ignored");
+    assert_eq!(answer.decision.policy, None, "an unknown field is ignored");
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn every_mistake_in_a_rejected_request_is_shown() {
     );
     let (client, _bodies) = server(400, problem).await;
     let error = client.send_check(Charge::new(&[]).cost(0)).await.unwrap_err();
-    let Error::Refused(problem) = &error else { panic!("{error:?}") };
+    let Error::Rejected(problem) = &error else { panic!("{error:?}") };
     assert_eq!((problem.status, problem.errors.len()), (400, 2));
     let text = error.to_string();
     assert!(text.contains("cost: too small") && text.contains("x: unknown"), "{text}");
@@ -87,7 +87,7 @@ async fn an_answer_in_another_format_is_an_error() {
         let (client, _bodies) = server(status, body).await;
         let error = client.send_check(&[]).await.unwrap_err();
         assert!(
-            matches!(&error, Error::NotUnderstood { status: s, excerpt, .. }
+            matches!(&error, Error::InvalidResponse { status: s, excerpt, .. }
                 if *s == status && excerpt == body),
             "{error:?}"
         );
@@ -199,7 +199,7 @@ async fn echo(status: u16) -> Client {
 async fn each_method_sends_its_request_to_its_endpoint() {
     let client = echo(404).await;
     let echoed = |error: Error| match error {
-        Error::Refused(problem) => problem.detail,
+        Error::Rejected(problem) => problem.detail,
         other => panic!("{other:?}"),
     };
     let k = [("k", "v")];
@@ -217,7 +217,7 @@ async fn each_method_sends_its_request_to_its_endpoint() {
         r#"/v1/refund None {"attributes":{"k":"v"},"cost":3,"limits":[{"name":"l","quantity":0,"scope":"region"}],"label":7}"#
     );
     let bad = client.send_check(charge.idempotency_key("a\nb")).await;
-    assert!(matches!(bad, Err(Error::BadName(_))), "{bad:?}");
+    assert!(matches!(bad, Err(Error::InvalidIdempotencyKey(_))), "{bad:?}");
 
     let settled = echo(200).await.refund(charge, 7).await.unwrap();
     assert!(settled.settled && settled.charged > 0);

@@ -43,7 +43,7 @@ async fn one_timeout_marks_a_node_down_and_a_probe_brings_it_back() {
 async fn queued_checks_move_to_another_node() {
     let [frozen, healthy] = ["the node hangs", "refused"].map(PlayedNode::start);
     let builder = patient(&frozen.url).node(&healthy.url);
-    let client = builder.timeout(SHORT).connections_max(1).build().unwrap();
+    let client = builder.timeout(SHORT).max_connections(1).build().unwrap();
     burst(&client, 20).join_all().await;
     assert_eq!(frozen.received().len(), 1);
     assert_eq!(healthy.received().len(), 19);
@@ -110,7 +110,7 @@ async fn a_blocked_runtime_does_not_fail_open() {
 async fn a_long_queue_does_not_fail_open() {
     let node = PlayedNode::start("refused");
     lock(&node.behaviour)["after_ms"] = 40.into();
-    let client = patient(&node.url).timeout(SHORT).connections_max(1).build().unwrap();
+    let client = patient(&node.url).timeout(SHORT).max_connections(1).build().unwrap();
     assert_eq!(burst(&client, 40).join_all().await, [429; 40]);
 }
 

@@ -51,7 +51,7 @@ async fn an_abandoned_partial_settlement_leaves_its_reservation_open() {
     let node = PlayedNode::start("admitted");
     lock(&node.behaviour)["after_ms"] = 200.into();
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
-    let client = patient(&node.url).connections_max(1).build().unwrap();
+    let client = patient(&node.url).max_connections(1).build().unwrap();
     let mut reservation = client.reserve(&[], crate::ReserveOptions::default()).await.unwrap();
     // Usage is reported once a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -81,7 +81,7 @@ async fn mistakes_open_no_breaker() {
     for _ in 0..10 {
         assert!(matches!(
             client.send_check(crate::Charge::new(&[]).cost(0)).await,
-            Err(Error::Refused(_))
+            Err(Error::Rejected(_))
         ));
     }
 }
@@ -89,7 +89,7 @@ async fn mistakes_open_no_breaker() {
 #[tokio::test]
 async fn calls_under_way_are_bounded() {
     let node = PlayedNode::start("the node hangs");
-    let client = patient(&node.url).timeout(SHORT).connections_max(2).build().unwrap();
+    let client = patient(&node.url).timeout(SHORT).max_connections(2).build().unwrap();
     let check = async || assert!(client.send_check(&[]).await.is_err());
     tokio::join!(check(), check(), check(), check(), check(), check());
     assert_eq!(node.received().len(), 2);
@@ -104,7 +104,7 @@ async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
         timeout: Duration::from_secs(20),
         connect_timeout: Duration::from_secs(20),
         circuit_breaker: true,
-        connections_max: 1,
+        max_connections: 1,
         http2: false,
     };
     let nodes = Nodes::new(vec![Arc::clone(&url)], settings);
@@ -113,7 +113,7 @@ async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
         assert_eq!(nodes.health()[0].is_available, dead_is_available);
         for _ in 0..2 {
             nodes
-                .decide::<crate::Answer>(&Call::check(crate::Charge::new(&[])).unwrap())
+                .decide::<crate::Response>(&Call::check(crate::Charge::new(&[])).unwrap())
                 .await
                 .unwrap();
         }

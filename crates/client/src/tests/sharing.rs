@@ -6,7 +6,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 use super::*;
 use crate::{Admission, Outcome};
 
-/// Makes a check for each key at the same moment, at a node that answers each line with `line`.
+/// Makes a check for each key at the same moment, at a node that responses each line with `line`.
 /// Returns the decisions, and how many checks each request had.
 async fn check_together(keys: Vec<String>, line: String) -> (Vec<Admission>, Vec<usize>) {
     let sizes = Arc::new(Mutex::new(Vec::new()));
@@ -47,7 +47,9 @@ async fn checks_share_requests_within_their_bounds() {
     for (keys, expected) in splits {
         let (admissions, sizes) = check_together(keys, line_of("admitted")).await;
         assert_eq!(sizes, expected);
-        assert!(admissions.iter().all(|one| one.answer().unwrap().check.remaining == Some(99)));
+        assert!(
+            admissions.iter().all(|one| one.response().unwrap().decision.remaining == Some(99))
+        );
     }
 }
 

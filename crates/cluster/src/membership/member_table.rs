@@ -6,8 +6,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tidegate_core::{
-    escrow::Regions,
     ids::{NodeId, RegionName, RegionNumber},
+    region_weights::Regions,
 };
 use tokio::time::Instant;
 
@@ -113,7 +113,7 @@ fn silence_max(regions: Option<&Regions>, region: &RegionName) -> Option<Duratio
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::{escrow::RegionWeights, ids::Boot};
+    use tidegate_core::{ids::Boot, region_weights::RegionWeights};
 
     use super::*;
 

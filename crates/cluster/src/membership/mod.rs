@@ -35,8 +35,8 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
 use tidegate_core::{
-    escrow::Regions,
     ids::{Boot, NodeId},
+    region_weights::Regions,
 };
 use tidegate_system::{clock, sanitize::sanitize};
 use tokio::{sync::watch, time::Instant};

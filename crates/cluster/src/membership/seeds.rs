@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tidegate_core::escrow::REGIONS_MAX;
+use tidegate_core::region_weights::REGIONS_MAX;
 
 use super::MembershipError;
 

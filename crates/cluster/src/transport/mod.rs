@@ -53,7 +53,7 @@ use tokio::{
 
 pub use received::Inbox;
 pub use refusal::Refusal;
-pub use request::PeerRequest;
+pub use request::{PeerRequest, RequestError};
 pub use stats::TransportStats;
 pub use tls::TransportError;
 
@@ -496,8 +496,8 @@ pub fn check_credentials(
 
 /// Reads a hello behind its length.
 #[cfg(any(test, feature = "fuzzing"))]
-pub fn unpacked_hello(bytes: &[u8]) -> Result<Hello, String> {
-    hello::unpacked(bytes).map_err(|failure| failure.to_string())
+pub fn unpacked_hello(bytes: &[u8]) -> Option<Hello> {
+    hello::unpacked(bytes).ok()
 }
 
 fn transport_config() -> TransportConfig {

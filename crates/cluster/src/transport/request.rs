@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quinn::{RecvStream, SendStream};
-use tidegate_core::ids::Session;
+use tidegate_core::ids::{NodeId, Session};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -33,18 +33,42 @@ pub struct PeerRequest {
     pub response: oneshot::Sender<Vec<u8>>,
 }
 
+/// The reason that a request to a peer got no response.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// There is no connection to the peer.
+    #[error("the connection has ended")]
+    Disconnected,
+    /// The stream could not be opened.
+    #[error(transparent)]
+    Open(#[from] quinn::ConnectionError),
+    /// The request could not be sent.
+    #[error(transparent)]
+    Write(#[from] quinn::WriteError),
+    /// The response was cut off or exceeded 64 MiB.
+    #[error(transparent)]
+    Read(#[from] quinn::ReadToEndError),
+    /// The peer closed the stream without responding.
+    #[error("{0} sent no response")]
+    NoResponse(NodeId),
+}
+
 impl Transport {
     /// Sends a request to a peer, and returns its response or why there is none.
     ///
     /// Set a deadline, and keep polling: a response that is not read takes room from the frames of the connection.
-    pub async fn request(&self, to: &Session, bytes: &[u8]) -> Result<Vec<u8>, String> {
-        let link = self.inner.registry.of_session(to).ok_or("the connection has ended")?;
-        let (mut send, mut recv) = link.connection.open_bi().await.map_err(|e| e.to_string())?;
-        send.write_all(bytes).await.map_err(|error| error.to_string())?;
+    pub async fn request(&self, to: &Session, bytes: &[u8]) -> Result<Vec<u8>, RequestError> {
+        let link = self.inner.registry.of_session(to).ok_or(RequestError::Disconnected)?;
+        let (mut send, mut recv) = link.connection.open_bi().await?;
+        send.write_all(bytes).await?;
         // Fails only if the stream was finished before.
         let _ = send.finish();
-        let response = recv.read_to_end(RESPONSE_BYTES_MAX).await.map_err(|e| e.to_string())?;
-        if response.is_empty() { Err(format!("{} sent no response", to.id)) } else { Ok(response) }
+        let response = recv.read_to_end(RESPONSE_BYTES_MAX).await?;
+        if response.is_empty() {
+            Err(RequestError::NoResponse(to.id.clone()))
+        } else {
+            Ok(response)
+        }
     }
 
     /// The requests that arrive from now on. An earlier receiver gets no more.

@@ -40,7 +40,7 @@ pub enum TransportError {
         "the certificate in `cluster.cert` is not valid under the authority in `cluster.ca` ({0}): make one with \
          `tidegate certs region --ca D`"
     )]
-    NotSigned(String),
+    NotSigned(rustls::Error),
     /// Our certificate is for another node or region.
     #[error("the certificate in `cluster.cert` is that of {certificate}, but the configuration says `region = \"{}\"`, `node = \"{}\"`", configured.region, configured.node)]
     WrongNode {
@@ -74,11 +74,15 @@ pub(super) struct Trust {
 impl Trust {
     /// Checks whether a peer with these certificates, its own first, is trusted at `now` (since 1970); if not, returns
     /// why.
-    pub(super) fn judge(&self, chain: &[CertificateDer<'_>], now: Duration) -> Result<(), String> {
-        let (certificate, intermediates) = chain.split_first().ok_or("it showed no certificate")?;
+    pub(super) fn judge(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: Duration,
+    ) -> Result<(), rustls::Error> {
+        let (certificate, intermediates) =
+            chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let now = UnixTime::since_unix_epoch(now);
-        let judged = self.verifier.verify_client_cert(certificate, intermediates, now);
-        judged.map(drop).map_err(|error| error.to_string())
+        self.verifier.verify_client_cert(certificate, intermediates, now).map(drop)
     }
 }
 
@@ -90,11 +94,11 @@ pub(super) fn build(
     key_pem: &[u8],
 ) -> Result<EndpointTls, TransportError> {
     let mut roots = RootCertStore::empty();
-    for ca in certificates(ca_pem).map_err(TransportError::Ca)? {
+    for ca in certificates(ca_pem).map_err(|e| TransportError::Ca(e.to_string()))? {
         roots.add(ca).map_err(|e| TransportError::Ca(e.to_string()))?;
     }
     let roots = Arc::new(roots);
-    let chain = certificates(cert_pem).map_err(TransportError::Cert)?;
+    let chain = certificates(cert_pem).map_err(|e| TransportError::Cert(e.to_string()))?;
     let key =
         PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| TransportError::Key(e.to_string()))?;
 

@@ -4,7 +4,7 @@ use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::reservation::Reservation;
 use crate::{
-    amount::Counts,
+    gcounter::Counts,
     ids::{Caller, RegionName},
     policy::{Limit, Policy},
     store::Entries,
@@ -13,6 +13,7 @@ use crate::{
 
 /// Why a check was refused, or was not decided by its limits alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Reason {
     /// A limit had no room.
     Limit,
@@ -34,6 +35,24 @@ pub enum Reason {
     Overload,
     /// The store may have lost usage of a `strict` limit, and is recovering it.
     StoreRecovering,
+}
+
+impl Reason {
+    /// Returns the name used in the HTTP API, such as `store_unavailable`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Limit => "limit",
+            Self::QuotaElsewhere => "quota_elsewhere",
+            Self::CostExceedsLimit => "cost_exceeds_limit",
+            Self::ReserveMax => "reserve_max",
+            Self::TooManyReservations => "too_many_reservations",
+            Self::Blocked => "blocked",
+            Self::Banned => "banned",
+            Self::StoreUnavailable => "store_unavailable",
+            Self::Overload => "overload",
+            Self::StoreRecovering => "store_recovering",
+        }
+    }
 }
 
 /// What becomes of the units that a refused request needs, while other regions hold them.
@@ -90,14 +109,18 @@ pub struct RecordUsage {
 
 /// The verdict of one limit on one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LimitVerdict {
     /// The policy it belongs to.
     pub policy: Arc<Policy>,
     /// Which of the policy's limits, for [`Policy::limit`].
+    #[doc(hidden)]
     pub index: usize,
     /// The indices of the subjects that it applies to, from 0 on. Empty if the check has only one.
+    #[doc(hidden)]
     pub subjects: Vec<usize>,
     /// Whom the request is counted for.
+    #[doc(hidden)]
     pub caller: Caller,
     /// Whether the request has none of the attributes that would name its caller.
     pub is_anonymous: bool,
@@ -106,14 +129,17 @@ pub struct LimitVerdict {
     /// The window that the request counts in.
     pub window_id: WindowId,
     /// The caller's anchor. `None` if the limit has no `anchor`, or the request has no valid date.
+    #[doc(hidden)]
     pub anchor: Option<Anchor>,
     /// Whether this limit had room. A shadow limit without room does not refuse the request.
     pub allowed: bool,
     /// What counts as used after the check: in all regions for a global limit, in this one otherwise.
     pub used: u64,
     /// Net units charged in the window. Unlike `used`, this does not drain over time.
+    #[doc(hidden)]
     pub window_total: u64,
     /// Changes when the caller is reset in this window; 0 if it never was, or if the record was not read.
+    #[doc(hidden)]
     pub reset_generation: u64,
     /// What may be used at a time (the quantity, or the burst of a bucket) less `used`, not below zero. It is 0
     /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere) or the
@@ -125,6 +151,7 @@ pub struct LimitVerdict {
     /// 5 s if the store is unavailable or recovering.
     pub retry_after: Option<Micros>,
     /// Set if the limit refuses only because other regions hold the units that are left.
+    #[doc(hidden)]
     pub elsewhere: Option<UnitsElsewhere>,
     /// The delay of a request that a shaping bucket has allowed.
     pub delay: Option<Micros>,
@@ -138,12 +165,43 @@ pub struct LimitVerdict {
     /// connected.
     pub worst_over_admission: Option<u64>,
     /// Only for a `strict` limit, if usage was requested and the store replied.
+    #[doc(hidden)]
     pub allocation: Option<AllocationUsage>,
     /// Only if usage was requested and the store replied.
+    #[doc(hidden)]
     pub record: Option<Box<RecordUsage>>,
 }
 
 impl LimitVerdict {
+    /// Returns an allowing verdict with all amounts at zero, for test doubles to fill in.
+    #[doc(hidden)]
+    pub const fn new(policy: Arc<Policy>, index: usize, caller: Caller) -> Self {
+        Self {
+            policy,
+            index,
+            subjects: Vec::new(),
+            caller,
+            is_anonymous: false,
+            cost: 0,
+            window_id: WindowId(0),
+            anchor: None,
+            allowed: true,
+            used: 0,
+            window_total: 0,
+            reset_generation: 0,
+            remaining: 0,
+            reset_after: Micros(0),
+            retry_after: None,
+            elsewhere: None,
+            delay: None,
+            staleness: None,
+            regions: Vec::new(),
+            worst_over_admission: None,
+            allocation: None,
+            record: None,
+        }
+    }
+
     /// The limit of this verdict.
     pub fn limit(&self) -> &Limit {
         self.policy.limit(self.index)
@@ -167,6 +225,7 @@ impl LimitVerdict {
 
 /// The answer to a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Decision {
     /// Whether the request may pass.
     pub allowed: bool,
@@ -182,6 +241,7 @@ pub struct Decision {
     /// The verdicts of all limits, in file order.
     pub limits: Vec<LimitVerdict>,
     /// The verdicts of [hidden](Policy::is_hidden) policies, which are in no answer: bans, and counts of unlimited callers.
+    #[doc(hidden)]
     pub hidden: Vec<LimitVerdict>,
     /// The reservation that the store has made, if any. A plain check gets one for its concurrency slots: cancel it to
     /// release them. It is boxed, since every decision is moved often.
@@ -189,18 +249,35 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// Returns the decision for a request that no limit applies to.
+    pub const fn unlimited() -> Self {
+        Self {
+            allowed: true,
+            reason: None,
+            shadow: false,
+            degraded: false,
+            binding: None,
+            limits: Vec::new(),
+            hidden: Vec::new(),
+            reservation: None,
+        }
+    }
+
     /// The first limit in shadow mode that would have refused the request, if it was admitted.
+    #[doc(hidden)]
     pub fn shadow_refusal(&self) -> Option<&LimitVerdict> {
         let would_refuse = |verdict: &&LimitVerdict| verdict.policy.shadow && !verdict.allowed;
         self.shadow.then(|| self.limits.iter().find(would_refuse))?
     }
 
     /// The capacity that one of its limits needs to admit the request: the use before it, and its cost.
+    #[doc(hidden)]
     pub const fn needed(&self, verdict: &LimitVerdict) -> u64 {
         if self.allowed { verdict.used } else { verdict.used.saturating_add(verdict.cost) }
     }
 
     /// The limit that describes the answer for one subject of the check; `None` if no limit applies to it.
+    #[doc(hidden)]
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
         let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);
         let own = self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));

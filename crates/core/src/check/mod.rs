@@ -1,4 +1,5 @@
-//! A check: planned with the known usage, carried out by the store, completed into a decision.
+//! The types of a check: subjects, matched limits, decisions and reservations. They do not depend on an engine,
+//! whose `request_path` module runs the check.
 
 pub use crate::policy::WAIT_MAX;
 pub use decision::{

@@ -166,6 +166,7 @@ pub struct ReservationTerms {
 
 /// A check that cannot be planned; nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum PlanError {
     /// More limits apply than one check may have.
     #[error(
@@ -292,9 +293,11 @@ impl CheckLimits {
         of_request: &[RequestLimit],
         budgets: &mut CheckBudget,
     ) -> Result<Self, PlanError> {
-        let (mut planned, mut has_matched) = (Vec::new(), false);
-        let mut found = 0;
+        let mut planner =
+            SubjectPlanner { secret, attributes, cost, planned: Vec::new(), enforced: 0 };
+        let mut has_matched = false;
         for policy in policies.candidates(attributes).map(|position| &policies.policies[position]) {
+            // Shadow policies have a separate budget, so that they can never fail a check.
             let budget = if policy.shadow { &mut budgets.shadow } else { &mut budgets.enforced };
             if budget.is_spent() || !policy.applies_within(attributes, budget) {
                 continue;
@@ -305,66 +308,108 @@ impl CheckLimits {
                 continue;
             }
             has_matched = true;
-            // No spare room, since a batch holds the limits of all its checks.
-            planned.reserve_exact(policy.limits.len());
-            // Hashing reads the whole of a long value. So it is done only for limits that the check may have.
-            let (mut identity, mut applying) = (None, 0);
-            for index in limits {
-                applying += 1;
-                let ban = policy.ban_of(index);
-                found += if policy.shadow { 0 } else { 1 + usize::from(ban.is_some()) };
-                let has_room =
-                    if policy.shadow { planned.len() < LIMITS_MAX } else { found <= LIMITS_MAX };
-                if has_room {
-                    let (caller, is_anonymous) =
-                        *identity.get_or_insert_with(|| policy.identify(secret, attributes));
-                    let plan = PlannedLimit::new(policy, index, caller, is_anonymous, cost);
-                    planned.push(plan.anchored_by(policy, attributes));
-                    if let Some((bans, index)) = ban {
-                        // A cost of 0 needs room for one unit, and charges nothing.
-                        planned.push(PlannedLimit::new(bans, index, caller, is_anonymous, 0));
-                    }
-                }
-            }
-            if applying < policy.limits.len() && planned.len() < LIMITS_MAX {
-                for (counting, index) in policy.unlimited_for(attributes) {
-                    let (caller, is_anonymous) =
-                        *identity.get_or_insert_with(|| policy.identify(secret, attributes));
-                    let plan = PlannedLimit::new(counting, index, caller, is_anonymous, cost);
-                    planned.push(plan.anchored_by(policy, attributes));
-                }
-            }
+            planner.add_policy(policy, limits);
         }
+
+        // Skipping an enforced limit would let the request bypass it, so the check fails instead.
         if budgets.enforced.is_spent() {
             return Err(PlanError::TooLongToMatch);
         }
-        if found > LIMITS_MAX {
-            return Err(PlanError::TooManyLimits { found });
+        if planner.enforced > LIMITS_MAX {
+            return Err(PlanError::TooManyLimits { found: planner.enforced });
         }
-        if of_request.is_empty() {
-            return Ok(Self { planned, has_matched });
-        }
-        let resolved = policies.resolve_limits(attributes, of_request);
-        for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
-            let (caller, is_anonymous) = policy.identify(secret, attributes);
-            let plan = PlannedLimit::new(&policy, 0, caller, is_anonymous, cost);
-            let whole = plan.limit().anchor.as_ref().and_then(|_| policies.named(&policy.name));
-            let plan = plan.anchored_by(whole.unwrap_or(&policy), attributes);
-            let unlimited = Key { limit: plan.key.limit.unlimited(), ..plan.key };
-            match planned.iter_mut().find(|usual| [plan.key, unlimited].contains(&usual.key)) {
-                Some(usual) => *usual = plan,
-                None => planned.push(plan),
-            }
-            if let Some((bans, index)) = policy.ban_of(0) {
-                planned.push(PlannedLimit::new(bans, index, caller, is_anonymous, 0));
+
+        if !of_request.is_empty() {
+            let resolved = policies.resolve_limits(attributes, of_request);
+            for policy in resolved.map_err(|error| PlanError::RequestLimit(error.into()))? {
+                planner.add_request_limit(policies, &policy);
             }
         }
-        Ok(Self { planned, has_matched })
+        Ok(Self { planned: planner.planned, has_matched })
     }
 
     /// The key of each limit's record.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.planned.iter().map(|plan| &plan.key)
+    }
+}
+
+/// Collects the limits of one subject.
+struct SubjectPlanner<'a> {
+    secret: &'a Secret,
+    attributes: &'a Attributes<'a>,
+    cost: u64,
+    planned: Vec<PlannedLimit>,
+    /// The number of enforced limits and bans that apply, including those beyond [`LIMITS_MAX`].
+    enforced: usize,
+}
+
+impl SubjectPlanner<'_> {
+    /// Adds the limits of a matching policy, given by their indices, and their bans.
+    #[inline]
+    fn add_policy(&mut self, policy: &Arc<Policy>, limits: impl Iterator<Item = usize>) {
+        let Self { secret, attributes, cost, .. } = *self;
+        // No spare capacity, since a batch holds the limits of all its checks.
+        self.planned.reserve_exact(policy.limits.len());
+        // Hashing reads the whole of a long value, so it waits until a limit needs the caller.
+        let mut identity = None;
+        let mut plan = |owner: &Arc<Policy>, index, cost| {
+            let (caller, is_anonymous) =
+                *identity.get_or_insert_with(|| policy.identify(secret, attributes));
+            PlannedLimit::new(owner, index, caller, is_anonymous, cost)
+        };
+
+        let mut applying = 0;
+        for index in limits {
+            applying += 1;
+            let ban = policy.ban_of(index);
+            let has_slot = if policy.shadow {
+                self.planned.len() < LIMITS_MAX
+            } else {
+                self.enforced += 1 + usize::from(ban.is_some());
+                self.enforced <= LIMITS_MAX
+            };
+            if !has_slot {
+                // Keep counting, so that the error can say how many limits apply.
+                continue;
+            }
+
+            self.planned.push(plan(policy, index, cost).anchored_by(policy, attributes));
+            if let Some((bans, index)) = ban {
+                // A cost of 0 needs capacity for one unit, and charges nothing.
+                self.planned.push(plan(bans, index, 0));
+            }
+        }
+
+        // A tier or an override has lifted some limits, but their usage may still be counted.
+        if applying < policy.limits.len() && self.planned.len() < LIMITS_MAX {
+            for (counting, index) in policy.unlimited_for(attributes) {
+                self.planned.push(plan(counting, index, cost).anchored_by(policy, attributes));
+            }
+        }
+    }
+
+    /// Adds a limit that came with the request, as the only limit of `policy`.
+    fn add_request_limit(&mut self, policies: &PolicySet, policy: &Arc<Policy>) {
+        let Self { secret, attributes, cost, .. } = *self;
+        let (caller, is_anonymous) = policy.identify(secret, attributes);
+        let plan = PlannedLimit::new(policy, 0, caller, is_anonymous, cost);
+        let whole = plan.limit().anchor.as_ref().and_then(|_| policies.named(&policy.name));
+        let plan = plan.anchored_by(whole.unwrap_or(policy), attributes);
+
+        // It replaces the configured limit that it overrides, or the request would be charged twice.
+        let unlimited = Key { limit: plan.key.limit.unlimited(), ..plan.key };
+        match self
+            .planned
+            .iter_mut()
+            .find(|configured| [plan.key, unlimited].contains(&configured.key))
+        {
+            Some(configured) => *configured = plan,
+            None => self.planned.push(plan),
+        }
+        if let Some((bans, index)) = policy.ban_of(0) {
+            self.planned.push(PlannedLimit::new(bans, index, caller, is_anonymous, 0));
+        }
     }
 }
 

@@ -270,16 +270,13 @@ mod tests {
     #[test]
     fn the_longest_token_keeps_everything() {
         let text = |bytes| Some("x".repeat(bytes));
-        let limit = RequestLimit {
-            policy: text(64),
-            name: "x".repeat(64),
-            quantity: COUNT_MAX,
-            window: text(32),
-            algorithm: text(14),
-            burst: Some(COUNT_MAX),
-            ban: text(32),
-            scope: text(6),
-        };
+        let mut limit = RequestLimit::new("x".repeat(64), COUNT_MAX);
+        limit.policy = text(64);
+        limit.window = text(32);
+        limit.algorithm = text(14);
+        limit.burst = Some(COUNT_MAX);
+        limit.ban = text(32);
+        limit.scope = text(6);
         let longest = Reservation {
             lasts: Micros::from_secs(86_400),
             charge_on_expiry: true,

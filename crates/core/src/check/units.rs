@@ -1,6 +1,9 @@
 //! Checks whose limits have units: each limit's own cost, and the slot that counts it in [`Amounts`].
 
-use alloc::{string::String, vec::Vec};
+use alloc::{
+    string::{String, ToString},
+    vec::Vec,
+};
 
 use super::{CheckLimits, PlanError, Reservation, plan::PlannedLimit};
 use crate::{
@@ -41,7 +44,7 @@ impl CheckLimits {
 }
 
 fn check_unit(policies: &PolicySet, unit: &str) -> Result<(), PlanError> {
-    policies.check_unit(unit).map_err(|message| PlanError::WrongCosts(message.into()))
+    policies.check_unit(unit).map_err(|error| PlanError::WrongCosts(error.to_string().into()))
 }
 
 /// The units of a request's limits, in the order of their slots.

@@ -11,15 +11,15 @@ use super::{
     Engine, StoreResult, UpdateTicket,
     escrow::transfer::TransferTicket,
     heal::HealTicket,
-    records::{merge::MergeTicket, refresh::RefreshTicket},
     recovery::resync::{ResyncTicket, strict_limits},
     reservations::places::PlacesTicket,
+    store_sync::{merge::MergeTicket, refresh::RefreshTicket},
     sums::SumBatch,
 };
 use crate::{
-    counts::Observation,
     guard::{Guard, GuardFamily},
     ids::{Key, StoreEpoch},
+    node_tables::Observation,
     policy::PolicySet,
     store::{
         CallerBucket, PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply,

@@ -7,12 +7,12 @@
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use super::{StoreResult, heal::Healing, node::NodeState, records::Records, refund::Refunds};
+use super::{StoreResult, heal::Healing, node::NodeState, refund::Refunds, store_sync::StoreSync};
 use crate::{
     check::{CheckLimits, CheckTicket, Purpose, plan::PlannedLimit},
-    counts::{Change, Extent, Observation, RecordWindow, ReplySource},
     guard::GuardFamily,
     ids::LimitId,
+    node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, QUANTITY_MAX},
     store::{Entries, Entry, EpochTag, OperationReply, StoreCommand, StoreReply},
     time::{ClusterTime, MonoTime},
@@ -101,7 +101,7 @@ pub struct CreditTicket {
 /// Grants credits, and applies them to checks.
 pub struct Credits<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     healing: Arc<Healing<G>>,
     refunds: Arc<Refunds<G>>,
     /// Whether a reply has ever shown a credit. Until then, checks need not look for one in the cache.
@@ -111,7 +111,7 @@ pub struct Credits<G: GuardFamily> {
 impl<G: GuardFamily> Credits<G> {
     pub(crate) const fn new(
         node: Arc<NodeState<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
         healing: Arc<Healing<G>>,
         refunds: Arc<Refunds<G>>,
     ) -> Self {

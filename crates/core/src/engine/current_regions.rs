@@ -4,8 +4,8 @@ use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::{
-    escrow::Regions,
     guard::{Guard, GuardFamily},
+    region_weights::Regions,
 };
 
 /// The newest configuration of regions that a node knows. Its lock is the last in the order of locks.

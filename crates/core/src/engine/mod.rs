@@ -6,15 +6,15 @@ use core::sync::atomic::{AtomicBool, AtomicU64};
 use rand::Rng;
 
 use self::{
-    check::{idempotency::LocalAnswers, reconcile::LateChecks, refusals::Refusals},
     escrow::transfer::Transfers,
     heal::Healing,
     node::NodeState,
     peers::Peers,
-    records::Records,
     refund::Refunds,
+    request_path::{idempotency::LocalAnswers, reconcile::LateChecks, refusals::Refusals},
     reservations::Reservations,
     reversals::Reversals,
+    store_sync::StoreSync,
     sums::SumWriter,
     update::queue::UpdateQueue,
 };
@@ -27,7 +27,6 @@ use crate::{
 };
 
 pub use background::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket};
-pub use check::{CheckPlan, complete::Completion};
 pub use credit::{
     CREDITS_MAX, Credit, CreditAnswer, CreditError, CreditStep, CreditTicket, Credits,
 };
@@ -35,21 +34,21 @@ pub use escrow::Escrow;
 pub use handoff::{BacklogFull, PendingUsage, PendingWrite};
 pub use heal::HealStatus;
 pub use losses::{Loss, LossCause};
-pub use records::merge::MergeStats;
 pub use recovery::{RecoveryStatus, StoreRecovery};
 pub use refund::{CallerRefundResult, CallerRefundTicket};
+pub use request_path::{CheckPlan, complete::Completion};
 pub use reservations::{RESERVATIONS_MAX, ReserveStats};
 pub use reset::{CallerReset, ResetStep, ResetTicket, Resets};
 pub use settings::{EngineSettings, InvalidSettings};
 pub use status::{EngineStats, EngineStatus};
+pub use store_sync::merge::MergeStats;
 pub use update::{
-    ImportFailure, UPDATES_MAX, UpdateAnswer, UpdateError, UpdateStats, UpdateStep, UpdateTicket,
+    ImportFailure, Settlement, UPDATES_MAX, UpdateError, UpdateStats, UpdateStep, UpdateTicket,
     WindowUsage,
 };
 pub use weights::{ConfigStatus, Weights};
 
 mod background;
-mod check;
 #[cfg(test)]
 mod clock_tests;
 mod credit;
@@ -61,15 +60,16 @@ mod heal;
 mod losses;
 mod node;
 mod peers;
-mod records;
 mod recovery;
 mod refund;
 mod replicate;
+mod request_path;
 mod reservations;
 mod reset;
 mod reversals;
 mod settings;
 mod status;
+mod store_sync;
 mod sums;
 #[cfg(test)]
 mod tests;
@@ -124,7 +124,7 @@ pub struct Engine<G: GuardFamily> {
     weights: Arc<Weights<G>>,
     escrow: Arc<Escrow<G>>,
     transfers: Arc<Transfers<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     healing: Arc<Healing<G>>,
     recovery: StoreRecovery<G>,
     reservations: Arc<Reservations<G>>,
@@ -164,7 +164,7 @@ impl<G: GuardFamily> Engine<G> {
         let weights = Arc::new(Weights::new(node.clone(), peers.clone()));
         let escrow = Arc::new(Escrow::new(node.clone(), peers.clone()));
         let transfers = Arc::new(Transfers::new(escrow.clone()));
-        let records = Arc::new(Records::new(node.clone(), peers.clone(), transfers.clone()));
+        let records = Arc::new(StoreSync::new(node.clone(), peers.clone(), transfers.clone()));
         let healing = Arc::new(Healing::new(node.clone(), records.clone()));
         let reservations =
             Arc::new(Reservations::new(node.clone(), records.clone(), healing.clone()));

@@ -9,12 +9,12 @@ use super::{
 use crate::{
     check::plan::{PlannedLimit, WindowValidity},
     clock::{HybridClock, StoreClockOffset},
-    counts::{CallTime, RecordWindow, Shard, UnwrittenSum},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, RegionNumber, StoreEpoch},
     invariants::Invariant,
-    partition,
+    node_tables::{CallTime, RecordWindow, Shard, UnwrittenSum},
     policy::{Limit, LimitShape},
+    sharding,
     store::{Basis, CallerBucket, HoldId, Idempotency, Operation, RequestId, Work},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
@@ -90,7 +90,7 @@ impl<G: GuardFamily> NodeState<G> {
     }
 
     pub(crate) fn with_shard<R>(&self, key: Key, f: impl FnOnce(&mut Shard) -> R) -> R {
-        self.shards[partition::shard_of(key.caller, self.shards.len())].with(f)
+        self.shards[sharding::shard_of(key.caller, self.shards.len())].with(f)
     }
 
     /// Counts usage as lost, and queues it for the log.

@@ -7,10 +7,10 @@ use rand::Rng;
 
 use super::{EngineSettings, gossip_pacing::GossipPacing, node::NodeState};
 use crate::{
-    counts::Flush,
     forecast::RegionLink,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    node_tables::Flush,
     policy::Limit,
     replication::{RegionFreshness, Replication},
     time::{ClusterTime, Micros, MonoTime},

@@ -8,14 +8,14 @@
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    Engine, StoreResult, background::SentCall, check::refusals::Refusals, node::NodeState,
-    records::Records,
+    Engine, StoreResult, background::SentCall, node::NodeState, request_path::refusals::Refusals,
+    store_sync::StoreSync,
 };
 use crate::{
     check::{CheckLimits, CheckOptions, CheckSubject, MatchedLimit, plan::WindowValidity},
-    counts::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     guard::GuardFamily,
     ids::{CallerHasher, Key, RequestIdHasher, Secret},
+    node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, PolicySet, Scope},
     store::{Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work},
     time::{MonoTime, StoreTime, WindowId},
@@ -185,14 +185,14 @@ fn retain_meant<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
 /// Builds refunds for the store, and takes their replies.
 pub(crate) struct Refunds<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     refusals: Arc<Refusals<G>>,
 }
 
 impl<G: GuardFamily> Refunds<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
         refusals: Arc<Refusals<G>>,
     ) -> Self {
         Self { node, records, refusals }
@@ -217,7 +217,15 @@ impl<G: GuardFamily> Refunds<G> {
             WindowValidity::of(limit.window, window_id, clock).with_retention(limit.is_strict());
         // A charge still counts in the next window of a bucket or a sliding window. A log may have dropped it by then,
         // and would refund the entry of another request.
-        if limit.algorithm != Algorithm::SlidingLog {
+        let allows_late_refund = match limit.algorithm {
+            Algorithm::SlidingLog => false,
+            Algorithm::FixedWindow
+            | Algorithm::SlidingWindow
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency => true,
+        };
+        if allows_late_refund {
             bounds.not_after = WindowValidity::of(limit.window, window_id.next(), clock).not_after;
         }
         let basis = bounds.basis(limit);

@@ -10,13 +10,13 @@
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    StoreResult, heal::Healing, node::NodeState, records::Records, refund::Refunds,
-    reservations::Reservations,
+    StoreResult, heal::Healing, node::NodeState, refund::Refunds, reservations::Reservations,
+    store_sync::StoreSync,
 };
 use crate::{
-    counts::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
     guard::GuardFamily,
     ids::{Caller, Key, LimitId},
+    node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, LimitShape, PolicySet, Scope},
     store::{
         COUNT_MAX, Counts, Entries, Entry, Operation, OperationReply, StoreCommand, StoreReply,
@@ -62,7 +62,10 @@ impl CallerReset {
             Algorithm::FixedWindow => [named].into(),
             Algorithm::SlidingWindow => [named, named.previous()].into(),
             // Levels, logs and slots span windows, and are cleared as a whole.
-            _ => [current].into(),
+            Algorithm::SlidingLog
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency => [current].into(),
         };
         windows.retain(|window_id| *window_id >= current.previous());
         windows
@@ -71,7 +74,7 @@ impl CallerReset {
 
 /// Whether replication alone resets a limit in the other regions.
 fn converges(policies: &PolicySet, limit: &Limit) -> bool {
-    let is_window = matches!(limit.algorithm, Algorithm::FixedWindow | Algorithm::SlidingWindow);
+    let is_window = limit.algorithm.is_window_counter();
     limit.scope == Scope::Global && (is_window || ban_length(policies, limit).is_some())
 }
 
@@ -154,7 +157,7 @@ impl Target {
 /// Applies resets to the local store.
 pub struct Resets<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     refunds: Arc<Refunds<G>>,
     reservations: Arc<Reservations<G>>,
     healing: Arc<Healing<G>>,
@@ -163,7 +166,7 @@ pub struct Resets<G: GuardFamily> {
 impl<G: GuardFamily> Resets<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
         refunds: Arc<Refunds<G>>,
         reservations: Arc<Reservations<G>>,
         healing: Arc<Healing<G>>,

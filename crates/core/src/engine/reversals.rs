@@ -6,12 +6,12 @@
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::mem;
 
-use super::{PendingUsage, StoreResult, node::NodeState, records::Records, refund::Refunds};
+use super::{PendingUsage, StoreResult, node::NodeState, refund::Refunds, store_sync::StoreSync};
 use crate::{
     check::plan::PlannedLimit,
-    counts::{CallTime, RecordWindow},
     guard::{Guard, GuardFamily},
     ids::Key,
+    node_tables::{CallTime, RecordWindow},
     policy::Counting,
     store::{
         COUNT_MAX, CallerBucket, EpochTag, Idempotency, Operation, StoreCommand, StoreReply, Work,
@@ -66,7 +66,7 @@ impl ReversalQueue {
 /// Sends reversals to the store, one batch at a time.
 pub(crate) struct Reversals<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     refunds: Arc<Refunds<G>>,
     queue: G::GuardOf<ReversalQueue>,
 }
@@ -74,7 +74,7 @@ pub(crate) struct Reversals<G: GuardFamily> {
 impl<G: GuardFamily> Reversals<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
         refunds: Arc<Refunds<G>>,
     ) -> Self {
         Self { node, records, refunds, queue: Guard::new(ReversalQueue::default()) }
@@ -161,8 +161,12 @@ impl<G: GuardFamily> Reversals<G> {
         let work = Work::Refund { amount: reversal.units };
         let mut operation = self.node.operation_on(reversal.record, work, now);
         // An ended window is still exported. But a log may have dropped the entry by then, and would refund another.
-        if !matches!(reversal.record.shape.counting, Counting::SlidingLog) {
-            operation.not_after = StoreTime(u64::MAX);
+        match reversal.record.shape.counting {
+            Counting::SlidingLog => {}
+            Counting::FixedWindow
+            | Counting::SlidingWindow
+            | Counting::Bucket { .. }
+            | Counting::Strict => operation.not_after = StoreTime(u64::MAX),
         }
         operation
     }

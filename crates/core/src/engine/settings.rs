@@ -1,8 +1,8 @@
 //! The settings of an engine.
 
 use crate::{
-    escrow::Regions,
     ids::{RegionNumber, Session},
+    region_weights::Regions,
     time::Micros,
 };
 

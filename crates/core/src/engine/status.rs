@@ -8,11 +8,11 @@ use super::{
 };
 use crate::{
     clock::ClockStatus,
-    counts::{OverAdmission, Shard},
     guard::{Guard, GuardFamily},
     ids::{LimitId, NodeId},
     invariants::Invariant,
     memory::MemoryUsage,
+    node_tables::{OverAdmission, Shard},
     replication::{RegionStatus, ReplicationStats},
     time::{Micros, MonoTime},
 };

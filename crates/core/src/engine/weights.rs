@@ -10,9 +10,9 @@ use alloc::{sync::Arc, vec::Vec};
 
 use super::{node::NodeState, peers::Peers};
 use crate::{
-    escrow::{RegionWeights, Regions},
     guard::{Guard, GuardFamily},
     ids::{ConfigEpoch, NodeId, RegionName, RegionNumber},
+    region_weights::{RegionWeights, Regions},
     replication::Replication,
     time::{ClusterTime, Micros, MonoTime},
 };

@@ -349,7 +349,7 @@ impl Forecast {
                 let most = BUCKET_KEPT_MAX * burst.saturating_sub(cost) as f64;
                 (expected * (load - 1.0).clamp(0.0, 1.0)).min(most)
             }
-            _ => expected,
+            Counting::SlidingLog => expected,
         };
         // Rounding at random keeps the mean right, which matters where less than one unit is on the way.
         (kept + cut_off + chance) as u64
@@ -381,7 +381,7 @@ impl Forecast {
                 known(window_id)
                     + still_counts(known(window_id.previous()), self.length, query.cluster)
             }
-            _ => known(window_id),
+            Counting::FixedWindow | Counting::SlidingLog | Counting::Strict => known(window_id),
         };
         let rate = sample.demand.slow();
         // In a fixed window its share is kept from the start, or the regions that are in touch would use it first.

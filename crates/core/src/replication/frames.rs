@@ -3,13 +3,16 @@
 use alloc::vec::Vec;
 use core::mem;
 
-use super::{Replication, peer::ReplicationPeer, regions::MAX_WEIGHTS_AHEAD, routes::round_of};
+use super::{
+    Replication, TransferRequest, peer::ReplicationPeer, regions::MAX_WEIGHTS_AHEAD,
+    routes::round_of,
+};
 use crate::{
     clock::{ClockSnapshot, UNSETTLED_MAX},
-    counts::Change,
-    ids::{NodeId, Session},
+    ids::{NodeId, RegionNumber, Session},
+    node_tables::Change,
     store::Entry,
-    time::{Micros, MonoTime},
+    time::{ClusterTime, Micros, MonoTime},
     wire::{
         ChangeWriter, Frame, FrameError, FrameHeader, RegionAnnouncement, Section, read_changes,
         stamp_of,
@@ -32,6 +35,13 @@ pub(crate) struct ReceivedChanges {
     pub(crate) changes: Vec<Change>,
 }
 
+/// The validated changes and transfer requests of a frame.
+struct Payload {
+    /// The destination region and its changes.
+    changes: Option<(RegionNumber, Vec<Change>)>,
+    requests: Vec<TransferRequest>,
+}
+
 impl Replication {
     /// Validates a frame as a whole, and then takes its content. Its changes for this region are put in `received`,
     /// also with [`FrameError::WindowAhead`].
@@ -46,8 +56,53 @@ impl Replication {
         let Frame { header, sections } = Frame::decode(bytes)?;
         let known = self.peers.get(&from.id).filter(|peer| peer.session == *from && peer.connected);
         let region = known.ok_or(FrameError::UnknownSender)?.region;
-        let (mut changes, mut requests) = (None, Vec::new());
-        for section in &sections {
+        let Payload { changes, requests } = self.validate_sections(region, &sections)?;
+
+        // The frame is valid, so it may change state from here on.
+        self.receive_requests(requests);
+        let peer = self.peers.get_mut(&from.id).ok_or(FrameError::UnknownSender)?;
+        let trip = peer.handle_frame(now, &header, bytes.len());
+        peer.received.changes += changes.as_ref().map_or(0, |(_, changes)| changes.len() as u64);
+        let is_backlog = peer.catches_up(now);
+        // A node whose clock is unsettled 3 s after the connection began treats it as settled.
+        let is_settled = clock.settled || now.since(peer.met_at) > UNSETTLED_MAX;
+
+        // Any frame shows that the path works, for the sender's region and for those that it relays to.
+        for (of, destination) in &mut self.destinations {
+            if *of == region || destination.route.as_ref() == Some(&from.id) {
+                destination.outbox.handle_peer();
+            }
+        }
+        self.handle_control_sections(now, clock, &from.id, &header, trip, sections);
+
+        let Some((to, mut changes)) = changes else { return Ok(()) };
+        if to != self.own_number {
+            // Relay for a sibling. If the outbox is full, the missing acknowledgement makes it retry.
+            if self.queue_for(&[to], changes) {
+                self.acknowledge(from, header.number);
+            }
+            return Ok(());
+        }
+
+        let all = changes.len();
+        changes.retain(|change| !is_too_far_ahead(change, clock.cluster));
+        let is_ahead = changes.len() < all;
+        changes.retain(|change| change.is_of_use(clock.cluster));
+        // The clock of a new node may be wrong without a sign of it. What it cannot place yet must come again.
+        let number = (is_settled || changes.len() == all).then_some(header.number);
+        *received = Some(ReceivedChanges { from: from.clone(), number, is_backlog, changes });
+        if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) }
+    }
+
+    /// Decodes the sections that can make a frame from `region` invalid.
+    fn validate_sections(
+        &self,
+        region: RegionNumber,
+        sections: &[Section],
+    ) -> Result<Payload, FrameError> {
+        let mut changes = None;
+        let mut requests = Vec::new();
+        for section in sections {
             match section {
                 Section::Changes(_) if changes.is_some() => return Err(FrameError::Malformed),
                 Section::Changes(bytes) => {
@@ -59,33 +114,36 @@ impl Replication {
                 _ => {}
             }
         }
+
         // Siblings share a store. So changes are for this region, or come from it (INV-6).
         let is_of_sibling = region == self.own_number;
         if changes.as_ref().is_some_and(|(to, _)| (*to == self.own_number) == is_of_sibling) {
             return Err(FrameError::Misdirected);
         }
-        self.receive_requests(requests);
-        let peer = self.peers.get_mut(&from.id).ok_or(FrameError::UnknownSender)?;
-        let trip = peer.handle_frame(now, &header, bytes.len());
-        peer.received.changes += changes.as_ref().map_or(0, |(_, changes)| changes.len() as u64);
-        let is_backlog = peer.catches_up(now);
-        // A node whose clock is unsettled 3 s after the connection began treats it as settled.
-        let is_settled = clock.settled || now.since(peer.met_at) > UNSETTLED_MAX;
-        for (of, destination) in &mut self.destinations {
-            if *of == region || destination.route.as_ref() == Some(&from.id) {
-                destination.outbox.handle_peer();
-            }
-        }
+        Ok(Payload { changes, requests })
+    }
+
+    /// Applies acknowledgements, reports and clock readings, in the order in which the sender wrote them.
+    fn handle_control_sections(
+        &mut self,
+        now: MonoTime,
+        clock: ClockSnapshot,
+        from: &NodeId,
+        header: &FrameHeader,
+        trip: Option<Micros>,
+        sections: Vec<Section>,
+    ) {
+        let region = RegionNumber::of(&from.region);
         for section in sections {
             match section {
-                Section::Acknowledged(numbers) => self.handle_acknowledged(now, &from.id, &numbers),
+                Section::Acknowledged(numbers) => self.handle_acknowledged(now, from, &numbers),
                 Section::Region(announcement) => {
-                    self.handle_announcement(&from.id, &header, announcement, clock);
+                    self.handle_announcement(from, header, announcement, clock);
                 }
                 Section::Regions(theirs) => self.receive_regions(region, &theirs, clock.cluster),
-                Section::Node(report) => self.handle_report(now, &from.id, report),
+                Section::Node(report) => self.handle_report(now, from, report),
                 Section::Clock(reading) => {
-                    if let Some(peer) = self.peers.get_mut(&from.id) {
+                    if let Some(peer) = self.peers.get_mut(from) {
                         peer.distance.handle_clock(reading.cluster.0, clock.cluster.0);
                     }
                     let other = (region != self.own_number).then_some(region);
@@ -94,27 +152,6 @@ impl Replication {
                 Section::Changes(_) | Section::TransferRequest(_) => {}
             }
         }
-        let Some((to, mut changes)) = changes else { return Ok(()) };
-        if to != self.own_number {
-            if self.queue_for(&[to], changes) {
-                self.acknowledge(from, header.number);
-            }
-            return Ok(());
-        }
-        let all = changes.len();
-        changes.retain(|change| {
-            // The sender's clock may be ahead. But an entry of this region would move its record into that window, and
-            // the nodes' clocks with it.
-            let current = change.shape.window.id_at(clock.cluster);
-            let has_own = change.entries.all().iter().any(Entry::is_own);
-            change.window_id <= if has_own { current } else { current.next() }
-        });
-        let is_ahead = changes.len() < all;
-        changes.retain(|change| change.is_of_use(clock.cluster));
-        // The clock of a new node may be wrong without a sign of it. What it cannot place yet must come again.
-        let number = (is_settled || changes.len() == all).then_some(header.number);
-        *received = Some(ReceivedChanges { from: from.clone(), number, is_backlog, changes });
-        if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) }
     }
 
     fn handle_acknowledged(&mut self, now: MonoTime, from: &NodeId, numbers: &[u64]) {
@@ -168,48 +205,66 @@ impl Replication {
         period: Micros,
     ) -> Option<(Session, Vec<u8>)> {
         if mem::take(&mut self.is_report_due) {
+            // Reports travel with clock readings, so this puts one in every peer's next frame.
             self.peers.values_mut().for_each(|peer| peer.last_clock = None);
             self.send_soon(now);
         }
+
         loop {
             let due = self.peers.values().find(|peer| peer.connected && peer.next_at <= now)?;
             let session = due.session.clone();
-            let mut sections = self.reports(due, now, clock);
-            let has_reports = !sections.is_empty();
-            let (changes, has_more) = self.add_changes(&session.id, now, clock, &mut sections);
-            let (number, phase) = (self.last_number, self.random.next_u64() % self.gossip.0.max(1));
-            let peer = self.peers.get_mut(&session.id)?;
-            let was_quiet = peer.is_quiet(now);
-            let is_busy = changes > 0 || !peer.acknowledgements.is_empty();
-            if !peer.acknowledgements.is_empty() {
-                sections.push(Section::Acknowledged(mem::take(&mut peer.acknowledgements)));
+            let reports = self.reports(due, now, clock);
+            if let Some(bytes) = self.build_frame(&session.id, reports, now, clock, period) {
+                return Some((session, bytes));
             }
-            sections.append(&mut peer.requests);
-            let is_due = !sections.is_empty()
-                || peer.last_sent.is_none_or(|last| is_beat_due(peer, last, now));
-            peer.is_urgent = false;
-            if !has_more {
-                // Each peer has a phase of its own, so that a node's frames do not leave in bursts.
-                peer.next_at = if was_quiet && !is_busy {
-                    now.next_tick(period)
-                } else if was_quiet || peer.last_sent.is_none() {
-                    now + Micros(phase + 1)
-                } else {
-                    peer.next_at + period.times(now.since(peer.next_at).0 / period.0.max(1) + 1)
-                };
-            }
-            if !is_due {
-                continue;
-            }
-            peer.busy_at = if is_busy { now } else { peer.busy_at };
-            peer.last_clock = if has_reports { Some(now) } else { peer.last_clock };
-            peer.last_sent = Some(now);
-            let number = if changes > 0 { number } else { 0 };
-            let header = FrameHeader { number, sent: stamp_of(now), echo: peer.echo(now) };
-            let bytes = Frame { header, sections }.encode();
-            peer.sent.add(bytes.len(), changes);
-            return Some((session, bytes));
         }
+    }
+
+    /// Encodes a peer's frame and schedules its next one. Returns `None` if there is nothing to send.
+    fn build_frame(
+        &mut self,
+        to: &NodeId,
+        reports: Vec<Section>,
+        now: MonoTime,
+        clock: ClockSnapshot,
+        period: Micros,
+    ) -> Option<Vec<u8>> {
+        let has_reports = !reports.is_empty();
+        let mut sections = reports;
+        let (changes, has_more) = self.add_changes(to, now, clock, &mut sections);
+        let peer = self.peers.get_mut(to)?;
+        let is_busy = changes > 0 || !peer.acknowledgements.is_empty();
+        let is_heartbeat_due = peer.last_sent.is_none_or(|last| is_beat_due(peer, last, now));
+
+        // A peer with a backlog stays due, so that its frames leave back to back.
+        let phase = Micros(self.random.next_u64() % self.gossip.0.max(1) + 1);
+        if !has_more {
+            peer.next_at = next_frame_at(peer, now, period, phase, is_busy);
+        }
+        peer.is_urgent = false;
+
+        if !peer.acknowledgements.is_empty() {
+            sections.push(Section::Acknowledged(mem::take(&mut peer.acknowledgements)));
+        }
+        sections.append(&mut peer.requests);
+        if sections.is_empty() && !is_heartbeat_due {
+            return None;
+        }
+
+        if is_busy {
+            peer.busy_at = now;
+        }
+        if has_reports {
+            peer.last_clock = Some(now);
+        }
+        peer.last_sent = Some(now);
+
+        // Only frames with changes are acknowledged, so only they need a number.
+        let number = if changes > 0 { self.last_number } else { 0 };
+        let header = FrameHeader { number, sent: stamp_of(now), echo: peer.echo(now) };
+        let bytes = Frame { header, sections }.encode();
+        peer.sent.add(bytes.len(), changes);
+        Some(bytes)
     }
 
     /// The reports that a peer gets once a second, and when they have changed.
@@ -253,6 +308,36 @@ impl Replication {
             sections.push(Section::Changes(writer.into_bytes()));
         }
         (changes, destination.outbox.is_ready() || ready.next().is_some())
+    }
+}
+
+/// Whether a change is for a window that the store must not enter yet.
+fn is_too_far_ahead(change: &Change, now: ClusterTime) -> bool {
+    // The sender's clock may be ahead. But an entry of this region would move its record into that window, and
+    // the nodes' clocks with it.
+    let current = change.shape.window.id_at(now);
+    let has_own = change.entries.all().iter().any(Entry::is_own);
+    change.window_id > if has_own { current } else { current.next() }
+}
+
+/// When a peer's next frame is due. `is_busy` means that the current one has changes or acknowledgements.
+fn next_frame_at(
+    peer: &ReplicationPeer,
+    now: MonoTime,
+    period: Micros,
+    phase: Micros,
+    is_busy: bool,
+) -> MonoTime {
+    let was_quiet = peer.is_quiet(now);
+    if was_quiet && !is_busy {
+        // Quiet peers share a tick, so that an idle node wakes once for all of them.
+        now.next_tick(period)
+    } else if was_quiet || peer.last_sent.is_none() {
+        // Each active peer gets a random phase, so that a node's frames do not leave in bursts.
+        now + phase
+    } else {
+        // Keep the phase, and skip any periods that were missed.
+        peer.next_at + period.times(now.since(peer.next_at).0 / period.0.max(1) + 1)
     }
 }
 

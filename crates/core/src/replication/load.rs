@@ -2,7 +2,7 @@
 
 use super::Replication;
 use crate::{
-    counts::{HoldBack, QuietRule},
+    node_tables::{HoldBack, QuietRule},
     time::{Micros, MonoTime},
 };
 

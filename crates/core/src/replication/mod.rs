@@ -13,9 +13,9 @@ use rand::Rng;
 
 use crate::{
     clock::ClockSnapshot,
-    escrow::Regions,
     ids::{NodeId, RegionNumber, Session, StoreEpoch},
     memory,
+    region_weights::Regions,
     time::{IDLE_TICK, Micros, MonoTime},
     wire::{FrameError, StoreReport},
 };

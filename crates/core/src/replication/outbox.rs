@@ -8,9 +8,9 @@ use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 use hashbrown::{HashMap, HashSet, hash_map};
 
 use crate::{
-    counts::{Change, ChangeKind},
     ids::{Key, NodeId},
     memory,
+    node_tables::{Change, ChangeKind},
     store::Entry,
     time::{ClusterTime, Micros, MonoTime, WindowId},
     wire::{CHANGES_MAX, ChangeWriter},

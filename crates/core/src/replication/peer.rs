@@ -3,9 +3,9 @@
 use alloc::{collections::VecDeque, vec::Vec};
 
 use crate::{
-    escrow::ConfigSummary,
     ids::{RegionNumber, Session},
     memory,
+    region_weights::ConfigSummary,
     time::{Micros, MonoTime},
     wire::{Echo, FrameHeader, NodeReport, RegionAnnouncement, Section, StoreReport},
 };

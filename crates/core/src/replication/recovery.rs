@@ -5,8 +5,8 @@ use core::{cmp::Reverse, iter, mem};
 
 use super::{Replication, peer::ReplicationPeer};
 use crate::{
-    counts::Change,
     ids::{NodeId, RegionNumber, Session, StoreEpoch},
+    node_tables::Change,
     store::CallerBucket,
     time::MonoTime,
     wire::{RegionAnnouncement, StoreReport, WriteBack},

@@ -4,8 +4,8 @@ use alloc::sync::Arc;
 
 use super::{Replication, peer::ReplicationPeer};
 use crate::{
-    escrow::{ConfigSummary, Regions},
     ids::{RegionNumber, Session},
+    region_weights::{ConfigSummary, Regions},
     store::CallerBucket,
     time::{ClusterTime, Micros},
     wire::Section,

@@ -4,10 +4,10 @@ use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
 use super::{MISSED_MAX, Replication, outbox::Outbox, peer::ReplicationPeer, sweep::Intake};
 use crate::{
-    counts::{Change, Flush},
-    escrow::REGIONS_MAX,
     forecast::RegionLink,
     ids::{NodeId, RegionName, RegionNumber, StoreEpoch},
+    node_tables::{Change, Flush},
+    region_weights::REGIONS_MAX,
     time::{Micros, MonoTime},
     wire::{LinkReport, NodeReport},
 };
@@ -45,6 +45,19 @@ pub(super) struct Destination {
 }
 
 impl Destination {
+    /// Records the epoch that one of its nodes reports. Returns whether its store may have lost changes.
+    fn observe_epoch(&mut self, now: MonoTime, epoch: u64, previous: Option<&NodeReport>) -> bool {
+        // A node that learns of an epoch after its siblings has until then merged into the replaced server.
+        let is_late = previous.is_some_and(|known| (1..epoch).contains(&known.epoch))
+            && self.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
+        // A store may have taken changes, and lost them before any report of its epoch arrived.
+        let had_store = self.epoch > 0 || self.has_dead_node || self.has_merged;
+        let is_lost = had_store && epoch > self.epoch || is_late;
+
+        self.epoch = self.epoch.max(epoch);
+        is_lost
+    }
+
     /// Whether its changes go through a sibling.
     pub(super) fn is_relayed(&self) -> bool {
         self.route.as_ref().is_some_and(|node| node.region != self.name)
@@ -173,6 +186,20 @@ impl Replication {
 
     /// Chooses the node that each region's changes go to, and takes back the frames that count as lost.
     pub(super) fn review_routes(&mut self, now: MonoTime) {
+        let has_failed = self.review_outboxes(now);
+        // A timeout may mean a dead route, which must not wait for the periodic review.
+        if !has_failed && now < self.review_at {
+            return;
+        }
+
+        self.review_at = now + REVIEW;
+        for region in self.other_regions() {
+            self.choose_route(now, region);
+        }
+    }
+
+    /// Requeues unacknowledged frames, and requests sweeps for dropped changes. Returns whether a frame timed out.
+    fn review_outboxes(&mut self, now: MonoTime) -> bool {
         let mut has_failed = false;
         for destination in self.destinations.values_mut() {
             let round = round_of(destination, &self.peers, self.gossip);
@@ -181,6 +208,7 @@ impl Replication {
                 destination.attempt += u64::from(destination.outbox.is_failing());
                 has_failed = true;
             }
+
             // A sweep helps only once the region takes changes again.
             let outbox = &mut destination.outbox;
             let is_flowing =
@@ -190,39 +218,43 @@ impl Replication {
                 self.sweep_requests.handle_refusal(now);
             }
             if is_flowing && outbox.has_dropped {
-                (outbox.has_dropped, self.is_report_due) = (false, true);
+                // The sweeper may be a sibling, which learns of the loss from this node's report.
+                outbox.has_dropped = false;
+                self.is_report_due = true;
                 destination.losses = destination.losses.wrapping_add(1);
                 self.sweeps.want(RegionNumber::of(&destination.name), now);
             }
         }
-        if !has_failed && now < self.review_at {
-            return;
+        has_failed
+    }
+
+    /// Picks the node that a region's changes go to, or forgets a region that has no nodes left.
+    fn choose_route(&mut self, now: MonoTime, region: RegionNumber) {
+        // Prefer a direct link, then a sibling's. A silent connection is the last resort.
+        let direct = || self.peers_in(region).filter(|peer| peer.connected);
+        let mut nodes: Vec<_> = direct().filter(|peer| !peer.is_silent(now)).collect();
+        let is_linked = !nodes.is_empty();
+        if !is_linked {
+            let relays = self.relays_to(region).map(|(peer, _)| peer);
+            nodes.extend(relays.filter(|peer| !peer.is_silent(now)));
         }
-        self.review_at = now + REVIEW;
-        for region in self.other_regions() {
-            let direct = self.peers_in(region).filter(|peer| peer.connected).collect::<Vec<_>>();
-            let mut nodes: Vec<_> =
-                direct.iter().copied().filter(|peer| !peer.is_silent(now)).collect();
-            let is_linked = !nodes.is_empty();
-            if !is_linked {
-                let relays = self.relays_to(region).map(|(peer, _)| peer);
-                nodes.extend(relays.filter(|peer| !peer.is_silent(now)));
-            }
-            if nodes.is_empty() {
-                nodes.extend(direct);
-            }
-            // The nodes of a region begin at different nodes, so that these share the merges.
-            let turn = self.own.fingerprint() + self.destinations[&region].attempt;
-            let index = (turn % nodes.len().max(1) as u64) as usize;
-            let route = nodes.get(index).map(|peer| peer.session.id.clone());
-            if route.is_none() && self.peers_in(region).next().is_none() {
-                // All its nodes have left the cluster. If it returns, it gets a sweep.
-                self.destinations.remove(&region);
-            } else if let Some(destination) = self.destinations.get_mut(&region) {
-                // Otherwise siblings would relay by this node, and take a region that is cut off for reachable.
-                self.is_report_due |= destination.is_linked && !is_linked;
-                (destination.route, destination.is_linked) = (route, is_linked);
-            }
+        if nodes.is_empty() {
+            nodes.extend(direct());
+        }
+
+        // The nodes of a region begin at different nodes, so that these share the merges.
+        let turn = self.own.fingerprint() + self.destinations[&region].attempt;
+        let index = (turn % nodes.len().max(1) as u64) as usize;
+        let route = nodes.get(index).map(|peer| peer.session.id.clone());
+
+        if route.is_none() && self.peers_in(region).next().is_none() {
+            // All its nodes have left the cluster. If it returns, it gets a sweep.
+            self.destinations.remove(&region);
+        } else if let Some(destination) = self.destinations.get_mut(&region) {
+            // Otherwise siblings would relay by this node, and take a region that is cut off for reachable.
+            self.is_report_due |= destination.is_linked && !is_linked;
+            destination.route = route;
+            destination.is_linked = is_linked;
         }
     }
 
@@ -262,79 +294,108 @@ impl Replication {
         let sweeper = self.sweeper(now);
         let is_sweeper_linked = *sweeper == self.own.id
             || self.relays_to(region).any(|(peer, _)| peer.session.id == *sweeper);
-        let is_of_sweeper = sweeper == from;
-        let before = self.peers.get_mut(from).and_then(|peer| peer.report.take());
+        let is_from_sweeper = sweeper == from;
+        // Reports carry running totals, so events show as differences from the previous one.
+        let previous = self.peers.get_mut(from).and_then(|peer| peer.report.take());
+        let previous = previous.as_ref();
+
         if let Some(destination) = self.destinations.get_mut(&region) {
             if report.is_busy {
                 destination.busy_at = Some(now);
             }
+            if destination.observe_epoch(now, report.epoch, previous) {
+                self.handle_remote_loss(now, region, is_sweeper_linked);
+            }
+            self.handle_sweep_requests(now, region, &report, previous);
+        }
 
-            // A node that learns of an epoch after its siblings has until then merged into the replaced server.
-            let is_late =
-                before.as_ref().is_some_and(|known| (1..report.epoch).contains(&known.epoch))
-                    && destination.lost_at.is_some_and(|at| now.since(at) < super::LOST_TOGETHER);
-            // A store may have taken changes, and lost them before any report of its epoch arrived.
-            let had_store =
-                destination.epoch > 0 || destination.has_dead_node || destination.has_merged;
-            let is_lost = had_store && report.epoch > destination.epoch || is_late;
-            destination.epoch = destination.epoch.max(report.epoch);
-            if is_lost {
-                destination.lost_at = Some(now);
-                if !is_sweeper_linked {
-                    // The sweeper does not receive that region's reports.
-                    destination.losses = destination.losses.wrapping_add(1);
-                    self.is_report_due = true;
-                }
-                self.sweeps.want(region, now);
-                if core::mem::take(&mut destination.has_dead_node) {
-                    self.handle_double_loss(now);
-                }
+        if is_from_sweeper {
+            // If this node takes over, it continues where the sweeper stopped.
+            self.sweeps.slow_cursor = report.slow_cursor;
+        }
+        if region == self.own_number {
+            if report.is_busy {
+                self.load.mark_region_busy(now);
+            }
+            for link in &report.links {
+                self.handle_sibling_link(now, link, previous, is_from_sweeper);
             }
         }
-        if report.sweep_requests > before.as_ref().map_or(0, |known| known.sweep_requests)
-            && let Some(destination) = self.destinations.get_mut(&region)
+
+        if let Some(peer) = self.peers.get_mut(from) {
+            peer.report = Some(report);
+        }
+    }
+
+    /// Schedules a sweep for a region whose store has lost data.
+    fn handle_remote_loss(&mut self, now: MonoTime, region: RegionNumber, is_sweeper_linked: bool) {
+        let Some(destination) = self.destinations.get_mut(&region) else { return };
+        destination.lost_at = Some(now);
+        if !is_sweeper_linked {
+            // The sweeper does not receive that region's reports, so this node passes the loss on.
+            destination.losses = destination.losses.wrapping_add(1);
+            self.is_report_due = true;
+        }
+
+        self.sweeps.want(region, now);
+        if core::mem::take(&mut destination.has_dead_node) {
+            self.handle_double_loss(now);
+        }
+    }
+
+    /// Schedules a sweep if a node of another region has requested one since its previous report.
+    fn handle_sweep_requests(
+        &mut self,
+        now: MonoTime,
+        region: RegionNumber,
+        report: &NodeReport,
+        previous: Option<&NodeReport>,
+    ) {
+        if report.sweep_requests <= previous.map_or(0, |known| known.sweep_requests) {
+            return;
+        }
+
+        if previous.is_none() {
+            // A first report counts every request since the peer started, and these may have been served already.
+            self.sweeps.presume(region, now);
+        } else if let Some(destination) = self.destinations.get_mut(&region) {
+            destination.outbox.has_dropped = true;
+            // Its outbox may have delivered the last copy of a count after the pass for a third region went by.
+            self.sweeps.repeat_recent(now, Some(region));
+        }
+    }
+
+    /// Applies a sibling's view of another region.
+    fn handle_sibling_link(
+        &mut self,
+        now: MonoTime,
+        link: &LinkReport,
+        previous: Option<&NodeReport>,
+        is_from_sweeper: bool,
+    ) {
+        // The sibling can relay to a region that this node has never reached.
+        if let Ok(name) = RegionName::new(&link.name)
+            && link.delay.is_some()
         {
-            // A peer's first report has the requests of its whole life.
-            match before {
-                Some(_) => {
-                    destination.outbox.has_dropped = true;
-                    // Its outbox may have brought the last copy of a count, behind the pass for a third region.
-                    self.sweeps.repeat_recent(now, Some(region));
-                }
+            self.meet_region(now, &name);
+        }
+        let region = RegionNumber(link.region);
+        if !self.destinations.contains_key(&region) {
+            return;
+        }
+
+        let known = previous
+            .and_then(|report| report.links.iter().find(|known| known.region == link.region));
+        if link.losses != known.map_or(0, |known| known.losses) {
+            match previous {
+                Some(_) => self.sweeps.want(region, now),
+                // The losses in a first report may have been repaired long ago.
                 None => self.sweeps.presume(region, now),
             }
         }
-        if is_of_sweeper {
-            self.sweeps.slow_cursor = report.slow_cursor;
-        }
-        let is_sibling = region == self.own_number;
-        if is_sibling && report.is_busy {
-            self.load.mark_region_busy(now);
-        }
-        for link in report.links.iter().filter(|_| is_sibling) {
-            if let Ok(name) = RegionName::new(&link.name)
-                && link.delay.is_some()
-            {
-                self.meet_region(now, &name);
-            }
-            let linked = RegionNumber(link.region);
-            if !self.destinations.contains_key(&linked) {
-                continue;
-            }
-            let mut earlier = before.iter().flat_map(|report| &report.links);
-            let known = earlier.find(|known| known.region == link.region);
-            if link.losses != known.map_or(0, |known| known.losses) {
-                match before {
-                    Some(_) => self.sweeps.want(linked, now),
-                    None => self.sweeps.presume(linked, now),
-                }
-            }
-            if is_of_sweeper {
-                self.sweeps.follow(linked, link.needs_sweep, now);
-            }
-        }
-        if let Some(peer) = self.peers.get_mut(from) {
-            peer.report = Some(report);
+        if is_from_sweeper {
+            // Track the sweeper's pending work, so that it survives the sweeper's death.
+            self.sweeps.follow(region, link.needs_sweep, now);
         }
     }
 

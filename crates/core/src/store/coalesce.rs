@@ -239,7 +239,9 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
     let may_join = |operation: &Operation| {
         let by_amount = match operation.basis {
             Basis::Places | Basis::Meter(Rule::Bucket(_, Bucket { shapes: true, .. })) => false,
-            Basis::Count | Basis::Meter(_) | Basis::Strict(_) => true,
+            Basis::Count
+            | Basis::Strict(_)
+            | Basis::Meter(Rule::SlidingWindow(_) | Rule::SlidingLog(_) | Rule::Bucket(..)) => true,
         };
         let charges = matches!(operation.work, Work::Charge { hold: None, cost: 1..=COST_MAX });
         by_amount && charges && operation.enforce
@@ -266,7 +268,7 @@ fn is_like(one: &Operation, other: &Operation) -> bool {
                 (Rule::SlidingWindow(_), Rule::SlidingWindow(_))
                 | (Rule::SlidingLog(_), Rule::SlidingLog(_)) => true,
                 (Rule::Bucket(_, one), Rule::Bucket(_, other)) => one == other,
-                _ => false,
+                (Rule::SlidingWindow(_) | Rule::SlidingLog(_) | Rule::Bucket(..), _) => false,
             }
         }
         (Basis::Strict(one), Basis::Strict(other)) => one == other,

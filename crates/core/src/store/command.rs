@@ -28,7 +28,7 @@ pub enum Basis {
 
 impl Basis {
     /// The rule of a limit whose counts do not decide alone.
-    pub(super) const fn rule(&self) -> Option<&Rule> {
+    pub(crate) const fn rule(&self) -> Option<&Rule> {
         match self {
             Self::Meter(rule) => Some(rule),
             Self::Count | Self::Places | Self::Strict(_) => None,

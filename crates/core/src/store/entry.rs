@@ -1,65 +1,19 @@
-//! The entries of a record: a PN-counter whose actors are the regions' stores.
-//!
-//! ```text
-//! record (limit, caller, window):  { (region, epoch) -> used, refunded }     merge: the larger of each number
-//!                                  { (region, epoch, recipient) -> given }   transfers, under `strict` only
-//! total = Σ used - Σ refunded
-//! ```
-//!
-//! A store charges only the entry of its own region and its present epoch. After a loss it counts under a new epoch,
-//! from zero. The old entry may then return from anywhere and in any order, and the sum is exact.
+//! The kinds of entries that a record keeps in its [G-counter](crate::gcounter): usage, transfers, credits, reset
+//! markers and ban tombstones. They all merge by the same rule, so they all replicate the same way.
 
-use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{COUNT_MAX, Counts};
+use super::COUNT_MAX;
 use crate::{
-    ids::{RegionNumber, StoreEpoch},
+    gcounter::{Counts, Entries, Entry, EpochTag},
+    ids::RegionNumber,
     time::{ClusterTime, Micros, WindowId},
 };
 
-/// The maximum number of local entries of a record in one window. Remote entries and credits each have the same,
-/// separate limit, so neither can displace the other. It covers a daily epoch in each of 33 regions for 400 days.
-pub const MAX_ENTRIES: usize = 16_384;
 /// Above this many entries, a record's size dominates the cost of handling it.
 const LARGE_RECORD_ENTRIES: usize = 128;
 /// Redis takes about as long for this many entries as for a whole ordinary record.
 const ENTRIES_PER_LOAD_UNIT: usize = 16;
-
-/// A store's epoch in 32 bits, as entries name it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct EpochTag(pub u32);
-
-impl EpochTag {
-    /// Stands for an unknown epoch, as in the reply to a skipped operation. No store counts under it.
-    pub const NONE: Self = Self(0);
-
-    /// The tag of an epoch; never [`NONE`](Self::NONE). Two epochs share one with a chance of 1 in 4 billion.
-    pub const fn of(epoch: StoreEpoch) -> Self {
-        Self((epoch.0 % u32::MAX as u64) as u32 + 1)
-    }
-}
-
-/// One region's usage of a key, or its transfers to one recipient, in one epoch and one window.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Entry {
-    /// The region. A store and its nodes call their own one [`RegionNumber::OWN`].
-    pub region: RegionNumber,
-    /// The epoch of that region's store.
-    pub epoch: EpochTag,
-    /// The region that receives a transfer; [`RegionNumber::NONE`] for usage and credits.
-    pub recipient: RegionNumber,
-    /// The window.
-    pub window_id: WindowId,
-    /// Units that were charged and refunded.
-    pub counts: Counts,
-    /// Units that were refused, under `eventual` or while the caller was hot. With `used`, they are the region's demand.
-    pub refused: u64,
-    /// When the region had these counts; 0 unless the caller is hot.
-    pub at: ClusterTime,
-    /// Units given to `recipient`. A transfer has no other numbers.
-    pub given: u64,
-}
 
 impl Default for Entry {
     fn default() -> Self {
@@ -140,19 +94,9 @@ impl Entry {
         self.region != RegionNumber::NONE
     }
 
-    /// What names it in a record, and orders the entries there.
-    pub const fn name(&self) -> (WindowId, RegionNumber, EpochTag, RegionNumber) {
-        (self.window_id, self.region, self.epoch, self.recipient)
-    }
-
     /// Whether it is of the store's own region.
     pub fn is_own(&self) -> bool {
         self.region == RegionNumber::OWN
-    }
-
-    /// Whether it has counted nothing, and is not worth keeping.
-    pub const fn is_empty(&self) -> bool {
-        self.counts.used == 0 && self.refused == 0 && self.given == 0
     }
 
     /// Whether a store can have written it (INV-3).
@@ -168,68 +112,9 @@ impl Entry {
         };
         is_well_formed && self.counts.refunded <= self.counts.used
     }
-
-    /// The CRDT's merge of two copies: commutative, associative and idempotent (INV-2).
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
-        Self {
-            counts: self.counts.max(other.counts),
-            refused: self.refused.max(other.refused),
-            given: self.given.max(other.given),
-            at: self.at.max(other.at),
-            ..self
-        }
-    }
 }
-
-/// The groups that [`MAX_ENTRIES`] applies to, in the order of their region numbers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Origin {
-    Local,
-    Remote,
-    Credit,
-}
-
-impl Origin {
-    const fn of(entry: &Entry) -> Self {
-        match entry.region {
-            RegionNumber::OWN => Self::Local,
-            RegionNumber::NONE => Self::Credit,
-            _ => Self::Remote,
-        }
-    }
-}
-
-/// Entries of one key, ordered by their [names](Entry::name).
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Entries(Vec<Entry>);
 
 impl Entries {
-    /// No entries.
-    pub const fn new() -> Self {
-        Self(Vec::new())
-    }
-
-    /// All entries.
-    pub fn all(&self) -> &[Entry] {
-        &self.0
-    }
-
-    /// Whether there is none.
-    pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// The entries of a window.
-    pub fn of(&self, window_id: WindowId) -> impl Iterator<Item = &Entry> + Clone {
-        self.0.iter().filter(move |entry| entry.window_id == window_id)
-    }
-
-    /// The net use of all entries in a window, at most [`COUNT_MAX`].
-    pub fn net(&self, window_id: WindowId) -> u64 {
-        self.of(window_id).fold(0, |sum, entry| (sum + entry.counts.net()).min(COUNT_MAX))
-    }
-
     /// The entries of a fixed window's credits.
     pub(crate) fn credits(&self, window_id: WindowId) -> impl Iterator<Item = &Entry> {
         self.of(window_id).filter(|entry| !entry.has_region() && entry.counts.used > 0)
@@ -277,84 +162,15 @@ impl Entries {
         entries.fold(0, |sum, entry| (sum + entry.given).min(COUNT_MAX))
     }
 
-    /// The entry with the same [name](Entry::name) as `other`.
-    pub fn find(&self, other: &Entry) -> Option<&Entry> {
-        let at = self.0.binary_search_by_key(&other.name(), Entry::name).ok()?;
-        self.0.get(at)
-    }
-
-    /// Merges an entry. A new one is ignored if it is empty, or would exceed [`MAX_ENTRIES`].
-    pub fn merge(&mut self, new: Entry) {
-        match self.0.binary_search_by_key(&new.name(), Entry::name) {
-            Ok(at) => self.0[at] = self.0[at].merge(new),
-            Err(_) if new.is_empty() || !self.has_capacity(new.window_id, Origin::of(&new)) => {}
-            Err(at) => {
-                if self.0.len() == self.0.capacity() {
-                    // Most records have a few entries for a long time, so doubling would waste much of their memory.
-                    self.0.reserve_exact(1 + self.0.len() / 8);
-                }
-                self.0.insert(at, new);
-            }
-        }
-    }
-
-    /// Whether a window has reached [`MAX_ENTRIES`], so that usage in further epochs may not be counted.
-    pub(crate) fn is_full(&self, window_id: WindowId) -> bool {
-        let origins = [Origin::Local, Origin::Remote, Origin::Credit];
-        !origins.into_iter().all(|origin| self.has_capacity(window_id, origin))
-    }
-
-    fn has_capacity(&self, window_id: WindowId, origin: Origin) -> bool {
-        if self.0.len() < MAX_ENTRIES {
-            return true;
-        }
-        let group = |entry: &Entry| (entry.window_id, Origin::of(entry));
-        let start = self.0.partition_point(|entry| group(entry) < (window_id, origin));
-        let end = self.0.partition_point(|entry| group(entry) <= (window_id, origin));
-        end - start < MAX_ENTRIES
-    }
-
     /// How many ordinary records these entries count as in a batch or a queue; at least 1.
     pub const fn load(&self) -> usize {
-        if self.0.len() > LARGE_RECORD_ENTRIES { self.0.len() / ENTRIES_PER_LOAD_UNIT } else { 1 }
-    }
-
-    /// Keeps the first `count` entries, and returns the rest.
-    pub(crate) fn split_off(&mut self, count: usize) -> Self {
-        let rest = self.0.split_off(count.min(self.0.len()));
-        self.0.shrink_to_fit();
-        Self(rest)
-    }
-
-    /// Drops the entries of windows before `window_id`.
-    pub(crate) fn drop_before(&mut self, window_id: WindowId) {
-        self.0.retain(|entry| entry.window_id >= window_id);
-    }
-
-    /// Refunds up to `amount` of the own region's entries in a window, and returns how much.
-    pub(super) fn refund_own(&mut self, window_id: WindowId, amount: u64) -> u64 {
-        let mut left = amount;
-        for entry in
-            self.0.iter_mut().filter(|entry| entry.window_id == window_id && entry.is_own())
-        {
-            let part = left.min(entry.counts.net());
-            entry.counts.refunded += part;
-            left -= part;
-        }
-        amount - left
+        let len = self.all().len();
+        if len > LARGE_RECORD_ENTRIES { len / ENTRIES_PER_LOAD_UNIT } else { 1 }
     }
 
     /// Heap bytes that it owns.
     pub(crate) fn memory_bytes(&self) -> usize {
         // By length, so that a copy has the same size.
-        self.0.len() * size_of::<Entry>()
-    }
-}
-
-impl FromIterator<Entry> for Entries {
-    fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
-        let mut all = Self::new();
-        entries.into_iter().for_each(|entry| all.merge(entry));
-        all
+        size_of_val(self.all())
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     amount::Amounts,
     ids::{Caller, HoldId, RequestId},
     memory,
-    partition::mix,
+    sharding::mix,
     time::{Micros, StoreTime, WindowId},
 };
 

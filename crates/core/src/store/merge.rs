@@ -99,7 +99,8 @@ impl Record {
             self.quantity = operation.quantity;
         }
         let mut status = None;
-        if let Some(rule @ (Rule::Bucket(..) | Rule::SlidingLog(_))) = operation.basis.rule()
+        if let Some(rule) = operation.basis.rule()
+            && rule.has_meter()
             && self.follows(operation, merge, after.cmp(&before))
         {
             let used_by = rule.window().ends().min(now);

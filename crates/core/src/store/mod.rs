@@ -12,13 +12,13 @@ use crate::{
 };
 
 pub use crate::{
-    amount::{Amounts, COUNT_MAX, Counts, HOLDS_MAX, UNITS_MAX},
+    amount::{Amounts, COUNT_MAX, HOLDS_MAX, UNITS_MAX},
+    gcounter::{Counts, Entries, Entry, EpochTag, MAX_ENTRIES},
     ids::{HoldId, RequestId},
-    partition::{BUCKETS, CallerBucket},
+    sharding::{BUCKETS, CallerBucket},
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
 pub use command::{Basis, Operation, StoreCommand, Work};
-pub use entry::{Entries, Entry, EpochTag, MAX_ENTRIES};
 pub use escrow::{Access, AllocationRequest, AllocationState};
 pub use hold::{ENDED_HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
 pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord, Progress, ProgressChange};

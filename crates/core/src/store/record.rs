@@ -96,8 +96,11 @@ impl Record {
 
     /// Whether it has nothing that is worth a key.
     pub(super) fn is_empty(&self) -> bool {
-        let has_level =
-            |meter: &Meter| matches!(meter.held, MeterState::Level(level) if level.units > 0);
+        let has_level = |meter: &Meter| match meter.held {
+            MeterState::Level(level) => level.units > 0,
+            // A log never outlives the counts of its entries.
+            MeterState::Log(_) => false,
+        };
         self.current.used == 0
             && self.previous.used == 0
             && self.entries.is_empty()

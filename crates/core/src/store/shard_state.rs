@@ -4,8 +4,8 @@ use alloc::sync::Arc;
 
 use super::{Access, AllocationRequest};
 use crate::{
-    escrow::Regions,
     ids::StoreEpoch,
+    region_weights::Regions,
     time::{Micros, StoreTime},
 };
 
@@ -110,8 +110,8 @@ impl ShardState {
 mod tests {
     use super::*;
     use crate::{
-        escrow::RegionWeights,
         ids::{ConfigEpoch, RegionNumber},
+        region_weights::RegionWeights,
         time::ClusterTime,
     };
 

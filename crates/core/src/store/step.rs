@@ -238,7 +238,7 @@ impl Record {
             wait = self.reading(rule, now).wait(1, max_used);
         }
         // A level is to be remembered until it has drained.
-        if let Rule::Bucket(..) = rule {
+        if rule.outlasts_windows() {
             let drained = now + self.reading(rule, now).reset();
             self.expires = self.expires.max(drained);
         }
@@ -393,102 +393,180 @@ pub fn step<R: Records>(
     if command.operations.first().is_some_and(|operation| operation.work == Work::Merge) {
         return merge_all(records, command, now);
     }
-    let epoch = records.epoch();
-    let idempotency =
-        command.idempotency.zip(command.operations.first().map(|operation| operation.key));
-    let expected = command.progress.as_ref().and_then(|change| change.from);
     if let Some(reply) = repeated(records, command, now) {
         return Ok(reply);
     }
     if let Some(reply) = charge_one(records, command, now) {
         return Ok(reply);
     }
-    // Nothing is written before all operations are tried, since the last one may refuse the command.
-    let mut drafts: Vec<RecordDraft> = Vec::with_capacity(command.operations.len());
-    let mut replies = Vec::with_capacity(command.operations.len());
-    let mut left_out = Vec::new();
-    let mut admitted = true;
-    let mut has_emptied_holds = false;
 
-    for operation in &command.operations {
-        let Some(draft) = draft_for(&mut drafts, records, operation, now) else {
-            if operation.work.may_be_skipped() {
+    // Nothing is written before all operations are tried, since the last one may deny the command.
+    let Some(mut transaction) = Transaction::stage(records, command, now) else {
+        return Ok(wrong_window(records, command, now));
+    };
+    if transaction.admitted {
+        transaction.accept_charges();
+    }
+
+    // Capacity for all records is reserved before the first write, so that a full table charges nothing.
+    let stores_response = transaction.reserve_capacity(records, now)?;
+    for draft in transaction.writes() {
+        records.put(&draft.key, draft.lifted.clone());
+    }
+
+    transaction.complete_replies(now);
+    if stores_response {
+        transaction.store_response(records, now);
+    }
+    let Transaction { admitted, replies, .. } = transaction;
+    Ok(StoreReply::Done { admitted, now, epoch: records.epoch(), operations: replies })
+}
+
+/// A command whose operations have run on copies of their records.
+struct Transaction<'a> {
+    command: &'a StoreCommand,
+    /// One for each distinct key.
+    drafts: Vec<RecordDraft>,
+    /// One for each operation.
+    replies: Vec<OperationReply>,
+    /// The indices of the operations that did not run.
+    skipped: Vec<usize>,
+    admitted: bool,
+    has_emptied_holds: bool,
+}
+
+impl<'a> Transaction<'a> {
+    /// Runs every operation without writing. Returns `None` if a required one is for the wrong window.
+    fn stage<R: Records>(records: &R, command: &'a StoreCommand, now: StoreTime) -> Option<Self> {
+        let mut drafts = Vec::with_capacity(command.operations.len());
+        let mut replies = Vec::with_capacity(command.operations.len());
+        let mut skipped = Vec::new();
+        let mut admitted = true;
+        let mut has_emptied_holds = false;
+
+        for operation in &command.operations {
+            if let Some(draft) = draft_for(&mut drafts, records, operation, now) {
+                let reply = carry_out(draft, records, operation, now);
+                // A shadow limit is charged if it has capacity, and denies nothing.
+                admitted &= reply.passes || !operation.enforce;
+                has_emptied_holds |= reply.passes && draft.empty_holds_if_reset(operation);
+                replies.push(reply);
+            } else if operation.work.may_be_skipped() {
                 // A window that takes no more requests needs no healing.
-                left_out.push(replies.len());
+                skipped.push(replies.len());
                 replies.push(OperationReply::new(false, Counts::default()));
-                continue;
+            } else {
+                return None;
             }
-            return Ok(wrong_window(records, command, now));
-        };
-        let reply = carry_out(draft, records, operation, now);
-        // A shadow limit is charged if it has room, and refuses nothing.
-        admitted &= reply.passes || !operation.enforce;
-        has_emptied_holds |= reply.passes && draft.empty_holds_if_reset(operation);
-        replies.push(reply);
+        }
+        Some(Self { command, drafts, replies, skipped, admitted, has_emptied_holds })
     }
 
-    let writes = command.operations.iter().any(|o| o.work != Work::Peek);
-    for draft in drafts.iter_mut().filter(|_| admitted) {
-        if !draft.moved {
-            // Time alone is not worth a write.
-            draft.charged.meter.clone_from(&draft.lifted.meter);
+    /// Makes the charged copy of each record the one that is written.
+    fn accept_charges(&mut self) {
+        for draft in &mut self.drafts {
+            if !draft.moved {
+                // Time alone is not worth a write.
+                draft.charged.meter.clone_from(&draft.lifted.meter);
+            }
+            mem::swap(&mut draft.lifted, &mut draft.charged);
         }
-        mem::swap(&mut draft.lifted, &mut draft.charged);
     }
-    // A peek that has ended holds is written, or each further peek would end them again.
-    let changed =
-        || drafts.iter().filter(|draft| (writes || draft.moved) && draft.is_worth_writing());
-    // A command that changed nothing may be carried out again. If its answer were stored, a refused client could fill
-    // the store with idempotency keys.
-    let changed_something = |(operation, reply): (&Operation, &OperationReply)| {
-        let may_do_nothing =
-            matches!(operation.work, Work::Refund { .. } | Work::Charge { cost: 0, hold: None });
-        reply.passes && (reply.refund > 0 || !may_do_nothing)
-    };
-    let acted = has_emptied_holds
-        || command.answer.is_some()
-        || command.operations.iter().zip(&replies).any(changed_something);
-    let is_remembered = |idempotency: &Idempotency| {
-        idempotency.ttl > Micros::ZERO && (admitted && acted || idempotency.refusals)
-    };
-    let wanted = idempotency.filter(|(idempotency, _)| is_remembered(idempotency));
-    let fresh = changed().filter(|draft| draft.found.is_none()).count();
-    let room = |records: &mut R, more: usize| more == 0 || records.make_room(more, now);
-    // Room for all records is made before the first is written, so that a full table charges nothing.
-    let remembers = wanted.filter(|_| room(records, fresh + usize::from(expected.is_none())));
-    // A settlement is carried out even if its answer cannot be stored, since it makes room.
-    let settles = |o: &Operation| {
-        matches!(o.work, Work::Settle { .. } | Work::Report { cost: 0 } | Work::Peek)
-    };
-    let may_forget = command.answer.is_none() && command.operations.iter().all(settles);
-    let forgets = wanted.is_some() && remembers.is_none();
-    if (forgets && !may_forget) || !room(records, fresh) {
-        return Err(TableFull);
+
+    /// The records that must be written.
+    fn writes(&self) -> impl Iterator<Item = &RecordDraft> {
+        let may_write =
+            self.command.operations.iter().any(|operation| operation.work != Work::Peek);
+        // A peek that has ended holds is written, or each further peek would end them again.
+        self.drafts
+            .iter()
+            .filter(move |draft| (may_write || draft.moved) && draft.is_worth_writing())
     }
-    changed().for_each(|draft| records.put(&draft.key, draft.lifted.clone()));
-    for (at, (operation, reply)) in command.operations.iter().zip(&mut replies).enumerate() {
-        if left_out.contains(&at) {
-            continue;
+
+    /// Whether a retry under the same idempotency key must get this response again.
+    fn should_store_response(&self) -> bool {
+        let command = self.command;
+        let Some(idempotency) = command.idempotency else { return false };
+        if idempotency.ttl == Micros::ZERO || command.operations.is_empty() {
+            return false;
         }
-        let draft = drafts.iter_mut().find(|draft| draft.key == operation.key);
-        let Some(draft) = draft else { continue };
-        draft.complete_reply(operation, reply, now);
+
+        // A command that changed nothing can safely run again. If its response were stored, a denied client could fill
+        // the store with idempotency keys.
+        let changed_something = |(operation, reply): (&Operation, &OperationReply)| {
+            let may_do_nothing = matches!(
+                operation.work,
+                Work::Refund { .. } | Work::Charge { cost: 0, hold: None }
+            );
+            reply.passes && (reply.refund > 0 || !may_do_nothing)
+        };
+        let has_effect = self.has_emptied_holds
+            || command.answer.is_some()
+            || command.operations.iter().zip(&self.replies).any(changed_something);
+        self.admitted && has_effect || idempotency.refusals
     }
-    if let Some((idempotency, key)) = remembers {
-        let of_then = |(operation, reply): (&Operation, &OperationReply)| {
-            (operation.window_id, reply.to_stored())
+
+    /// Reserves a slot for each new record, and for the response if needed. Returns whether to store the response.
+    fn reserve_capacity<R: Records>(
+        &self,
+        records: &mut R,
+        now: StoreTime,
+    ) -> Result<bool, TableFull> {
+        let new_records = self.writes().filter(|draft| draft.found.is_none()).count();
+        let mut reserve = |slots: usize| slots == 0 || records.make_room(slots, now);
+
+        // A command that continues from stored progress overwrites the response that holds it.
+        let overwrites = self.command.progress.as_ref().is_some_and(|change| change.from.is_some());
+        let should_store = self.should_store_response();
+        let stores_response = should_store && reserve(new_records + usize::from(!overwrites));
+
+        // A settlement runs even if its response cannot be stored, since it frees capacity.
+        if should_store && !stores_response && !is_settlement(self.command) {
+            return Err(TableFull);
+        }
+        if reserve(new_records) { Ok(stores_response) } else { Err(TableFull) }
+    }
+
+    /// Adds the final counts to the replies.
+    fn complete_replies(&mut self, now: StoreTime) {
+        for (index, (operation, reply)) in
+            self.command.operations.iter().zip(&mut self.replies).enumerate()
+        {
+            if !self.skipped.contains(&index)
+                && let Some(draft) = self.drafts.iter_mut().find(|draft| draft.key == operation.key)
+            {
+                draft.complete_reply(operation, reply, now);
+            }
+        }
+    }
+
+    /// Stores the response under the command's idempotency key, beside its first record.
+    fn store_response<R: Records>(&self, records: &mut R, now: StoreTime) {
+        let command = self.command;
+        let Some(Idempotency { id, ttl, fingerprint, nonce, .. }) = command.idempotency else {
+            return;
         };
-        let own = || CommandAnswer {
-            admitted,
-            operations: command.operations.iter().zip(&replies).map(of_then).collect(),
-        };
-        let answer = command.answer.as_deref().cloned().unwrap_or_else(own);
-        let Idempotency { fingerprint, nonce, .. } = idempotency;
+        let Some(first) = command.operations.first() else { return };
+
+        // A two-phase commit supplies the response for all of its shards.
+        let answer = command.answer.as_deref().cloned().unwrap_or_else(|| {
+            let replies = command.operations.iter().zip(&self.replies);
+            let operations =
+                replies.map(|(operation, reply)| (operation.window_id, reply.to_stored()));
+            CommandAnswer { admitted: self.admitted, operations: operations.collect() }
+        });
         let progress = command.progress.as_ref().map(|change| change.to);
-        let remembered = IdempotencyRecord { fingerprint, nonce, at: now, answer, progress };
-        records.remember(&key, idempotency.id, now + idempotency.ttl, remembered);
+        let response = IdempotencyRecord { fingerprint, nonce, at: now, answer, progress };
+        records.remember(&first.key, id, now + ttl, response);
     }
-    Ok(StoreReply::Done { admitted, now, epoch, operations: replies })
+}
+
+/// Whether a command does nothing but settle holds.
+fn is_settlement(command: &StoreCommand) -> bool {
+    let settles = |operation: &Operation| {
+        matches!(operation.work, Work::Settle { .. } | Work::Report { cost: 0 } | Work::Peek)
+    };
+    command.answer.is_none() && command.operations.iter().all(settles)
 }
 
 /// The reply to a command whose idempotency key forbids carrying it out.
@@ -640,7 +718,7 @@ fn draft_for<'a, R: Records>(
     let newest_only = match operation.work {
         Work::Charge { hold: Some(_), .. } | Work::Restore { .. } => true,
         Work::Charge { .. } | Work::Report { .. } | Work::Peek => {
-            matches!(rule, Some(Rule::SlidingWindow(_)))
+            rule.is_some_and(Rule::needs_previous_window)
         }
         _ => false,
     };

@@ -11,10 +11,7 @@ use super::{
 };
 use crate::{
     ids::{Key, StoreEpoch},
-    index::Index,
-    partition::key_hash,
-    prefetch::PrefetchStep,
-    slab::Slab,
+    key_table::KeyTable,
     time::StoreTime,
 };
 
@@ -29,8 +26,7 @@ const SLOTS_PER_RECORD: usize = 8;
 /// drops a live one.
 #[derive(Debug, Clone)]
 pub struct RecordTable {
-    slab: Slab<(Key, Record)>,
-    index: Index,
+    records: KeyTable<Record>,
     /// Answers to commands with an idempotency key.
     memories: IdempotencyTable,
     records_max: usize,
@@ -53,8 +49,7 @@ impl RecordTable {
     /// [`begin_epoch`](Self::begin_epoch) with a larger epoch.
     pub fn new(records_max: usize, epoch: StoreEpoch) -> Self {
         Self {
-            slab: Slab::new(),
-            index: Index::new(),
+            records: KeyTable::new(records_max),
             memories: IdempotencyTable::default(),
             records_max,
             ad_hoc: 0,
@@ -100,25 +95,22 @@ impl RecordTable {
 
     /// How many records there are, expired ones that no sweep has met included.
     pub fn len(&self) -> usize {
-        self.slab.len()
+        self.records.len()
     }
 
     /// Whether there is no record.
     pub fn is_empty(&self) -> bool {
-        self.slab.len() == 0
+        self.records.is_empty()
     }
 
     /// Whether a record for the key of an ad hoc limit would take space that is reserved for configured limits.
     pub fn exceeds_ad_hoc_share(&self, key: &Key) -> bool {
-        self.ad_hoc >= key.limit.share_of(self.records_max) && self.find(key).is_none()
+        self.ad_hoc >= key.limit.share_of(self.records_max) && self.records.get(key).is_none()
     }
 
     /// Bytes held.
     pub fn memory_bytes(&self) -> usize {
-        self.slab.memory_bytes()
-            + self.index.memory_bytes()
-            + self.memories.memory_bytes()
-            + self.beside
+        self.records.allocation_size() + self.memories.memory_bytes() + self.beside
     }
 
     /// Carries out one command; see [`step`].
@@ -135,9 +127,9 @@ impl RecordTable {
     /// continue, or `None` at the end. Records written meanwhile may be missing, and a key that was dropped and written
     /// again may be there twice.
     pub fn copy_from(&self, from: u32, budget: u32, out: &mut Vec<(Key, Record)>) -> Option<u32> {
-        let slots = self.slab.slots();
+        let slots = self.records.slots();
         let end = slots.min(from.saturating_add(budget));
-        out.extend((from..end).filter_map(|at| self.slab.get(at).cloned()));
+        out.extend((from..end).filter_map(|at| self.records.at(at).cloned()));
         (end < slots).then_some(end)
     }
 
@@ -145,15 +137,14 @@ impl RecordTable {
     /// dropped.
     pub fn sweep(&mut self, now: StoreTime, budget: usize) -> usize {
         self.memories.sweep(now, budget);
-        let slots = self.slab.slots();
+        let slots = self.records.slots();
         let mut forgotten = 0;
         for _ in 0..budget.min(slots as usize) {
             let at = self.hand;
             self.hand = if at + 1 < slots { at + 1 } else { 0 };
-            let expired = self.slab.get(at).is_some_and(|(_, record)| record.expires <= now);
-            if expired && let Some((key, record)) = self.slab.remove(at) {
+            let expired = self.records.at(at).is_some_and(|(_, record)| record.expires <= now);
+            if expired && let Some((key, record)) = self.records.remove_at(at) {
                 self.beside -= record.memory_bytes();
-                self.index.remove(key_hash(&key), at);
                 self.ad_hoc -= usize::from(key.limit.is_ad_hoc());
                 forgotten += 1;
             }
@@ -165,11 +156,11 @@ impl RecordTable {
     /// half full. Visiting live records takes time, and pushes others out of the processor's caches.
     pub fn sweep_lazily(&mut self, now: StoreTime, budget: usize) -> usize {
         let for_new_records = mem::take(&mut self.inserted).saturating_mul(SLOTS_PER_RECORD);
-        if self.slab.len() + self.memories.len() > self.records_max / 2 {
+        if self.records.len() + self.memories.len() > self.records_max / 2 {
             return self.sweep(now, budget);
         }
         self.memories.sweep(now, budget);
-        let part = (self.slab.sweep_length() as usize).max(for_new_records).min(budget);
+        let part = (self.records.sweep_length() as usize).max(for_new_records).min(budget);
         let mut dropped = 0;
         for _ in 0..budget.checked_div(part).unwrap_or(0) {
             let expired = self.sweep(now, part);
@@ -180,20 +171,11 @@ impl RecordTable {
         }
         dropped
     }
-
-    /// Prefetches the record of a key.
-    pub fn prefetch(&self, key: &Key, step: PrefetchStep) {
-        self.index.prefetch(key_hash(key), step, |at| self.slab.prefetch(at));
-    }
-
-    fn find(&self, key: &Key) -> Option<u32> {
-        self.index.find(key_hash(key), |at| self.slab.get(at).is_some_and(|(k, _)| k == key))
-    }
 }
 
 impl Records for RecordTable {
     fn get(&self, key: &Key, now: StoreTime) -> Option<Record> {
-        let (_, record) = self.slab.get(self.find(key)?)?;
+        let record = self.records.get(key)?;
         (record.expires > now).then(|| record.clone())
     }
 
@@ -207,7 +189,7 @@ impl Records for RecordTable {
 
     fn make_room(&mut self, more: usize, now: StoreTime) -> bool {
         let fits =
-            |table: &Self| table.slab.len() + table.memories.len() + more <= table.records_max;
+            |table: &Self| table.records.len() + table.memories.len() + more <= table.records_max;
         if !fits(self) {
             self.sweep(now, ROOM_SWEEP_SLOTS);
         }
@@ -216,14 +198,13 @@ impl Records for RecordTable {
 
     fn put(&mut self, key: &Key, record: Record) {
         self.beside += record.memory_bytes();
-        match self.find(key).and_then(|at| self.slab.get_mut(at)) {
-            Some((_, known)) => {
+        match self.records.get_mut(key) {
+            Some(known) => {
                 self.beside -= known.memory_bytes();
                 *known = record;
             }
             None => {
-                let at = self.slab.insert((*key, record));
-                self.index.insert(key_hash(key), at);
+                self.records.insert_unique(key, record);
                 self.ad_hoc += usize::from(key.limit.is_ad_hoc());
                 self.inserted = self.inserted.saturating_add(1);
             }
@@ -236,8 +217,7 @@ impl Records for RecordTable {
         now: StoreTime,
         change: impl FnOnce(&mut Record) -> T,
     ) -> Option<T> {
-        let at = self.find(key)?;
-        let (_, record) = self.slab.get_mut(at).filter(|(_, record)| record.expires > now)?;
+        let record = self.records.get_mut(key).filter(|record| record.expires > now)?;
         let before = record.memory_bytes();
         let result = change(record);
         self.beside = self.beside - before + record.memory_bytes();

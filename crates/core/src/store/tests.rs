@@ -6,8 +6,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
+    gcounter::tests::entry,
     ids::{Caller, Key, LimitId, RegionNumber, StoreEpoch},
-    time::{ClusterTime, StoreTime, WindowId},
+    time::{StoreTime, WindowId},
 };
 
 const NOW: StoreTime = StoreTime(10_000_000);
@@ -138,7 +139,7 @@ fn a_full_table_makes_room_by_what_has_expired() {
 fn table_with_room_for(records_max: usize) -> RecordTable {
     let mut table = RecordTable::new(records_max, StoreEpoch(1));
     for n in 0..6_400 {
-        ask(&mut table, vec![charge(crate::partition::mix(n), 5, 1, 10)]);
+        ask(&mut table, vec![charge(crate::sharding::mix(n), 5, 1, 10)]);
     }
     table.sweep_lazily(NOW, 0);
     table
@@ -150,7 +151,7 @@ fn lazy_sweeps_keep_up_with_new_callers_among_records_that_live_long() {
     for tick in 1..=500 {
         let now = StoreTime(NOW.0 + tick);
         for n in 0..80 {
-            let caller = crate::partition::mix(10_000 * tick + n);
+            let caller = crate::sharding::mix(10_000 * tick + n);
             let brief = Operation { expires: StoreTime(now.0 + 1), ..charge(caller, 5, 1, 10) };
             table.apply(&StoreCommand::new(vec![brief]), now).expect("room");
         }
@@ -272,28 +273,6 @@ proptest! {
 }
 
 /// Usage or a transfer of the local region or of two others, in one of three epochs and two windows.
-fn entry() -> impl Strategy<Value = Entry> {
-    let region = || (0..3_u32).prop_map(RegionNumber);
-    let name = (region(), region(), (1..4_u32).prop_map(EpochTag), (5..7_u64).prop_map(WindowId));
-    (name, 1..9_u64, prop::array::uniform3(0..9_u64)).prop_map(
-        |((from, to, epoch, window_id), units, [refunded, refused, at])| {
-            if from != to {
-                return Entry::transfer(from, epoch, to, window_id, units);
-            }
-            let counts = Counts { used: units, refunded: refunded.min(units) };
-            Entry { refused, at: ClusterTime(at), ..Entry::new(from, epoch, window_id, counts) }
-        },
-    )
-}
-
-fn entries() -> impl Strategy<Value = Entries> {
-    prop::collection::vec(entry(), 0..40).prop_map(Entries::from_iter)
-}
-
-fn union(one: &Entries, other: &Entries) -> Entries {
-    one.all().iter().chain(other.all()).copied().collect()
-}
-
 fn merge(table: &mut RecordTable, entries: &[Entry]) {
     let operation = |entry: &Entry| {
         charge(1, entry.window_id.0, 0, 0)
@@ -303,19 +282,6 @@ fn merge(table: &mut RecordTable, entries: &[Entry]) {
 }
 
 proptest! {
-    /// INV-2 and INV-3.
-    #[test]
-    fn the_merge_of_entries_is_commutative_associative_and_idempotent([a, b, c] in prop::array::uniform3(entries())) {
-        let merged = union(&a, &b);
-        prop_assert_eq!(&merged, &union(&b, &a));
-        prop_assert_eq!(union(&merged, &c), union(&a, &union(&b, &c)));
-        prop_assert_eq!(&union(&a, &a), &a);
-        for before in a.all() {
-            let after = merged.find(before).expect("no entry is lost");
-            prop_assert!(after.is_sound() && after.counts.used >= before.counts.used && after.given >= before.given);
-        }
-    }
-
     /// The store's present entry is among them, as after an eviction.
     #[test]
     fn a_store_has_the_same_totals_whatever_the_order_and_the_repeats_of_merges(

@@ -1,6 +1,6 @@
 //! Failures of store calls, and what they mean to the circuit breaker, the concurrency limit and the engine.
 
-use crate::{breaker::CallOutcome, time::Micros};
+use crate::{store_guard::breaker::CallOutcome, time::Micros};
 
 /// Why a call to the store failed. The guards before the store, the engine and metrics all use this one list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -25,16 +25,15 @@ use core::fmt;
 
 use rand::Rng;
 
-use crate::{
-    breaker::{self, Breaker, BreakerTransition, TripReason},
-    time::{Micros, MonoTime},
-};
+use crate::time::{Micros, MonoTime};
 
+use breaker::{Breaker, BreakerTransition, TripReason};
 use concurrency_limit::ConcurrencyLimit;
 
 pub use failure::StoreFailure;
 pub use priority::CallPriority;
 
+pub mod breaker;
 mod concurrency_limit;
 mod failure;
 mod priority;

@@ -6,7 +6,7 @@ use super::{
     CallPriority::{Background, Batch, FailsClosed, FailsOpen},
     *,
 };
-use crate::breaker::BreakerState::{Closed, Open};
+use crate::store_guard::breaker::BreakerState::{Closed, Open};
 
 const PICKY: breaker::BreakerSettings = breaker::BreakerSettings {
     failures_percent: 50,

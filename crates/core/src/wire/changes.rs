@@ -9,8 +9,8 @@ use bincode::{Decode, Encode};
 
 use super::{FrameError, codec};
 use crate::{
-    counts::{Change, ChangeKind},
     ids::{Caller, Key, LimitId, RegionNumber},
+    node_tables::{Change, ChangeKind},
     policy::{Counting, LimitShape, Scope},
     store::{COUNT_MAX, Counts, Entry, EpochTag},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},

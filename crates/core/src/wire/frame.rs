@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     clock::ClockSnapshot,
-    escrow::{ConfigSummary, Regions},
     ids::ConfigEpoch,
+    region_weights::{ConfigSummary, Regions},
     time::{ClusterTime, Micros, MonoTime},
 };
 

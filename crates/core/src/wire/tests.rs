@@ -5,10 +5,12 @@ use alloc::{format, vec, vec::Vec};
 use proptest::prelude::*;
 
 use super::{codec, *};
-use crate::{clock::ClockSnapshot, escrow::ConfigSummary, ids::ConfigEpoch, time::StoreTime};
 use crate::{
-    counts::{Change, ChangeKind},
+    clock::ClockSnapshot, ids::ConfigEpoch, region_weights::ConfigSummary, time::StoreTime,
+};
+use crate::{
     ids::{Caller, LimitId, RegionNumber},
+    node_tables::{Change, ChangeKind},
     policy::{Counting, LimitShape, Scope},
     store::{COUNT_MAX, Counts, Entries, Entry, EpochTag},
     time::{CalendarUnit, ClusterTime, Micros, MonoTime, Window, WindowId, Zone},

@@ -52,14 +52,17 @@ impl PeerCertificate {
         }
     }
 
+    fn replace(&self, cluster: &ClusterConfig) -> Result<bool, Box<dyn std::error::Error>> {
+        let [ca, cert, key] = cluster.read_credentials();
+        Ok(self.network.replace_credentials(&ca?, &cert?, &key?)?)
+    }
+
     /// Puts the certificates in the files in force, if they are valid and not in force already.
     fn reload(&self, cluster: &ClusterConfig) {
-        let [ca, cert, key] =
-            cluster.read_credentials().map(|file| file.map_err(|error| error.to_string()));
-        let replaced = ca.and_then(|ca| self.network.replace_credentials(&ca, &cert?, &key?));
+        let replaced = self.replace(cluster);
         self.state.record(&replaced);
         self.metrics.certificates_reloaded(&replaced);
-        if replaced == Ok(true) {
+        if matches!(replaced, Ok(true)) {
             remind_of_end(&self.network);
         }
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tidegate_core::{
     engine::ConfigStatus,
-    escrow::Regions,
     ids::{ConfigEpoch, RegionNumber},
+    region_weights::Regions,
 };
 use tracing::{info, warn};
 

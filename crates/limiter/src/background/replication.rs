@@ -12,10 +12,7 @@ use tidegate_system::clock;
 use tokio::time;
 use tracing::{debug, info, warn};
 
-use crate::{
-    network::{ClusterNetwork, TransportDown},
-    service::Limiter,
-};
+use crate::{error::TaskError, network::ClusterNetwork, service::Limiter};
 
 /// How many events are handled before frames are sent.
 const EVENTS_AT_ONCE: usize = 64;
@@ -41,7 +38,7 @@ impl ReplicationDriver {
     /// # Errors
     ///
     /// Why this node cannot receive from peers any more. Peers that are still connected receive the remaining counts.
-    pub(crate) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), TransportDown> {
+    pub(crate) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), TaskError> {
         tokio::select! {
             ended = self.run_until(|_| false) => ended?,
             () = stop => {}
@@ -67,7 +64,7 @@ impl ReplicationDriver {
     }
 
     /// Handles events and sends frames until `is_done`. No event is lost if this is cancelled.
-    async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), TransportDown> {
+    async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), TaskError> {
         let mut batch = Vec::with_capacity(EVENTS_AT_ONCE);
         let mut was_idle = false;
         loop {
@@ -83,7 +80,7 @@ impl ReplicationDriver {
             was_idle = is_idle;
             tokio::select! {
                 events = receive(&mut self.events, &mut batch) => match events {
-                    0 => return Err(TransportDown("its stream of events ended".into())),
+                    0 => return Err(TaskError::TransportDown("its stream of events ended".into())),
                     _ => self.handle(&mut batch),
                 },
                 () = self.limiter.frames_requested() => {}

@@ -34,6 +34,7 @@ mod thresholds;
 
 /// A caller's fingerprint as operators see it: 32 hex digits. It is the same in all regions, and reveals no attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String))]
 pub struct CallerId(pub Caller);
 
 impl CallerId {
@@ -49,12 +50,17 @@ impl fmt::Display for CallerId {
     }
 }
 
+/// The text is not a valid [`CallerId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the id of a caller is 32 hex digits")]
+pub struct ParseCallerIdError;
+
 impl FromStr for CallerId {
-    type Err = &'static str;
+    type Err = ParseCallerIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
-        let number = number.ok_or("the id of a caller is 32 hex digits")?;
+        let number = number.ok_or(ParseCallerIdError)?;
         Ok(Self(Caller::from_bytes(number.to_le_bytes())))
     }
 }
@@ -73,6 +79,7 @@ impl<'de> Deserialize<'de> for CallerId {
 
 /// An instant in microseconds since 1970. In JSON it is RFC 3339, such as `2027-03-01T00:00:00Z`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, format = DateTime))]
 pub struct UtcTime(pub u64);
 
 impl From<ClusterTime> for UtcTime {

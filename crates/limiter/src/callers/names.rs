@@ -4,7 +4,7 @@
 
 use std::{
     collections::VecDeque,
-    hash::{BuildHasher as _, Hash as _, Hasher as _},
+    hash::{BuildHasher, Hash as _, Hasher},
     sync::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -18,7 +18,7 @@ use tidegate_core::{
     ids::{Caller, Key, LimitId, StoreEpoch},
     policy::Algorithm,
     store::CallerBucket,
-    time::{ClusterTime, Micros, MonoTime, Window, WindowId},
+    time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
 };
 use tidegate_store::{Store, directory::CallerSlice};
 use tokio::sync::Notify;
@@ -105,6 +105,56 @@ fn is_billing_window(verdict: &LimitVerdict) -> bool {
     verdict.limit().window.usual_length() >= MIN_BILLING_WINDOW
 }
 
+/// The window of a limit, or the length of a ban.
+fn window_of(verdict: &LimitVerdict) -> Window {
+    verdict.policy.ban_length(verdict.limit()).unwrap_or_else(|| verdict.window())
+}
+
+/// The verdict's entry in [`Profile::anchors`].
+fn anchor_of(verdict: &LimitVerdict) -> Option<(u32, Anchor)> {
+    Some((limit_of(verdict).0, verdict.anchor?))
+}
+
+/// The verdict's entry in [`Profile::quantities`], unless the caller has the default quota.
+fn custom_quota(verdict: &LimitVerdict) -> Option<(u32, Option<u64>)> {
+    if verdict.policy.counts_unlimited() {
+        return Some((limit_of(verdict).0, None));
+    }
+    // The record already has the credit.
+    let (policy, index) = verdict.policy.without_credit(verdict.index);
+    policy.is_adjusted(index).then(|| (limit_of(verdict).0, Some(policy.limit(index).quantity)))
+}
+
+/// Hashes a caller's quotas, anchors and billing windows.
+fn hash_terms<'a>(
+    verdicts: impl Iterator<Item = &'a LimitVerdict> + Clone,
+    hasher: &mut impl Hasher,
+) {
+    for limit in verdicts.clone().map(LimitVerdict::limit) {
+        (limit.id, limit.quantity, limit.ban).hash(hasher);
+    }
+    for anchor in verdicts.clone().filter_map(anchor_of) {
+        anchor.hash(hasher);
+    }
+    for verdict in verdicts.filter(|verdict| is_billing_window(verdict)) {
+        verdict.window_id.hash(hasher);
+    }
+}
+
+/// How long a profile must live to outlast all usage that is charged while it is `fresh`.
+fn usage_ttl<'a>(
+    verdicts: impl Iterator<Item = &'a LimitVerdict> + Clone,
+    now: ClusterTime,
+    fresh: Micros,
+) -> Micros {
+    let last_charge = now + fresh.saturating_sub(Micros(1));
+    let kept_until = |window: Window| window.kept_until(window.end(window.id_at(last_charge)));
+    // An active ban may be longer than the policy's current `ban`.
+    let bans =
+        verdicts.clone().filter(|verdict| verdict.policy.is_ban()).map(|ban| now + ban.reset_after);
+    verdicts.map(window_of).map(kept_until).chain(bans).max().unwrap_or(now).since(now)
+}
+
 /// The windows that take their labels from an admitted request.
 fn labeled_windows<'a>(
     verdicts: impl Iterator<Item = &'a LimitVerdict> + Clone,
@@ -147,86 +197,85 @@ impl NameCache {
         request: &DecidedRequest<'_, impl Fn() -> ClusterTime>,
         first: &LimitVerdict,
     ) {
-        let (caller, now) = (first.caller, request.now);
+        let caller = first.caller;
+        let now = request.now;
         let Some(subject) = request.subject_of(first) else { return };
-        let own = request.verdicts().filter(|verdict| verdict.caller == caller);
+        let verdicts = request.verdicts().filter(|verdict| verdict.caller == caller);
+
+        // A caller without usage or denials appears in no listing, so it needs no name.
         let is_admitted = !request.is_check || request.decision.allowed;
         // Usage that is queued, in flight or yet to be settled may not be part of `used`.
         let is_pending = request.decision.degraded || request.decision.reservation.is_some();
-        let is_counted = is_admitted && is_pending || own.clone().any(|verdict| verdict.used > 0);
-        if !is_counted && !own.clone().any(|verdict| request.is_refusal(verdict)) {
+        let is_counted =
+            is_admitted && is_pending || verdicts.clone().any(|verdict| verdict.used > 0);
+        if !is_counted && !verdicts.clone().any(|verdict| request.is_refusal(verdict)) {
             return;
         }
-        let mut content = self.hashes.build_hasher();
-        let shown =
-            first.policy.shown(subject.attributes).inspect(|pair| pair.hash(&mut content)).count();
+
+        // Most requests change nothing, and a hash shows that without allocating a profile.
+        let labels = || first.policy.shown(subject.attributes);
+        let mut hasher = self.hashes.build_hasher();
+        let shown = labels().inspect(|pair| pair.hash(&mut hasher)).count();
         // A report often has only the key. It must not replace the name that checks have brought.
         if shown == 0 || !request.is_check && shown < first.policy.show.len() {
             return;
         }
-        own.clone()
-            .map(LimitVerdict::limit)
-            .for_each(|l| (l.id, l.quantity, l.ban).hash(&mut content));
-        let anchors =
-            own.clone().filter_map(|verdict| Some((limit_of(verdict).0, verdict.anchor?)));
-        anchors.clone().for_each(|anchor| anchor.hash(&mut content));
-        for verdict in own.clone().filter(|verdict| is_billing_window(verdict)) {
-            verdict.window_id.hash(&mut content);
-        }
-        is_counted.hash(&mut content);
-        let content = content.finish();
+        hash_terms(verdicts.clone(), &mut hasher);
+        is_counted.hash(&mut hasher);
+        let content = hasher.finish();
 
-        let window_of =
-            |one: &LimitVerdict| one.policy.ban_length(one.limit()).unwrap_or_else(|| one.window());
-        let longest = own.clone().max_by_key(|one| window_of(one).usual_length()).unwrap_or(first);
-        let is_due = {
-            let shard = &mut *self.shard(caller).lock();
-            match shard.by_caller.get(&caller) {
-                Some(cached) => cached.last_request.is_none_or(|last| {
-                    last.content != content
-                        || now >= last.fresh_until
-                        || is_admitted && !last.is_admitted
-                }),
-                None if !shard.is_crowded() || !has_stored_name(longest) => true,
-                // Most checks miss a crowded cache, and a write for each would cost the store a third more.
-                None => shard.sample(),
-            }
-        };
-        if !is_due || !is_counted && self.uncounted.fetch_add(1, Relaxed) >= UNCOUNTED_MAX {
+        let longest =
+            verdicts.clone().max_by_key(|one| window_of(one).usual_length()).unwrap_or(first);
+        if !self.is_write_due(longest, content, is_admitted, now) {
+            return;
+        }
+        // An attacker can invent denied callers at no cost.
+        if !is_counted && self.uncounted.fetch_add(1, Relaxed) >= UNCOUNTED_MAX {
             return;
         }
 
         let cluster = (request.cluster)();
         let window = window_of(longest);
         let fresh = window.end(window.id_at(cluster)).since(cluster).clamp(FRESH_MIN, FRESH_MAX);
-        // It must outlast every count that is charged while it is fresh.
-        let last_charge = cluster + fresh.saturating_sub(Micros(1));
-        let kept = |window: Window| window.kept_until(window.end(window.id_at(last_charge)));
-        // A running ban may be longer than the policy's current `ban`.
-        let bans =
-            own.clone().filter(|one| one.policy.is_ban()).map(|ban| cluster + ban.reset_after);
-        let counts_end = own.clone().map(window_of).map(kept).chain(bans).max().unwrap_or(cluster);
-        let lasts = if is_counted { counts_end.since(cluster) } else { fresh + REFUSALS_KEPT };
-        let quantity = |verdict: &LimitVerdict| {
-            let is_unlimited = verdict.policy.counts_unlimited();
-            // The record has the credit.
-            let (policy, index) = verdict.policy.without_credit(verdict.index);
-            (is_unlimited || policy.is_adjusted(index)).then(|| {
-                (limit_of(verdict).0, (!is_unlimited).then_some(policy.limit(index).quantity))
-            })
-        };
-        let labels = first.policy.shown(subject.attributes);
-        let profile = Profile {
-            version: Version::Request(cluster.0),
-            show: labels.map(|(name, value)| (name.into(), value.into())).collect(),
-            quantities: own.clone().filter_map(quantity).collect(),
-            anchors: anchors.collect(),
+        let ttl = if is_counted {
+            usage_ttl(verdicts.clone(), cluster, fresh)
+        } else {
+            fresh + REFUSALS_KEPT
         };
 
-        let windows = labeled_windows(own).filter(|_| is_admitted);
-        let history = ProfileHistory::new(profile, windows, cluster + lasts);
+        let profile = Profile {
+            version: Version::Request(cluster.0),
+            show: labels().map(|(name, value)| (name.into(), value.into())).collect(),
+            quantities: verdicts.clone().filter_map(custom_quota).collect(),
+            anchors: verdicts.clone().filter_map(anchor_of).collect(),
+        };
+        let windows = labeled_windows(verdicts).filter(|_| is_admitted);
+        let history = ProfileHistory::new(profile, windows, cluster + ttl);
         let summary = RequestSummary { content, is_admitted, fresh_until: now + fresh };
         self.insert(name_key(&first.policy.id, caller), history, Some(summary));
+    }
+
+    /// Whether the store may lack a profile with this `content`. `longest` is the verdict with the longest window.
+    fn is_write_due(
+        &self,
+        longest: &LimitVerdict,
+        content: u64,
+        is_admitted: bool,
+        now: MonoTime,
+    ) -> bool {
+        let caller = longest.caller;
+        let shard = &mut *self.shard(caller).lock();
+        match shard.by_caller.get(&caller) {
+            // Only an admission labels its windows, so one that follows a denial is written too.
+            Some(cached) => cached.last_request.is_none_or(|last| {
+                last.content != content
+                    || now >= last.fresh_until
+                    || is_admitted && !last.is_admitted
+            }),
+            None if !shard.is_crowded() || !has_stored_name(longest) => true,
+            // Most checks miss a crowded cache, and a write for each would cost the store a third more.
+            None => shard.sample(),
+        }
     }
 
     /// Takes over an unwritten history from a stopping node.

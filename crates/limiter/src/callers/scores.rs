@@ -29,6 +29,7 @@ const WAITING_MAX: usize = 256;
 /// The order of a list of callers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Encode, Decode)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RankBy {
     /// The units that count against the limit now.
     #[default]

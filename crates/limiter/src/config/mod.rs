@@ -15,9 +15,9 @@ use std::{
 
 use rustls::pki_types::ServerName;
 use tidegate_core::{
-    breaker,
-    escrow::Regions,
     ids::{NodeId, Secret},
+    region_weights::Regions,
+    store_guard::breaker,
 };
 use tidegate_store::RedisUrl;
 
@@ -32,6 +32,8 @@ mod problem;
 #[doc(hidden)]
 pub mod raw;
 mod resolve;
+#[doc(hidden)]
+pub mod syntax;
 mod timeouts;
 mod variables;
 
@@ -40,18 +42,23 @@ pub const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The settings that a limiter runs with. The default is one region that counts in memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LimiterConfig {
     /// The node's region and name.
+    #[doc(hidden)]
     pub id: NodeId,
     /// How long a check may wait for the store: 1 ms to 10 s.
     pub deadline: Duration,
     /// Its region's store.
+    #[doc(hidden)]
     pub store: StoreBackend,
     /// The timeouts that follow the round trip to Redis.
+    #[doc(hidden)]
     pub default_timeouts: DefaultTimeouts,
     /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
     pub remember: Duration,
     /// How it connects to other nodes; `None` for a single region without peers.
+    #[doc(hidden)]
     pub cluster: Option<ClusterConfig>,
 }
 
@@ -149,14 +156,28 @@ pub enum NodeAddress {
     Name(String),
 }
 
+/// The reason that a string is not a valid [`NodeAddress`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeAddressError {
+    /// The IP address is a wildcard, or the port is 0.
+    #[error("{0} cannot be dialled: write one address and a port")]
+    Unspecified(SocketAddr),
+    /// The string is not `host:port`.
+    #[error(
+        "must be an IP address or a host name, and a port, such as \"127.0.0.1:7946\" or \"eu.example.com:7946\""
+    )]
+    Malformed,
+}
+
 impl FromStr for NodeAddress {
-    type Err = String;
+    type Err = NodeAddressError;
 
     /// Reads an address or a name that peers can dial, with a port.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Ok(address) = text.parse::<SocketAddr>() {
             if address.ip().is_unspecified() || address.port() == 0 {
-                return Err(format!("{address} cannot be dialled: write one address and a port"));
+                return Err(NodeAddressError::Unspecified(address));
             }
             return Ok(Self::Address(address));
         }
@@ -169,11 +190,7 @@ impl FromStr for NodeAddress {
             Some((host, port)) if is_name(host) && port.parse::<u16>().is_ok_and(|p| p > 0) => {
                 Ok(Self::Name(text.into()))
             }
-            _ => Err(
-                "must be an IP address or a host name, and a port, such as \"127.0.0.1:7946\" or \
-                      \"eu.example.com:7946\""
-                    .into(),
-            ),
+            _ => Err(NodeAddressError::Malformed),
         }
     }
 }
@@ -192,12 +209,16 @@ impl LimiterConfig {
     ///
     /// # Errors
     ///
-    /// Every mistake with its line. Other settings of a node are mistakes here.
+    /// Returns a [`ConfigError`] that lists every problem with its line. Server-only settings are rejected.
     pub fn load(file: impl AsRef<Path>) -> Result<Self, ConfigError> {
         load_file(file.as_ref(), Self::parse)
     }
 
     /// Like [`load`](Self::load), for the text of a file whose paths are relative to `directory`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ConfigError`] that lists every problem with its line.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, ConfigError> {
         let look_up = |name: &str| env::var(name);
         let mut variables = Variables::new(&look_up);

@@ -16,11 +16,13 @@ const REFUSALS_MAX: usize = 16_384;
 
 impl LimiterConfig {
     /// The claim that this node writes to an empty store, and requires of any other.
+    #[doc(hidden)]
     pub fn store_claim(&self) -> StoreClaim {
         StoreClaim::new(&self.id.region, self.cluster.as_ref().map(|cluster| cluster.secret))
     }
 
     /// The settings of the engine of this session.
+    #[doc(hidden)]
     pub fn engine_settings(&self, session: &Session) -> EngineSettings {
         let mut settings = EngineSettings::new(session.clone());
         if matches!(self.store, StoreBackend::Memory(_)) && self.cluster.is_none() {
@@ -54,7 +56,7 @@ impl RedisConfig {
         });
         Ok(RedisSettings {
             url: self.url.clone(),
-            tls: tls.transpose().map_err(LimiterError::Store)?,
+            tls: tls.transpose().map_err(|error| LimiterError::Store(error.to_string()))?,
             namespace: self.namespace.clone(),
             calls: CallAdmissionSettings {
                 breaker: self.breaker,

@@ -32,6 +32,7 @@ impl LimiterConfig {
     }
 
     /// The limits that this configuration cannot serve, each as a line that begins with `source`.
+    #[doc(hidden)]
     pub fn unsupported_limits(&self, policies: &PolicySet, source: &dyn Display) -> Vec<String> {
         let Some(obstacle) = self.strict_obstacle() else { return Vec::new() };
         let mut lines = Vec::new();
@@ -48,6 +49,7 @@ impl LimiterConfig {
     }
 
     /// Why a node with this configuration cannot serve `strict` limits, as the end of a sentence.
+    #[doc(hidden)]
     pub fn strict_obstacle(&self) -> Option<&'static str> {
         self.cluster.as_ref()?.regions.is_none().then_some(
             "needs a list of all regions: write cluster.regions = { eu = 1, us = 1 } in the node's configuration",

@@ -74,6 +74,7 @@ impl fmt::Display for Timeouts {
 
 impl LimiterConfig {
     /// The timeouts in force; `None` with the memory store.
+    #[doc(hidden)]
     pub fn timeouts(&self) -> Option<Timeouts> {
         let StoreBackend::Redis(redis) = &self.store else { return None };
         let p95 = redis.breaker.p95.map(clock::duration);
@@ -81,6 +82,7 @@ impl LimiterConfig {
     }
 
     /// Lengthens the timeouts that the configuration leaves out, for a Redis with this round trip.
+    #[doc(hidden)]
     pub fn follow_round_trip(&mut self, round_trip: Duration) {
         let StoreBackend::Redis(redis) = &mut self.store else { return };
         if round_trip < NEAR {

@@ -19,6 +19,25 @@ const URLS: [&str; 2] = ["store.url", "policies.source"];
 /// Errors show values that have fewer bytes. They are no secrets, and other words may contain them.
 const SECRET_BYTES_MIN: usize = 8;
 
+/// The reason that a `${NAME}` cannot be expanded.
+#[derive(Debug, thiserror::Error)]
+enum VariableError {
+    /// The message omits the name, which may be part of a password.
+    #[error(
+        "has a \"${{…}}\" that names no environment variable: a name has letters, digits and \"_\". For the \
+         characters ${{, write $${{"
+    )]
+    InvalidName,
+    #[error(
+        "has a \"${{\" without a \"}}\": write ${{NAME}} for an environment variable, or $${{ for the characters ${{"
+    )]
+    Unterminated,
+    #[error("the environment variable {0} is not set")]
+    NotSet(String),
+    #[error("the environment variable {0} is not UTF-8")]
+    NotUnicode(String),
+}
+
 /// The environment variables that a configuration uses.
 pub struct Variables<'a> {
     look_up: &'a dyn Fn(&str) -> Result<String, VarError>,
@@ -61,16 +80,13 @@ impl<'a> Variables<'a> {
         error
     }
 
-    fn value(&mut self, name: &str) -> Result<String, String> {
+    fn value(&mut self, name: &str) -> Result<String, VariableError> {
         if !is_variable_name(name) {
-            // It may be a part of a password.
-            return Err("has a \"${…}\" that names no environment variable: a name has letters, digits and \"_\". For \
-                        the characters ${, write $${"
-                .into());
+            return Err(VariableError::InvalidName);
         }
         let value = (self.look_up)(name).map_err(|error| match error {
-            VarError::NotPresent => format!("the environment variable {name} is not set"),
-            VarError::NotUnicode(_) => format!("the environment variable {name} is not UTF-8"),
+            VarError::NotPresent => VariableError::NotSet(name.into()),
+            VarError::NotUnicode(_) => VariableError::NotUnicode(name.into()),
         })?;
         self.used.insert(name.to_owned(), value.clone());
         Ok(value)
@@ -81,7 +97,7 @@ impl<'a> Variables<'a> {
         &mut self,
         field: &str,
         value: &mut Spanned<DeValue<'_>>,
-        refuse: &mut impl FnMut(Range<usize>, &str, String),
+        refuse: &mut impl FnMut(Range<usize>, &str, VariableError),
     ) {
         let location = value.span();
         match value.get_mut() {
@@ -104,7 +120,12 @@ impl<'a> Variables<'a> {
     }
 
     /// The text with the values of its variables. Errors never repeat a value, which may be a secret.
-    fn replaced(&mut self, field: &str, written: &str, mut refuse: impl FnMut(String)) -> String {
+    fn replaced(
+        &mut self,
+        field: &str,
+        written: &str,
+        mut refuse: impl FnMut(VariableError),
+    ) -> String {
         let login = if URLS.contains(&field) { login_in(written) } else { 0..0 };
         let (mut replaced, mut at) = (String::new(), 0);
         while let Some(begin) = written[at..].find("${").map(|found| at + found) {
@@ -116,9 +137,7 @@ impl<'a> Variables<'a> {
             }
             replaced += &written[at..begin];
             let Some(end) = written[begin..].find('}').map(|found| begin + found) else {
-                let message = "has a \"${\" without a \"}\": write ${NAME} for an environment variable, or $${ for the \
-                               characters ${";
-                refuse(message.into());
+                refuse(VariableError::Unterminated);
                 return replaced;
             };
             match self.value(&written[begin + 2..end]) {

@@ -58,6 +58,7 @@ impl LimiterControl {
     }
 
     /// Whether each other region is connected to this node, or to a sibling that relays its changes.
+    #[doc(hidden)]
     pub fn region_states(&self) -> BTreeMap<String, ConnectionState> {
         let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
         let mut states = BTreeMap::new();
@@ -118,6 +119,7 @@ impl LimiterControl {
     }
 
     /// The cluster as this limiter sees it.
+    #[doc(hidden)]
     pub fn cluster(&self) -> ClusterView {
         let session = self.limiter.engine().session();
         let policy_hash = self.limiter.policies().hash.to_string();

@@ -10,13 +10,13 @@ use tidegate_cluster::{
 };
 use tidegate_core::{
     FrameError, MemoryUsage, PeerStatus, RegionStatus, TrafficTotals,
-    breaker::BreakerState,
     check::AllocationUsage,
     engine::{EngineStats, EngineStatus},
     ids::NodeId,
     invariants::Invariant,
     policy::{Limit, Scope},
     store_guard::CallAdmissionStatus,
+    store_guard::breaker::BreakerState,
 };
 use tidegate_store::{Store, StoreFill, StoreWarning};
 use tidegate_system::clock;
@@ -29,6 +29,7 @@ use crate::{
 
 impl LimiterControl {
     /// Reads all metrics of this scrape.
+    #[doc(hidden)]
     pub fn sample(&self) -> MetricsSample {
         let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
         let (stats, status) = (engine.stats(), engine.status(now));
@@ -123,11 +124,6 @@ impl LimiterControl {
             allocations(|r| r.left),
         );
         out.gauges(
-            "tidegate_rights_transferred",
-            "Units of that allocation that this region has transferred to other regions",
-            allocations(|r| r.transferred),
-        );
-        out.gauges(
             "tidegate_rights_stranded",
             "Unused units of other regions that cannot be transferred, because the regions are unreachable or recovering",
             allocations(|r| r.stranded),
@@ -135,22 +131,10 @@ impl LimiterControl {
     }
 
     fn add_store(&self, out: &mut MetricsSample, status: &EngineStatus) {
-        if let Some(epoch) = status.heal.epoch {
-            out.gauge(
-                "tidegate_store_epoch",
-                "The store's epoch, a number that grows whenever the store may have lost counts",
-                epoch.0,
-            );
-        }
         out.counter(
             "tidegate_store_epochs",
-            "New epochs of the store that this node has detected",
+            "New store epochs that this node has detected. One begins whenever the store may have lost counts",
             status.heal.epochs,
-        );
-        out.counter(
-            "tidegate_healed_records",
-            "Records that this node restored in new epochs of the store",
-            status.heal.healed,
         );
         let warnings = self.limiter.store().warnings();
         out.gauges(

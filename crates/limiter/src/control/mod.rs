@@ -71,16 +71,19 @@ impl LimiterControl {
     }
 
     /// The connections to other nodes.
+    #[doc(hidden)]
     pub fn network(&self) -> &ClusterNetwork {
         &self.network
     }
 
     /// The injector of faults, if the limiter was built with one.
+    #[doc(hidden)]
     pub fn faults(&self) -> Option<&FaultInjector> {
         self.faults.as_deref()
     }
 
     /// Completes when the limiter can decide, or has waited long enough for its store.
+    #[doc(hidden)]
     pub async fn started(&self) {
         self.progress.due.cancelled().await;
     }
@@ -122,6 +125,7 @@ impl LimiterControl {
     }
 
     /// Whether the last reload of these certificates was accepted.
+    #[doc(hidden)]
     pub fn has_accepted_certificates(&self) -> bool {
         self.certificate.state.is_ok()
     }

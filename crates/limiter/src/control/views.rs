@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use bincode::{Decode, Encode};
 use serde::Serialize;
 
-/// The state of a connection, or of a region's best connection. Better states sort first.
+/// The state of a connection, from best to worst. `half_open` means silent for 3 s, and `indirect` means reachable
+/// only through other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ConnectionState {
     /// Frames go both ways.
     Connected,
@@ -21,16 +23,18 @@ pub enum ConnectionState {
 
 /// `/readyz`: whether checks should be sent here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Readiness {
-    /// The answer; decides between 200 and 503.
+    /// Whether checks should be sent to this node.
     pub ready: bool,
-    /// `ok`, or what is wrong with the store.
+    /// `ok`, `unreachable`, `partial` (some Redis Cluster servers are unreachable) or `open` (the circuit breaker is
+    /// open). The last two leave the node ready.
     pub store: String,
-    /// `running` while a starting node waits for the clocks of its seeds, and then `done`.
+    /// `running` while a starting node waits for its seeds, then `done`.
     pub sync: String,
-    /// The other regions.
+    /// The other regions. They never make a node unready.
     pub peers: BTreeMap<String, ConnectionState>,
-    /// The reasons, for operators; some do not make the node unready.
+    /// Human-readable problems. A ready node can have some too.
     pub reasons: Vec<String>,
 }
 
@@ -46,6 +50,8 @@ pub struct NodeProblem {
 /// The category of a problem. More severe ones sort first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Encode, Decode)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ProblemKind {
     /// The store, or a part of it, does not answer.
     Store,
@@ -87,18 +93,19 @@ pub enum ProblemKind {
 
 /// `/v1/cluster`: the cluster as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Cluster))]
 pub struct ClusterView {
-    /// Its own region.
+    /// The region's name.
     pub region: String,
-    /// Its own name.
+    /// The node's name.
     pub node: String,
-    /// The boot number of this run.
+    /// Identifies this run of the node.
     pub boot: u64,
-    /// The version of the program.
+    /// The node's release.
     pub version: String,
     /// The hash of its policies.
     pub policy_hash: String,
-    /// Whether all nodes that it knows have the same policies.
+    /// Whether all live nodes have the same policies.
     pub agree: bool,
     /// The other nodes of its region.
     pub nodes: Vec<NodeView>,
@@ -108,30 +115,36 @@ pub struct ClusterView {
 
 /// Another region, as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = ClusterRegion))]
 pub struct RemoteRegionView {
-    /// Its name.
+    /// The region's name.
     pub region: String,
     /// The best of its nodes' states.
     pub state: ConnectionState,
-    /// How old this node's view of its counts is; `None` if none were ever received.
+    /// The age of its counts on this node, or null if none have arrived.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub staleness_ms: Option<u64>,
-    /// The last round trip measured.
+    /// The latest round-trip time.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub rtt_ms: Option<u64>,
     /// How far its clock is ahead of this node's.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub clock_offset_ms: Option<i64>,
     /// Its nodes.
     pub nodes: Vec<NodeView>,
 }
 
-/// A node of another region, as this node sees it.
+/// A peer, as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = ClusterNode))]
 pub struct NodeView {
-    /// Its name.
+    /// The node's name.
     pub node: String,
     /// Where it listens for its peers.
     pub address: String,
-    /// The state of the connection to it.
+    /// `half_open` means silent for 3 s, and `indirect` means reachable only through other nodes.
     pub state: ConnectionState,
-    /// The hash of its policies; `None` until it has announced one.
+    /// The hash of its policies, or null until it has announced one.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub policy_hash: Option<String>,
 }

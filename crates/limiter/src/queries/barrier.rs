@@ -11,7 +11,7 @@ use tidegate_core::{engine::PendingUsage, ids::LimitId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    ClusterQueries, QueryError,
+    ClusterQueries, QueryError, RegionError,
     regions::{RegionQuery, read},
 };
 
@@ -29,7 +29,7 @@ pub(super) struct Barrier {
 }
 
 /// A node as `region/name`, and the reason if it has not passed the barrier.
-pub(super) type NodeOutcome = (String, Result<(), String>);
+pub(super) type NodeOutcome = (String, Result<(), RegionError>);
 
 /// Fails unless every node has passed the barrier.
 pub(super) fn require_all(outcomes: &[NodeOutcome]) -> Result<(), QueryError> {
@@ -50,7 +50,7 @@ impl ClusterQueries {
         let requests = self.peers_in(region).into_iter().map(|peer| async move {
             let result = match timeout(SIBLING_TIMEOUT, self.send(&peer, region, query)).await {
                 Ok(Ok(bytes)) => read(&bytes).unwrap_or_else(Err),
-                _ if self.peers_in(region).contains(&peer) => Err("it does not respond".into()),
+                _ if self.peers_in(region).contains(&peer) => Err(RegionError::Unresponsive),
                 // It has stopped or crashed, so waiting would not help.
                 _ => return None,
             };
@@ -63,7 +63,7 @@ impl ClusterQueries {
     }
 
     /// Waits until this node's store has everything that the node knows of.
-    pub(super) async fn node_barrier(&self, barrier: &Barrier) -> Result<(), String> {
+    pub(super) async fn node_barrier(&self, barrier: &Barrier) -> Result<(), RegionError> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let label_flush = self.limiter().callers().names.request_flush();
         loop {
@@ -74,31 +74,31 @@ impl ClusterQueries {
         }
     }
 
-    async fn check_drained(&self, barrier: &Barrier, label_flush: u64) -> Result<(), String> {
+    async fn check_drained(&self, barrier: &Barrier, label_flush: u64) -> Result<(), RegionError> {
         let limits = [LimitId(barrier.limit), LimitId(barrier.limit).unlimited()];
         let units = self.pending_usage(|usage: &PendingUsage| {
             limits.contains(&usage.key.limit) && barrier.window_ids.contains(&usage.window_id.0)
         });
         if units > 0 {
-            return Err(format!("it holds {units} unwritten units"));
+            return Err(RegionError::UnwrittenUsage(units));
         }
 
         // An idle node would notice a loss only at its next probe.
         self.read_epochs().await?;
         let limiter = self.limiter();
         if limiter.engine().status(limiter.clock().now()).heal.running {
-            return Err("it is restoring data that its store has lost".into());
+            return Err(RegionError::Healing);
         }
         if limiter.callers().names.is_backlogged(limiter.store(), label_flush) {
-            return Err("it holds unwritten labels".into());
+            return Err(RegionError::UnwrittenLabels);
         }
         Ok(())
     }
 
     /// Reads the epoch of each shard from the store, and starts healing those that have lost data.
-    pub(super) async fn read_epochs(&self) -> Result<Vec<u64>, String> {
+    pub(super) async fn read_epochs(&self) -> Result<Vec<u64>, RegionError> {
         let limiter = self.limiter();
-        limiter.store().refresh_epochs().await.map_err(|error| error.to_string())?;
+        limiter.store().refresh_epochs().await?;
 
         let epochs = limiter.store().epochs();
         for &(shard, epoch) in &epochs {

@@ -14,7 +14,7 @@ use tidegate_core::{
 use tidegate_store::directory::RANKED_MAX;
 
 use super::{
-    ClusterQueries, LimitChoice, QueryError, listed,
+    ClusterQueries, LimitChoice, QueryError, RegionError, listed,
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, Profile, RankBy, name_key};
@@ -28,23 +28,26 @@ const READS_MAX: usize = 16;
 
 /// A caller under a policy.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CallerUse {
     /// The policy's name.
     pub policy: String,
     /// Whether the policy is in shadow mode.
     pub shadow: bool,
-    /// The caller.
+    /// The caller's ID.
     pub id: CallerId,
-    /// The attributes that name it; `None` if no region that has answered has its name.
+    /// The attributes in the policy's `show`, or null if they are unknown.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub show: Option<BTreeMap<String, String>>,
-    /// Its use of each limit.
+    /// Its usage of each limit.
     pub limits: Vec<CallerLimit>,
-    /// The regions that have not answered. Their names and refusals are missing, and their use may be.
+    /// The regions that did not respond.
     pub missing_regions: Vec<String>,
 }
 
-/// A caller's use of one limit.
+/// A caller's usage of one limit.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CallerLimit {
     /// The limit's name.
     pub limit: String,
@@ -54,27 +57,31 @@ pub struct CallerLimit {
     pub algorithm: &'static str,
     /// The units that count against it now, in all regions.
     pub used: u64,
-    /// The caller's own quantity as of its last request, or the burst of a bucket. `None` if it is unlimited.
+    /// The caller's quota as of its last request, or a bucket's burst. Null if unlimited.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub quantity: Option<u64>,
-    /// `used` by `quantity`; under a regional limit, that of the fullest region. `None` if it is unlimited or blocked.
+    /// `used` divided by `quantity`; for a regional limit, in the fullest region. Null if unlimited or blocked.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub share: Option<f64>,
-    /// The requests that the limit has refused in the last 10 to 15 minutes.
+    /// Denials in the last 10 to 15 minutes.
     pub refused: u64,
-    /// When the window ends; unless it is fixed, when nothing counts as used any more.
+    /// The time until the window ends, or until all usage has expired.
     pub reset_after_ms: u64,
-    /// The regions with use or refusals.
+    /// The regions with usage or denials.
     pub regions: BTreeMap<String, RegionShare>,
     /// The number of the window that was read.
     #[serde(skip)]
     pub(super) window_id: u64,
 }
 
-/// One region's part of a [`CallerLimit`].
+/// One region's part of a caller's usage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionShare {
-    /// `None` for a global bucket, which has one level for all regions.
+    /// Null for a global bucket, which has one level for all regions.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub used: Option<u64>,
-    /// The requests that were refused there.
+    /// Denials in the last 10 to 15 minutes.
     pub refused: u64,
 }
 
@@ -98,9 +105,9 @@ pub(super) struct LimitReading {
 }
 
 /// The limit with a number, and its policy.
-pub(super) fn find_limit(policies: &PolicySet, id: u32) -> Result<(&Policy, &Limit), String> {
+pub(super) fn find_limit(policies: &PolicySet, id: u32) -> Result<(&Policy, &Limit), RegionError> {
     let found = policies.limit(LimitId(id));
-    found.ok_or_else(|| "it does not have this limit: give all nodes the same policies".into())
+    found.ok_or(RegionError::UnknownLimit)
 }
 
 impl ClusterQueries {
@@ -162,7 +169,7 @@ impl ClusterQueries {
         &self,
         limits: &[u32],
         callers: &[[u8; 16]],
-    ) -> Result<Vec<CallerReading>, String> {
+    ) -> Result<Vec<CallerReading>, RegionError> {
         let policies = self.limiter().policies();
         let limits = limits.iter().take(tidegate_core::policy::LIMITS_MAX);
         let limits: Vec<_> =
@@ -187,12 +194,11 @@ impl ClusterQueries {
         &self,
         policy: &Policy,
         limit: &Limit,
-    ) -> Result<(HashMap<Caller, u64>, u64), String> {
+    ) -> Result<(HashMap<Caller, u64>, u64), RegionError> {
         let (directory, mut sums, mut unlisted) =
             (self.limiter().store().directory(), HashMap::new(), 0);
         for ranking in RankBy::Refused.rankings(policy, limit, self.limiter().cluster_time()) {
-            let scores =
-                directory.ranking(&ranking.name, RANKED_MAX).await.map_err(|e| e.to_string())?;
+            let scores = directory.ranking(&ranking.name, RANKED_MAX).await?;
             unlisted += scores.get(RANKED_MAX - 1).map_or(0, |(_, lowest)| *lowest);
             scores
                 .into_iter()
@@ -206,11 +212,10 @@ impl ClusterQueries {
         &self,
         limits: &[(&Policy, &Limit)],
         callers: &[Caller],
-    ) -> Result<Vec<CallerReading>, String> {
+    ) -> Result<Vec<CallerReading>, RegionError> {
         let policy_id = limits.first().map_or("", |(policy, _)| &policy.id);
         let keys: Vec<_> = callers.iter().map(|caller| name_key(policy_id, *caller)).collect();
-        let notes =
-            self.limiter().store().directory().notes(&keys).await.map_err(|e| e.to_string())?;
+        let notes = self.limiter().store().directory().notes(&keys).await?;
         let reads: Vec<_> = callers
             .iter()
             .zip(notes)
@@ -226,7 +231,7 @@ impl ClusterQueries {
         limits: &[(&Policy, &Limit)],
         caller: Caller,
         profile: Option<Profile>,
-    ) -> Result<CallerReading, String> {
+    ) -> Result<CallerReading, RegionError> {
         let quantity = |limit: &Limit| {
             profile.as_ref().map_or(Some(limit.quantity), |own| own.quantity(limit))
         };
@@ -236,8 +241,7 @@ impl ClusterQueries {
             caller,
             cost: 1,
         });
-        let verdicts =
-            self.limiter().peek(&matched.collect::<Vec<_>>()).await.map_err(|e| e.to_string())?;
+        let verdicts = self.limiter().peek(&matched.collect::<Vec<_>>()).await?;
         let limits = limits.iter().zip(verdicts).map(|((_, limit), verdict)| LimitReading {
             capacity: quantity(limit).map(|_| verdict.limit().capacity()),
             used: verdict.used,

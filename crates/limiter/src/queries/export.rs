@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::{
-    CallerQuota, ClusterQueries, LimitChoice, QueryError,
+    CallerQuota, ClusterQueries, LimitChoice, QueryError, RegionError,
     barrier::{self, BARRIER_TIMEOUT, Barrier, NodeOutcome},
     caller::find_limit,
     regions::{RegionQuery, RegionResponses},
@@ -50,6 +50,7 @@ const CLOSING_GRACE: Micros = Micros::from_secs(2);
 /// Which window is exported. Under a limit with `anchor`, it is each caller's own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ExportWindow {
     /// The running one.
     #[default]
@@ -58,35 +59,42 @@ pub enum ExportWindow {
     Previous,
 }
 
-/// One caller's use in the window.
+/// One caller's usage in a window.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExportRow {
-    /// The caller.
+    /// The caller's ID.
     pub id: CallerId,
-    /// The attributes that name it; `None` if no region that has answered has its name.
+    /// The attributes in the policy's `show`, or null if they are unknown.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub show: Option<BTreeMap<String, String>>,
-    /// The units that were charged and not refunded, in all regions.
+    /// Units charged and not refunded, including open reservations. A reset refunds all of them.
     pub used: u64,
-    /// The same for each region with use.
+    /// The usage of each region.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, u64>))]
     pub regions: BTreeMap<Arc<str>, u64>,
     /// The first instant of the window.
     pub window_start: UtcTime,
-    /// The first instant after it. `None` if the limit has an `anchor` and the caller no name, so its day is unknown.
-    /// It then has a row for each period that may be meant, and `window_start` is that period's earliest start.
+    /// The first instant after it. Null for a caller without `show` under a limit with `anchor`. Such a caller has a
+    /// row for each possible period, and `window_start` is that period's earliest start.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub window_end: Option<UtcTime>,
-    /// The regions that have not answered. Their use is as the others have received it.
+    /// The regions that did not respond.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_regions: Vec<String>,
     /// Together with `id`, the stable key of a bill within one limit.
     pub window_id: u64,
     /// The policy's `id`, which defaults to its name.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub policy: Arc<str>,
     /// The limit's `id`, which defaults to its name.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub limit: Arc<str>,
     /// The caller's quota as of its last admitted request in the window, if that differs from the limit's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<CallerQuota>,
-    /// Whether the window has ended, the caller has no open reservation in it, and no region or node is missing.
+    /// Whether the window ended at least 2 s ago, the caller has no open reservation in it, and no region or node is
+    /// missing. An explicit refund can still lower `used`.
     #[serde(rename = "final")]
     pub is_final: bool,
 }
@@ -224,7 +232,7 @@ impl ClusterQueries {
     }
 
     /// Reads a slice of this region's store.
-    pub(super) async fn own_slice(&self, query: &SliceQuery) -> Result<SliceResponse, String> {
+    pub(super) async fn own_slice(&self, query: &SliceQuery) -> Result<SliceResponse, RegionError> {
         // A region with other policies has counted under another number.
         let policies = self.limiter().policies();
         let limit = find_limit(&policies, query.limit)?;
@@ -275,7 +283,7 @@ impl ClusterQueries {
             entries.iter().map(|entry| entry.caller).chain(advanced.iter().copied()).collect();
         let keys: Vec<_> =
             callers.iter().map(|id| name_key(&query.policy, Caller::from_bytes(*id))).collect();
-        let notes = directory.notes(&keys).await.map_err(|error| error.to_string())?;
+        let notes = directory.notes(&keys).await?;
         let profiles =
             callers.into_iter().zip(notes).filter_map(|(id, note)| Some((id, note?))).collect();
         Ok(SliceResponse { entries, reserved, advanced, profiles })
@@ -288,9 +296,9 @@ impl ClusterQueries {
         limit: (&Policy, &Limit),
         id: LimitId,
         slice: CallerSlice,
-    ) -> Result<Vec<(Caller, Record)>, String> {
+    ) -> Result<Vec<(Caller, Record)>, RegionError> {
         let directory = self.limiter().store().directory();
-        let read = async || directory.records(id, slice).await.map_err(|e| e.to_string());
+        let read = async || directory.records(id, slice).await.map_err(RegionError::Store);
         let (now, mut before) = (self.limiter().cluster_time(), Vec::new());
         // A step ends only some holds of a record. Reading the slice costs far more, so each round doubles its steps.
         for round in 0..=HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX).ilog2() {

@@ -32,6 +32,7 @@ const MAX_FLEET_PROBLEMS: usize = 100;
 
 /// The health of the whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FleetStatus {
     /// Whether there are no problems. Warnings do not count.
     pub healthy: bool,
@@ -45,6 +46,7 @@ pub struct FleetStatus {
 
 /// A region and its nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = FleetRegion))]
 pub struct RegionStatus {
     /// The region's name.
     pub region: String,
@@ -54,6 +56,7 @@ pub struct RegionStatus {
 
 /// A node that is expected to be running.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = FleetNode))]
 pub struct NodeStatus {
     /// The node's name.
     pub node: String,
@@ -62,13 +65,16 @@ pub struct NodeStatus {
     /// Whether it responded and reported no problems.
     pub healthy: bool,
     /// Its release, if it responded.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub version: Option<String>,
     /// The hash of its policies, if it responded.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub policy_hash: Option<String>,
 }
 
 /// A problem, listed once for all the nodes of a region that have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FleetProblem {
     /// The category.
     pub kind: ProblemKind,

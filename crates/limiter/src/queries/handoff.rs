@@ -16,7 +16,7 @@ use tidegate_system::clock;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
 
-use super::{ClusterQueries, regions::RegionQuery};
+use super::{ClusterQueries, RegionError, regions::RegionQuery};
 use crate::{background::lost_usage, codec};
 
 /// The size of a hint, which has to fit into one request.
@@ -60,30 +60,32 @@ pub(super) struct HeldHints {
 
 impl ClusterQueries {
     /// Adopts a hint for the local region, or holds one for another region.
-    pub(super) fn accept_hint(&self, hint: &Hint) -> Result<(), String> {
+    pub(super) fn accept_hint(&self, hint: &Hint) -> Result<(), RegionError> {
         // Locked throughout, so that nothing is adopted after `hand_off` has emptied the queues.
         let mut held = self.hints.lock();
         if held.is_stopping {
-            return Err("it is stopping too".into());
+            return Err(RegionError::Stopping);
         }
         if hint.region == self.own_region() {
             return self.adopt(hint);
         }
 
         if held.by_id.values().chain([hint]).map(Hint::size).sum::<usize>() > MAX_HELD_BYTES {
-            return Err("it already holds too much usage for other regions".into());
+            return Err(RegionError::HintsFull);
         }
         held.by_id.insert(hint.id, hint.clone());
         Ok(())
     }
 
-    fn adopt(&self, hint: &Hint) -> Result<(), String> {
+    fn adopt(&self, hint: &Hint) -> Result<(), RegionError> {
         let limiter = self.limiter();
         let writes: Vec<PendingWrite> = super::regions::read(&hint.writes)?;
-        let lost = limiter
-            .engine()
-            .adopt_pending(&limiter.policies(), &limiter.secret(), limiter.clock().now(), &writes)
-            .map_err(|error| error.to_string())?;
+        let lost = limiter.engine().adopt_pending(
+            &limiter.policies(),
+            &limiter.secret(),
+            limiter.clock().now(),
+            &writes,
+        )?;
 
         limiter.wake_store_calls();
         lost_usage::report(
@@ -180,7 +182,7 @@ impl ClusterQueries {
         }
     }
 
-    async fn send_hints(&self, peer: &Session, hints: &[Hint]) -> Result<(), String> {
+    async fn send_hints(&self, peer: &Session, hints: &[Hint]) -> Result<(), RegionError> {
         for chunk in hints.chunks(MAX_HINTS_IN_FLIGHT) {
             let results = join_all(chunk.iter().map(|hint| self.send_hint(peer, hint))).await;
             results.into_iter().collect::<Result<(), _>>()?;
@@ -188,10 +190,10 @@ impl ClusterQueries {
         Ok(())
     }
 
-    async fn send_hint(&self, peer: &Session, hint: &Hint) -> Result<(), String> {
+    async fn send_hint(&self, peer: &Session, hint: &Hint) -> Result<(), RegionError> {
         let query = RegionQuery::Handoff(hint.clone());
         let response = timeout(PEER_TIMEOUT, self.send(peer, peer.id.region.as_str(), &query));
-        response.await.map_err(|_| "the request timed out")??;
+        response.await.map_err(|_| RegionError::HandoffTimedOut)??;
         self.hints.lock().by_id.remove(&hint.id);
         Ok(())
     }

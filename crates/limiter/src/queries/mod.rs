@@ -23,6 +23,7 @@ pub use top::{TOP_MAX, TopCaller, TopCallers};
 pub use traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic};
 
 use crate::{control::LimiterControl, service::Limiter};
+use region_error::RegionError;
 
 mod barrier;
 mod caller;
@@ -33,6 +34,7 @@ mod handoff;
 mod import;
 mod profiles;
 mod reconfigure;
+mod region_error;
 mod regions;
 mod resets;
 mod resolve;

@@ -19,7 +19,7 @@ use tidegate_store::directory::CallerSlice;
 use tokio::time::{self, Instant};
 use tracing::{debug, warn};
 
-use super::{ClusterQueries, listed, regions::RegionQuery};
+use super::{ClusterQueries, RegionError, listed, regions::RegionQuery};
 use crate::{
     callers::{HistoryUpdate, MAX_HISTORY_BYTES, MAX_UPDATES, Origin, names_of, store_histories},
     control::ConnectionState,
@@ -50,7 +50,7 @@ pub(super) enum ProfileQuery {
 }
 
 impl ClusterQueries {
-    pub(super) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, String> {
+    pub(super) async fn handle_profiles(&self, query: &ProfileQuery) -> Result<Batch, RegionError> {
         let limiter = self.limiter();
         match query {
             ProfileQuery::Merge(batch) => self.merge_profiles(batch).await?,
@@ -156,7 +156,7 @@ impl ClusterQueries {
         stream::iter(requests).buffer_unordered(MAX_BATCHES_IN_FLIGHT).concat().await
     }
 
-    async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<(), String> {
+    async fn repair_slice(&self, regions: &[String], slice: u8) -> Result<(), RegionError> {
         let mut result = Ok(());
         for policy in self.replicated_policies() {
             let digest = digest(&self.read_profiles(policy, slice).await?);
@@ -166,20 +166,20 @@ impl ClusterQueries {
                 self.merge_profiles(batch).await?;
             }
             if let Some((_, error)) = responses.missing.pop() {
-                result = Err(error);
+                result = Err(RegionError::Remote(error));
             }
         }
         result
     }
 
-    async fn read_profiles(&self, policy: u32, slice: u8) -> Result<Batch, String> {
+    async fn read_profiles(&self, policy: u32, slice: u8) -> Result<Batch, RegionError> {
         let directory = self.limiter().store().directory();
         let notes = directory.find_notes(LimitId(policy), CallerSlice::new(slice.into()), b"");
-        let notes = notes.await.map_err(|error| error.to_string())?;
+        let notes = notes.await?;
         Ok(notes.into_iter().map(|(id, bytes)| (id.to_bytes(), policy, bytes.into())).collect())
     }
 
-    async fn merge_profiles(&self, batch: &Batch) -> Result<(), String> {
+    async fn merge_profiles(&self, batch: &Batch) -> Result<(), RegionError> {
         let replicated = self.replicated_policies();
         let updates: Vec<_> =
             unpack(batch).filter(|(key, _)| replicated.contains(&key.limit.0)).collect();
@@ -187,8 +187,7 @@ impl ClusterQueries {
         let directory = self.limiter().store().directory();
         for chunk in updates.chunks(MAX_UPDATES) {
             store_histories(directory, chunk, Origin::Remote, self.limiter().cluster_time())
-                .await
-                .map_err(|error| error.to_string())?;
+                .await?;
         }
         Ok(())
     }

@@ -11,8 +11,8 @@ use std::{
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
-    escrow::{RegionWeights, Regions},
-    ids::{ConfigEpoch, RegionName, RegionNumber},
+    ids::{ConfigEpoch, NameError, RegionName, RegionNumber},
+    region_weights::{RegionWeights, RegionWeightsError, Regions},
 };
 
 use super::{
@@ -23,22 +23,24 @@ use super::{
 /// How long a region may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// A change of the regions. Repeating it changes nothing more.
+/// An idempotent change to the set of regions.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionChange {
-    /// New regions. Each has the weight 1, unless `weights` has another.
+    /// New regions. Their weight defaults to 1.
     pub add: BTreeSet<String>,
-    /// New weights.
+    /// New weights, by region.
     pub weights: BTreeMap<String, u32>,
-    /// Regions that still run, and get no part of later windows.
+    /// Regions that are still running, but get no share of later windows.
     pub remove: BTreeSet<String>,
-    /// Regions that have stopped for good. No region waits for them any more.
+    /// Regions that have stopped permanently.
     pub gone: BTreeSet<String>,
 }
 
-/// The regions that share `strict` limits, and how far a change has come.
+/// The regions that share `strict` limits, and the progress of a change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionsReport {
     /// The number of the configuration; 0 until the first change.
     pub number: u64,
@@ -46,18 +48,21 @@ pub struct RegionsReport {
     pub regions: Vec<RegionReport>,
     /// Whether this configuration has the requested regions and weights.
     pub has_begun: bool,
-    /// What is still awaited, as sentences for operators. Empty when the change is complete.
+    /// What the change is waiting for. Empty once it is complete.
     pub waiting_for: Vec<String>,
-    /// Milliseconds until windows begin that all regions split by these weights; `None` while that is not agreed.
+    /// The time until new windows use these weights, or null until the regions agree.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub new_windows_in_ms: Option<u64>,
 }
 
-/// One region in a [`RegionsReport`].
+/// One region's weight and progress.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionReport {
-    /// Its name.
+    /// The region's name.
     pub region: String,
-    /// Its weight; `None` if it was removed.
+    /// Its weight, or null if it was removed.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub weight: Option<u32>,
     /// `ready`, `changing`, `no answer`, `removed` or `gone`.
     pub state: String,
@@ -76,46 +81,74 @@ pub(super) struct ConfigProgress {
     is_recovering: bool,
 }
 
+/// The reason that a change of regions is rejected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ChangeError {
+    #[error("region {region} cannot both stay and leave")]
+    Contradictory { region: String },
+    #[error(
+        "no `strict` limit is shared with other regions, so there is nothing to change: \
+         a region joins when it starts, and leaves when it stops"
+    )]
+    NoStrictLimits,
+    #[error(
+        "no store has the regions yet, so `cluster.regions` still decides: `tidegate ready` says what \
+         this node waits for"
+    )]
+    NotStored,
+    #[error("region {region} still runs, so it is not gone: remove it, and stop it later")]
+    StillRunning { region: String },
+    #[error("there is no region {region}: the regions are {}", known.join(", "))]
+    UnknownRegion { region: String, known: Vec<String> },
+    #[error(
+        "there is no region {region}: the regions are {}. If an earlier change has removed it, nothing is left to do",
+        known.join(", ")
+    )]
+    NothingToRemove { region: String, known: Vec<String> },
+    #[error("the new regions are not possible: {0}")]
+    Weights(RegionWeightsError),
+    #[error(transparent)]
+    Name(#[from] NameError),
+}
+
 type Weights = BTreeMap<RegionName, u32>;
 
 impl RegionChange {
     /// The regions and weights after this change.
-    fn apply_to(&self, regions: &Regions) -> Result<Weights, String> {
-        let name = |text: &String| RegionName::new(text).map_err(|error| error.to_string());
+    fn apply_to(&self, regions: &Regions) -> Result<Weights, ChangeError> {
         let weighted = |name: &RegionName| (name.clone(), regions.weight(RegionNumber::of(name)));
         let mut weights: Weights = regions.present_names().map(weighted).collect();
         let stays =
             |region: &&String| self.add.contains(*region) || self.weights.contains_key(*region);
         if let Some(region) = self.remove.union(&self.gone).find(stays) {
-            return Err(format!("region {region} cannot both stay and leave"));
+            return Err(ChangeError::Contradictory { region: region.clone() });
         }
         for region in &self.add {
-            weights.entry(name(region)?).or_insert(1);
+            weights.entry(RegionName::new(region)?).or_insert(1);
         }
-        let unknown = |region: &String| {
-            let known: Vec<_> = regions.present_names().map(RegionName::as_str).collect();
-            format!("there is no region {region}: the regions are {}", known.join(", "))
-        };
+        let known = || regions.present_names().map(ToString::to_string).collect();
         for (region, weight) in &self.weights {
-            *weights.get_mut(&name(region)?).ok_or_else(|| unknown(region))? = *weight;
+            let unknown = || ChangeError::UnknownRegion { region: region.clone(), known: known() };
+            *weights.get_mut(&RegionName::new(region)?).ok_or_else(unknown)? = *weight;
         }
         for region in self.remove.union(&self.gone) {
             // A region that this very change has removed is still known.
-            if !regions.has(RegionNumber::of(&name(region)?)) {
-                return Err(unknown(region)
-                    + ". If an earlier change has removed it, nothing is left to do");
+            if !regions.has(RegionNumber::of(&RegionName::new(region)?)) {
+                return Err(ChangeError::NothingToRemove {
+                    region: region.clone(),
+                    known: known(),
+                });
             }
-            weights.remove(&name(region)?);
+            weights.remove(&RegionName::new(region)?);
         }
         Ok(weights)
     }
 }
 
-fn split_of(weights: &Weights) -> Result<RegionWeights, String> {
+fn split_of(weights: &Weights) -> Result<RegionWeights, ChangeError> {
     let numbered: Vec<_> =
         weights.iter().map(|(name, weight)| (RegionNumber::of(name), *weight)).collect();
-    RegionWeights::new(&numbered)
-        .map_err(|error| format!("the new regions are not possible: {error}"))
+    RegionWeights::new(&numbered).map_err(ChangeError::Weights)
 }
 
 impl RegionResponses<ConfigProgress> {
@@ -156,21 +189,16 @@ impl ClusterQueries {
         &self,
         change: Option<&RegionChange>,
     ) -> Result<RegionsReport, QueryError> {
-        self.advance(change).await.map_err(QueryError::Unsupported)
+        self.advance(change).await.map_err(|error| QueryError::Unsupported(error.to_string()))
     }
 
-    async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, String> {
+    async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, ChangeError> {
         let (limiter, own) = (self.limiter(), self.own_progress());
         if self.control.config().regions().is_none() || !own.is_strict {
-            return Err(
-                "no `strict` limit is shared with other regions, so there is nothing to change: \
-                        a region joins when it starts, and leaves when it stops"
-                    .into(),
-            );
+            return Err(ChangeError::NoStrictLimits);
         }
         if own.fingerprint.is_none() {
-            return Err("no store has the regions yet, so `cluster.regions` still decides: `tidegate ready` says what \
-                        this node waits for".into());
+            return Err(ChangeError::NotStored);
         }
         let history = limiter.engine().weights();
         let regions = history.regions();
@@ -183,9 +211,7 @@ impl ClusterQueries {
 
         let gone: Vec<_> = change.iter().flat_map(|change| &change.gone).collect();
         if let Some(region) = gone.iter().find(|region| progress.of(region).is_some()) {
-            return Err(format!(
-                "region {region} still runs, so it is not gone: remove it, and stop it later"
-            ));
+            return Err(ChangeError::StillRunning { region: (*region).clone() });
         }
         let is_gone = |name: &&RegionName| gone.iter().any(|gone| *gone == name.as_str());
         let needed = regions.present_names().filter(|name| !is_gone(name)).chain(weights.keys());
@@ -251,14 +277,10 @@ impl ClusterQueries {
         &self,
         after: u64,
         weights: &[(String, u32)],
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ChangeError> {
         let named =
             |(name, weight): &(String, u32)| RegionName::new(name).map(|name| (name, *weight));
-        let weights: Weights = weights
-            .iter()
-            .map(named)
-            .collect::<Result<_, _>>()
-            .map_err(|error| error.to_string())?;
+        let weights: Weights = weights.iter().map(named).collect::<Result<_, _>>()?;
         let (limiter, split) = (self.limiter(), split_of(&weights)?);
         let (now, names) = (limiter.clock().now(), weights.into_keys().collect());
         Ok(limiter.engine().weights().propose_regions(now, ConfigEpoch(after), split, names))
@@ -290,7 +312,7 @@ fn report(
 mod tests {
     use super::*;
 
-    fn applied(change: &RegionChange) -> Result<String, String> {
+    fn applied(change: &RegionChange) -> Result<String, ChangeError> {
         let names = ["eu", "us"].map(|name| RegionName::new(name).unwrap());
         let split = RegionWeights::even(&names.each_ref().map(RegionNumber::of)).unwrap();
         let weights = change.apply_to(&Regions::first(split).with_names(names))?;
@@ -322,7 +344,10 @@ mod tests {
             ),
             (RegionChange { add: set(&["s a"]), ..none() }, "s a"),
         ] {
-            assert!(applied(&change).is_err_and(|text| text.contains(error)), "{change:?}");
+            assert!(
+                applied(&change).is_err_and(|found| found.to_string().contains(error)),
+                "{change:?}"
+            );
         }
     }
 }

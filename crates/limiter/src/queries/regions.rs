@@ -10,7 +10,7 @@ use tidegate_core::ids::Session;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
-    ClusterQueries, QueryError,
+    ClusterQueries, QueryError, RegionError,
     barrier::Barrier,
     events::UsageQuery,
     export::SliceQuery,
@@ -25,8 +25,6 @@ use crate::{callers::RankBy, codec, control::ConnectionState};
 const ANSWERING_MAX: usize = 64;
 /// How many nodes are tried for one region.
 const ATTEMPTS_MAX: usize = 3;
-/// The error for a query that was never sent to its region.
-const NO_ROUTE: &str = "none of its nodes can be reached";
 
 /// What a region is queried for. Limits are named by their numbers, and callers by their bytes.
 #[derive(Debug, Clone, Encode, Decode)]
@@ -139,13 +137,13 @@ impl ClusterQueries {
     ) -> RegionResponses<T> {
         let of_region = async |region: &String| {
             let response = timeout(within, self.route(region, query, true)).await;
-            read(&response.map_err(|_| format!("it has not answered within {within:?}"))??)
+            read(&response.map_err(|_| RegionError::TimedOut(within))??)
         };
         let mut responses = RegionResponses { answered: Vec::new(), missing: Vec::new() };
         for (region, result) in regions.iter().zip(join_all(regions.iter().map(of_region)).await) {
             match result {
                 Ok(response) => responses.answered.push((region.clone(), response)),
-                Err(why) => responses.missing.push((region.clone(), why)),
+                Err(error) => responses.missing.push((region.clone(), error.to_string())),
             }
         }
         responses
@@ -157,7 +155,7 @@ impl ClusterQueries {
         region: &str,
         query: &RegionQuery,
         may_relay: bool,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, RegionError> {
         if region == self.own_region() {
             return Box::pin(self.respond(query)).await;
         }
@@ -171,13 +169,16 @@ impl ClusterQueries {
             match self.send(peer, region, query).await {
                 Ok(response) => return Ok(response),
                 // The failed node's charges may still be in flight. Another node would miss them and charge again.
-                Err(why) if matches!(query, RegionQuery::ImportWrite(_)) && why != NO_ROUTE => {
-                    return Err(why);
+                Err(error)
+                    if matches!(query, RegionQuery::ImportWrite(_))
+                        && !matches!(error, RegionError::NoRoute) =>
+                {
+                    return Err(error);
                 }
-                Err(why) => first_failure = first_failure.or(Some(why)),
+                Err(error) => first_failure = first_failure.or(Some(error)),
             }
         }
-        Err(first_failure.unwrap_or_else(|| NO_ROUTE.into()))
+        Err(first_failure.unwrap_or(RegionError::NoRoute))
     }
 
     /// Sends a query for a region to one node.
@@ -186,13 +187,13 @@ impl ClusterQueries {
         peer: &Session,
         region: &str,
         query: &RegionQuery,
-    ) -> Result<Vec<u8>, String> {
-        let transport = self.control.network().transport().ok_or("there is no cluster")?;
+    ) -> Result<Vec<u8>, RegionError> {
+        let transport = self.control.network().transport().ok_or(RegionError::NoCluster)?;
         read(&transport.request(peer, &codec::encode(&(region, query))).await?)?
     }
 
     /// Answers a query from this region's store.
-    async fn respond(&self, query: &RegionQuery) -> Result<Vec<u8>, String> {
+    async fn respond(&self, query: &RegionQuery) -> Result<Vec<u8>, RegionError> {
         Ok(match query {
             RegionQuery::Candidates { limit, by, count } => {
                 codec::encode(&self.own_candidates(*limit, *by, *count as usize).await?)
@@ -262,7 +263,6 @@ impl ClusterQueries {
     }
 }
 
-pub(super) fn read<T: Decode<()>>(bytes: &[u8]) -> Result<T, String> {
-    codec::decode(bytes)
-        .ok_or_else(|| "a message cannot be read: run the same release on all nodes".into())
+pub(super) fn read<T: Decode<()>>(bytes: &[u8]) -> Result<T, RegionError> {
+    codec::decode(bytes).ok_or(RegionError::Undecodable)
 }

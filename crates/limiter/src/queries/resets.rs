@@ -12,8 +12,8 @@ use tidegate_core::{
 use tidegate_system::log_throttle::LogThrottle;
 use tracing::warn;
 
-use super::{ClusterQueries, regions::RegionQuery};
-use crate::{callers::ResolvedCaller, service::ReliefError};
+use super::{ClusterQueries, RegionError, regions::RegionQuery};
+use crate::{callers::ResolvedCaller, service::AdjustmentError};
 
 /// The most resets of one query.
 const BATCH_MAX: usize = 256;
@@ -35,7 +35,7 @@ impl ClusterQueries {
     pub async fn reset(
         &self,
         targets: &[(ResolvedCaller<'_>, &Limit)],
-    ) -> Result<Vec<String>, ReliefError> {
+    ) -> Result<Vec<String>, AdjustmentError> {
         let limiter = self.limiter();
         let at = limiter.cluster_time();
         let mut messages = Vec::new();
@@ -94,7 +94,7 @@ impl ClusterQueries {
     }
 
     /// Applies another region's resets. One that fails does not stop the others.
-    pub(super) async fn apply_resets(&self, resets: &[WireReset]) -> Result<(), String> {
+    pub(super) async fn apply_resets(&self, resets: &[WireReset]) -> Result<(), RegionError> {
         let apply = |&(caller, packed, at): &WireReset| {
             let caller = Caller::from_bytes(caller);
             let (anchor, limit) = Anchor::unpack(packed);
@@ -104,6 +104,6 @@ impl ClusterQueries {
         };
         let calls: Vec<_> = resets.iter().take(BATCH_MAX).map(apply).collect();
         let results: Vec<_> = stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
-        results.into_iter().try_for_each(|result| result.map_err(|error| error.to_string()))
+        results.into_iter().try_for_each(|result| result.map_err(RegionError::Reset))
     }
 }

@@ -83,10 +83,10 @@ impl ClusterQueries {
 
         let region = self.own_region();
         let limits: Vec<_> = policy.limits.iter().map(|limit| (policy, limit)).collect();
-        let reading = self
-            .read_caller(&limits, caller.id, Some(caller.profile.clone()))
-            .await
-            .map_err(|reason| QueryError::MissingRegions(vec![(region.to_owned(), reason)]))?;
+        let reading =
+            self.read_caller(&limits, caller.id, Some(caller.profile.clone())).await.map_err(
+                |reason| QueryError::MissingRegions(vec![(region.to_owned(), reason.to_string())]),
+            )?;
 
         let readings = policy.limits.iter().zip(&reading.limits);
         Ok(CallerUse {

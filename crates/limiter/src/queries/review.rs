@@ -7,8 +7,10 @@ use std::{sync::Arc, time::Duration};
 
 use hashbrown::HashMap;
 use tidegate_core::{
+    ids::Caller,
     policy::{Algorithm, Limit, Policy, Scope},
-    time::Micros,
+    store::Record,
+    time::{Anchor, ClusterTime, Micros},
 };
 use tidegate_store::{StoreError, directory::CallerSlice};
 use tidegate_system::clock;
@@ -32,6 +34,31 @@ fn is_reviewed(policy: &Policy, limit: &Limit) -> bool {
     !policy.is_in_canary()
         && limit.algorithm == Algorithm::FixedWindow
         && limit.window.usual_length() >= WINDOW_MIN
+}
+
+fn has_local_usage(record: &Record) -> bool {
+    let local = record.own_entries();
+    local.iter().chain(record.entries.all()).any(|entry| entry.is_own() && entry.counts.used > 0)
+}
+
+/// The part of a caller's profile that concerns one limit.
+#[derive(Clone, Copy)]
+struct CallerTerms {
+    /// `None` if the caller is unlimited.
+    quota: Option<u64>,
+    anchor: Option<Anchor>,
+    is_imported: bool,
+}
+
+impl CallerTerms {
+    fn read(bytes: &[u8], limit: &Limit) -> Option<Self> {
+        let profile = Profile::read(bytes)?;
+        Some(Self {
+            quota: profile.quantity(limit),
+            anchor: profile.anchor(limit),
+            is_imported: profile.is_imported(),
+        })
+    }
 }
 
 impl ClusterQueries {
@@ -65,60 +92,90 @@ impl ClusterQueries {
         limit: &Limit,
         slice: CallerSlice,
     ) -> Result<(), StoreError> {
-        let (directory, tables) = (self.limiter().store().directory(), self.limiter().callers());
+        let directory = self.limiter().store().directory();
         let now = self.limiter().cluster_time();
         let names = directory.find_notes(names_of(&policy.id), slice, b"").await?;
-        let terms_of = |(caller, bytes): (_, Vec<u8>)| {
-            let profile = Profile::read(&bytes)?;
-            Some((caller, (profile.quantity(limit), profile.anchor(limit), profile.is_imported())))
-        };
-        let terms: HashMap<_, _> = names.into_iter().filter_map(terms_of).collect();
-        let (mut versions, mut crossings) = (HashMap::new(), Vec::new());
+        let terms: HashMap<_, _> = names
+            .into_iter()
+            .filter_map(|(caller, bytes)| Some((caller, CallerTerms::read(&bytes, limit)?)))
+            .collect();
+
+        // Unlimited callers are counted under a separate ID. A caller that has switched has records under both, and
+        // only the one that matches its current terms counts.
+        let mut crossings = Vec::new();
         for (id, is_limited) in [(limit.id, true), (limit.id.unlimited(), false)] {
-            if terms.values().all(|(quantity, ..)| quantity.is_some() != is_limited) {
+            let applies = |terms: &CallerTerms| terms.quota.is_some() == is_limited;
+            if !terms.values().any(applies) {
                 continue;
             }
-            for (caller, record) in directory.records(id, slice).await? {
-                let own =
-                    terms.get(&caller).filter(|(quantity, ..)| quantity.is_some() == is_limited);
-                let Some(&(quantity, anchor, is_imported)) = own else { continue };
-                let window = limit.window.at_anchor(anchor);
-                let window_id = window.id_at(now);
-                let local = record.own_entries();
-                let mut entries = local.iter().chain(record.entries.all());
-                if !entries.any(|entry| entry.is_own() && entry.counts.used > 0) {
-                    continue;
-                }
-                let (used, credit) = (record.total(window_id), record.entries.credit(window_id));
-                let quantity =
-                    quantity.map(|own| if own > 0 { own.saturating_add(credit) } else { 0 });
-                tables.scores.note(limit.id, caller, window_id, Score::of_use(used, quantity));
-                let own = versions
-                    .entry(quantity)
-                    .or_insert_with(|| Arc::new(policy.only(limit, quantity)));
-                // An imported quota is unconfirmed, and the previous system has already notified the caller.
-                if !is_imported && !reached(own.limit(0), used).is_empty() {
-                    crossings.push(Crossing {
-                        policy: Arc::clone(own),
-                        index: 0,
-                        caller,
-                        anchor,
-                        window_id,
-                        credit,
-                        used,
-                        window_total: used,
-                        reset_generation: record.entries.reset_generation(window_id),
-                        show: None,
-                    });
-                }
+            let records = directory.records(id, slice).await?;
+            let callers = records.into_iter().filter_map(|(caller, record)| {
+                let terms = terms.get(&caller).copied().filter(applies)?;
+                has_local_usage(&record).then_some((caller, terms, record))
+            });
+            crossings.extend(self.score_callers(policy, limit, callers, now));
+        }
+
+        self.raise_new(policy, limit, &crossings).await
+    }
+
+    /// Records each caller's score, and returns the callers that have reached a threshold.
+    fn score_callers(
+        &self,
+        policy: &Policy,
+        limit: &Limit,
+        callers: impl Iterator<Item = (Caller, CallerTerms, Record)>,
+        now: ClusterTime,
+    ) -> Vec<Crossing> {
+        let scores = &self.limiter().callers().scores;
+        let mut policies_by_quota = HashMap::new();
+        let mut crossings = Vec::new();
+
+        for (caller, CallerTerms { quota, anchor, is_imported }, record) in callers {
+            let window_id = limit.window.at_anchor(anchor).id_at(now);
+            let used = record.total(window_id);
+            let credit = record.entries.credit(window_id);
+            // A credit does not unblock a caller whose quota is 0.
+            let quota = quota.map(|quota| if quota > 0 { quota.saturating_add(credit) } else { 0 });
+            scores.note(limit.id, caller, window_id, Score::of_use(used, quota));
+
+            let effective = policies_by_quota
+                .entry(quota)
+                .or_insert_with(|| Arc::new(policy.only(limit, quota)));
+            // An imported quota is unconfirmed, and the previous system has already notified the caller.
+            if !is_imported && !reached(effective.limit(0), used).is_empty() {
+                crossings.push(Crossing {
+                    policy: Arc::clone(effective),
+                    index: 0,
+                    caller,
+                    anchor,
+                    window_id,
+                    credit,
+                    used,
+                    window_total: used,
+                    reset_generation: record.entries.reset_generation(window_id),
+                    show: None,
+                });
             }
         }
+        crossings
+    }
+
+    /// Confirms and raises the crossings that have no event yet. Filtering first spares queries to other regions.
+    async fn raise_new(
+        &self,
+        policy: &Policy,
+        limit: &Limit,
+        crossings: &[Crossing],
+    ) -> Result<(), StoreError> {
+        let directory = self.limiter().store().directory();
         let highest = |crossing: &Crossing| {
             crossing.thresholds(self.limiter().secret()).last().map(|(_, id)| id)
         };
         let were_raised = directory
             .were_raised(&crossings.iter().filter_map(highest).collect::<Vec<_>>())
             .await?;
+
         let new = crossings.iter().zip(were_raised).filter(|(_, was_raised)| !was_raised);
         for new in new.map(|(crossing, _)| crossing).collect::<Vec<_>>().chunks(TOP_MAX) {
             self.confirm(policy, limit, new).await;

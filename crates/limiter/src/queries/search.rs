@@ -9,7 +9,7 @@ use tidegate_store::directory::CallerSlice;
 use tokio::time::Instant;
 
 use super::{
-    ClusterQueries, QueryError, listed,
+    ClusterQueries, QueryError, RegionError, listed,
     regions::{RegionQuery, RegionResponses},
 };
 use crate::{
@@ -22,25 +22,27 @@ const FOUND_MAX: usize = 20;
 /// How long a region searches. That is enough for about a million of its names.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
-/// The callers with a name.
+/// The callers that match a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = FoundCallers))]
 pub struct SearchResult {
-    /// Up to 20.
+    /// Up to 20 matches.
     pub callers: Vec<FoundCaller>,
-    /// Whether there may be further ones.
+    /// Whether there may be more.
     pub more: bool,
-    /// The regions that have not answered.
+    /// The regions that did not respond.
     pub missing_regions: Vec<String>,
 }
 
 /// A caller that was found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FoundCaller {
-    /// The policy that counts it.
+    /// The policy's name.
     pub policy: String,
-    /// The caller.
+    /// The caller's ID.
     pub id: CallerId,
-    /// The attributes that name it.
+    /// The attributes in the policy's `show`.
     pub show: BTreeMap<String, String>,
 }
 
@@ -111,7 +113,7 @@ impl ClusterQueries {
         &self,
         name: &str,
         is_whole: bool,
-    ) -> Result<NameMatches, String> {
+    ) -> Result<NameMatches, RegionError> {
         let (policies, until) = (self.limiter().policies(), Instant::now() + SEARCH_MAX);
         let name = name.to_ascii_lowercase();
         // With its length in front, as a profile has it, a text is found only as a whole.
@@ -134,7 +136,7 @@ impl ClusterQueries {
                     slice,
                     &text,
                 );
-                let notes = notes.await.map_err(|error| error.to_string())?;
+                let notes = notes.await?;
                 let profiles =
                     notes.iter().filter_map(|(id, bytes)| Some((id, Profile::read(bytes)?)));
                 let fitting =
@@ -145,9 +147,7 @@ impl ClusterQueries {
                 let is_late = Instant::now() > until;
                 // An empty result would claim that there is no such caller.
                 if is_late && found.is_empty() {
-                    return Err(format!(
-                        "it has too many names to search in {SEARCH_MAX:?}: look the caller up by its attributes"
-                    ));
+                    return Err(RegionError::SearchTimedOut(SEARCH_MAX));
                 }
                 if is_late || found.len() > FOUND_MAX {
                     return Ok(NameMatches { found, more: true });

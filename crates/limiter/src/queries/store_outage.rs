@@ -54,7 +54,7 @@ impl ClusterQueries {
         let requests =
             siblings.iter().map(|peer| timeout(SIBLING_TIMEOUT, self.send(peer, region, &query)));
         let mut responses = join_all(requests).await.into_iter().flatten().flatten();
-        Some(!responses.any(|bytes| read::<bool>(&bytes) == Ok(true)))
+        Some(!responses.any(|bytes| matches!(read(&bytes), Ok(true))))
     }
 
     fn set_store_outage(&self, is_outage: bool) {

@@ -11,7 +11,7 @@ use tidegate_core::{ids::Caller, policy::Scope};
 use tidegate_store::directory::Scoring;
 
 use super::{
-    CallerLimit, ClusterQueries, LimitChoice, QueryError,
+    CallerLimit, ClusterQueries, LimitChoice, QueryError, RegionError,
     caller::{ROUND_MAX, find_limit},
     regions::{RegionQuery, RegionResponses},
 };
@@ -22,29 +22,32 @@ pub const TOP_MAX: usize = 100;
 /// How many more callers are read than listed. Their order may have changed since they were ranked.
 const SPARE: usize = 20;
 
-/// The callers with the highest use, share or refusals.
+/// The callers with the highest usage, share or denials.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopCallers {
     /// The policy's name.
     pub policy: String,
     /// The limit's name.
     pub limit: String,
-    /// The highest first.
+    /// In descending order.
     pub callers: Vec<TopCaller>,
-    /// The regions that have not answered. Callers that only they have seen are missing.
+    /// The regions that did not respond.
     pub missing_regions: Vec<String>,
-    /// Whether a caller may be missing, or have more refusals. The use of those that are listed is read from the stores.
+    /// Whether a caller may be missing. Each region ranks 512 callers.
     pub estimate: bool,
 }
 
 /// One caller of a list.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopCaller {
-    /// The caller.
+    /// The caller's ID.
     pub id: CallerId,
-    /// The attributes that name it; `None` if its name is lost.
+    /// The attributes in the policy's `show`, or null if they are unknown.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub show: Option<BTreeMap<String, String>>,
-    /// Its use.
+    /// Its usage.
     #[serde(flatten)]
     pub usage: CallerLimit,
 }
@@ -137,7 +140,7 @@ impl ClusterQueries {
         limit: u32,
         by: RankBy,
         count: usize,
-    ) -> Result<Candidates, String> {
+    ) -> Result<Candidates, RegionError> {
         let (policies, count) = (self.limiter().policies(), count.clamp(1, TOP_MAX + SPARE));
         let (policy, limit) = find_limit(&policies, limit)?;
         let (directory, now) = (self.limiter().store().directory(), self.limiter().cluster_time());
@@ -157,8 +160,7 @@ impl ClusterQueries {
         }
         let mut present = HashMap::new();
         for ranking in rankings {
-            let ranked =
-                directory.ranking(&ranking.name, count).await.map_err(|e| e.to_string())?;
+            let ranked = directory.ranking(&ranking.name, count).await?;
             unlisted = unlisted.max(ranked.get(count - 1).map_or(0, |(_, score)| *score));
             let callers = ranked.iter().map(|(caller, _)| *caller);
             let callers: Vec<_> = callers.filter(|caller| !present.contains_key(caller)).collect();

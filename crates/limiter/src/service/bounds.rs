@@ -1,10 +1,10 @@
-//! The bounds of a request. Each protocol checks them before it calls the limiter.
+//! Size limits for requests. The limiter does not enforce them, so validate untrusted input before calling it.
 
 use std::ops::RangeInclusive;
 
 use tidegate_core::store::COUNT_MAX;
 
-/// The most attributes of one request.
+/// The maximum number of attributes of one request.
 pub const ATTRIBUTES_MAX: usize = 32;
 /// The longest name of an attribute, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -13,11 +13,12 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 /// The largest cost of one check: 2^53 - 1.
 pub const COST_MAX: u64 = COUNT_MAX;
-/// The most units that one request has a cost in.
+/// The maximum number of units that one request has a cost in.
 pub const COSTS_MAX: usize = 16;
-/// The most subjects of one check.
+/// The maximum number of subjects of one check.
+#[doc(hidden)]
 pub const SUBJECTS_MAX: usize = 256;
-/// The most checks of one batch.
+/// The maximum number of checks of one batch.
 pub const CHECKS_MAX: usize = 1000;
 /// The longest idempotency key, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
@@ -25,14 +26,17 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 pub const RESERVE_MILLIS: RangeInclusive<u64> = 1..=86_400_000;
 
 /// Whether a check may have this `cost`.
+#[doc(hidden)]
 pub fn is_cost(cost: u64) -> bool {
     cost <= COST_MAX
 }
 
 /// The error message for an invalid cost.
+#[doc(hidden)]
 pub const COST_EXPECTED: &str = "expected a whole number from 0 to 9007199254740991";
 
 /// What is wrong with an attribute's name, if anything.
+#[doc(hidden)]
 pub fn name_mistake(name: &str) -> Option<&'static str> {
     match name.len() {
         0 => Some("an attribute's name must not be empty"),
@@ -42,6 +46,7 @@ pub fn name_mistake(name: &str) -> Option<&'static str> {
 }
 
 /// What is wrong with an attribute's value, if anything.
+#[doc(hidden)]
 pub fn value_mistake(value: &str) -> Option<&'static str> {
     (value.len() > VALUE_BYTES_MAX).then_some("an attribute's value has at most 65536 bytes")
 }

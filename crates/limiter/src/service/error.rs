@@ -7,8 +7,9 @@ use tidegate_core::{
 
 /// Why a check fails. Nothing was charged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CheckError {
-    /// The policies do not fit the request.
+    /// The policies cannot be applied to the request.
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The idempotency key belongs to another request.
@@ -16,7 +17,7 @@ pub enum CheckError {
         "the idempotency key was already used for a different request, or the limits have changed since"
     )]
     IdempotencyMismatch,
-    /// A check of a batch has an idempotency key. Its answer could not be repeated without the others'.
+    /// A check of a batch has an idempotency key. Its decision could not be repeated without the others'.
     #[error("a check of a batch cannot have an idempotency key")]
     IdempotencyKeyInBatch,
     /// The check has to wait for units of another region, and its request does not allow that.
@@ -43,8 +44,9 @@ pub struct FailedCheck {
 
 /// Why a report, a settlement or a refund fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum SettleError {
-    /// The policies do not fit the report or the settlement.
+    /// The policies cannot be applied to the report or the settlement.
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The node has no room to queue or to count it; a later retry may help.
@@ -58,11 +60,11 @@ pub enum SettleError {
     /// The idempotency key belongs to another request.
     #[error("the idempotency key was already used for a different request")]
     IdempotencyMismatch,
-    /// The store did not answer, and may have carried out the refund. Without an idempotency key, a retry may refund
+    /// The store did not respond, and may have carried out the refund. Without an idempotency key, a retry may refund
     /// twice.
     #[error("the region's store does not answer, and may have refunded it or not")]
     Uncertain,
-    /// The store did not answer; a retry is safe.
+    /// The store did not respond; a retry is safe.
     #[error("the region's store does not answer")]
     StoreUnavailable,
 }
@@ -79,8 +81,9 @@ impl From<UpdateError> for SettleError {
 
 /// Why a credit or a reset fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReliefError {
-    /// The credit was refused, or has no answer.
+#[non_exhaustive]
+pub enum AdjustmentError {
+    /// The credit was rejected, or the store did not confirm it.
     #[error(transparent)]
     Credit(#[from] CreditError),
     /// Too many resets wait for other regions. Nothing was done.
@@ -93,11 +96,12 @@ pub enum ReliefError {
 
 /// Why usage cannot be reported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum UsageError {
-    /// The policies do not fit the request.
+    /// The policies cannot be applied to the request.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The store did not answer; a later retry may help. The store's own error is only logged, since it may name hosts,
+    /// The store did not respond; a later retry may help. The store's own error is only logged, since it may name hosts,
     /// users and keys.
     #[error("the {store} store of this region {why}")]
     StoreUnavailable {

@@ -1,30 +1,12 @@
-//! A rate limiter without a protocol in it.
+//! The protocol-independent interface of the limiter.
 //!
-//! [`RateLimiter`] checks requests, records use, settles, refunds and reads usage; [`Limiter`] implements it.
-//! HTTP, gRPC and clients in the same process call it alike. A protocol does three things: it reads a request within
-//! [`bounds`], calls the limiter, and translates the answer or the error.
-//!
-//! ```
-//! use tidegate_limiter::{CheckError, CheckRequest, RateLimiter};
-//!
-//! /// One request of a made-up protocol: returns `OK` or `DENIED`, or what the client did wrong.
-//! async fn serve(limiter: &impl RateLimiter, api_key: &str, hits: u64) -> Result<&'static str, String> {
-//!     let attributes = [("api_key", api_key)];
-//!     let request = CheckRequest::new(&attributes, hits);
-//!     match limiter.check(request).await {
-//!         Ok(decision) if decision.allowed => Ok("OK"),
-//!         Ok(_) => Ok("DENIED"),
-//!         Err(error @ CheckError::IdempotencyMismatch) => Err(format!("ALREADY_EXISTS: {error}")),
-//!         Err(error) => Err(format!("INVALID_ARGUMENT: {error}")),
-//!     }
-//! }
-//! ```
+//! A protocol validates a request against [`bounds`], calls [`RateLimiter`], and translates the result.
 
 use std::{future::Future, iter, ops::Deref, sync::Arc, time::Duration};
 
 use tidegate_core::{
     check::{CallDescriptor, CheckSubject, Decision, DescriptorAnswer, OverrideError, Reservation},
-    engine::UpdateAnswer,
+    engine::Settlement,
     ids::{Caller, Secret},
     policy::{Attributes, Costs, Limit, Policy, PolicySet, RequestLimit},
     time::WindowId,
@@ -32,7 +14,7 @@ use tidegate_core::{
 
 use crate::telemetry::TraceSpan;
 
-pub use error::{BatchError, CheckError, FailedCheck, ReliefError, SettleError, UsageError};
+pub use error::{AdjustmentError, BatchError, CheckError, FailedCheck, SettleError, UsageError};
 pub use limiter::{CanaryCounts, Limiter, LimiterSettings};
 pub use recent::{RecentCheck, RecordedRequest};
 
@@ -42,35 +24,47 @@ mod error;
 mod limiter;
 mod recent;
 
-/// A check: may this request pass, and what does it charge?
+/// A request to check and charge all limits that apply to a caller.
+///
+/// ```
+/// use tidegate_limiter::CheckRequest;
+///
+/// let request = CheckRequest::new(&[("api_key", "acme")], 1)
+///     .costs(&[("tokens", 800)])
+///     .idempotency_key("order-7");
+/// ```
 #[derive(Debug, Clone, Copy)]
+#[must_use]
+#[non_exhaustive]
 pub struct CheckRequest<'a> {
-    /// What the policies match, and what they count callers by.
+    /// Up to 32 name-value pairs, which select the policies and identify the caller.
     pub attributes: &'a Attributes<'a>,
-    /// How much the request charges, within [`bounds::COST_MAX`].
+    /// How much the request charges, 0 to 2^53 - 1.
     pub cost: u64,
-    /// What it charges the limits with a unit, within [`bounds::COSTS_MAX`]. A unit that is left out costs 0.
+    /// The costs for limits with a `unit`, by name: up to 16. An omitted unit costs 0.
     pub costs: &'a Costs<'a>,
     /// Further subjects of the same check, within [`bounds::SUBJECTS_MAX`]. All are charged, or none.
+    #[doc(hidden)]
     pub further: &'a [CheckSubject<'a>],
-    /// How long the check may wait for the store, if that is less than [`LimiterSettings::deadline`].
+    /// How long the check may wait for the store, capped by the configured `listen.deadline`.
     pub deadline: Option<Duration>,
     /// Whether the check may wait for units of other regions. Otherwise it fails with [`CheckError::WouldWait`].
     pub may_wait: bool,
-    /// Checks with the same key are charged once, and get the first one's decision.
+    /// Checks with the same key (1 to 255 bytes) are charged once, and get the first one's decision.
     pub idempotency_key: Option<&'a str>,
-    /// Reserves the charge for this long, a day at most, to be [settled](RateLimiter::settle).
+    /// Reserves the charge for this long, 1 ms to 24 h, to be [settled](RateLimiter::settle).
     pub reserve: Option<Duration>,
     /// Whether the reservation stays charged if it expires. Otherwise it is refunded.
     pub charge_on_expiry: bool,
-    /// Limits of this request. The protocol must have authenticated a gateway.
+    /// Limits supplied with this request. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
     /// The caller's span, to which that of the check belongs. `None` if it is not traced.
+    #[doc(hidden)]
     pub trace: Option<&'a TraceSpan>,
 }
 
 impl<'a> CheckRequest<'a> {
-    /// A check without an idempotency key, whose charge is final.
+    /// Creates a check that charges `cost` units, 0 to 2^53 - 1.
     pub fn new(attributes: &'a Attributes<'a>, cost: u64) -> Self {
         Self {
             attributes,
@@ -85,6 +79,51 @@ impl<'a> CheckRequest<'a> {
             limits: &[],
             trace: None,
         }
+    }
+
+    /// Sets [`costs`](field@Self::costs).
+    pub const fn costs(self, costs: &'a Costs<'a>) -> Self {
+        Self { costs, ..self }
+    }
+
+    /// Sets [`limits`](field@Self::limits).
+    pub const fn limits(self, limits: &'a [RequestLimit]) -> Self {
+        Self { limits, ..self }
+    }
+
+    /// Sets [`idempotency_key`](field@Self::idempotency_key).
+    pub fn idempotency_key(self, idempotency_key: impl Into<Option<&'a str>>) -> Self {
+        Self { idempotency_key: idempotency_key.into(), ..self }
+    }
+
+    /// Sets [`deadline`](field@Self::deadline).
+    pub fn deadline(self, deadline: impl Into<Option<Duration>>) -> Self {
+        Self { deadline: deadline.into(), ..self }
+    }
+
+    /// Sets [`may_wait`](field@Self::may_wait).
+    pub const fn may_wait(self, may_wait: bool) -> Self {
+        Self { may_wait, ..self }
+    }
+
+    /// Sets [`reserve`](field@Self::reserve).
+    pub fn reserve(self, reserve: impl Into<Option<Duration>>) -> Self {
+        Self { reserve: reserve.into(), ..self }
+    }
+
+    /// Sets [`charge_on_expiry`](field@Self::charge_on_expiry).
+    pub const fn charge_on_expiry(self, charge_on_expiry: bool) -> Self {
+        Self { charge_on_expiry, ..self }
+    }
+
+    #[doc(hidden)]
+    pub const fn further(self, further: &'a [CheckSubject<'a>]) -> Self {
+        Self { further, ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn trace(self, trace: impl Into<Option<&'a TraceSpan>>) -> Self {
+        Self { trace: trace.into(), ..self }
     }
 
     fn subjects(&self) -> Subjects<'a> {
@@ -127,18 +166,21 @@ pub struct DescriptorRequest<'a> {
     pub domain: &'a str,
     /// Within [`bounds::SUBJECTS_MAX`].
     pub descriptors: &'a [CallDescriptor<'a>],
-    /// How long the call may wait for the store, if that is less than [`LimiterSettings::deadline`].
+    /// How long the call may wait for the store, capped by the configured `listen.deadline`.
     pub deadline: Duration,
     /// The caller's span, to which that of the check belongs. `None` if it is not traced.
+    #[doc(hidden)]
     pub trace: Option<&'a TraceSpan>,
 }
 
-/// Records use that has happened. The protocol must have authenticated a gateway.
+/// Usage that has already occurred. Accept it only from trusted sources.
 #[derive(Debug, Clone, Copy)]
+#[must_use]
+#[non_exhaustive]
 pub struct ReportRequest<'a> {
-    /// What the policies match, and what they count callers by.
+    /// Up to 32 name-value pairs, which select the policies and identify the caller.
     pub attributes: &'a Attributes<'a>,
-    /// How much was used, within [`bounds::COST_MAX`].
+    /// How much was used, 0 to 2^53 - 1.
     pub cost: u64,
     /// How much was used in each unit, as in a check.
     pub costs: &'a Costs<'a>,
@@ -148,24 +190,77 @@ pub struct ReportRequest<'a> {
     pub idempotency_key: Option<&'a str>,
 }
 
+impl<'a> ReportRequest<'a> {
+    /// Creates a report of `cost` units, 0 to 2^53 - 1.
+    pub const fn new(attributes: &'a Attributes<'a>, cost: u64) -> Self {
+        Self { attributes, cost, costs: &[], limits: &[], idempotency_key: None }
+    }
+
+    /// Sets [`costs`](field@Self::costs).
+    pub const fn costs(self, costs: &'a Costs<'a>) -> Self {
+        Self { costs, ..self }
+    }
+
+    /// Sets [`limits`](field@Self::limits).
+    pub const fn limits(self, limits: &'a [RequestLimit]) -> Self {
+        Self { limits, ..self }
+    }
+
+    /// Sets [`idempotency_key`](field@Self::idempotency_key).
+    pub fn idempotency_key(self, idempotency_key: impl Into<Option<&'a str>>) -> Self {
+        Self { idempotency_key: idempotency_key.into(), ..self }
+    }
+}
+
 /// Reports how much a reservation has used.
 #[derive(Debug, Clone, Copy)]
+#[must_use]
+#[non_exhaustive]
 pub struct SettleRequest<'a> {
     /// The text from [`RateLimiter::reservation_token`].
     pub token: &'a str,
-    /// All use so far, within [`bounds::COST_MAX`]: more or less than was reserved. `None`: what was reserved.
+    /// All usage so far, 0 to 2^53 - 1: more or less than was reserved. `None`: what was reserved.
     pub actual: Option<u64>,
-    /// All use so far in each unit. [`Reservation::use_of`] has the rule for units that are left out.
+    /// All usage so far in each unit. [`Reservation::use_of`] has the rule for units that are left out.
     pub costs: &'a Costs<'a>,
-    /// Whether the reservation ends. Otherwise its time begins anew.
+    /// Whether the reservation ends. Otherwise its TTL restarts.
     pub is_final: bool,
-    /// Whether the protocol has authenticated a gateway. Otherwise use counts up to
+    /// Whether the amounts come from a trusted service. Otherwise usage counts only up to
     /// [`Reservation::settlement_max`].
     pub is_gateway: bool,
 }
 
+impl<'a> SettleRequest<'a> {
+    /// Creates a final settlement that charges the reserved amount.
+    pub const fn new(token: &'a str) -> Self {
+        Self { token, actual: None, costs: &[], is_final: true, is_gateway: false }
+    }
+
+    /// Sets [`actual`](field@Self::actual).
+    pub fn actual(self, actual: impl Into<Option<u64>>) -> Self {
+        Self { actual: actual.into(), ..self }
+    }
+
+    /// Sets [`costs`](field@Self::costs).
+    pub const fn costs(self, costs: &'a Costs<'a>) -> Self {
+        Self { costs, ..self }
+    }
+
+    /// Sets [`is_final`](field@Self::is_final).
+    pub const fn finalize(self, is_final: bool) -> Self {
+        Self { is_final, ..self }
+    }
+
+    /// Sets [`is_gateway`](field@Self::is_gateway).
+    pub const fn trusted(self, is_gateway: bool) -> Self {
+        Self { is_gateway, ..self }
+    }
+}
+
 /// Refunds the charge of an admitted check.
 #[derive(Debug, Clone, Copy)]
+#[must_use]
+#[non_exhaustive]
 pub struct RefundRequest<'a> {
     /// The attributes of the check.
     pub attributes: &'a Attributes<'a>,
@@ -173,15 +268,34 @@ pub struct RefundRequest<'a> {
     pub cost: u64,
     /// The window that was charged, from the check's [`Decision`].
     pub window: WindowId,
-    /// The limits that came with the check. The protocol must have authenticated the client.
+    /// The limits that came with the check. Accept them only from trusted sources.
     pub limits: &'a [RequestLimit],
     /// Refunds with the same key are carried out once.
     pub idempotency_key: Option<&'a str>,
 }
 
+impl<'a> RefundRequest<'a> {
+    /// Creates a refund of `cost` units, 0 to 2^53 - 1, that were charged in `window`.
+    pub const fn new(attributes: &'a Attributes<'a>, cost: u64, window: WindowId) -> Self {
+        Self { attributes, cost, window, limits: &[], idempotency_key: None }
+    }
+
+    /// Sets [`limits`](field@Self::limits).
+    pub const fn limits(self, limits: &'a [RequestLimit]) -> Self {
+        Self { limits, ..self }
+    }
+
+    /// Sets [`idempotency_key`](field@Self::idempotency_key).
+    pub fn idempotency_key(self, idempotency_key: impl Into<Option<&'a str>>) -> Self {
+        Self { idempotency_key: idempotency_key.into(), ..self }
+    }
+}
+
 /// One limit of one caller.
 #[derive(Debug, Clone, Copy)]
-pub struct LimitOfCaller<'a> {
+#[must_use]
+#[non_exhaustive]
+pub struct ResetTarget<'a> {
     /// The attributes of a request of the caller.
     pub attributes: &'a Attributes<'a>,
     /// A policy in force that applies to it.
@@ -190,27 +304,45 @@ pub struct LimitOfCaller<'a> {
     pub limit: &'a Limit,
 }
 
-/// Decides checks, settles reservations, and refunds.
+impl<'a> ResetTarget<'a> {
+    /// Selects a limit of one of the current [policies](RateLimiter::policies), for the caller with `attributes`.
+    pub const fn new(attributes: &'a Attributes<'a>, policy: &'a Policy, limit: &'a Limit) -> Self {
+        Self { attributes, policy, limit }
+    }
+}
+
+/// The operations of a [`Limiter`]. Not meant to be implemented outside Tidegate: it may gain methods in any release.
 ///
-/// A caller may drop a future, for instance when its client goes away. What the store carries out is still counted.
-/// It must poll a future that it keeps: other checks of the same records may wait for its call to the store.
+/// # Cancellation
+///
+/// Any future may be dropped; whatever the store has applied stays counted. A future that is kept must be polled,
+/// because other checks for the same caller may be waiting on its store call.
 pub trait RateLimiter: Send + Sync + 'static {
     /// Checks a request, and charges it if it is allowed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CheckError`] and charges nothing if the request is invalid. A denial is not an error, and neither
+    /// is a store outage: the policy's `on_store_failure` then decides.
     fn check(
         &self,
         request: CheckRequest<'_>,
     ) -> impl Future<Output = Result<Decision, CheckError>> + Send;
 
-    /// Checks several requests, and returns their decisions in the same order. Requests of one caller are checked one
-    /// after the other, and others concurrently.
+    /// Checks up to 1,000 requests, and returns their decisions in order. Requests for the same caller run
+    /// sequentially, and others concurrently.
     ///
-    /// If too many limits apply to one of the requests, or one has an idempotency key, none is charged.
+    /// # Errors
+    ///
+    /// Returns a [`BatchError`] that lists the failed checks. If any request matches too many limits or has an
+    /// idempotency key, none is charged.
     fn check_batch(
         &self,
         requests: &[CheckRequest<'_>],
     ) -> impl Future<Output = Result<Vec<Decision>, BatchError>> + Send;
 
     /// Decides a call by the descriptors of its domain. `None` if the domain has none, and policies must decide.
+    #[doc(hidden)]
     fn check_descriptors(
         &self,
         request: DescriptorRequest<'_>,
@@ -220,39 +352,68 @@ pub trait RateLimiter: Send + Sync + 'static {
     fn policies(&self) -> Arc<PolicySet>;
 
     /// The key that callers are hashed with.
+    #[doc(hidden)]
     fn secret(&self) -> Secret;
 
-    /// The text by which clients settle a reservation.
+    /// Encodes a [`Decision::reservation`] as the token for a [`SettleRequest`].
     fn reservation_token(&self, reservation: &Reservation) -> String;
 
-    /// Charges use that has happened, also beyond the limits.
+    /// Charges usage that has already occurred, even if it exceeds the limits.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::Plan`] if the report is invalid, [`SettleError::IdempotencyMismatch`] if its key was
+    /// used for another request, or [`SettleError::Full`] if it cannot be queued.
     fn report(
         &self,
         request: ReportRequest<'_>,
-    ) -> impl Future<Output = Result<UpdateAnswer, SettleError>> + Send;
+    ) -> impl Future<Output = Result<Settlement, SettleError>> + Send;
 
-    /// Settles a reservation. A call after the final one returns the result of that.
+    /// Settles a reservation. Repeating a final settlement returns the original result.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::NotFound`] if the token is invalid or has expired, [`SettleError::Plan`] if the costs
+    /// are invalid, or [`SettleError::Full`] if the settlement cannot be queued.
     fn settle(
         &self,
         request: SettleRequest<'_>,
-    ) -> impl Future<Output = Result<UpdateAnswer, SettleError>> + Send;
+    ) -> impl Future<Output = Result<Settlement, SettleError>> + Send;
 
-    /// Refunds a check, and returns how much of the requested `cost` stays charged: 0 if all of it was refunded.
+    /// Refunds a check, and returns the part of `cost` that stays charged: 0 after a full refund.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::NotFound`] if the window has expired. It is safe to retry after
+    /// [`SettleError::StoreUnavailable`], but not after [`SettleError::Uncertain`].
     fn refund(
         &self,
         request: RefundRequest<'_>,
     ) -> impl Future<Output = Result<u64, SettleError>> + Send;
 
-    /// Refunds all that a caller has used of a limit, and lifts its ban. It completes when this region has done so.
-    /// The regions that can be reached follow at once. The protocol must have authenticated a gateway.
-    fn reset(&self, of: LimitOfCaller<'_>) -> impl Future<Output = Result<(), ReliefError>> + Send;
+    /// Resets a caller's usage of a limit and lifts its ban. Expose this only to trusted services.
+    ///
+    /// It completes once the local region has applied the reset. Reachable regions follow immediately.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdjustmentError::Full`] if too many resets are queued, or [`AdjustmentError::NotReset`] if the store
+    /// did not confirm. Both are safe to retry.
+    fn reset(
+        &self,
+        of: ResetTarget<'_>,
+    ) -> impl Future<Output = Result<(), AdjustmentError>> + Send;
 
-    /// The recent checks of a caller that this node remembers, the newest first: all refusals, and a sample of the
+    /// The recent checks of a caller that this node remembers, the newest first: all denials, and a sample of the
     /// others.
+    #[doc(hidden)]
     fn recent_checks(&self, caller: Caller) -> Vec<RecentCheck>;
 
-    /// Reads from the store how much a caller has used, and charges nothing. Each limit of the result has its usage by
-    /// region. `limits` are those that come with the caller's checks.
+    /// Reads a caller's usage by limit and region, without charging. Pass the same `limits` as in its checks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`UsageError::Plan`] if the request is invalid, or [`UsageError::StoreUnavailable`] during an outage.
     fn usage(
         &self,
         attributes: &Attributes<'_>,

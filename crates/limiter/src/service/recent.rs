@@ -227,41 +227,19 @@ mod tests {
     fn decision(caller: u64, allowed: bool) -> Decision {
         let text = "[[policy]]\nname = 'p'\nkey = []\n[[policy.limit]]\nname = 'l'\nquantity = 1\nwindow = '1s'";
         let policy = Arc::clone(&PolicySet::parse(text).unwrap().policies[0]);
-        let verdict = LimitVerdict {
-            subjects: Vec::new(),
-            policy,
-            index: 0,
-            caller: Caller([caller, 0]),
-            is_anonymous: false,
-            cost: 1,
-            window_id: WindowId(1),
-            anchor: None,
-            allowed,
-            used: 1,
-            remaining: 0,
-            reset_after: Micros::ZERO,
-            retry_after: None,
-            delay: None,
-            staleness: None,
-            regions: Vec::new(),
-            worst_over_admission: None,
-            window_total: 0,
-            reset_generation: 0,
-            record: None,
-            allocation: None,
-            elsewhere: None,
-        };
+        let mut verdict = LimitVerdict::new(policy, 0, Caller([caller, 0]));
+        verdict.cost = 1;
+        verdict.window_id = WindowId(1);
+        verdict.allowed = allowed;
+        verdict.used = 1;
+        verdict.reset_after = Micros::ZERO;
         let reason = (!allowed).then_some(Reason::Limit);
-        Decision {
-            allowed,
-            reason,
-            shadow: false,
-            degraded: false,
-            binding: Some(0),
-            limits: vec![verdict],
-            hidden: Vec::new(),
-            reservation: None,
-        }
+        let mut decision = Decision::unlimited();
+        decision.allowed = allowed;
+        decision.reason = reason;
+        decision.binding = Some(0);
+        decision.limits = vec![verdict];
+        decision
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use tidegate_core::policy::{Attributes, Limit, Policy};
-use tidegate_limiter::LimitOfCaller;
+use tidegate_limiter::ResetTarget;
 use tidegate_listener::problem::HttpProblem;
 
 /// Why a request chooses no limits.
@@ -114,9 +114,9 @@ pub(super) fn choose_one<'a>(
     attributes: &'a Attributes<'a>,
     policy_name: Option<&str>,
     limit_name: Option<&str>,
-) -> Result<LimitOfCaller<'a>, ChoiceError> {
+) -> Result<ResetTarget<'a>, ChoiceError> {
     match *choose(policies, attributes, policy_name, limit_name)? {
-        [(policy, limit)] => Ok(LimitOfCaller { attributes, policy, limit }),
+        [(policy, limit)] => Ok(ResetTarget::new(attributes, policy, limit)),
         ref several => {
             let names =
                 several.iter().map(|(policy, limit)| format!("{}/{}", policy.name, limit.name));

@@ -8,5 +8,6 @@ mod choice;
 #[cfg(feature = "envoy")]
 pub mod grpc;
 pub mod http;
+mod openapi;
 #[cfg(feature = "webhooks")]
 pub mod webhook;

@@ -68,7 +68,7 @@ async fn receive(
             not_taken("the queue does not answer: send this delivery again later")
         }
         Err(WebhookError::Invalid(why)) => {
-            HttpProblem::new(StatusCode::FORBIDDEN, why).into_response()
+            HttpProblem::new(StatusCode::FORBIDDEN, why.to_string()).into_response()
         }
     })
 }

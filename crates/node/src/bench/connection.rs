@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::{
@@ -11,7 +12,7 @@ use hyper::{
     client::conn::http1::{self, SendRequest},
     header::{CONTENT_TYPE, HOST, HeaderValue},
 };
-use tidegate_client::Connector;
+use tidegate_client::internal::Connector;
 use tokio::{task::spawn_local, time::timeout};
 
 use crate::cli::{arguments::TlsFiles, connect::connector};
@@ -31,9 +32,9 @@ pub(super) struct Target {
 
 impl Target {
     /// Takes a base URL such as `http://127.0.0.1:8080`.
-    pub(super) fn parse(url: &str, files: &TlsFiles) -> Result<Self, String> {
+    pub(super) fn parse(url: &str, files: &TlsFiles) -> anyhow::Result<Self> {
         let wrong = |why: &str| {
-            format!("--url {url}: {why}; expected http://HOST:PORT or https://HOST:PORT")
+            anyhow!("--url {url}: {why}; expected http://HOST:PORT or https://HOST:PORT")
         };
         let uri: Uri = url.parse().map_err(|_| wrong("not a URL"))?;
         let authority = uri.authority().ok_or_else(|| wrong("names no host"))?;
@@ -51,7 +52,7 @@ impl Target {
         let host = HeaderValue::from_str(authority.as_str()).map_err(|_| wrong("not a host"))?;
         let port = authority.port_u16().unwrap_or(default_port);
         let address = format!("{}:{port}", authority.host());
-        let connector = connector(&uri, files).map_err(|error| error.to_string())?;
+        let connector = connector(&uri, files)?;
         Ok(Self { url: uri, address, host, connector })
     }
 }
@@ -70,10 +71,12 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Opens a connection. Must be called within a `LocalSet`.
-    pub(super) async fn open(target: &Target) -> Result<Self, String> {
+    pub(super) async fn open(target: &Target) -> anyhow::Result<Self> {
         let opened = timeout(TIMEOUT, target.connector.connect(target.url.clone())).await;
-        let stream = opened.map_err(|_| "no connection within 5 s")?.map_err(text)?;
-        let (sender, connection) = http1::handshake(stream).await.map_err(text)?;
+        let stream = opened
+            .map_err(|_| anyhow!("no connection within 5 s"))?
+            .map_err(|error| anyhow!(error))?;
+        let (sender, connection) = http1::handshake(stream).await?;
         spawn_local(async move {
             if let Err(error) = connection.await {
                 // The request that waits for an answer fails as well, and is counted.
@@ -93,36 +96,32 @@ impl Connection {
         &mut self,
         target: &Target,
         body: Bytes,
-    ) -> Result<BenchAnswer, String> {
+    ) -> anyhow::Result<BenchAnswer> {
         timeout(TIMEOUT, self.send_and_read(target, body))
             .await
-            .map_err(|_| "no answer within 5 s")?
+            .map_err(|_| anyhow!("no answer within 5 s"))?
     }
 
-    async fn send_and_read(&mut self, target: &Target, body: Bytes) -> Result<BenchAnswer, String> {
+    async fn send_and_read(&mut self, target: &Target, body: Bytes) -> anyhow::Result<BenchAnswer> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static("/v1/check");
         let headers = request.headers_mut();
         headers.insert(HOST, target.host.clone());
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        self.sender.ready().await.map_err(text)?;
-        let response = self.sender.send_request(request).await.map_err(text)?;
+        self.sender.ready().await?;
+        let response = self.sender.send_request(request).await?;
         let status = response.status();
         let mut answer = response.into_body();
         while let Some(frame) = answer.frame().await {
-            frame.map_err(text)?;
+            frame?;
         }
         match status {
             StatusCode::OK => Ok(BenchAnswer::Allowed),
             StatusCode::TOO_MANY_REQUESTS => Ok(BenchAnswer::Refused),
-            other => Err(format!("{} answered {other}", target.address)),
+            other => Err(anyhow!("{} answered {other}", target.address)),
         }
     }
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }
 
 #[cfg(test)]
@@ -131,13 +130,14 @@ mod tests {
 
     #[test]
     fn a_target_is_a_plain_base_url() {
-        let address = |url| Target::parse(url, &TlsFiles::default()).map(|target| target.address);
-        assert_eq!(address("http://127.0.0.1:8080"), Ok("127.0.0.1:8080".into()));
-        assert_eq!(address("http://node/"), Ok("node:80".into()));
-        assert_eq!(address("http://[::1]:81"), Ok("[::1]:81".into()));
-        assert_eq!(address("https://node"), Ok("node:443".into()));
+        let address =
+            |url| Target::parse(url, &TlsFiles::default()).map(|target| target.address).ok();
+        assert_eq!(address("http://127.0.0.1:8080"), Some("127.0.0.1:8080".into()));
+        assert_eq!(address("http://node/"), Some("node:80".into()));
+        assert_eq!(address("http://[::1]:81"), Some("[::1]:81".into()));
+        assert_eq!(address("https://node"), Some("node:443".into()));
         for bad in ["node:80", "ftp://node", "http://node/v1/check", "http://u@node", "", "/x"] {
-            assert!(address(bad).is_err(), "{bad:?}");
+            assert!(address(bad).is_none(), "{bad:?}");
         }
     }
 }

@@ -53,13 +53,13 @@ impl Serialize for Latencies {
 
 impl Report {
     /// Counts one request.
-    pub(super) fn count(&mut self, outcome: Result<BenchAnswer, String>, latency: Duration) {
+    pub(super) fn count(&mut self, outcome: anyhow::Result<BenchAnswer>, latency: Duration) {
         match outcome {
             Ok(BenchAnswer::Allowed) => self.allowed += 1,
             Ok(BenchAnswer::Refused) => self.refused += 1,
             Err(error) => {
                 self.errors += 1;
-                self.first_error.get_or_insert(error);
+                self.first_error.get_or_insert_with(|| error.to_string());
                 return;
             }
         }
@@ -98,7 +98,7 @@ mod tests {
         let mut report = Report { offered: 3, sent: 3, ..Report::default() };
         report.count(Ok(BenchAnswer::Allowed), Duration::from_micros(100));
         report.count(Ok(BenchAnswer::Refused), Duration::from_micros(300));
-        report.count(Err("gone".into()), Duration::from_secs(9));
+        report.count(Err(anyhow::Error::msg("gone")), Duration::from_secs(9));
         report.duration_s = 1.5;
         let json = serde_json::to_string(&report).expect("is JSON");
         assert_eq!(

@@ -1,5 +1,6 @@
 //! The bodies of requests.
 
+use anyhow::bail;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
@@ -14,15 +15,15 @@ pub(super) struct Requests {
 
 impl Requests {
     /// Requests with these attributes and, with `keys`, one of that number of values of `api_key`.
-    pub(super) fn new(attributes: &[(String, String)], keys: Option<u64>) -> Result<Self, String> {
+    pub(super) fn new(attributes: &[(String, String)], keys: Option<u64>) -> anyhow::Result<Self> {
         let mut fixed = Map::new();
         for (name, value) in attributes {
             if fixed.insert(name.clone(), Value::from(value.as_str())).is_some() {
-                return Err(format!("--attribute names `{name}` twice"));
+                bail!("--attribute names `{name}` twice");
             }
         }
         if keys.is_some() && fixed.contains_key("api_key") {
-            return Err("--keys and --attribute api_key=… contradict each other".into());
+            bail!("--keys and --attribute api_key=… contradict each other");
         }
         let constant = body(&fixed);
         Ok(Self { fixed, keys, constant })

@@ -2,6 +2,7 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
+use anyhow::anyhow;
 use clap::{Args, Subcommand, ValueEnum};
 use tidegate_core::time::Micros;
 use tidegate_node::config::parse_flag;
@@ -305,14 +306,14 @@ pub(crate) enum RequestRate {
 }
 
 impl FromStr for RequestRate {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> anyhow::Result<Self> {
         const RATES: std::ops::RangeInclusive<f64> = 0.001..=1e7;
         match (text, text.parse()) {
             ("max", _) => Ok(Self::Max),
             (_, Ok(rate)) if RATES.contains(&rate) => Ok(Self::PerSecond(rate)),
-            _ => Err("a rate is requests per second, from 0.001 to 10000000, or `max`".into()),
+            _ => Err(anyhow!("a rate is requests per second, from 0.001 to 10000000, or `max`")),
         }
     }
 }
@@ -533,15 +534,15 @@ pub(crate) enum CanaryAction {
 }
 
 /// Reads `name=value`; the value may hold further `=`.
-pub(super) fn attribute(text: &str) -> Result<(String, String), String> {
+pub(super) fn attribute(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
-        _ => Err("an attribute is written name=value, such as api_key=k".into()),
+        _ => Err(anyhow!("an attribute is written name=value, such as api_key=k")),
     }
 }
 
 /// Reads a length of time: a whole number and `ms`, `s`, `m` or `h`.
-pub(super) fn duration(text: &str) -> Result<std::time::Duration, String> {
+pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit_ms = match &text[digits.len()..] {
         "ms" => Some(1),
@@ -553,7 +554,7 @@ pub(super) fn duration(text: &str) -> Result<std::time::Duration, String> {
     let millis = unit_ms.zip(digits.parse::<u64>().ok()).map(|(unit, n)| n.saturating_mul(unit));
     match millis {
         Some(millis @ 1..=86_400_000) => Ok(std::time::Duration::from_millis(millis)),
-        _ => Err("a time is a whole number and a unit (ms, s, m, h), from 1ms to 24h".into()),
+        _ => Err(anyhow!("a time is a whole number and a unit (ms, s, m, h), from 1ms to 24h")),
     }
 }
 
@@ -578,16 +579,16 @@ mod tests {
 
     #[test]
     fn an_attribute_has_a_name_and_a_value() {
-        assert_eq!(attribute("route=/a?b=c"), Ok(("route".into(), "/a?b=c".into())));
-        assert_eq!(attribute("user="), Ok(("user".into(), String::new())));
+        assert_eq!(attribute("route=/a?b=c").unwrap(), ("route".into(), "/a?b=c".into()));
+        assert_eq!(attribute("user=").unwrap(), ("user".into(), String::new()));
         assert!(attribute("=x").is_err());
         assert!(attribute("x").is_err());
     }
 
     #[test]
     fn a_duration_has_a_unit_and_bounds() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("500ms").unwrap(), Duration::from_millis(500));
+        assert_eq!(duration("2m").unwrap(), Duration::from_secs(120));
         for bad in ["", "10", "s", "0s", "1.5s", "25h", "99999999999999999h", "5 s", "1é"] {
             assert!(duration(bad).is_err(), "{bad:?}");
         }
@@ -614,8 +615,8 @@ mod tests {
 
     #[test]
     fn a_rate_is_a_number_or_max() {
-        assert_eq!("max".parse(), Ok(RequestRate::Max));
-        assert_eq!("2.5".parse(), Ok(RequestRate::PerSecond(2.5)));
+        assert_eq!("max".parse::<RequestRate>().unwrap(), RequestRate::Max);
+        assert_eq!("2.5".parse::<RequestRate>().unwrap(), RequestRate::PerSecond(2.5));
         for bad in ["", "0", "-1", "NaN", "inf", "1e9", "fast"] {
             assert!(bad.parse::<RequestRate>().is_err(), "{bad:?}");
         }

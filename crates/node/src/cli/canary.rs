@@ -1,7 +1,10 @@
 //! `tidegate policy canary`: shows or steers the release of new policies.
 
 use hyper::Method;
-use tidegate_node::api::admin::{CanaryState, PolicyStatus, VersionView};
+use tidegate_node::{
+    api::admin::{PolicyStatus, VersionView},
+    policies::CanaryState,
+};
 use tidegate_system::clock;
 
 use super::{

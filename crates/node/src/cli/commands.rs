@@ -127,7 +127,7 @@ pub(crate) async fn check(args: &Check) -> Result<Exit, CliError> {
         .send_check(tidegate_client::Charge::new(&attributes).cost(args.cost))
         .await
         .map_err(|error| match error {
-            ClientError::Refused(_) | ClientError::TooLong { .. } => CliError::usage(error),
+            ClientError::Rejected(_) | ClientError::TooLong { .. } => CliError::usage(error),
             _ => CliError::unreachable(error),
         })?;
     output::line(String::from_utf8_lossy(&answer.raw).trim_end());

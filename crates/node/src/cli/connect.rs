@@ -3,7 +3,7 @@
 use std::{fmt::Display, fs, path::Path, time::Duration};
 
 use hyper::Uri;
-use tidegate_client::{Certificates, Client, Connector};
+use tidegate_client::{Certificates, Client, internal::Connector};
 
 use super::{arguments::TlsFiles, exit::CliError};
 

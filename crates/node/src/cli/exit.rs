@@ -21,7 +21,7 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command failed: an exit code, and a message for an operator.
+/// Why a command failed: an exit code, and a message for an operator that includes any `anyhow` context.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct CliError {
@@ -33,17 +33,17 @@ pub(crate) struct CliError {
 impl CliError {
     /// Something went wrong; exit 1.
     pub(crate) fn broken(message: impl fmt::Display) -> Self {
-        Self { exit: Exit::No, message: message.to_string() }
+        Self { exit: Exit::No, message: format!("{message:#}") }
     }
 
     /// The arguments or a file are wrong; exit 2.
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
-        Self { exit: Exit::Usage, message: message.to_string() }
+        Self { exit: Exit::Usage, message: format!("{message:#}") }
     }
 
     /// The node cannot be reached; exit 3.
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
-        Self { exit: Exit::Unreachable, message: message.to_string() }
+        Self { exit: Exit::Unreachable, message: format!("{message:#}") }
     }
 
     /// Changes the message, and keeps the exit code.

@@ -2,30 +2,30 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, BufWriter, IsTerminal as _, Write},
+    io::{self, BufWriter, Write},
     path::Path,
     time::Duration,
 };
 
+use anyhow::{anyhow, bail};
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, body::Incoming};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
-use tidegate_limiter::{CallerId, queries::CallerQuota};
+use tidegate_limiter::{internal::CallerId, queries::CallerQuota};
 use tidegate_system::files::directory_of;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::{
     arguments::Export,
     exit::{CliError, Exit},
+    output::Progress,
     print_error,
 };
 
 /// How long the node may send nothing. It tries a region three times.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
-/// How often the progress is shown.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// The columns that follow the usage in an exported CSV.
 pub(super) const EXPORT_COLUMNS: [&str; 9] = [
     "window_start",
@@ -153,32 +153,30 @@ impl<W: Write> ExportWriter<W> {
     }
 
     /// Writes all lines of a body, and shows the progress. The error says why the export is incomplete.
-    async fn copy(&mut self, mut body: Incoming) -> Result<(), String> {
-        let (mut unread, mut shown_at) = (Vec::new(), Instant::now());
-        while let Some(frame) =
-            timeout(SILENCE_MAX, body.frame()).await.map_err(|_| "the node sends no more")?
+    async fn copy(&mut self, mut body: Incoming) -> anyhow::Result<()> {
+        let mut unread = Vec::new();
+        let mut progress = Progress::new();
+        while let Some(frame) = timeout(SILENCE_MAX, body.frame())
+            .await
+            .map_err(|_| anyhow!("the node sends no more"))?
         {
-            let frame = frame.map_err(|_| "the connection to the node has ended")?;
+            let frame = frame.map_err(|_| anyhow!("the connection to the node has ended"))?;
             unread.extend_from_slice(&frame.into_data().unwrap_or_default());
             let whole = unread.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             unread[..whole]
                 .split_inclusive(|byte| *byte == b'\n')
                 .try_for_each(|line| self.write(line))?;
             unread.drain(..whole);
-            if shown_at.elapsed() >= PROGRESS_EVERY {
-                shown_at = Instant::now();
-                let end = if io::stderr().is_terminal() { '\r' } else { '\n' };
-                let (percent, callers) = (self.progress * 100.0, self.callers);
-                // The export goes on with standard error closed.
-                let _ = write!(io::stderr(), "tidegate: {percent:.0} %, {callers} callers{end}");
-            }
+            progress.update(format!("{:.0} %, {} callers", self.progress * 100.0, self.callers));
         }
-        self.to.flush().map_err(|error| error.to_string())
+        Ok(self.to.flush()?)
     }
 
-    fn write(&mut self, text: &[u8]) -> Result<(), String> {
-        let line: ExportLine = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-        line.error.map_or(Ok(()), Err)?;
+    fn write(&mut self, text: &[u8]) -> anyhow::Result<()> {
+        let line: ExportLine = serde_json::from_slice(text)?;
+        if let Some(error) = line.error {
+            bail!(error);
+        }
         self.progress = line.id.parse::<CallerId>()?.export_progress();
         (self.callers, self.nameless) =
             (self.callers + 1, self.nameless + u64::from(line.show.is_none()));
@@ -187,7 +185,7 @@ impl<W: Write> ExportWriter<W> {
         let missing = line.missing_regions.join(" ");
         self.missing.extend(line.missing_regions);
         let Some((show, regions)) = &self.columns else {
-            return self.to.write_all(text).map_err(|error| error.to_string());
+            return Ok(self.to.write_all(text)?);
         };
         let mut values = line.show.unwrap_or_default();
         let names = show.iter().map(|name| as_text(values.remove(name).unwrap_or_default()));
@@ -208,7 +206,7 @@ impl<W: Write> ExportWriter<W> {
             quota,
             line.is_final.to_string(),
         ];
-        write_csv(&mut self.to, names.chain(used).chain(rest)).map_err(|error| error.to_string())
+        Ok(write_csv(&mut self.to, names.chain(used).chain(rest))?)
     }
 
     fn summarize(&self) {

@@ -42,7 +42,7 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
             Ok(Exit::Done)
         }
         Err(mistakes) => {
-            output::line(&mistakes);
+            output::line(&mistakes.to_string());
             Ok(Exit::Usage)
         }
     }
@@ -60,7 +60,7 @@ fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError>
             confirm(path, &format!("domains: {}", domains.join(", ")));
             return Ok(Exit::Done);
         }
-        Err(mistakes) => mistakes,
+        Err(mistakes) => mistakes.to_string(),
     };
     output::line(&mistakes);
     Ok(Exit::Usage)
@@ -87,12 +87,13 @@ pub(crate) fn import(file: &Path) -> Result<Exit, CliError> {
 }
 
 /// The descriptors of a file or a folder, or their mistakes. Prints their warnings to standard error.
-fn descriptors(path: &Path, merge_domains: bool) -> Result<Result<Descriptors, String>, CliError> {
+fn descriptors(path: &Path, merge_domains: bool) -> Result<anyhow::Result<Descriptors>, CliError> {
     commands::start_logs(commands::LogFormat::Text)?;
     let mut config = EnvoyConfig::default();
     config.settings.merge_domains = merge_domains;
-    let descriptors = read_descriptors(path, &config)
-        .map_err(|mistakes| mistakes.replace("envoy.merge_domains", "--merge-domains"));
+    let descriptors = read_descriptors(path, &config).map_err(|mistakes| {
+        anyhow::anyhow!(mistakes.to_string().replace("envoy.merge_domains", "--merge-domains"))
+    });
     for warning in descriptors.iter().flat_map(Descriptors::warnings) {
         print_error(&format_args!("warning: {warning}"));
     }

@@ -109,14 +109,13 @@ async fn report(
 
 fn print_regions(report: &RegionsReport) {
     let total: u32 = report.regions.iter().filter_map(|region| region.weight).sum();
-    let width = report.regions.iter().map(|one| one.region.len()).fold("region".len(), usize::max);
-    output::line(&format!("{:width$}  weight   part  state", "region"));
-    for one in &report.regions {
+    let rows = report.regions.iter().map(|one| {
         let part = |weight| format!("{:.0} %", 100.0 * f64::from(weight) / f64::from(total));
         let weight = one.weight.map_or_else(|| "-".into(), |weight| weight.to_string());
         let part = one.weight.map_or_else(|| "-".into(), part);
-        output::line(&format!("{:width$}  {weight:>6}  {part:>5}  {}", one.region, one.state));
-    }
+        [one.region.clone(), weight, part, one.state.to_string()]
+    });
+    output::line(&output::table(&["region", "weight", "part", "state"], 1..3, rows));
 }
 
 /// Prints what is left for the operator to do.

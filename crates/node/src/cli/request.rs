@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::anyhow;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
     Method, Request, Response, StatusCode,
@@ -13,7 +14,7 @@ use hyper_util::{
     rt::TokioExecutor,
 };
 use serde_json::Value;
-use tidegate_client::root_cause;
+use tidegate_client::internal::root_cause;
 use tokio::time::timeout;
 
 use super::{
@@ -72,8 +73,9 @@ impl<'a> NodeListener<'a> {
         let client =
             Client::builder(TokioExecutor::new()).build(connector(request.uri(), self.tls)?);
         let response =
-            timeout(within, client.request(request)).await.map_err(|_| "no answer came".to_owned());
-        let response = response.and_then(|result| result.map_err(|error| root_cause(&error)));
+            timeout(within, client.request(request)).await.map_err(|_| anyhow!("no answer came"));
+        let response =
+            response.and_then(|result| result.map_err(|error| anyhow!(root_cause(&error))));
         let response = response.map_err(|why| self.unreachable(path, &why))?;
         let status = response.status();
         if status.is_success() {
@@ -114,7 +116,7 @@ impl<'a> NodeListener<'a> {
         let request = self.request(method, path, body)?;
         let answer =
             timeout(self.timeout, fetch(connector(request.uri(), self.tls)?, request)).await;
-        let answer = answer.unwrap_or(Err("no answer came".into()));
+        let answer = answer.unwrap_or_else(|_| Err(anyhow!("no answer came")));
         let (status, body) = answer.map_err(|why| self.unreachable(path, &why))?;
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
     }
@@ -144,7 +146,7 @@ impl<'a> NodeListener<'a> {
         Ok(request)
     }
 
-    fn unreachable(&self, path: &str, why: &str) -> CliError {
+    fn unreachable(&self, path: &str, why: &anyhow::Error) -> CliError {
         let (url, setting) = (self.url_of(path), self.setting);
         CliError::unreachable(format_args!(
             "{url}: {why}; does the node run, and is that its `{setting}`?"
@@ -160,12 +162,12 @@ impl<'a> NodeListener<'a> {
 pub(crate) async fn fetch(
     connector: impl Connect + Clone + Send + Sync + 'static,
     request: Request<Full<Bytes>>,
-) -> Result<(StatusCode, Bytes), String> {
+) -> anyhow::Result<(StatusCode, Bytes)> {
     let client = Client::builder(TokioExecutor::new()).build(connector);
-    let response = client.request(request).await.map_err(|error| root_cause(&error))?;
+    let response = client.request(request).await.map_err(|error| anyhow!(root_cause(&error)))?;
     let status = response.status();
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-    Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
+    Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))
 }
 
 /// The header with the first token in a file. During a rotation, that is the one that every node already accepts.

@@ -24,7 +24,7 @@ pub(crate) async fn status(args: &Status) -> Result<Exit, CliError> {
     if args.json {
         output::json(&fleet);
     } else {
-        for line in node_table(&fleet).into_iter().chain(findings(&fleet)) {
+        for line in node_table(&fleet).lines().map(String::from).chain(findings(&fleet)) {
             // Messages quote files and servers, which must not be able to control the terminal.
             output::line(&line.replace(char::is_control, " "));
         }
@@ -32,8 +32,8 @@ pub(crate) async fn status(args: &Status) -> Result<Exit, CliError> {
     Ok(if fleet["healthy"] == true { Exit::Done } else { Exit::No })
 }
 
-fn node_table(fleet: &Value) -> Vec<String> {
-    let mut rows = vec![["region", "node", "state", "version", "policies"]];
+fn node_table(fleet: &Value) -> String {
+    let mut rows = Vec::new();
     for region in items(&fleet["regions"]) {
         let name = text_of(&region["region"]);
         let nodes = items(&region["nodes"]);
@@ -51,14 +51,7 @@ fn node_table(fleet: &Value) -> Vec<String> {
         }
     }
 
-    let widths: [usize; 5] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
-    let format_row = |row: &[&str; 5]| {
-        let cells: Vec<_> =
-            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        cells.join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(format_row).collect()
+    output::table(&["region", "node", "state", "version", "policies"], 0..0, rows)
 }
 
 fn findings(fleet: &Value) -> Vec<String> {

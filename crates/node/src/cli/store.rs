@@ -35,11 +35,8 @@ pub(crate) async fn check(args: &StoreCheck) -> Result<Exit, CliError> {
     // A URL alone does not say which region the store is meant for.
     let expected_claim = args.config.is_some().then(|| config.limiter.store_claim());
     let report = Box::pin(check_store(config, expected_claim, stop)).await.map_err(stopped_by)?;
-    for StoreFinding { subject, result, .. } in &report.findings {
-        match result {
-            Ok(text) => print("ok", subject, text),
-            Err(text) => print("NO", subject, text),
-        }
+    for StoreFinding { subject, passed, detail, .. } in &report.findings {
+        print(if *passed { "ok" } else { "NO" }, subject, detail);
     }
     for warning in &report.warnings {
         print("!!", "settings", &warning.to_string());

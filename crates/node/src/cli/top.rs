@@ -70,15 +70,8 @@ fn table(answer: &Value) -> String {
             answer["limit"], answer["policy"]
         );
     }
-    let head = ["used", "quantity", "share", "refused", "caller", "regions"].map(String::from);
-    let rows: Vec<_> = [head].into_iter().chain(callers.iter().map(row)).collect();
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let [a, b, c, d, e] = [0, 1, 2, 3, 4].map(width);
-    let line = |[used, quantity, share, refused, caller, regions]: &[String; 6]| {
-        format!("{used:>a$}  {quantity:>b$}  {share:>c$}  {refused:>d$}  {caller:e$}  {regions}\n")
-    };
-    rows.iter().map(line).collect()
+    let header = ["used", "quantity", "share", "refused", "caller", "regions"];
+    output::table(&header, 0..4, callers.iter().map(row))
 }
 
 fn row(caller: &Value) -> [String; 6] {

@@ -20,6 +20,7 @@ use tidegate_webhook::{NotifyConfig, WebhookConfig};
 pub use policies::{CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress};
 #[cfg(feature = "postgres")]
 pub use postgres::PostgresAddress;
+pub use schema::json_schema;
 
 mod policies;
 #[cfg(feature = "postgres")]
@@ -28,6 +29,7 @@ mod postgres;
 pub mod ratelimit;
 mod raw;
 mod resolve;
+mod schema;
 #[cfg(test)]
 mod tests;
 
@@ -59,11 +61,11 @@ use std::convert::{Infallible as NotifyConfig, Infallible as WebhookConfig};
 pub struct EnvoyConfig {
     /// The folder of YAML files, if there is one.
     pub folder: Option<PathBuf>,
-    /// Whether files whose name begins with a dot are left out.
+    /// Whether files whose name begins with a dot are skipped. Only `ratelimit` sets this.
     pub ignore_dot_files: bool,
     /// How descriptors are loaded and counted.
     pub settings: DescriptorSettings,
-    /// From which part of a limit on use counts as near it, in millionths.
+    /// The near-limit threshold, in millionths of the quota. Only `ratelimit` changes this.
     pub near_limit_per_million: u32,
     /// The names of response headers for the limit, the remaining units and the reset. `None`: there are none.
     pub headers: Option<[String; 3]>,
@@ -135,8 +137,6 @@ pub struct IdentityConfig {
     pub route_header: Option<String>,
     /// The header with the method. Without it, the one that belongs to the path's header is read.
     pub method_header: Option<String>,
-    /// Whether all spellings of a path are one route.
-    pub normalize_path: bool,
     /// Whether routes are in lower case.
     pub ignore_case: bool,
     /// Whether `%2F` in a path is a slash.
@@ -197,7 +197,6 @@ impl Default for IdentityConfig {
             ipv6_prefix: 64,
             route_header: None,
             method_header: None,
-            normalize_path: true,
             ignore_case: false,
             decode_slashes: false,
             deny_status: StatusCode::TOO_MANY_REQUESTS,

@@ -5,8 +5,38 @@ use std::{fmt, path::PathBuf, time::Duration};
 use axum::http::uri::Authority;
 use tidegate_system::client_tls::ClientTls;
 
-pub(super) const SOURCE_EXPECTED: &str = "must be \"file:PATH\", \"dir:PATH\", \"etcd://host:2379/prefix/\" or \
-    \"postgres://user@host/database?table=rate_limits\"";
+/// The reason that `policies.source` is invalid. Messages omit the URL, which may contain a password.
+#[derive(Debug, thiserror::Error)]
+#[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "some are for PostgreSQL"))]
+pub(super) enum SourceUrlError {
+    #[error(
+        "must be \"file:PATH\", \"dir:PATH\", \"etcd://host:2379/prefix/\" or \
+         \"postgres://user@host/database?table=rate_limits\""
+    )]
+    Malformed,
+    #[error("{}", crate::needs_feature(.0))]
+    MissingFeature(&'static str),
+    #[error("must end with a prefix and \"/\", such as \"etcd://host:2379/tidegate/policies/\"")]
+    MissingPrefix,
+    #[error("must have a port for each server, such as \"etcd://a:2379,b:2379/tidegate/\"")]
+    MissingPort,
+    #[error(
+        "must name a table of small letters, digits and \"_\", such as table=billing.rate_limits"
+    )]
+    InvalidTable,
+    #[cfg(feature = "postgres")]
+    #[error(
+        "is no URL of PostgreSQL: {}",
+        std::error::Error::source(.0).map(ToString::to_string).unwrap_or_default()
+    )]
+    Postgres(tokio_postgres::Error),
+    #[error(
+        "has a password with \"@\": write %40, or take it from a variable such as ${{PASSWORD}}"
+    )]
+    UnescapedPassword,
+    #[error("has sslmode=prefer, which is not supported: write require or disable")]
+    OptionalTls,
+}
 
 /// The settings in `[policies]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf};
 use tidegate_system::client_tls::ClientTls;
 use tokio_postgres::config::{Host, SslMode};
 
-use super::policies::SOURCE_EXPECTED;
+use super::policies::SourceUrlError;
 
 /// A table with the tiers and quantities of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct PostgresAddress {
 
 impl PostgresAddress {
     /// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
-    pub(super) fn parse(url: &str, base: PathBuf, tls: ClientTls) -> Result<Self, String> {
+    pub(super) fn parse(url: &str, base: PathBuf, tls: ClientTls) -> Result<Self, SourceUrlError> {
         let (server, query) = url.split_once('?').unwrap_or((url, ""));
         let (mut table, mut others) = ("rate_limits", Vec::new());
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
@@ -38,31 +38,22 @@ impl PostgresAddress {
                 && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
         };
         if !table.splitn(2, '.').all(is_plain) {
-            return Err("must name a table of small letters, digits and \"_\", such as table=billing.rate_limits".into());
+            return Err(SourceUrlError::InvalidTable);
         }
         let mut server: tokio_postgres::Config =
-            format!("{server}?{}", others.join("&")).parse().map_err(|error| {
-                let cause =
-                    std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-                format!("is no URL of PostgreSQL: {cause}")
-            })?;
+            format!("{server}?{}", others.join("&")).parse().map_err(SourceUrlError::Postgres)?;
         if server
             .get_hosts()
             .iter()
             .any(|host| matches!(host, Host::Tcp(name) if name.contains('@')))
         {
-            return Err(
-            "has a password with \"@\": write %40, or take it from a variable such as ${PASSWORD}"
-                .into(),
-        );
+            return Err(SourceUrlError::UnescapedPassword);
         }
         if server.get_hosts().is_empty() {
-            return Err(SOURCE_EXPECTED.into());
+            return Err(SourceUrlError::Malformed);
         }
         if others.contains(&"sslmode=prefer") {
-            return Err(
-                "has sslmode=prefer, which is not supported: write require or disable".into()
-            );
+            return Err(SourceUrlError::OptionalTls);
         }
         if server.get_ssl_mode() != SslMode::Require {
             server.ssl_mode(SslMode::Disable);

@@ -4,9 +4,9 @@ use std::fs;
 
 use tempfile::TempDir;
 use tidegate_core::{
-    breaker,
-    escrow::{RegionWeights, Regions},
     ids::{NodeId, RegionName, RegionNumber, Secret},
+    region_weights::{RegionWeights, Regions},
+    store_guard::breaker,
 };
 use tidegate_limiter::config::{
     ClusterConfig, ConfigProblem, DefaultTimeouts, FILE_BYTES_MAX, MemoryStoreConfig, NodeAddress,
@@ -74,21 +74,22 @@ fn the_example_states_what_it_shows() {
     fs::write(path("node.toml"), EXAMPLE).expect("written");
     let config = NodeConfig::load(Some(&path("node.toml"))).expect("the example is right");
     let cluster = config.limiter.cluster.clone().expect("the example has a cluster");
-    let expected =
-        NodeConfig {
-            limiter: LimiterConfig {
-                id: NodeId::new("eu", "eu-0").expect("names"),
-                default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
-                store: StoreBackend::Redis(Box::new(RedisConfig {
-                    url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
-                    tls: None,
-                    timeout: Duration::from_millis(30),
-                    namespace: "tidegate".into(),
-                    calls_max: 8_192,
-                    breaker: breaker::BreakerSettings::default(),
-                })),
-                remember: Duration::from_secs(3_600),
-                cluster: Some(ClusterConfig {
+    let expected = NodeConfig {
+        limiter: {
+            let mut limiter = LimiterConfig::default();
+            limiter.id = NodeId::new("eu", "eu-0").expect("names");
+            limiter.default_timeouts = DefaultTimeouts { timeout: true, p95: true, deadline: true };
+            limiter.store = StoreBackend::Redis(Box::new(RedisConfig {
+                url: RedisUrl::parse("redis://127.0.0.1:6379/0").expect("a URL"),
+                tls: None,
+                timeout: Duration::from_millis(30),
+                namespace: "tidegate".into(),
+                calls_max: 8_192,
+                breaker: breaker::BreakerSettings::default(),
+            }));
+            limiter.remember = Duration::from_secs(3_600);
+            limiter.cluster =
+                Some(ClusterConfig {
                     listen: address("127.0.0.1:7946"),
                     advertise: NodeAddress::Address(address("127.0.0.1:7946")),
                     seeds: vec![NodeAddress::Address(address("127.0.0.1:7956"))],
@@ -111,32 +112,33 @@ fn the_example_states_what_it_shows() {
                         ),
                     ),
                     region_address: None,
-                }),
-                deadline: Duration::from_millis(100),
-            },
-            envoy: EnvoyConfig::default(),
-            webhook: None,
-            notify: None,
-            policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
-            listen: ListenConfig {
-                http: address("127.0.0.1:8080").into(),
-                grpc: None,
-                grpc_connection_age: Duration::from_secs(300),
-                admin: address("127.0.0.1:9090"),
-                connections_max: 10_000,
-                health: false,
-                drain: Duration::from_secs(5),
-                tls: None,
-                admin_token: None,
-                token: None,
-            },
-            identity: IdentityConfig {
-                trusted_proxies: ["127.0.0.0/8", "::1/128"]
-                    .map(|text| text.parse().expect(text))
-                    .into(),
-                ..IdentityConfig::default()
-            },
-        };
+                });
+            limiter.deadline = Duration::from_millis(100);
+            limiter
+        },
+        envoy: EnvoyConfig::default(),
+        webhook: None,
+        notify: None,
+        policies: Some(PolicyConfig::of_file(path("policies.example.toml"))),
+        listen: ListenConfig {
+            http: address("127.0.0.1:8080").into(),
+            grpc: None,
+            grpc_connection_age: Duration::from_secs(300),
+            admin: address("127.0.0.1:9090"),
+            connections_max: 10_000,
+            health: false,
+            drain: Duration::from_secs(5),
+            tls: None,
+            admin_token: None,
+            token: None,
+        },
+        identity: IdentityConfig {
+            trusted_proxies: ["127.0.0.0/8", "::1/128"]
+                .map(|text| text.parse().expect(text))
+                .into(),
+            ..IdentityConfig::default()
+        },
+    };
     assert_eq!(config, expected);
     assert_ne!(cluster.secret, Secret([0; 16]));
 }
@@ -180,16 +182,16 @@ fn the_example_names_the_defaults() {
 fn without_a_file_a_node_is_alone_on_its_machine() {
     let config = NodeConfig::load(None).expect("the defaults are right");
     let expected = NodeConfig {
-        limiter: LimiterConfig {
-            id: NodeId::new("local", "local-0").expect("names"),
-            default_timeouts: DefaultTimeouts { timeout: true, p95: true, deadline: true },
-            store: StoreBackend::Memory(MemoryStoreConfig {
-                records_max: 4_000_000,
-                snapshot: None,
-            }),
-            remember: Duration::from_secs(3_600),
-            cluster: None,
-            deadline: Duration::from_millis(100),
+        limiter: {
+            let mut limiter = LimiterConfig::default();
+            limiter.id = NodeId::new("local", "local-0").expect("names");
+            limiter.default_timeouts = DefaultTimeouts { timeout: true, p95: true, deadline: true };
+            limiter.store =
+                StoreBackend::Memory(MemoryStoreConfig { records_max: 4_000_000, snapshot: None });
+            limiter.remember = Duration::from_secs(3_600);
+            limiter.cluster = None;
+            limiter.deadline = Duration::from_millis(100);
+            limiter
         },
         envoy: EnvoyConfig::default(),
         webhook: None,
@@ -684,7 +686,16 @@ fn a_clock_error_has_a_range() {
 
 #[test]
 fn removed_settings_say_what_to_do() {
-    for setting in ["counts_max", "store.fence", "store.trust", "cluster.unproven"] {
+    for setting in [
+        "counts_max",
+        "store.fence",
+        "store.trust",
+        "cluster.unproven",
+        "envoy.ignore_dot_files",
+        "envoy.near_limit_ratio",
+        "identity.normalize_path",
+        "webhook.remember",
+    ] {
         let message = problem(&format!("{setting} = 1"));
         assert!(message.contains(setting), "{message}");
         assert!(message.contains("was removed: delete this line"), "{message}");
@@ -734,14 +745,13 @@ fn an_identity_has_defaults_and_ranges() {
     let identity = parse("").expect("right").identity;
     assert_eq!(identity, IdentityConfig::default());
     assert_eq!((identity.ipv6_prefix, identity.deny_status.as_u16()), (64, 429));
-    let all = "ipv6_prefix = 48\ndeny_status = 403\nnormalize_path = false\nignore_case = true\n\
+    let all = "ipv6_prefix = 48\ndeny_status = 403\nignore_case = true\n\
                decode_slashes = true\nroute_header = \"X-Path\"\nmethod_header = \"X-Verb\"";
     let identity = parse(&format!("[identity]\n{all}")).expect("right").identity;
     let expected = IdentityConfig {
         ipv6_prefix: 48,
         route_header: Some("X-Path".into()),
         method_header: Some("X-Verb".into()),
-        normalize_path: false,
         ignore_case: true,
         decode_slashes: true,
         deny_status: StatusCode::FORBIDDEN,

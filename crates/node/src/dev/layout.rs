@@ -5,6 +5,7 @@ use std::{
     net::{Ipv4Addr, SocketAddrV4},
 };
 
+use anyhow::{anyhow, bail};
 use tidegate_core::ids::NodeId;
 
 use crate::cli::{
@@ -72,7 +73,7 @@ pub(super) struct RegionLayout {
 }
 
 /// Lays out the requested cluster, or returns why that is impossible.
-pub(super) fn regions(args: &Dev) -> Result<Vec<RegionLayout>, String> {
+pub(super) fn regions(args: &Dev) -> anyhow::Result<Vec<RegionLayout>> {
     refuse_contradictions(args)?;
     let mut regions =
         (0..args.regions.len()).map(|index| region(args, index)).collect::<Result<Vec<_>, _>>()?;
@@ -91,35 +92,35 @@ pub(super) fn regions(args: &Dev) -> Result<Vec<RegionLayout>, String> {
     Ok(regions)
 }
 
-fn refuse_contradictions(args: &Dev) -> Result<(), String> {
+fn refuse_contradictions(args: &Dev) -> anyhow::Result<()> {
     let names = &args.regions;
     if names.len() > REGIONS_MAX {
         let count = names.len();
-        return Err(format!(
-            "--regions names {count} regions; a local cluster has at most {REGIONS_MAX}"
-        ));
+        bail!("--regions names {count} regions; a local cluster has at most {REGIONS_MAX}");
     }
     if let Some(twice) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
-        return Err(format!("--regions names `{}` twice", twice.1));
+        bail!("--regions names `{}` twice", twice.1);
     }
     if args.nodes_per_region > 1 && args.store == StoreChoice::Memory {
-        return Err("--nodes-per-region above 1 needs --store redis: the nodes of a region share one store, \
-             and a memory store is inside one node".into());
+        bail!(
+            "--nodes-per-region above 1 needs --store redis: the nodes of a region share one store, \
+             and a memory store is inside one node"
+        );
     }
     let urls = args.redis_url.len();
     if urls > 0 && args.store == StoreChoice::Memory {
-        return Err("--redis-url needs --store redis".into());
+        bail!("--redis-url needs --store redis");
     }
     if urls > 0 && urls != names.len() {
-        return Err(format!(
+        bail!(
             "--redis-url names {urls} stores for {} regions; it takes one per region, in their order",
             names.len()
-        ));
+        );
     }
     Ok(())
 }
 
-fn region(args: &Dev, index: usize) -> Result<RegionLayout, String> {
+fn region(args: &Dev, index: usize) -> anyhow::Result<RegionLayout> {
     let name = &args.regions[index];
     let own = loopback(args.base_port, 0, index, 4)?;
     let store = match (args.store, args.redis_url.get(index)) {
@@ -135,20 +136,20 @@ fn region(args: &Dev, index: usize) -> Result<RegionLayout, String> {
     Ok(RegionLayout { name: name.clone(), store, nodes: nodes.collect::<Result<_, _>>()? })
 }
 
-fn node_layout(args: &Dev, index: usize, number: u16) -> Result<NodeLayout, String> {
+fn node_layout(args: &Dev, index: usize, number: u16) -> anyhow::Result<NodeLayout> {
     let region = &args.regions[index];
     let id = NodeId::new(region, &format!("{region}-{number}"))
-        .map_err(|error| format!("--regions: {error}"))?;
+        .map_err(|error| anyhow!("--regions: {error}"))?;
     let port = |offset| loopback(args.base_port, number, index, offset);
     let (http, grpc, admin, cluster) = (port(0)?, port(1)?, port(2)?, port(3)?);
     Ok(NodeLayout { id, http, grpc, admin, cluster, seeds: Vec::new() })
 }
 
 /// Port `base + 100 * node + 10 * region + offset`.
-fn loopback(base: u16, node: u16, region: usize, offset: u16) -> Result<SocketAddrV4, String> {
+fn loopback(base: u16, node: u16, region: usize, offset: u16) -> anyhow::Result<SocketAddrV4> {
     let port = usize::from(base) + 100 * usize::from(node) + 10 * region + usize::from(offset);
     let port = u16::try_from(port).map_err(|_| {
-        format!(
+        anyhow!(
             "--base-port {base} is too high: this cluster would need port {port}, and ports end at \
              65535"
         )

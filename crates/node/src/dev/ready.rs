@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddrV4, path::PathBuf, sync::Arc, time::Duration};
 
+use anyhow::{anyhow, bail};
 use hyper::{Request, StatusCode};
 use hyper_util::client::legacy::connect::HttpConnector;
 use serde::Serialize;
@@ -19,19 +20,19 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const REMIND: Duration = Duration::from_secs(10);
 
 /// Fetches a path from a node's admin listener. The error describes anything but a 200 with JSON.
-async fn get_json(admin: SocketAddrV4, path: &str) -> Result<serde_json::Value, String> {
+async fn get_json(admin: SocketAddrV4, path: &str) -> anyhow::Result<serde_json::Value> {
     let request = Request::get(format!("http://{admin}{path}"));
     let request = request.body("".into()).expect("an address makes a valid URL");
     let response = timeout(TIMEOUT, fetch(HttpConnector::new(), request)).await;
-    let (status, body) = response.map_err(|_| "no response within a second")??;
+    let (status, body) = response.map_err(|_| anyhow!("no response within a second"))??;
     if status != StatusCode::OK {
-        return Err(format!("{status}: {}", String::from_utf8_lossy(&body)));
+        bail!("{status}: {}", String::from_utf8_lossy(&body));
     }
-    serde_json::from_slice(&body).map_err(|error| error.to_string())
+    Ok(serde_json::from_slice(&body)?)
 }
 
 /// Succeeds once the node serves every limit. The error says what it is waiting for.
-async fn check_ready(admin: SocketAddrV4) -> Result<(), String> {
+async fn check_ready(admin: SocketAddrV4) -> anyhow::Result<()> {
     get_json(admin, "/readyz").await?;
 
     // `/readyz` succeeds during recovery too, so that a load balancer keeps the other limits in service.
@@ -39,7 +40,7 @@ async fn check_ready(admin: SocketAddrV4) -> Result<(), String> {
     let mut problems = status["problems"].as_array().into_iter().flatten();
     let blocker = problems
         .find(|problem| matches!(problem["kind"].as_str(), Some("recovering" | "limits_closed")));
-    blocker.map_or(Ok(()), |problem| Err(problem["text"].to_string()))
+    blocker.map_or(Ok(()), |problem| Err(anyhow!("{}", problem["text"])))
 }
 
 /// The line on standard output for a node that has become ready.
@@ -72,7 +73,7 @@ impl ReadyMessage {
             };
             if reminded.elapsed() >= REMIND {
                 reminded = Instant::now();
-                tracing::warn!(node = self.node, state = %state.trim_end(), "still not ready");
+                tracing::warn!(node = self.node, state = %state.to_string().trim_end(), "still not ready");
             }
             sleep(POLL).await;
         }

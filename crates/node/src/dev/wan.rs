@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use tidegate_core::wan::typical_round_trip;
+use tidegate_model::latency::typical_round_trip;
 
 use super::layout::RegionLayout;
 use crate::cli::arguments::Wan;

@@ -9,8 +9,8 @@ use jsonwebtoken::{
 use serde::Deserialize;
 use serde_json::Value;
 use x509_parser::{
-    oid_registry::OID_SIG_ED25519, pem::Pem, prelude::FromDer as _, public_key::PublicKey,
-    x509::SubjectPublicKeyInfo,
+    error::PEMError, oid_registry::OID_SIG_ED25519, pem::Pem, prelude::FromDer as _,
+    public_key::PublicKey, x509::SubjectPublicKeyInfo,
 };
 
 use crate::config::JwtConfig;
@@ -23,6 +23,45 @@ const KEYS_MAX: usize = 32;
 const MODULUS_BYTES_MIN: usize = 256;
 /// The shortest secret, in bytes.
 const SECRET_BYTES_MIN: usize = 32;
+
+/// Why the content of a key file is unusable. It never quotes a secret.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum KeyError {
+    #[error("this file is empty, expected a secret")]
+    EmptySecret,
+    #[error(
+        "this is neither JWKS nor PEM. If it is a shared secret, set identity.jwt.algorithms = [\"HS256\"]"
+    )]
+    UnknownFormat,
+    #[error(
+        "no key in this file can verify tokens. It needs one for RSA, for ECDSA with P-256 or P-384, or for Ed25519, \
+         and `identity.jwt.algorithms` must allow it"
+    )]
+    NoUsableKey,
+    #[error("this file has {0} keys, at most {KEYS_MAX} are allowed")]
+    TooManyKeys(usize),
+    #[error("this is not JWKS, which is {{\"keys\": […]}}, at line {0}, column {1}")]
+    InvalidJwks(usize, usize),
+    #[error("a value of key {0} is not base64url")]
+    InvalidBase64(usize),
+    #[error("this is not PEM: {0}")]
+    InvalidPem(PEMError),
+    #[error(
+        "this file has a {0}, expected a PUBLIC KEY or a CERTIFICATE. `openssl pkey -pubout` makes a public key from \
+         a private one"
+    )]
+    UnexpectedPemLabel(String),
+    #[error("this file has a key of another type than RSA, ECDSA and Ed25519, or a damaged one")]
+    UnsupportedKey,
+    #[error("this file has an RSA key of {0} bits, at least 2048 are needed")]
+    WeakRsaKey(usize),
+    #[error(
+        "this file has a secret of {0} bytes, at least {SECRET_BYTES_MIN} are needed: write one with \
+         `openssl rand -hex 32`"
+    )]
+    WeakSecret(usize),
+}
 
 /// A key, and what a token must fulfil that it verifies.
 pub(super) struct VerificationKey {
@@ -55,7 +94,10 @@ impl FileKey {
 }
 
 /// Reads the content of a file with keys. The error says what is wrong, and how to correct it.
-pub(super) fn parse(content: &[u8], settings: &JwtConfig) -> Result<Vec<VerificationKey>, String> {
+pub(super) fn parse(
+    content: &[u8],
+    settings: &JwtConfig,
+) -> Result<Vec<VerificationKey>, KeyError> {
     let content = content.trim_ascii();
     let is_pem = content.windows(10).any(|window| window == b"-----BEGIN");
     let has_secret = settings.algorithms.iter().any(|it| it.family() == AlgorithmFamily::Hmac);
@@ -65,13 +107,10 @@ pub(super) fn parse(content: &[u8], settings: &JwtConfig) -> Result<Vec<Verifica
         pem_keys(content)?
     } else if has_secret {
         // Only if the settings say so: a damaged file with public keys must not become a secret.
-        let secret = DecodingKey::from_secret(content)
-            .map_err(|_| "this file is empty, expected a secret")?;
+        let secret = DecodingKey::from_secret(content).map_err(|_| KeyError::EmptySecret)?;
         vec![FileKey::nameless(secret)]
     } else {
-        return Err("this is neither JWKS nor PEM. If it is a shared secret, set \
-                    identity.jwt.algorithms = [\"HS256\"]"
-            .into());
+        return Err(KeyError::UnknownFormat);
     };
 
     let mut keys = Vec::new();
@@ -89,12 +128,10 @@ pub(super) fn parse(content: &[u8], settings: &JwtConfig) -> Result<Vec<Verifica
         }
     }
     if keys.is_empty() {
-        return Err("no key in this file can verify tokens. It needs one for RSA, for ECDSA with P-256 or P-384, or \
-                    for Ed25519, and `identity.jwt.algorithms` must allow it"
-            .into());
+        return Err(KeyError::NoUsableKey);
     }
     if keys.len() > KEYS_MAX {
-        return Err(format!("this file has {} keys, at most {KEYS_MAX} are allowed", keys.len()));
+        return Err(KeyError::TooManyKeys(keys.len()));
     }
     // Issuers with one key need not name it in their tokens.
     if let [only] = &mut keys[..] {
@@ -109,11 +146,10 @@ struct JwksFile {
     keys: Vec<Value>,
 }
 
-fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
+fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, KeyError> {
     let file: JwksFile = serde_json::from_slice(content).map_err(|error| {
         // Not the library's message: it may quote a secret.
-        let (line, column) = (error.line(), error.column());
-        format!("this is not JWKS, which is {{\"keys\": […]}}, at line {line}, column {column}")
+        KeyError::InvalidJwks(error.line(), error.column())
     })?;
     let mut keys = Vec::new();
     for (index, value) in file.keys.into_iter().enumerate() {
@@ -124,8 +160,7 @@ fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
         }
         let algorithm = jwk.common.key_algorithm.map(|name| name.to_string().parse::<Algorithm>());
         let Ok(algorithm) = algorithm.transpose() else { continue };
-        let key = DecodingKey::from_jwk(&jwk)
-            .map_err(|_| format!("a value of key {} is not base64url", index + 1))?;
+        let key = DecodingKey::from_jwk(&jwk).map_err(|_| KeyError::InvalidBase64(index + 1))?;
         let key = match key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => rsa_key(n, e),
             DecodingKeyKind::SecretOrDer(_) => key,
@@ -135,10 +170,10 @@ fn jwks_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
     Ok(keys)
 }
 
-fn pem_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
+fn pem_keys(content: &[u8]) -> Result<Vec<FileKey>, KeyError> {
     let mut keys = Vec::new();
     for block in Pem::iter_from_buffer(content) {
-        let block = block.map_err(|error| format!("this is not PEM: {error}"))?;
+        let block = block.map_err(KeyError::InvalidPem)?;
         let key = match &*block.label {
             "PUBLIC KEY" => SubjectPublicKeyInfo::from_der(&block.contents)
                 .ok()
@@ -146,16 +181,9 @@ fn pem_keys(content: &[u8]) -> Result<Vec<FileKey>, String> {
             "CERTIFICATE" => {
                 block.parse_x509().ok().and_then(|certificate| public_key(certificate.public_key()))
             }
-            label => {
-                return Err(format!(
-                    "this file has a {label}, expected a PUBLIC KEY or a CERTIFICATE. `openssl pkey -pubout` makes a \
-                     public key from a private one"
-                ));
-            }
+            label => return Err(KeyError::UnexpectedPemLabel(label.into())),
         };
-        let unsupported =
-            "this file has a key of another type than RSA, ECDSA and Ed25519, or a damaged one";
-        keys.push(FileKey::nameless(key.ok_or(unsupported)?));
+        keys.push(FileKey::nameless(key.ok_or(KeyError::UnsupportedKey)?));
     }
     Ok(keys)
 }
@@ -205,20 +233,15 @@ fn algorithms_of(key: &DecodingKey) -> &'static [Algorithm] {
 }
 
 /// Refuses a key that is easy to break.
-fn check_strength(key: &DecodingKey) -> Result<(), String> {
+fn check_strength(key: &DecodingKey) -> Result<(), KeyError> {
     match key.kind() {
         DecodingKeyKind::RsaModulusExponent { n, .. } if n.len() < MODULUS_BYTES_MIN => {
-            let bits = 8 * n.len();
-            Err(format!("this file has an RSA key of {bits} bits, at least 2048 are needed"))
+            Err(KeyError::WeakRsaKey(8 * n.len()))
         }
         DecodingKeyKind::SecretOrDer(secret)
             if key.family() == AlgorithmFamily::Hmac && secret.len() < SECRET_BYTES_MIN =>
         {
-            Err(format!(
-                "this file has a secret of {} bytes, at least {SECRET_BYTES_MIN} are needed: write one with \
-                 `openssl rand -hex 32`",
-                secret.len()
-            ))
+            Err(KeyError::WeakSecret(secret.len()))
         }
         _ => Ok(()),
     }

@@ -1,6 +1,11 @@
 //! Tokens (JSON Web Tokens, RFC 7519) that prove who a client is. Verifies them, and turns their claims into attributes.
 
-use std::{fs::File, io::Read as _, path::Path, sync::Arc};
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use arc_swap::ArcSwap;
 use jsonwebtoken::{
@@ -15,6 +20,7 @@ use crate::config::JwtConfig;
 use cache::{CachedToken, TokenCache};
 use keys::{LEEWAY_SECONDS, VerificationKey};
 
+pub use keys::KeyError;
 pub(crate) use spelling::{is_respelled, token_in};
 
 mod cache;
@@ -28,6 +34,20 @@ mod tests;
 
 /// The longest file with keys, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Why a key file cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyFileError {
+    /// It cannot be read.
+    #[error("{0} cannot be read: {1}")]
+    Read(PathBuf, io::Error),
+    /// It exceeds 1 MiB.
+    #[error("{0} cannot be read: it has more than {FILE_BYTES_MAX} bytes")]
+    TooLarge(PathBuf),
+    /// Its content is unusable.
+    #[error("{0}: {1}")]
+    Invalid(PathBuf, KeyError),
+}
 
 /// Why a token proves nothing. No variant holds a part of the token, so that it can be logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +112,7 @@ struct KeySet {
 
 impl TokenVerifier {
     /// Reads the keys. The error says what is wrong with the file.
-    pub fn new(settings: JwtConfig) -> Result<Self, String> {
+    pub fn new(settings: JwtConfig) -> Result<Self, KeyFileError> {
         signatures::install();
         let keys = read(&settings.keys)?;
         let in_force = ArcSwap::from_pointee(KeySet::parse(keys, &settings)?);
@@ -105,7 +125,7 @@ impl TokenVerifier {
     }
 
     /// Reads the keys again, and returns whether they have changed. A file with a mistake changes nothing.
-    pub fn reload(&self) -> Result<bool, String> {
+    pub fn reload(&self) -> Result<bool, KeyFileError> {
         let content = read(&self.settings.keys)?;
         if content == self.in_force.load().content {
             return Ok(false);
@@ -126,8 +146,9 @@ impl TokenVerifier {
                 let texts = self.settings.claims.iter().map(|it| text_of(&claims, &it.claim));
                 let values: Arc<[_]> = texts.collect();
                 let valid_until = expiry(&claims).saturating_add(LEEWAY_SECONDS);
-                let verified = CachedToken { fingerprint, valid_until, values: values.clone() };
-                key_set.cache.insert(verified);
+                key_set
+                    .cache
+                    .insert(fingerprint, CachedToken { valid_until, values: values.clone() });
                 values
             }
         };
@@ -140,9 +161,9 @@ impl TokenVerifier {
 }
 
 impl KeySet {
-    fn parse(content: Vec<u8>, settings: &JwtConfig) -> Result<Self, String> {
+    fn parse(content: Vec<u8>, settings: &JwtConfig) -> Result<Self, KeyFileError> {
         let keys = keys::parse(&content, settings)
-            .map_err(|error| format!("{}: {error}", settings.keys.display()))?;
+            .map_err(|error| KeyFileError::Invalid(settings.keys.clone(), error))?;
         Ok(Self { content, keys, cache: TokenCache::new(rand::random()) })
     }
 
@@ -168,13 +189,12 @@ impl KeySet {
 }
 
 /// Reads the file with the keys.
-fn read(path: &Path) -> Result<Vec<u8>, String> {
+fn read(path: &Path) -> Result<Vec<u8>, KeyFileError> {
     let mut content = Vec::new();
-    let unreadable = |why: String| format!("{} cannot be read: {why}", path.display());
     let read =
         File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content));
-    if read.map_err(|error| unreadable(error.to_string()))? as u64 > FILE_BYTES_MAX {
-        return Err(unreadable(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    if read.map_err(|error| KeyFileError::Read(path.into(), error))? as u64 > FILE_BYTES_MAX {
+        return Err(KeyFileError::TooLarge(path.into()));
     }
     Ok(content)
 }

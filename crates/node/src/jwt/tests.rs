@@ -30,7 +30,7 @@ impl JwtTest {
     fn try_new(
         keys: impl AsRef<[u8]>,
         adjust: impl FnOnce(&mut JwtConfig),
-    ) -> Result<Self, String> {
+    ) -> Result<Self, KeyFileError> {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("keys");
         fs::write(&path, keys).unwrap();
@@ -93,7 +93,7 @@ fn a_certificate_has_a_public_key() {
     let pair = rcgen::KeyPair::generate().unwrap();
     let certificate = rcgen::CertificateParams::default().self_signed(&pair).unwrap();
     assert!(JwtTest::try_new(certificate.pem(), |_| {}).is_ok());
-    let error = JwtTest::try_new(pair.serialize_pem(), |_| {}).err().unwrap();
+    let error = JwtTest::try_new(pair.serialize_pem(), |_| {}).err().unwrap().to_string();
     assert!(error.contains("has a PRIVATE KEY, expected a PUBLIC KEY"), "{error}");
 }
 
@@ -180,19 +180,19 @@ fn keys_are_found_by_their_names_and_replaced_while_the_node_runs() {
     assert_eq!(test.user(&first.token("4", ANN)), Err(TokenError::UnknownKey));
 
     fs::write(&test.keys, "{\"keys\": [").unwrap();
-    let error = test.verifier.reload().unwrap_err();
+    let error = test.verifier.reload().unwrap_err().to_string();
     assert!(error.contains("keys: this is not JWKS"), "{error}");
     assert_eq!(users(), [ann(), ann(), Err(TokenError::UnknownKey)]);
 
     // The first key was stolen. Tokens that it has signed are in the cache.
     fs::write(&test.keys, jwks(&[second.public_jwk("2"), third.public_jwk("3")])).unwrap();
-    assert_eq!(test.verifier.reload(), Ok(true));
+    assert_eq!(test.verifier.reload().ok(), Some(true));
     assert_eq!(users(), [Err(TokenError::UnknownKey), ann(), ann()]);
-    assert_eq!(test.verifier.reload(), Ok(false));
+    assert_eq!(test.verifier.reload().ok(), Some(false));
 
     // Keys without names are tried one after the other.
     fs::write(&test.keys, first.public_pem() + &second.public_pem()).unwrap();
-    assert_eq!(test.verifier.reload(), Ok(true));
+    assert_eq!(test.verifier.reload().ok(), Some(true));
     assert_eq!(users(), [ann(), ann(), Err(TokenError::UnknownKey)]);
     assert_eq!(test.user(&TestKey::new("ES256").token("1", ANN)), Err(TokenError::WrongSignature));
 }
@@ -251,7 +251,7 @@ fn a_file_without_a_usable_key_is_refused() {
     ] {
         let algorithms = algorithm.into_iter().map(|name: &str| name.parse().unwrap()).collect();
         let result = JwtTest::try_new(&file, |settings| settings.algorithms = algorithms);
-        let error = result.err().unwrap();
+        let error = result.err().unwrap().to_string();
         assert!(error.contains("keys") && error.contains(wrong), "{error}, not {wrong}");
     }
     // Keys of unknown types are ignored beside others.

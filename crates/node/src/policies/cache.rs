@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use super::{
-    PolicyTexts,
+    LoadError, PolicyTexts,
     rollout::{CanaryProgress, PolicyVersion, Rollout},
 };
 
@@ -52,16 +52,17 @@ pub(crate) fn write(path: &Path, rollout: &Rollout) -> io::Result<()> {
 /// Why the file cannot be used, without its path.
 pub(crate) fn read(
     path: &Path,
-    load: impl Fn(PolicyTexts) -> Result<PolicyVersion, String>,
-) -> Result<Option<Rollout>, String> {
+    load: impl Fn(PolicyTexts) -> Result<PolicyVersion, LoadError>,
+) -> io::Result<Option<Rollout>> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| error.to_string())?,
+        read => read?,
     };
-    let CacheFile { stable, canary } =
-        serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+    let CacheFile { stable, canary } = serde_json::from_slice(&bytes)?;
     let restore = |CachedVersion { texts, loaded_at_ms }| {
-        load(texts).map(|version| PolicyVersion { loaded_at_ms, ..version })
+        load(texts)
+            .map(|version| PolicyVersion { loaded_at_ms, ..version })
+            .map_err(io::Error::other)
     };
     let mut rollout = Rollout::new(restore(stable)?);
     if let Some((new, progress)) = canary {

@@ -1,13 +1,27 @@
 //! The rows of a database that give single clients a tier or quantities: their formats, and the report of wrong ones.
 
-use std::{fmt, io::Read, sync::Arc};
+use std::{fmt, io::Read, str::FromStr, sync::Arc};
 
 use serde_json::{Map, Value};
 use tidegate_core::{
-    policy::{ClientRow, PolicySet, RowTable, Until},
+    policy::{ClientRow, PolicySet, RowError, RowTable, Until},
     time::Anchor,
 };
 use tidegate_system::sanitize::sanitize;
+
+/// Why a CSV export of the client table cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub enum CsvError {
+    /// The input is unreadable or not CSV.
+    #[error(transparent)]
+    Syntax(#[from] csv::Error),
+    /// A row has fewer than four columns.
+    #[error("it needs the columns policy, client, tier and quantities")]
+    MissingColumns,
+    /// The given line has an invalid expiry.
+    #[error("line {0}: `until` {1}")]
+    Until(u64, <Until as FromStr>::Err),
+}
 
 /// The rows of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,18 +32,18 @@ pub(crate) struct ClientTable {
 
 impl ClientTable {
     /// Reads CSV with a header: policy, client, tier, quantities, and optionally until and anchor. An empty text is NULL.
-    pub(super) fn from_csv(name: &str, csv: impl Read) -> Result<Self, String> {
+    pub(super) fn from_csv(name: &str, csv: impl Read) -> Result<Self, CsvError> {
         let mut rows = RowTable::default();
         for (line, record) in (2..).zip(csv::Reader::from_reader(csv).records()) {
-            let record = record.map_err(|error| error.to_string())?;
+            let record = record?;
             if record.len() < 4 {
-                return Err("it needs the columns policy, client, tier and quantities".into());
+                return Err(CsvError::MissingColumns);
             }
             let [tier, quantities, until, anchor] =
                 [2, 3, 4, 5].map(|at| record.get(at).filter(|text| !text.is_empty()));
             let until =
                 until.filter(|text| *text != "infinity").map_or(Ok(Until::NEVER), str::parse);
-            let until = until.map_err(|mistake| format!("line {line}: `until` {mistake}"))?;
+            let until = until.map_err(|error| CsvError::Until(line, error))?;
             // A node ignores dates such as `infinity` too.
             let anchor = anchor.and_then(Anchor::parse).map(Anchor::month_and_day);
             let row = ClientRow { tier, quantities, until, anchor };
@@ -77,13 +91,10 @@ pub fn abridged(client: &str) -> String {
 }
 
 /// Reads the column `quantities`.
-fn read_quantities(json: &str) -> Result<Vec<(String, Option<u64>)>, String> {
-    let all: Map<String, Value> = serde_json::from_str(json)
-        .map_err(|_| r#"`quantities` must be an object such as {"hourly": 5000}, or NULL"#)?;
+fn read_quantities(json: &str) -> Result<Vec<(String, Option<u64>)>, RowError> {
+    let all: Map<String, Value> = serde_json::from_str(json).map_err(|_| RowError::NotAnObject)?;
     let one = |(limit, quantity): (String, Value)| match quantity.as_u64() {
-        None if quantity != "unlimited" => {
-            Err(format!("\"{limit}\": must be a whole number from 0 on, or \"unlimited\""))
-        }
+        None if quantity != "unlimited" => Err(RowError::NotAQuantity { limit }),
         quantity => Ok((limit, quantity)),
     };
     all.into_iter().map(one).collect()

@@ -4,18 +4,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use tidegate_core::{
     check::Reason,
     ids::{Caller, Secret},
     policy::{Attributes, Limit, Policy, PolicySet},
 };
-use tidegate_limiter::{RecentCheck, RecordedRequest};
+use tidegate_limiter::internal::{RecentCheck, RecordedRequest};
+use utoipa::ToSchema;
 
 use super::clients::abridged;
-use crate::api::admin::{CallerForecast, LiveForecast};
 
 /// The most callers that a forecast lists, for each direction.
 const CALLERS_MAX: usize = 1_000;
+
+/// How new policies would decide a node's recent checks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = PlanAnswer)]
+pub struct LiveForecast {
+    /// How many callers have a recent check.
+    pub callers: usize,
+    /// Up to 1,000 callers that were allowed and would be denied.
+    pub newly_refused: Vec<CallerForecast>,
+    /// Up to 1,000 callers that were denied and would be allowed.
+    pub newly_admitted: Vec<CallerForecast>,
+    /// New limits, and buckets with a lower rate, which cannot be judged, as `policy/limit`.
+    pub unknown_limits: Vec<String>,
+}
+
+/// A caller that the new policies would treat differently.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = PlannedCaller)]
+pub struct CallerForecast {
+    /// The attributes that name the caller. An API key is abridged.
+    pub caller: String,
+    /// The denying limit, as `policy/limit`.
+    pub limit: String,
+    /// The caller's peak demand.
+    pub needed: u64,
+    /// The new limit's capacity, if it would deny the caller.
+    #[schema(required)]
+    pub capacity: Option<u64>,
+}
 
 /// Compares recent checks, which `old` has decided, with what `new` would decide. The newest come first.
 pub(crate) fn of(

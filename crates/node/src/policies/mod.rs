@@ -7,12 +7,16 @@
 //! 5. The `cache` and the `row_cache` keep the last good ones over a restart.
 
 pub(crate) use clients::ClientTable;
-pub use clients::{IgnoredRows, abridged};
-pub use source::read_path;
+pub use clients::{CsvError, IgnoredRows, abridged};
+pub use error::LoadError;
+pub use forecast::{CallerForecast, LiveForecast};
+pub use rollout::{CanaryCommand, CanaryError, CanaryState};
+pub use source::{SourceError, read_path};
 pub use texts::{PolicyDocument, PolicyTexts};
 
 pub(crate) mod cache;
 mod clients;
+mod error;
 pub(crate) mod forecast;
 pub(crate) mod node_rules;
 pub(crate) mod rollout;

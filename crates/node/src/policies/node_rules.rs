@@ -5,6 +5,7 @@ use std::fmt::Display;
 use tidegate_core::policy::{PolicySet, ValuePattern};
 use tracing::warn;
 
+use super::LoadError;
 use crate::config::{IdentityConfig, NodeConfig};
 
 /// How many routes are named in warnings: a generated file may have thousands.
@@ -19,7 +20,7 @@ pub(crate) fn adapt(
     policies: PolicySet,
     source: &dyn Display,
     config: &NodeConfig,
-) -> Result<PolicySet, String> {
+) -> Result<PolicySet, LoadError> {
     let policies = policies.with_ipv6_prefix(config.identity.ipv6_prefix);
     let mut refusals = config.limiter.unsupported_limits(&policies, source);
     let lacks_token = policies
@@ -34,7 +35,7 @@ pub(crate) fn adapt(
         )
     }));
     if !refusals.is_empty() {
-        return Err(refusals.join("\n"));
+        return Err(LoadError::Invalid(refusals));
     }
     for warning in policies
         .warnings(config.limiter.cluster.is_some())

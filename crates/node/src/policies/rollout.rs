@@ -7,19 +7,57 @@ use std::{cmp::Reverse, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{PolicySet, SHARE_ALL};
-use tidegate_limiter::CanaryCounts;
+use tidegate_limiter::internal::CanaryCounts;
+use utoipa::ToSchema;
 
 use super::PolicyTexts;
-use crate::{
-    api::admin::{CanaryCommand, CanaryState},
-    config::CanaryConfig,
-    policy_words,
-};
+use crate::{config::CanaryConfig, policy_words};
 
 /// Each step has this many times the callers of the one before.
 const STEP_FACTOR: u32 = 5;
 /// Fewer additional refusals never cause a rollback. The very first request alone would be 100 %.
 const ADDITIONAL_REFUSALS_MIN: u64 = 10;
+
+/// The states of a canary. Where two nodes differ, the later one in this order wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CanaryState {
+    /// The old policies hold, until an operator starts it.
+    Waiting,
+    /// The new policies hold for a share of callers.
+    Running,
+    /// The new policies hold for all callers.
+    Promoted,
+    /// The old policies hold again.
+    RolledBack,
+}
+
+/// An operator's command for a canary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CanaryCommand {
+    /// Begin with the first step.
+    Start,
+    /// Put the new policies in force for all callers.
+    Promote,
+    /// Put the old policies in force for all callers.
+    Abort,
+}
+
+/// Why a canary command was rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum CanaryError {
+    /// The node has no `[policies.canary]`.
+    #[error("this node has no canary: add [policies.canary] to the configuration of all nodes")]
+    NotConfigured,
+    /// There is nothing to roll out.
+    #[error(
+        "the source has no new policies: change them there first. `tidegate policy canary status` shows errors"
+    )]
+    NoNewPolicies,
+    /// A promoted canary cannot be started.
+    #[error("the new policies are in force for all callers already")]
+    AlreadyPromoted,
+}
 
 /// Valid policies and their source. A table's rows are not added yet.
 #[derive(Debug, Clone, Default)]
@@ -178,14 +216,12 @@ impl Rollout {
         &mut self,
         command: CanaryCommand,
         now_ms: u64,
-    ) -> Result<(), &'static str> {
-        let canary = self.canary.as_mut().ok_or(
-            "the source has no new policies: change them there first. `tidegate policy canary status` shows errors",
-        )?;
+    ) -> Result<(), CanaryError> {
+        let canary = self.canary.as_mut().ok_or(CanaryError::NoNewPolicies)?;
         let before = canary.progress;
         let (state, step) = match (command, before.state) {
             (CanaryCommand::Start, CanaryState::Promoted) => {
-                return Err("the new policies are in force for all callers already");
+                return Err(CanaryError::AlreadyPromoted);
             }
             (CanaryCommand::Start, _) => (CanaryState::Running, 0),
             (CanaryCommand::Promote, _) => (CanaryState::Promoted, before.step),

@@ -3,11 +3,9 @@
 use std::{collections::HashMap, io::Read};
 
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy::{
-    Draft, DraftValue, FILE_BYTES_MAX, POLICIES_MAX, PolicyError, PolicySet,
-};
+use tidegate_core::policy::{POLICIES_MAX, PolicyFile, PolicySet};
 
-use super::clients::{ClientTable, IgnoredRows};
+use super::{ClientTable, CsvError, IgnoredRows, LoadError};
 
 /// The most bytes of all documents of a source together.
 pub(super) const SOURCE_BYTES_MAX: usize = 16 << 20;
@@ -43,20 +41,18 @@ impl PolicyTexts {
     /// # Errors
     ///
     /// Every mistake in the documents, one a line. A conflict names both places.
-    pub fn validate(&self) -> Result<PolicySet, String> {
+    pub fn validate(&self) -> Result<PolicySet, LoadError> {
         self.validate_rows().map(|(set, _)| set)
     }
 
     /// Like [`validate`](Self::validate), and also returns the wrong rows, which are left out.
-    pub fn validate_rows(&self) -> Result<(PolicySet, IgnoredRows), String> {
+    pub fn validate_rows(&self) -> Result<(PolicySet, IgnoredRows), LoadError> {
         let (mut policies, mut mistakes) = (Vec::new(), Vec::new());
         let mut locations = HashMap::new();
         for document in &self.documents {
-            match Self::validate_one(document) {
-                Ok((set, draft)) => {
-                    for (policy, table) in set.policies.into_iter().zip(elements(&draft, "policy"))
-                    {
-                        let line = field(table, "name").map_or(0, |name| name.at.line);
+            match PolicyFile::parse(&document.text) {
+                Ok(file) => {
+                    for (policy, line) in file.policies {
                         let location = format!("{}:{line}", document.name);
                         let name = &policy.name;
                         for reference in policy.references() {
@@ -72,7 +68,9 @@ impl PolicyTexts {
                         policies.push(policy);
                     }
                 }
-                Err(found) => mistakes.extend(found),
+                Err(found) => {
+                    mistakes.extend(found.iter().map(|error| error.in_source(&document.name)))
+                }
             }
         }
         if policies.len() > POLICIES_MAX {
@@ -83,25 +81,12 @@ impl PolicyTexts {
             mistakes.extend(same_numbers(&set, &locations));
         }
         if !mistakes.is_empty() {
-            return Err(mistakes.join("\n"));
+            return Err(LoadError::Invalid(mistakes));
         }
         Ok(match &self.clients {
             Some(table) => table.add_to(&set),
             None => (set, IgnoredRows::default()),
         })
-    }
-
-    /// The policies of one document, and its draft.
-    fn validate_one(document: &PolicyDocument) -> Result<(PolicySet, Draft), Vec<String>> {
-        let PolicyDocument { name, text } = document;
-        if text.len() > FILE_BYTES_MAX {
-            return Err(vec![format!("{name}:1: the file has more than {FILE_BYTES_MAX} bytes")]);
-        }
-        let in_document = |mistakes: Vec<PolicyError>| {
-            mistakes.iter().map(|mistake| mistake.in_source(name)).collect::<Vec<_>>()
-        };
-        let draft = Draft::from_toml(text).map_err(|mistake| in_document(vec![mistake]))?;
-        Ok((PolicySet::from_draft(&draft).map_err(in_document)?, draft))
     }
 
     /// These documents with the rows of a table, from CSV with a header: policy, client, tier, quantities, and
@@ -110,14 +95,13 @@ impl PolicyTexts {
     /// # Errors
     ///
     /// The first line that cannot be read.
-    pub fn with_rows(self, table: &str, csv: impl Read) -> Result<Self, String> {
+    pub fn with_rows(self, table: &str, csv: impl Read) -> Result<Self, CsvError> {
         Ok(Self { clients: Some(ClientTable::from_csv(table, csv)?), ..self })
     }
 
     /// Whether a document says `policy = []`, so that an empty set is meant.
     pub(crate) fn declares_policies(&self) -> bool {
-        let drafts = self.documents.iter().filter_map(|one| Draft::from_toml(&one.text).ok());
-        drafts.into_iter().any(|draft| field(&draft, "policy").is_some())
+        self.documents.iter().any(|document| PolicyFile::declares_policies(&document.text))
     }
 }
 
@@ -138,20 +122,6 @@ fn same_numbers(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<S
     mistakes
 }
 
-/// A field of a table.
-fn field<'a>(table: &'a Draft, name: &str) -> Option<&'a Draft> {
-    let DraftValue::Table(fields) = &table.value else { return None };
-    fields.get(name).map(|(_, value)| value)
-}
-
-/// The elements of a field that is a list; none if there is no such field.
-fn elements<'a>(table: &'a Draft, name: &str) -> &'a [Draft] {
-    match field(table, name).map(|list| &list.value) {
-        Some(DraftValue::List(elements)) => elements,
-        _ => &[],
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -170,7 +140,7 @@ mod tests {
         assert_eq!(texts.validate().unwrap().hash, whole.hash);
 
         texts.documents.extend([document("c.toml", "api"), document("d.toml", "a b")]);
-        let error = texts.validate().unwrap_err();
+        let error = texts.validate().unwrap_err().to_string();
         let lines: Vec<_> = error.lines().collect();
         assert!(
             lines[0].starts_with("c.toml:3: policy \"api\": a.toml:3 has this name"),
@@ -179,6 +149,6 @@ mod tests {
         assert!(lines[1].starts_with("d.toml:3: "), "{error}");
 
         texts.documents[2] = document("c.toml", "plan'\nid = 'api");
-        assert!(texts.validate().unwrap_err().contains("a.toml:3 has this id already"));
+        assert!(texts.validate().unwrap_err().to_string().contains("a.toml:3 has this id already"));
     }
 }

@@ -9,9 +9,9 @@ use tracing::{info, warn};
 
 use super::policies::{NodePolicies, version_view};
 use crate::{
-    api::admin::{CanaryState, CanaryView},
+    api::admin::CanaryView,
     config::{CanaryConfig, PolicyConfig},
-    policies::rollout::{Canary, CanaryReport, Rollout},
+    policies::rollout::{Canary, CanaryReport, CanaryState, Rollout},
 };
 
 /// How often a canary is evaluated.

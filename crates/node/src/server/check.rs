@@ -20,16 +20,10 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     let mut check = |read: Result<(), ServerError>| {
         mistakes.extend(read.err().map(|error| error.to_string()));
     };
-    check(policies::check(config).map_err(ServerError::Input));
-    check(descriptors::read_configured(config).map(drop).map_err(ServerError::Input));
+    check(policies::check(config).map_err(Into::into));
+    check(descriptors::read_configured(config).map(drop).map_err(Into::into));
     #[cfg(feature = "webhooks")]
-    check(
-        config
-            .webhook
-            .iter()
-            .try_for_each(tidegate_webhook::check_files)
-            .map_err(ServerError::Input),
-    );
+    check(config.webhook.iter().try_for_each(tidegate_webhook::check_files).map_err(Into::into));
     #[cfg(feature = "webhooks")]
     check(super::parts::notifier(config).map(drop));
     check(token_verifier(config).map(drop));

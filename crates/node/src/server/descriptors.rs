@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use tidegate_core::policy::{Descriptors, Draft, PolicySet};
+use tidegate_core::policy::{DescriptorDocument, Descriptors, PolicySet};
 use tidegate_limiter::{LimiterControl, telemetry::ReloadResult};
 use tidegate_system::{
     file_watch::FileWatch,
@@ -23,19 +23,33 @@ const FILE_BYTES_MAX: u64 = 32 << 20;
 /// The most entries of the folder.
 const FILES_MAX: usize = 10_000;
 
+/// Why Envoy descriptors cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum DescriptorError {
+    /// A file or directory cannot be read.
+    #[error("cannot read the descriptors in {0}: {1}")]
+    Read(PathBuf, io::Error),
+    /// Lists every problem with its location.
+    #[error("{}", .0.join("\n"))]
+    Invalid(Vec<String>),
+}
+
 /// Reads and validates one YAML file, or all in a folder.
 ///
 /// # Errors
 ///
 /// Every mistake, one a line.
-pub fn read_descriptors(path: &Path, config: &EnvoyConfig) -> Result<Descriptors, String> {
+pub fn read_descriptors(path: &Path, config: &EnvoyConfig) -> Result<Descriptors, DescriptorError> {
     let documents = read_documents(path, config)?;
-    Descriptors::from_drafts(&documents, &config.settings).map_err(|mistakes| mistakes.join("\n"))
+    Descriptors::from_documents(&documents, &config.settings).map_err(DescriptorError::Invalid)
 }
 
-fn read_documents(path: &Path, config: &EnvoyConfig) -> Result<Vec<(String, Draft)>, String> {
-    let files =
-        files_in(path, config.ignore_dot_files).map_err(|error| unreadable(path, &error))?;
+fn read_documents(
+    path: &Path,
+    config: &EnvoyConfig,
+) -> Result<Vec<(String, DescriptorDocument)>, DescriptorError> {
+    let files = files_in(path, config.ignore_dot_files)
+        .map_err(|error| DescriptorError::Read(path.into(), error))?;
     let (mut documents, mut mistakes) = (Vec::new(), Vec::new());
     for file in files {
         if file.is_dir() {
@@ -49,24 +63,21 @@ fn read_documents(path: &Path, config: &EnvoyConfig) -> Result<Vec<(String, Draf
             );
             continue;
         }
-        let text = text_of(&file).map_err(|error| unreadable(&file, &error));
+        let text =
+            text_of(&file).map_err(|error| DescriptorError::Read(file.clone(), error).to_string());
         match text.and_then(|text| {
-            Draft::from_yaml(&text).map_err(|error| error.in_source(file.display()))
+            DescriptorDocument::from_yaml(&text).map_err(|error| error.in_source(file.display()))
         }) {
-            Ok(draft) => documents.push((file.display().to_string(), draft)),
+            Ok(document) => documents.push((file.display().to_string(), document)),
             Err(mistake) => mistakes.push(mistake),
         }
     }
-    if mistakes.is_empty() { Ok(documents) } else { Err(mistakes.join("\n")) }
+    if mistakes.is_empty() { Ok(documents) } else { Err(DescriptorError::Invalid(mistakes)) }
 }
 
 /// Whether a file's name says that it is YAML.
 pub fn is_yaml(file: &Path) -> bool {
     file.extension().is_some_and(|ending| ending == "yaml" || ending == "yml")
-}
-
-fn unreadable(path: &Path, error: &io::Error) -> String {
-    format!("cannot read the descriptors in {}: {error}", path.display())
 }
 
 /// The entries of a folder, sorted, or the path itself if it is a file. Hidden folders are left out: a ConfigMap has
@@ -100,7 +111,7 @@ fn text_of(file: &Path) -> io::Result<String> {
 }
 
 /// The descriptors of the folder that the configuration names; none without one.
-pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, String> {
+pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, DescriptorError> {
     let documents = match &config.envoy.folder {
         Some(folder) => read_documents(folder, &config.envoy)?,
         None => return Ok(Descriptors::default()),
@@ -111,16 +122,19 @@ pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, String
 }
 
 /// Validates documents for a node with this configuration.
-fn validate(documents: &[(String, Draft)], config: &NodeConfig) -> Result<Descriptors, String> {
+fn validate(
+    documents: &[(String, DescriptorDocument)],
+    config: &NodeConfig,
+) -> Result<Descriptors, DescriptorError> {
     let settings = &config.envoy.settings;
     let strict = settings.domains.iter().find(|(_, domain)| domain.consistency.is_strict());
     if let (Some((name, domain)), Some(obstacle)) = (strict, config.limiter.strict_obstacle()) {
-        return Err(format!(
+        return Err(DescriptorError::Invalid(vec![format!(
             "field \"envoy.domain.{name}.consistency\": {} {obstacle}",
             domain.consistency.as_str()
-        ));
+        )]));
     }
-    Descriptors::from_drafts(documents, settings).map_err(|mistakes| mistakes.join("\n"))
+    Descriptors::from_documents(documents, settings).map_err(DescriptorError::Invalid)
 }
 
 fn log_warnings(descriptors: &Descriptors) {
@@ -147,7 +161,10 @@ impl NodeDescriptors {
     /// # Errors
     ///
     /// Every mistake, one a line. They are logged and counted too.
-    pub(super) fn put_in_force(&self, documents: &[(String, Draft)]) -> Result<(), String> {
+    pub(super) fn put_in_force(
+        &self,
+        documents: &[(String, DescriptorDocument)],
+    ) -> Result<(), DescriptorError> {
         let descriptors =
             validate(documents, &self.config).inspect_err(|mistakes| self.reject(mistakes))?;
         if *self.control.limiter().policies().descriptors != descriptors {
@@ -172,9 +189,9 @@ impl NodeDescriptors {
         Ok(())
     }
 
-    fn reject(&self, mistakes: &str) {
-        error!("descriptors not reloaded, the old ones stay in force:\n{mistakes}");
-        self.reload.reject(mistakes);
+    fn reject(&self, error: &DescriptorError) {
+        error!("descriptors not reloaded, the old ones stay in force:\n{error}");
+        self.reload.reject(&error.to_string());
         self.control.limiter().metrics().envoy.count_load(ReloadResult::Rejected);
         self.control.limiter().metrics().policies_reloaded(ReloadResult::Rejected);
     }

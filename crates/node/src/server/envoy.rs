@@ -14,9 +14,9 @@ use tidegate_envoy::{
     rate_limit::{RateLimitRequest, RateLimitResponse},
     xds_client::XdsClient,
 };
-use tidegate_grpc::client;
 use tidegate_limiter::Limiter;
 use tidegate_listener::connections;
+use tidegate_system::client_tls::tls_config;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time};
 use tonic::Status;
 
@@ -91,7 +91,7 @@ impl RatelimitParts {
         config: &NodeConfig,
     ) -> Result<Self, ServerError> {
         let tls = process.xds.as_ref().and_then(|xds| xds.tls.as_ref());
-        tls.map(client::connector).transpose().map_err(ServerError::Input)?;
+        tls.map(tls_config).transpose()?;
         Ok(Self { ports: RatelimitPorts::bind(&process).await?, process, config: config.clone() })
     }
 
@@ -129,7 +129,7 @@ impl RatelimitParts {
             let descriptors = Arc::clone(&status.descriptors);
             let client = Arc::new(XdsClient {
                 xds,
-                put_in_force: Box::new(move |documents| descriptors.put_in_force(documents)),
+                put_in_force: Box::new(move |documents| Ok(descriptors.put_in_force(documents)?)),
                 has_loaded,
             });
             let stop = until(stopped.clone());

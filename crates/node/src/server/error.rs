@@ -3,7 +3,11 @@
 use std::io;
 
 use tidegate_limiter::LimiterError;
-use tidegate_listener::ListenAddress;
+use tidegate_listener::{ListenAddress, ServerTlsError};
+use tidegate_system::client_tls::ClientTlsError;
+
+use super::DescriptorError;
+use crate::{jwt::KeyFileError, policies::LoadError};
 
 /// Why a node cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -11,9 +15,25 @@ pub enum ServerError {
     /// The limiter cannot start, or had to stop.
     #[error(transparent)]
     Limiter(#[from] LimiterError),
-    /// Policies, descriptors, secrets or certificates cannot be read, or are wrong.
-    #[error("{0}")]
-    Input(String),
+    /// The policies cannot be loaded.
+    #[error(transparent)]
+    Policies(#[from] LoadError),
+    /// Envoy's descriptors cannot be loaded.
+    #[error(transparent)]
+    Descriptors(#[from] DescriptorError),
+    /// The JWT keys cannot be loaded.
+    #[error("`identity.jwt.keys` is wrong: {0}")]
+    JwtKeys(#[from] KeyFileError),
+    /// The listeners' TLS files are unusable.
+    #[error(transparent)]
+    ServerTls(#[from] ServerTlsError),
+    /// The xDS client's TLS files are unusable.
+    #[error(transparent)]
+    ClientTls(#[from] ClientTlsError),
+    /// Webhooks or events cannot be set up.
+    #[cfg(feature = "webhooks")]
+    #[error(transparent)]
+    Webhooks(#[from] tidegate_webhook::WebhookSetupError),
     /// An address cannot be listened on.
     #[error("cannot listen on {address} (`{field}`): {source}; is another process using it?")]
     Listen {

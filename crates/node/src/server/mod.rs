@@ -36,7 +36,7 @@ use status::NodeStatus;
 use supervise::{task_result, unexpected_end};
 
 pub use check::check_files;
-pub use descriptors::{is_yaml, read_descriptors};
+pub use descriptors::{DescriptorError, is_yaml, read_descriptors};
 pub use error::ServerError;
 pub use listeners::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
@@ -92,11 +92,11 @@ impl Server {
     pub async fn bind(config: NodeConfig, options: Options) -> Result<Self, ServerError> {
         let (mut source, mut policies) = (None, None);
         if let Some(own) = config.policies.clone() {
-            let mut first = FirstPolicies::load(&own, &config).await.map_err(ServerError::Input)?;
+            let mut first = FirstPolicies::load(&own, &config).await?;
             policies = Some(first.state.in_force(&own));
             source = Some((own, first));
         }
-        let descriptors = descriptors::read_configured(&config).map_err(ServerError::Input)?;
+        let descriptors = descriptors::read_configured(&config)?;
         let token_keys = TokenKeys::new(token_verifier(&config)?);
         let tls = listener_tls(&config)?.map(Arc::new);
         #[cfg(feature = "webhooks")]
@@ -134,11 +134,7 @@ impl Server {
 
         // Peers learn of this node now, so a start that fails should have failed before.
         #[cfg(feature = "webhooks")]
-        config
-            .webhook
-            .iter()
-            .try_for_each(tidegate_webhook::check_files)
-            .map_err(ServerError::Input)?;
+        config.webhook.iter().try_for_each(tidegate_webhook::check_files)?;
         let tasks = limiter.spawn()?;
         let control = || Arc::clone(tasks.control());
         let (limiter, own) = (tasks.control().limiter(), tasks.control().config());
@@ -155,7 +151,7 @@ impl Server {
             certificate: ListenerCertificate::new(tls, Arc::clone(&metrics)),
             token_keys,
             #[cfg(feature = "webhooks")]
-            webhooks: webhooks.transpose().map_err(ServerError::Input)?.map(Arc::new),
+            webhooks: webhooks.transpose()?.map(Arc::new),
             #[cfg(feature = "webhooks")]
             notifier,
             admin_token: TokenFile::new(

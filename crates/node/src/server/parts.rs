@@ -11,24 +11,19 @@ use crate::{config::NodeConfig, jwt::TokenVerifier};
 
 pub(super) fn token_verifier(config: &NodeConfig) -> Result<Option<TokenVerifier>, ServerError> {
     let tokens = config.identity.jwt.clone().map(TokenVerifier::new).transpose();
-    tokens.map_err(|why| ServerError::Input(format!("`identity.jwt.keys` is wrong: {why}")))
+    Ok(tokens?)
 }
 
 #[cfg(feature = "webhooks")]
 pub(super) fn notifier(
     config: &NodeConfig,
 ) -> Result<Option<tidegate_webhook::Notifier>, ServerError> {
-    config
-        .notify
-        .as_ref()
-        .map(tidegate_webhook::Notifier::new)
-        .transpose()
-        .map_err(ServerError::Input)
+    config.notify.as_ref().map(tidegate_webhook::Notifier::new).transpose().map_err(Into::into)
 }
 
 pub(super) fn listener_tls(config: &NodeConfig) -> Result<Option<ServerTls>, ServerError> {
     let tls = config.listen.tls.as_ref().map(ServerTls::read).transpose();
-    tls.map_err(ServerError::Input)
+    tls.map_err(Into::into)
 }
 
 /// The certificate of `listen.http` and `listen.admin`.

@@ -7,7 +7,9 @@ use std::{
 use parking_lot::Mutex;
 use tidegate_core::policy::PolicySet;
 use tidegate_limiter::{
-    CanaryCounts, Limiter, LimiterControl, RateLimiter as _, RecentCheck, telemetry::ReloadResult,
+    Limiter, LimiterControl, RateLimiter as _,
+    internal::{CanaryCounts, RecentCheck},
+    telemetry::ReloadResult,
 };
 use tidegate_system::{
     clock,
@@ -18,12 +20,11 @@ use tracing::{error, info, warn};
 
 use super::canary;
 use crate::{
-    api::admin::{
-        CanaryCommand, LiveForecast, PolicyControl, PolicyStatus, ProblemKind, VersionView,
-    },
+    api::admin::{PolicyControl, PolicyStatus, ProblemKind, VersionView},
     config::{NodeConfig, PolicyConfig, SourceAddress},
     policies::{
-        ClientTable, IgnoredRows, PolicyDocument, PolicyTexts, cache, forecast, node_rules,
+        CanaryCommand, CanaryError, ClientTable, IgnoredRows, LiveForecast, LoadError,
+        PolicyDocument, PolicyTexts, cache, forecast, node_rules,
         rollout::{PolicyVersion, Rollout},
         row_cache::RowCache,
         source::{self, PolicySource, SourceError},
@@ -91,7 +92,7 @@ impl FirstPolicies {
     /// # Errors
     ///
     /// What is wrong with the source, if there is no cache.
-    pub(super) async fn load(config: &PolicyConfig, node: &NodeConfig) -> Result<Self, String> {
+    pub(super) async fn load(config: &PolicyConfig, node: &NodeConfig) -> Result<Self, LoadError> {
         let validate = |texts| validate(texts, config, node);
         let mut source = source::open(&config.source);
         let mut read = source::read_in_time(&mut *source).await;
@@ -102,7 +103,9 @@ impl FirstPolicies {
         let cached = config.cache.as_deref().and_then(|path| {
             let unusable =
                 |why: &String| warn!("{} (`policies.cache`) is ignored: {why}", path.display());
-            let rollout = cache::read(path, validate).inspect_err(unusable).ok()??;
+            let rollout = cache::read(path, validate)
+                .inspect_err(|error| unusable(&error.to_string()))
+                .ok()??;
             // Without their rows, the policies would give customers the wrong quantities.
             if let (None, Some(name), Some(file)) = (&table, name, &row_cache) {
                 let rows = file.read().map_err(|error| format!("{}: {error}", file.path.display()));
@@ -113,7 +116,8 @@ impl FirstPolicies {
         });
         let outage = outage_of(&read, config);
         let in_force = cached.as_ref().map(|rollout| &*rollout.current().set);
-        let new = read.map_err(|error| outage.clone().unwrap_or_else(|| error.to_string()));
+        let new =
+            read.map_err(|error| outage.clone().map_or(error, SourceError::Unreachable).into());
         let new = new.and_then(validate).and_then(|new| refuse_emptied(new, in_force, config));
         let mut rollout = match (cached, new) {
             (Some(mut rollout), Ok(new)) => {
@@ -266,10 +270,12 @@ impl NodePolicies {
             |texts: &PolicyTexts| cause != ReadCause::Signal && *texts == *rollout.newest().texts;
         let new = match read {
             Ok(texts) if is_known(&texts) => return self.reload.accept(),
-            read => read.map_err(|error| error.to_string()),
+            read => read.map_err(LoadError::from),
         };
         let new = new.and_then(|texts| validate(texts, &self.config, &self.node));
-        match new.and_then(|new| refuse_emptied(new, Some(&rollout.current().set), &self.config)) {
+        let new =
+            new.and_then(|new| refuse_emptied(new, Some(&rollout.current().set), &self.config));
+        match new.map_err(|error| error.to_string()) {
             Ok(new) => {
                 let hash = new.set.hash.clone();
                 for warning in rollout.current().set.reset_warnings(&new.set) {
@@ -294,7 +300,7 @@ impl NodePolicies {
 }
 
 /// Validates policies in files, as a start does. A source on another server is not read.
-pub(super) fn check(node: &NodeConfig) -> Result<(), String> {
+pub(super) fn check(node: &NodeConfig) -> Result<(), LoadError> {
     let Some(config) = &node.policies else { return Ok(()) };
     let texts = match &config.source {
         SourceAddress::File(path) => source::read_file(path)?,
@@ -310,7 +316,7 @@ fn validate(
     texts: PolicyTexts,
     config: &PolicyConfig,
     node: &NodeConfig,
-) -> Result<PolicyVersion, String> {
+) -> Result<PolicyVersion, LoadError> {
     let set = node_rules::adapt(texts.validate()?, &config.source, node)?;
     Ok(PolicyVersion {
         id: set.hash.clone(),
@@ -327,18 +333,13 @@ fn refuse_emptied(
     new: PolicyVersion,
     in_force: Option<&PolicySet>,
     config: &PolicyConfig,
-) -> Result<PolicyVersion, String> {
+) -> Result<PolicyVersion, LoadError> {
     let (source, in_force) = (&config.source, in_force.map_or(0, |set| set.policies.len()));
     if new.texts.documents.is_empty() {
-        return Err(format!(
-            "{source} has no policy file: check `policies.source`, or add one. For no limits, write policy = [] into it"
-        ));
+        return Err(LoadError::NoDocuments(source.to_string()));
     }
     if new.set.policies.is_empty() && in_force > 0 && !new.texts.declares_policies() {
-        return Err(format!(
-            "{source} has no policy, but {in_force} are in force. The file may have been read while it was being \
-             written: write a new file, then rename it into place. To remove all limits, write policy = []"
-        ));
+        return Err(LoadError::Emptied { address: source.to_string(), active: in_force });
     }
     Ok(new)
 }
@@ -463,17 +464,14 @@ impl PolicyControl for NodePolicies {
         }
     }
 
-    fn command(&self, command: CanaryCommand) -> Result<(), String> {
+    fn command(&self, command: CanaryCommand) -> Result<(), CanaryError> {
         if self.config.canary.is_none() {
-            return Err(
-                "this node has no canary: add [policies.canary] to the configuration of all nodes"
-                    .into(),
-            );
+            return Err(CanaryError::NotConfigured);
         }
-        Ok(self.update(|state| state.rollout.handle_command(command, clock::unix_millis()))?)
+        self.update(|state| state.rollout.handle_command(command, clock::unix_millis()))
     }
 
-    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, String> {
+    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, LoadError> {
         let documents: Vec<_> =
             files.into_iter().map(|(name, text)| PolicyDocument { name, text }).collect();
         let mut new = validate(documents.into(), &self.config, &self.node)?.set;
@@ -511,7 +509,7 @@ mod tests {
             refuse_emptied(validate(texts, &config, &node).unwrap(), in_force, &config)
         };
         for emptied in ["", "\n", "# policies\n"] {
-            let error = read(&[emptied], Some(&in_force)).unwrap_err();
+            let error = read(&[emptied], Some(&in_force)).unwrap_err().to_string();
             assert!(error.starts_with("p.toml") && error.contains("policy = []"), "{error}");
             // Without policies in force nothing is lost, and a node may start like this.
             assert!(read(&[emptied], None).is_ok());

@@ -10,7 +10,8 @@ use tidegate_core::{
     policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
-    LimiterControl, RateLimiter as _, RecentCheck, ReliefError, UsageError,
+    AdjustmentError, LimiterControl, RateLimiter as _, UsageError,
+    internal::RecentCheck,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::Metrics,
 };
@@ -92,7 +93,7 @@ impl Admin for NodeStatus {
     fn reset<'a>(
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
-    ) -> BoxFuture<'a, Result<Vec<String>, ReliefError>> {
+    ) -> BoxFuture<'a, Result<Vec<String>, AdjustmentError>> {
         Box::pin(self.queries.reset(limits))
     }
 

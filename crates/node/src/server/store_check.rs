@@ -11,10 +11,10 @@ use tidegate_core::{
     store_guard::StoreFailure,
 };
 use tidegate_limiter::{
-    CheckRequest, Limiter, LimiterConfig, LimiterError, LimiterSettings, RateLimiter as _,
+    CheckError, CheckRequest, Limiter, LimiterError, RateLimiter as _,
     config::StoreBackend,
+    internal::{CALL_MAX, LimiterSettings, connect_and_measure},
     telemetry::Metrics,
-    trial::{CALL_MAX, connect_and_measure},
 };
 use tidegate_store::{RedisStore, Store, StoreClaim, StoreError, StoreWarning};
 use tidegate_system::clock::{self, SystemClock};
@@ -33,6 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 const ALL_SERVERS_MAX: Duration = Duration::from_secs(2);
 /// How many callers are tried to find one whose server runs.
 const CALLERS_MAX: u32 = 256;
+const QUEUE_ADVICE: &str = "If you run `tidegate webhook`, give it another Redis";
 const POLICIES: &str = r#"
 [[policy]]
 name = "trial"
@@ -51,13 +52,48 @@ pub enum WorkingLimits {
     None,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[cfg_attr(not(feature = "webhooks"), expect(dead_code, reason = "the queues are not tried"))]
+enum TrialError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Check(#[from] CheckError),
+    #[error("they took more than {TRIALS_MAX:?}: the server is too slow, or too far away")]
+    TimedOut,
+    #[error("they were interrupted")]
+    Interrupted,
+    #[error("{error}. Delete the keys `{namespace}:*` yourself")]
+    Cleanup { error: StoreError, namespace: String },
+    #[error("{round_trip}. {}", .servers.join(". "))]
+    ServersDown { round_trip: String, servers: Vec<String> },
+    #[error("a limit of 2 answered three checks with {0:?}: the server loses writes")]
+    LostWrites([bool; 3]),
+    #[error("too short for this round trip. Set {advice}")]
+    ShortTimeouts { advice: String },
+    #[error("the sweep cannot read records: {0}")]
+    Sweep(StoreError),
+    #[error("the sweep does not find the record that was just written")]
+    MissingRecord,
+    #[error("their queues need one server, not a cluster or a proxy. {QUEUE_ADVICE}")]
+    ShardedQueues,
+    #[error(
+        "only `tidegate webhook` needs them. Its user also needs +@stream +@sortedset +@list +@hash"
+    )]
+    QueuePermissions,
+    #[error("{0}. {QUEUE_ADVICE}")]
+    Queues(StoreError),
+}
+
 /// The result of one trial.
 #[derive(Debug)]
 pub struct StoreFinding {
     /// What was tried.
     pub subject: &'static str,
+    /// Whether it works.
+    pub passed: bool,
     /// How it works, or why it does not and what to change.
-    pub result: Result<String, String>,
+    pub detail: String,
     /// Which limits work if it fails.
     if_failed: WorkingLimits,
 }
@@ -74,7 +110,7 @@ pub struct StoreReport {
 impl StoreReport {
     /// Which limits work.
     pub fn working_limits(&self) -> WorkingLimits {
-        let failed = self.findings.iter().filter(|finding| finding.result.is_err());
+        let failed = self.findings.iter().filter(|finding| !finding.passed);
         failed.map(|finding| finding.if_failed).max().unwrap_or(WorkingLimits::All)
     }
 
@@ -82,9 +118,11 @@ impl StoreReport {
         &mut self,
         subject: &'static str,
         if_failed: WorkingLimits,
-        result: Result<String, String>,
+        result: Result<String, TrialError>,
     ) {
-        self.findings.push(StoreFinding { subject, result, if_failed });
+        let passed = result.is_ok();
+        let detail = result.unwrap_or_else(|error| error.to_string());
+        self.findings.push(StoreFinding { subject, passed, detail, if_failed });
     }
 }
 
@@ -128,8 +166,8 @@ pub async fn check_store(
     let unfinished = tokio::select! {
         () = Box::pin(trials.run(&mut report)) => None,
         () = store.maintain() => None,
-        () = time::sleep(TRIALS_MAX) => Some(format!("they took more than {TRIALS_MAX:?}: the server is too slow, or too far away")),
-        () = interrupt => Some("they were interrupted".to_owned()),
+        () = time::sleep(TRIALS_MAX) => Some(TrialError::TimedOut),
+        () = interrupt => Some(TrialError::Interrupted),
     };
     if let Some(why) = unfinished {
         let has_decided = report.findings.iter().any(|finding| finding.subject == "checks");
@@ -142,7 +180,7 @@ pub async fn check_store(
     if store.has_worked() {
         let result = match removed {
             Ok(()) => Ok(format!("removed its keys, `{namespace}:*`")),
-            Err(error) => Err(format!("{error}. Delete the keys `{namespace}:*` yourself")),
+            Err(error) => Err(TrialError::Cleanup { error, namespace }),
         };
         report.add("clean-up", WorkingLimits::All, result);
     }
@@ -169,7 +207,7 @@ impl Trials<'_> {
         use WorkingLimits as Limits;
         let round_trip = match connect_and_measure(self.store).await {
             Ok(round_trip) => round_trip,
-            Err(error) => return report.add("connection", Limits::None, Err(error.to_string())),
+            Err(error) => return report.add("connection", Limits::None, Err(error.into())),
         };
         report.add("connection", Limits::Some, self.connection(round_trip).await);
         let checks = self.checks().await;
@@ -178,9 +216,9 @@ impl Trials<'_> {
         if has_failed {
             return;
         }
-        report.add("claim", Limits::None, self.claim().await.map_err(|error| error.to_string()));
+        report.add("claim", Limits::None, self.claim().await);
         report.add("timeouts", Limits::Some, self.timeouts(round_trip));
-        report.add("clock", Limits::Some, self.clock().await.map_err(|error| error.to_string()));
+        report.add("clock", Limits::Some, self.clock().await);
         report.add("lost counts", Limits::Some, Ok(self.losses().to_owned()));
         report.add("strict", Limits::Some, self.recovery_state().await);
         report.warnings = self.store.warnings();
@@ -190,7 +228,7 @@ impl Trials<'_> {
         report.add("global limits", Limits::Some, self.sweep().await);
     }
 
-    async fn connection(&self, round_trip: Duration) -> Result<String, String> {
+    async fn connection(&self, round_trip: Duration) -> Result<String, TrialError> {
         let all_connected = async {
             while !self.store.unavailable().is_empty() {
                 time::sleep(LOOK_EVERY).await;
@@ -198,14 +236,14 @@ impl Trials<'_> {
         };
         let round_trip = format!("round trip {:.1} ms", round_trip.as_secs_f64() * 1e3);
         if time::timeout(ALL_SERVERS_MAX, all_connected).await.is_err() {
-            return Err(format!("{round_trip}. {}", self.store.unavailable().join(". ")));
+            return Err(TrialError::ServersDown { round_trip, servers: self.store.unavailable() });
         }
         let version = self.redis.findings().version.map(|version| format!(", {version}"));
         Ok(round_trip + &version.unwrap_or_default())
     }
 
     /// Reports which region has claimed the namespace that nodes use.
-    async fn claim(&self) -> Result<String, StoreError> {
+    async fn claim(&self) -> Result<String, TrialError> {
         let namespace = &self.node_namespace;
         let mut claims = Vec::new();
         for result in self.redis.read_claims(namespace).await {
@@ -213,7 +251,7 @@ impl Trials<'_> {
                 Ok(claim) => claims.extend(claim),
                 // The connection trial has reported the servers that are down.
                 Err(_) if !self.store.unavailable().is_empty() => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
         }
 
@@ -229,19 +267,18 @@ impl Trials<'_> {
     }
 
     /// Uses up a limit, through the same code as a node's checks.
-    async fn checks(&self) -> Result<String, String> {
+    async fn checks(&self) -> Result<String, TrialError> {
         let limiter = self.limiter();
         limiter.start();
-        let mut failure = String::new();
+        let mut failure = None;
         // Where some servers are down, another caller may be on one that runs.
         'callers: for caller in (0..CALLERS_MAX).map(|number| number.to_string()) {
             let (attributes, mut answers) = ([("user", &*caller)], [false; 3]);
             for allowed in &mut answers {
                 let decision = limiter.check(CheckRequest::new(&attributes, 1)).await;
-                let decision = decision.map_err(|error| error.to_string())?;
+                let decision = decision?;
                 if decision.degraded {
-                    let error = limiter.recent_store_refusal().or_else(|| self.store.last_error());
-                    failure = error.unwrap_or_else(|| StoreFailure::Timeout.into()).to_string();
+                    failure = limiter.recent_store_refusal().or_else(|| self.store.last_error());
                     if self.store.unavailable().is_empty() {
                         break 'callers;
                     }
@@ -253,12 +290,10 @@ impl Trials<'_> {
                 [true, true, false] => {
                     Ok("a limit of 2 admitted two checks, and refused the third".into())
                 }
-                _ => Err(format!(
-                    "a limit of 2 answered three checks with {answers:?}: the server loses writes"
-                )),
+                _ => Err(TrialError::LostWrites(answers)),
             };
         }
-        Err(failure)
+        Err(TrialError::Store(failure.unwrap_or_else(|| StoreFailure::Timeout.into())))
     }
 
     fn limiter(&self) -> Limiter {
@@ -267,8 +302,9 @@ impl Trials<'_> {
             id: config.limiter.id.clone(),
             boot: Boot(SystemClock::boot_number(rand::random())),
         };
-        let mut settings =
-            LimiterConfig { cluster: None, ..config.limiter.clone() }.engine_settings(&session);
+        let mut standalone = config.limiter.clone();
+        standalone.cluster = None;
+        let mut settings = standalone.engine_settings(&session);
         settings.call_max = Some(CALL_MAX);
         let random = Box::new(StdRng::from_rng(&mut rand::rng()));
         let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), random);
@@ -286,17 +322,17 @@ impl Trials<'_> {
         )
     }
 
-    fn timeouts(&self, round_trip: Duration) -> Result<String, String> {
+    fn timeouts(&self, round_trip: Duration) -> Result<String, TrialError> {
         let mut config = self.config.limiter.clone();
         config.follow_round_trip(round_trip);
-        let timeouts = config.timeouts().ok_or("there is no Redis")?;
+        let timeouts = config.timeouts().expect("trials run only on Redis");
         match timeouts.advice(round_trip) {
-            Some(advice) => Err(format!("too short for this round trip. Set {advice}")),
+            Some(advice) => Err(TrialError::ShortTimeouts { advice: advice.to_string() }),
             None => Ok(timeouts.to_string()),
         }
     }
 
-    async fn clock(&self) -> Result<String, StoreError> {
+    async fn clock(&self) -> Result<String, TrialError> {
         let before = clock::unix_time();
         let theirs = Duration::from_micros(self.store.read_clock().await?.0);
         let ours = (before + clock::unix_time()) / 2;
@@ -317,34 +353,31 @@ impl Trials<'_> {
     }
 
     /// Reads pages as the sweep does, up to the record of the checks.
-    async fn sweep(&self) -> Result<String, String> {
+    async fn sweep(&self) -> Result<String, TrialError> {
         let mut cursor = Some(0);
         while let Some(at) = cursor {
             let page = self.store.read_page(PageRequest { cursor: at, limit: None }).await;
-            let page = page.map_err(|error| format!("the sweep cannot read records: {error}"))?;
+            let page = page.map_err(TrialError::Sweep)?;
             if !page.records.is_empty() {
                 return Ok("the sweep that repairs other regions can read the records".into());
             }
             cursor = page.next;
         }
-        Err("the sweep does not find the record that was just written".into())
+        Err(TrialError::MissingRecord)
     }
 
-    async fn recovery_state(&self) -> Result<String, String> {
+    async fn recovery_state(&self) -> Result<String, TrialError> {
         if let Some((shard, epoch)) = self.store.epochs().first().copied() {
             let read = ShardCall { epoch, change: ShardChange::Read };
-            self.store.call_shard(shard, &read).await.map_err(|error| error.to_string())?;
+            self.store.call_shard(shard, &read).await?;
         }
         Ok("nodes can read the recovery state and the region weights".into())
     }
 
     #[cfg(feature = "webhooks")]
-    async fn webhooks(&self) -> Result<String, String> {
-        const REMEDY: &str = "If you run `tidegate webhook`, give it another Redis";
+    async fn webhooks(&self) -> Result<String, TrialError> {
         if self.is_spread {
-            return Err(format!(
-                "their queues need one server, not a cluster or a proxy. {REMEDY}"
-            ));
+            return Err(TrialError::ShardedQueues);
         }
         match tidegate_webhook::are_queues_durable(self.store, self.namespace).await {
             Ok(None) => Ok(
@@ -353,12 +386,11 @@ impl Trials<'_> {
             ),
             Ok(Some(true)) => Ok("their queues can be read, and survive a restart".into()),
             Ok(Some(false)) => {
-                Ok("their queues can be read. A restart loses the queues: set `appendonly yes`".into())
+                Ok("their queues can be read. A restart loses the queues: set `appendonly yes`"
+                    .into())
             }
-            Err(error) if error.detail.contains("permission") => {
-                Err("only `tidegate webhook` needs them. Its user also needs +@stream +@sortedset +@list +@hash".into())
-            }
-            Err(error) => Err(format!("{error}. {REMEDY}")),
+            Err(error) if error.detail.contains("permission") => Err(TrialError::QueuePermissions),
+            Err(error) => Err(TrialError::Queues(error)),
         }
     }
 }

@@ -1,10 +1,27 @@
 //! The file that gives a node of a local cluster its simulated round trips to other regions.
 
-use std::{fs, net::SocketAddr, path::Path, time::Duration};
+use std::{
+    fs, io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use serde::Deserialize;
+use serde::{Deserialize, de::Error as _};
 use tidegate_core::{ids::RegionName, time::Micros};
 use tidegate_system::clock;
+use toml::de::Error as TomlError;
+
+/// Why the links cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum WanError {
+    /// The file cannot be read.
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, io::Error),
+    /// Its content is invalid.
+    #[error("{0}: {1}")]
+    Invalid(PathBuf, Box<TomlError>),
+}
 
 /// Links to other regions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,26 +58,24 @@ struct RawLink {
 
 impl WanLinks {
     /// Reads the file. The error names it, and says what is wrong.
-    pub fn load(path: &Path) -> Result<Self, String> {
-        let name = path.display();
-        let text =
-            fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
-        Self::parse(&text).map_err(|message| format!("{name}: {message}"))
+    pub fn load(path: &Path) -> Result<Self, WanError> {
+        let text = fs::read_to_string(path).map_err(|error| WanError::Read(path.into(), error))?;
+        Self::parse(&text).map_err(|error| WanError::Invalid(path.into(), error.into()))
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
-        let raw: RawWan = toml::from_str(text).map_err(|e| e.to_string())?;
+    fn parse(text: &str) -> Result<Self, TomlError> {
+        let raw: RawWan = toml::from_str(text)?;
         let links = raw.link.into_iter().map(RawLink::read).collect::<Result<_, _>>()?;
         Ok(Self { links })
     }
 }
 
 impl RawLink {
-    fn read(self) -> Result<WanLink, String> {
-        let region = RegionName::new(&self.region).map_err(|e| e.to_string())?;
+    fn read(self) -> Result<WanLink, TomlError> {
+        let region = RegionName::new(&self.region).map_err(TomlError::custom)?;
         let round_trip = self.round_trip.map(|text| {
-            let span: Micros = text.parse().map_err(|e| format!("round_trip `{text}`: {e}"))?;
-            Ok::<_, String>(clock::duration(span))
+            let invalid = |error| TomlError::custom(format!("round_trip `{text}`: {error}"));
+            text.parse::<Micros>().map(clock::duration).map_err(invalid)
         });
         Ok(WanLink { region, addresses: self.addresses, round_trip: round_trip.transpose()? })
     }
@@ -84,9 +99,9 @@ mod tests {
     #[test]
     fn what_is_wrong_is_reported() {
         let link = "[[link]]\nregion = \"u s\"\naddresses = []\n";
-        assert!(WanLinks::parse(link).expect_err("a bad name").contains("u s"));
+        assert!(WanLinks::parse(link).expect_err("a bad name").message().contains("u s"));
         let link = "[[link]]\nregion = \"us\"\naddresses = []\nround_trip = \"80\"\n";
-        assert!(WanLinks::parse(link).expect_err("no unit").contains("round_trip"));
+        assert!(WanLinks::parse(link).expect_err("no unit").message().contains("round_trip"));
         assert!(WanLinks::parse("[[link]]\nregio = \"us\"\n").is_err());
     }
 }

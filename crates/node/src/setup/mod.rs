@@ -12,11 +12,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use tidegate_core::{
-    escrow::RegionWeights,
     ids::{RegionName, RegionNumber},
     policy::PolicySet,
+    region_weights::RegionWeights,
 };
 use tidegate_limiter::config::{CLUSTER_PORT, NodeAddress};
 use tidegate_store::RedisUrl;
@@ -62,13 +63,11 @@ pub(crate) struct Setup {
     helm: bool,
 }
 
-fn region(text: &str) -> Result<(RegionName, String), String> {
-    let (name, address) = text.split_once('=').ok_or("write it as eu=eu.example.com")?;
-    let name = RegionName::new(name).map_err(|error| error.to_string())?;
+fn region(text: &str) -> anyhow::Result<(RegionName, String)> {
+    let (name, address) = text.split_once('=').context("write it as eu=eu.example.com")?;
+    let name = RegionName::new(name)?;
     if OWN_FILES.contains(&name.as_str()) {
-        return Err(format!(
-            "this command has a file called {name}: choose another name, such as {name}-1"
-        ));
+        bail!("this command has a file called {name}: choose another name, such as {name}-1");
     }
     let address = match address.parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, CLUSTER_PORT).to_string(),
@@ -128,12 +127,11 @@ fn random_secret() -> String {
 /// The URL of a region's Redis. Errors do not repeat it, since it may have a password.
 fn redis_url(template: &str, region: &RegionName) -> Result<String, CliError> {
     let url = template.replace("{region}", region.as_str());
-    let checked = if url.contains(['{', '}']) {
-        Err("only {region} may stand in braces")
-    } else {
-        RedisUrl::parse(&url)
-    };
-    checked.map(|_| url).map_err(|why| CliError::usage(format_args!("--redis: {why}")))
+    if url.contains(['{', '}']) {
+        return Err(CliError::usage("--redis: only {region} may stand in braces"));
+    }
+    RedisUrl::parse(&url).map_err(|error| CliError::usage(format_args!("--redis: {error}")))?;
+    Ok(url)
 }
 
 /// The regions of earlier runs.
@@ -162,31 +160,31 @@ fn read_regions(out: &Path) -> Result<BTreeMap<RegionName, String>, CliError> {
 fn with_new_regions(
     mut all: BTreeMap<RegionName, String>,
     given: &[(RegionName, String)],
-) -> Result<BTreeMap<RegionName, String>, String> {
+) -> anyhow::Result<BTreeMap<RegionName, String>> {
     for (region, address) in given {
         let is_alike = |other: &&RegionName| {
             *other != region && other.as_str().eq_ignore_ascii_case(region.as_str())
         };
         if let Some(other) = all.keys().find(is_alike) {
-            return Err(format!("regions {other} and {region} differ only in case"));
+            bail!("regions {other} and {region} differ only in case");
         }
         if let Some((other, _)) =
             all.iter().find(|(other, known)| *other != region && *known == address)
         {
-            return Err(format!("regions {other} and {region} have the same address, {address}"));
+            bail!("regions {other} and {region} have the same address, {address}");
         }
         if let Some(known) =
             all.insert(region.clone(), address.clone()).filter(|known| known != address)
         {
-            return Err(format!(
+            bail!(
                 "region {region} has the address {known} already. To change it, edit {REGIONS_FILE} and the regions' files"
-            ));
+            );
         }
     }
     let numbers: Vec<_> = all.keys().map(RegionNumber::of).collect();
     RegionWeights::even(&numbers)
         .map(|_| all)
-        .map_err(|error| format!("the list of regions {error}"))
+        .map_err(|error| anyhow!("the list of regions {error}"))
 }
 
 /// The checked text of the policies: those of an earlier run, the given ones, or the example.

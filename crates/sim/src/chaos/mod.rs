@@ -183,8 +183,6 @@ impl ChaosTest {
         command: &str,
     ) -> Result<Case, ChaosError> {
         let mut scenario = variant.scenario.clone();
-        // Timelines are large, and reports only chart the first seed.
-        scenario.has_timeline &= seed == self.seeds.start;
         let description = fault.inject(&mut scenario, seed)?;
 
         let command = format!(
@@ -192,8 +190,9 @@ impl ChaosTest {
             quoted(&variant.name),
             fault.argument()
         );
-        let mut report = catch_panic(|| crate::run(&scenario, seed))
-            .map_err(|message| ChaosError::Panic { message, command: command.clone() })??;
+        let mut report = catch_panic(|| crate::run(&scenario, seed)).map_err(|panic| {
+            ChaosError::Panic { message: panic.to_string(), command: command.clone() }
+        })??;
         fail_unreached_quotas(&mut report);
 
         Ok(Case {

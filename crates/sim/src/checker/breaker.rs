@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 
 use tidegate_core::{
-    breaker::{BreakerSettings, BreakerTransition, CallOutcome, TripReason},
+    store_guard::breaker::{BreakerSettings, BreakerTransition, CallOutcome, TripReason},
     time::Micros,
 };
 

@@ -6,9 +6,9 @@
 use std::fmt::{self, Display};
 
 use tidegate_core::{
-    breaker::{BreakerTransition, CallOutcome},
     invariants::Invariant,
     store::{Counts, EpochTag},
+    store_guard::breaker::{BreakerTransition, CallOutcome},
     time::{ClusterTime, WindowId},
 };
 

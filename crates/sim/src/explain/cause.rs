@@ -124,6 +124,7 @@ impl Cause {
             Reason::Banned => Self::BANNED,
             Reason::StoreUnavailable | Reason::Overload => Self::STORE_UNAVAILABLE,
             Reason::StoreRecovering => Self::STORE_RECOVERING,
+            other => unreachable!("add a cause for {other:?}"),
         };
         (cause, binding)
     }

@@ -9,11 +9,12 @@ use serde::Serialize;
 pub use cause::Cause;
 pub(crate) use recorder::CallerRecorder;
 
-use crate::{
-    ledger::TooManyWindowsError, scenario::Scenario, subjects::Subjects, timeline::FaultBand,
-};
+pub use faults::FaultBand;
+
+use crate::{ledger::TooManyWindowsError, scenario::Scenario, subjects::Subjects};
 
 mod cause;
+mod faults;
 mod recorder;
 mod text;
 

@@ -7,7 +7,7 @@ use tidegate_core::{check::Decision, time::WindowId};
 use super::{
     CallerDecision, Cause, DecisionGroup, Explanation, LimitState, MAX_DECISIONS_PER_CAUSE,
 };
-use crate::{queue::SimTime, scenario::Scenario, timeline::fault_bands};
+use crate::{queue::SimTime, scenario::Scenario};
 
 /// Decisions are grouped by window if the load lasts for at most this many windows.
 const MAX_SEPARATE_WINDOWS: u64 = 5;
@@ -41,7 +41,10 @@ impl<'a> CallerRecorder<'a> {
             totals: BTreeMap::new(),
             groups: BTreeMap::new(),
             counts: BTreeMap::new(),
-            explanation: Explanation { faults: fault_bands(scenario), ..Explanation::default() },
+            explanation: Explanation {
+                faults: super::faults::bands(scenario),
+                ..Explanation::default()
+            },
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::{array, collections::BTreeMap, fmt};
 
+use comfy_table::{Table, presets};
+
 use super::{CallerDecision, Cause, Explanation};
 
 /// The maximum number of rows of decisions. A longer timeline is shown in groups.
@@ -53,26 +55,29 @@ impl Explanation {
 
     fn write_timeline(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.rows();
-        let widths: [usize; COLUMNS.len()] = array::from_fn(|column| {
-            rows.iter().map(|(_, row)| row[column].len()).fold(COLUMNS[column].len(), usize::max)
-        });
-        let align = |cells: &[String]| {
-            let padded = cells.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
-            padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-        };
+        let mut table = Table::new();
+        table.load_style(presets::NOTHING).set_header(COLUMNS);
+        table.add_rows(rows.iter().map(|(_, row)| row));
+        for column in table.column_iter_mut() {
+            column.set_padding((0, 2));
+        }
+        let time_width = usize::from(table.column_max_content_widths()[0]);
+        let mut rendered = table.lines().map(|line| line.trim_end().to_owned());
+        let header = rendered.next().unwrap_or_default();
 
+        // Faults span all columns, so they are merged in after the layout.
         let mut lines = Vec::new();
-        let event = |at_s: f64, text| (at_s, align(&[format!("{at_s:.2}"), text]));
+        let event = |at_s: f64, text| (at_s, format!("{at_s:<time_width$.2}  {text}"));
         for fault in &self.faults {
             lines.push(event(fault.start_s, format!("-- fault: {} --", fault.what)));
             if fault.end_s > fault.start_s {
                 lines.push(event(fault.end_s, format!("-- ended: {} --", fault.what)));
             }
         }
-        lines.extend(rows.iter().map(|(at_s, row)| (*at_s, align(row))));
+        lines.extend(rows.iter().map(|(at_s, _)| *at_s).zip(rendered));
         lines.sort_by(|a, b| a.0.total_cmp(&b.0));
 
-        writeln!(f, "\n{}", align(&COLUMNS.map(String::from)))?;
+        writeln!(f, "\n{header}")?;
         lines.iter().try_for_each(|(_, line)| writeln!(f, "{line}"))
     }
 }

@@ -1,7 +1,7 @@
 //! The report of `chaos`: the worst result of each limit over all faults and seeds.
 
 use super::{
-    Block, Cell, Page, Section, Tone, chart, run,
+    Block, Cell, Page, Section, Tone, run,
     verdict::{self, Measure, distinct, percent},
 };
 use crate::{
@@ -64,10 +64,6 @@ fn label(case: &Case) -> String {
 
 fn details(chaos: &ChaosReport) -> Vec<Section> {
     let first_seed = chaos.cases.iter().filter(|case| case.report.seed == chaos.seeds[0]);
-    let charts = chart::section(&chaos.cases[0].report, |limit| {
-        let cases = first_seed.clone().filter(|case| is_relevant(case, limit));
-        cases.map(|case| (label(case), &case.report)).collect()
-    });
     let baselines = first_seed.filter(|case| case.fault == chaos.cases[0].fault);
     let cost = verdict::cost(baselines.map(|case| (label(case), &case.report)));
 
@@ -76,7 +72,6 @@ fn details(chaos: &ChaosReport) -> Vec<Section> {
         Section::html_only("Results by fault", by_fault(chaos)),
         Section::new("Cost per check", cost),
         Section::html_only("Traffic", vec![run::groups(&chaos.cases[0].report)]),
-        charts,
     ]);
     sections
 }

@@ -37,7 +37,6 @@ fn block(block: &Block) -> String {
             concat(head, |title| format!("<th>{title}</th>")),
             concat(rows, |row| format!("<tr>{}</tr>\n", concat(row, cell))),
         ),
-        Block::Html(markup) => markup.clone(),
     }
 }
 
@@ -59,13 +58,10 @@ fn class(tone: Tone) -> String {
 }
 
 /// Escapes element content. Names can come from access logs, so they are untrusted.
-pub(super) fn escape(text: &str) -> String {
+fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
-pub(super) fn concat<T>(
-    items: impl IntoIterator<Item = T>,
-    render: impl FnMut(T) -> String,
-) -> String {
+fn concat<T>(items: impl IntoIterator<Item = T>, render: impl FnMut(T) -> String) -> String {
     items.into_iter().map(render).collect()
 }

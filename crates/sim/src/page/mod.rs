@@ -5,12 +5,11 @@ use std::fmt;
 use crate::{explain::Explanation, table::table};
 
 mod chaos;
-mod chart;
 mod html;
 mod run;
 mod verdict;
 
-/// A report. It displays as Markdown, and [`Page::to_html`] adds charts and collapses the details.
+/// A report. It displays as Markdown, and [`Page::to_html`] collapses the details.
 #[derive(Debug)]
 pub struct Page {
     title: String,
@@ -38,8 +37,6 @@ enum Block {
     Command(String),
     Preformatted(String),
     Table(Vec<&'static str>, Vec<Vec<Cell>>),
-    /// Markup that is already escaped.
-    Html(String),
 }
 
 #[derive(Debug, Default)]
@@ -119,7 +116,6 @@ impl fmt::Display for Block {
             Self::Table(head, rows) => {
                 table(f, head, rows.iter().map(|row| row.iter().map(Cell::to_string).collect()))
             }
-            Self::Html(_) => Ok(()),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{
-    Block, Page, Section, Tone, chart,
+    Block, Page, Section, Tone,
     verdict::{self, Measure, percent},
 };
 use crate::report::RunReport;
@@ -34,7 +34,6 @@ impl Page {
         let details = vec![
             Section::new("Requests", vec![regions(report), groups(report)]),
             Section::new("Accuracy", vec![accuracy(report), health(report)]),
-            chart::section(report, |_| run.to_vec()),
             Section::new("Cost per check", verdict::cost(run.into_iter())),
         ];
         Self {

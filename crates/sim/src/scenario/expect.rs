@@ -18,21 +18,33 @@ pub struct Expectations {
     pub bytes_per_admitted: Option<u64>,
 }
 
+/// A threshold could not be parsed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ExpectationError {
+    #[error(
+        "unknown expectation `{0}`; use over_admission, wrongful_denials, lost or bytes_per_admitted"
+    )]
+    UnknownKey(String),
+    #[error("\"{0}\" is not a whole number")]
+    InvalidCount(String),
+    #[error("\"{0}\" is not a percentage such as \"0.5%\"")]
+    InvalidPercentage(String),
+}
+
 impl Expectations {
     /// Sets one threshold from text such as `over_admission=5%`. Fails on an unknown key or an invalid value.
-    pub fn set(&mut self, assignment: &str) -> Result<(), String> {
+    pub fn set(&mut self, assignment: &str) -> Result<(), ExpectationError> {
         let (key, value) = assignment.split_once('=').unwrap_or((assignment, ""));
         let value = value.trim();
-        let count = || value.parse().map_err(|_| format!("\"{value}\" is not a whole number"));
+        let count = || value.parse().map_err(|_| ExpectationError::InvalidCount(value.into()));
         match key.trim() {
             "over_admission" => self.over_admission = Some(parse_percentage(value)?),
             "wrongful_denials" => self.wrongful_denials = Some(parse_percentage(value)?),
             "lost" => self.lost = Some(count()?),
             "bytes_per_admitted" => self.bytes_per_admitted = Some(count()?),
             _ => {
-                return Err(format!(
-                    "unknown expectation `{key}`; use over_admission, wrongful_denials, lost or bytes_per_admitted"
-                ));
+                return Err(ExpectationError::UnknownKey(key.into()));
             }
         }
         Ok(())
@@ -43,9 +55,9 @@ fn percentage<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>,
     parse_percentage(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
-fn parse_percentage(text: &str) -> Result<f64, String> {
+fn parse_percentage(text: &str) -> Result<f64, ExpectationError> {
     text.strip_suffix('%')
         .and_then(|number| number.trim().parse::<f64>().ok())
         .filter(|number| number.is_finite() && *number >= 0.0)
-        .ok_or_else(|| format!("\"{text}\" is not a percentage such as \"0.5%\""))
+        .ok_or_else(|| ExpectationError::InvalidPercentage(text.into()))
 }

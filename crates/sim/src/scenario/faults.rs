@@ -1,7 +1,7 @@
 //! The faults of a scenario, and when they end.
 
 use serde::Deserialize;
-use tidegate_core::{escrow::RegionWeights, ids::RegionNumber, time::Micros};
+use tidegate_core::{ids::RegionNumber, region_weights::RegionWeights, time::Micros};
 
 use crate::{queue::SimTime, topology::Topology};
 

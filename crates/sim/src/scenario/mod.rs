@@ -1,14 +1,14 @@
 //! A scenario: limits, traffic, topology, faults and duration of a run.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use serde::Deserialize;
 use tidegate_core::{
-    breaker::BreakerSettings,
     policy::PolicySet,
+    store_guard::breaker::BreakerSettings,
     time::{ClusterTime, Micros},
 };
 
@@ -19,7 +19,7 @@ pub use faults::{
 
 pub(crate) use build::coverage::check_loads;
 pub use credits::ScenarioCredit;
-pub use expect::Expectations;
+pub use expect::{ExpectationError, Expectations};
 pub use policies::read_policies;
 pub(crate) use policies::{parse_policies, policy_text};
 pub use reloads::Reload;
@@ -228,8 +228,6 @@ pub struct Scenario {
     pub schedule: RunSchedule,
     /// Thresholds that a run must keep.
     pub expect: Expectations,
-    /// Whether a run records its timeline, which takes time and memory.
-    pub has_timeline: bool,
     /// Whether a run records every answer.
     pub has_answers: bool,
 }
@@ -269,10 +267,13 @@ pub fn read(path: &Path) -> Result<String, ScenarioError> {
     read_at_most(path, FILE_BYTES_MAX).map_err(|why| error_at(&path.display().to_string(), &why))
 }
 
-fn read_at_most(path: &Path, most: u64) -> Result<String, String> {
-    let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
+fn read_at_most(path: &Path, most: u64) -> io::Result<String> {
+    let length = fs::metadata(path)?.len();
     if length > most {
-        return Err(format!("{length} bytes; at most {most} are read"));
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("{length} bytes; at most {most} are read"),
+        ));
     }
-    fs::read_to_string(path).map_err(|error| error.to_string())
+    fs::read_to_string(path)
 }

@@ -9,7 +9,7 @@ use toml::{Table, Value};
 use super::{Scenario, ScenarioError, build, file, parse_policies, policy_text};
 
 /// An error with one mistake.
-pub fn error_at(location: &str, mistake: &str) -> ScenarioError {
+pub fn error_at(location: &str, mistake: &(impl std::fmt::Display + ?Sized)) -> ScenarioError {
     ScenarioError(vec![format!("{location}: {mistake}")])
 }
 

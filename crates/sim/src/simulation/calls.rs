@@ -137,7 +137,7 @@ impl Simulation<'_> {
         if let Some(named) = self.calls.get_mut(call) {
             named.events -= 1;
             if named.events == 0 {
-                self.calls.remove(call);
+                self.calls.try_remove(call);
             }
         }
     }

@@ -122,7 +122,7 @@ impl Simulation<'_> {
     }
 
     pub(super) fn deliver(&mut self, now: SimTime, frame: usize) {
-        let Some(flight) = self.flights.remove(frame) else { return };
+        let Some(flight) = self.flights.try_remove(frame) else { return };
         self.trace_event(5, flight.from as u64, flight.to as u64);
         let link = self.network.link(flight.link);
         if !link.up || link.epoch != flight.epoch {

@@ -138,7 +138,7 @@ impl Simulation<'_> {
                 let key = self.subjects.all[subject].limits[at].key_in(region);
                 let window_id = self.subjects.keys[key].window.id_at(true_time);
                 self.ledger.record_admission(key, window_id, cost);
-                self.chart_charge(now, region, &Charge { key, window_id, cost });
+                self.explain_charge(&Charge { key, window_id, cost });
             }
             if measured {
                 self.ledger.record_passed(region);

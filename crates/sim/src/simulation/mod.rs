@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use slab::Slab;
 use tidegate_core::{
-    breaker::TripReason,
     check::{CheckTicket, Decision, Waiter},
     engine::StoreResult,
     ids::{Boot, HoldId, NodeId, RegionNumber, Session},
     policy::PolicySet,
     store::{Counts, EpochTag, StoreCommand},
+    store_guard::breaker::TripReason,
     time::{Micros, StoreTime, WindowId},
 };
 
@@ -22,7 +23,6 @@ use crate::{
     network::SimNetwork,
     node::SimNode,
     outcomes::CallerOutcomes,
-    pool::EntryPool,
     queue::{EventQueue, SimTime},
     rare::RareState,
     report::{Answer, RegionReport, RunReport},
@@ -30,7 +30,6 @@ use crate::{
     scenario::{ClockFault, Reload, Scenario},
     store::SimStore,
     subjects::Subjects,
-    timeline::TimelineRecorder,
     trace::TraceHash,
     workload::ArrivalSource,
 };
@@ -214,12 +213,11 @@ pub struct Simulation<'a> {
     central: CentralLimiter,
     ledger: AdmissionLedger,
     outcomes: CallerOutcomes,
-    timeline: Option<TimelineRecorder>,
     explained: Option<CallerRecorder<'a>>,
     panel: Checkers,
-    calls: EntryPool<CallInFlight>,
-    flights: EntryPool<FrameInFlight>,
-    refunds: EntryPool<Refund>,
+    calls: Slab<CallInFlight>,
+    flights: Slab<FrameInFlight>,
+    refunds: Slab<Refund>,
     /// Draws which requests are refunded, and when.
     refunding: RandomStream,
     refunded: u64,
@@ -233,10 +231,10 @@ pub struct Simulation<'a> {
     local_answers: BTreeSet<(u32, usize)>,
     /// Draws which requests reserve their cost, and how they are settled.
     reserving: RandomStream,
-    settlements: EntryPool<ClientSettlement>,
+    settlements: Slab<ClientSettlement>,
     /// Reservations in stores.
     holds: BTreeMap<HoldId, OpenHold>,
-    waiters: EntryPool<Waiter>,
+    waiters: Slab<Waiter>,
     answers: Vec<Answer>,
     clients: SimClients,
     streams: SimStreams,
@@ -301,12 +299,11 @@ impl<'a> Simulation<'a> {
             central: CentralLimiter::new(&subjects),
             ledger,
             outcomes: CallerOutcomes::new(&subjects, schedule),
-            timeline: scenario.has_timeline.then(|| TimelineRecorder::new(scenario)),
             explained: None,
             panel: Checkers::new(book),
-            calls: EntryPool::default(),
-            flights: EntryPool::default(),
-            refunds: EntryPool::default(),
+            calls: Slab::default(),
+            flights: Slab::default(),
+            refunds: Slab::default(),
             refunding: RandomStream::new(seed, "refunds", 0),
             refunded: 0,
             refunds_lost: 0,
@@ -314,9 +311,9 @@ impl<'a> Simulation<'a> {
             idempotency_keys: 0,
             local_answers: BTreeSet::new(),
             reserving: RandomStream::new(seed, "reservations", 0),
-            settlements: EntryPool::default(),
+            settlements: Slab::default(),
             holds: BTreeMap::new(),
-            waiters: EntryPool::default(),
+            waiters: Slab::default(),
             answers: Vec::new(),
             clients: SimClients::new(seed),
             streams: SimStreams::default(),

@@ -1,4 +1,4 @@
-//! Counts rare states and store calls, and passes decisions and charges to the charts and the explained caller.
+//! Counts rare states and store calls, and passes decisions and charges to the explained caller.
 
 use tidegate_core::{
     check::{Decision, Reason},
@@ -47,22 +47,18 @@ impl Simulation<'_> {
         }
     }
 
-    pub(super) fn chart_charge(&mut self, now: SimTime, region: usize, charge: &Charge) {
-        self.chart_units(now, region, charge, charge.cost as f64);
+    pub(super) fn explain_charge(&mut self, charge: &Charge) {
+        self.add_to_true_total(charge, charge.cost as f64);
     }
 
-    /// Takes a refund off the region of the node whose life this is.
-    pub(super) fn chart_refund(&mut self, now: SimTime, life: usize, refund: &Charge) {
-        let region = self.panel.book.lives[life].region;
-        self.chart_units(now, region, refund, -(refund.cost as f64));
+    pub(super) fn explain_refund(&mut self, refund: &Charge) {
+        self.add_to_true_total(refund, -(refund.cost as f64));
     }
 
-    fn chart_units(&mut self, now: SimTime, region: usize, charge: &Charge, units: f64) {
+    fn add_to_true_total(&mut self, charge: &Charge, units: f64) {
         if let Some(recorder) = &mut self.explained {
             let total = recorder.totals.entry((charge.key, charge.window_id)).or_default();
             *total = (*total + units).max(0.0);
         }
-        let Some(timeline) = &mut self.timeline else { return };
-        timeline.record(now, Some(region), charge.key, units);
     }
 }

@@ -43,15 +43,12 @@ impl Simulation<'_> {
     }
 
     pub(super) fn refund(&mut self, now: SimTime, refund: usize) {
-        let Some(Refund { by, subject, charges }) = self.refunds.remove(refund) else { return };
+        let Some(Refund { by, subject, charges }) = self.refunds.try_remove(refund) else { return };
         let Some((node, life)) = by else {
             let true_time = self.scenario.schedule.cluster_time(now);
             for charge in &charges {
                 self.central.refund(&self.subjects, true_time, charge);
                 self.ledger.record_central_refund(charge.key, charge.window_id, charge.cost);
-                if let Some(timeline) = &mut self.timeline {
-                    timeline.record(now, None, charge.key, -(charge.cost as f64));
-                }
             }
             return;
         };
@@ -107,15 +104,15 @@ impl Simulation<'_> {
         }
         let counted = refunds.iter().filter(|one| one.uncounted < one.refund.cost).count();
         self.trace_event(22, node as u64, counted as u64);
-        self.record_refunds(now, life, &refunds);
+        self.record_refunds(now, &refunds);
     }
 
     /// Records refunds in the ledger, and shows them to the checkers.
-    pub(super) fn record_refunds(&mut self, now: SimTime, life: usize, refunds: &[RefundedKey]) {
+    pub(super) fn record_refunds(&mut self, now: SimTime, refunds: &[RefundedKey]) {
         let true_time = self.scenario.schedule.cluster_time(now);
         for RefundedKey { refund, .. } in refunds {
             self.ledger.take_back(&self.subjects.keys[refund.key], true_time, refund);
-            self.chart_refund(now, life, refund);
+            self.explain_refund(refund);
         }
         self.show_refunds(now, refunds);
     }

@@ -1,8 +1,8 @@
 //! Sums up a run that has ended, and compares it with the scenario's expectations.
 
 use tidegate_core::{
-    breaker::TripReason,
     policy::{Limit, Policy, Scope},
+    store_guard::breaker::TripReason,
     time::Micros,
 };
 
@@ -31,7 +31,7 @@ impl Simulation<'_> {
             let found = checker.violations();
             CheckerReport { name, violations: found.count, messages: found.messages.clone() }
         });
-        let (timeline, answers) = (self.timeline.take(), std::mem::take(&mut self.answers));
+        let answers = std::mem::take(&mut self.answers);
         let Self { scenario, subjects, ledger, panel, .. } = &*self;
         let keys = &subjects.keys;
         let mut limits = Vec::new();
@@ -66,7 +66,6 @@ impl Simulation<'_> {
             over,
             under,
             wrongful_denials_pct,
-            timeline: timeline.map(|timeline| timeline.finish(scenario, subjects)),
             expect: scenario.expect,
             groups,
             missed: Vec::new(),

@@ -66,15 +66,12 @@ impl Simulation<'_> {
             if idempotency_key == 0 { self.draw_reservation(now, subject, cost) } else { None };
         let refund_after = reserve.map_or(refunded, |plan| plan.lasts().0 as u32);
         let refunded = if reserve.is_some() { 0 } else { refunded };
-        let Self { central, subjects, ledger, timeline, .. } = self;
+        let Self { central, subjects, ledger, .. } = self;
         let measured = ledger.record_request(region, now);
         let mut charged = Vec::new();
         let held = reserve.map(ReservationPlan::lasts);
         let record = |key, window_id, cost| {
             ledger.record_central_admission(key, window_id, cost);
-            if let Some(timeline) = timeline {
-                timeline.record(now, None, key, cost as f64);
-            }
             let cost = reserve
                 .map_or(cost, |plan| plan.refund(cost, subjects.charges_amount(arrival, key)));
             if refund_after > 0 && cost > 0 && subjects.keys[key].has_counts() {
@@ -272,7 +269,7 @@ impl Simulation<'_> {
             let held = spec.reserve.map(ReservationPlan::lasts);
             for charge in &charges {
                 self.ledger.record_charge(&self.subjects.keys[charge.key], true_time, charge, held);
-                self.chart_charge(now, region, charge);
+                self.explain_charge(charge);
             }
             self.record_decision(now, Arrival { region, subject, cost: spec.cost() }, decision);
             if !decision.allowed && decision.reason != Some(Reason::Banned) {

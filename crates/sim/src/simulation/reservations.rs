@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     check::Reservation,
-    engine::{UpdateAnswer, UpdateError, UpdateStep},
+    engine::{Settlement, UpdateError, UpdateStep},
     ids::HoldId,
     store::{Amounts, HoldTerms, OnExpiry},
     time::Micros,
@@ -98,24 +98,18 @@ impl Simulation<'_> {
 
     /// A store refunds what a hold still has. The node that made it reads the record later.
     pub(super) fn expire_hold(&mut self, now: SimTime, id: HoldId) {
-        let Some(OpenHold { life, charges }) = self.holds.remove(&id) else { return };
+        let Some(OpenHold { charges, .. }) = self.holds.remove(&id) else { return };
         let refunds: Vec<_> =
             charges.iter().map(|&refund| RefundedKey { refund, uncounted: refund.cost }).collect();
-        self.record_hold_refunds(now, life, id, &refunds);
+        self.record_hold_refunds(now, id, &refunds);
     }
 
     /// Records the refunds of a hold. Those of a lease take back no admission.
-    fn record_hold_refunds(
-        &mut self,
-        now: SimTime,
-        life: usize,
-        id: HoldId,
-        refunds: &[RefundedKey],
-    ) {
+    fn record_hold_refunds(&mut self, now: SimTime, id: HoldId, refunds: &[RefundedKey]) {
         if self.clients.is_lease(id) {
             self.show_refunds(now, refunds);
         } else {
-            self.record_refunds(now, life, refunds);
+            self.record_refunds(now, refunds);
         }
     }
 
@@ -163,7 +157,7 @@ impl Simulation<'_> {
 
     /// Settles a reservation through the node that made it. If that has stopped, the reservation expires.
     pub(super) fn settle(&mut self, now: SimTime, settlement: usize) {
-        let Some(settlement) = self.settlements.remove(settlement) else { return };
+        let Some(settlement) = self.settlements.try_remove(settlement) else { return };
         let ClientSettlement { by: (node, life), reservation, actual } = settlement;
         let Some(here) = self.nodes[node].serving(life) else { return };
         let (id, mono) = (reservation.id, here.mono(now));
@@ -203,7 +197,7 @@ impl Simulation<'_> {
                 charge.cost -= refunded.map_or(0, |refund| refund.uncounted.min(charge.cost));
             }
         }
-        self.record_hold_refunds(now, life, id, &refunds);
+        self.record_hold_refunds(now, id, &refunds);
         self.schedule_wake(now, node);
     }
 
@@ -213,7 +207,7 @@ impl Simulation<'_> {
         now: SimTime,
         node: usize,
         mut step: UpdateStep,
-    ) -> Option<Result<Box<UpdateAnswer>, UpdateError>> {
+    ) -> Option<Result<Box<Settlement>, UpdateError>> {
         loop {
             let (command, ticket) = match step {
                 UpdateStep::Send(command, ticket) => (command, ticket),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use slab::Slab;
 use tidegate_core::{
     check::{CheckOptions, CheckSubject, Decision, Reservation, ReservationTerms},
     engine::{CheckPlan, Completion, UpdateError, UpdateStep},
@@ -14,7 +15,6 @@ use tidegate_core::{
 use super::{SimEvent, Simulation, requests::KEYS_REMEMBERED};
 use crate::{
     checker::{Charge, Observation},
-    pool::EntryPool,
     queue::SimTime,
     store::ServerChoice,
     subjects::SECRET,
@@ -43,7 +43,7 @@ struct OpenStream {
 /// The streams of a run.
 #[derive(Default)]
 pub(super) struct SimStreams {
-    open: EntryPool<OpenStream>,
+    open: Slab<OpenStream>,
     started: u64,
     /// By key: the use of all its streams, with the window of the first.
     totals: BTreeMap<usize, (Key, Charge)>,
@@ -63,14 +63,11 @@ impl Simulation<'_> {
         }
         self.counts[region].offered += 1;
         let true_time = self.scenario.schedule.cluster_time(now);
-        let Self { central, subjects, ledger, timeline, .. } = self;
+        let Self { central, subjects, ledger, .. } = self;
         let is_measured = ledger.record_request(region, now);
         let is_central_admitted =
             central.offer(subjects, arrival, true_time, None, |key, window_id, cost| {
                 ledger.record_central_admission(key, window_id, cost);
-                if let Some(timeline) = timeline {
-                    timeline.record(now, None, key, cost as f64);
-                }
             });
         self.outcomes.record_request(subject, now, is_central_admitted);
         let node = self.draw_running_node(now, region);
@@ -96,7 +93,7 @@ impl Simulation<'_> {
             }
         }
         for charge in &charges {
-            self.chart_charge(now, region, charge);
+            self.explain_charge(charge);
         }
         self.record_decision(now, arrival, &decision);
         if is_measured {
@@ -179,7 +176,7 @@ impl Simulation<'_> {
 
     /// Has a gateway send what a stream has used so far.
     pub(super) fn update_stream(&mut self, now: SimTime, stream: usize) {
-        let Some(mut open) = self.streams.open.remove(stream) else { return };
+        let Some(mut open) = self.streams.open.try_remove(stream) else { return };
         let StreamSettings { lasts, update_every, .. } = open.settings;
         let age = now.since(open.began).min(lasts);
         let used = open.arrival.cost * age.0 / lasts.0;

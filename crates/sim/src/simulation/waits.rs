@@ -21,16 +21,17 @@ impl Simulation<'_> {
         }
         let Some(life) = &mut self.nodes[request.node].life else { return false };
         let mono = life.mono(now);
-        let next = match request.spec.waiter.and_then(|index| self.waiters.remove(index as usize)) {
-            None => life.waiting.enter(decision, mono, WAIT_MAX),
-            Some(waiter) => {
-                let Some(pause) = waiter.pause(decision, mono) else {
-                    life.waiting.leave(waiter);
-                    return false;
-                };
-                Some((waiter, pause))
-            }
-        };
+        let next =
+            match request.spec.waiter.and_then(|index| self.waiters.try_remove(index as usize)) {
+                None => life.waiting.enter(decision, mono, WAIT_MAX),
+                Some(waiter) => {
+                    let Some(pause) = waiter.pause(decision, mono) else {
+                        life.waiting.leave(waiter);
+                        return false;
+                    };
+                    Some((waiter, pause))
+                }
+            };
         let Some((waiter, pause)) = next else { return false };
         // Counts cannot converge while requests go on.
         let at = now + pause.max(Micros(1));

@@ -12,7 +12,7 @@ use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
 use tidegate_core::policy::{IPV6_PREFIX, counted_address, parse_address};
 
 use super::{
-    RecordedRequest, Recording,
+    RecordedRequest, Recording, RecordingError,
     recording::{RecordingReader, cost},
 };
 
@@ -39,26 +39,26 @@ pub struct AccessLog {
 
 impl AccessLog {
     /// Reads the files, which are relative to `folder`. The recording begins with the first request of any of them.
-    pub fn read(&self, folder: &Path, regions: &[&str]) -> Result<Recording, String> {
-        let format: LogFormat = self.format.parse().map_err(|why| format!("`format`: {why}"))?;
+    pub fn read(&self, folder: &Path, regions: &[&str]) -> Result<Recording, RecordingError> {
+        let format: LogFormat = self.format.parse().map_err(RecordingError::Format)?;
         let files: Vec<(Option<&str>, &String)> = match (&self.file, &self.region) {
             (Some(file), Some(_)) if self.files.is_empty() => vec![(None, file)],
             (None, None) if !self.files.is_empty() => {
                 self.files.iter().map(|(region, file)| (Some(region.as_str()), file)).collect()
             }
-            _ => return Err(
-                "give `files` with one file for each region, such as { eu = \"eu.log\" }, or `file` and the column `region`".into(),
-            ),
+            _ => return Err(RecordingError::AmbiguousFiles),
         };
         let mut reader = RecordingReader::new(regions);
         let time_column = self.time.as_deref().unwrap_or(format.time_column());
         for (region, file) in files {
             let path = folder.join(file);
-            let in_file = |why: String| format!("{}: {why}", path.display());
+            let in_file =
+                |error| RecordingError::InFile { path: path.clone(), error: Box::new(error) };
             let mut tally = LineTally::default();
-            let take = |number: usize, text: &str| -> Result<(), String> {
+            let take = |number: usize, text: &str| -> Result<(), RecordingError> {
                 let found = format
                     .read(text)
+                    .map_err(RecordingError::Log)
                     .and_then(|line| self.request(&mut reader, &line, time_column, region));
                 if let Ok(Some(request)) = &found {
                     reader.push(*request)?;
@@ -67,12 +67,15 @@ impl AccessLog {
                 Ok(())
             };
             read_lines(&path, take).map_err(in_file)?;
-            let warning = tally.warning().map_err(in_file)?;
-            reader.recording.warnings.extend(warning.map(in_file));
+            let warning = tally.warning().map_err(|error| in_file(error.into()))?;
+            reader
+                .recording
+                .warnings
+                .extend(warning.map(|text| format!("{}: {text}", path.display())));
         }
         let mut recording = reader.recording;
         if recording.requests.is_empty() {
-            return Err("there is no request in it".into());
+            return Err(RecordingError::Empty);
         }
         put_in_order(&mut recording.requests);
         Ok(recording)
@@ -85,7 +88,7 @@ impl AccessLog {
         line: &LogLine<'_>,
         time_column: &str,
         region_of_file: Option<&str>,
-    ) -> Result<Option<RecordedRequest>, String> {
+    ) -> Result<Option<RecordedRequest>, RecordingError> {
         let column =
             |name: &Option<String>| name.as_ref().map(|name| line.column(name)).transpose();
         let at = unix_micros(&line.column(time_column)?)?;
@@ -120,23 +123,24 @@ fn caller_name(text: &str) -> String {
 /// Passes every line of a file that is not empty to `take`, with its number.
 fn read_lines(
     path: &Path,
-    mut take: impl FnMut(usize, &str) -> Result<(), String>,
-) -> Result<(), String> {
-    let mut file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
+    mut take: impl FnMut(usize, &str) -> Result<(), RecordingError>,
+) -> Result<(), RecordingError> {
+    let mut file = BufReader::new(File::open(path)?);
     let (mut bytes, mut number) = (Vec::new(), 0);
     loop {
         bytes.clear();
         let read = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes);
-        if read.map_err(|error| error.to_string())? == 0 {
+        if read? == 0 {
             return Ok(());
         }
         number += 1;
         if number > LINES_MAX {
-            return Err(format!("more than {LINES_MAX} lines; take a part of it"));
+            return Err(RecordingError::TooManyLines(LINES_MAX));
         }
         let line = String::from_utf8_lossy(&bytes);
         if !line.trim().is_empty() {
-            take(number, line.trim_end()).map_err(|why| format!("line {number}: {why}"))?;
+            take(number, line.trim_end())
+                .map_err(|why| RecordingError::AtLine { number, error: Box::new(why) })?;
         }
     }
 }

@@ -14,7 +14,7 @@ pub use load::{
     LeasingClients, LoadCallers, LoadCosts, RandomTraffic, RequestSource, ScenarioLoad,
     StreamSettings,
 };
-pub use recording::{BYTES_MAX, RecordedRequest, Recording};
+pub use recording::{BYTES_MAX, RecordedRequest, Recording, RecordingError};
 pub use shape::TrafficShape;
 
 use crate::{queue::SimTime, rng::RandomStream};

@@ -5,7 +5,9 @@
 //! commas, and there are no quotes, so no field contains a comma. Empty lines and lines that begin with `#` are
 //! ignored. All of it is kept in memory, within bounds.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
+
+use tidegate_access_log::LogError;
 
 use super::{Arrival, COST_MAX, ScenarioLoad};
 
@@ -19,6 +21,53 @@ const CALLER_BYTES_MAX: usize = 512;
 const MISTAKES_SHOWN_MAX: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
 const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;
+const HEADER_HINT: &str = "the first line names the columns, such as time,region,caller,cost";
+
+/// A CSV trace or an access log could not be read.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum RecordingError {
+    #[error("no column is called `{0}`: {HEADER_HINT}")]
+    UnknownColumn(String),
+    #[error("`{0}` is listed twice: {HEADER_HINT}")]
+    DuplicateColumn(String),
+    #[error("there is no `{0}`: {HEADER_HINT}")]
+    MissingColumn(String),
+    #[error("{found} fields; the first line names {expected}")]
+    FieldCount { found: usize, expected: usize },
+    #[error("{0}: quotes are not supported; write the bare value")]
+    Quoted(String),
+    #[error("time {time} is before {last}, which is on an earlier line")]
+    OutOfOrder { time: String, last: f64 },
+    #[error("no region is called `{name}`; there are {known}")]
+    UnknownRegion { name: String, known: String },
+    #[error("more than {REQUESTS_MAX} requests, which is the most that a trace may have")]
+    TooManyRequests,
+    #[error("a caller of {0} bytes; must be 1 to {CALLER_BYTES_MAX}")]
+    CallerLength(usize),
+    #[error("time `{0}`; write seconds since the load began, such as 12.0153")]
+    InvalidTime(String),
+    #[error("cost `{0}`; must be 1 to {COST_MAX}")]
+    InvalidCost(String),
+    #[error("`format`: {0}")]
+    Format(LogError),
+    #[error(
+        "give `files` with one file for each region, such as {{ eu = \"eu.log\" }}, or `file` and the column `region`"
+    )]
+    AmbiguousFiles,
+    #[error("there is no request in it")]
+    Empty,
+    #[error("more than {0} lines; take a part of it")]
+    TooManyLines(usize),
+    #[error("line {number}: {error}")]
+    AtLine { number: usize, error: Box<Self> },
+    #[error("{path}: {error}")]
+    InFile { path: PathBuf, error: Box<Self> },
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// One recorded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,22 +103,21 @@ struct Columns {
 }
 
 impl Columns {
-    fn read(line: &str) -> Result<Self, String> {
-        let wanted = "the first line names the columns, such as time,region,caller,cost";
+    fn read(line: &str) -> Result<Self, RecordingError> {
         let names: Vec<&str> = line.split(',').map(str::trim).collect();
         let mut found: BTreeMap<&str, usize> = BTreeMap::new();
         for (at, name) in names.iter().enumerate() {
             let name = match *name {
                 "key" => "caller",
                 known @ ("time" | "region" | "caller" | "cost") => known,
-                other => return Err(format!("no column is called `{other}`: {wanted}")),
+                other => return Err(RecordingError::UnknownColumn(other.into())),
             };
             if found.insert(name, at).is_some() {
-                return Err(format!("`{name}` is listed twice: {wanted}"));
+                return Err(RecordingError::DuplicateColumn(name.into()));
             }
         }
         let column = |name: &str| {
-            found.get(name).copied().ok_or_else(|| format!("there is no `{name}`: {wanted}"))
+            found.get(name).copied().ok_or_else(|| RecordingError::MissingColumn(name.into()))
         };
         let (time, region) = (column("time")?, column("region")?);
         let (caller, cost) = (found.get("caller").copied(), found.get("cost").copied());
@@ -89,22 +137,21 @@ impl<'a> RecordingReader<'a> {
         Self { regions, recording: Recording::default(), callers: BTreeMap::new() }
     }
 
-    fn take(&mut self, columns: &Columns, line: &str) -> Result<(), String> {
+    fn take(&mut self, columns: &Columns, line: &str) -> Result<(), RecordingError> {
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
         if fields.len() != columns.count {
-            let (n, wanted) = (fields.len(), columns.count);
-            return Err(format!("{n} fields; the first line names {wanted}"));
+            return Err(RecordingError::FieldCount {
+                found: fields.len(),
+                expected: columns.count,
+            });
         }
         if let Some(quoted) = fields.iter().find(|field| field.contains('"')) {
-            return Err(format!("{quoted}: quotes are not supported; write the bare value"));
+            return Err(RecordingError::Quoted((*quoted).into()));
         }
         let at = microseconds(fields[columns.time])?;
         if let Some(last) = self.recording.requests.last().filter(|last| last.at > at) {
             let last = last.at as f64 / 1e6;
-            return Err(format!(
-                "time {} is before {last}, which is on an earlier line",
-                fields[columns.time]
-            ));
+            return Err(RecordingError::OutOfOrder { time: fields[columns.time].into(), last });
         }
         let region = self.region(fields[columns.region])?;
         let caller = columns.caller.map_or(Ok(0), |at| self.caller(fields[at]))?;
@@ -112,30 +159,28 @@ impl<'a> RecordingReader<'a> {
         self.push(RecordedRequest { at, region, caller, cost })
     }
 
-    pub(super) fn region(&self, name: &str) -> Result<u32, String> {
+    pub(super) fn region(&self, name: &str) -> Result<u32, RecordingError> {
         let index = self.regions.iter().position(|region| *region == name);
-        index.map(|index| index as u32).ok_or_else(|| {
-            format!("no region is called `{name}`; there are {}", self.regions.join(", "))
+        index.map(|index| index as u32).ok_or_else(|| RecordingError::UnknownRegion {
+            name: name.into(),
+            known: self.regions.join(", "),
         })
     }
 
-    pub(super) fn push(&mut self, request: RecordedRequest) -> Result<(), String> {
+    pub(super) fn push(&mut self, request: RecordedRequest) -> Result<(), RecordingError> {
         if self.recording.requests.len() == REQUESTS_MAX {
-            return Err(format!(
-                "more than {REQUESTS_MAX} requests, which is the most that a trace may have"
-            ));
+            return Err(RecordingError::TooManyRequests);
         }
         self.recording.requests.push(request);
         Ok(())
     }
 
-    pub(super) fn caller(&mut self, name: &str) -> Result<u32, String> {
+    pub(super) fn caller(&mut self, name: &str) -> Result<u32, RecordingError> {
         if let Some(index) = self.callers.get(name) {
             return Ok(*index);
         }
         if name.is_empty() || name.len() > CALLER_BYTES_MAX {
-            let length = name.len();
-            return Err(format!("a caller of {length} bytes; must be 1 to {CALLER_BYTES_MAX}"));
+            return Err(RecordingError::CallerLength(name.len()));
         }
         let index = self.recording.callers.len() as u32;
         self.recording.callers.push(name.to_owned());
@@ -144,16 +189,16 @@ impl<'a> RecordingReader<'a> {
     }
 }
 
-fn microseconds(field: &str) -> Result<u64, String> {
-    let wrong = || format!("time `{field}`; write seconds since the load began, such as 12.0153");
+fn microseconds(field: &str) -> Result<u64, RecordingError> {
+    let wrong = || RecordingError::InvalidTime(field.into());
     let seconds: f64 = field.parse().map_err(|_| wrong())?;
     let micros = libm::round(seconds * 1e6);
     if (0.0..=TIME_MAX as f64).contains(&micros) { Ok(micros as u64) } else { Err(wrong()) }
 }
 
-pub(super) fn cost(field: &str) -> Result<u64, String> {
+pub(super) fn cost(field: &str) -> Result<u64, RecordingError> {
     let cost = field.parse().ok().filter(|cost| (1..=COST_MAX).contains(cost));
-    cost.ok_or_else(|| format!("cost `{field}`; must be 1 to {COST_MAX}"))
+    cost.ok_or_else(|| RecordingError::InvalidCost(field.into()))
 }
 
 impl Recording {

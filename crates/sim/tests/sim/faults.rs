@@ -141,7 +141,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // The run covers 40 minutes of a day, in which all stores lose their memory. What fits is admitted, at the
         // second attempt at least.
         ("stores-restarted", |r| r.over.worst_pct == 0.0 && r.regions["us-east"].refused > 0),
-        // Both regions spend all that they have: the bugs of `scripts/mutations` would give them more.
+        // Both regions spend all that they have: the bugs of `scripts/internal/mutations` would give them more.
         ("transfers-reported-late", |r| {
             r.regions["us-west"].refused > 1_000 && r.regions["us-east"].refused > 1_000
         }),

@@ -1,4 +1,4 @@
-//! The text and HTML reports, and their chart data.
+//! The text and HTML reports.
 
 use tidegate_sim::{
     chaos::{Case, ChaosReport, Fault},
@@ -6,7 +6,6 @@ use tidegate_sim::{
     report::RunReport,
     run,
     scenario::Scenario,
-    timeline::STEPS,
 };
 
 use crate::scratch::folder;
@@ -34,42 +33,27 @@ limit = [{ name = "unused", quantity = 5, window = "1s" }]
 """
 "#;
 
-fn simulate(has_timeline: bool) -> RunReport {
+fn simulate() -> RunReport {
     let scenario =
         Scenario::parse(SCENARIO, "s.toml", &folder("reports")).expect("a valid scenario");
-    run(&Scenario { has_timeline, ..scenario }, 1).expect("a small run")
-}
-
-#[test]
-fn a_timeline_follows_the_busiest_caller_without_changing_the_run() {
-    let report = simulate(true);
-    assert_eq!(report.trace_hash, simulate(false).trace_hash);
-
-    let timeline = report.timeline.unwrap();
-    let [usage] = &timeline.limits[..] else { panic!("{timeline:?}") };
-    let [eu, us] = &usage.regions[..] else { panic!("{usage:?}") };
-    assert_eq!((timeline.start_s, timeline.duration_s), (2.0, 18.0));
-    assert_eq!(usage.caller, "user=<script>");
-    assert_eq!(usage.central[STEPS - 1], 180.0);
-    assert!((100.0..=180.0).contains(&(eu[STEPS - 1] + us[STEPS - 1])), "{usage:?}");
-    assert_eq!(us[10], us[22], "us admits nothing during its outage");
+    run(&scenario, 1).expect("a small run")
 }
 
 #[test]
 fn html_starts_with_the_verdict_and_escapes_names() {
-    let html = Page::of_run(&simulate(true), "run <script>").to_html();
+    let html = Page::of_run(&simulate(), "run <script>").to_html();
 
     let (verdict, details) = html.split_once("<details>").unwrap();
     for part in ["Incomplete", "over-admission</th><th>wrongful denials", "never charged</td>"] {
         assert!(verdict.contains(part), "{verdict}");
     }
-    assert!(details.contains("<svg") && details.contains("store calls"), "{details}");
+    assert!(details.contains("store calls"), "{details}");
     assert!(!html.contains("<script"), "{html}");
 }
 
 #[test]
 fn the_verdict_shows_the_worst_fault_for_each_measure() {
-    let base = simulate(false);
+    let base = simulate();
     let results =
         [(Fault::None, 1.0, 0.0), (Fault::Partition, 80.0, 2.0), (Fault::Crash, 3.0, 46.0)];
     let cases = results.map(|(fault, over_admission, wrongful_denials)| {

@@ -1,6 +1,6 @@
 //! Random worlds: whatever fails among links, nodes, stores and clocks, no checker finds a violation.
 //!
-//! These few have fixed seeds. `scripts/worlds` runs ten thousand fresh ones.
+//! These few have fixed seeds. `scripts/internal/worlds` runs ten thousand fresh ones.
 
 use std::{ops::Range, path::Path};
 

@@ -473,7 +473,7 @@ impl ConnectionLike for RedisConnection {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::escrow::REGIONS_MAX;
+    use tidegate_core::region_weights::REGIONS_MAX;
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;

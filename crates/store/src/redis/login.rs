@@ -3,7 +3,7 @@
 use std::{
     fmt,
     fs::File,
-    io::Read as _,
+    io::{self, Read as _},
     mem,
     path::{Path, PathBuf},
     sync::Arc,
@@ -15,11 +15,56 @@ use tracing::{info, warn};
 
 use super::{
     StoreError,
-    url::{RedisServers, RedisUrl},
+    url::{RedisServers, RedisUrl, UrlError},
 };
 
 /// Bytes of a file with a URL or a password, at most. Redis accepts no longer password.
 const FILE_BYTES_MAX: usize = 16_384;
+
+/// The reason that Redis credentials cannot be loaded. Messages never contain them.
+#[derive(Debug, thiserror::Error)]
+pub enum LoginError {
+    /// Both the URL and a file provide a password.
+    #[error("the URL has a password too: remove one of the two")]
+    DuplicatePassword,
+    /// A Sentinel password is set, but the URL names no sentinels.
+    #[error("is for sentinels: leave it out, or write a url with redis-sentinel://")]
+    NoSentinels,
+    /// The URL file now names other servers.
+    #[error(
+        "{0} differs in more than user and password: restart the node to use this `store.url_file`"
+    )]
+    ServersChanged(PathBuf),
+    /// The password file is unusable.
+    #[error("{0} {1}")]
+    PasswordFile(PathBuf, LoginFileError),
+    /// The URL file is unusable.
+    #[error("{0} {1}: write \"redis://127.0.0.1:6379/0\" into it")]
+    UrlFile(PathBuf, LoginFileError),
+    /// The task that reads the files panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] task::JoinError),
+}
+
+/// The problem with a URL or password file. Messages follow its path.
+#[derive(Debug, thiserror::Error)]
+pub enum LoginFileError {
+    /// The file cannot be opened or read.
+    #[error("cannot be read: {0}")]
+    Read(io::Error),
+    /// The file exceeds 16 KiB.
+    #[error("has more than {FILE_BYTES_MAX} bytes")]
+    TooLarge,
+    /// The file contains only whitespace.
+    #[error("is empty")]
+    Empty,
+    /// The file is not text.
+    #[error("is not UTF-8")]
+    NotUtf8,
+    /// The URL in the file is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+}
 
 /// How to log in at a server. `Debug` shows neither user nor password.
 #[derive(Clone, Default)]
@@ -63,7 +108,7 @@ struct LoginHistory {
 
 impl RedisUrl {
     /// Reads a URL from a file. Connections take user and password from that file again.
-    pub fn read(file: &Path) -> Result<Self, String> {
+    pub fn read(file: &Path) -> Result<Self, LoginError> {
         let mut url = read_url(file)?;
         let mut servers = url.clone();
         servers.login.credentials = Credentials::default();
@@ -81,25 +126,23 @@ impl RedisUrl {
     /// # Errors
     ///
     /// What is wrong with the file, or that the URL has a password too.
-    pub fn with_password_file(mut self, file: &Path) -> Result<Self, String> {
+    pub fn with_password_file(mut self, file: &Path) -> Result<Self, LoginError> {
         if self.has_password() {
-            return Err("the URL has a password too: remove one of the two".into());
+            return Err(LoginError::DuplicatePassword);
         }
         self.login.follow(file, "store.password_file", false)?;
         Ok(self)
     }
 
     /// Takes `password` or `user:password` from the file of `REDIS_AUTH_FILE`.
-    pub fn follow_auth_file(&mut self, file: &Path) -> Result<(), String> {
+    pub fn follow_auth_file(&mut self, file: &Path) -> Result<(), LoginError> {
         self.login.follow(file, "REDIS_AUTH_FILE", true)
     }
 
     /// Takes the sentinels' password from a file.
-    pub fn with_sentinel_password_file(mut self, file: &Path) -> Result<Self, String> {
+    pub fn with_sentinel_password_file(mut self, file: &Path) -> Result<Self, LoginError> {
         let RedisServers::Sentinel { sentinel_login, .. } = &mut self.servers else {
-            return Err(
-                "is for sentinels: leave it out, or write a url with redis-sentinel://".into()
-            );
+            return Err(LoginError::NoSentinels);
         };
         sentinel_login.follow(file, "store.sentinel_password_file", false)?;
         Ok(self)
@@ -132,7 +175,7 @@ impl RedisLogin {
         path: &Path,
         setting: &'static str,
         may_have_user: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), LoginError> {
         self.password_file = Some(PasswordFile { path: path.into(), setting, may_have_user });
         self.credentials = self.read_files()?;
         Ok(())
@@ -159,7 +202,8 @@ impl RedisLogin {
         }
         let login = self.clone();
         let read = task::spawn_blocking(move || login.read_files()).await;
-        let read = read.unwrap_or_else(|error| Err(error.to_string()));
+        let read = read.unwrap_or_else(|error| Err(error.into()));
+        let read = read.map_err(|error| error.to_string());
         let before = self.history.read_error.swap(read.clone().err().map(Arc::new));
         read.unwrap_or_else(|reason| {
             if before.as_deref() != Some(&reason) {
@@ -190,21 +234,19 @@ impl RedisLogin {
         }
     }
 
-    fn read_files(&self) -> Result<Credentials, String> {
+    fn read_files(&self) -> Result<Credentials, LoginError> {
         let mut credentials = self.credentials.clone();
         if let Some((path, servers)) = &self.url_file {
             let mut url = read_url(path)?;
             credentials = mem::take(&mut url.login.credentials);
             // Half a URL may name another server too. And one server must not get the password of another.
             if url != **servers {
-                return Err(format!(
-                    "{} differs in more than user and password: restart the node to use this `store.url_file`",
-                    path.display()
-                ));
+                return Err(LoginError::ServersChanged(path.clone()));
             }
         }
         if let Some(PasswordFile { path, may_have_user, .. }) = &self.password_file {
-            let text = read_text(path).map_err(|wrong| format!("{} {wrong}", path.display()))?;
+            let text =
+                read_text(path).map_err(|error| LoginError::PasswordFile(path.clone(), error))?;
             if *may_have_user {
                 return Ok(Credentials::split(&text));
             }
@@ -215,25 +257,25 @@ impl RedisLogin {
 }
 
 /// Reads a URL from a file. The error does not repeat the URL.
-fn read_url(file: &Path) -> Result<RedisUrl, String> {
-    read_text(file).and_then(|url| RedisUrl::parse(&url).map_err(str::to_owned)).map_err(|wrong| {
-        format!("{} {wrong}: write \"redis://127.0.0.1:6379/0\" into it", file.display())
-    })
+fn read_url(file: &Path) -> Result<RedisUrl, LoginError> {
+    read_text(file)
+        .and_then(|url| Ok(RedisUrl::parse(&url)?))
+        .map_err(|error| LoginError::UrlFile(file.into(), error))
 }
 
-/// The text in a file, without the white space around it. The error is the end of a sentence.
-fn read_text(file: &Path) -> Result<String, String> {
+/// The text in a file, without the white space around it.
+fn read_text(file: &Path) -> Result<String, LoginFileError> {
     let mut bytes = Vec::new();
     File::open(file)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot be read: {error}"))?;
+        .map_err(LoginFileError::Read)?;
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("has more than {FILE_BYTES_MAX} bytes"));
+        return Err(LoginFileError::TooLarge);
     }
     match std::str::from_utf8(bytes.trim_ascii()) {
-        Ok("") => Err("is empty".into()),
+        Ok("") => Err(LoginFileError::Empty),
         Ok(text) => Ok(text.into()),
-        Err(_) => Err("is not UTF-8".into()),
+        Err(_) => Err(LoginFileError::NotUtf8),
     }
 }
 

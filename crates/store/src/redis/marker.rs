@@ -11,8 +11,8 @@
 
 use redis::{FromRedisValue, ParsingError, Value};
 use tidegate_core::{
-    escrow::Regions,
     ids::StoreEpoch,
+    region_weights::Regions,
     store::{Recovery, ShardState},
     time::StoreTime,
 };
@@ -88,7 +88,7 @@ impl FromRedisValue for StoredMarker {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::{escrow::RegionWeights, ids::RegionNumber, time::ClusterTime};
+    use tidegate_core::{ids::RegionNumber, region_weights::RegionWeights, time::ClusterTime};
 
     use super::*;
 

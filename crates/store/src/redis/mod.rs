@@ -44,6 +44,7 @@ pub use inspect::ServerFindings;
 use inspect::ServerRole;
 use ledger::CallLedger;
 use link::RedisLink;
+pub use login::{LoginError, LoginFileError};
 use names::KeyNames;
 pub use names::hash_tag;
 use probe::PROBE_TIMEOUT;
@@ -53,7 +54,7 @@ use server::Server;
 pub use side_connection::SideConnection;
 pub use tls::RedisTlsConnector;
 use url::RedisServers;
-pub use url::RedisUrl;
+pub use url::{RedisUrl, UrlError};
 
 mod address;
 mod batch;

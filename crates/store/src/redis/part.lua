@@ -5,14 +5,6 @@ local function number_of_part(hash)
   return string.format('%.0f', tonumber(string.sub(hash, -12, -7), 16) * 16777216 + tonumber(string.sub(hash, -6), 16))
 end
 
--- How many of the hashes from KEYS[first] to KEYS[last] are missing in a row, in steps of eight. A slice names all hashes
--- that it may have, and a limit with few callers has few of them.
-local function count_missing(first, last)
-  local at = first
-  while at + 7 <= last and redis.call('EXISTS', unpack(KEYS, at, at + 7)) == 0 do at = at + 8 end
-  return at - first
-end
-
 -- When a record expires, in seconds since 1970; nil if these bytes are no record of this version.
 local function expiry_of(value)
   local kind = #value > 5 and string.byte(value)

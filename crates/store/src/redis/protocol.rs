@@ -115,7 +115,7 @@ fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
 /// Writes a merge whose hash is at `index` in the script's keys.
 pub(super) fn pack_merge(list: &mut Packer, index: u64, operation: &Operation) {
     let merge = operation.merge.as_deref();
-    let has_meter = matches!(operation.basis, Basis::Meter(Rule::Bucket(..) | Rule::SlidingLog(_)));
+    let has_meter = matches!(operation.basis, Basis::Meter(rule) if rule.has_meter());
     let level = level_numbers(operation).filter(|_| has_meter);
     let more = 1 + 2 * usize::from(has_meter) + usize::from(level.is_some());
     pack_head(list, index, MERGE, operation, more);

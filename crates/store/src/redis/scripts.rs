@@ -44,6 +44,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/general/drafts.lua"),
     include_str!("step/general/idempotency.lua"),
     include_str!("step/general/operations.lua"),
+    include_str!("step/general/from_stream.lua"),
     include_str!("step/general/step.lua"),
     "end\n",
     include_str!("step/any.lua"),
@@ -59,6 +60,7 @@ pub(super) const UPKEEP_SCRIPT: &str = concat!(
     include_str!("part.lua"),
     include_str!("pages.lua"),
     include_str!("marker.lua"),
+    include_str!("slice.lua"),
     include_str!("upkeep.lua")
 );
 
@@ -69,6 +71,7 @@ const DIRECTORY_SCRIPT: &str = concat!(
     "local max, floor, ceil = math.max, math.floor, math.ceil\n",
     include_str!("part.lua"),
     include_str!("step/parts.lua"),
+    include_str!("slice.lua"),
     include_str!("directory.lua")
 );
 

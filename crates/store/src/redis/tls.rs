@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tidegate_system::{
     certs,
-    client_tls::{ClientTls, ServerVerifier, tls_config_with},
+    client_tls::{ClientTls, ClientTlsError, ServerVerifier, tls_config_with},
     reload_state::ReloadState,
 };
 use tokio::{net::TcpStream, task};
@@ -45,13 +45,13 @@ impl CertificateFiles {
                 self.state.accept();
             }
             // Reconnects can be frequent, so each error is logged once.
-            Err(error) if self.state.has_rejected(&error) => {}
+            Err(error) if self.state.has_rejected(&error.to_string()) => {}
             Err(error) => self.state.record(&Err(error)),
         }
         last_valid.clone()
     }
 
-    fn read(&self, previous: &Certificates) -> Result<Certificates, String> {
+    fn read(&self, previous: &Certificates) -> Result<Certificates, ClientTlsError> {
         let verifier = match self.paths.ca {
             Some(_) => Arc::new(ServerVerifier::read(&self.paths)?),
             // Parsing the system's CAs is too slow for every connection.
@@ -68,8 +68,8 @@ impl RedisTlsConnector {
     ///
     /// # Errors
     ///
-    /// A sentence on the setting and the file that is wrong.
-    pub fn read(ca: Option<&Path>, client: Option<(&Path, &Path)>) -> Result<Self, String> {
+    /// A file is unreadable or invalid.
+    pub fn read(ca: Option<&Path>, client: Option<(&Path, &Path)>) -> Result<Self, ClientTlsError> {
         let paths = ClientTls {
             ca: ca.map(Path::to_owned),
             client: client.map(|(cert, key)| (cert.to_owned(), key.to_owned())),

@@ -80,6 +80,35 @@ local function shortened(hash, caller, value, needs_windows)
   return cmsgpack.pack(unpack(fields))
 end
 
+-- Appends the live records among a hash's `fields` to `reply`, each after `hash_index`, and deletes the expired ones.
+-- Returns how many records they count as.
+local function append_records(reply, hash_index, hash, fields, needs_windows)
+  local weight = #fields / 2
+  local has_expired = false
+  for i = 1, #fields, 2 do
+    local caller, value = fields[i], fields[i + 1]
+    -- The other fields are the header, and pages of holds and logs.
+    local is_record = #caller == CALLER_BYTES
+    local is_live = is_record and (expiry_of(value) or 0) * 1000000 > now
+    has_expired = has_expired or is_record and not is_live
+
+    if is_live and string.byte(value) == RECORD_VERSION then
+      -- A damaged record is skipped, so that it does not hide the others.
+      is_live, value = pcall(shortened, hash, caller, value, needs_windows)
+    end
+    if is_live then
+      local last = #reply
+      reply[last + 1], reply[last + 2], reply[last + 3] = hash_index, caller, value
+      -- A record with many transfers counts as several, which bounds the size of the reply.
+      weight = weight + math.floor(#value / 1024)
+    end
+  end
+
+  -- After a flood of callers has left, too few writes may come to purge its records.
+  if has_expired then purge(hash, fields) end
+  return weight
+end
+
 -- Reads the hashes from KEYS[3] on, the first from `cursor` on, until it has seen `wanted` records. Returns {how many
 -- hashes it has finished, the cursor in the next one, and for each live record: its hash from 0 on, caller and bytes}.
 -- `are_listed` is '1' if the hashes are from the list. Missing ones then leave it.
@@ -90,29 +119,21 @@ function operations.read_parts(count, cursor, wanted, are_listed)
     local found = redis.pcall('HSCAN', hash, cursor, 'COUNT', 64)
     -- A key that holds something else must not stop the sweep.
     if found.err and not string.find(found.err, '^WRONGTYPE') then return found end
-    local fields, has_expired = found[2] or {}, false
-    if are_listed == '1' and not fields[1] and redis.call('EXISTS', hash) == 0 then
+
+    local fields = found[2] or {}
+    local hash_index = finished
+    cursor = found[1] or '0'
+    if cursor == '0' then finished = finished + 1 end
+
+    if fields[1] then
+      left = left - append_records(reply, hash_index, hash, fields, are_listed ~= '1')
+    elseif are_listed ~= '1' then
+      -- The next hashes are probably missing too, and one EXISTS skips several.
+      finished = finished + count_missing(3 + finished, 2 + count)
+    elseif redis.call('EXISTS', hash) == 0 then
+      -- An empty page alone does not prove that the hash has expired.
       redis.pcall('ZREM', KEYS[2], number_of_part(hash))
     end
-    for i = 1, #fields, 2 do
-      local value = fields[i + 1]
-      local is_live = #fields[i] == CALLER_BYTES and (expiry_of(value) or 0) * 1000000 > now
-      has_expired = has_expired or not is_live and #fields[i] == CALLER_BYTES
-      if is_live and string.byte(value) == RECORD_VERSION then
-        is_live, value = pcall(shortened, hash, fields[i], value, are_listed ~= '1')
-      end
-      if is_live then
-        local last = #reply
-        reply[last + 1], reply[last + 2], reply[last + 3] = finished, fields[i], value
-        -- A record with many transfers counts as several, which bounds the size of the reply.
-        left = left - math.floor(#value / 1024)
-      end
-    end
-    -- After a flood of callers has left, too few writes may come to purge its records.
-    if has_expired then purge(hash, fields) end
-    cursor, left = found[1] or '0', left - #fields / 2
-    if cursor == '0' then finished = finished + 1 end
-    if are_listed ~= '1' and not fields[1] then finished = finished + count_missing(3 + finished, 2 + count) end
   end
   reply[1], reply[2] = finished, cursor
   return reply

@@ -34,54 +34,79 @@ pub(super) enum RedisServers {
     Cluster(Vec<(String, u16)>),
 }
 
+/// An invalid Redis URL. Messages follow the name of a setting, and never quote the URL, which may hold a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// The scheme is missing or unknown.
+    #[error(
+        "does not begin with redis://, redis-proxy://, redis-sentinel://, redis-cluster://, one of these \
+         with rediss for TLS, or unix://"
+    )]
+    Scheme,
+    /// The URL has a query or a fragment.
+    #[error(
+        "has something behind a # or ?, but takes no options. For TLS, begin it with rediss. In a password, \
+         write # and ? as %23 and %3F"
+    )]
+    Options,
+    /// The credentials contain a slash.
+    #[error("has a / in its user or password; write it as %2F")]
+    UnescapedSlash,
+    /// The host, port or database is missing or invalid.
+    #[error("is not complete")]
+    Incomplete,
+    /// The URL does not have the given format, which its scheme requires.
+    #[error("is not {0}")]
+    Format(&'static str),
+    /// The given kind of server supports only database 0.
+    #[error("names a database: a {0} has only database 0, leave it out")]
+    Database(&'static str),
+}
+
 impl RedisUrl {
     /// Parses a URL.
     ///
     /// # Errors
     ///
-    /// What is wrong with it, as the end of a sentence. It repeats nothing of the URL, which may hold a password.
-    pub fn parse(url: &str) -> Result<Self, &'static str> {
+    /// Returns a [`UrlError`] if it is malformed.
+    pub fn parse(url: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         if matches!(scheme, "unix" | "redis+unix") {
             return Self::parse_socket(rest)
-                .ok_or("is not unix:///path, or unix://user:password@/path?db=0");
+                .ok_or(UrlError::Format("unix:///path, or unix://user:password@/path?db=0"));
         }
         let has_tls = scheme.starts_with("rediss");
         let kind = scheme.strip_prefix(if has_tls { "rediss" } else { "redis" });
         let Some(kind @ ("" | "-proxy" | "-sentinel" | "-cluster")) = kind else {
-            return Err(
-                "does not begin with redis://, redis-proxy://, redis-sentinel://, redis-cluster://, one of these \
-                 with rediss for TLS, or unix://",
-            );
+            return Err(UrlError::Scheme);
         };
         // A `#` can turn off the verification of the server. A `?` can choose a protocol in which the client library
         // reconnects silently.
         if rest.contains(['#', '?']) {
-            return Err(
-                "has something behind a # or ?, but takes no options. For TLS, begin it with rediss. In a password, \
-                 write # and ? as %23 and %3F",
-            );
+            return Err(UrlError::Options);
         }
         // The user's part ends with the last `@`, but a URL's host ends at the first slash.
         let (user, servers) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
         if user.contains('/') {
-            return Err("has a / in its user or password; write it as %2F");
+            return Err(UrlError::UnescapedSlash);
         }
         match kind {
             "" => {
-                let (host, port, login) = parse_server(rest, has_tls).ok_or("is not complete")?;
+                let (host, port, login) =
+                    parse_server(rest, has_tls).ok_or(UrlError::Incomplete)?;
                 Ok(Self { servers: RedisServers::Server { host, port }, login })
             }
             "-proxy" => {
-                let (host, port, login) =
-                    parse_server(rest, has_tls).ok_or("is not redis-proxy://host:port")?;
+                let (host, port, login) = parse_server(rest, has_tls)
+                    .ok_or(UrlError::Format("redis-proxy://host:port"))?;
                 if login.database != 0 {
-                    return Err("names a database: a proxy has only database 0, leave it out");
+                    return Err(UrlError::Database("proxy"));
                 }
                 Ok(Self { servers: RedisServers::Proxy { host, port }, login })
             }
-            "-sentinel" => Self::parse_sentinel(user, servers, has_tls)
-                .ok_or("is not redis-sentinel://host:port,host:port/name or …/name/database"),
+            "-sentinel" => Self::parse_sentinel(user, servers, has_tls).ok_or(UrlError::Format(
+                "redis-sentinel://host:port,host:port/name or …/name/database",
+            )),
             _ => Self::parse_cluster(user, servers, has_tls),
         }
     }
@@ -114,17 +139,17 @@ impl RedisUrl {
     }
 
     /// Parses `host:port,host:port[/0]`. `user` ends with an `@`, or is empty.
-    fn parse_cluster(user: &str, servers: &str, has_tls: bool) -> Result<Self, &'static str> {
-        const WANTED: &str = "is not redis-cluster://host:port,host:port";
+    fn parse_cluster(user: &str, servers: &str, has_tls: bool) -> Result<Self, UrlError> {
+        const MALFORMED: UrlError = UrlError::Format("redis-cluster://host:port,host:port");
         if user.contains(',') {
-            return Err(WANTED); // one user for all: they are one cluster
+            return Err(MALFORMED); // one user for all: they are one cluster
         }
         let (hosts, database) = servers.split_once('/').unwrap_or((servers, ""));
         if !matches!(database, "" | "0") {
-            return Err("names a database: a Redis Cluster has only database 0, leave it out");
+            return Err(UrlError::Database("Redis Cluster"));
         }
-        let seeds = parse_hosts(hosts, PORT).ok_or(WANTED)?;
-        let login = parse_login(user, "0", has_tls).ok_or("is not complete")?;
+        let seeds = parse_hosts(hosts, PORT).ok_or(MALFORMED)?;
+        let login = parse_login(user, "0", has_tls).ok_or(UrlError::Incomplete)?;
         Ok(Self { servers: RedisServers::Cluster(seeds), login })
     }
 
@@ -252,7 +277,7 @@ mod tests {
             ("", "is not redis-cluster://"),
         ] {
             let wrong = RedisUrl::parse(&format!("redis-cluster://{bad}")).expect_err("refused");
-            assert!(wrong.contains(expected), "{bad}: {wrong}");
+            assert!(wrong.to_string().contains(expected), "{bad}: {wrong}");
         }
     }
 }

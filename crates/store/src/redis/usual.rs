@@ -100,8 +100,15 @@ pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operat
 /// The entry of a usual merge, and its bytes in a plain record.
 fn usual_entry(operation: &Operation) -> Option<(&Entry, [u8; 16])> {
     let [entry] = &*operation.merge.as_ref()?.entries else { return None };
+    let has_fast_path = match operation.basis {
+        Basis::Count
+        | Basis::Places
+        | Basis::Strict(_)
+        | Basis::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
+        Basis::Meter(Rule::SlidingLog(_)) => false,
+    };
     let is_usual = fits_plain_record(operation)
-        && !matches!(operation.basis, Basis::Meter(Rule::SlidingLog(_)))
+        && has_fast_path
         && entry.window_id == operation.window_id
         && !entry.is_own()
         && !entry.is_empty();

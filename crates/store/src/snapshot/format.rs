@@ -32,8 +32,8 @@ use std::{
 use siphasher::sip128::{Hasher128, SipHasher24};
 use tidegate_core::{
     algorithm::{Level, Meter, MeterState, SlidingLog},
-    escrow::Regions,
     ids::{Caller, Key, LimitId, RegionNumber, Secret, StoreEpoch},
+    region_weights::Regions,
     store::{
         COUNT_MAX, Counts, Entries, Entry, EpochTag, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry,
         Record, Recovery, ShardState,

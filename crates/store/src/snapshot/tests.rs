@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 use tidegate_core::{
     algorithm::{Bucket, Rule, WindowBounds},
-    escrow::{RegionWeights, Regions},
     ids::{Caller, Key, LimitId, RegionName, RegionNumber, StoreEpoch},
+    region_weights::{RegionWeights, Regions},
     store::{
         Basis, Counts, Entry, EpochTag, Merge, Operation, PageRequest, ShardCall, ShardChange,
         ShardState, StoreCommand, StoreReply, Work,

@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use super::*;
 use crate::{
     engine::UpdateStep,
-    policy::{DescriptorSettings, Descriptors, Draft, Rate, TimeUnit},
+    policy::{DescriptorDocument, DescriptorSettings, Descriptors, Rate, TimeUnit},
 };
 
 const KEYS: [&str; 2] = ["a", "b"];
@@ -181,10 +181,11 @@ fn yaml(level: &[FileNode]) -> String {
 
 impl CheckHarness {
     fn with_tree(descriptors: &str) -> Self {
-        let draft =
-            Draft::from_yaml(&format!("domain: shop\ndescriptors: {descriptors}")).expect("YAML");
-        let trees = Descriptors::from_drafts(
-            &[("shop.yaml".into(), draft)],
+        let document =
+            DescriptorDocument::from_yaml(&format!("domain: shop\ndescriptors: {descriptors}"))
+                .expect("YAML");
+        let trees = Descriptors::from_documents(
+            &[("shop.yaml".into(), document)],
             &DescriptorSettings::default(),
         );
         let policies = PolicySet::default().with_descriptors(trees.expect("it is valid").into());

@@ -18,6 +18,7 @@ use crate::{
 };
 
 mod descriptors;
+mod match_budget;
 
 const SECRET: Secret = Secret([3; 16]);
 /// Half past some hour, so that no window ends within a test.

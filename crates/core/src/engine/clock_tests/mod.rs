@@ -12,10 +12,10 @@ mod meters;
 use super::{tests::answer, *};
 use crate::{
     check::{CheckSubject, Decision, Purpose},
-    escrow::{RegionWeights, Regions},
     guard::OneThread,
     ids::{Boot, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
     policy::{Attributes, PolicySet},
+    region_weights::{RegionWeights, Regions},
     store::RecordTable,
     time::{Micros, WindowId},
 };

@@ -4,11 +4,11 @@ use alloc::sync::Arc;
 
 use crate::{
     check::AllocationUsage,
-    counts::RecordWindow,
     engine::peers::PeerSnapshot,
-    escrow::Regions,
     forecast::RegionLink,
     ids::RegionNumber,
+    node_tables::RecordWindow,
+    region_weights::Regions,
     store::Entries,
     time::{Anchor, ClusterTime, Micros, Window},
 };

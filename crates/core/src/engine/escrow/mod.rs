@@ -13,10 +13,10 @@ use super::{
 };
 use crate::{
     check::{AllocationUsage, CheckTicket, LimitVerdict, plan::PlannedLimit},
-    counts::{RecordWindow, entries_of},
     guard::{Guard, GuardFamily},
     ids::LimitId,
     invariants::Invariant,
+    node_tables::{RecordWindow, entries_of},
     policy::{Limit, PolicySet},
     store::{Access, AllocationRequest, Entries, OperationReply},
     time::{ClusterTime, Micros, MonoTime, Window, WindowId},

@@ -13,13 +13,13 @@ use self::scan::{HealFailure, HealPass, HealScan};
 use super::{
     DueCommand, StoreResult,
     node::NodeState,
-    records::{Records, merge_window::MergeWindow},
+    store_sync::{StoreSync, merge_window::MergeWindow},
 };
 use crate::{
-    counts::Change,
     guard::{Guard, GuardFamily},
     ids::{Caller, StoreEpoch},
     invariants::Invariant,
+    node_tables::Change,
     policy::LimitShape,
     store::{CallerBucket, OperationReply, StoreCommand, StoreReply},
     store_guard::StoreFailure,
@@ -92,12 +92,12 @@ struct HealProgress {
 /// Writes this node's records back into a store that has begun a new epoch.
 pub(crate) struct Healing<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     progress: G::GuardOf<HealProgress>,
 }
 
 impl<G: GuardFamily> Healing<G> {
-    pub(crate) fn new(node: Arc<NodeState<G>>, records: Arc<Records<G>>) -> Self {
+    pub(crate) fn new(node: Arc<NodeState<G>>, records: Arc<StoreSync<G>>) -> Self {
         Self { progress: Guard::new(HealProgress::default()), node, records }
     }
 

@@ -16,7 +16,7 @@ use self::{
     resync::{ResyncTicket, Resyncs},
     shard::ShardTracker,
 };
-use super::{Weights, node::NodeState, peers::Peers, records::Records};
+use super::{Weights, node::NodeState, peers::Peers, store_sync::StoreSync};
 use crate::{
     guard::{Guard, GuardFamily},
     ids::{NodeId, RegionNumber},
@@ -79,7 +79,7 @@ pub struct StoreRecovery<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
     weights: Arc<Weights<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     state: G::GuardOf<State>,
 }
 
@@ -88,7 +88,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         node: Arc<NodeState<G>>,
         peers: Arc<Peers<G>>,
         weights: Arc<Weights<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
     ) -> Self {
         // Without a cluster, `strict` is an ordinary fixed window and there is nothing to track.
         let count = if node.regions.share_limits() { node.epochs.len() } else { 0 };

@@ -4,8 +4,8 @@ use alloc::sync::Arc;
 
 use super::progress::Progress;
 use crate::{
-    escrow::Regions,
     ids::{ConfigEpoch, StoreEpoch},
+    region_weights::Regions,
     store::{CallerBucket, ShardCall, ShardChange, ShardReply},
     time::{Micros, MonoTime},
 };

@@ -14,7 +14,7 @@ use alloc::{
 };
 
 use self::places::PlacesTicket;
-use super::{DueCommand, StepTime, heal::Healing, node::NodeState, records::Records};
+use super::{DueCommand, StepTime, heal::Healing, node::NodeState, store_sync::StoreSync};
 use crate::{
     check::{CheckTicket, Reservation, ReservationTerms, plan::PlannedLimit, units::units_of},
     guard::{Guard, GuardFamily},
@@ -130,7 +130,7 @@ impl OpenReservations {
 /// Tracks reservations until they are settled, or until they expire.
 pub(crate) struct Reservations<G: GuardFamily> {
     node: Arc<NodeState<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     healing: Arc<Healing<G>>,
     pub(crate) open: G::GuardOf<OpenReservations>,
 }
@@ -138,7 +138,7 @@ pub(crate) struct Reservations<G: GuardFamily> {
 impl<G: GuardFamily> Reservations<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
         healing: Arc<Healing<G>>,
     ) -> Self {
         Self { open: Guard::new(OpenReservations::default()), node, records, healing }

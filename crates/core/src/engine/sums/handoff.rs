@@ -8,10 +8,10 @@ use bincode::{Decode, Encode};
 use super::{OPERATIONS_MAX, SumBatch, SumWriter};
 use crate::{
     check::plan::CALL_LIMITS_MAX,
-    counts::UnwrittenSum,
     engine::PendingUsage,
     guard::{Guard, GuardFamily},
     ids::Caller,
+    node_tables::UnwrittenSum,
     policy::{Counting, Scope},
     store::{COUNT_MAX, Idempotency},
     time::{ClusterTime, MonoTime},

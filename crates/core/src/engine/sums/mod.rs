@@ -7,14 +7,14 @@ use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 
 use super::{
     DueCommand, LossCause, PendingUsage, StoreResult, handoff::total_units, node::NodeState,
-    peers::Peers, records::Records,
+    peers::Peers, store_sync::StoreSync,
 };
 use crate::{
     check::{CheckTicket, plan::PlannedLimit},
-    counts::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
+    node_tables::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
     store::{Basis, CallerBucket, Idempotency, Operation, StoreCommand, StoreReply, Work},
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, StoreTime},
@@ -132,7 +132,7 @@ impl SumQueue {
 pub(crate) struct SumWriter<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     peers: Arc<Peers<G>>,
-    records: Arc<Records<G>>,
+    records: Arc<StoreSync<G>>,
     pub(crate) queue: G::GuardOf<SumQueue>,
 }
 
@@ -140,7 +140,7 @@ impl<G: GuardFamily> SumWriter<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         peers: Arc<Peers<G>>,
-        records: Arc<Records<G>>,
+        records: Arc<StoreSync<G>>,
     ) -> Self {
         Self { queue: Guard::new(SumQueue::default()), node, peers, records }
     }

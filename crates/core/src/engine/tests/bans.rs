@@ -226,13 +226,10 @@ fn request_limit_policy() -> String {
 }
 
 fn request_limit(name: &str, ban: &str) -> RequestLimit {
-    RequestLimit {
-        name: name.into(),
-        quantity: 5,
-        window: Some("10s".into()),
-        ban: Some(ban.into()),
-        ..RequestLimit::default()
-    }
+    let mut limit = RequestLimit::new(name, 5);
+    limit.window = Some("10s".into());
+    limit.ban = Some(ban.into());
+    limit
 }
 
 #[test]
@@ -248,8 +245,8 @@ fn a_request_limit_validates_its_ban() {
         assert_eq!(invalid_field(request_limit(name, ban)), Some("ban"), "{name} {ban}");
     }
 
-    let concurrency =
-        RequestLimit { algorithm: Some("concurrency".into()), ..request_limit("new", "1m") };
+    let mut concurrency = request_limit("new", "1m");
+    concurrency.algorithm = Some("concurrency".into());
     assert_eq!(invalid_field(concurrency), Some("ban"));
 }
 

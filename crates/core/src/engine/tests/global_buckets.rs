@@ -24,7 +24,7 @@ fn two_regions(window: &str) -> World {
 impl World {
     /// Whether a check passes that brings its own quantity.
     fn passes_with(&mut self, quantity: u64, cost: u64) -> bool {
-        let limits = [RequestLimit { name: "l".into(), quantity, ..RequestLimit::default() }];
+        let limits = [RequestLimit::new("l", quantity)];
         self.check_with(0, cost, &CheckOptions { limits: &limits, ..CheckOptions::default() })
             .allowed
     }

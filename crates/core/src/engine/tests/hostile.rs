@@ -1,7 +1,7 @@
 //! A peer with a valid certificate that lies: plausible counts are merged, and impossible ones are not.
 use super::*;
 use crate::{
-    counts::{Change, ChangeKind},
+    node_tables::{Change, ChangeKind},
     policy::{Counting, LimitShape},
     store::{COUNT_MAX, Counts, Entry, EpochTag},
     time::Window,

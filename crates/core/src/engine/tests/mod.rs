@@ -12,12 +12,12 @@ use crate::{
         ReservationTerms,
     },
     clock::HybridClock,
-    counts::OverAdmission,
-    escrow::{RegionWeights, Regions},
     guard::OneThread,
     ids::{Boot, Key, NodeId, RegionName, RegionNumber, Secret, StoreEpoch},
     invariants::Invariant,
+    node_tables::OverAdmission,
     policy::PolicySet,
+    region_weights::{RegionWeights, Regions},
     store::{
         CallerBucket, HoldId, RecordTable, Records, StoreCommand, StoreReply, TwoPhaseCommit,
         TwoPhaseStep,
@@ -535,7 +535,7 @@ impl World {
         self.nodes[at].report(&self.policies, &SECRET, self.now, subject, options).expect("planned")
     }
 
-    fn run_update(&mut self, at: usize, mut step: UpdateStep) -> Result<UpdateAnswer, UpdateError> {
+    fn run_update(&mut self, at: usize, mut step: UpdateStep) -> Result<Settlement, UpdateError> {
         loop {
             match step {
                 UpdateStep::Send(command, ticket) => {

@@ -55,7 +55,7 @@ impl World {
         reservation: &Reservation,
         costs: &Costs<'_>,
         is_final: bool,
-    ) -> UpdateAnswer {
+    ) -> Settlement {
         let used = reservation.use_of(&self.policies, None, costs, is_final).expect("known units");
         let first =
             self.nodes[at].settle(&self.policies, self.now, reservation.clone(), used, is_final);

@@ -27,7 +27,7 @@ impl World {
         reservation: &Reservation,
         actual: u64,
         is_final: bool,
-    ) -> UpdateAnswer {
+    ) -> Settlement {
         self.run_update(at, self.settlement(at, reservation, actual, is_final)).expect("accepted")
     }
 
@@ -37,7 +37,7 @@ impl World {
         at: usize,
         step: UpdateStep,
         is_applied: bool,
-    ) -> Result<Box<UpdateAnswer>, UpdateError> {
+    ) -> Result<Box<Settlement>, UpdateError> {
         let UpdateStep::Send(command, ticket) = step else { panic!("{step:?}") };
         if is_applied {
             self.apply(at, &command).expect("carried out");

@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{UpdateAnswer, UpdateError, UpdateTicket, reserved_of};
+use super::{Settlement, UpdateError, UpdateTicket, reserved_of};
 use crate::{
     check::{CheckTicket, Decision, LimitVerdict, Reason, Reservation, plan},
     engine::{Engine, LossCause},
@@ -40,11 +40,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Ends an update whose parts are all written.
-    pub(super) fn finish_update(
-        &self,
-        now: MonoTime,
-        mut ticket: UpdateTicket,
-    ) -> Box<UpdateAnswer> {
+    pub(super) fn finish_update(&self, now: MonoTime, mut ticket: UpdateTicket) -> Box<Settlement> {
         if !ticket.known.is_final {
             let of_parts = ticket.parts.iter().map(|part| part.result.0.kept);
             let kept = of_parts.fold(Amounts::default(), Amounts::max);
@@ -66,7 +62,7 @@ impl<G: GuardFamily> Engine<G> {
         now: MonoTime,
         mut ticket: Box<UpdateTicket>,
         reason: Reason,
-    ) -> Result<Box<UpdateAnswer>, UpdateError> {
+    ) -> Result<Box<Settlement>, UpdateError> {
         self.updates
             .with(|updates| updates.check_room(&ticket))
             .inspect_err(|_| self.drop_update(LossCause::Rejected, &ticket))?;
@@ -106,7 +102,7 @@ impl<G: GuardFamily> Engine<G> {
 
 impl UpdateTicket {
     /// The answer, from the limits' verdicts on one more unit. `queued` is why the update waits, if it does.
-    fn answer(&self, mut verdicts: Vec<LimitVerdict>, queued: Option<Reason>) -> Box<UpdateAnswer> {
+    fn answer(&self, mut verdicts: Vec<LimitVerdict>, queued: Option<Reason>) -> Box<Settlement> {
         let used = self.goal.used.max(self.known.used);
         let open = self.reservation.as_ref().filter(|_| !self.goal.is_final);
         let key_of =
@@ -134,6 +130,6 @@ impl UpdateTicket {
         };
         let charged = used.max(self.known.kept);
         let costs = self.reservation.as_ref().map(|made| made.by_unit(charged)).unwrap_or_default();
-        Box::new(UpdateAnswer { charged: charged.get(0), costs, decision })
+        Box::new(Settlement { charged: charged.get(0), costs, decision })
     }
 }

@@ -8,10 +8,10 @@ use alloc::collections::BTreeMap;
 use crate::{
     check::{CheckTicket, MatchedLimit, Purpose, plan::PlannedLimit},
     clock::HybridClock,
-    counts::entries_of,
     engine::{Engine, StoreResult},
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    node_tables::entries_of,
     store::{Counts, OperationReply, StoreCommand, StoreReply},
     time::{Anchor, MonoTime, WindowId},
 };

@@ -10,7 +10,7 @@ use alloc::{boxed::Box, string::String, vec::Vec};
 
 use super::{
     Engine, PendingUsage,
-    check::idempotency::idempotency_of,
+    request_path::idempotency::idempotency_of,
     reservations::{BRIEF, SETTLING_KEPT},
 };
 use crate::{
@@ -49,12 +49,13 @@ pub enum UpdateStep {
     /// Send the command to the store, then call [`Engine::handle_update`].
     Send(StoreCommand, Box<UpdateTicket>),
     /// Answer the client.
-    Done(Result<Box<UpdateAnswer>, UpdateError>),
+    Done(Result<Box<Settlement>, UpdateError>),
 }
 
 /// The answer to a report or a settlement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UpdateAnswer {
+#[non_exhaustive]
+pub struct Settlement {
     /// Units that stay charged for the request so far.
     pub charged: u64,
     /// What stays charged in each unit of a reservation.
@@ -62,6 +63,14 @@ pub struct UpdateAnswer {
     /// The state of the limits afterwards. It is `allowed` if there is room for more, and `degraded` if the update waits
     /// in the queue. It has the reservation, if that is still open.
     pub decision: Decision,
+}
+
+impl Settlement {
+    /// Returns a settlement without named units, for test doubles.
+    #[doc(hidden)]
+    pub const fn new(charged: u64, decision: Decision) -> Self {
+        Self { charged, costs: Vec::new(), decision }
+    }
 }
 
 /// Why a report or a settlement was not accepted.
@@ -534,7 +543,7 @@ impl<G: GuardFamily> Engine<G> {
                     plan.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
                 report.window_id = window_id;
                 // The store evaluates this rule only in a record's newest window.
-                if let Basis::Meter(Rule::SlidingWindow(_)) = report.basis {
+                if report.basis.rule().is_some_and(Rule::needs_previous_window) {
                     report.basis = Basis::Count;
                 }
             } else if plan.limit().bucket().is_none() {

@@ -5,11 +5,12 @@ use alloc::{boxed::Box, vec::Vec};
 use super::{UpdateError, UpdateStep, UpdateTicket, queue::WAIT_MAX};
 use crate::{
     check::Reason,
-    counts::RecordWindow,
     engine::{
-        Engine, LossCause, StepTime, StoreResult, check::idempotency::aged_to, reservations::BRIEF,
+        Engine, LossCause, StepTime, StoreResult, request_path::idempotency::aged_to,
+        reservations::BRIEF,
     },
     guard::{Guard, GuardFamily},
+    node_tables::RecordWindow,
     store::{IdempotencyRecord, OperationReply, Progress, StoreReply},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime},

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use tidegate_core::{
-    escrow::{RegionWeights, Regions},
     ids::{RegionName, RegionNumber, Secret},
+    region_weights::{RegionWeights, Regions},
 };
 use tidegate_system::secret;
 use toml::Spanned;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rustls::pki_types::ServerName;
-use tidegate_core::{breaker::BreakerSettings, time::Micros};
+use tidegate_core::{store_guard::breaker::BreakerSettings, time::Micros};
 use tidegate_store::RedisUrl;
 use tidegate_system::clock;
 use toml::Spanned;

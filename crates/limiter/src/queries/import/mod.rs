@@ -35,6 +35,7 @@ const REGION_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The state of a row after a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ImportStatus {
     /// The row is valid. Send it again until it is complete.
     Pending,
@@ -47,6 +48,7 @@ pub enum ImportStatus {
 /// The result of one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ImportOutcome {
     /// The row cannot be imported, so nothing in its batch was written.
     Invalid {
@@ -131,7 +133,7 @@ impl ClusterQueries {
                     targets.push(target);
                     outcome
                 }
-                Err(error) => ImportOutcome::Invalid { error },
+                Err(error) => ImportOutcome::Invalid { error: error.to_string() },
             });
         }
         if dry_run || targets.len() < rows.len() {

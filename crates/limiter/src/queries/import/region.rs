@@ -16,7 +16,7 @@ use tidegate_core::{
 use super::MAX_IMPORT_ROWS;
 use crate::{
     callers::{Origin, Profile, ProfileHistory, Score, Version, name_key, store_histories},
-    queries::{ClusterQueries, caller::find_limit},
+    queries::{ClusterQueries, RegionError, caller::find_limit},
 };
 
 /// Checks share the store's call limit with an import.
@@ -105,7 +105,7 @@ impl ClusterQueries {
     pub(in crate::queries) async fn read_import(
         &self,
         query: &ReadQuery,
-    ) -> Result<Vec<Reading>, String> {
+    ) -> Result<Vec<Reading>, RegionError> {
         let policies = self.limiter().policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
         let store = LimitStore { queries: self, policy, limit };
@@ -122,7 +122,10 @@ impl ClusterQueries {
         Ok(readings)
     }
 
-    pub(in crate::queries) async fn write_import(&self, query: &WriteQuery) -> Result<(), String> {
+    pub(in crate::queries) async fn write_import(
+        &self,
+        query: &WriteQuery,
+    ) -> Result<(), RegionError> {
         let policies = self.limiter().policies();
         let (policy, limit) = find_limit(&policies, query.limit)?;
         let store = LimitStore { queries: self, policy, limit };
@@ -150,7 +153,7 @@ impl LimitStore<'_> {
         purpose: Purpose,
         record: CallerWindow,
         cost: u64,
-    ) -> Result<Option<WindowUsage>, String> {
+    ) -> Result<Option<WindowUsage>, RegionError> {
         let policy = Arc::new(self.policy.only(self.limit, record.quota));
         let matched = MatchedLimit { policy, caller: record.caller(), cost };
         // The anchor may come from a peer, and decoding does not validate it.
@@ -167,12 +170,12 @@ impl LimitStore<'_> {
         {
             Ok(usage) => Ok(Some(usage)),
             Err(ImportFailure::WindowEnded) => Ok(None),
-            Err(ImportFailure::Unconfirmed) => Err("its store is overloaded or unavailable".into()),
+            Err(ImportFailure::Unconfirmed) => Err(RegionError::Unconfirmed),
         }
     }
 
     /// Sums the caller's limited and unlimited records, as an export does.
-    async fn read(&self, record: CallerWindow) -> Result<Reading, String> {
+    async fn read(&self, record: CallerWindow) -> Result<Reading, RegionError> {
         let mut reading = Reading::default();
         for quota in [record.quota.or(Some(self.limit.quantity)), None] {
             let Some(usage) =
@@ -186,7 +189,7 @@ impl LimitStore<'_> {
         Ok(reading)
     }
 
-    async fn charge(&self, write: &Write) -> Result<(), String> {
+    async fn charge(&self, write: &Write) -> Result<(), RegionError> {
         let record = write.record;
         let before = self.read(record).await?;
         if before.has_ended {
@@ -205,15 +208,18 @@ impl LimitStore<'_> {
         Ok(())
     }
 
-    async fn profiles(&self, records: &[CallerWindow]) -> Result<Vec<Option<Profile>>, String> {
+    async fn profiles(
+        &self,
+        records: &[CallerWindow],
+    ) -> Result<Vec<Option<Profile>>, RegionError> {
         let keys: Vec<_> =
             records.iter().map(|record| name_key(&self.policy.id, record.caller())).collect();
         let notes = self.queries.limiter().store().directory().notes(&keys).await;
-        let notes = notes.map_err(|error| error.to_string())?;
+        let notes = notes?;
         Ok(notes.into_iter().map(|note| Profile::read(&note?)).collect())
     }
 
-    async fn write_labels(&self, writes: &[Write]) -> Result<(), String> {
+    async fn write_labels(&self, writes: &[Write]) -> Result<(), RegionError> {
         // All limits of a policy share a profile, so it must outlive the usage of each.
         let now = self.queries.limiter().cluster_time();
         let expiries = self.policy.limits.iter().map(|limit| {
@@ -238,7 +244,7 @@ impl LimitStore<'_> {
 
         let limiter = self.queries.limiter();
         let stored = store_histories(limiter.store().directory(), &updates, Origin::Local, now);
-        limiter.callers().names.replicate(stored.await.map_err(|error| error.to_string())?);
+        limiter.callers().names.replicate(stored.await?);
         Ok(())
     }
 }

@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{Caller, Secret},
     policy::{
-        Algorithm, Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, SHOWN_BYTES_MAX, Scope,
-        attribute,
+        Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, SHOWN_BYTES_MAX, Scope, attribute,
     },
     time::{Anchor, ClusterTime, WindowId},
 };
@@ -32,12 +31,28 @@ pub enum CallerQuota {
     Units(u64),
 }
 
-/// A row to import: an [`ExportRow`](crate::queries::ExportRow), or only attributes and usage.
+// The derive macro does not support `untagged` on a single variant.
+#[cfg(feature = "openapi")]
+impl utoipa::PartialSchema for CallerQuota {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Type};
+
+        let unlimited =
+            ObjectBuilder::new().schema_type(Type::String).enum_values(Some(["unlimited"]));
+        OneOfBuilder::new().item(u64::schema()).item(unlimited).into()
+    }
+}
+
+#[cfg(feature = "openapi")]
+impl utoipa::ToSchema for CallerQuota {}
+
+/// A row to import: an exported row, or only attributes and usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImportRow {
     /// The caller's ID in the exporting cluster.
     pub id: Option<CallerId>,
-    /// The caller's labels, and any other attributes of its requests.
+    /// The caller's labels, and any other attributes of its requests. Also accepted as `show`.
     #[serde(alias = "show", alias = "labels")]
     pub attributes: Option<BTreeMap<String, String>>,
     /// The usage to reach, in units.
@@ -64,9 +79,10 @@ impl ImportRow {
     }
 }
 
-/// How a row's caller was identified.
+/// How a row's caller was identified. `rehashed` means that its attributes hash to a different `id` here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MatchedBy {
     /// By its key attributes.
     Attributes,
@@ -74,6 +90,41 @@ pub enum MatchedBy {
     Rehashed,
     /// By its ID alone, which cannot be verified.
     Id,
+}
+
+/// The reason that a row cannot be imported.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RowError {
+    #[error("a row with an `id` needs its `window_start`")]
+    MissingWindow,
+    #[error("its window has not started yet: check `window_start` and the clocks")]
+    FutureWindow,
+    #[error(
+        "it was exported from {policy}/{limit}, not {target}: import each limit from its own file"
+    )]
+    OtherLimit { policy: String, limit: String, target: String },
+    #[error("`used` must be at most {QUANTITY_MAX}")]
+    UsageTooLarge,
+    #[error("the limit is regional, so `used` must equal the sum of the regions")]
+    SumMismatch,
+    #[error("the limit is regional, and there is no region `{region}`: change it to one of {}", known.join(", "))]
+    UnknownRegion { region: String, known: Vec<String> },
+    #[error("policy `{policy}` does not use column `{name}`: remove it, or rename it to one of {}", known.join(", "))]
+    UnknownColumn { policy: String, name: String, known: Vec<String> },
+    #[error(
+        "unknown tier `{tier}`: change it to `{similar}`, or leave it empty for the default quota"
+    )]
+    UnknownTier { tier: String, similar: String },
+    #[error("`{name}` has leading or trailing whitespace: remove the whitespace")]
+    Whitespace { name: String },
+    #[error("it names no caller: add a value for `{}`", keys.join("`, or `"))]
+    MissingKey { keys: Vec<String> },
+    #[error("`{name}` must be the billing date, such as 2026-03-17, or empty for calendar periods")]
+    InvalidAnchor { name: String },
+    #[error("its window is not a window of limit `{limit}`: check --policy and --limit")]
+    UnknownWindow { limit: String },
+    #[error("`{field}` must be a time such as 2027-03-01T00:00:00Z")]
+    InvalidTime { field: &'static str },
 }
 
 /// A valid row.
@@ -126,7 +177,7 @@ pub(super) fn choose_limit<'a>(
     };
     let limit = find(name).expect("the name was checked");
 
-    if !matches!(limit.algorithm, Algorithm::FixedWindow | Algorithm::SlidingWindow) {
+    if !limit.algorithm.is_window_counter() {
         return Err(QueryError::Unsupported(format!(
             "a {} limit cannot be restored from a window's total: choose a fixed or sliding window",
             limit.algorithm.as_str()
@@ -139,7 +190,7 @@ pub(super) fn choose_limit<'a>(
     }
 }
 
-/// Resolves rows against one limit. Its errors are messages for the operator.
+/// Resolves rows against one limit.
 pub(super) struct Resolver<'a> {
     pub(super) policies: &'a PolicySet,
     pub(super) policy: &'a Policy,
@@ -150,7 +201,7 @@ pub(super) struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, String> {
+    pub(super) fn resolve<'r>(&self, row: &'r ImportRow) -> Result<Target<'r>, RowError> {
         let attributes: Vec<_> =
             row.attributes.iter().flatten().map(|(name, value)| (&**name, &**value)).collect();
         self.check_origin(row)?;
@@ -164,15 +215,13 @@ impl Resolver<'_> {
         let (anchor, window_id) = match &row.window_start {
             Some(start) => self.exported_window(start, row.window_end.as_deref(), &attributes)?,
             None if row.id.is_some() => {
-                return Err("a row with an `id` needs its `window_start`".into());
+                return Err(RowError::MissingWindow);
             }
             None => self.current_window(&attributes)?,
         };
         let current = self.limit.window.at_anchor(anchor).id_at(self.now);
         if window_id > current {
-            return Err(
-                "its window has not started yet: check `window_start` and the clocks".into()
-            );
+            return Err(RowError::FutureWindow);
         }
 
         let labels = self.policy.shown(&attributes).filter(|(_, value)| !value.is_empty());
@@ -194,39 +243,40 @@ impl Resolver<'_> {
     }
 
     /// Rejects the export of another limit that still exists. One that is gone may have been renamed to this one.
-    fn check_origin(&self, row: &ImportRow) -> Result<(), String> {
+    fn check_origin(&self, row: &ImportRow) -> Result<(), RowError> {
         let (Some(policy), Some(limit)) = (&row.policy, &row.limit) else { return Ok(()) };
         let mut limits = self.policies.named(policy).into_iter().flat_map(|policy| &policy.limits);
         if limits.any(|origin| origin.is_known_as(limit) && origin.id != self.limit.id) {
-            return Err(format!(
-                "it was exported from {policy}/{limit}, not {}/{}: import each limit from its own file",
-                self.policy.name, self.limit.name
-            ));
+            return Err(RowError::OtherLimit {
+                policy: policy.clone(),
+                limit: limit.clone(),
+                target: format!("{}/{}", self.policy.name, self.limit.name),
+            });
         }
         Ok(())
     }
 
-    fn check_usage(&self, row: &ImportRow) -> Result<(), String> {
+    fn check_usage(&self, row: &ImportRow) -> Result<(), RowError> {
         if row.used > QUANTITY_MAX {
-            return Err(format!("`used` must be at most {QUANTITY_MAX}"));
+            return Err(RowError::UsageTooLarge);
         }
         if self.limit.scope == Scope::Global || row.regions.is_empty() {
             return Ok(());
         }
 
         if row.regions.values().copied().fold(0, u64::saturating_add) != row.used {
-            return Err("the limit is regional, so `used` must equal the sum of the regions".into());
+            return Err(RowError::SumMismatch);
         }
         match row.regions.keys().find(|region| !self.regions.contains(region)) {
-            Some(region) => Err(format!(
-                "the limit is regional, and there is no region `{region}`: change it to one of {}",
-                self.regions.join(", ")
-            )),
+            Some(region) => Err(RowError::UnknownRegion {
+                region: region.clone(),
+                known: self.regions.to_vec(),
+            }),
             None => Ok(()),
         }
     }
 
-    fn check_columns(&self, attributes: &Attributes<'_>) -> Result<(), String> {
+    fn check_columns(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
         let policy = self.policy;
         let overrides = policy.overrides.iter().flat_map(|entry| &entry.matches);
         let matched = policy.matches.iter().chain(overrides).map(|condition| &*condition.attribute);
@@ -237,28 +287,24 @@ impl Resolver<'_> {
 
         let unknown = attributes.iter().find(|(name, _)| !known.contains(name));
         let Some((name, _)) = unknown else { return Ok(()) };
-        Err(format!(
-            "policy `{}` does not use column `{name}`: remove it, or rename it to one of {}",
-            self.policy.name,
-            Vec::from_iter(known).join(", ")
-        ))
+        Err(RowError::UnknownColumn {
+            policy: policy.name.to_string(),
+            name: (*name).to_owned(),
+            known: known.into_iter().map(str::to_owned).collect(),
+        })
     }
 
-    fn check_values(&self, attributes: &Attributes<'_>) -> Result<(), String> {
+    fn check_values(&self, attributes: &Attributes<'_>) -> Result<(), RowError> {
         // A tier that resembles none is valid: `free` often just means the default quota.
         if let Some(tier) = self.policies.unknown_tier(self.policy, attributes)
             && let Some(similar) = self.policy.tier_like(tier)
         {
-            return Err(format!(
-                "unknown tier `{tier}`: change it to `{similar}`, or leave it empty for the default quota"
-            ));
+            return Err(RowError::UnknownTier { tier: tier.into(), similar: similar.into() });
         }
 
         match self.policy.identity(attributes).into_iter().find(|(_, value)| value.trim() != *value)
         {
-            Some((name, _)) => {
-                Err(format!("`{name}` has leading or trailing whitespace: remove the whitespace"))
-            }
+            Some((name, _)) => Err(RowError::Whitespace { name: name.into() }),
             None => Ok(()),
         }
     }
@@ -267,7 +313,7 @@ impl Resolver<'_> {
         &self,
         row: &ImportRow,
         attributes: &Attributes<'_>,
-    ) -> Result<(Caller, MatchedBy), String> {
+    ) -> Result<(Caller, MatchedBy), RowError> {
         let hashed = self.policy.caller(&self.secret, attributes);
         match row.id {
             Some(id) if id.0 == hashed => Ok((hashed, MatchedBy::Attributes)),
@@ -276,7 +322,7 @@ impl Resolver<'_> {
             None if self.policy.is_anonymous(attributes) => {
                 let keys: Vec<_> =
                     self.policy.key.iter().map(|names| names.join("` and `")).collect();
-                Err(format!("it names no caller: add a value for `{}`", keys.join("`, or `")))
+                Err(RowError::MissingKey { keys })
             }
             None => Ok((hashed, MatchedBy::Attributes)),
         }
@@ -301,15 +347,13 @@ impl Resolver<'_> {
     fn current_window(
         &self,
         attributes: &Attributes<'_>,
-    ) -> Result<(Option<Anchor>, WindowId), String> {
+    ) -> Result<(Option<Anchor>, WindowId), RowError> {
         let anchor = self.policy.anchor_of(self.limit, attributes);
         if let Some(name) = &self.limit.anchor
             && anchor.is_none()
             && attribute(attributes, name) != Some("")
         {
-            return Err(format!(
-                "`{name}` must be the billing date, such as 2026-03-17, or empty for calendar periods"
-            ));
+            return Err(RowError::InvalidAnchor { name: name.to_string() });
         }
         Ok((anchor, self.limit.window.at_anchor(anchor).id_at(self.now)))
     }
@@ -320,7 +364,7 @@ impl Resolver<'_> {
         start: &str,
         end: Option<&str>,
         attributes: &Attributes<'_>,
-    ) -> Result<(Option<Anchor>, WindowId), String> {
+    ) -> Result<(Option<Anchor>, WindowId), RowError> {
         let start = parse_time("window_start", start)?;
         let end = end.map(|end| parse_time("window_end", end)).transpose()?;
         let is_anchored = self.limit.anchor.is_some();
@@ -335,12 +379,8 @@ impl Resolver<'_> {
                     window.start(id) == start && end.is_none_or(|end| window.end(id) == end);
                 matches.then_some((anchor, id))
             });
-        let (anchor, id) = found.ok_or_else(|| {
-            format!(
-                "its window is not a window of limit `{}`: check --policy and --limit",
-                self.limit.name
-            )
-        })?;
+        let (anchor, id) =
+            found.ok_or_else(|| RowError::UnknownWindow { limit: self.limit.name.to_string() })?;
 
         // The exporter did not know the billing date. The latest one keeps the window open for as long as any would.
         let is_undated = is_anchored && end.is_none() && attributes.is_empty();
@@ -362,10 +402,8 @@ impl Resolver<'_> {
     }
 }
 
-fn parse_time(field: &str, text: &str) -> Result<ClusterTime, String> {
+fn parse_time(field: &'static str, text: &str) -> Result<ClusterTime, RowError> {
     let time = text.parse::<jiff::Timestamp>().ok();
     let micros = time.and_then(|time| u64::try_from(time.as_microsecond()).ok());
-    micros
-        .map(ClusterTime)
-        .ok_or_else(|| format!("`{field}` must be a time such as 2027-03-01T00:00:00Z"))
+    micros.map(ClusterTime).ok_or(RowError::InvalidTime { field })
 }

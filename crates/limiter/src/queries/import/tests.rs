@@ -37,7 +37,8 @@ fn resolve(limit: &str, row: Value) -> Result<(MatchedBy, Option<Anchor>, bool),
     };
 
     let row = serde_json::from_value(row).unwrap();
-    resolver.resolve(&row).map(|target| (target.matched_by, target.record.anchor, target.has_ended))
+    let target = resolver.resolve(&row).map_err(|error| error.to_string())?;
+    Ok((target.matched_by, target.record.anchor, target.has_ended))
 }
 
 fn exported(labels: &Value, start: &str, end: Option<&str>) -> Value {

@@ -18,11 +18,13 @@ impl Limiter {
     }
 
     /// The cluster time, which determines the current windows.
+    #[doc(hidden)]
     pub fn cluster_time(&self) -> ClusterTime {
         self.0.engine.cluster_time(self.0.clock.now())
     }
 
     /// Completes when this node has put events into the store's queue.
+    #[doc(hidden)]
     pub async fn events_queued(&self) {
         self.0.callers.thresholds.has_queued.notified().await;
     }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
     check::{CheckSubject, Decision, LimitVerdict, MatchedLimit},
-    ids::Caller,
+    ids::{Caller, Secret},
     policy::{Algorithm, Costs, Limit, Policy, PolicySet},
 };
 use tokio::sync::Semaphore;
@@ -29,19 +29,20 @@ const COMPARISONS_MAX: usize = 256;
 /// The most callers that a node judges in one step. Further ones count only by their requests.
 const CALLERS_MAX: usize = 65_536;
 
-/// The requests that a canary has changed the policies of, and their callers.
+/// The requests and callers that a canary's changes applied to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CanaryCounts {
-    /// All that were compared.
+    /// Requests compared under both versions.
     pub requests: u64,
-    /// Those that were refused.
+    /// Requests that the new policies denied.
     pub refused_new: u64,
-    /// Those that the old policies would have refused.
+    /// Requests that the old policies would have denied.
     pub refused_old: u64,
-    /// Their callers. A caller counts once for each changed policy, and for each node that it reaches.
+    /// Their callers, counted once per changed policy and node.
     pub callers: u64,
-    /// The callers that had more refusals than the old policies would have given them.
+    /// Callers that were denied more often than under the old policies.
     pub callers_harmed: u64,
 }
 
@@ -123,6 +124,7 @@ impl CanaryComparison {
 
 impl Limiter {
     /// The counts of the canary: its requests since the last call, and its callers since the step began.
+    #[doc(hidden)]
     pub fn take_canary_counts(&self) -> CanaryCounts {
         let mut tally = self.0.canary.tally.lock();
         let CanaryCounts { callers, callers_harmed, .. } = tally.counts;
@@ -131,6 +133,7 @@ impl Limiter {
     }
 
     /// Forgets the callers of the canary's last step.
+    #[doc(hidden)]
     pub fn forget_canary_callers(&self) {
         let mut tally = self.0.canary.tally.lock();
         tally.additional_refusals = HashMap::new();
@@ -144,60 +147,99 @@ impl Limiter {
         costs: &Costs<'_>,
         decision: &Decision,
     ) {
-        let (policies, secret) = (self.policies(), self.secret());
-        let refuses = |verdict: &LimitVerdict| !verdict.allowed && !verdict.policy.shadow;
-        let is_named = |verdict: &LimitVerdict| {
-            subjects.iter().any(|subject| {
-                policies.canary_names_caller(&verdict.policy, verdict.index, subject.attributes)
-            })
+        let policies = self.policies();
+        if !is_comparable(&policies, subjects, decision) {
+            return;
+        }
+        let Some(baseline) = Baseline::plan(&policies, &self.secret(), subjects, costs, decision)
+        else {
+            return;
         };
-        // A copy of the old limit would lack the credit.
-        if decision.limits.iter().any(|one| one.policy.credit() > 0) {
-            return;
-        }
-        // The operator wants these refusals. A blocked caller must not roll back its own block.
-        if decision.limits.iter().any(|one| refuses(one) && is_named(one)) {
-            return;
-        }
-        let mut is_refused_old =
-            decision.limits.iter().any(|one| refuses(one) && !one.policy.is_in_canary());
-        let (mut baseline, mut is_changed) = (Vec::<MatchedLimit>::new(), false);
-        for CheckSubject { attributes, cost } in subjects {
-            let Some(replaced) = policies.replaced_by_canary(attributes) else { continue };
-            is_changed = true;
-            for policy in replaced {
-                let caller = policy.caller(&secret, attributes);
-                for limit in policy.limits_for(attributes).map(|index| policy.limit(index)) {
-                    match known_refusal(limit, caller, decision) {
-                        Some(refuses) => is_refused_old |= refuses,
-                        None => {
-                            let cost = limit.cost_of(*cost, costs);
-                            add(&mut baseline, policy.baseline_of(limit), caller, cost);
-                        }
-                    }
-                }
-            }
-        }
-        if !is_changed || decision.degraded {
-            return;
-        }
+
         // Each request needs a permit, so that those which are left out are not of one kind.
         let Ok(permit) = Arc::clone(&self.0.canary.permits).try_acquire_owned() else { return };
         let is_refused_new = !decision.allowed;
         let mut callers = HashMap::<Caller, bool>::new();
         for verdict in decision.limits.iter().filter(|one| one.policy.is_in_canary()) {
-            *callers.entry(verdict.caller).or_default() |= refuses(verdict);
+            *callers.entry(verdict.caller).or_default() |= denies(verdict);
         }
-        if is_refused_old || baseline.is_empty() {
-            return self.0.canary.tally.lock().count(&callers, is_refused_new, is_refused_old);
+
+        // A second check is needed only while the old policies' decision is still open.
+        if baseline.is_denied || baseline.undecided.is_empty() {
+            return self.0.canary.tally.lock().count(&callers, is_refused_new, baseline.is_denied);
         }
         let limiter = self.clone();
         tokio::spawn(async move {
-            let (inner, _permit) = (&limiter.0, permit);
-            if let (old, None) = limiter.check_matched(&baseline, inner.deadline, None).await {
+            let _permit = permit;
+            let inner = &limiter.0;
+            if let (old, None) =
+                limiter.check_matched(&baseline.undecided, inner.deadline, None).await
+            {
                 inner.canary.tally.lock().count(&callers, is_refused_new, !old.allowed);
             }
         });
+    }
+}
+
+fn denies(verdict: &LimitVerdict) -> bool {
+    !verdict.allowed && !verdict.policy.shadow
+}
+
+/// Whether a decision is fair evidence for or against the canary.
+fn is_comparable(policies: &PolicySet, subjects: &[CheckSubject<'_>], decision: &Decision) -> bool {
+    // A copy of the old limit would lack the credit.
+    let has_credit = decision.limits.iter().any(|verdict| verdict.policy.credit() > 0);
+    if has_credit || decision.degraded {
+        return false;
+    }
+
+    // The operator wants these denials. A blocked caller must not roll back its own block.
+    let is_named = |verdict: &LimitVerdict| {
+        subjects.iter().any(|subject| {
+            policies.canary_names_caller(&verdict.policy, verdict.index, subject.attributes)
+        })
+    };
+    !decision.limits.iter().any(|verdict| denies(verdict) && is_named(verdict))
+}
+
+/// The old policies' decision, as far as the real one reveals it.
+struct Baseline {
+    is_denied: bool,
+    /// Copies of the old limits that only a second check can decide.
+    undecided: Vec<MatchedLimit>,
+}
+
+impl Baseline {
+    /// Returns `None` if the canary does not affect the request.
+    fn plan(
+        policies: &PolicySet,
+        secret: &Secret,
+        subjects: &[CheckSubject<'_>],
+        costs: &Costs<'_>,
+        decision: &Decision,
+    ) -> Option<Self> {
+        // Policies outside the canary decide the same way in both versions.
+        let mut is_denied =
+            decision.limits.iter().any(|verdict| denies(verdict) && !verdict.policy.is_in_canary());
+        let mut undecided = Vec::new();
+        let mut is_changed = false;
+
+        for CheckSubject { attributes, cost } in subjects {
+            let Some(replaced) = policies.replaced_by_canary(attributes) else { continue };
+            is_changed = true;
+            for policy in replaced {
+                let caller = policy.caller(secret, attributes);
+                for limit in policy.limits_for(attributes).map(|index| policy.limit(index)) {
+                    if let Some(would_deny) = known_refusal(limit, caller, decision) {
+                        is_denied |= would_deny;
+                    } else {
+                        let cost = limit.cost_of(*cost, costs);
+                        add(&mut undecided, policy.baseline_of(limit), caller, cost);
+                    }
+                }
+            }
+        }
+        is_changed.then_some(Self { is_denied, undecided })
     }
 }
 

@@ -20,7 +20,6 @@ use super::{
     late::LateReplyGuard,
     span,
     uncancellable::Uncancellable,
-    without_limits,
 };
 use crate::{service::CheckError, telemetry::TraceSpan};
 
@@ -97,9 +96,9 @@ impl Limiter {
                 if purpose == Purpose::Charge {
                     inner.metrics.events.unmatched.inc();
                 }
-                (without_limits(), None)
+                (Decision::unlimited(), None)
             }
-            CheckPlan::Unlimited => (without_limits(), None),
+            CheckPlan::Unlimited => (Decision::unlimited(), None),
             CheckPlan::Replayed(decision) => (*decision, None),
             CheckPlan::IdempotencyMismatch => return Err(CheckError::IdempotencyMismatch),
         };
@@ -167,7 +166,9 @@ impl Limiter {
 
         match self.0.engine.plan_with(&policies, &self.secret(), now, subjects, purpose, options)? {
             CheckPlan::Send(_, ticket) => Ok(ControlFlow::Continue(ticket)),
-            CheckPlan::Unmatched | CheckPlan::Unlimited => Ok(ControlFlow::Break(without_limits())),
+            CheckPlan::Unmatched | CheckPlan::Unlimited => {
+                Ok(ControlFlow::Break(Decision::unlimited()))
+            }
             CheckPlan::Replayed(decision) => Ok(ControlFlow::Break(*decision)),
             CheckPlan::IdempotencyMismatch => Err(CheckError::IdempotencyMismatch),
         }

@@ -13,7 +13,7 @@ use tidegate_core::{
 use tidegate_system::clock;
 use tokio::time::timeout;
 
-use super::{Limiter, LimiterDecision, decide::PendingCheck, span, without_limits};
+use super::{Limiter, LimiterDecision, decide::PendingCheck, span};
 use crate::{service::DescriptorRequest, telemetry::TraceSpan};
 
 impl Limiter {
@@ -35,7 +35,7 @@ impl Limiter {
         let call = DescriptorCall::new(domain, &secret, request.descriptors)?;
         if call.charges().is_empty() {
             inner.metrics.events.unmatched.inc();
-            return Ok(Some(call.answer(&without_limits(), false)));
+            return Ok(Some(call.answer(&Decision::unlimited(), false)));
         }
         let (started, deadline) = (inner.clock.now(), request.deadline.min(inner.deadline));
         let time_left =

@@ -1,9 +1,8 @@
 //! Checks and batches on the memory store, which answers at once.
 
-use std::{ops::ControlFlow, slice};
+use std::ops::ControlFlow;
 
 use tidegate_core::{
-    PrefetchStep,
     check::{CheckLimits, Decision, Purpose},
     engine::Completion,
     ids::Secret,
@@ -19,9 +18,6 @@ use super::{
 };
 use crate::service::{CheckError, CheckRequest, batch::TURN};
 
-/// Checks of a batch that are prefetched together (group prefetching). It divides [`TURN`].
-const GROUP: usize = 16;
-
 impl Limiter {
     /// Decides one check.
     pub(super) fn decide_in_memory(
@@ -31,8 +27,6 @@ impl Limiter {
     ) -> Result<LimiterDecision, CheckError> {
         let (policies, secret) = (self.0.policies.load(), self.secret());
         let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
-        // The record loads while the command is planned.
-        store.prefetch(slice::from_ref(&limits), PrefetchStep::Entry);
         self.decide_limits(store, limits, &secret, check)
     }
 
@@ -45,16 +39,13 @@ impl Limiter {
         limits: Vec<CheckLimits>,
     ) -> Vec<Result<Decision, CheckError>> {
         let inner = &self.0;
-        let (mut limits, mut results) = (limits.into_iter(), Vec::with_capacity(requests.len()));
-        for group in requests.chunks(GROUP) {
-            if !results.is_empty() && results.len().is_multiple_of(TURN) {
+        let mut limits = limits.into_iter();
+        let mut results = Vec::with_capacity(requests.len());
+        for group in requests.chunks(TURN) {
+            if !results.is_empty() {
                 yield_now().await;
             }
             let mut now = inner.clock.now();
-            let of_group = &limits.as_slice()[..group.len()];
-            for step in [PrefetchStep::Index, PrefetchStep::Entry] {
-                store.prefetch(of_group, step);
-            }
             for (request, limits) in group.iter().zip(&mut limits) {
                 let span = request.begin_span();
                 let check = PendingCheck {

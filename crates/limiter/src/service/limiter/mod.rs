@@ -15,7 +15,7 @@ use tidegate_core::{
         CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorAnswer, OverrideError,
         Purpose, Reservation, ReservationTerms, WaitingRoom,
     },
-    engine::{Engine, EngineStatus, UpdateAnswer},
+    engine::{Engine, EngineStatus, Settlement},
     ids::{Caller, Secret},
     policy::{Attributes, CheckBudget, PolicySet, RequestLimit},
     store::{StoreCommand, StoreReply},
@@ -31,8 +31,8 @@ use tidegate_system::{
 use tokio::sync::Notify;
 
 use super::{
-    BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, LimitOfCaller,
-    RateLimiter, RecentCheck, RefundRequest, ReliefError, ReportRequest, SettleError,
+    AdjustmentError, BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck,
+    RateLimiter, RecentCheck, RefundRequest, ReportRequest, ResetTarget, SettleError,
     SettleRequest, UsageError, batch, bounds::RESERVE_MILLIS, recent::RecentChecks,
 };
 use crate::{callers::CallerTables, telemetry::Metrics};
@@ -73,7 +73,9 @@ pub struct LimiterSettings {
     pub deadline: Duration,
 }
 
-/// Decides checks; clones share everything.
+/// A handle to an embedded rate limiter. Clones are cheap and share all state.
+///
+/// Create one with [`Limiter::builder`], and call it through [`RateLimiter`].
 #[derive(Clone)]
 pub struct Limiter(Arc<LimiterInner>);
 
@@ -113,6 +115,7 @@ struct LimiterInner {
 impl Limiter {
     /// A limiter without background tasks, for trials. It needs a call of [`start`](Self::start). Services use
     /// [`builder`](Self::builder).
+    #[doc(hidden)]
     pub fn new(
         engine: Arc<Engine<Mutexes>>,
         store: Arc<Store>,
@@ -149,21 +152,25 @@ impl Limiter {
     }
 
     /// Its engine.
+    #[doc(hidden)]
     pub fn engine(&self) -> &Arc<Engine<Mutexes>> {
         &self.0.engine
     }
 
     /// Its region's store.
+    #[doc(hidden)]
     pub fn store(&self) -> &Arc<Store> {
         &self.0.store
     }
 
     /// What it counts about its work.
+    #[doc(hidden)]
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.0.metrics
     }
 
     /// Its clock.
+    #[doc(hidden)]
     pub fn clock(&self) -> SystemClock {
         self.0.clock
     }
@@ -174,12 +181,14 @@ impl Limiter {
     }
 
     /// Sends checks to the store from now on.
+    #[doc(hidden)]
     pub fn start(&self) {
         self.0.started.store(true, Ordering::Release);
         self.wake_store_calls();
     }
 
     /// Whether checks go to the store.
+    #[doc(hidden)]
     pub fn has_started(&self) -> bool {
         self.0.started.load(Ordering::Acquire)
     }
@@ -210,6 +219,7 @@ impl Limiter {
     }
 
     /// Why the store has refused a call within the last minute, if it has.
+    #[doc(hidden)]
     pub fn recent_store_refusal(&self) -> Option<StoreError> {
         self.0.failure_log.recent_refusal(self.0.clock.now())
     }
@@ -228,11 +238,13 @@ impl Limiter {
     }
 
     /// The recent checks of all callers that this node remembers.
+    #[doc(hidden)]
     pub fn all_recent_checks(&self) -> Vec<RecentCheck> {
         self.0.recent.all()
     }
 
     /// The secret that callers are hashed with.
+    #[doc(hidden)]
     pub fn secret(&self) -> Secret {
         **self.0.secret.load()
     }
@@ -243,6 +255,7 @@ impl Limiter {
     }
 
     /// Reads the store's clock, and returns whether it answered. Where checks are rare, the last reading grows old.
+    #[doc(hidden)]
     pub async fn read_clock(&self) -> bool {
         let inner = &self.0;
         let sent_at = inner.clock.now();
@@ -415,20 +428,6 @@ impl LimiterInner {
     }
 }
 
-/// No limit applies: the request passes.
-fn without_limits() -> Decision {
-    Decision {
-        allowed: true,
-        reason: None,
-        shadow: false,
-        degraded: false,
-        binding: None,
-        limits: Vec::new(),
-        hidden: Vec::new(),
-        reservation: None,
-    }
-}
-
 /// The limits of each check of a batch and the steps of matching it, or the errors of all checks that cannot be planned.
 async fn limits_of_batch(
     policies: &PolicySet,
@@ -513,11 +512,11 @@ impl RateLimiter for Limiter {
         reservation.to_token(&self.secret())
     }
 
-    async fn report(&self, request: ReportRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+    async fn report(&self, request: ReportRequest<'_>) -> Result<Settlement, SettleError> {
         self.charge_report(request).await
     }
 
-    async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+    async fn settle(&self, request: SettleRequest<'_>) -> Result<Settlement, SettleError> {
         self.settle_reservation(request).await
     }
 
@@ -525,7 +524,7 @@ impl RateLimiter for Limiter {
         self.refund_caller(request).await
     }
 
-    async fn reset(&self, of: LimitOfCaller<'_>) -> Result<(), ReliefError> {
+    async fn reset(&self, of: ResetTarget<'_>) -> Result<(), AdjustmentError> {
         self.reset_everywhere(of).await
     }
 

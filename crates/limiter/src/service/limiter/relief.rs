@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::Limiter;
 use crate::{
     callers::ResolvedCaller,
-    service::{LimitOfCaller, ReliefError},
+    service::{AdjustmentError, ResetTarget},
 };
 
 /// The most resets that wait to be sent to other regions.
@@ -41,13 +41,14 @@ impl Limiter {
     /// # Errors
     ///
     /// If the limit or the caller takes no credit, or the store does not answer.
+    #[doc(hidden)]
     pub async fn credit(
         &self,
         caller: &ResolvedCaller<'_>,
         limit: &Limit,
         amount: u64,
         idempotency_key: Option<&str>,
-    ) -> Result<CreditAnswer, ReliefError> {
+    ) -> Result<CreditAnswer, AdjustmentError> {
         let quota = caller.quota(limit).ok_or(CreditError::Unlimited)?;
         let policy = Arc::new(caller.policy.only(limit, Some(quota)));
         let matched = MatchedLimit { policy, caller: caller.id, cost: 1 };
@@ -77,14 +78,17 @@ impl Limiter {
     }
 
     /// See [`RateLimiter::reset`](crate::service::RateLimiter::reset).
-    pub(super) async fn reset_everywhere(&self, of: LimitOfCaller<'_>) -> Result<(), ReliefError> {
-        let LimitOfCaller { attributes, policy, limit } = of;
+    pub(super) async fn reset_everywhere(
+        &self,
+        of: ResetTarget<'_>,
+    ) -> Result<(), AdjustmentError> {
+        let ResetTarget { attributes, policy, limit } = of;
         let (caller, anchor) =
             (policy.caller(&self.secret(), attributes), policy.anchor_of(limit, attributes));
         let reset = CallerReset { at: self.cluster_time(), caller, limit: limit.id, anchor };
         if reset.needs_message(&self.policies()) {
             // Queued first, so that a full queue rejects the whole reset.
-            self.0.unsent_resets.sender.try_send(reset).map_err(|_| ReliefError::Full)?;
+            self.0.unsent_resets.sender.try_send(reset).map_err(|_| AdjustmentError::Full)?;
         }
         self.reset_locally(reset, true).await
     }
@@ -94,7 +98,7 @@ impl Limiter {
         &self,
         reset: CallerReset,
         is_origin: bool,
-    ) -> Result<(), ReliefError> {
+    ) -> Result<(), AdjustmentError> {
         let limiter = self.clone();
         // The task finishes the reset even if the client disconnects.
         let task = tokio::spawn(async move {
@@ -104,17 +108,17 @@ impl Limiter {
             }
             limiter.try_reset(reset, is_origin).await
         });
-        task.await.unwrap_or(Err(ReliefError::NotReset))
+        task.await.unwrap_or(Err(AdjustmentError::NotReset))
     }
 
-    async fn try_reset(&self, reset: CallerReset, is_origin: bool) -> Result<(), ReliefError> {
+    async fn try_reset(&self, reset: CallerReset, is_origin: bool) -> Result<(), AdjustmentError> {
         let resets = self.0.engine.resets();
         let mut step = resets.begin(&self.policies(), self.0.clock.now(), reset, is_origin);
         loop {
             let (command, ticket) = match step {
                 ResetStep::Send(command, ticket) => (command, ticket),
                 ResetStep::Done => return Ok(()),
-                ResetStep::Failed => return Err(ReliefError::NotReset),
+                ResetStep::Failed => return Err(AdjustmentError::NotReset),
             };
             let result = self.call_if_started("refund", CallPriority::FailsClosed, &command).await;
             step = resets.handle(self.0.clock.now(), ticket, &result);

@@ -5,8 +5,8 @@ use tidegate_core::{
         CheckLimits, CheckOptions, CheckSubject, MatchedLimit, PlanError, Purpose, Reservation,
     },
     engine::{
-        CallerRefundResult, CallerRefundTicket, ImportFailure, StoreResult, UpdateAnswer,
-        UpdateStep, WindowUsage,
+        CallerRefundResult, CallerRefundTicket, ImportFailure, Settlement, StoreResult, UpdateStep,
+        WindowUsage,
     },
     store::StoreCommand,
     store_guard::{CallPriority, StoreFailure},
@@ -22,7 +22,7 @@ impl Limiter {
     pub(super) async fn charge_report(
         &self,
         request: ReportRequest<'_>,
-    ) -> Result<UpdateAnswer, SettleError> {
+    ) -> Result<Settlement, SettleError> {
         let ReportRequest { attributes, cost, costs, limits, idempotency_key } = request;
         let (inner, policies, secret) = (&self.0, self.policies(), self.secret());
         let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
@@ -39,7 +39,7 @@ impl Limiter {
     pub(super) async fn settle_reservation(
         &self,
         request: SettleRequest<'_>,
-    ) -> Result<UpdateAnswer, SettleError> {
+    ) -> Result<Settlement, SettleError> {
         let (inner, SettleRequest { token, actual, costs, is_final, is_gateway }) =
             (&self.0, request);
         let reservation =
@@ -189,7 +189,7 @@ impl Limiter {
         &self,
         op: &'static str,
         mut step: UpdateStep,
-    ) -> Result<UpdateAnswer, SettleError> {
+    ) -> Result<Settlement, SettleError> {
         let limiter = self.clone();
         // The task owns the ticket.
         let task = tokio::spawn(async move {

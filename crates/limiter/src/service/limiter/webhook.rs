@@ -7,7 +7,7 @@ use tidegate_core::{
     policy::Policy,
 };
 
-use super::{Limiter, without_limits};
+use super::Limiter;
 
 /// The only attribute of a delivery. Its value is the name of the sender.
 const ATTRIBUTE: &str = "webhook";
@@ -15,6 +15,7 @@ const ATTRIBUTE: &str = "webhook";
 impl Limiter {
     /// Checks and charges one delivery. Only policies whose `match` names the attribute `webhook` apply. A policy for
     /// all requests would count deliveries together with anonymous users.
+    #[doc(hidden)]
     pub async fn check_delivery(&self, sender: &str) -> Decision {
         let (policies, secret, attributes) =
             (self.policies(), self.secret(), [(ATTRIBUTE, sender)]);
@@ -31,7 +32,7 @@ impl Limiter {
             }
         }
         if limits.is_empty() {
-            return without_limits();
+            return Decision::unlimited();
         }
         self.check_matched(&limits, self.0.deadline, None).await.0
     }

@@ -36,7 +36,7 @@ const METHOD: (&str, &str) = ("grpc_method", "ShouldRateLimit");
 const KINDS: [(&str, &str); 5] = [
     ("total_hits", "Costs of descriptors"),
     ("within_limit", "Costs that their limit had room for"),
-    ("near_limit", "Costs between envoy.near_limit_ratio and the limit"),
+    ("near_limit", "Costs between the near-limit threshold and the limit"),
     ("over_limit", "Costs beyond the limit"),
     ("shadow_mode", "Costs beyond a limit in shadow mode"),
 ];

@@ -110,7 +110,7 @@ impl Metrics {
     }
 
     /// Counts a reload of the certificates, unless it has changed nothing.
-    pub fn certificates_reloaded(&self, reload: &Result<bool, String>) {
+    pub fn certificates_reloaded<E>(&self, reload: &Result<bool, E>) {
         let result = match reload {
             Ok(false) => return,
             Ok(true) => ReloadResult::Loaded,

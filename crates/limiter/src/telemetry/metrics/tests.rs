@@ -42,42 +42,23 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
 
 /// A decision of every limit in `set`, of which those in `full` refuse.
 fn decision(set: &PolicySet, full: &[&str], reason: Option<Reason>) -> Decision {
-    let verdict = |policy: &Arc<Policy>| LimitVerdict {
-        subjects: Vec::new(),
-        policy: policy.clone(),
-        index: 0,
-        caller: Caller([1, 2]),
-        is_anonymous: false,
-        cost: 1,
-        window_id: WindowId(1),
-        anchor: None,
-        allowed: !full.contains(&&*policy.name),
-        used: 1,
-        remaining: 9,
-        reset_after: Micros::from_secs(1),
-        retry_after: None,
-        delay: None,
-        staleness: None,
-        regions: Vec::new(),
-        worst_over_admission: None,
-        window_total: 0,
-        reset_generation: 0,
-        record: None,
-        allocation: None,
-        elsewhere: None,
+    let verdict = |policy: &Arc<Policy>| {
+        let mut verdict = LimitVerdict::new(policy.clone(), 0, Caller([1, 2]));
+        verdict.cost = 1;
+        verdict.window_id = WindowId(1);
+        verdict.allowed = !full.contains(&&*policy.name);
+        verdict.used = 1;
+        verdict.remaining = 9;
+        verdict.reset_after = Micros::from_secs(1);
+        verdict
     };
     let limits: Vec<_> = set.policies.iter().map(verdict).collect();
     let binding = (!limits.is_empty()).then_some(0);
-    Decision {
-        allowed: true,
-        reason,
-        shadow: false,
-        degraded: false,
-        binding,
-        limits,
-        hidden: Vec::new(),
-        reservation: None,
-    }
+    let mut decision = Decision::unlimited();
+    decision.reason = reason;
+    decision.binding = binding;
+    decision.limits = limits;
+    decision
 }
 
 fn lines(metrics: &Metrics, sample: MetricsSample) -> HashSet<String> {
@@ -199,7 +180,7 @@ fn what_others_count_is_written_as_declared() {
     let mut sample = MetricsSample::default();
     sample.gauge("tidegate_cached_records", "Records in the cache", 9_usize);
     sample.gauge("tidegate_clock_error_seconds", "How far the clock is ahead", -0.75);
-    sample.counter("tidegate_healed_records", "Records that were restored", 16);
+    sample.counter("tidegate_lost_units", "Units that were lost", 16);
     sample.gauges("tidegate_table_bytes", "Memory", [([("table", "peers")], 24_u64)]);
     let labels = [("region", "us"), ("node", "us-0")];
     sample.counters("tidegate_peer_frames", "Frames", [(labels, 4)]);
@@ -209,7 +190,7 @@ fn what_others_count_is_written_as_declared() {
     assert_has(&lines, "# HELP tidegate_cached_records Records in the cache.");
     assert_has(&lines, "tidegate_cached_records 9");
     assert_has(&lines, "tidegate_clock_error_seconds -0.75");
-    assert_has(&lines, "tidegate_healed_records_total 16");
+    assert_has(&lines, "tidegate_lost_units_total 16");
     assert_has(&lines, r#"tidegate_table_bytes{table="peers"} 24"#);
     assert_has(&lines, r#"tidegate_peer_frames_total{region="us",node="us-0"} 4"#);
 }
@@ -252,7 +233,8 @@ fn a_policy_counts_only_its_own_refusals_and_keeps_them_over_a_reload() {
     let (metrics, set) = (Metrics::new(), policies(&[("a", false), ("b", false)]));
     metrics.policies_in_force(&set);
     metrics.observe(&decision(&set, &[], None), Duration::ZERO);
-    let mut refusal = Decision { allowed: false, ..decision(&set, &["b"], Some(Reason::Limit)) };
+    let mut refusal = decision(&set, &["b"], Some(Reason::Limit));
+    refusal.allowed = false;
     // Two limits of one policy have no room.
     refusal.limits.push(refusal.limits[1].clone());
     metrics.observe(&refusal, Duration::ZERO);

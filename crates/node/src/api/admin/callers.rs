@@ -17,9 +17,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tidegate_core::policy::SHOWN_BYTES_MAX;
 use tidegate_limiter::{
-    RankBy,
+    internal::{CallerId, RankBy},
     queries::{
-        ClusterQueries, Export, ExportWindow, LimitChoice, QueryError, RegionChange, TOP_MAX,
+        CallerUse, ClusterQueries, Export, ExportRow, ExportWindow, FleetStatus, LimitChoice,
+        QueryError, RegionChange, RegionsReport, SearchResult, TOP_MAX, TopCallers,
     },
 };
 use tidegate_listener::{
@@ -27,6 +28,7 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
+use utoipa::ToSchema;
 
 use super::credit::credit;
 use crate::{
@@ -37,30 +39,45 @@ use crate::{
 /// The time for an export's last line to leave, before its connection is broken off.
 const LAST_LINE: Duration = Duration::from_millis(100);
 
-#[derive(Deserialize)]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 struct TopQuery {
+    /// Required if there are several.
     policy: Option<String>,
+    /// Required if there are several.
     limit: Option<String>,
+    /// Defaults to `used`.
     #[serde(default)]
+    #[param(inline, example = "share")]
     by: RankBy,
+    #[param(minimum = 1, maximum = 100, default = 20)]
     count: Option<usize>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 struct ExportQuery {
+    /// Required if there are several.
     policy: Option<String>,
+    /// Required if there are several.
     limit: Option<String>,
+    /// Defaults to `current`.
     #[serde(default)]
+    #[param(inline)]
     window: ExportWindow,
+    /// Exports even if a region does not respond, or a node holds unwritten usage.
     #[serde(default)]
     allow_missing: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = CallerSearch)]
 struct SearchRequest {
+    /// All or part of the value of an attribute in `show`.
+    #[schema(min_length = 1)]
     name: String,
 }
 
@@ -80,10 +97,26 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
         .with_state(queries)
 }
 
+/// List the regions that share `strict` limits.
+#[utoipa::path(
+    get, path = "/v1/cluster/regions", tag = "operators",
+    responses((status = 200, description = "The regions.", body = RegionsReport)),
+)]
 async fn regions(State(queries): State<ClusterQueries>) -> Result<Response, HttpProblem> {
     answer(queries.change_regions(None).await)
 }
 
+/// Advance a change of regions by one step.
+///
+/// Repeat the request until `waiting_for` is empty, as `tidegate cluster regions` does.
+#[utoipa::path(
+    post, path = "/v1/cluster/regions", tag = "operators", security(("operator" = [])),
+    request_body = RegionChange,
+    responses(
+        (status = 200, description = "The progress.", body = RegionsReport),
+        (status = 400, description = "The change is not possible."),
+    ),
+)]
 async fn change_regions(
     State(queries): State<ClusterQueries>,
     Extension(actor): Extension<Actor>,
@@ -118,6 +151,19 @@ fn answer(result: Result<impl Serialize, QueryError>) -> Result<Response, HttpPr
     Ok(response::json(StatusCode::OK, &result.map_err(|error| problem(&error))?))
 }
 
+/// List the top callers across all regions.
+///
+/// The policy must have `show`.
+#[utoipa::path(
+    get, path = "/v1/top", tag = "operators", security(("operator" = [])),
+    params(TopQuery),
+    responses((status = 200, description = "The ranking.", body = TopCallers, example = json!({
+        "policy": "plan", "limit": "monthly", "callers": [{"id": "661f7b4346453e374cbd3d4e3860fa7b",
+        "show": {"customer": "acme"}, "limit": "monthly", "scope": "global", "used": 1, "quantity": 1000,
+        "share": 0.001, "refused": 0, "reset_after_ms": 189699581, "regions": {"eu": {"used": 1,
+        "refused": 0}}}], "missing_regions": [], "estimate": false
+    }))),
+)]
 async fn top(
     State(queries): State<ClusterQueries>,
     query: Result<Query<TopQuery>, QueryRejection>,
@@ -134,6 +180,12 @@ async fn top(
     answer(queries.top(choice, by, count).await)
 }
 
+/// Find callers by name.
+#[utoipa::path(
+    post, path = "/v1/callers/search", operation_id = "search_callers", tag = "operators", security(("operator" = [])),
+    request_body = SearchRequest,
+    responses((status = 200, description = "The matching callers.", body = SearchResult)),
+)]
 async fn search(
     State(queries): State<ClusterQueries>,
     body: Body,
@@ -145,14 +197,25 @@ async fn search(
     answer(queries.search(&name).await)
 }
 
+/// Read one caller's usage across all regions.
+#[utoipa::path(
+    get, path = "/v1/callers/{policy}/{id}", tag = "operators", security(("operator" = [])),
+    params(("policy" = String, Path), ("id" = String, Path)),
+    responses((status = 200, description = "The usage.", body = CallerUse)),
+)]
 async fn caller(
     State(queries): State<ClusterQueries>,
     Path((policy, id)): Path<(String, String)>,
 ) -> Result<Response, HttpProblem> {
-    let id = id.parse().map_err(|wrong| HttpProblem::field("id", wrong))?;
+    let id = id.parse::<CallerId>().map_err(|error| HttpProblem::field("id", error.to_string()))?;
     answer(queries.caller(&policy, id).await)
 }
 
+/// Read the health of every region and node.
+#[utoipa::path(
+    get, path = "/v1/cluster/status", tag = "operators",
+    responses((status = 200, description = "The status, healthy or not, within 2 s.", body = FleetStatus)),
+)]
 async fn fleet_status(State(queries): State<ClusterQueries>) -> Response {
     response::json(StatusCode::OK, &queries.fleet_status().await)
 }
@@ -161,7 +224,21 @@ async fn traffic(State(queries): State<ClusterQueries>) -> Response {
     response::json(StatusCode::OK, &queries.traffic().await)
 }
 
-/// Streams one JSON line for each caller.
+/// Export every caller's usage.
+///
+/// The previous window can be read until the current one ends. The export first waits up to 3 s for every connected
+/// node to write its usage of that window. The header `Tidegate-Missing-Nodes` names nodes that were unreachable or
+/// skipped. If a region fails or loses data during the export, the last line has `error`, and the connection breaks.
+/// Limits in shadow mode and `concurrency` limits cannot be exported.
+#[utoipa::path(
+    get, path = "/v1/export", tag = "operators", security(("operator" = [])),
+    params(ExportQuery),
+    responses(
+        (status = 200, description = "One JSON line per caller.", body = ExportRow, content_type = "application/x-ndjson"),
+        (status = 429, description = "This node is already running two exports."),
+        (status = 503, description = "A region does not respond, or a node holds unwritten usage."),
+    ),
+)]
 async fn export(
     State(queries): State<ClusterQueries>,
     Extension(actor): Extension<Actor>,

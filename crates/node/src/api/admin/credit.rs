@@ -11,46 +11,78 @@ use tidegate_core::{
     engine::CreditAnswer,
     policy::{Algorithm, QUANTITY_MAX},
 };
-use tidegate_limiter::{UtcTime, queries::ClusterQueries};
+use tidegate_limiter::{internal::UtcTime, queries::ClusterQueries};
 use tidegate_listener::{problem::HttpProblem, response};
+use utoipa::ToSchema;
 
 use super::selector::{Labels, Resolver, Selector, as_attributes, audit_event, tier_warning};
 use crate::{
     api::{
         choice::ChoiceError,
-        http::{errors::to_problem, key_and_body, parse_body},
+        http::{errors::to_problem, key_and_body, parse_body, schemas::Scope},
     },
     audit::Actor,
 };
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Credit)]
 struct CreditRequest {
+    /// Instead of `attributes`: the exact value of an attribute in `show`.
     name: Option<String>,
+    /// Instead of `attributes`: the caller's ID. Requires `policy`.
     id: Option<String>,
+    /// The attributes of the caller's checks.
     #[serde(default)]
+    #[schema(value_type = BTreeMap<String, String>)]
     attributes: Labels,
+    /// Required if several policies match, or if other callers share the count.
     policy: Option<String>,
     limit: Option<String>,
+    /// The units to add.
+    #[schema(minimum = 1, maximum = 9007199254740991_u64)]
     amount: u64,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = CreditAnswer)]
 struct CreditResponse<'a> {
     policy: &'a str,
     limit: &'a str,
+    #[schema(value_type = Scope)]
     scope: &'static str,
     /// The attributes that identify the caller; empty if all callers share the count.
+    #[schema(value_type = BTreeMap<String, String>)]
     key: &'a Labels,
     credit: u64,
     quantity: u64,
     used: u64,
     until: UtcTime,
+    /// Present if `quantity` assumes the default tier.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
 
-/// Answers when this region's store has the credit.
+/// Give a caller extra units until its window ends.
+///
+/// A credit cannot be revoked. Under a regional limit, it applies only in this region.
+#[utoipa::path(
+    post, path = "/v1/credit", tag = "operators", security(("operator" = [])),
+    params((
+        "Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255,
+        description = "Credits with the same key count once per window, across all regions."
+    )),
+    request_body(content = CreditRequest, example = json!({"attributes": {"api_key": "k"}, "limit": "monthly", "amount": 500})),
+    responses(
+        (status = 200, description = "The increased quota.", body = CreditResponse, example = json!({
+            "policy": "plan", "limit": "monthly", "scope": "global", "key": {"api_key": "k"}, "credit": 500,
+            "quantity": 1500, "used": 1, "until": "2027-01-01T00:00:00Z"
+        })),
+        (status = 409, description = "Several limits match, the limit is not a fixed window, or the caller is \
+            unlimited, blocked or already has 24 credits."),
+        (status = 503, description = "The credit may have been applied. Retry with the same key."),
+    ),
+)]
 pub(super) async fn credit(
     State(queries): State<ClusterQueries>,
     Extension(actor): Extension<Actor>,

@@ -9,6 +9,7 @@ use tidegate_listener::{
     problem::{FieldErrors, HttpProblem},
     response,
 };
+use utoipa::ToSchema;
 
 use super::{Admin, AdminState};
 use crate::{
@@ -19,27 +20,38 @@ use crate::{
 /// The longest delay and jitter, in milliseconds.
 const DELAY_MS_MAX: f64 = 60_000.0;
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Faults)]
 struct FaultList {
     faults: Vec<FaultView>,
 }
 
-/// The current faults of what goes to one region.
-#[derive(Serialize)]
+/// The faults injected into traffic to one region.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Fault)]
 struct FaultView {
     to: String,
-    #[serde(flatten)]
-    rule: RuleView,
+    cut: bool,
+    delay_ms: f64,
+    jitter_ms: f64,
+    loss: f64,
 }
 
-/// The faults of what goes to a region, or with `*` to every other one. An absent field returns to the baseline.
-#[derive(Deserialize)]
+/// The faults to inject. Omitted fields return to the baseline.
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct FaultChange {
+    /// A region, or `*` for all others.
     to: String,
+    /// Drops every datagram.
     cut: Option<bool>,
+    #[schema(minimum = 0, maximum = 60000)]
     delay_ms: Option<f64>,
+    /// An additional random delay.
+    #[schema(minimum = 0, maximum = 60000)]
     jitter_ms: Option<f64>,
+    /// The fraction of datagrams to drop.
+    #[schema(minimum = 0, maximum = 1)]
     loss: Option<f64>,
 }
 
@@ -60,10 +72,25 @@ impl FaultChange {
     }
 }
 
+/// List the injected faults.
+///
+/// `/v1/faults` exists only with `--enable-faults`, and in `tidegate dev`.
+#[utoipa::path(
+    get, path = "/v1/faults", operation_id = "faults", tag = "operators",
+    responses((status = 200, description = "The current faults.", body = FaultList)),
+)]
 pub(super) async fn read(State(node): AdminState) -> Result<Response, HttpProblem> {
     injector(&*node).map(table)
 }
 
+/// Delay, drop or cut this node's traffic to a region.
+///
+/// Faults apply in one direction. Omitted fields return to the baseline: no fault, or the delays of `--wan`.
+#[utoipa::path(
+    put, path = "/v1/faults", operation_id = "set_faults", tag = "operators", security(("operator" = [])),
+    request_body(content = FaultChange, example = json!({"to": "us", "cut": true})),
+    responses((status = 200, description = "The current faults.", body = FaultList)),
+)]
 pub(super) async fn set(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,
@@ -83,6 +110,11 @@ pub(super) async fn set(
     Ok(table(injector))
 }
 
+/// Return all regions to the baseline.
+#[utoipa::path(
+    delete, path = "/v1/faults", operation_id = "clear_faults", tag = "operators", security(("operator" = [])),
+    responses((status = 200, description = "The current faults.", body = FaultList)),
+)]
 pub(super) async fn clear(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,
@@ -100,6 +132,14 @@ fn injector(node: &dyn Admin) -> Result<&FaultInjector, HttpProblem> {
 
 fn table(injector: &FaultInjector) -> Response {
     let rules = injector.snapshot().to.into_iter();
-    let faults = rules.map(|(to, rule)| FaultView { to, rule }).collect();
+    let faults = rules
+        .map(|(to, RuleView { cut, delay_ms, jitter_ms, loss })| FaultView {
+            to,
+            cut,
+            delay_ms,
+            jitter_ms,
+            loss,
+        })
+        .collect();
     response::json(StatusCode::OK, &FaultList { faults })
 }

@@ -1,8 +1,7 @@
 //! `POST /v1/import`: one round of an import.
 
 use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Response};
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use tidegate_limiter::queries::{
     ClusterQueries, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS,
 };
@@ -11,6 +10,7 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
+use utoipa::ToSchema;
 
 use super::callers::problem;
 use crate::{
@@ -18,16 +18,38 @@ use crate::{
     audit::{Actor, AuditEvent},
 };
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ImportRequest {
+    /// Required if there are several.
     policy: Option<String>,
+    /// Required if there are several.
     limit: Option<String>,
+    /// Only validates the rows.
     #[serde(default)]
     dry_run: bool,
+    /// Exported rows, or only `attributes` and `used`.
+    #[schema(max_items = 256)]
     rows: Vec<ImportRow>,
 }
 
+#[derive(Serialize, ToSchema)]
+struct ImportResult<'a> {
+    rows: &'a [ImportOutcome],
+}
+
+/// Import a batch of usage.
+///
+/// Charges each caller's shortfall against its row. Repeat the request until no row is `pending`, as `tidegate
+/// import` does. If any row is invalid, nothing is written.
+#[utoipa::path(
+    post, path = "/v1/import", operation_id = "import_usage", tag = "operators", security(("operator" = [])),
+    request_body = ImportRequest,
+    responses(
+        (status = 200, description = "The result of each row, in order.", body = ImportResult),
+        (status = 503, description = "A region is unreachable or recovering. It is safe to retry."),
+    ),
+)]
 pub(super) async fn import(
     State(queries): State<ClusterQueries>,
     Extension(actor): Extension<Actor>,
@@ -56,5 +78,5 @@ pub(super) async fn import(
     }
     actor.track(&events, queries.apply_import(&plan)).await.map_err(|error| problem(&error))?;
 
-    Ok(response::json(StatusCode::OK, &json!({ "rows": plan.rows })))
+    Ok(response::json(StatusCode::OK, &ImportResult { rows: &plan.rows }))
 }

@@ -18,7 +18,8 @@ use tidegate_core::{
     policy::{Attributes, Limit, PolicySet},
 };
 use tidegate_limiter::{
-    RecentCheck, ReliefError, UsageError,
+    AdjustmentError, UsageError,
+    internal::RecentCheck,
     queries::{ClusterQueries, ResolvedCaller},
     telemetry::{Metrics, MetricsSample},
 };
@@ -29,17 +30,15 @@ use tidegate_listener::{
 use tidegate_system::secret::BearerToken;
 #[cfg(feature = "webhooks")]
 use tidegate_webhook::Webhooks;
+use utoipa::OpenApi;
 
-use super::http::openapi;
+use super::openapi;
 
 pub use tidegate_limiter::control::{
     ClusterView, ConnectionState, NodeProblem, NodeView, ProblemKind, Readiness, RemoteRegionView,
 };
 
-pub use policies::{
-    CallerForecast, CanaryCommand, CanaryState, CanaryView, LiveForecast, PolicyControl,
-    PolicyStatus, VersionView,
-};
+pub use policies::{CanaryView, PolicyControl, PolicyStatus, VersionView};
 
 mod access;
 mod callers;
@@ -78,7 +77,7 @@ pub trait Admin: Send + Sync + 'static {
     fn reset<'a>(
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
-    ) -> BoxFuture<'a, Result<Vec<String>, ReliefError>>;
+    ) -> BoxFuture<'a, Result<Vec<String>, AdjustmentError>>;
 
     /// Lists and exports the callers of all regions; `None` without a limiter.
     fn queries(&self) -> Option<ClusterQueries>;
@@ -123,6 +122,40 @@ pub trait Admin: Send + Sync + 'static {
 
 type AdminState = State<Arc<dyn Admin>>;
 
+#[derive(OpenApi)]
+#[openapi(paths(
+    healthz,
+    readyz,
+    metrics,
+    cluster,
+    callers::fleet_status,
+    callers::regions,
+    callers::change_regions,
+    reset::reset,
+    credit::credit,
+    callers::top,
+    callers::export,
+    import::import,
+    callers::search,
+    usage::usage,
+    callers::caller,
+    policies::status,
+    policies::command,
+    policies::plan,
+    faults::read,
+    faults::set,
+    faults::clear
+))]
+struct Endpoints;
+
+/// This listener's part of the OpenAPI document.
+pub(super) fn document() -> utoipa::openapi::OpenApi {
+    let document = Endpoints::openapi();
+    #[cfg(feature = "webhooks")]
+    let document = document.merge_from(webhooks::Endpoints::openapi());
+    document
+}
+
 /// The endpoints for operators, on a listener with this address.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     let guard = from_fn_with_state((Arc::clone(&admin), address), refuse_strangers);
@@ -130,7 +163,7 @@ pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
     #[cfg(feature = "webhooks")]
     let router = router.merge(webhooks::routes());
     let router = router
-        .route("/healthz", get(async || "ok\n"))
+        .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/v1/cluster", get(cluster))
         .route("/v1/reset", post(reset::reset))
@@ -181,16 +214,49 @@ async fn refuse_strangers(
     Ok(next.run(Request::from_parts(head, body)).await)
 }
 
+/// Check that the process is running.
+#[utoipa::path(
+    get, path = "/healthz", operation_id = "health", tag = "operators",
+    responses((status = 200, description = "`ok`", body = String)),
+)]
+async fn healthz() -> &'static str {
+    "ok\n"
+}
+
+/// Check that the node is ready for clients.
+///
+/// A node is not ready while it is starting, stopping, or unable to reach its store. With `listen.health = true`,
+/// `/healthz` and `/readyz` are also served on `listen.http`, as plain text. There the node stays ready during a
+/// store outage, even across a restart.
+#[utoipa::path(
+    get, path = "/readyz", operation_id = "readiness", tag = "operators",
+    responses(
+        (status = 200, description = "Ready.", body = Readiness, example = json!({
+            "ready": true, "store": "ok", "sync": "done", "peers": {"us": "connected"}, "reasons": []
+        })),
+        (status = 503, description = "Not ready.", body = Readiness),
+    ),
+)]
 async fn readyz(State(node): AdminState) -> Response {
     let readiness = node.ready();
     let status = if readiness.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     response::json(status, &readiness)
 }
 
+/// Read this node's view of the cluster.
+#[utoipa::path(
+    get, path = "/v1/cluster", tag = "operators",
+    responses((status = 200, description = "The nodes and regions.", body = ClusterView)),
+)]
 async fn cluster(State(node): AdminState) -> Response {
     response::json(StatusCode::OK, &node.cluster())
 }
 
+/// Read the metrics.
+#[utoipa::path(
+    get, path = "/metrics", tag = "operators",
+    responses((status = 200, description = "[The metrics](metrics.md), in Prometheus text format.", body = String)),
+)]
 async fn metrics(State(node): AdminState) -> Response {
     ([(CONTENT_TYPE, MetricsSample::MEDIA_TYPE)], node.render_metrics()).into_response()
 }

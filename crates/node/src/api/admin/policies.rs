@@ -11,18 +11,20 @@ use axum::{
     routing::{get, post},
 };
 use serde::{Deserialize, Serialize};
-use tidegate_limiter::CanaryCounts;
+use tidegate_limiter::internal::CanaryCounts;
 use tidegate_listener::{
     body::{self, BATCH_BYTES_MAX},
     problem::HttpProblem,
     response,
 };
 use tokio::task;
+use utoipa::ToSchema;
 
 use super::{Admin, AdminState};
 use crate::{
     api::http::parse_body,
     audit::{Actor, AuditEvent},
+    policies::{CanaryCommand, CanaryError, CanaryState, LiveForecast, LoadError},
 };
 
 /// What operators may read and change about a node's policies.
@@ -31,21 +33,22 @@ pub trait PolicyControl: Send + Sync {
     fn status(&self) -> PolicyStatus;
 
     /// Carries out a command, and passes it on to all nodes. The error says why it is not possible.
-    fn command(&self, command: CanaryCommand) -> Result<(), String>;
+    fn command(&self, command: CanaryCommand) -> Result<(), CanaryError>;
 
     /// Compares recent checks with the policies in these files: names and texts. It may take seconds. The error has the
     /// mistakes in the files.
-    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, String>;
+    fn forecast(&self, files: Vec<(String, String)>) -> Result<LiveForecast, LoadError>;
 }
 
 /// The policies of a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PolicyStatus {
     /// The source, without credentials.
     pub source: String,
-    /// Whether it has answered the last attempt to read it.
+    /// Whether the source responded to the last read.
     pub source_up: bool,
-    /// Why the last attempt has failed or was rejected.
+    /// Why the last read failed or was rejected.
+    #[schema(required)]
     pub error: Option<String>,
     /// The policies of all callers outside a running canary.
     pub current: VersionView,
@@ -53,11 +56,13 @@ pub struct PolicyStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows_hash: Option<String>,
     /// The last canary, until the source has other policies.
+    #[schema(required)]
     pub canary: Option<CanaryView>,
 }
 
 /// One version of the policies.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = PolicyVersion)]
 pub struct VersionView {
     /// Its hash.
     pub hash: String,
@@ -70,13 +75,14 @@ pub struct VersionView {
 }
 
 /// A canary.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Canary)]
 pub struct CanaryView {
-    /// How far it is.
+    /// Its progress.
     pub state: CanaryState,
     /// The state as a sentence, with the reason of a rollback.
     pub summary: String,
-    /// The policies that it tries.
+    /// The policies on trial.
     pub new: VersionView,
     /// What they change, in up to 10 lines.
     pub changes: Vec<String>,
@@ -86,60 +92,11 @@ pub struct CanaryView {
     pub counts: CanaryCounts,
 }
 
-/// The states of a canary. Where two nodes differ, the later one in this order wins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CanaryState {
-    /// The old policies hold, until an operator starts it.
-    Waiting,
-    /// The new policies hold for a share of callers.
-    Running,
-    /// The new policies hold for all callers.
-    Promoted,
-    /// The old policies hold again.
-    RolledBack,
-}
-
-/// An operator's command for a canary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CanaryCommand {
-    /// Begin with the first step.
-    Start,
-    /// Put the new policies in force for all callers.
-    Promote,
-    /// Put the old policies in force for all callers.
-    Abort,
-}
-
-/// What new policies would make of the recent checks of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LiveForecast {
-    /// How many callers have a recent check.
-    pub callers: usize,
-    /// Up to 1,000 callers that were admitted, and would be refused.
-    pub newly_refused: Vec<CallerForecast>,
-    /// Up to 1,000 callers that were refused, and would be admitted.
-    pub newly_admitted: Vec<CallerForecast>,
-    /// New limits, and buckets with a lower rate, which cannot be judged, as `policy/limit`.
-    pub unknown_limits: Vec<String>,
-}
-
-/// A caller whom new policies would answer otherwise.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallerForecast {
-    /// The attributes that name the caller. An API key is abridged.
-    pub caller: String,
-    /// The limit that refuses, as `policy/limit`.
-    pub limit: String,
-    /// The most that the caller has needed of it.
-    pub needed: u64,
-    /// What the new limit admits at a time, if it refuses.
-    pub capacity: Option<u64>,
-}
-
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct PlanRequest {
+    /// Pairs of a policy file's name and text, up to 1 MiB in total.
+    #[schema(value_type = Vec<Vec<String>>)]
     files: Vec<(String, String)>,
 }
 
@@ -155,10 +112,26 @@ fn control(node: &dyn Admin) -> Result<&dyn PolicyControl, HttpProblem> {
     node.policy_control().ok_or_else(|| HttpProblem::new(StatusCode::NOT_FOUND, detail))
 }
 
+/// Read the status of the policy source and the canary.
+#[utoipa::path(
+    get, path = "/v1/policies", operation_id = "policies", tag = "operators",
+    responses((status = 200, description = "The status.", body = PolicyStatus)),
+)]
 async fn status(State(node): AdminState) -> Result<Response, HttpProblem> {
     Ok(response::json(StatusCode::OK, &control(&*node)?.status()))
 }
 
+/// Control the canary.
+///
+/// [Commands](policy-sources.md#commands) reach every node of the cluster.
+#[utoipa::path(
+    post, path = "/v1/policies/canary/{command}", operation_id = "steer_canary", tag = "operators", security(("operator" = [])),
+    params(("command" = String, Path, description = "`start`, `promote` or `abort`.")),
+    responses(
+        (status = 200, description = "The new status.", body = PolicyStatus),
+        (status = 409, description = "The command is not possible in the current state."),
+    ),
+)]
 async fn command(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,
@@ -174,18 +147,28 @@ async fn command(
         }
     };
     answer_slowly(node, move |control| {
-        control.command(command).map_err(|why| HttpProblem::new(StatusCode::CONFLICT, why))?;
+        control
+            .command(command)
+            .map_err(|why| HttpProblem::new(StatusCode::CONFLICT, why.to_string()))?;
         actor.record(&AuditEvent { detail: Some(&name), ..AuditEvent::new("canary") });
         Ok(control.status())
     })
     .await
 }
 
+/// Compare new policies with recent checks.
+#[utoipa::path(
+    post, path = "/v1/policies/plan", tag = "operators", security(("operator" = [])),
+    request_body = PlanRequest,
+    responses((status = 200, description = "The callers whose decisions would change.", body = LiveForecast)),
+)]
 async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
     let body = body::read(body, BATCH_BYTES_MAX).await?;
     let PlanRequest { files } = parse_body(&body)?;
     answer_slowly(node, |control| {
-        control.forecast(files).map_err(|why| HttpProblem::new(StatusCode::BAD_REQUEST, why))
+        control
+            .forecast(files)
+            .map_err(|why| HttpProblem::new(StatusCode::BAD_REQUEST, why.to_string()))
     })
     .await
 }

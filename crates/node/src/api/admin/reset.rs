@@ -9,6 +9,7 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
+use utoipa::ToSchema;
 
 use super::{
     Admin, AdminState,
@@ -19,21 +20,29 @@ use crate::{
     audit::Actor,
 };
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = CallerReset)]
 struct ResetRequest {
+    /// Instead of `attributes`: the exact value of an attribute in `show`.
     name: Option<String>,
+    /// Instead of `attributes`: the caller's ID. Requires `policy`.
     id: Option<String>,
+    /// The attributes of the caller's checks.
     #[serde(default)]
+    #[schema(value_type = BTreeMap<String, String>)]
     attributes: Labels,
+    /// Required if several policies match, or if other callers share the count.
     policy: Option<String>,
+    /// Defaults to all limits.
     limit: Option<String>,
-    /// Whether the limits are only listed.
+    /// Only lists the limits.
     #[serde(default)]
     dry_run: bool,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = CallerResetAnswer)]
 struct ResetResponse<'a> {
     policies: Vec<&'a str>,
     limits: Vec<ResetLimit<'a>>,
@@ -42,15 +51,32 @@ struct ResetResponse<'a> {
     missing_regions: Vec<String>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
 struct ResetLimit<'a> {
     policy: &'a str,
     limit: &'a str,
     /// The attributes that identify the caller; empty if all callers share the count.
+    #[schema(value_type = BTreeMap<String, String>)]
     key: &'a Labels,
 }
 
-/// Responds once the local store has the reset.
+/// Reset a caller in all regions.
+///
+/// Send this to `/v1/reset` on `listen.admin`. It refunds the usage that this region has seen in the current window,
+/// and lifts any ban. An unreachable region applies both when it reconnects, and keeps its later usage. For regional
+/// limits and buckets, `missing_regions` lists the regions where you need to repeat it.
+#[utoipa::path(
+    post, path = "/reset", operation_id = "free_caller", tag = "operators", security(("operator" = [])),
+    request_body(content = ResetRequest, example = json!({"attributes": {"api_key": "k"}, "limit": "monthly"})),
+    responses(
+        (status = 200, description = "The limits that were reset.", body = ResetResponse, example = json!({
+            "policies": ["plan"], "limits": [{"policy": "plan", "limit": "monthly", "key": {"api_key": "k"}}]
+        })),
+        (status = 404, description = "No limit matches."),
+        (status = 409, description = "The attributes identify several callers: send `policy`."),
+        (status = 503, description = "The local store is unavailable. Retry the request."),
+    ),
+)]
 pub(super) async fn reset(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,

@@ -9,8 +9,8 @@ use tidegate_core::{
     policy::{Attributes, Limit, PolicyExplanation, PolicySet, SHOWN_BYTES_MAX, attribute},
 };
 use tidegate_limiter::{
-    CallerId,
     bounds::ATTRIBUTES_MAX,
+    internal::CallerId,
     queries::{ClusterQueries, ResolvedCaller},
 };
 use tidegate_listener::problem::HttpProblem;
@@ -47,9 +47,10 @@ impl<'a> Selector<'a> {
         match (name, id, attributes) {
             (None, None, _) => Ok(Self::Attributes(attributes)),
             (Some(name), None, []) => Ok(Self::Name(name)),
-            (None, Some(id), []) => {
-                id.parse().map(Self::Id).map_err(|error| HttpProblem::field("id", error))
-            }
+            (None, Some(id), []) => id
+                .parse()
+                .map(Self::Id)
+                .map_err(|error| HttpProblem::field("id", error.to_string())),
             _ => Err(HttpProblem::field(
                 "body",
                 "expected only one of `name`, `id` and `attributes`",

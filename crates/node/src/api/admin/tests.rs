@@ -65,7 +65,7 @@ impl Admin for FakeAdmin {
     fn reset<'a>(
         &'a self,
         limits: &'a [(ResolvedCaller<'a>, &'a Limit)],
-    ) -> BoxFuture<'a, Result<Vec<String>, ReliefError>> {
+    ) -> BoxFuture<'a, Result<Vec<String>, AdjustmentError>> {
         let names =
             limits.iter().map(|(caller, limit)| format!("{}/{}", caller.policy.name, limit.name));
         self.resets.lock().extend(names);
@@ -126,16 +126,7 @@ impl Admin for FakeAdmin {
     }
 
     fn usage<'a>(&'a self, _: &'a Attributes<'a>) -> BoxFuture<'a, Result<Decision, UsageError>> {
-        let decision = Decision {
-            allowed: true,
-            reason: None,
-            shadow: false,
-            degraded: false,
-            binding: None,
-            limits: Vec::new(),
-            hidden: Vec::new(),
-            reservation: None,
-        };
+        let decision = Decision::unlimited();
         let down = UsageError::StoreUnavailable { store: "Redis", why: "is down" };
         Box::pin(std::future::ready(if self.unready { Err(down) } else { Ok(decision) }))
     }

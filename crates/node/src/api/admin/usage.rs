@@ -13,6 +13,7 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
+use utoipa::ToSchema;
 
 use super::{
     callers::problem,
@@ -21,33 +22,51 @@ use super::{
         unknown_caller,
     },
 };
-use crate::api::http::{errors::to_problem, parse_body, usage::Usage};
+use crate::api::http::{
+    errors::to_problem,
+    parse_body,
+    usage::{PolicyUsage, Usage},
+};
 
 const MAX_CALLERS: usize = 32;
 /// Labels are truncated at a character boundary, so a longer one may be incomplete.
 const MAX_INTACT_LABEL_BYTES: usize = SHOWN_BYTES_MAX - 4;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = CustomerQuery)]
 struct UsageRequest {
+    /// Instead of `attributes`: the exact value of an attribute in `show`.
     name: Option<String>,
+    /// Instead of `attributes`: the caller's ID. Requires `policy`.
     id: Option<String>,
     /// The policy that `id` belongs to.
     policy: Option<String>,
+    /// The attributes of the caller's checks.
     #[serde(default)]
+    #[schema(value_type = BTreeMap<String, String>)]
     attributes: Labels,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, ToSchema)]
+#[schema(as = CustomerUsage)]
 struct UsageResponse<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    region: Option<&'a str>,
     /// The policies that the attributes fully describe, as in `/v1/usage`.
-    #[serde(flatten)]
-    matched: Option<Usage<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policies: Option<Vec<PolicyUsage<'a>>>,
     /// The customer's other policies.
     callers: Vec<CallerUse>,
     warnings: Vec<String>,
 }
 
+/// Read a customer's usage under all its policies.
+#[utoipa::path(
+    post, path = "/v1/callers/usage", operation_id = "customer_usage", tag = "operators", security(("operator" = [])),
+    request_body = UsageRequest,
+    responses((status = 200, description = "The usage, with warnings about unknown tiers or billing dates.", body = UsageResponse)),
+)]
 pub(super) async fn usage(
     State(queries): State<ClusterQueries>,
     body: Body,
@@ -104,7 +123,9 @@ async fn by_attributes(
     let matched = Usage::new(queries.own_region(), &decision, attributes, |caller| {
         limiter.recent_checks(caller)
     });
-    Ok(response::json(StatusCode::OK, &UsageResponse { matched: Some(matched), ..report }))
+    let report =
+        UsageResponse { region: Some(matched.region), policies: Some(matched.policies), ..report };
+    Ok(response::json(StatusCode::OK, &report))
 }
 
 async fn by_profile(

@@ -9,15 +9,25 @@ use axum::{
     response::Response,
     routing::{get, post},
 };
-use serde_json::json;
+use serde::Serialize;
 use tidegate_listener::{problem::HttpProblem, response};
-use tidegate_webhook::Webhooks;
+use tidegate_webhook::{SenderStatus, Webhooks};
+use utoipa::{OpenApi, ToSchema};
 
 use super::{Admin, AdminState};
 use crate::{
     api::webhook::sender,
     audit::{Actor, AuditEvent},
 };
+
+#[derive(OpenApi)]
+#[openapi(paths(status, command))]
+pub(super) struct Endpoints;
+
+#[derive(Serialize, ToSchema)]
+struct ReleasedDeliveries {
+    deliveries: u64,
+}
 
 pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     Router::new()
@@ -31,10 +41,21 @@ fn webhooks(node: &dyn Admin) -> Result<&Webhooks, HttpProblem> {
     })
 }
 
+/// List the queues of `tidegate webhook`.
+#[utoipa::path(
+    get, path = "/v1/webhooks", operation_id = "webhooks", tag = "operators",
+    responses((status = 200, description = "One entry per sender.", body = Vec<SenderStatus>)),
+)]
 async fn status(State(node): AdminState) -> Result<Response, HttpProblem> {
     Ok(response::json(StatusCode::OK, &webhooks(&*node)?.status()))
 }
 
+/// Retry or discard all of a sender's failed deliveries.
+#[utoipa::path(
+    post, path = "/v1/webhooks/{sender}/{command}", operation_id = "release_webhooks", tag = "operators", security(("operator" = [])),
+    params(("sender" = String, Path), ("command" = String, Path, description = "`retry` or `discard`.")),
+    responses((status = 200, description = "The number of deliveries affected.", body = ReleasedDeliveries)),
+)]
 async fn command(
     State(node): AdminState,
     Extension(actor): Extension<Actor>,
@@ -60,5 +81,5 @@ async fn command(
             "Redis does not answer: it is safe to try again",
         )
     })?;
-    Ok(response::json(StatusCode::OK, &json!({ "deliveries": released })))
+    Ok(response::json(StatusCode::OK, &ReleasedDeliveries { deliveries: released }))
 }

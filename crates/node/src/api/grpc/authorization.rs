@@ -7,7 +7,7 @@ use tidegate_envoy::authorization::{
     self as messages, DeniedHttpResponse, HeaderValue, HeaderValueOption, HttpRequest,
     OkHttpResponse, Peer, check_response::HttpResponse,
 };
-use tidegate_grpc::call::GrpcCall;
+use tidegate_envoy::call::GrpcCall;
 use tidegate_limiter::RateLimiter;
 use tidegate_listener::{
     UNIX_PEER, problem::HttpProblem, request::HeaderList, response::RawResponse,
@@ -36,7 +36,7 @@ async fn decide<L: RateLimiter>(
         api.log_mistake(reason);
         return Ok(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, reason).into());
     }
-    let attributes = call.message::<messages::CheckRequest>()?.attributes.unwrap_or_default();
+    let attributes = call.message::<messages::CheckRequest>().await?.attributes.unwrap_or_default();
     let Some(http) = attributes.request.and_then(|request| request.http) else {
         return Err(Status::invalid_argument(
             "attributes.request.http is missing: use ext_authz as an HTTP filter",

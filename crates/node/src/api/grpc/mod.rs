@@ -6,8 +6,7 @@ use std::{io, sync::Arc};
 
 use axum::{Router, response::Response, routing::post};
 use prost::Message;
-use tidegate_envoy::{authorization::CHECK, rate_limit::SHOULD_RATE_LIMIT};
-use tidegate_grpc::call;
+use tidegate_envoy::{authorization::CHECK, call, rate_limit::SHOULD_RATE_LIMIT};
 use tidegate_limiter::{RateLimiter, telemetry::Metrics};
 use tidegate_listener::{Connections, Listener, connections};
 use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle};
@@ -39,7 +38,7 @@ impl<L> RateLimitService<L> {
     }
 
     /// The response to a call. Errors are logged, since Envoy hides them, and by default lets the request pass.
-    fn respond(&self, result: Result<impl Message, Status>) -> Response {
+    fn respond(&self, result: Result<impl Message + 'static, Status>) -> Response {
         if let Err(status) = &result {
             self.log_mistake(status.message());
         }

@@ -10,16 +10,17 @@ use tidegate_core::{
     time::{CalendarUnit, Window},
 };
 use tidegate_envoy::{
+    call::GrpcCall,
     descriptors::{self, capped, code, cost_of, to_unit, whole_seconds},
     rate_limit::{
         Descriptor, DescriptorStatus, Entry, RateLimit, RateLimitRequest, RateLimitResponse,
         rate_limit::Unit,
     },
 };
-use tidegate_grpc::call::GrpcCall;
 use tidegate_limiter::{
-    CheckRequest, DescriptorRequest, RateLimiter,
+    CheckRequest, RateLimiter,
     bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
+    internal::DescriptorRequest,
     telemetry::TraceSpan,
 };
 use tidegate_listener::front::RemoteIp;
@@ -44,7 +45,7 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
     if let Some(reason) = call.too_large() {
         return service.respond(Ok(service.refuse(reason)));
     }
-    let result = match call.message() {
+    let result = match call.message().await {
         Ok(request) => service.decide(&request, call.deadline(), &call.metadata, peer).await,
         Err(status) => Err(status),
     };
@@ -139,12 +140,10 @@ impl<L: RateLimiter> RateLimitService<L> {
             .map(|(attributes, cost)| CheckSubject { attributes, cost })
             .collect();
         let (first, further) = subjects.split_first().expect("a valid request has a descriptor");
-        let check = CheckRequest {
-            further,
-            deadline: Some(deadline),
-            trace,
-            ..CheckRequest::new(first.attributes, first.cost)
-        };
+        let check = CheckRequest::new(first.attributes, first.cost)
+            .further(further)
+            .deadline(deadline)
+            .trace(trace);
         match self.http.limiter.check(check).await {
             Ok(decision) => {
                 self.http.gateway.report_unsupported(&decision);

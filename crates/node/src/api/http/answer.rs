@@ -1,14 +1,12 @@
-//! The JSON that answers a check.
+//! The fast path's JSON writer. A test keeps its output identical to a serialized
+//! [`CheckResponse`](super::response::CheckResponse).
 
 use tidegate_core::{
-    check::{Decision, LimitVerdict, Reason, Reservation},
-    engine::UpdateAnswer,
+    check::{Decision, LimitVerdict, Reason},
     policy::{Limit, Scope},
     time::Micros,
 };
 use tidegate_limiter::RateLimiter;
-
-use super::limit_text::LimitText;
 
 /// About how many bytes an answer takes without its limits.
 const TOP_BYTES: usize = 288;
@@ -29,17 +27,16 @@ fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     let limit = binding.map(LimitVerdict::limit);
     let mut out = JsonWriter(buffer);
     out.raw(r#"{"allowed":"#).flag(decision.allowed);
-    match binding {
-        Some(verdict) => out.written(&LimitText::of(verdict).json.as_binding),
-        None => out.raw(r#","policy":null,"limit":null,"quantity":null"#),
-    };
+    out.raw(r#","policy":"#).text(binding.map(|verdict| &*verdict.policy.name));
+    out.raw(r#","limit":"#).text(binding.map(|verdict| &*verdict.limit().name));
+    out.raw(r#","quantity":"#).number(binding.map(|verdict| verdict.limit().quantity));
     out.raw(r#","cost":"#).number(Some(cost));
     out.raw(r#","remaining":"#).number(binding.map(|verdict| verdict.remaining));
     let reset_after = binding.map(|verdict| verdict.reset_after.as_millis_ceil());
     out.raw(r#","reset_after_ms":"#).number(reset_after);
     let retry_after = binding.and_then(|verdict| verdict.retry_after).map(Micros::as_millis_ceil);
     out.raw(r#","retry_after_ms":"#).number(retry_after);
-    out.raw(r#","reason":"#).word(decision.reason.map(reason));
+    out.raw(r#","reason":"#).word(decision.reason.map(Reason::as_str));
     out.raw(r#","shadow":"#).flag(decision.shadow);
     if let Some(verdict) = decision.shadow_refusal() {
         out.raw(r#","would_refuse":{"policy":"#).text(Some(&verdict.policy.name));
@@ -68,11 +65,19 @@ fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
 
 /// Writes the verdict of one limit.
 fn write_verdict(out: &mut JsonWriter<'_>, verdict: &LimitVerdict, allowed: bool) {
-    let (limit, json) = (verdict.limit(), &LimitText::of(verdict).json);
-    out.written(&json.start);
+    let limit = verdict.limit();
+    out.raw(r#"{"policy":"#).text(Some(&verdict.policy.name));
+    out.raw(r#","name":"#).text(Some(&limit.name));
+    out.raw(r#","quantity":"#).number(Some(limit.quantity));
     out.raw(r#","window_ms":"#).number(Some(verdict.window_length().as_millis()));
     out.raw(r#","label":"#).number(Some(verdict.window_id.0));
-    out.written(&json.kind);
+    out.raw(r#","algorithm":"#).word(Some(limit.algorithm.as_str()));
+    out.raw(r#","scope":"#).word(Some(limit.scope.as_str()));
+    out.raw(r#","consistency":"#).word(consistency(limit));
+    if let Some(unit) = limit.unit.as_deref() {
+        out.raw(r#","unit":"#).text(Some(unit));
+    }
+
     out.raw(r#","allowed":"#).flag(verdict.allowed);
     out.raw(r#","used":"#).number(Some(verdict.used));
     out.raw(r#","remaining":"#).number(Some(verdict.remaining));
@@ -84,42 +89,6 @@ fn write_verdict(out: &mut JsonWriter<'_>, verdict: &LimitVerdict, allowed: bool
     }
     out.raw(r#","staleness_ms":"#).number(verdict.staleness.map(Micros::as_millis));
     out.raw("}");
-}
-
-/// The constant members of a limit in the JSON of answers.
-pub(super) struct LimitJson {
-    /// Names and quantity, at the top of an answer that the limit describes.
-    as_binding: Vec<u8>,
-    /// Names and quantity, at the start of its verdict.
-    start: Vec<u8>,
-    /// Algorithm, scope, consistency, and the unit if there is one.
-    kind: Vec<u8>,
-}
-
-impl LimitJson {
-    pub(super) fn new(policy: &str, limit: &Limit) -> Self {
-        let names = |before_policy, before_name| {
-            let mut json = Vec::new();
-            let mut out = JsonWriter(&mut json);
-            out.raw(before_policy).text(Some(policy));
-            out.raw(before_name).text(Some(&limit.name));
-            out.raw(r#","quantity":"#).number(Some(limit.quantity));
-            json
-        };
-        let mut kind = Vec::new();
-        let mut out = JsonWriter(&mut kind);
-        out.raw(r#","algorithm":"#).word(Some(limit.algorithm.as_str()));
-        out.raw(r#","scope":"#).word(Some(limit.scope.as_str()));
-        out.raw(r#","consistency":"#).word(consistency(limit));
-        if let Some(unit) = limit.unit.as_deref() {
-            out.raw(r#","unit":"#).text(Some(unit));
-        }
-        Self {
-            as_binding: names(r#","policy":"#, r#","limit":"#),
-            start: names(r#"{"policy":"#, r#","name":"#),
-            kind,
-        }
-    }
 }
 
 /// Appends JSON, piece by piece.
@@ -159,17 +128,6 @@ impl JsonWriter<'_> {
             Some(word) => self.raw("\"").raw(word).raw("\""),
             None => self.raw("null"),
         };
-    }
-
-    /// Appends the member `costs`, unless there are none.
-    fn costs(&mut self, costs: &[(String, u64)]) {
-        for (index, (unit, cost)) in costs.iter().enumerate() {
-            self.raw(if index == 0 { r#","costs":{"# } else { "," }).text(Some(unit));
-            self.raw(":").number(Some(*cost));
-        }
-        if !costs.is_empty() {
-            self.raw("}");
-        }
     }
 
     fn text(&mut self, value: Option<&str>) {
@@ -218,53 +176,7 @@ pub(crate) fn of_check(decision: &Decision, cost: u64, limiter: &impl RateLimite
     buffer
 }
 
-/// The JSON of an answer with further fields at its end.
-fn body_with(decision: &Decision, cost: u64, more: impl FnOnce(&mut JsonWriter<'_>)) -> Vec<u8> {
-    let mut buffer = body(decision, cost);
-    // Replaces the closing brace.
-    buffer.pop();
-    more(&mut JsonWriter(&mut buffer));
-    buffer.push(b'}');
-    buffer
-}
-
-/// The JSON that answers a request for a reservation. `token` is that of the reservation, if there is one.
-pub(crate) fn of_reservation(decision: &Decision, cost: u64, token: Option<&str>) -> Vec<u8> {
-    body_with(decision, cost, |out| {
-        out.raw(r#","reserved":"#).number(decision.reservation.as_deref().map(Reservation::cost));
-        if let Some(made) = &decision.reservation {
-            out.costs(&made.by_unit(made.reserved()));
-        }
-        out.raw(r#","reservation":"#).text(token);
-    })
-}
-
-/// The JSON that answers a settlement. `token` is that of the reservation, if it is still open.
-pub(crate) fn of_settlement(answer: &UpdateAnswer, token: Option<&str>) -> Vec<u8> {
-    body_with(&answer.decision, answer.charged, |out| {
-        out.raw(r#","settled":true,"charged":"#).number(Some(answer.charged));
-        out.costs(&answer.costs);
-        out.raw(r#","reservation":"#).text(token);
-    })
-}
-
 /// The name of a consistency in JSON; a regional limit has none.
 pub(crate) fn consistency(limit: &Limit) -> Option<&'static str> {
     (limit.scope == Scope::Global).then(|| limit.consistency.as_str())
-}
-
-/// The name of a reason in JSON.
-pub(crate) fn reason(reason: Reason) -> &'static str {
-    match reason {
-        Reason::Limit => "limit",
-        Reason::QuotaElsewhere => "quota_elsewhere",
-        Reason::CostExceedsLimit => "cost_exceeds_limit",
-        Reason::Banned => "banned",
-        Reason::ReserveMax => "reserve_max",
-        Reason::TooManyReservations => "too_many_reservations",
-        Reason::Blocked => "blocked",
-        Reason::StoreUnavailable => "store_unavailable",
-        Reason::Overload => "overload",
-        Reason::StoreRecovering => "store_recovering",
-    }
 }

@@ -17,8 +17,35 @@ use tidegate_listener::{
     response::RawResponse,
 };
 
-use super::{Api, answer, attributes::borrowed, errors::to_problem, headers, json, query};
+use super::{
+    Api, answer,
+    attributes::borrowed,
+    errors::to_problem,
+    headers, json, query,
+    response::CheckResponse,
+    schemas::{AttributeQuery, Check, IdempotencyKey},
+};
 
+/// Check a request.
+///
+/// The request is charged if every limit has room. The response has [rate-limit headers](http-behaviour.md#headers).
+/// With `Prefer: return=minimal`, an allowed request gets no body unless it has a `delay_ms` or a `reservation`.
+#[utoipa::path(
+    post, path = "/v1/check", operation_id = "check", tag = "checks", security((), ("gateway" = [])),
+    params(IdempotencyKey),
+    request_body(content = Check, example = json!({"attributes": {"api_key": "k", "customer": "acme"}})),
+    responses(
+        (status = 200, description = "The request is allowed.", body = CheckResponse, example = json!({
+            "allowed": true, "policy": "plan", "limit": "monthly", "quantity": 1000, "cost": 1, "remaining": 999,
+            "reset_after_ms": 189701619, "retry_after_ms": null, "reason": null, "shadow": false, "degraded": false,
+            "consistency": "eventual", "staleness_ms": 985, "limits": [{"policy": "plan", "name": "monthly",
+            "quantity": 1000, "window_ms": 2678400000_u64, "label": 683, "algorithm": "fixed-window", "scope": "global",
+            "consistency": "eventual", "allowed": true, "used": 1, "remaining": 999, "reset_after_ms": 189701619,
+            "retry_after_ms": null, "staleness_ms": 985}]
+        })),
+        (status = 429, description = "The request is denied.", body = CheckResponse),
+    ),
+)]
 pub(crate) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -48,6 +75,18 @@ pub(super) async fn answer<L: RateLimiter>(
     api.check(body, key, AnswerLength::preferred(&request.headers), trace.as_ref()).await
 }
 
+/// Check a request given as a query string.
+///
+/// Over HTTP/1.1, this takes about twice the CPU time of `POST /v1/check`. `user_id` and `tenant_id` are aliases of
+/// the attributes `user` and `tenant`.
+#[utoipa::path(
+    get, path = "/check", operation_id = "check_query", tag = "checks",
+    params(AttributeQuery, ("cost" = Option<u64>, Query, description = "Defaults to 1."), IdempotencyKey),
+    responses(
+        (status = 200, description = "The request is allowed.", body = CheckResponse),
+        (status = 429, description = "The request is denied.", body = CheckResponse),
+    ),
+)]
 pub(crate) async fn get<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -59,13 +98,13 @@ pub(crate) async fn get<L: RateLimiter>(
     let cost = query.cost.unwrap_or(1);
     let trace = api.trace(request.headers());
     let trace = trace.as_ref();
-    let check = CheckRequest { idempotency_key, trace, ..CheckRequest::new(&attributes, cost) };
+    let check = CheckRequest::new(&attributes, cost).idempotency_key(idempotency_key).trace(trace);
     api.decide(check, AnswerLength::preferred(&headers)).await
 }
 
 /// How much a client wants to read about an admitted check.
 #[derive(Clone, Copy)]
-enum AnswerLength {
+pub(super) enum AnswerLength {
     Whole,
     /// The status and the headers: `Prefer: return=minimal` (RFC 7240).
     Minimal,
@@ -123,18 +162,16 @@ impl<L: RateLimiter> Api<L> {
     ) -> Result<RawResponse, HttpProblem> {
         let (attributes, limits) = (borrowed(&body.pairs), &body.limits);
         let costs = body.costs.borrowed();
-        let check = CheckRequest {
-            costs: &costs,
-            idempotency_key,
-            limits,
-            trace,
-            ..CheckRequest::new(&attributes, body.cost)
-        };
+        let check = CheckRequest::new(&attributes, body.cost)
+            .costs(&costs)
+            .idempotency_key(idempotency_key)
+            .limits(limits)
+            .trace(trace);
         self.decide(check, length).await
     }
 
     /// Runs a check, and answers with 200 or, when refused, with 429.
-    async fn decide(
+    pub(super) async fn decide(
         &self,
         request: CheckRequest<'_>,
         length: AnswerLength,

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use tidegate_core::{check::PlanError, engine::CreditError};
-use tidegate_limiter::{BatchError, CheckError, ReliefError, SettleError, UsageError};
+use tidegate_limiter::{AdjustmentError, BatchError, CheckError, SettleError, UsageError};
 use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
 /// A limiter error that becomes an HTTP answer.
@@ -23,11 +23,7 @@ impl ClientError for PlanError {
                 error.message,
             ),
             Self::WrongCosts(message) => HttpProblem::field("costs", String::from(message)),
-            Self::TooManyLimits { .. }
-            | Self::TooManyUnits
-            | Self::TooManyInCall
-            | Self::TooLongToMatch
-            | Self::ReportOfPlaces { .. } => HttpProblem::field("attributes", self.to_string()),
+            _ => HttpProblem::field("attributes", self.to_string()),
         }
     }
 }
@@ -43,6 +39,7 @@ impl ClientError for CheckError {
             }
             Self::IdempotencyKeyInBatch => HttpProblem::field("checks", self.to_string()),
             Self::WouldWait => HttpProblem::new(StatusCode::TOO_EARLY, self.to_string()),
+            _ => HttpProblem::new(StatusCode::INTERNAL_SERVER_ERROR, self.to_string()),
         }
     }
 }
@@ -87,11 +84,12 @@ impl ClientError for SettleError {
                               effect only once";
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
+            _ => HttpProblem::new(StatusCode::INTERNAL_SERVER_ERROR, self.to_string()),
         }
     }
 }
 
-impl ClientError for ReliefError {
+impl ClientError for AdjustmentError {
     fn into_problem(self) -> HttpProblem {
         let status = match self {
             Self::Credit(CreditError::IdempotencyMismatch) => StatusCode::UNPROCESSABLE_ENTITY,
@@ -99,6 +97,7 @@ impl ClientError for ReliefError {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Credit(_) => StatusCode::CONFLICT,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         HttpProblem::new(status, self.to_string())
     }
@@ -115,6 +114,7 @@ impl ClientError for UsageError {
                 );
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
             }
+            _ => HttpProblem::new(StatusCode::INTERNAL_SERVER_ERROR, self.to_string()),
         }
     }
 }

@@ -35,8 +35,8 @@ pub(crate) fn fuzz_check(body: &[u8]) {
 pub(crate) fn fuzz_batch(body: &[u8]) {
     let Ok(batch) = json::batch(body) else { return };
     assert!((1..=CHECKS_MAX).contains(&batch.checks.len()));
-    for (range, cost) in &batch.checks {
-        assert_sound(&batch.pairs[range.clone()], *cost);
+    for check in &batch.checks {
+        assert_sound(&batch.pairs[check.attributes.clone()], check.cost);
     }
 }
 

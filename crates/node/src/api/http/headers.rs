@@ -4,45 +4,22 @@ use std::time::Duration;
 
 use tidegate_core::{
     check::{Decision, LimitVerdict, Reason},
-    policy::{Algorithm, Limit},
+    policy::Algorithm,
     time::Micros,
 };
 use tidegate_listener::response::HeaderLines;
 
-use super::{
-    answer::{binding, reason},
-    limit_text::LimitText,
-};
+use super::answer::binding;
 
 /// The largest integer that a structured field may hold.
 const INTEGER_MAX: u64 = 999_999_999_999_999;
-
-/// The constant parts of a limit in the headers of answers.
-pub(super) struct LimitHeaders {
-    /// The start of its item in `RateLimit-Policy`, such as `"hourly";q=5000`.
-    policy: HeaderLines,
-    /// The start of its item in `RateLimit`, such as `"hourly";r=`.
-    state: HeaderLines,
-    /// The whole field `X-RateLimit-Limit`.
-    quantity: HeaderLines,
-}
-
-impl LimitHeaders {
-    pub(super) fn new(limit: &Limit) -> Self {
-        let [mut policy, mut state, mut quantity] = <[HeaderLines; 3]>::default();
-        policy.quoted(&limit.name).raw(";q=").number(limit.quantity.min(INTEGER_MAX));
-        state.quoted(&limit.name).raw(";r=");
-        quantity.field("x-ratelimit-limit").number(limit.quantity);
-        Self { policy, state, quantity }
-    }
-}
 
 /// The headers of an answer: the state of its limits and, for a refusal, its reason. `unix_now` is called only where a
 /// header needs it.
 pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> HeaderLines {
     let mut lines = without_legacy(decision);
     if let Some(binding) = binding(decision) {
-        lines.append(&LimitText::of(binding).headers.quantity);
+        lines.field("x-ratelimit-limit").number(binding.limit().quantity);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
         let reset = match decision.outage_retry_after(binding) {
             Some(delay) => Micros::new(unix_now().as_micros() as u64) + delay,
@@ -72,7 +49,7 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
             lines.field("tidegate-limit").text(&binding.limit().name);
         }
         if let Some(why) = decision.reason {
-            lines.field("tidegate-reason").raw(reason(why));
+            lines.field("tidegate-reason").raw(why.as_str());
         }
     } else if let Some(verdict) = decision.shadow_refusal() {
         let shadow = lines.field("tidegate-shadow");
@@ -95,7 +72,12 @@ fn reset_at(verdict: &LimitVerdict, unix_now: impl FnOnce() -> Duration) -> Micr
             window.end(verdict.window_id.next())
         }
         Algorithm::SlidingWindow => window.end(verdict.window_id),
-        _ => return Micros::new(unix_now().as_micros() as u64) + verdict.reset_after,
+        Algorithm::SlidingLog
+        | Algorithm::TokenBucket(_)
+        | Algorithm::LeakyBucket(_)
+        | Algorithm::Concurrency => {
+            return Micros::new(unix_now().as_micros() as u64) + verdict.reset_after;
+        }
     };
     Micros(end.0)
 }
@@ -106,7 +88,8 @@ fn write_policies(out: &mut HeaderLines, decision: &Decision) {
         if index > 0 {
             out.raw(", ");
         }
-        out.append(&LimitText::of(verdict).headers.policy);
+        let limit = verdict.limit();
+        out.quoted(&limit.name).raw(";q=").number(limit.quantity.min(INTEGER_MAX));
         let window = verdict.window_length();
         // Whole seconds cannot say how long a shorter window is.
         if window >= Micros::from_secs(1) {
@@ -121,8 +104,7 @@ fn write_states(out: &mut HeaderLines, decision: &Decision) {
         if index > 0 {
             out.raw(", ");
         }
-        out.append(&LimitText::of(verdict).headers.state)
-            .number(verdict.remaining.min(INTEGER_MAX));
+        out.quoted(&verdict.limit().name).raw(";r=").number(verdict.remaining.min(INTEGER_MAX));
         out.raw(";t=").number(decision.advertised_reset(verdict).as_secs_ceil());
     }
 }

@@ -15,6 +15,7 @@ use tidegate_listener::{
 };
 use tidegate_system::secret::BearerToken;
 
+use super::openapi;
 use crate::telemetry::{TraceHeaders, Tracer};
 
 pub use authorize::{Gateway, path::route_of};
@@ -40,15 +41,31 @@ mod fuzzing;
 pub(super) mod headers;
 mod health;
 mod json;
-mod limit_text;
-mod lines;
-pub(super) mod openapi;
 mod query;
 mod reserve;
 mod reset;
+mod response;
+pub(super) mod schemas;
 #[cfg(test)]
 mod tests;
 pub(super) mod usage;
+
+#[derive(utoipa::OpenApi)]
+#[openapi(paths(
+    check::post,
+    check::get,
+    authorize::any,
+    batch::post_json,
+    batch::post_lines,
+    reset::post,
+    usage::get,
+    usage::post,
+    reserve::reserve,
+    reserve::settle,
+    reserve::refund,
+    reserve::report
+))]
+pub(super) struct Endpoints;
 
 /// What the endpoints for callers need.
 pub struct Api<L> {
@@ -88,14 +105,14 @@ impl<L> Clone for DirectChecks<L> {
 
 impl<L: RateLimiter> DirectEndpoints for DirectChecks<L> {
     fn accepts(&self, request: &RawRequest<'_>) -> bool {
-        check::accepts(request) || lines::accepts(request) || authorize::accepts(request)
+        check::accepts(request) || batch::accepts_lines(request) || authorize::accepts(request)
     }
 
     async fn answer(&self, request: &RawRequest<'_>) -> RawResponse {
         let answer = if check::accepts(request) {
             check::answer(&self.0, request).await
-        } else if lines::accepts(request) {
-            lines::answer(&self.0, &request.headers, request.body).await
+        } else if batch::accepts_lines(request) {
+            batch::check_lines(&self.0, &request.headers, request.body).await
         } else {
             authorize::answer(&self.0, request).await
         };
@@ -111,8 +128,8 @@ pub fn service<L: RateLimiter>(api: impl Into<Arc<Api<L>>>) -> HttpService {
         .route("/v1/check", post(check::post::<L>))
         // HEAD would charge, and its answer has no body.
         .route("/check", get(check::get::<L>).head(method_not_allowed))
-        .route("/v1/check/batch", post(batch::post::<L>))
-        .route("/v1/check/lines", post(lines::post::<L>))
+        .route("/v1/check/batch", post(batch::post_json::<L>))
+        .route("/v1/check/lines", post(batch::post_lines::<L>))
         .route("/v1/authorize", any(authorize::any::<L>))
         .route("/v1/authorize/", any(authorize::any::<L>))
         .route("/v1/authorize/{*path}", any(authorize::any::<L>))

@@ -10,7 +10,7 @@ use axum::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject},
+    check::{CheckLimits, CheckOptions, CheckSubject, Reservation},
     time::WindowId,
 };
 use tidegate_limiter::{
@@ -23,15 +23,17 @@ use tidegate_listener::{
     problem::HttpProblem,
     response::{self, RawResponse},
 };
+use utoipa::ToSchema;
 
 use super::{
     Api,
     access::peer_of,
-    answer,
     attributes::borrowed,
     check::key_and_body,
     errors::to_problem,
     json::{self, CheckBody, ExtraField, ExtraValues, UnitCosts},
+    response::CheckResponse,
+    schemas::{Check, IdempotencyKey, Refund, RefundResponse, Reserve},
 };
 use crate::audit::{Actor, AuditEvent};
 
@@ -56,37 +58,54 @@ const LABEL: ExtraField = ExtraField {
 };
 
 /// The body that settles a reservation.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Settlement)]
 struct SettleBody {
-    /// The text from the answer to the reservation.
+    /// The token that the reservation returned.
     reservation: String,
-    /// All use so far, for the limits without a unit. With `costs` it may be left out, and the reserved `cost` stays.
+    /// Total usage so far, for limits without a unit. If only `costs` is given, the reserved `cost` stays.
+    #[schema(value_type = Option<u64>, maximum = 9007199254740991_u64)]
     actual: Option<Value>,
-    /// All use so far in each unit. A unit that the final settlement leaves out stays as it was reserved.
+    /// Total usage so far, by unit. Units that the final settlement omits stay as reserved.
     costs: Option<UnitCosts>,
-    /// With `false`, the reservation stays open, and its time begins anew.
+    /// If `false`, the reservation stays open and its TTL restarts.
     #[serde(rename = "final")]
     is_final: Option<bool>,
 }
 
 /// The body that cancels a reservation.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct CancelBody {
-    /// The text from the answer to the reservation.
+#[schema(as = Cancellation)]
+pub(super) struct CancelBody {
+    /// The token that the reservation returned.
     reservation: String,
 }
 
-/// The answer to the refund of a check.
-#[derive(Serialize)]
-struct ChargedBody {
+/// The result of refunding a check.
+#[derive(Serialize, ToSchema)]
+#[schema(as = CheckRefundAnswer)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ChargedBody {
     /// Always `true`.
     settled: bool,
     /// The part of the cost that was not refunded.
     charged: u64,
 }
 
+/// Reserve an estimated cost.
+///
+/// This is a check whose charge is [settled later](http-behaviour.md#reservations).
+#[utoipa::path(
+    post, path = "/v1/reserve", tag = "budgets", security((), ("gateway" = [])),
+    params(IdempotencyKey),
+    request_body(content = Reserve, example = json!({"attributes": {"api_key": "k"}, "cost": 800, "ttl_ms": 60000})),
+    responses(
+        (status = 200, description = "The request is allowed.", body = CheckResponse),
+        (status = 429, description = "The request is denied.", body = CheckResponse),
+    ),
+)]
 pub(crate) async fn reserve<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -97,22 +116,35 @@ pub(crate) async fn reserve<L: RateLimiter>(
     let (body, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
     let CheckBody { pairs, cost, costs, limits } = body.if_allowed(|| access)?;
     let (attributes, costs) = (borrowed(&pairs), costs.borrowed());
-    let check = CheckRequest {
-        costs: &costs,
-        idempotency_key: key.as_deref(),
-        reserve: Some(Duration::from_millis(ttl)),
-        charge_on_expiry: ON_EXPIRY_WORDS[on_expiry as usize] == "charge",
-        limits: &limits,
-        trace: trace.as_ref(),
-        ..CheckRequest::new(&attributes, cost)
-    };
+    let check = CheckRequest::new(&attributes, cost)
+        .costs(&costs)
+        .idempotency_key(key.as_deref())
+        .reserve(Duration::from_millis(ttl))
+        .charge_on_expiry(ON_EXPIRY_WORDS[on_expiry as usize] == "charge")
+        .limits(&limits)
+        .trace(trace.as_ref());
     let decision = api.limiter.check(check).await.map_err(to_problem)?;
     let reservation = decision.reservation.as_deref();
     let token = reservation.map(|reservation| api.limiter.reservation_token(reservation));
-    let body = answer::of_reservation(&decision, cost, token.as_deref());
-    Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))
+    let held = reservation.map(|held| held.by_unit(held.reserved())).unwrap_or_default();
+
+    let mut body = CheckResponse::new(&decision, cost);
+    body.reserved = Some(reservation.map(Reservation::cost));
+    body.costs = &held;
+    body.reservation = Some(token.as_deref());
+    Ok(api.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body.to_json()))
 }
 
+/// Record usage after the fact.
+///
+/// The usage always counts, even beyond the limit. `allowed` says whether there is room for more. While the store is
+/// down, the node queues the report. Without `costs`, it fails with 400 if a `concurrency` limit applies.
+#[utoipa::path(
+    post, path = "/v1/report", tag = "budgets", security(("gateway" = [])),
+    params(IdempotencyKey),
+    request_body = Check,
+    responses((status = 200, description = "The usage was recorded.", body = CheckResponse)),
+)]
 pub(crate) async fn report<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -122,17 +154,24 @@ pub(crate) async fn report<L: RateLimiter>(
     let (key, body) = key_and_body(request).await?;
     access?;
     let CheckBody { pairs, cost, costs, limits } = json::check(&body)?;
-    let report = ReportRequest {
-        attributes: &borrowed(&pairs),
-        cost,
-        costs: &costs.borrowed(),
-        limits: &limits,
-        idempotency_key: key.as_deref(),
-    };
+    let attributes = borrowed(&pairs);
+    let costs = costs.borrowed();
+    let report = ReportRequest::new(&attributes, cost)
+        .costs(&costs)
+        .limits(&limits)
+        .idempotency_key(key.as_deref());
     let decision = traced(trace, "rate_limit.report", api.limiter.report(report)).await?.decision;
-    Ok(api.respond(&decision, StatusCode::OK, answer::body(&decision, cost)))
+    Ok(api.respond(&decision, StatusCode::OK, CheckResponse::new(&decision, cost).to_json()))
 }
 
+/// Settle a reservation.
+///
+/// Refunds the unused part, or charges the excess. In the response, `allowed` says whether there is room for more.
+#[utoipa::path(
+    post, path = "/v1/settle", tag = "budgets", security((), ("gateway" = [])),
+    request_body(content = SettleBody, example = json!({"reservation": "…", "actual": 312})),
+    responses((status = 200, description = "The reservation was settled.", body = CheckResponse)),
+)]
 pub(crate) async fn settle<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -150,10 +189,25 @@ pub(crate) async fn settle<L: RateLimiter>(
     };
     let costs = &costs.as_ref().map(UnitCosts::borrowed).unwrap_or_default();
     let is_final = is_final.unwrap_or(true);
-    let request = SettleRequest { token: &reservation, actual, costs, is_final, is_gateway };
+    let request = SettleRequest::new(&reservation)
+        .actual(actual)
+        .costs(costs)
+        .finalize(is_final)
+        .trusted(is_gateway);
     traced(trace, "rate_limit.settle", api.settle(request)).await
 }
 
+/// Cancel a reservation, or refund a check.
+///
+/// Canceling refunds everything that is not yet settled. Refunding a check [is
+/// bounded](http-behaviour.md#refunds-of-checks), and [needs a token](security.md#lowering-usage) if the node has
+/// one.
+#[utoipa::path(
+    post, path = "/v1/refund", tag = "budgets",
+    params(IdempotencyKey),
+    request_body = Refund,
+    responses((status = 200, description = "The refund was applied.", body = RefundResponse)),
+)]
 pub(crate) async fn refund<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -166,13 +220,7 @@ pub(crate) async fn refund<L: RateLimiter>(
     if serde_json::from_slice::<Value>(&body).is_ok_and(|value| value.get("reservation").is_some())
     {
         let CancelBody { reservation } = json::parse_body(&body)?;
-        let request = SettleRequest {
-            token: &reservation,
-            actual: Some(0),
-            costs: &[],
-            is_final: true,
-            is_gateway: false,
-        };
+        let request = SettleRequest::new(&reservation).actual(0);
         return Ok(traced(trace, SPAN, api.settle(request)).await?.into_response());
     }
 
@@ -184,13 +232,10 @@ pub(crate) async fn refund<L: RateLimiter>(
         let message = "is not supported in a refund: reserve and settle instead";
         return Err(HttpProblem::field("costs", message));
     }
-    let refund = RefundRequest {
-        attributes: &borrowed(&pairs),
-        cost,
-        window: WindowId(label),
-        limits: &limits,
-        idempotency_key: key.as_deref(),
-    };
+    let attributes = borrowed(&pairs);
+    let refund = RefundRequest::new(&attributes, cost, WindowId(label))
+        .limits(&limits)
+        .idempotency_key(key.as_deref());
     let charged = traced(trace, SPAN, api.refund(&actor, refund)).await?;
     Ok(response::json(StatusCode::OK, &ChargedBody { settled: true, charged }))
 }
@@ -224,8 +269,13 @@ impl<L: RateLimiter> Api<L> {
         let settled = self.limiter.settle(request).await?;
         let open = settled.decision.reservation.as_deref();
         let token = open.map(|open| self.limiter.reservation_token(open));
-        let body = answer::of_settlement(&settled, token.as_deref());
-        Ok(self.respond(&settled.decision, StatusCode::OK, body))
+
+        let mut body = CheckResponse::new(&settled.decision, settled.charged);
+        body.settled = Some(true);
+        body.charged = Some(settled.charged);
+        body.costs = &settled.costs;
+        body.reservation = Some(token.as_deref());
+        Ok(self.respond(&settled.decision, StatusCode::OK, body.to_json()))
     }
 }
 

@@ -15,27 +15,30 @@ use tidegate_listener::{
     problem::HttpProblem,
     response,
 };
+use utoipa::ToSchema;
 
 use super::{Api, access::peer_of, errors::to_problem, json::LimitObject, parse_body};
 use crate::{api::choice::choose_one, audit::AuditEvent};
 
 /// One limit of one caller.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Reset)]
 struct ResetBody {
     /// The attributes of the caller's checks.
     attributes: BTreeMap<String, String>,
-    /// The name of the policy. It is needed if several have the limit, or if other callers share the count.
+    /// Required if several policies match, or if other callers share the count.
     policy: Option<String>,
     /// The name of the limit.
     limit: String,
-    /// The limits that come with the caller's checks.
+    /// The request limits of the caller's checks.
     #[serde(default)]
+    #[schema(max_items = 16)]
     limits: Vec<LimitObject>,
 }
 
-/// The limit under which the caller starts anew.
-#[derive(Serialize)]
+/// The limit that was reset.
+#[derive(Serialize, ToSchema)]
 struct ResetAnswer {
     /// The name of its policy.
     policy: String,
@@ -43,6 +46,16 @@ struct ResetAnswer {
     limit: String,
 }
 
+/// Reset one limit of one caller.
+///
+/// A service calls this after a successful login, for example. It refunds the usage that this region has seen, and
+/// lifts any ban. Other regions follow immediately. An unreachable region catches up later, except for regional
+/// limits and buckets. Retry after a 503.
+#[utoipa::path(
+    post, path = "/v1/reset", operation_id = "reset", tag = "checks", security(("gateway" = [])),
+    request_body(content = ResetBody, example = json!({"attributes": {"route": "/login", "user": "ada"}, "limit": "guesses"})),
+    responses((status = 200, description = "The limit was reset.", body = ResetAnswer)),
+)]
 pub(super) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,

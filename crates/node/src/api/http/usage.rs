@@ -7,31 +7,39 @@ use axum::{
     http::StatusCode,
     response::Response,
 };
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use tidegate_core::{
     check::{Decision, LimitVerdict, RegionUse},
     ids::Caller,
     policy::{Attributes, Policy, RequestLimit},
     time::Micros,
 };
-use tidegate_limiter::{RateLimiter, RecentCheck};
+use tidegate_limiter::{RateLimiter, Reason, internal::RecentCheck};
 use tidegate_listener::{
     body::{self, BODY_BYTES_MAX},
     problem::HttpProblem,
     response,
 };
+use utoipa::ToSchema;
 
-use super::{Api, answer, attributes::borrowed, errors::to_problem, json, query};
+use super::{
+    Api, answer,
+    attributes::borrowed,
+    errors::to_problem,
+    json, query,
+    response::as_object,
+    schemas::{self, Algorithm, AttributeQuery, Check, Consistency, Scope},
+};
 
 /// The most recent checks in one answer, for each policy.
 const RECENT_MAX: usize = 10;
 
-/// The use of a caller under each policy that applies.
-#[derive(Debug, Serialize)]
+/// A caller's usage under each matching policy.
+#[derive(Debug, Serialize, ToSchema)]
 pub(in crate::api) struct Usage<'a> {
-    /// The region of the node that answers.
-    region: &'a str,
-    policies: Vec<PolicyUsage<'a>>,
+    /// The region of the responding node.
+    pub(in crate::api) region: &'a str,
+    pub(in crate::api) policies: Vec<PolicyUsage<'a>>,
 }
 
 impl<'a> Usage<'a> {
@@ -51,31 +59,35 @@ impl<'a> Usage<'a> {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct PolicyUsage<'a> {
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::api) struct PolicyUsage<'a> {
     policy: &'a str,
-    /// The attributes that name the caller.
+    /// The attributes that identify the caller.
     #[serde(serialize_with = "as_object")]
+    #[schema(value_type = BTreeMap<String, String>)]
     key: Vec<(&'a str, &'a str)>,
     limits: Vec<LimitUsage<'a>>,
+    /// Up to 10 recent results on this node, newest first. A node records every denial, and one in 64 allowed checks.
     recent: Vec<RecentUse<'a>>,
 }
 
-/// Recent checks of the caller with the same result, as this node remembers them.
-#[derive(Debug, Serialize)]
+/// Recent checks that had the same result.
+#[derive(Debug, Serialize, ToSchema)]
 struct RecentUse<'a> {
     limit: &'a str,
     allowed: bool,
-    /// Whether this limit is in shadow mode, and would have refused them.
+    /// Whether this limit is in shadow mode and would have denied them.
     shadow: bool,
+    #[schema(value_type = Option<schemas::Reason>, required)]
     reason: Option<&'static str>,
     /// When the last one was decided, in milliseconds since 1970.
     at_ms: u64,
     cost: u64,
+    /// How many checks had this result.
     times: u32,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 struct LimitUsage<'a> {
     name: &'a str,
     quantity: u64,
@@ -84,8 +96,11 @@ struct LimitUsage<'a> {
     unit: Option<&'a str>,
     window_ms: u64,
     label: u64,
+    #[schema(value_type = Algorithm)]
     algorithm: &'static str,
+    #[schema(value_type = Scope)]
     scope: &'static str,
+    #[schema(value_type = Option<Consistency>, required)]
     consistency: Option<&'static str>,
     used: u64,
     remaining: u64,
@@ -96,30 +111,56 @@ struct LimitUsage<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     banned_for_ms: Option<u64>,
     reset_after_ms: u64,
-    /// The use in each region.
+    /// The usage of each region.
     #[serde(serialize_with = "as_object")]
+    #[schema(value_type = BTreeMap<String, RegionUsage>)]
     regions: Vec<(&'a str, RegionUsage)>,
+    #[schema(required)]
     staleness_ms: Option<u64>,
-    /// By how much all regions together may exceed the limit. Null for a regional limit, and while peers are expected and none has ever connected.
+    /// How far all regions together may exceed the limit. Null for a regional limit, and until an expected peer first
+    /// connects.
+    #[schema(required)]
     worst_over_admission: Option<u64>,
+    /// This region's share of a `strict` limit.
+    #[schema(required)]
     rights: Option<RegionRights>,
 }
 
 /// The region's share of a `strict` limit.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 struct RegionRights {
+    /// The total that it may spend.
     held: u64,
+    /// Units that it has transferred to other regions.
     granted: u64,
+    /// Units that other regions hold and cannot currently transfer.
     stranded: u64,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 struct RegionUsage {
     used: u64,
     refunded: u64,
+    #[schema(required)]
     staleness_ms: Option<u64>,
 }
 
+/// Read a caller's usage.
+///
+/// Charges nothing. Returns 503 if the store is unavailable.
+#[utoipa::path(
+    get, path = "/v1/usage", operation_id = "usage", tag = "usage",
+    params(AttributeQuery),
+    responses((status = 200, description = "The usage under each matching policy.", body = Usage, example = json!({
+        "region": "eu", "policies": [{"policy": "plan", "key": {"api_key": "k"}, "limits": [{"name": "monthly",
+        "quantity": 1000, "window_ms": 2678400000_u64, "label": 683, "algorithm": "fixed-window", "scope": "global",
+        "consistency": "eventual", "used": 1, "remaining": 999, "reset_after_ms": 189699634,
+        "regions": {"eu": {"used": 1, "refunded": 0, "staleness_ms": 0}, "us": {"used": 0, "refunded": 0,
+        "staleness_ms": 977}}, "staleness_ms": 977, "worst_over_admission": 0, "rights": null}],
+        "recent": [{"limit": "monthly", "allowed": true, "shadow": false, "reason": null,
+        "at_ms": 1798571898354_u64, "cost": 1, "times": 1}]}]
+    }))),
+)]
 pub(crate) async fn get<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -131,7 +172,14 @@ pub(crate) async fn get<L: RateLimiter>(
     respond(&api, &borrowed(&query.attributes), &[]).await
 }
 
-/// Takes the body of a check, because a query string cannot carry `limits`.
+/// Read usage, including request limits.
+///
+/// Takes the body of a check, and charges nothing. Each request limit has its own entry in `policies`.
+#[utoipa::path(
+    post, path = "/v1/usage", operation_id = "usageWithLimits", tag = "usage", security((), ("gateway" = [])),
+    request_body = Check,
+    responses((status = 200, description = "The usage under each matching policy.", body = Usage)),
+)]
 pub(crate) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -168,7 +216,7 @@ fn policy_usage<'a>(
             limit: &limit.name,
             allowed: check.allowed,
             shadow: check.shadow,
-            reason: check.reason.map(answer::reason),
+            reason: check.reason.map(Reason::as_str),
             at_ms: check.at.as_millis() as u64,
             cost: check.cost,
             times: check.times,
@@ -217,9 +265,4 @@ fn region_usage(one: &RegionUse) -> (&str, RegionUsage) {
     let (used, refunded) = (one.counts.used, one.counts.refunded);
     let staleness_ms = one.staleness.map(Micros::as_millis);
     (one.region.as_str(), RegionUsage { used, refunded, staleness_ms })
-}
-
-/// Writes pairs as an object, in their order.
-fn as_object<S: Serializer>(pairs: &[(&str, impl Serialize)], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_map(pairs.iter().map(|(name, value)| (name, value)))
 }

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use tokio::{
     sync::oneshot,
     task::JoinSet,
@@ -57,12 +58,12 @@ struct LaneState {
 impl Load {
     /// Runs the whole load. An error if a target cannot be reached at the start.
     /// Must be called within a `LocalSet`.
-    pub(super) async fn run(self) -> Result<Report, String> {
+    pub(super) async fn run(self) -> anyhow::Result<Report> {
         let mut first = Vec::new();
         for target in &self.targets {
             let opened = Connection::open(target).await;
             first.push(opened.map_err(|error| {
-                format!("cannot reach {}: {error}. Is a node running there?", target.address)
+                anyhow!("cannot reach {}: {error}. Is a node running there?", target.address)
             })?);
         }
         let report = Rc::<RefCell<Report>>::default();
@@ -114,7 +115,7 @@ impl Load {
         start: Instant,
         lanes: &[Rc<Lane>],
         workers: &mut JoinSet<()>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let end = sleep_until((start + self.schedule.duration).into());
         tokio::pin!(end);
         let Some(period) = self.schedule.period() else {
@@ -125,7 +126,7 @@ impl Load {
             return Ok(());
         };
         let wake = pacer::start(start, period)
-            .map_err(|error| format!("no thread for the pacer: {error}"))?;
+            .map_err(|error| anyhow!("no thread for the pacer: {error}"))?;
         loop {
             let over = tokio::select! {
                 () = wake.notified() => false,
@@ -212,7 +213,7 @@ impl Lane {
     async fn send_and_read(
         &self,
         connection: &mut Option<Connection>,
-    ) -> Result<BenchAnswer, String> {
+    ) -> anyhow::Result<BenchAnswer> {
         let is_open = match connection {
             Some(connection) => connection.is_open().await,
             None => false,

@@ -58,7 +58,7 @@ fn run(
     rate: RequestRate,
     millis: u64,
     connections: u32,
-) -> Result<Report, String> {
+) -> anyhow::Result<Report> {
     let requests = Arc::new(Requests::new(&[], Some(10)).expect("sound"));
     let schedule = Schedule::new(rate, Duration::from_millis(millis));
     let load = Load { targets, requests, schedule, connections };
@@ -132,5 +132,5 @@ fn a_target_that_is_not_there_is_named() {
     let target =
         Target::parse(&format!("http://{address}"), &TlsFiles::default()).expect("a plain URL");
     let error = run(vec![target], RequestRate::Max, 100, 1).expect_err("nobody listens");
-    assert!(error.contains(&address.to_string()), "{error}");
+    assert!(error.to_string().contains(&address.to_string()), "{error}");
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Context as _, anyhow, bail};
 use csv::{Position, StringRecord};
 use serde::Deserialize;
 use serde_json::json;
@@ -52,14 +53,14 @@ impl ImportFile {
         file
     }
 
-    fn push(&mut self, number: u64, row: Result<ImportRow, String>) {
+    fn push(&mut self, number: u64, row: anyhow::Result<ImportRow>) {
         let error = match row.map(|row| (json!(row).to_string(), row)) {
             Ok((json, row)) if json.len() <= MAX_BATCH_BYTES => {
                 self.origin = self.origin.take().or(row.policy.zip(row.limit));
                 return self.lines.push(Line { number, json });
             }
             Ok(_) => format!("the row is longer than {MAX_BATCH_BYTES} bytes"),
-            Err(error) => error,
+            Err(error) => error.to_string(),
         };
         self.errors.insert(number, error);
     }
@@ -73,20 +74,18 @@ impl ImportFile {
         }
     }
 
-    fn json_row(&mut self, text: &[u8]) -> Result<ImportRow, String> {
+    fn json_row(&mut self, text: &[u8]) -> anyhow::Result<ImportRow> {
         let describe = |error: serde_json::Error| {
             if error.is_eof() {
-                "the row is truncated: expected one JSON object per line".to_owned()
+                anyhow!("the row is truncated: expected one JSON object per line")
             } else {
-                error.to_string().replace(" at line 1 column ", " at column ")
+                anyhow!(error.to_string().replace(" at line 1 column ", " at column "))
             }
         };
 
         let state: ExportState = serde_json::from_slice(text).map_err(describe)?;
         if let Some(error) = state.error {
-            return Err(format!(
-                "the export is incomplete ({error}): export again, or delete this line"
-            ));
+            bail!("the export is incomplete ({error}): export again, or delete this line");
         }
         self.missing_regions.extend(state.missing_regions);
         serde_json::from_slice(text).map_err(describe)
@@ -95,8 +94,7 @@ impl ImportFile {
     fn read_csv(&mut self, bytes: &[u8]) {
         let mut reader =
             csv::ReaderBuilder::new().flexible(true).trim(csv::Trim::Headers).from_reader(bytes);
-        let header = match reader.headers().map_err(|error| error.to_string()).and_then(Header::new)
-        {
+        let header = match reader.headers().map_err(anyhow::Error::from).and_then(Header::new) {
             Ok(header) => header,
             Err(error) => return self.push(1, Err(error)),
         };
@@ -106,7 +104,7 @@ impl ImportFile {
             let position =
                 record.as_ref().map_or_else(csv::Error::position, StringRecord::position);
             number = position.map_or(number + 1, |position| line_at(bytes, position));
-            let record = record.map_err(|_| "the row is not valid UTF-8".to_owned());
+            let record = record.map_err(|_| anyhow!("the row is not valid UTF-8"));
             let row = record.and_then(|record| self.csv_row(&header, &record));
             self.push(number, row);
         }
@@ -114,18 +112,14 @@ impl ImportFile {
         if header.is_export && self.is_unterminated {
             self.push(
                 number,
-                Err("the export is truncated: it does not end with a line break".into()),
+                Err(anyhow!("the export is truncated: it does not end with a line break")),
             );
         }
     }
 
-    fn csv_row(&mut self, header: &Header, record: &StringRecord) -> Result<ImportRow, String> {
+    fn csv_row(&mut self, header: &Header, record: &StringRecord) -> anyhow::Result<ImportRow> {
         if record.len() != header.columns.len() {
-            return Err(format!(
-                "expected {} fields, found {}",
-                header.columns.len(),
-                record.len()
-            ));
+            bail!("expected {} fields, found {}", header.columns.len(), record.len());
         }
 
         let mut row = ImportRow::default();
@@ -151,7 +145,7 @@ impl ImportFile {
         Ok(ImportRow { attributes: Some(attributes), ..row })
     }
 
-    fn set_field(&mut self, row: &mut ImportRow, name: &str, value: &str) -> Result<(), String> {
+    fn set_field(&mut self, row: &mut ImportRow, name: &str, value: &str) -> anyhow::Result<()> {
         match name {
             "id" => row.id = Some(value.parse()?),
             "window_start" => row.window_start = Some(value.into()),
@@ -183,11 +177,12 @@ struct Header {
 }
 
 impl Header {
-    fn new(record: &StringRecord) -> Result<Self, String> {
+    fn new(record: &StringRecord) -> anyhow::Result<Self> {
         let names: Vec<_> = record.iter().collect();
         let used = names.iter().position(|name| *name == "used");
-        let used = used
-            .ok_or("expected a header with attribute names and `used`, such as `customer,used`")?;
+        let used = used.context(
+            "expected a header with attribute names and `used`, such as `customer,used`",
+        )?;
         let is_export = names.contains(&"window_start");
 
         let mut columns = Vec::new();
@@ -201,7 +196,7 @@ impl Header {
                 _ => Column::Attribute(name.into()),
             };
             if columns.contains(&column) {
-                return Err(format!("column `{name}` appears twice"));
+                bail!("column `{name}` appears twice");
             }
             columns.push(column);
         }
@@ -218,8 +213,8 @@ fn line_at(bytes: &[u8], position: &Position) -> u64 {
     position.line() + skipped.filter(|byte| **byte == b'\n').count() as u64
 }
 
-fn parse_units(column: &str, value: &str) -> Result<u64, String> {
-    value.trim().parse().map_err(|_| format!("`{column}` must be a whole number, 0 or more"))
+fn parse_units(column: &str, value: &str) -> anyhow::Result<u64> {
+    value.trim().parse().map_err(|_| anyhow!("`{column}` must be a whole number, 0 or more"))
 }
 
 #[cfg(test)]

@@ -26,7 +26,6 @@ const MAX_REPORTED_ERRORS: usize = 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn import(args: &Import) -> Result<Exit, CliError> {
     let file = ImportFile::parse(&connect::read(&args.file)?);
@@ -148,7 +147,7 @@ impl Importer<'_> {
         summary: &mut Summary,
     ) -> Result<Vec<&'l Line>, CliError> {
         let mut pending = Vec::new();
-        let mut reported_at = Instant::now();
+        let mut progress = output::Progress::new();
 
         for batch in batches(lines) {
             for (line, outcome) in batch.iter().zip(self.send_with_retries(batch, summary).await?) {
@@ -166,14 +165,11 @@ impl Importer<'_> {
                     ImportStatus::Ended => summary.ended += 1,
                 }
             }
-            if reported_at.elapsed() >= PROGRESS_INTERVAL {
-                reported_at = Instant::now();
-                print_error(&format_args!(
-                    "{} rows confirmed, {} replicating",
-                    summary.complete,
-                    pending.len()
-                ));
-            }
+            progress.update(format!(
+                "{} rows confirmed, {} replicating",
+                summary.complete,
+                pending.len()
+            ));
         }
         Ok(pending)
     }

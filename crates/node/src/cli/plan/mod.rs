@@ -6,8 +6,7 @@ use hyper::Method;
 use serde_json::json;
 use tidegate_core::policy::{Algorithm, PolicySet};
 use tidegate_node::{
-    api::admin::{CallerForecast, LiveForecast},
-    policies::{abridged, read_path},
+    policies::{CallerForecast, LiveForecast, abridged, read_path},
     policy_words,
 };
 use tidegate_system::sanitize::sanitize;
@@ -74,7 +73,8 @@ fn load(path: &Path, rows: Option<&Path>) -> Result<PolicySet, CliError> {
     if let Some(file) = rows {
         let name = file.display().to_string();
         let read = File::open(file).map_err(|error| error.to_string());
-        let read = read.and_then(|csv| texts.with_rows(&name, csv));
+        let read =
+            read.and_then(|csv| texts.with_rows(&name, csv).map_err(|error| error.to_string()));
         texts = read.map_err(|error| CliError::usage(format_args!("{name}: {error}")))?;
     }
     let (set, ignored) = texts.validate_rows().map_err(CliError::usage)?;
@@ -126,12 +126,19 @@ fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
     let (refused, admitted) = (comparison.newly_refused, comparison.newly_admitted);
     let count = callers.len();
     lines.push(format!("Newly refused: {refused}. Newly admitted: {admitted}. Callers: {count}."));
-    lines.push("\n requests  newly refused  newly admitted  caller (limits)".into());
-    lines.extend(first_rows(callers, top, |one: &CallerChange| {
+    let rows = callers.iter().take(top).map(|one| {
         let CallerChange { caller, requests, newly_refused, newly_admitted, limits } = one;
         let (caller, limits) = (shown(caller), Vec::from_iter(limits.iter().cloned()).join(", "));
-        format!("{requests:>9} {newly_refused:>14} {newly_admitted:>15}  {caller} ({limits})")
-    }));
+        [
+            requests.to_string(),
+            newly_refused.to_string(),
+            newly_admitted.to_string(),
+            format!("{caller} ({limits})"),
+        ]
+    });
+    let header = ["requests", "newly refused", "newly admitted", "caller (limits)"];
+    lines.push(format!("\n{}", output::table(&header, 0..3, rows)));
+    lines.extend(omitted_rows(count, top));
     lines
 }
 
@@ -147,7 +154,8 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
         [("refused", &forecast.newly_refused), ("admitted", &forecast.newly_admitted)]
     {
         lines.push(format!("Newly {title}: {}", callers.len()));
-        lines.extend(first_rows(callers, top, row));
+        lines.extend(callers.iter().take(top).map(row));
+        lines.extend(omitted_rows(callers.len(), top));
     }
     if !forecast.unknown_limits.is_empty() {
         let limits = forecast.unknown_limits.join(", ");
@@ -170,11 +178,9 @@ fn shown(caller: &str) -> String {
     }
 }
 
-/// A row for each of the first `top` callers, and one that counts the others.
-fn first_rows<T>(callers: &[T], top: usize, row: impl Fn(&T) -> String) -> Vec<String> {
-    let more = callers.len().saturating_sub(top);
-    let rest = (more > 0).then(|| format!("and {more} more: see --top and --json"));
-    callers.iter().take(top).map(row).chain(rest).collect()
+/// A note on the callers beyond the first `top`, if there are any.
+fn omitted_rows(count: usize, top: usize) -> Option<String> {
+    (count > top).then(|| format!("and {} more: see --top and --json", count - top))
 }
 
 /// Sends the new policies to a node, which compares them with its recent checks.

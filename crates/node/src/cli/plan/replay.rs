@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::anyhow;
 use rand::{SeedableRng as _, rngs::StdRng};
 use serde::Serialize;
 use tidegate_core::{
@@ -83,9 +84,9 @@ impl ReplayNode {
         &mut self,
         request: &TraceRequest,
         attributes: &Attributes<'_>,
-    ) -> Result<Option<Decision>, String> {
+    ) -> anyhow::Result<Option<Decision>> {
         let full = || {
-            format!(
+            anyhow!(
                 "the trace has more than {RECORDS_MAX} callers and limits at a time: use a shorter one"
             )
         };
@@ -100,7 +101,7 @@ impl ReplayNode {
         let subject = CheckSubject { attributes, cost: request.cost };
         let plan =
             self.engine.plan(&self.policies, &Secret([0; 16]), now, &[subject], Purpose::Charge);
-        let (mut command, mut ticket) = match plan.map_err(|error| error.to_string())? {
+        let (mut command, mut ticket) = match plan? {
             CheckPlan::Send(command, ticket) => (command, ticket),
             _ => return Ok(None),
         };
@@ -121,7 +122,7 @@ pub(super) fn compare(
     trace: &Trace,
     old: PolicySet,
     new: PolicySet,
-) -> Result<TraceComparison, String> {
+) -> anyhow::Result<TraceComparison> {
     let mut nodes = [old, new].map(|policies| ReplayNode::new(policies, trace.requests[0].time));
     let mut all = TraceComparison { requests: trace.requests.len(), ..TraceComparison::default() };
     let mut callers = HashMap::<String, CallerChange>::new();

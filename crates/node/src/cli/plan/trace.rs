@@ -7,6 +7,7 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Context as _, bail};
 use tidegate_access_log::{LineTally, LogFormat, LogLine, unix_micros};
 use tidegate_core::policy::parse_address;
 use tidegate_limiter::bounds::{COST_EXPECTED, is_cost};
@@ -85,47 +86,47 @@ impl Trace {
         path: &Path,
         format: Option<&str>,
         named: &[(String, String)],
-    ) -> Result<Self, String> {
-        let in_file = |why: String| format!("{}: {why}", path.display());
-        let file = File::open(path).map_err(|error| in_file(error.to_string()))?;
+    ) -> anyhow::Result<Self> {
+        let in_file = || path.display().to_string();
+        let file = File::open(path).with_context(in_file)?;
         let mut trace = Self::default();
         match format {
-            None | Some("csv") => trace.read_csv(file, named).map_err(in_file)?,
+            None | Some("csv") => trace.read_csv(file, named).with_context(in_file)?,
             Some(format) => {
-                let format = format.parse().map_err(|why| format!("--format: {why}"))?;
-                trace.read_log(file, &format, named).map_err(in_file)?;
+                let format = format.parse().context("--format")?;
+                trace.read_log(file, &format, named).with_context(in_file)?;
             }
         }
         if trace.requests.is_empty() {
-            return Err(in_file("it has no request".into()));
+            bail!("{}: it has no request", path.display());
         }
         // A log has each request when it ends.
         trace.requests.sort_by_key(|request| request.time);
         Ok(trace)
     }
 
-    fn read_csv(&mut self, file: File, named: &[(String, String)]) -> Result<(), String> {
+    fn read_csv(&mut self, file: File, named: &[(String, String)]) -> anyhow::Result<()> {
         let mut reader = csv::Reader::from_reader(file);
-        let header = reader.headers().map_err(|error| error.to_string())?.clone();
+        let header = reader.headers()?.clone();
         let own_names = header.iter().map(|name| (name.to_owned(), name.to_owned()));
         let columns = TraceColumns::new(own_names.chain(named.iter().cloned()));
         if !header.iter().any(|name| name == columns.time) {
-            return Err(format!(
+            bail!(
                 "its first line names no column `{}`. For an access log, add --format nginx, envoy or json",
                 columns.time
-            ));
+            );
         }
         for record in reader.records() {
-            let record = record.map_err(|error| error.to_string())?;
+            let record = record?;
             self.check_room()?;
             let column = |name: &str| {
                 let index = header.iter().position(|called| called == name);
                 index
                     .map(|index| record[index].into())
-                    .ok_or_else(|| format!("no column is called `{name}`"))
+                    .with_context(|| format!("no column is called `{name}`"))
             };
             let line = record.position().map_or(0, csv::Position::line);
-            self.add(&columns, column).map_err(|why| format!("line {line}: {why}"))?;
+            self.add(&columns, column).with_context(|| format!("line {line}"))?;
         }
         Ok(())
     }
@@ -135,7 +136,7 @@ impl Trace {
         file: File,
         format: &LogFormat,
         named: &[(String, String)],
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let columns_of = |first: &LogLine<'_>| {
             let usual =
                 USUAL_COLUMNS.into_iter().filter(|(_, column)| first.column(column).is_ok());
@@ -145,47 +146,44 @@ impl Trace {
         };
         let (mut columns, mut tally) = (TraceColumns::new(Vec::new()), LineTally::default());
         // The named columns that no line has had so far, each with its error.
-        let mut unseen: Vec<_> =
-            named.iter().map(|(_, source)| (source.as_str(), String::new())).collect();
+        let mut unseen: Vec<_> = named.iter().map(|(_, source)| (source.as_str(), None)).collect();
         for (index, bytes) in BufReader::new(file).split(b'\n').enumerate() {
-            let bytes = bytes.map_err(|error| error.to_string())?;
+            let bytes = bytes?;
             let text = String::from_utf8_lossy(bytes.trim_ascii_end());
             if text.is_empty() {
                 continue;
             }
             self.check_room()?;
-            let added = format.read(&text).and_then(|line| {
+            let added = format.read(&text).map_err(anyhow::Error::from).and_then(|line| {
                 // The first request decides, since a message before it has other fields.
                 if self.requests.is_empty() {
                     columns = columns_of(&line);
                     if columns.attributes.is_empty() {
-                        return Err(
-                            "it has no column with an attribute: name one by --column".into()
-                        );
+                        bail!("it has no column with an attribute: name one by --column");
                     }
                 }
                 // JSON logs leave out what a request does not have, such as its key.
                 let is_request =
                     columns.attributes.iter().any(|(_, source)| line.column(source).is_ok());
                 unseen.retain(|(source, _)| line.column(source).is_err());
-                for (source, why) in unseen.iter_mut().filter(|(_, why)| why.is_empty()) {
-                    *why = line.column(source).err().unwrap_or_default();
+                for (source, why) in unseen.iter_mut().filter(|(_, why)| why.is_none()) {
+                    *why = line.column(source).err();
                 }
                 self.add(&columns, |name| match line.column(name) {
                     Err(_) if is_request && name != columns.time => Ok("-".into()),
-                    found => found,
+                    found => Ok(found?),
                 })
             });
             tally.count(index + 1, added);
         }
         self.skipped_lines = tally.skipped();
         self.warning = tally.warning()?;
-        unseen.into_iter().map(|(_, why)| why).find(|why| !why.is_empty()).map_or(Ok(()), Err)
+        unseen.into_iter().find_map(|(_, error)| error).map_or(Ok(()), |error| Err(error.into()))
     }
 
-    fn check_room(&self) -> Result<(), String> {
+    fn check_room(&self) -> anyhow::Result<()> {
         if self.requests.len() == REQUESTS_MAX {
-            return Err(format!("there are more than {REQUESTS_MAX} requests: use a shorter time"));
+            bail!("there are more than {REQUESTS_MAX} requests: use a shorter time");
         }
         Ok(())
     }
@@ -193,8 +191,8 @@ impl Trace {
     fn add<'a>(
         &mut self,
         columns: &TraceColumns,
-        column: impl Fn(&str) -> Result<Cow<'a, str>, String>,
-    ) -> Result<(), String> {
+        column: impl Fn(&str) -> anyhow::Result<Cow<'a, str>>,
+    ) -> anyhow::Result<()> {
         if self.requests.is_empty() {
             self.names = columns.attributes.iter().map(|(name, _)| (name.clone(), false)).collect();
         }
@@ -205,14 +203,14 @@ impl Trace {
                 .parse()
                 .ok()
                 .filter(|cost| is_cost(*cost))
-                .ok_or_else(|| format!("cost: {COST_EXPECTED}"))?,
+                .with_context(|| format!("cost: {COST_EXPECTED}"))?,
         };
         let mut values = String::new();
         for ((name, source), (_, is_present)) in columns.attributes.iter().zip(&mut self.names) {
             let text = column(source)?;
             let value = value_of(name, source, &text, &self.identity);
             if value.contains(SEPARATOR) {
-                return Err(format!("`{source}` has a zero byte"));
+                bail!("`{source}` has a zero byte");
             }
             *is_present |= !value.is_empty();
             values.push_str(&value);
@@ -260,18 +258,19 @@ mod tests {
     use std::io::Write as _;
 
     use super::*;
+    use crate::cli::exit::CliError;
 
     /// Each request as one line: time, cost, attributes.
     fn read(
         text: &str,
         format: Option<&str>,
         named: &[(&str, &str)],
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, CliError> {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
         let named: Vec<_> =
             named.iter().map(|(name, column)| ((*name).into(), (*column).into())).collect();
-        let trace = Trace::read(file.path(), format, &named)?;
+        let trace = Trace::read(file.path(), format, &named).map_err(CliError::usage)?;
         let line = |request| {
             let pairs: Vec<_> = trace
                 .attributes(request)
@@ -307,7 +306,12 @@ mod tests {
         assert_eq!((trace.requests.len(), trace.skipped_lines, trace.has("ip")), (2, 2, true));
         let warning = trace.warning.unwrap();
         assert!(warning.contains("2 of 4 lines") && warning.contains("line 1: "), "{warning}");
-        assert!(read(&log, Some("envoy"), &[]).unwrap_err().contains("line 1: it does not fit"));
+        assert!(
+            read(&log, Some("envoy"), &[])
+                .unwrap_err()
+                .to_string()
+                .contains("line 1: it does not fit")
+        );
     }
 
     #[test]
@@ -315,11 +319,15 @@ mod tests {
         let log = [r#"{"time": 1, "a": "x"}"#, r#"{"time": 2, "a": "y", "b": "k"}"#].join("\n");
         let found = read(&log, Some("json"), &[("user", "a"), ("api_key", "b")]).unwrap();
         assert!(found[0] == "1 1 user=x" && found[1].contains("api_key=k"), "{found:?}");
-        let mistyped = read(&log, Some("json"), &[("user", "a"), ("api_key", "c")]).unwrap_err();
+        let mistyped =
+            read(&log, Some("json"), &[("user", "a"), ("api_key", "c")]).unwrap_err().to_string();
         assert!(mistyped.contains("no column is called `c`"), "{mistyped}");
         let mostly_wrong = log + &"\n?".repeat(19);
         assert!(
-            read(&mostly_wrong, Some("json"), &[("user", "a")]).unwrap_err().contains("19 of 21")
+            read(&mostly_wrong, Some("json"), &[("user", "a")])
+                .unwrap_err()
+                .to_string()
+                .contains("19 of 21")
         );
     }
 
@@ -337,8 +345,15 @@ mod tests {
 
     #[test]
     fn a_mistake_names_its_line() {
-        assert!(read("time,cost\n1,1\n2,x\n", None, &[]).unwrap_err().contains("line 3: cost"));
-        assert!(read("192.0.2.1 - -", None, &[]).unwrap_err().contains("--format nginx"));
-        assert!(read("time\n", None, &[]).unwrap_err().contains("no request"));
+        assert!(
+            read("time,cost\n1,1\n2,x\n", None, &[])
+                .unwrap_err()
+                .to_string()
+                .contains("line 3: cost")
+        );
+        assert!(
+            read("192.0.2.1 - -", None, &[]).unwrap_err().to_string().contains("--format nginx")
+        );
+        assert!(read("time\n", None, &[]).unwrap_err().to_string().contains("no request"));
     }
 }

@@ -102,20 +102,27 @@ impl VariableNames {
     }
 }
 
+/// Every problem in the environment and in the file that it names, displayed one per line.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", problems.join("\n"))]
+pub struct EnvironmentError {
+    problems: Vec<String>,
+}
+
 impl RatelimitSettings {
     /// Reads the environment, and the file that `TIDEGATE_CONFIG` names.
     ///
     /// # Errors
     ///
     /// One line for each mistake, with its variable.
-    pub fn from_environment() -> Result<Self, String> {
+    pub fn from_environment() -> Result<Self, EnvironmentError> {
         let values = env::vars_os().map(|(name, value)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         });
         Self::read(Environment::new(values.collect(), any_address()))
     }
 
-    fn read(mut environment: Environment) -> Result<Self, String> {
+    fn read(mut environment: Environment) -> Result<Self, EnvironmentError> {
         let environment = &mut environment;
         let (mut names, mut warnings) =
             (VariableNames::default(), unsupported::warnings(environment));
@@ -133,7 +140,7 @@ impl RatelimitSettings {
             Some(node) if environment.mistakes.is_empty() => {
                 Ok(Self { node, process, log_filter, logs_json, traces, warnings, names })
             }
-            _ => Err(environment.mistakes.join("\n")),
+            _ => Err(EnvironmentError { problems: std::mem::take(&mut environment.mistakes) }),
         }
     }
 }

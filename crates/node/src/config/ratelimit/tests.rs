@@ -12,6 +12,7 @@ fn read(variables: &str) -> Result<RatelimitSettings, String> {
     let pairs = variables.split_whitespace().map(|pair| pair.split_once('=').unwrap());
     let values = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     RatelimitSettings::read(Environment::new(values, Ipv4Addr::UNSPECIFIED.into()))
+        .map_err(|error| error.to_string())
 }
 
 fn redis(variables: &str) -> RedisConfig {

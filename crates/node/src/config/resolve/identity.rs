@@ -4,7 +4,7 @@ use axum::http::{HeaderName, StatusCode};
 use tidegate_core::policy::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX};
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
 
-use super::listen::proxy_network;
+use super::listen::read_proxy_network;
 use crate::config::{AttributeHeader, IdentityConfig, IpNetwork, raw::IdentityTable};
 
 /// How many attributes may come from headers and claims: every request also has a route, a method and an address.
@@ -91,7 +91,6 @@ pub(super) fn read_identity(
         ipv6_prefix: ipv6_prefix?,
         route_header,
         method_header,
-        normalize_path: raw.normalize_path.unwrap_or(default.normalize_path),
         ignore_case: raw.ignore_case.unwrap_or(default.ignore_case),
         decode_slashes: raw.decode_slashes.unwrap_or(default.decode_slashes),
         deny_status: StatusCode::from_u16(deny_status?).ok()?,
@@ -104,9 +103,7 @@ fn read_trusted_proxies(
     resolver: &mut Resolver<'_>,
     written: &[SpannedText],
 ) -> Option<Vec<IpNetwork>> {
-    let networks = written.iter().map(|text| {
-        resolver.taken("identity.trusted_proxies", text, proxy_network(text.get_ref()))
-    });
+    let networks = written.iter().map(|text| read_proxy_network(resolver, text));
     // All networks are parsed first, so that every problem is recorded.
     let networks: Vec<_> = networks.collect();
     networks.into_iter().collect()

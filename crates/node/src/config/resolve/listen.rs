@@ -97,11 +97,21 @@ pub(super) fn read_token(
 }
 
 /// A network of `identity.trusted_proxies`, or `unix:` for requests over the Unix socket of `listen.http`.
-pub(super) fn proxy_network(text: &str) -> Result<IpNetwork, String> {
+pub(super) fn read_proxy_network(
+    resolver: &mut Resolver<'_>,
+    written: &SpannedText,
+) -> Option<IpNetwork> {
+    let text = written.get_ref();
     if text == UNIX {
-        return Ok(format!("{UNIX_PEER}/32").parse().expect("it is a network of one address"));
+        return Some(format!("{UNIX_PEER}/32").parse().expect("it is a network of one address"));
     }
-    text.parse().map_err(|error| format!("{text:?} is {error}"))
+    match text.parse() {
+        Ok(network) => Some(network),
+        Err(error) => {
+            let message = format_args!("{text:?} is {error}");
+            resolver.refuse("identity.trusted_proxies", written, message)
+        }
+    }
 }
 
 /// Whether one process cannot listen on both addresses.

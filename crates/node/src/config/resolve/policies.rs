@@ -9,13 +9,10 @@ use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use tidegate_system::client_tls::ClientTls;
 use toml::Spanned;
 
-use crate::{
-    config::{
-        CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress,
-        policies::SOURCE_EXPECTED,
-        raw::{CanaryTable, PoliciesSetting, PoliciesTable},
-    },
-    needs_feature,
+use crate::config::{
+    CanaryConfig, EtcdAddress, EtcdLogin, PolicyConfig, SourceAddress,
+    policies::SourceUrlError,
+    raw::{CanaryTable, PoliciesSetting, PoliciesTable},
 };
 
 /// 5 %, in millionths.
@@ -62,7 +59,9 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         Some(("dir", path)) if !path.is_empty() => {
             Ok(SourceAddress::Folder(resolver.directory.join(path)))
         }
-        Some(("etcd" | "etcds", _)) if !cfg!(feature = "etcd") => Err(needs_feature("etcd")),
+        Some(("etcd" | "etcds", _)) if !cfg!(feature = "etcd") => {
+            Err(SourceUrlError::MissingFeature("etcd"))
+        }
         Some(("etcd", rest)) => etcd(rest, None),
         Some(("etcds", rest)) => etcd(rest, Some(tls)),
         #[cfg(feature = "postgres")]
@@ -73,8 +72,8 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
             address.map(|address| SourceAddress::Postgres(address.into()))
         }
         #[cfg(not(feature = "postgres"))]
-        Some(("postgres" | "postgresql", _)) => Err(needs_feature("postgres")),
-        _ => Err(SOURCE_EXPECTED.into()),
+        Some(("postgres" | "postgresql", _)) => Err(SourceUrlError::MissingFeature("postgres")),
+        _ => Err(SourceUrlError::Malformed),
     };
     let source = resolver.taken("policies.source", &table.source, source)?;
     let (has_tls, has_base) = match &source {
@@ -142,8 +141,8 @@ fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<Canar
 }
 
 /// Reads `//user:password@host:port,host:port/prefix/`. Errors never repeat it.
-fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, String> {
-    let rest = rest.strip_prefix("//").ok_or(SOURCE_EXPECTED)?;
+fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, SourceUrlError> {
+    let rest = rest.strip_prefix("//").ok_or(SourceUrlError::Malformed)?;
     let (login, rest) =
         rest.rsplit_once('@').map_or((None, rest), |(login, rest)| (Some(login), rest));
     let login = login.map(|login| {
@@ -154,16 +153,12 @@ fn etcd(rest: &str, tls: Option<ClientTls>) -> Result<SourceAddress, String> {
     });
     let (servers, prefix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     if !prefix.ends_with('/') {
-        return Err(
-            "must end with a prefix and \"/\", such as \"etcd://host:2379/tidegate/policies/\""
-                .into(),
-        );
+        return Err(SourceUrlError::MissingPrefix);
     }
     let server =
         |text: &str| text.parse::<Authority>().ok().filter(|server| server.port().is_some());
     let servers = servers.split(',').map(server).collect::<Option<_>>();
-    let servers = servers
-        .ok_or("must have a port for each server, such as \"etcd://a:2379,b:2379/tidegate/\"")?;
+    let servers = servers.ok_or(SourceUrlError::MissingPort)?;
     Ok(SourceAddress::Etcd(Box::new(EtcdAddress { servers, prefix: prefix.into(), login, tls })))
 }
 

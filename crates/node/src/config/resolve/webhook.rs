@@ -56,9 +56,7 @@ pub(super) fn read_webhook(
         .map_or(Some(false), |text| resolver.word("webhook.when_full", text, &choices));
 
     let (long, short) = (SECOND..=DAY.times(90), Micros::from_millis(10)..=SECOND.times(3_600));
-    let age_max =
-        resolver.span("webhook.age_max", raw.age_max.as_ref(), DAY.times(3), long.clone());
-    let remember = resolver.span("webhook.remember", raw.remember.as_ref(), DAY.times(5), long);
+    let age_max = resolver.span("webhook.age_max", raw.age_max.as_ref(), DAY.times(3), long);
     let timeout =
         resolver.span("webhook.timeout", raw.timeout.as_ref(), SECOND.times(10), short.clone());
     let backoff = resolver.span("webhook.backoff", raw.backoff.as_ref(), SECOND, short.clone());
@@ -72,7 +70,6 @@ pub(super) fn read_webhook(
         queue_bytes_max: queue_bytes_max?,
         drops_oldest: drops_oldest?,
         age_max: age_max?,
-        remember: remember?,
         timeout: timeout?,
         attempts_max: attempts_max?,
         backoff: backoff?,

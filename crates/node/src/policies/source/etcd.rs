@@ -1,18 +1,20 @@
 //! etcd as a source: each key under a prefix has the text of a policy file.
 //!
-//! It uses three calls of [etcd's API](https://etcd.io/docs/v3.5/learning/api/), over the gRPC client that xDS has. The
+//! It uses three calls of [etcd's API](https://etcd.io/docs/v3.5/learning/api/), through tonic. The
 //! crate `etcd-client` would need `protoc` on every machine that builds Tidegate.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use axum::{body::Body, http::HeaderValue};
+use axum::http::uri::PathAndQuery;
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
-use tidegate_grpc::client::{self, GrpcConnection, GrpcTarget, ResponseMessages};
-use tidegate_system::sanitize::sanitize;
+use tidegate_system::{grpc_client, sanitize::sanitize};
 use tokio::{sync::oneshot, time};
-use tonic::{Code, Status};
+use tonic::{
+    Code, Request, Status, client::Grpc, metadata::AsciiMetadataValue, transport::Channel,
+};
+use tonic_prost::ProstCodec;
 
 use super::{PolicySource, READ_MAX, SourceError};
 use crate::{
@@ -36,9 +38,8 @@ pub(super) struct EtcdSource {
 }
 
 struct EtcdSession {
-    target: GrpcTarget,
-    connection: GrpcConnection,
-    token: Option<HeaderValue>,
+    client: Grpc<Channel>,
+    token: Option<AsciiMetadataValue>,
 }
 
 impl EtcdSource {
@@ -59,17 +60,17 @@ impl EtcdSource {
     /// Reads all keys over a new connection, so that no token has expired.
     async fn read_server(&mut self) -> Result<RangeResponse, Status> {
         let EtcdAddress { servers, tls, login, .. } = &self.address;
-        let target =
-            GrpcTarget { server: servers[self.failures % servers.len()].clone(), tls: tls.clone() };
-        let connection = target.connect().await.map_err(Status::unavailable)?;
-        let mut session = EtcdSession { target, connection, token: None };
+        let server = servers[self.failures % servers.len()].clone();
+        let client =
+            grpc_client::lazy(server, tls.clone()).max_decoding_message_size(SOURCE_BYTES_MAX);
+        let mut session = EtcdSession { client, token: None };
         if let Some(login) = login {
             let request =
                 AuthenticateRequest { name: login.user.clone(), password: login.password.clone() };
-            let AuthenticateResponse { token } = session.call(AUTHENTICATE, &request).await?;
-            session.token = HeaderValue::try_from(token).ok();
+            let AuthenticateResponse { token } = session.call(AUTHENTICATE, request).await?;
+            session.token = token.parse().ok();
         }
-        let found: RangeResponse = session.call(RANGE, &self.keys()).await?;
+        let found: RangeResponse = session.call(RANGE, self.keys()).await?;
         self.last_read = Some((session, found.header.as_ref().map_or(0, |header| header.revision)));
         Ok(found)
     }
@@ -82,10 +83,13 @@ impl EtcdSource {
         for _ in 0..servers {
             match time::timeout(time_max, self.read_server()).await {
                 Ok(Ok(found)) => return Ok(found),
-                Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
+                // Tonic reports an oversized response as OUT_OF_RANGE.
+                Ok(Err(status))
+                    if matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) =>
+                {
                     return Err(SourceError::Wrong(sanitize(status.message())));
                 }
-                Ok(Err(status)) => reasons.push(sanitize(status.message())),
+                Ok(Err(status)) => reasons.push(grpc_client::describe(&status)),
                 Err(_) => reasons.push(format!("it did not answer within {time_max:?}")),
             }
             self.failures += 1;
@@ -100,14 +104,16 @@ impl EtcdSource {
         let (session, revision) =
             self.last_read.as_mut().ok_or_else(|| Status::unavailable("no connection"))?;
         let create = Some(KeyRange { start_revision: *revision + 1, ..keys });
-        let request = Ok::<_, Infallible>(client::encode(&WatchRequest { create }));
+
         // The watch lasts as long as its request. A request that never ended would keep its connection open for ever.
         let (_watching, ended) = oneshot::channel::<()>();
-        let body =
-            Body::from_stream(stream::iter([request]).chain(stream::pending().take_until(ended)));
-        let mut responses = session.send(WATCH, body).await?;
-        while let Some(message) = responses.next().await? {
-            let WatchResponse { canceled, events } = client::decode(&message)?;
+        let messages =
+            stream::iter([WatchRequest { create }]).chain(stream::pending().take_until(ended));
+        let request = session.prepare(messages).await?;
+        let path = PathAndQuery::from_static(WATCH);
+        let mut responses = session.client.streaming(request, path, ProstCodec::new()).await?;
+
+        while let Some(WatchResponse { canceled, events }) = responses.get_mut().message().await? {
             if !events.is_empty() {
                 return Ok(());
             }
@@ -120,23 +126,27 @@ impl EtcdSource {
 }
 
 impl EtcdSession {
-    async fn send(&mut self, method: &'static str, body: Body) -> Result<ResponseMessages, Status> {
-        let mut request = self.target.request(method, body);
-        // A member that is cut off from the others then fails, and does not stay silent.
-        request.headers_mut().insert("hasleader", HeaderValue::from_static("true"));
+    /// Waits until the client can send, and attaches the session's metadata to `body`.
+    async fn prepare<T>(&mut self, body: T) -> Result<Request<T>, Status> {
+        self.client.ready().await.map_err(|error| Status::from_error(error.into()))?;
+
+        let mut request = Request::new(body);
+        // Makes a partitioned member fail rather than stay silent.
+        request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
         if let Some(token) = &self.token {
-            request.headers_mut().insert("token", token.clone());
+            request.metadata_mut().insert("token", token.clone());
         }
-        let response = self.connection.sender.send_request(request).await;
-        ResponseMessages::new(response.map_err(|error| client::broken(&error))?, SOURCE_BYTES_MAX)
+        Ok(request)
     }
 
-    async fn call<R: Message + Default>(
+    async fn call<R: Message + Default + 'static>(
         &mut self,
         method: &'static str,
-        request: &impl Message,
+        message: impl Message + 'static,
     ) -> Result<R, Status> {
-        client::decode(&self.send(method, client::encode(request).into()).await?.only().await?)
+        let request = self.prepare(message).await?;
+        let path = PathAndQuery::from_static(method);
+        Ok(self.client.unary(request, path, ProstCodec::new()).await?.into_inner())
     }
 }
 

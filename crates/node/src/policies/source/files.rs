@@ -10,14 +10,14 @@ use tidegate_system::file_watch::FileWatch;
 use tokio::task;
 
 use super::{PolicySource, SourceError};
-use crate::policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX};
+use crate::policies::{LoadError, PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX};
 
 /// The most files of a folder.
 const FILES_MAX: usize = 1_000;
 
 pub(super) struct FileSource {
     path: PathBuf,
-    read: fn(&Path) -> Result<PolicyTexts, String>,
+    read: fn(&Path) -> Result<PolicyTexts, LoadError>,
     watch: FileWatch,
 }
 
@@ -38,7 +38,8 @@ impl PolicySource for FileSource {
     async fn read(&mut self) -> Result<PolicyTexts, SourceError> {
         let (read, path) = (self.read, self.path.clone());
         let texts = task::spawn_blocking(move || read(&path)).await;
-        texts.unwrap_or_else(|panic| Err(panic.to_string())).map_err(SourceError::Wrong)
+        let texts = texts.map_err(|panic| SourceError::Wrong(panic.to_string()))?;
+        texts.map_err(|error| SourceError::Wrong(error.to_string()))
     }
 
     async fn changed(&mut self) {
@@ -47,37 +48,30 @@ impl PolicySource for FileSource {
 }
 
 /// Reads a policy file, or all policy files of a folder. The error names what cannot be read.
-pub fn read_path(path: &Path) -> Result<PolicyTexts, String> {
+pub fn read_path(path: &Path) -> Result<PolicyTexts, LoadError> {
     if path.is_dir() { read_folder(path) } else { read_file(path) }
 }
 
-pub(crate) fn read_file(path: &Path) -> Result<PolicyTexts, String> {
+pub(crate) fn read_file(path: &Path) -> Result<PolicyTexts, LoadError> {
     Ok(vec![document(path)?].into())
 }
 
-pub(crate) fn read_folder(folder: &Path) -> Result<PolicyTexts, String> {
+pub(crate) fn read_folder(folder: &Path) -> Result<PolicyTexts, LoadError> {
     let (mut documents, mut bytes) = (Vec::new(), 0);
-    for path in policy_files(folder).map_err(|error| unreadable(folder, &error))? {
+    for path in policy_files(folder).map_err(|error| LoadError::Read(folder.into(), error))? {
         let document = document(&path)?;
         bytes += document.text.len();
         if bytes > SOURCE_BYTES_MAX {
-            return Err(format!(
-                "{} has more than {SOURCE_BYTES_MAX} bytes of policies",
-                folder.display()
-            ));
+            return Err(LoadError::TooLarge(folder.into()));
         }
         documents.push(document);
     }
     Ok(documents.into())
 }
 
-fn document(path: &Path) -> Result<PolicyDocument, String> {
-    let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
+fn document(path: &Path) -> Result<PolicyDocument, LoadError> {
+    let text = fs::read_to_string(path).map_err(|error| LoadError::Read(path.into(), error))?;
     Ok(PolicyDocument { name: path.display().to_string(), text })
-}
-
-fn unreadable(path: &Path, error: &io::Error) -> String {
-    format!("cannot read the policies in {}: {error}", path.display())
 }
 
 /// The files `*.toml` of a folder, sorted by name. Names with a leading dot belong to editors and to Kubernetes.

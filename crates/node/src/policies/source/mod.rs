@@ -1,6 +1,6 @@
 //! Where policies come from. A source reads texts and notices changes. It validates nothing.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::time;
@@ -21,19 +21,13 @@ mod postgres;
 const READ_MAX: Duration = Duration::from_secs(10);
 
 /// Why a source has returned no texts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum SourceError {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub enum SourceError {
     /// Its server does not answer, or refuses the request. Another attempt may succeed.
     Unreachable(String),
     /// What it has cannot be used, until that changes.
     Wrong(String),
-}
-
-impl fmt::Display for SourceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Unreachable(why) | Self::Wrong(why)) = self;
-        f.write_str(why)
-    }
 }
 
 /// A place that has policies. The caller may drop the future of either method at any time.

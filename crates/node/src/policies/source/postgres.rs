@@ -68,8 +68,10 @@ impl PostgresSource {
         // Without `sslmode=require`, the connection does not use it.
         let files = self.address.tls.clone();
         let tls = task::spawn_blocking(move || tls_config(&files)).await;
-        let tls = tls.unwrap_or_else(|panic| Err(panic.to_string()));
-        let tls = MakeRustlsConnect::new(tls.map_err(SourceError::Unreachable)?);
+        let tls = tls.map_err(|panic| SourceError::Unreachable(panic.to_string()))?;
+        let tls = MakeRustlsConnect::new(
+            tls.map_err(|error| SourceError::Unreachable(error.to_string()))?,
+        );
         let (client, connection) =
             self.address.server.connect(tls).await.map_err(|error| unreachable(&error))?;
         let driver = AbortOnDropHandle::new(tokio::spawn(async { drop(connection.await) }));

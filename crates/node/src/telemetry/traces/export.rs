@@ -19,7 +19,7 @@ use opentelemetry_sdk::{
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
-use tidegate_client::{Connector, root_cause};
+use tidegate_client::internal::{Connector, root_cause};
 use tidegate_limiter::telemetry::{Metrics, SpanResult};
 use tidegate_system::{clock::SystemClock, log_throttle::LogThrottle, sanitize::sanitize};
 use tokio::{runtime::Handle, sync::Semaphore};

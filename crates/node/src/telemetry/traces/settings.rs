@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, env, fs, ops::RangeInclusive, str::FromStr, time::Duration};
 
 use hyper::Uri;
-use tidegate_client::{Certificates, Connector};
+use tidegate_client::{Certificates, internal::Connector};
 
 /// The most spans that may wait.
 const QUEUE_MAX: usize = 1 << 16;
@@ -76,9 +76,7 @@ impl TraceSettings {
         }
         let unused = variables.check().map_err(|mistakes| BadTraceSettings { mistakes })?;
         let url = variables.url();
-        let connector = variables.connector(&url);
-        let connector =
-            connector.map_err(|mistake| BadTraceSettings { mistakes: vec![mistake] })?;
+        let connector = variables.connector(&url)?;
         let timeout = variables.of_exporter("TIMEOUT").and_then(|millis| millis.parse().ok());
         let queue_max = variables.get("OTEL_BSP_MAX_QUEUE_SIZE").and_then(|max| max.parse().ok());
         Ok(Some(Self {
@@ -194,20 +192,23 @@ impl OtelVariables {
     }
 
     /// What opens connections to the collector, with the certificates that the variables name.
-    fn connector(&self, url: &Uri) -> Result<Connector, String> {
+    fn connector(&self, url: &Uri) -> Result<Connector, BadTraceSettings> {
+        let invalid = |name: &str, reason: &str| BadTraceSettings {
+            mistakes: vec![format!("OTEL_EXPORTER_OTLP_{name}: {reason}")],
+        };
         let read = |name: &str| {
-            let wrong = |error| format!("OTEL_EXPORTER_OTLP_{name}: cannot be read: {error}");
+            let wrong = |error| invalid(name, &format!("cannot be read: {error}"));
             self.of_exporter(name).map(|path| fs::read(path).map_err(wrong)).transpose()
         };
         let ca = read("CERTIFICATE")?;
         let (certificate, key) = (read("CLIENT_CERTIFICATE")?, read("CLIENT_KEY")?);
         if certificate.is_some() != key.is_some() {
             let message = "set both this and OTEL_EXPORTER_OTLP_CLIENT_KEY, or neither";
-            return Err(format!("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE: {message}"));
+            return Err(invalid("CLIENT_CERTIFICATE", message));
         }
         let client = certificate.as_deref().zip(key.as_deref());
         Connector::new(url, &Certificates { ca: ca.as_deref(), client })
-            .map_err(|error| format!("OTEL_EXPORTER_OTLP_CERTIFICATE: {error}"))
+            .map_err(|error| invalid("CERTIFICATE", &error.to_string()))
     }
 }
 

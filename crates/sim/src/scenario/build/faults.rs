@@ -1,6 +1,6 @@
 //! Validates the faults of a scenario: nodes and regions exist, times lie within the load, shares are between 0 and 1.
 
-use tidegate_core::{escrow::RegionWeights, ids::RegionNumber, time::Micros};
+use tidegate_core::{ids::RegionNumber, region_weights::RegionWeights, time::Micros};
 
 use super::ScenarioMistakes;
 use crate::{

@@ -126,7 +126,9 @@ pub(super) fn build(
             format_args!("{callers} callers in all; at most {CALLERS_MAX} are simulated"),
         );
     } else {
-        notes.0.extend(coverage::check_loads(&loads, policies).err());
+        notes
+            .0
+            .extend(coverage::check_loads(&loads, policies).err().map(|error| error.to_string()));
     }
     loads
 }
@@ -373,10 +375,12 @@ fn read_recording(
         (None, None) => return None,
         (Some(name), None) => {
             let path = folder.join(name);
-            let text = read_at_most(&path, BYTES_MAX).map_err(|why| vec![why]);
+            let text = read_at_most(&path, BYTES_MAX).map_err(|why| vec![why.to_string()]);
             (path.display().to_string(), text.and_then(|text| Recording::parse(&text, &regions)))
         }
-        (None, Some(log)) => ("log".into(), log.read(folder, &regions).map_err(|why| vec![why])),
+        (None, Some(log)) => {
+            ("log".into(), log.read(folder, &regions).map_err(|why| vec![why.to_string()]))
+        }
         (Some(_), Some(_)) => ("log".into(), Err(vec!["give `trace` or `log`, not both".into()])),
     };
     shapes::unfit_beside_trace(notes, location, file);

@@ -3,9 +3,9 @@
 use std::{fmt::Display, path::Path};
 
 use tidegate_core::{
-    escrow::RegionWeights,
     ids::{NAME_BYTES_MAX, RegionName},
     policy::{Limit, PolicySet},
+    region_weights::RegionWeights,
     time::{ClusterTime, Micros},
 };
 
@@ -116,12 +116,22 @@ pub(super) fn build(
     }
     let reloads = build_reloads(&mut notes, &file.reload, &policies, &schedule, folder);
     let end = schedule.cluster_time(schedule.load_end);
-    notes.0.extend(coverage::check_overrides(&policies, date, end).err());
+    notes.0.extend(
+        coverage::check_overrides(&policies, date, end).err().map(|error| error.to_string()),
+    );
     for reload in &reloads {
         reload.policies.set_time(date);
-        notes.0.extend(coverage::check_overrides(&reload.policies, date, end).err());
+        notes.0.extend(
+            coverage::check_overrides(&reload.policies, date, end)
+                .err()
+                .map(|error| error.to_string()),
+        );
         if notes.0.is_empty() {
-            notes.0.extend(coverage::check_reload(&loads, &policies, &reload.policies).err());
+            notes.0.extend(
+                coverage::check_reload(&loads, &policies, &reload.policies)
+                    .err()
+                    .map(|error| error.to_string()),
+            );
         }
     }
     let mut credits = Vec::new();
@@ -163,7 +173,6 @@ pub(super) fn build(
         faults,
         schedule,
         expect: file.expect,
-        has_timeline: false,
         has_answers: false,
     })
 }

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use tidegate_core::{breaker::BreakerSettings, time::Micros};
+use tidegate_core::{store_guard::breaker::BreakerSettings, time::Micros};
 
 use super::ScenarioMistakes;
 use crate::scenario::StoreSettings;

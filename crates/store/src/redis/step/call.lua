@@ -1,7 +1,7 @@
 -- The call itself.
 local key = FIRST_HASH
-if ARGV[2] ~= '' then key = charge_all(ARGV[2], key) end
-if ARGV[3] ~= '' then merge_all(ARGV[3], key) end
+if charge_all then key = charge_all(ARGV[2], key) end
+if merge_all then merge_all(ARGV[3], key) end
 for i = 1, #other_commands do results[#results + 1] = run_general(other_commands[i]) end
 
 -- The marker is written last of all.

@@ -6,9 +6,52 @@
 -- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on
 -- these records for the rest of the reply. If any record is not plain, the general step decides instead.
 --
--- Calls of functions cost more here than the arithmetic, so the code compares where it could call min and max.
-local function charge_all(stream, key)
+-- A function call costs more than the arithmetic here. So the code compares where it could call min and max, and
+-- windows, the most common case, are decided inline.
+-- A call without charges does not create this function.
+local charge_all = ARGV[2] ~= '' and function(stream, key)
   local read = cmsgpack.unpack_limit
+
+  -- Charges a bucket whose parameters are at `offset`. Returns the next offset, whether the charge passes, and the
+  -- record's new kind, level and expiry. Returns nothing if it needs the general step.
+  local function charge_bucket(offset, found, kind, expiry, cost, needed, max_used)
+    local next_offset, _, _, capacity, unit, drain, tick = read(stream, 7, offset)
+    local units = units_of(found, kind, capacity * unit, unit, drain, tick)
+    if not units then return end
+
+    -- A ceiling below the capacity keeps the difference free.
+    if max_used < capacity then needed = needed + capacity - max_used end
+    local passes = needed <= capacity and needed * unit <= capacity * unit - units
+
+    local level = ''
+    if passes and cost > 0 then
+      units = units + cost * unit
+      kind, level = PLAIN_BUCKET, pack(LEVEL_FIELDS, now, unit, units)
+    elseif kind == PLAIN_BUCKET then
+      -- Draining alone is not worth a write, so the stored bytes stay as they are.
+      level = sub(found, HEAD_BYTES + 1, HEAD_BYTES + LEVEL_BYTES)
+    end
+
+    -- The record must outlive its level, or the bucket would refill early.
+    local drained_at = now + (units / drain + 1) * tick
+    if drained_at > expiry * 1000000 then expiry = ceil(drained_at / 1000000) end
+    return next_offset, passes, kind, level, expiry
+  end
+
+  -- Tests `usage`, which includes the charge, against the `strict` allocation at `offset`. Returns the next offset and
+  -- whether it passes, or nothing if it needs the general step.
+  local function check_allocation(offset, found, first_entry, window_id, usage)
+    local next_offset, quota, base, config, starts = read(stream, 4, offset)
+    -- Only the general step can tell the node why it may not spend.
+    if access_of(config, starts) ~= OPEN then return end
+
+    -- A plain record has no transfers, but it may have local usage from earlier epochs.
+    for at = first_entry, #found, ENTRY_BYTES do
+      local entry_window_id, region, entry_used = unpack_bytes('>I5I4xxxxI3', found, at)
+      if region == OWN_REGION and entry_window_id == window_id then usage = usage + entry_used end
+    end
+    return next_offset, usage <= base and usage <= quota
+  end
 
   -- Decides the charge at an offset of the stream. With `is_refused`, its command charges nothing.
   -- Returns the next offset, how many charges follow, whether it refuses its command, the record as it was found, and
@@ -16,12 +59,16 @@ local function charge_all(stream, key)
   local function decide(hash, offset, is_refused)
     local next_offset, more, caller, window_id, needed_expiry, quantity, cost, not_before, not_after, max_used, enforce,
       shares_last, basis = read(stream, 12, offset)
+    -- The general step builds the reply that makes the node correct its clock.
     if now < not_before or now >= not_after then return end
+
+    -- Read the record. A late charge, a changed algorithm and a new epoch are too rare for the fast path.
     local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
       read_plain(hash, caller, window_id)
     if not found or window_id < own_window_id or kind == PLAIN_BUCKET and basis ~= BUCKET then return end
     if tag ~= present_tag then return end
 
+    -- Advance to the charge's window. Only the window just before it can still count.
     if window_id > own_window_id then
       used, previous = 0, window_id == own_window_id + 1 and used or 0
       while first_entry < #found and unpack_bytes('>I5', found, first_entry) < window_id - 1 do
@@ -29,39 +76,18 @@ local function charge_all(stream, key)
       end
     end
     local expiry = needed_expiry > stored_expiry and needed_expiry or stored_expiry
-    local needed, level, passes = cost > 0 and cost or 1, '', nil
+
+    -- Apply the admission rule. A cost of 0 still needs capacity for one unit.
+    local needed = cost > 0 and cost or 1
     if is_refused then cost = 0 end
     if found == '' and cost > 0 and not accepts_caller(hash, caller) then return end
 
+    local level = ''
+    local passes
     if basis == BUCKET then
-      local _, capacity, unit, drain, tick
-      next_offset, _, _, capacity, unit, drain, tick = read(stream, 7, next_offset)
-      local units = units_of(found, kind, capacity * unit, unit, drain, tick)
-      if not units then return end
-      -- A ceiling below the capacity keeps the difference free.
-      if max_used < capacity then needed = needed + capacity - max_used end
-      passes = needed <= capacity and needed * unit <= capacity * unit - units
-      if passes and cost > 0 then
-        units = units + cost * unit
-        kind, level = PLAIN_BUCKET, pack(LEVEL_FIELDS, now, unit, units)
-      elseif kind == PLAIN_BUCKET then
-        level = sub(found, HEAD_BYTES + 1, HEAD_BYTES + LEVEL_BYTES)
-      end
-      -- A level is stored until it has drained.
-      local drained_at = now + (units / drain + 1) * tick
-      if drained_at > expiry * 1000000 then expiry = ceil(drained_at / 1000000) end
+      next_offset, passes, kind, level, expiry = charge_bucket(next_offset, found, kind, expiry, cost, needed, max_used)
     elseif basis == STRICT then
-      local quota, base, config, starts
-      next_offset, quota, base, config, starts = read(stream, 4, next_offset)
-      -- Only the general step can tell the node why it may not spend.
-      if access_of(config, starts) ~= OPEN then return end
-      -- A plain record has no transfers, but it may have local usage from earlier epochs.
-      local usage = used
-      for at = first_entry, #found, ENTRY_BYTES do
-        local entry_window_id, region, entry_used = unpack_bytes('>I5I4xxxxI3', found, at)
-        if region == OWN_REGION and entry_window_id == window_id then usage = usage + entry_used end
-      end
-      passes = usage + needed <= base and usage + needed <= quota
+      next_offset, passes = check_allocation(next_offset, found, first_entry, window_id, used + needed)
     else
       local total, total_before = used, previous
       for at = first_entry, #found, ENTRY_BYTES do
@@ -84,11 +110,13 @@ local function charge_all(stream, key)
       end
       passes = total + needed <= max_used
     end
+    if not next_offset then return end
 
+    -- Encode the new record, unless it has outgrown the fixed-size fields.
     if passes then used = used + cost end
     if used > PLAIN_COUNT_MAX or expiry > PLAIN_NUMBER_MAX then return end
     local value = found
-    -- A refusal moves a record to its window too, but makes none.
+    -- A denial advances an existing record but creates none, so denied callers cannot fill the store.
     if found ~= '' or used > 0 and expiry * 1000000 > now then
       value = pack(HEAD, kind, expiry, window_id, tag, used, previous, quantity > 0 and quantity or own_quantity)
       if first_entry < #found then
@@ -122,22 +150,6 @@ local function charge_all(stream, key)
     return next_offset, next_key, verdict
   end
 
-  -- The command at an offset of the stream as the general step takes it, and the next offset.
-  local function as_general(key, offset)
-    local command, counts = {0}, {[COUNT] = 0, [SLIDING_WINDOW] = 2, [BUCKET] = 7, [STRICT] = 4}
-    repeat
-      local next_offset, more, caller, window_id, expiry, quantity, cost, not_before, not_after, max_used, enforce,
-        shares_last, basis = read(stream, 12, offset)
-      local parameters = basis == COUNT and {next_offset} or {read(stream, counts[basis], next_offset)}
-      offset = table.remove(parameters, 1)
-      command[#command + 1] = {
-        key + #command - 1, CHARGE, window_id, expiry * 1000000, caller, quantity, cost, not_before, not_after, max_used,
-        enforce, 0, shares_last, basis, parameters,
-      }
-    until more == 0
-    return command, offset
-  end
-
   local offset = 0
   -- The offset is -1 after the last value.
   while offset >= 0 do
@@ -154,8 +166,9 @@ local function charge_all(stream, key)
     if next_offset then
       results[index], key, offset = admitted and 1 or 0, next_key, next_offset
     else
+      general = general or make_general()
       local command
-      command, offset = as_general(key, offset)
+      command, offset = general.command_from_stream(stream, key, offset)
       for later = index + 1, index + #command - 1 do results[later] = nil end
       results[index], key = run_general(command), key + #command - 1
     end

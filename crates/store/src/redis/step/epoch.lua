@@ -5,6 +5,7 @@
 -- Each node has a field with how many of its calls have written in this epoch, and when the last one did.
 local marker = redis.pcall('HGET', KEYS[1], 'marker')
 if marker and marker.err then
+  -- A key of another type is reported below, like any other invalid marker.
   if not string.find(marker.err, '^WRONGTYPE') then return marker end
   marker = 'another type'
 end
@@ -13,45 +14,66 @@ local epoch, calls = newest_epoch, own_calls and unpack_bytes('>d', own_calls) o
 -- Set if an epoch begins: the named fields of the new marker.
 local new_marker
 
--- Nearly always the marker is as the node expects it, and need not be parsed.
+-- The marker is nearly always what the node expects, and need not be parsed. The functions for the other case are
+-- defined inside the branch, so that the fast path does not pay for creating them.
 if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < answered_calls then
-  local run_id, recovery_started, weights
-  run_id, epoch, recovery_started, weights = string.match(marker or '', '^3 (%x+) (%d+) (%d+) %d+ (%d+ %d+)$')
-  if marker and not epoch then
-    local problem = string.find(marker, '^2 %x+ %d+ ')
-      and ' was written by an older version of Tidegate: set another `store.namespace`'
-      or ' was not written by Tidegate: remove it'
-    return redis.error_reply('TIDEGATE marker ' .. KEYS[1] .. problem)
-  end
-  epoch = epoch and tonumber(epoch)
+  local run_id, stored_epoch, recovery_started, weights =
+    string.match(marker or '', '^3 (%x+) (%d+) (%d+) %d+ (%d+ %d+)$')
+  epoch = stored_epoch and tonumber(stored_epoch)
 
-  -- The fast path can skip this: a node learns an epoch only from a shard whose claim it has accepted.
-  if marker then
+  -- Returns an error message if the node must not use this shard. The fast path can skip this, because a node learns an
+  -- epoch only from a shard whose claim it has accepted.
+  local function check_ownership()
+    if not marker then return may_claim == 0 and 'WRONGSTORE ' .. claim end
+
+    if not epoch then
+      local problem = string.find(marker, '^2 %x+ %d+ ')
+        and ' was written by an older version of Tidegate: set another `store.namespace`'
+        or ' was not written by Tidegate: remove it'
+      return 'TIDEGATE marker ' .. KEYS[1] .. problem
+    end
+
     local stored_claim = redis.call('HGET', KEYS[1], 'claim') or ''
-    if stored_claim ~= claim then return redis.error_reply('WRONGSTORE ' .. claim .. '/' .. stored_claim) end
-  elseif may_claim == 0 then
-    return redis.error_reply('WRONGSTORE ' .. claim)
+    if stored_claim ~= claim then return 'WRONGSTORE ' .. claim .. '/' .. stored_claim end
   end
 
-  -- If connections survive a failover, some nodes send the previous run_id until their next probe. They must not start
-  -- further epochs.
-  local STALE_FOR = 2000000
-  local before = redis.call('HGET', KEYS[1], 'before') or '0'
-  local is_stale = known_run_id == before and epoch and math.abs(now - epoch) < STALE_FOR
-  local is_other_server = known_run_id ~= '' and known_run_id ~= run_id and not is_stale
-  -- This reveals a loss where there is no run_id, as behind a proxy. ../ledger.rs has the node's half.
-  local has_lost_calls = epoch == newest_epoch and calls < answered_calls
+  -- Whether another server process wrote the marker, as after a restart or a failover.
+  local function has_server_changed(previous_run_id)
+    -- If connections survive a failover, some nodes send the previous run_id until their next probe. They must not
+    -- start further epochs.
+    local STALE_FOR = 2000000
+    local is_stale = known_run_id == previous_run_id and epoch and math.abs(now - epoch) < STALE_FOR
+    return known_run_id ~= '' and known_run_id ~= run_id and not is_stale
+  end
 
-  if not epoch or epoch < newest_epoch or is_other_server or has_lost_calls then
-    -- A server that was wiped has lost its epochs: they may be ahead of the clock.
-    epoch, calls = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now), 0
-    if is_other_server then run_id, before = known_run_id, run_id or '0' end
+  -- Whether the shard is empty, or behind what the node has already seen of it.
+  local function has_lost_writes()
+    if not epoch or epoch < newest_epoch then return true end
+    -- This reveals a loss where there is no run_id, as behind a proxy. ../ledger.rs has the node's half.
+    return epoch == newest_epoch and calls < answered_calls
+  end
 
-    -- `ShardState::begin_epoch`: the weights outlive epochs, and an unfinished recovery leaves gaps before the last write.
+  -- `ShardState::begin_epoch`. This only stages the new marker, which call.lua writes.
+  local function begin_epoch(current_run_id, previous_run_id)
+    -- A wiped server has forgotten its epochs, and they may be ahead of its clock.
+    epoch = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now)
+    calls = 0
+
+    -- The weights outlive epochs, and an unfinished recovery leaves gaps before the last write.
     local old, last_write = read_marker()
     if recovery_started ~= '0' then last_write = 0 end
-    marker = string.format('3 %s %d %d %d %s', run_id or '0', epoch, now, last_write, weights or '0 0')
-    new_marker = {'marker', marker, 'claim', claim, 'before', before, 'regions', weights and old.regions or ''}
+    marker = string.format('3 %s %d %d %d %s', current_run_id, epoch, now, last_write, weights or '0 0')
+    new_marker = {'marker', marker, 'claim', claim, 'before', previous_run_id, 'regions', weights and old.regions or ''}
+  end
+
+  local rejection = check_ownership()
+  if rejection then return redis.error_reply(rejection) end
+
+  local previous_run_id = redis.call('HGET', KEYS[1], 'before') or '0'
+  if has_server_changed(previous_run_id) then
+    begin_epoch(known_run_id, run_id or '0')
+  elseif has_lost_writes() then
+    begin_epoch(run_id or '0', previous_run_id)
   end
 end
 

@@ -3,7 +3,8 @@
 -- A merge is 7 values: caller, window ID, expiry in seconds, quantity, the entry's name as a plain record has it, its count,
 -- and of a bucket {its parameters, perhaps the sender's level}. Any other merge has 0 for the name, and its operation in
 -- the last value. The result is the record as it was found, as for a usual charge.
-local function merge_all(stream, key)
+-- A call without merges does not create this function.
+local merge_all = ARGV[3] ~= '' and function(stream, key)
   local read, find = cmsgpack.unpack_limit, string.find
 
   -- Raises a bucket as general/bucket.lua does. Returns its level's bytes and when that has drained, or nothing if it
@@ -18,8 +19,26 @@ local function merge_all(stream, key)
     if units <= capacity * unit then return pack(LEVEL_FIELDS, now, unit, units), now + (units / drain + 1) * tick end
   end
 
+  -- Finds the slot of the entry `name`. Returns its offset, the offset of the following entry and its stored count. The
+  -- offsets are equal for a new entry. Returns nothing if the merge needs the general step.
+  local function locate_entry(found, first_entry, window_id, name)
+    local at = find(found, name, first_entry, true)
+    if at then
+      -- A match that straddles two entries is a coincidence, and may hide the real one.
+      if (at - first_entry) % ENTRY_BYTES ~= 0 then return end
+      local known, behind = unpack_bytes('>I3', found, at + NAME_BYTES)
+      return at, behind, known
+    end
+
+    -- Entries are ordered by window, and a new one nearly always belongs at the end.
+    at = #found + 1
+    while at > first_entry and unpack_bytes('>I5', found, at - ENTRY_BYTES) > window_id do at = at - ENTRY_BYTES end
+    return at, at, 0
+  end
+
   -- Merges an entry. Returns the record as it was found, or nil if the merge needs the general step.
   local function merge(hash, caller, window_id, needed_expiry, quantity, name, count, of_bucket)
+    -- Read the record. A new epoch and an outdated window are too rare for the fast path.
     local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
       read_plain(hash, caller, 0)
     if not found or tag ~= present_tag or window_id + 1 < own_window_id then return nil end
@@ -31,23 +50,18 @@ local function merge_all(stream, key)
     while first_entry < #found and unpack_bytes('>I5', found, first_entry) < window_id - 2 do
       first_entry = first_entry + ENTRY_BYTES
     end
-    -- The entry takes the bytes from `at` to just before `behind`.
-    local at, known, behind = find(found, name, first_entry, true), 0, nil
-    if not at then
-      at = #found + 1
-      while at > first_entry and unpack_bytes('>I5', found, at - ENTRY_BYTES) > window_id do at = at - ENTRY_BYTES end
-      behind = at
-    elseif (at - first_entry) % ENTRY_BYTES == 0 then
-      known, behind = unpack_bytes('>I3', found, at + NAME_BYTES)
-      if known > count then count = known end
-    else
-      -- The name was found across two entries.
-      return nil
-    end
 
-    local expiry, level = needed_expiry > stored_expiry and needed_expiry or stored_expiry, ''
+    -- Merge the count. Taking the maximum makes repeated and reordered changes harmless.
+    local at, behind, known = locate_entry(found, first_entry, window_id, name)
+    if not at then return nil end
+    if known > count then count = known end
+
+    -- Merge the bucket's level.
+    local expiry = needed_expiry > stored_expiry and needed_expiry or stored_expiry
+    local level = ''
     if own_quantity == 0 then own_quantity = quantity end
     if of_bucket ~= 0 then
+      -- Levels under different quotas are not directly comparable.
       if quantity ~= own_quantity then return nil end
       local drained_at
       level, drained_at = raise_level(found, kind, count - known, of_bucket[1], of_bucket[2])
@@ -58,9 +72,11 @@ local function merge_all(stream, key)
     end
     if expiry > PLAIN_NUMBER_MAX then return nil end
 
+    -- Splice the entry into the record.
     local value = pack(HEAD, kind, expiry, own_window_id, tag, used, previous, own_quantity) .. level
       .. (at > first_entry and sub(found, first_entry, at - 1) or '') .. name .. pack('>I3', count)
       .. (behind < #found and sub(found, behind) or '')
+    -- A merge that adds nothing is usually anti-entropy, which also restores an evicted list of hashes (parts.lua).
     if count == known then list_part(hash, KEYS[2]) end
     if value ~= found and expiry * 1000000 > now then
       write_record(hash, caller, value, stored_expiry, expiry, needed_expiry)

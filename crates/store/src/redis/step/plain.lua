@@ -31,6 +31,7 @@ local function units_of(found, kind, full, unit, drain, tick)
   if kind ~= PLAIN_BUCKET then return 0 end
   local read_at, stored_unit, units = unpack_bytes(LEVEL_FIELDS, found, HEAD_BYTES + 1)
   if stored_unit ~= unit or units > full or read_at > now then return nil end
-  local ticks = floor(now / tick) - floor(read_at / tick)
-  return ticks >= ceil(units / drain) and 0 or units - ticks * drain
+  -- Both times are rounded down to a whole tick. `%` is cheaper than a call of floor.
+  local ticks = ((now - now % tick) - (read_at - read_at % tick)) / tick
+  return ticks >= units / drain and 0 or units - ticks * drain
 end

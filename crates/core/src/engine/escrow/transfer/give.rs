@@ -14,13 +14,13 @@ use super::{
 };
 use crate::{
     clock::HybridClock,
-    counts::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
     engine::{
         DueCommand, StoreResult,
         escrow::{Ledger, is_current, is_open},
     },
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
     policy::{LimitShape, PolicySet},
     replication::TransferRequest,
     store::{Basis, CallerBucket, Operation, OperationReply, StoreCommand, StoreReply, Work},

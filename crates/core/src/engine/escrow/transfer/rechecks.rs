@@ -8,11 +8,11 @@ use alloc::{collections::BTreeMap, vec::Vec};
 
 use super::Transfers;
 use crate::{
-    counts::{RecordWindow, entries_of},
     engine::escrow::{Ledger, is_current},
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
+    node_tables::{RecordWindow, entries_of},
     store::OperationReply,
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };

@@ -10,11 +10,11 @@ use super::{
 };
 use crate::{
     check::plan::PlannedLimit,
-    counts::{RecordWindow, entries_of},
     engine::{escrow::Ledger, peers::PeerSnapshot},
     forecast::Forecast,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
+    node_tables::{RecordWindow, entries_of},
     replication::TransferRequest,
     store::{COUNT_MAX, Entries, OperationReply},
     time::Micros,

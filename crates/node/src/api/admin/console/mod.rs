@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::{
     Router,
     http::{HeaderName, header},
+    response::Redirect,
     routing::{get, post},
 };
 
@@ -15,12 +16,13 @@ use super::Admin;
 mod caller;
 mod in_force;
 mod status;
+mod swagger;
 
 const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, the media type and the text of each file.
-const FILES: [(&str, &str, &str); 17] = [
+const FILES: [(&str, &str, &str); 16] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/console/console.css", "text/css; charset=utf-8", include_str!("page/console.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -37,7 +39,6 @@ const FILES: [(&str, &str, &str); 17] = [
     ("/console/map.js", SCRIPT, include_str!("page/map.js")),
     ("/console/caller.js", SCRIPT, include_str!("page/caller.js")),
     ("/console/credit.js", SCRIPT, include_str!("page/credit.js")),
-    ("/console/openapi.js", SCRIPT, include_str!("page/openapi.js")),
 ];
 
 /// Allows only the node's own files, and no text that becomes markup. No other page may frame the console.
@@ -50,16 +51,19 @@ pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     let endpoints = Router::new()
         .route("/v1/status", get(status::status))
         .route("/v1/policies/in-force", get(in_force::in_force))
-        .route("/v1/caller", post(caller::look_up));
+        .route("/v1/caller", post(caller::look_up))
+        .route("/docs", get(async || Redirect::temporary("docs/")))
+        .route("/docs/", get(swagger::file))
+        .route("/docs/{name}", get(swagger::file));
     FILES.into_iter().fold(endpoints, |router, (path, media_type, text)| {
-        router.route(path, get(async move || (headers(media_type), text)))
+        router.route(path, get(async move || (headers(media_type, CONTENT_SECURITY_POLICY), text)))
     })
 }
 
-const fn headers(media_type: &'static str) -> [(HeaderName, &'static str); 5] {
+const fn headers<'a>(media_type: &'a str, policy: &'a str) -> [(HeaderName, &'a str); 5] {
     [
         (header::CONTENT_TYPE, media_type),
-        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::CONTENT_SECURITY_POLICY, policy),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         // After an upgrade, a browser must not mix the files of two versions.

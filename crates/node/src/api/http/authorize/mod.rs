@@ -25,6 +25,7 @@ use super::{
     Api, answer,
     attributes::{AttributePairs, borrowed},
     query,
+    response::CheckResponse,
 };
 use crate::{api::http::errors::to_problem, config::AttributeHeader};
 
@@ -42,6 +43,23 @@ pub(super) mod readings;
 
 const PREFIX: &str = "/v1/authorize";
 
+/// Check a request that a gateway forwards.
+///
+/// Accepts any method, and the original path after `/v1/authorize`. See [requests from
+/// gateways](http-behaviour.md#requests-from-gateways).
+#[utoipa::path(
+    get, path = "/v1/authorize", operation_id = "authorize", tag = "checks",
+    params(
+        ("X-API-Key" = Option<String>, Header, nullable = false, description = "The attribute `api_key`."),
+        ("X-User-ID" = Option<String>, Header, nullable = false, description = "The attribute `user`."),
+        ("X-Tenant-ID" = Option<String>, Header, nullable = false, description = "The attribute `tenant`."),
+        ("X-Original-URI" = Option<String>, Header, nullable = false, description = "The attribute `route`."),
+    ),
+    responses(
+        (status = 200, description = "The request is allowed. There is no body."),
+        (status = 429, description = "The request is denied.", body = CheckResponse),
+    ),
+)]
 pub(crate) async fn any<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
@@ -75,7 +93,7 @@ pub(super) async fn answer<L: RateLimiter>(
     let pairs = read_attributes(api, headers, original)?;
     let attributes = borrowed(&pairs);
     let trace = api.trace(&request.headers);
-    let check = CheckRequest { trace: trace.as_ref(), ..CheckRequest::new(&attributes, 1) };
+    let check = CheckRequest::new(&attributes, 1).trace(trace.as_ref());
     Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?))
 }
 
@@ -108,8 +126,7 @@ pub(crate) async fn answer_client<L: RateLimiter>(
     };
     let pairs = read_attributes(api, headers, original)?;
     let attributes = borrowed(&pairs);
-    let check =
-        CheckRequest { trace, deadline: Some(deadline), ..CheckRequest::new(&attributes, 1) };
+    let check = CheckRequest::new(&attributes, 1).trace(trace).deadline(deadline);
     Ok(respond(api, &api.limiter.check(check).await.map_err(to_problem)?))
 }
 

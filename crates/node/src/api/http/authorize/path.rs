@@ -13,7 +13,6 @@ pub fn route_of<'a>(uri: &'a str, settings: &IdentityConfig) -> Cow<'a, str> {
         Cow::Borrowed(path)
     };
     let route = match path {
-        path if !settings.normalize_path => path,
         Cow::Borrowed(path) => normalized(path),
         Cow::Owned(path) => Cow::Owned(normalized(&path).into_owned()),
     };
@@ -202,16 +201,12 @@ mod tests {
     fn case_matters_unless_a_setting_ignores_it() {
         let usual = IdentityConfig::default();
         assert_eq!(route_of("/Login/", &usual), "/Login/");
-        let lax = IdentityConfig { ignore_case: true, ..usual.clone() };
+        let lax = IdentityConfig { ignore_case: true, ..usual };
         for (written, route) in
             [("/Login/", "/login/"), ("/login", "/login"), ("//", "/"), ("/A%2fb", "/a%2fb")]
         {
             assert_eq!(route_of(written, &lax), route, "{written}");
         }
-        let raw = IdentityConfig { normalize_path: false, ..usual };
-        assert_eq!(route_of("//%61/../b?c", &raw), "//%61/../b");
-        let raw = IdentityConfig { normalize_path: false, ..lax };
-        assert_eq!([route_of("/A//", &raw), route_of("//", &raw)], ["/a//", "//"]);
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
         [b'%', b'2', b'f' | b'F', ..] => settings.decode_slashes,
         _ => false,
     };
-    if !settings.normalize_path || !(path.starts_with('.') || (0..path.len()).any(is_unclear)) {
+    if !(path.starts_with('.') || (0..path.len()).any(is_unclear)) {
         return Vec::new();
     }
     if path.len() > AMBIGUOUS_BYTES_MAX {

@@ -8,11 +8,13 @@ use serde::{
 };
 use tidegate_core::policy::NAME_CHARS_MAX;
 use tidegate_limiter::bounds::{COST_EXPECTED, COSTS_MAX, is_cost};
+use utoipa::ToSchema;
 
 use super::value::Leaf;
 
-/// Units and amounts, within the bounds of a request.
-#[derive(Debug, Default)]
+/// Amounts by [unit](http-behaviour.md#units), such as `{"tokens":800}`.
+#[derive(Debug, Default, ToSchema)]
+#[schema(as = Costs, value_type = BTreeMap<String, u64>)]
 pub(crate) struct UnitCosts(Vec<(String, u64)>);
 
 impl UnitCosts {
@@ -23,7 +25,11 @@ impl UnitCosts {
     /// The costs as the limiter takes them.
     #[inline]
     pub(crate) fn borrowed(&self) -> Vec<(&str, u64)> {
-        self.0.iter().map(|(unit, cost)| (unit.as_str(), *cost)).collect()
+        self.iter().collect()
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, u64)> {
+        self.0.iter().map(|(unit, cost)| (unit.as_str(), *cost))
     }
 }
 

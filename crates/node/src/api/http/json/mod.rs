@@ -33,10 +33,35 @@ mod value;
 pub(crate) struct Batch<'a> {
     /// Names and values of all checks, one check after the other.
     pub(crate) pairs: AttributePairs<'a>,
-    /// For each check its part of `pairs`, and its cost.
-    pub(crate) checks: Vec<(Range<usize>, u64)>,
-    /// The index of each check that has `costs`, and these.
-    pub(crate) costs: Vec<(usize, UnitCosts)>,
+    pub(crate) checks: Vec<ParsedCheck>,
+}
+
+impl<'a> Batch<'a> {
+    /// Parses and appends one check, unless it is invalid or has limits without `access`.
+    pub(crate) fn push_line(
+        &mut self,
+        line: &'a [u8],
+        access: impl FnOnce() -> Result<(), HttpProblem>,
+    ) -> Result<(), HttpProblem> {
+        let mut reader = Reader { pairs: std::mem::take(&mut self.pairs), ..Reader::default() };
+        let read = read_all(line, CheckVisitor(&mut reader));
+        self.pairs = std::mem::take(&mut reader.pairs);
+
+        let check = reader.finish(read)?;
+        if !check.limits.is_empty() {
+            access()?;
+        }
+        self.checks.push(check);
+        Ok(())
+    }
+}
+
+/// A check whose attributes are a range of [`Batch::pairs`].
+pub(crate) struct ParsedCheck {
+    pub(crate) attributes: Range<usize>,
+    pub(crate) cost: u64,
+    pub(crate) costs: UnitCosts,
+    pub(crate) limits: Vec<RequestLimit>,
 }
 
 /// The body of one check.
@@ -123,8 +148,7 @@ pub(crate) fn batch(body: &[u8]) -> Result<Batch<'_>, HttpProblem> {
     let mut reader = Reader::default();
     let read = read_all(body, BatchVisitor(&mut reader));
     let pairs = std::mem::take(&mut reader.pairs);
-    let costs = std::mem::take(&mut reader.costs);
-    reader.finish(read.map(|checks| Batch { pairs, checks, costs }))
+    reader.finish(read.map(|checks| Batch { pairs, checks }))
 }
 
 /// Reads a body that is neither a check nor a batch, by the derived parser of its type.
@@ -157,8 +181,6 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Object<V> {
 #[derive(Default)]
 struct Reader<'a> {
     pairs: AttributePairs<'a>,
-    /// As in [`Batch::costs`].
-    costs: Vec<(usize, UnitCosts)>,
     limits: Option<Vec<RequestLimit>>,
     mistakes: FieldErrors,
     /// Which check of a batch is being read.
@@ -211,16 +233,6 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes the costs of the check being read.
-    fn set_costs(&mut self, costs: UnitCosts) {
-        let index = self.index.unwrap_or(0);
-        if self.costs.last().is_some_and(|(last, _)| *last == index) {
-            self.wrong("costs", "given twice");
-        } else {
-            self.costs.push((index, costs));
-        }
-    }
-
     /// Takes the limits of the check being read.
     fn set_limits(&mut self, limits: Vec<LimitObject>) {
         if self.index.is_some() {
@@ -233,11 +245,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn finish_check(mut self, cost: serde_json::Result<u64>) -> Result<CheckBody<'a>, HttpProblem> {
-        let (pairs, limits) =
-            (std::mem::take(&mut self.pairs), self.limits.take().unwrap_or_default());
-        let (_, costs) = self.costs.pop().unwrap_or_default();
-        self.finish(cost.map(|cost| CheckBody { pairs, cost, costs, limits }))
+    fn finish_check(
+        mut self,
+        read: serde_json::Result<ParsedCheck>,
+    ) -> Result<CheckBody<'a>, HttpProblem> {
+        let pairs = std::mem::take(&mut self.pairs);
+        let ParsedCheck { cost, costs, limits, .. } = self.finish(read)?;
+        Ok(CheckBody { pairs, cost, costs, limits })
     }
 
     /// Returns what was read, or all mistakes.
@@ -259,19 +273,23 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads one check into the reader's pairs; yields its cost.
+/// Reads one check, and appends its attributes to the reader's pairs.
 struct CheckVisitor<'r, 'a>(&'r mut Reader<'a>);
 
 impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
-    type Value = u64;
+    type Value = ParsedCheck;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object with `attributes` and `cost`")
     }
 
-    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<u64, M::Error> {
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<ParsedCheck, M::Error> {
         let reader = self.0;
-        let (mut attributes_seen, mut cost) = (false, None);
+        let start = reader.pairs.len();
+        let mut attributes_seen = false;
+        let mut cost = None;
+        let mut costs: Option<UnitCosts> = None;
+
         while let Some(Text(key)) = map.next_key()? {
             match &*key {
                 "attributes" => {
@@ -296,7 +314,9 @@ impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
                 }
                 "costs" => {
                     reader.member = Some("costs");
-                    reader.set_costs(map.next_value()?);
+                    if costs.replace(map.next_value()?).is_some() {
+                        reader.wrong("costs", "given twice");
+                    }
                     reader.member = None;
                 }
                 "limits" => {
@@ -310,7 +330,12 @@ impl<'de> Visitor<'de> for CheckVisitor<'_, 'de> {
         if !attributes_seen {
             reader.wrong("attributes", "missing; an object of strings is expected");
         }
-        Ok(cost.unwrap_or(1))
+        Ok(ParsedCheck {
+            attributes: start..reader.pairs.len(),
+            cost: cost.unwrap_or(1),
+            costs: costs.unwrap_or_default(),
+            limits: reader.limits.take().unwrap_or_default(),
+        })
     }
 }
 
@@ -358,11 +383,11 @@ impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
     }
 }
 
-/// Reads a batch; yields each check's part of the reader's pairs, and its cost.
+/// Reads a batch.
 struct BatchVisitor<'r, 'a>(&'r mut Reader<'a>);
 
 impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
-    type Value = Vec<(Range<usize>, u64)>;
+    type Value = Vec<ParsedCheck>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object with `checks`")
@@ -399,7 +424,7 @@ impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
 struct ChecksVisitor<'r, 'a>(&'r mut Reader<'a>);
 
 impl<'de> DeserializeSeed<'de> for ChecksVisitor<'_, 'de> {
-    type Value = Vec<(Range<usize>, u64)>;
+    type Value = Vec<ParsedCheck>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_seq(self)
@@ -407,7 +432,7 @@ impl<'de> DeserializeSeed<'de> for ChecksVisitor<'_, 'de> {
 }
 
 impl<'de> Visitor<'de> for ChecksVisitor<'_, 'de> {
-    type Value = Vec<(Range<usize>, u64)>;
+    type Value = Vec<ParsedCheck>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an array of checks")
@@ -426,9 +451,8 @@ impl<'de> Visitor<'de> for ChecksVisitor<'_, 'de> {
                 return Err(S::Error::custom("more than 1000 checks in one batch"));
             }
             (reader.index, reader.member) = (Some(checks.len()), None);
-            let start = reader.pairs.len();
-            let Some(cost) = seq.next_element_seed(Object(CheckVisitor(reader)))? else { break };
-            checks.push((start..reader.pairs.len(), cost));
+            let Some(check) = seq.next_element_seed(Object(CheckVisitor(reader)))? else { break };
+            checks.push(check);
         }
         reader.index = None;
         Ok(checks)
@@ -457,7 +481,9 @@ mod tests {
         let body = br#"{"checks":[{"attributes":{"a":"1","b":"2"}},{"attributes":{}},
                                    {"cost":7,"attributes":{"a":"3"}}]}"#;
         let batch = batch(body).unwrap();
-        assert_eq!(batch.checks, [(0..2, 1), (2..2, 1), (2..3, 7)]);
+        let checks: Vec<_> =
+            batch.checks.into_iter().map(|check| (check.attributes, check.cost)).collect();
+        assert_eq!(checks, [(0..2, 1), (2..2, 1), (2..3, 7)]);
         assert_eq!(batch.pairs[2], ("a".into(), "3".into()));
     }
 

@@ -7,10 +7,14 @@ use serde::{
     de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use tidegate_core::policy::RequestLimit;
+use utoipa::ToSchema;
+
+use crate::api::http::schemas::{Algorithm, Scope};
 
 /// A limit that comes with a request.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "an object with `name` and `quantity`")]
+#[schema(as = RequestLimit)]
 pub(crate) struct LimitObject {
     /// The name of one of the policy's limits, or a new name.
     name: String,
@@ -18,22 +22,29 @@ pub(crate) struct LimitObject {
     quantity: u64,
     /// Such as `1m` or `month`. Required with a new name.
     window: Option<String>,
+    #[schema(value_type = Option<Algorithm>)]
     algorithm: Option<String>,
     /// The size of a bucket.
     burst: Option<u64>,
-    /// How long a caller who exceeds the limit is denied, such as `15m`.
+    /// How long a caller who exceeds the limit is denied, from `1ms` to `400d`.
     ban: Option<String>,
-    /// `global` or `region`.
+    /// Where counts add up.
+    #[schema(value_type = Option<Scope>)]
     scope: Option<String>,
-    /// The policy's name, if several could be meant.
+    /// Required if several policies match.
     policy: Option<String>,
 }
 
 impl From<LimitObject> for RequestLimit {
-    fn from(
-        LimitObject { name, quantity, window, algorithm, burst, ban, scope, policy }: LimitObject,
-    ) -> Self {
-        Self { policy, name, quantity, window, algorithm, burst, ban, scope }
+    fn from(object: LimitObject) -> Self {
+        let mut limit = Self::new(object.name, object.quantity);
+        limit.policy = object.policy;
+        limit.window = object.window;
+        limit.algorithm = object.algorithm;
+        limit.burst = object.burst;
+        limit.ban = object.ban;
+        limit.scope = object.scope;
+        limit
     }
 }
 

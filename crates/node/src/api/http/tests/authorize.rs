@@ -242,9 +242,6 @@ async fn all_spellings_of_a_path_are_one_route() {
         assert_eq!(node.attribute("route", request()).await.as_deref(), Some(path));
         assert_eq!(lax.attribute("route", request()).await, Some(path.to_lowercase()));
     }
-    let raw = GatewayTest::new(admitted(), "normalize_path = false");
-    let asked = raw.attribute("route", ask("/v1/authorize/%2Fx//y/")).await;
-    assert_eq!(asked.as_deref(), Some("/%2Fx//y/"));
 }
 
 /// `/login?deny_status=418`, where the gateway appends the client's query.

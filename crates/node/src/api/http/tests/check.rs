@@ -48,7 +48,9 @@ async fn reset_is_the_second_at_which_the_window_ends() {
         let mut limit = limit("hourly", 10, Micros::from_secs(3600), Scope::Region);
         limit.algorithm = algorithm;
         let verdict = verdict(&policy("p", vec![limit]), 0, 1, reset_after);
-        let decision = Decision { binding: Some(0), limits: vec![verdict], ..admitted() };
+        let mut decision = admitted();
+        decision.binding = Some(0);
+        decision.limits = vec![verdict];
         let (_, front) = FakeLimiter::deciding(decision).into_front();
         let reply = get(&front, "/check").await;
         reply.header("x-ratelimit-reset").unwrap().parse::<u64>().unwrap()
@@ -162,7 +164,9 @@ async fn header_values_are_structured_fields_whatever_the_names_and_sizes() {
     let long = limit("long", 5, Micros::from_millis(1500), Scope::Region);
     let policy = policy("p", vec![odd, long]);
     let limits = vec![verdict(&policy, 0, 0, Micros::ZERO), verdict(&policy, 1, 5, Micros::new(1))];
-    let decision = Decision { binding: Some(0), limits, ..admitted() };
+    let mut decision = admitted();
+    decision.binding = Some(0);
+    decision.limits = limits;
     let (_, front) = FakeLimiter::deciding(decision).into_front();
     let reply = get(&front, "/check").await;
     assert_eq!(

@@ -87,14 +87,14 @@ async fn our_client_speaks_https_also_after_the_certificate_was_replaced() {
     let outsider = builder(&server.url).build().unwrap().send_check(&[]).await;
     assert!(matches!(outsider, Err(Error::Unreachable { .. })), "{outsider:?}");
 
-    assert_eq!(server.tls.reload(), Ok(false));
+    assert!(!server.tls.reload().unwrap());
     let new = new_certificate(server.home.path(), "node");
-    assert_eq!(server.tls.reload(), Ok(true));
+    assert!(server.tls.reload().unwrap());
     assert!(client(&server.url, &new).send_check(&[]).await.unwrap().allowed);
     assert!(client(&server.url, &old).send_check(&[]).await.is_err());
 
     fs::write(server.home.path().join("node.key"), "no key").unwrap();
-    let wrong = server.tls.reload().unwrap_err();
+    let wrong = server.tls.reload().unwrap_err().to_string();
     assert!(wrong.contains("listen.key") && wrong.contains("node.key"), "{wrong}");
     assert!(client(&server.url, &new).send_check(&[]).await.unwrap().allowed);
 }
@@ -131,7 +131,10 @@ fn long_answers() -> FakeLimiter {
     let limits = vec![limit("burst", 10, Micros::from_secs(1), Scope::Region)];
     let policy = policy(&"p".repeat(8 << 20), limits);
     let limits = vec![verdict(&policy, 0, 1, Micros::from_millis(400))];
-    FakeLimiter::deciding(Decision { binding: Some(0), limits, ..admitted() })
+    let mut decision = admitted();
+    decision.binding = Some(0);
+    decision.limits = limits;
+    FakeLimiter::deciding(decision)
 }
 
 /// Sends a check, reads no answer, and waits until the node has closed the connection.

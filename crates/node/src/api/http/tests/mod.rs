@@ -9,14 +9,15 @@ use tidegate_core::{
     check::{
         Decision, DescriptorAnswer, LimitVerdict, OverrideError, PlanError, Reason, Reservation,
     },
-    engine::UpdateAnswer,
+    engine::Settlement,
     ids::{Caller, LimitId, RegionName, Secret},
     policy::{Algorithm, Attributes, Consistency, Limit, Policy, PolicySet, Scope, attribute},
     time::{Micros, Window, WindowId},
 };
 use tidegate_limiter::{
-    BatchError, CheckError, CheckRequest, DescriptorRequest, FailedCheck, RateLimiter, RecentCheck,
-    RefundRequest, ReportRequest, SettleError, SettleRequest, UsageError,
+    BatchError, CheckError, CheckRequest, FailedCheck, RateLimiter, RefundRequest, ReportRequest,
+    SettleError, SettleRequest, UsageError,
+    internal::{DescriptorRequest, RecentCheck},
 };
 use tidegate_listener::{
     HttpService,
@@ -35,6 +36,7 @@ mod lines;
 mod listeners;
 mod malformed;
 mod reserve;
+mod schemas;
 mod serving;
 mod strangers;
 mod usage;
@@ -137,22 +139,14 @@ impl RateLimiter for FakeLimiter {
         format!("token-{}", reservation.id.0)
     }
 
-    async fn report(&self, request: ReportRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+    async fn report(&self, request: ReportRequest<'_>) -> Result<Settlement, SettleError> {
         self.remember(request.attributes, request.cost);
-        Ok(UpdateAnswer {
-            charged: request.cost,
-            costs: Vec::new(),
-            decision: (self.decide)(request.attributes, request.cost)?,
-        })
+        Ok(Settlement::new(request.cost, (self.decide)(request.attributes, request.cost)?))
     }
 
-    async fn settle(&self, request: SettleRequest<'_>) -> Result<UpdateAnswer, SettleError> {
+    async fn settle(&self, request: SettleRequest<'_>) -> Result<Settlement, SettleError> {
         self.settled.lock().push((request.token.to_owned(), request.actual.unwrap_or_default()));
-        Ok(UpdateAnswer {
-            charged: self.settles.clone()?,
-            costs: Vec::new(),
-            decision: (self.decide)(&[], 0)?,
-        })
+        Ok(Settlement::new(self.settles.clone()?, (self.decide)(&[], 0)?))
     }
 
     async fn refund(&self, request: RefundRequest<'_>) -> Result<u64, SettleError> {
@@ -173,8 +167,8 @@ impl RateLimiter for FakeLimiter {
 
     async fn reset(
         &self,
-        _: tidegate_limiter::LimitOfCaller<'_>,
-    ) -> Result<(), tidegate_limiter::ReliefError> {
+        _: tidegate_limiter::ResetTarget<'_>,
+    ) -> Result<(), tidegate_limiter::AdjustmentError> {
         Ok(())
     }
 
@@ -235,30 +229,16 @@ fn public_api() -> Arc<Policy> {
 
 fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -> LimitVerdict {
     let quantity = policy.limits[index].quantity;
-    LimitVerdict {
-        subjects: Vec::new(),
-        policy: policy.clone(),
-        index,
-        caller: Caller([1, 2]),
-        is_anonymous: false,
-        cost: 1,
-        window_id: WindowId(480_211),
-        anchor: None,
-        allowed: true,
-        used,
-        remaining: quantity - used,
-        reset_after,
-        retry_after: None,
-        delay: None,
-        staleness: (policy.limits[index].scope == Scope::Global).then(|| Micros::from_millis(140)),
-        regions: Vec::new(),
-        worst_over_admission: None,
-        window_total: used,
-        reset_generation: 0,
-        record: None,
-        allocation: None,
-        elsewhere: None,
-    }
+    let mut verdict = LimitVerdict::new(policy.clone(), index, Caller([1, 2]));
+    verdict.cost = 1;
+    verdict.window_id = WindowId(480_211);
+    verdict.used = used;
+    verdict.remaining = quantity - used;
+    verdict.reset_after = reset_after;
+    verdict.staleness =
+        (policy.limits[index].scope == Scope::Global).then(|| Micros::from_millis(140));
+    verdict.window_total = used;
+    verdict
 }
 
 /// The answer of the contract's example, with both limits.
@@ -266,16 +246,10 @@ fn admitted() -> Decision {
     let policy = public_api();
     let burst = verdict(&policy, 0, 1, Micros::from_millis(400));
     let hourly = verdict(&policy, 1, 813, Micros::from_secs(123));
-    Decision {
-        allowed: true,
-        reason: None,
-        shadow: false,
-        degraded: false,
-        binding: Some(1),
-        limits: vec![burst, hourly],
-        hidden: Vec::new(),
-        reservation: None,
-    }
+    let mut decision = Decision::unlimited();
+    decision.binding = Some(1);
+    decision.limits = vec![burst, hourly];
+    decision
 }
 
 /// Refused by `hourly`, for another 122.3 seconds.
@@ -291,14 +265,5 @@ fn refused() -> Decision {
 
 /// No policy matches.
 fn unmatched() -> Decision {
-    Decision {
-        allowed: true,
-        reason: None,
-        shadow: false,
-        degraded: false,
-        binding: None,
-        limits: Vec::new(),
-        hidden: Vec::new(),
-        reservation: None,
-    }
+    Decision::unlimited()
 }

@@ -12,7 +12,8 @@ async fn named(front: &HttpService, uri: &str, name: &str, body: &'static str) -
 #[tokio::test]
 async fn a_reservation_is_answered_as_a_check_and_with_its_token() {
     let reservation = Reservation::new(HoldId(7), StoreTime(1), Micros::ZERO, Vec::new());
-    let decision = Decision { reservation: Some(Box::new(reservation)), ..admitted() };
+    let mut decision = admitted();
+    decision.reservation = Some(Box::new(reservation));
     let (limiter, front) = FakeLimiter::deciding(decision).into_front();
     let body = r#"{"attributes":{"api_key":"k"},"cost":3,"ttl_ms":2500}"#;
     let reply = named(&front, "/v1/reserve", "again", body).await;

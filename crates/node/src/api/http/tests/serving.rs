@@ -311,12 +311,12 @@ async fn our_client_reads_what_we_answer() {
         .unwrap();
     let answer = client.send_check(&[("api_key", "k")]).await.unwrap();
     assert!(answer.allowed);
-    assert_eq!(answer.check.remaining, Some(4187));
-    assert_eq!(answer.check.limits[0].consistency, None);
+    assert_eq!(answer.decision.remaining, Some(4187));
+    assert_eq!(answer.decision.limits[0].consistency, None);
     let mistake = client
         .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(u64::MAX))
         .await
         .unwrap_err();
-    let tidegate_client::Error::Refused(problem) = &mistake else { panic!("{mistake:?}") };
+    let tidegate_client::Error::Rejected(problem) = &mistake else { panic!("{mistake:?}") };
     assert_eq!((problem.status, &*problem.errors[0].field), (400, "cost"));
 }

@@ -1,4 +1,4 @@
--- Token bucket and leaky bucket (GCRA): crates/core/src/algorithm/bucket.rs.
+-- Token bucket and leaky bucket (GCRA): crates/model/src/algorithm/bucket.rs.
 -- Parameters: {start of the window, its length, capacity, unit, drain, tick, whether it shapes}.
 -- Its meter in a record: {BUCKET, when it was last read, unit, level in units}, and a debt in tokens if there is one.
 -- Every meter begins with its kind, and with when it was last read.

@@ -1,5 +1,5 @@
 -- Entries, a PN-counter whose actors are the regions' stores, and a record's own counts: the translation of
--- crates/core/src/store/entry.rs, and of what record.rs does with them.
+-- crates/core/src/gcounter.rs, and of what record.rs does with them.
 --
 -- An entry is a list with these fields, also without zeros at its end. It needs no conversion but that of its window ID,
 -- which is stored as the difference to the entry before. The first one has the difference to the record's window ID.

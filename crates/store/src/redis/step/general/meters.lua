@@ -1,4 +1,4 @@
--- Algorithms whose counts do not decide alone: `MeterReading` in crates/core/src/algorithm/mod.rs.
+-- Algorithms whose counts do not decide alone: `MeterReading` in crates/model/src/algorithm/mod.rs.
 --
 -- Each has a file that makes a table of functions. `record.meter` is a record's meter as of now.
 --   all           rule(parameters), used(record, rule), wait(record, rule, cost, ceiling), reset(record, rule)

@@ -1,4 +1,4 @@
--- The sliding window log: crates/core/src/algorithm/sliding_log.rs. Parameters: {start of the window, its length}.
+-- The sliding window log: crates/model/src/algorithm/sliding_log.rs. Parameters: {start of the window, its length}.
 -- Its meter in a record: {SLIDING_LOG, when it was last read, shift, the pages of its uses (lists.lua), oldest first}.
 -- The times of all uses are stored too late by the shift. So a clock that is set back rewrites none of them.
 local function make_sliding_log()

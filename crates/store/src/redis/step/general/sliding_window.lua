@@ -1,4 +1,4 @@
--- The sliding window counter: crates/core/src/algorithm/sliding_window.rs. It needs no meter beside the counts.
+-- The sliding window counter: crates/model/src/algorithm/sliding_window.rs. It needs no meter beside the counts.
 -- Parameters: {start of the window, its length}. meters.lua describes the functions of an algorithm.
 local function make_sliding_window()
   -- The longest remaining time, up to `most`, at which `previous` counts no more than `room`.

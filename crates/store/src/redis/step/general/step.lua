@@ -112,7 +112,7 @@ local function result_of(operations, admitted, answer)
   return {numbers, records}
 end
 
-return function(command)
+local function step(command)
   if command[2][2] == MERGE then return merge(command[2]) end
   local idempotency, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
   for i = 1, #command - 1 do
@@ -141,3 +141,5 @@ return function(command)
   if idempotency then remember(idempotency, answer, has_changed) end
   return result
 end
+
+return {step = step, command_from_stream = command_from_stream}

@@ -4,7 +4,6 @@ import { publicRequest } from "./api.js";
 import { refreshCaller } from "./caller.js";
 import { byId, html, show } from "./dom.js";
 import { callerInUrl, refreshNamed } from "./named.js";
-import { drawApi } from "./openapi.js";
 import { drawOverview } from "./overview.js";
 import { refreshPolicies } from "./policies.js";
 import { refreshTop } from "./top.js";
@@ -12,7 +11,7 @@ import { refreshTraffic } from "./traffic.js";
 
 const REFRESH_MS = 1_000;
 /** Each view, and the function that reads its own data. No view waits for another one's request. */
-const VIEWS = { overview: refreshTop, named: refreshNamed, caller: refreshCaller, policies: refreshPolicies, api: drawApi };
+const VIEWS = { overview: refreshTop, named: refreshNamed, caller: refreshCaller, policies: refreshPolicies };
 
 /** The last answer of `/v1/status`, and the error of a later request. */
 let status, failure;
@@ -21,7 +20,7 @@ let fleet, fleetFailure;
 
 function view() {
   if (callerInUrl()) return "named";
-  return [...document.querySelectorAll("nav a")].find((link) => link.hash === location.hash)?.hash.slice(1) ?? "overview";
+  return [...document.querySelectorAll("nav a[href^='#']")].find((link) => link.hash === location.hash)?.hash.slice(1) ?? "overview";
 }
 
 function draw() {

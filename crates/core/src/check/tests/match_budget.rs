@@ -1,0 +1,70 @@
+//! The bound on the work of matching a request against policies.
+
+use alloc::{format, string::String, vec::Vec};
+
+use crate::{
+    check::{CheckLimits, CheckOptions, CheckSubject, PlanError},
+    ids::Secret,
+    policy::{CheckBudget, PolicySet},
+};
+
+/// `count` policies with `each` patterns. `#` in `shape` stands for the number of a pattern.
+fn policies(count: usize, shape: &str, each: usize, shadow: bool) -> String {
+    let policy = |number: usize| {
+        let pattern = |at| format!("'{}'", shape.replace('#', &format!("{at}")));
+        let patterns: Vec<_> = (number * each..(number + 1) * each).map(pattern).collect();
+        format!(
+            "[[policy]]\nname = 'p{number}-{shadow}'\nkey = []\nshadow = {shadow}\n\
+             match = {{ route = {{ in = [{}] }} }}\n\
+             limit = [{{ name = 'l', quantity = 1, window = '1h' }}]\n",
+            patterns.join(", ")
+        )
+    };
+    (0..count).map(policy).collect()
+}
+
+/// The number of limits that apply to a route, and the steps of finding them.
+fn check(file: &str, route: &str) -> (Result<usize, PlanError>, u64) {
+    let policies = PolicySet::parse(file).expect("a policy file");
+    let attributes = [("route", route)];
+    let subjects = [CheckSubject { attributes: &attributes, cost: 1 }];
+    let (options, mut budget) = (CheckOptions::default(), CheckBudget::default());
+    let found =
+        CheckLimits::find_within(&policies, &Secret([0; 16]), &subjects, &options, &mut budget);
+    (found.map(|found| found.keys().count()), budget.steps_taken())
+}
+
+#[test]
+fn a_path_of_200_bytes_fits_a_thousand_route_policies() {
+    let flat = format!("/api/{}/r999/x", "a".repeat(188));
+    let deep = format!("/api{}/r999/x", "/0123456789abcdef".repeat(11));
+    for (shape, route, steps_max) in [
+        ("/api/*/r#/**", &flat, 20_000),
+        ("/api/*/r#/*", &flat, 20_000),
+        ("**/r#/x", &deep, 2_000),
+        // Each pattern reads the whole path, at 7 steps for each segment.
+        ("/**/r#/**", &deep, 110_000),
+    ] {
+        let (found, steps) = check(&policies(1_000, shape, 1, false), route);
+        assert_eq!(found, Ok(1), "{shape}");
+        assert!(steps <= steps_max, "{shape}: {steps}");
+    }
+}
+
+#[test]
+fn more_patterns_get_no_more_steps() {
+    let route = format!("/api/{}/x", "a".repeat(2_000));
+    let found = check(&policies(1_000, "/api/*/r#/**", 20, false), &route);
+    assert_eq!(found, (Err(PlanError::TooLongToMatch), 150_000));
+}
+
+#[test]
+fn policies_in_shadow_mode_are_skipped_and_refuse_nothing() {
+    let file = policies(500, "/api/*/r#/**", 1, true) + &policies(500, "/api/*/r#/**", 1, false);
+    let limits = |bytes| check(&file, &format!("/api/{}/r499/x", "a".repeat(bytes))).0;
+    assert_eq!(limits(200), Ok(2));
+    assert_eq!(limits(6_000), Ok(1), "both kinds together would spend the enforced budget");
+
+    let file = policies(500, "/**", 1, true) + &policies(500, "/r#", 1, false);
+    assert_eq!(check(&file, "/r7").0, Ok(16), "they only fill the room that is left");
+}

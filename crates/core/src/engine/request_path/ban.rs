@@ -1,0 +1,60 @@
+//! Begins the ban of a caller who has exceeded a limit with `ban`, and keeps known bans while the store is away.
+
+use crate::{
+    check::{CheckTicket, LimitVerdict, Purpose, plan::PlannedLimit},
+    engine::{node::NodeState, store_sync::StoreSync},
+    guard::GuardFamily,
+    node_tables::{Change, Shard},
+    store::{Entry, EpochTag, OperationReply},
+    time::{ClusterTime, Micros, Window},
+};
+
+/// Begins the bans that a reply of the store calls for, and has their verdicts refuse.
+///
+/// A ban is merged, and not charged: of two levels the higher one holds. So regions that ban a caller at the same time
+/// do not add their bans up.
+pub(super) fn begin<G: GuardFamily>(
+    node: &NodeState<G>,
+    records: &StoreSync<G>,
+    now: ClusterTime,
+    (ticket, replies): (&CheckTicket, &[OperationReply]),
+    limits: &mut [LimitVerdict],
+) {
+    for (at, plan) in ticket.planned.iter().enumerate().filter(|(_, plan)| plan.policy.is_ban()) {
+        let has_exceeded = |(verdict, reply): (&LimitVerdict, &OperationReply)| {
+            // Reservations are mostly refunded. Those of other regions look like use, and a caller who reserves has some.
+            let held = reply.holds.as_ref().map_or(0, |holds| holds.amount)
+                + ticket.reserve.map_or(0, |_| reply.others);
+            let (needed, capacity) = (verdict.cost.max(1), verdict.limit().capacity());
+            let is_used_up = verdict.used.saturating_sub(held) + needed > capacity;
+            let could_pass = needed <= capacity;
+            let (policy, _) = verdict.policy.without_credit(verdict.index);
+            !verdict.allowed
+                && is_used_up
+                && could_pass
+                && limits[at].is_ban_of(verdict)
+                && policy.may_start_ban(verdict.limit())
+        };
+        // A ban that lasts refuses, and is not prolonged.
+        let is_due = ticket.purpose == Purpose::Charge
+            && limits[at].allowed
+            && limits.iter().zip(replies).any(has_exceeded);
+        let Some(shape) = node.shape_of(plan.limit()).filter(|_| is_due) else { continue };
+        let Some(lasts) = plan.limit().ban.map(Window::usual_length) else { continue };
+        // Caches and outboxes take only records with an entry.
+        let mark = [Entry::of_no_region(EpochTag(1), plan.window_id, 1)].into_iter().collect();
+        let change = Change::copy(plan.key.caller, shape, plan.window_id, &mark);
+        records.queue_for_all(Change { empty_at: now + lasts, ..change });
+        limits[at].set_banned(lasts);
+    }
+}
+
+/// How much longer a planned ban lasts, by the node's cache.
+pub(super) fn cached<G: GuardFamily>(
+    node: &NodeState<G>,
+    plan: &PlannedLimit,
+    now: ClusterTime,
+) -> Micros {
+    let ends = |shard: &mut Shard| shard.cache.get(&plan.key).map(|record| record.empty_at);
+    node.with_shard(plan.key, ends).map_or(Micros::ZERO, |ends| ends.since(now))
+}

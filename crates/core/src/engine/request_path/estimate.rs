@@ -1,0 +1,120 @@
+//! `eventual` limits: how much of a limit a check leaves to regions whose newest use is not known yet.
+
+use alloc::sync::Arc;
+
+use crate::{
+    algorithm::sliding_window::still_counts,
+    check::{CheckTicket, LimitVerdict, UnitsElsewhere, plan::PlannedLimit},
+    engine::Engine,
+    forecast::ForecastQuery,
+    guard::{Guard, GuardFamily},
+    ids::RegionNumber,
+    node_tables::Shard,
+    policy::{Algorithm, Limit},
+    time::{ClusterTime, Micros, MonoTime},
+};
+
+/// In such a window, a trickle of requests must not end the shares by demand. It could hide a spray.
+const LONG: Micros = Micros::from_secs(60);
+
+impl<G: GuardFamily> Engine<G> {
+    /// Notes the request of a planned limit, if its key is hot, and lowers its ceiling by what other regions are
+    /// expected to use meanwhile. `is_new`: it was not planned before.
+    pub(super) fn forecast(
+        &self,
+        shard: &mut Shard,
+        plan: &mut PlannedLimit,
+        now: MonoTime,
+        cluster: ClusterTime,
+        is_new: bool,
+    ) {
+        let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
+        let Some(shape) = self.node.shape_of(plan.limit()) else { return };
+        let limit = plan.limit();
+        let capacity = limit.capacity();
+        let is_forecast = limit.is_eventual();
+        if is_new && plan.cost <= capacity {
+            plan.refused = forecast.handle_request(now, shape, plan.cost);
+        }
+        if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG {
+            // The forecast follows a demand that moves, which the last window's shares would hold back.
+            plan.shares_last = Micros::ZERO;
+        }
+        // Only a cost that can be refused competes with other regions' requests.
+        let Some(record) = shard.cache.get(&plan.key).filter(|_| is_forecast && plan.cost > 0)
+        else {
+            return;
+        };
+        let links = self.peers.links.with(|links| Arc::clone(links));
+        let kept = forecast.kept(&ForecastQuery {
+            now,
+            cluster,
+            links: &links,
+            reclaim_after: self.node.settings.reclaim_after,
+            anchor: plan.anchor,
+            cost: plan.cost,
+            entries: &record.entries,
+            chance: (self.node.next_random() >> 11) as f64 / (1_u64 << 53) as f64,
+        });
+        plan.ceiling = plan.ceiling.saturating_sub(kept);
+        // Fresher counts matter only shortly before the limit is reached.
+        let soon =
+            forecast.total_demand() * (3 * self.node.settings.gossip.0 + 150_000) as f64 / 1e6;
+        if soon >= capacity.saturating_sub(record.entries.net(plan.window_id)) as f64 {
+            self.peers.pacing.note_urgency(now, self.node.settings.gossip);
+        }
+    }
+
+    /// Whether this node is so new that it leaves a part of a limit to regions that it has not met. A window that
+    /// outlasts this time would only be used up later, and a part that is kept free does not slow a bucket down.
+    pub(crate) fn keeps_for_unmet_regions(&self, limit: &Limit, now: MonoTime) -> bool {
+        now.since(self.node.began) < self.node.settings.reclaim_after
+            && limit.is_eventual()
+            && limit.algorithm.is_window_counter()
+            && limit.window.usual_length() <= self.node.settings.reclaim_after
+            && !self.node.regions.is_one()
+    }
+
+    /// Units that are left to configured regions from which no frame has come, since they may be cut off: their parts
+    /// by weight, less their known use.
+    pub(crate) fn kept_for_unmet_regions(
+        &self,
+        shard: &Shard,
+        plan: &PlannedLimit,
+        now: ClusterTime,
+    ) -> u64 {
+        // Without the record, what the store has of these regions would count twice. Its reply brings the record.
+        let Some(record) = shard.cache.get(&plan.key) else { return 0 };
+        let (limit, regions) = (plan.limit(), self.node.regions.get());
+        let kept = |region: RegionNumber| {
+            let used = |window_id| record.entries.net_of(region, window_id);
+            let slides = limit.algorithm == Algorithm::SlidingWindow;
+            let before = if slides { used(plan.window_id.previous()) } else { 0 };
+            let before = still_counts(before, limit.window.usual_length(), now);
+            let base = regions.base(limit.quantity, region);
+            base.saturating_sub(used(plan.window_id)).saturating_sub(before)
+        };
+        self.peers.links.with(|links| {
+            let is_met = |region| {
+                region == self.node.own_region || links.iter().any(|link| link.region == region)
+            };
+            regions.iter().filter(|region| !is_met(*region)).map(kept).sum()
+        })
+    }
+
+    /// Explains the refusals of `eventual` limits that have room by all that is known.
+    pub(crate) fn explain_estimates(&self, ticket: &CheckTicket, limits: &mut [LimitVerdict]) {
+        for (plan, verdict) in ticket.planned.iter().zip(limits) {
+            let soon = self.peers.shares_last(plan.limit());
+            if verdict.allowed || soon == Micros::ZERO || !verdict.has_room() {
+                continue;
+            }
+            if verdict.used + plan.needed() > plan.ceiling {
+                // A forecast has refused it, and the other regions' counts will soon show whether that was right.
+                verdict.retry_after = verdict.retry_after.map(|wait| wait.min(soon));
+            } else if verdict.retry_after.is_some_and(|wait| wait <= plan.shares_last) {
+                verdict.elsewhere = Some(UnitsElsewhere::Withheld);
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Checks that the store does not decide: the policies' `on_store_failure` answers them.
+
+use alloc::vec::Vec;
+use core::sync::atomic::Ordering;
+
+use super::ban;
+use crate::{
+    algorithm::{Level, LimitStatus, sliding_window::still_counts},
+    check::{
+        CheckTicket, Decision, LimitVerdict, Purpose, Reason,
+        plan::{self, PlannedLimit},
+    },
+    engine::{Engine, escrow::RETRY_SOON},
+    guard::{Guard, GuardFamily},
+    node_tables::{FallbackRequest, Shard},
+    policy::{Algorithm, OnStoreFailure},
+    store::COUNT_MAX,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// The longest wait that a denial without the store asks for.
+const MAX_RETRY_AFTER: Micros = Micros::from_secs(5);
+
+impl<G: GuardFamily> Engine<G> {
+    /// Answers by the policies' `on_store_failure`. Admitted units are written when the store answers again.
+    /// `may_be_charged`: the store may have carried the check out.
+    pub(crate) fn answer_fallback(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        reason: Reason,
+        may_be_charged: bool,
+    ) -> Decision {
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        let commit = |passes: Option<&[bool]>| {
+            self.account_fallback(now, ticket, passes, may_be_charged);
+            true
+        };
+        self.local_answers
+            .answer_once(now, ticket, || self.decide_fallback(now, ticket, reason, commit))
+            .unwrap_or_else(|| unreachable!("the decision is always committed"))
+    }
+
+    /// The known use of a key in a window: the cached record's, and what waits to be written into it.
+    fn known_use(
+        &self,
+        shard: &Shard,
+        plan: &PlannedLimit,
+        window_id: WindowId,
+        now: ClusterTime,
+    ) -> u64 {
+        // A bucket has one sum for all windows.
+        let has_sum = window_id == plan.window_id || plan.limit().bucket().is_none();
+        let shape = self.node.shape_of(plan.limit()).filter(|_| has_sum);
+        let unwritten =
+            shape.map_or(0, |shape| shard.unwritten.units(plan.key, &shape, window_id, now));
+        shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(COUNT_MAX)
+    }
+
+    /// Locks the key's shard, and returns its [known use](Self::known_use).
+    fn use_in(&self, plan: &PlannedLimit, window_id: WindowId, now: ClusterTime) -> u64 {
+        self.node.with_shard(plan.key, |shard| self.known_use(shard, plan, window_id, now))
+    }
+
+    /// Decides without the store. For a charge, `commit` gets the limits that passed, or `None` after a denial. If it
+    /// returns false, the decision is withdrawn.
+    pub(super) fn decide_fallback(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        reason: Reason,
+        commit: impl FnOnce(Option<&[bool]>) -> bool,
+    ) -> Option<Decision> {
+        let charges = ticket.purpose == Purpose::Charge;
+        let nodes = self.peers.live_nodes();
+        let cluster = self.node.cluster_time(now);
+
+        let mut taken = Vec::new();
+        let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
+            self.take_fallback_share(now, cluster, plan, nodes, &mut taken)
+        });
+
+        // Shares are taken limit by limit, but a check charges all of its limits or none.
+        let is_withdrawn = charges && !commit(admitted.then_some(&passes));
+        if is_withdrawn || !(admitted && charges) {
+            for wanted in taken {
+                self.node.with_shard(wanted.key, |shard| shard.degraded.release(&wanted));
+            }
+        }
+        if is_withdrawn {
+            return None;
+        }
+        if charges {
+            self.node.clock.with(|clock| clock.handle_count(now));
+        }
+
+        let verdicts = ticket
+            .planned
+            .iter()
+            .zip(&passes)
+            .map(|(plan, passes)| self.fallback_verdict(now, cluster, plan, nodes, *passes));
+        let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
+        let with_regions = ticket.planned.iter().filter(|_| ticket.purpose == Purpose::Usage);
+        for (plan, verdict) in with_regions.zip(&mut limits) {
+            let cached = |shard: &mut Shard| Some(shard.cache.get(&plan.key)?.entries.clone());
+            let entries = self.node.with_shard(plan.key, cached);
+            self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
+        }
+        Some(plan::decision(admitted, limits, Some(reason)))
+    }
+
+    /// Whether a limit passes under `degrade`. Any units that this takes from the node's share are added to `taken`.
+    fn take_fallback_share(
+        &self,
+        now: MonoTime,
+        cluster: ClusterTime,
+        plan: &PlannedLimit,
+        nodes: u64,
+        taken: &mut Vec<FallbackRequest>,
+    ) -> bool {
+        if plan.policy.is_ban() {
+            // A ban has no share to take. It holds for as long as the cache shows it.
+            return ban::cached(&self.node, plan, cluster) == Micros::ZERO;
+        }
+        if plan.limit().algorithm == Algorithm::Concurrency {
+            // Slots cannot be released without the store, so counting them here would soon deny every request.
+            return plan.needed() <= plan.limit().capacity();
+        }
+
+        let wanted = self.fallback_request(now, plan, nodes);
+        let took = self.node.with_shard(plan.key, |shard| {
+            let used = self.known_use(shard, plan, plan.window_id, cluster);
+            shard.degraded.take(now, cluster, &wanted, used)
+        });
+        if took {
+            taken.push(wanted);
+        }
+        took
+    }
+
+    /// Estimates a limit's status from the cache and this node's share.
+    fn fallback_verdict(
+        &self,
+        now: MonoTime,
+        cluster: ClusterTime,
+        plan: &PlannedLimit,
+        nodes: u64,
+        passes: bool,
+    ) -> LimitVerdict {
+        if plan.policy.is_ban() {
+            let mut verdict = plan.verdict(true, 0, None, cluster);
+            if !passes {
+                verdict.set_banned(ban::cached(&self.node, plan, cluster));
+            }
+            return verdict;
+        }
+
+        let used = self.use_in(plan, plan.window_id, cluster);
+        let level = self.fallback_level(now, plan, nodes, used);
+        // A cost above this node's share of the bucket can pass only once the store is back.
+        let never_fits =
+            level.is_some() && plan.cost > plan.limit().capacity().div_ceil(nodes.max(1));
+        // Without a wait, something other than the level caused the denial.
+        let level = level.filter(|level| passes || never_fits || level.wait > Micros::ZERO);
+
+        let carried = plan.limit().capacity() - self.fallback_ceiling(plan, now);
+        let mut verdict = plan.verdict(passes, used.saturating_add(carried), level, cluster);
+        if level.is_some() {
+            verdict.remaining /= nodes.max(1);
+        }
+        // Only the store knows how long admitted requests have to wait for each other.
+        verdict.delay = None;
+
+        let needs_store =
+            plan.policy.on_store_failure == OnStoreFailure::Closed || plan.limit().is_strict();
+        // The store may be back at any moment, so clients must not wait for the window to end.
+        verdict.retry_after = verdict.retry_after.map(|wait| {
+            if never_fits || needs_store { RETRY_SOON } else { wait.min(MAX_RETRY_AFTER) }
+        });
+        verdict
+    }
+
+    /// Charges a queued report to this node's shares, so that `degrade` refuses when they are used up.
+    pub(crate) fn charge_fallback(
+        &self,
+        now: MonoTime,
+        cluster: ClusterTime,
+        ticket: &CheckTicket,
+    ) {
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        let nodes = self.peers.live_nodes();
+        for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.is_strict()) {
+            let report = self.fallback_request(now, plan, nodes);
+            self.node.with_shard(plan.key, |shard| {
+                let used = self.known_use(shard, plan, plan.window_id, cluster);
+                shard.degraded.report(now, cluster, &report, used);
+            });
+        }
+    }
+
+    fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
+        let (key, window_id, cluster) = (plan.key, plan.window_id, self.node.cluster_time(now));
+        let bucket = plan.limit().bucket();
+        let (before, level) = self.node.with_shard(key, |shard| {
+            let cached = bucket.zip(shard.cache.get(&key));
+            let cached = cached.map_or(0, |(bucket, record)| {
+                Level::lasting(&bucket, record.empty_at.since(cluster)).used(&bucket)
+            });
+            let unwritten = self.known_use(shard, plan, window_id, cluster)
+                - shard.cache.total(&key, window_id);
+            let before = self.known_use(shard, plan, window_id.previous(), cluster);
+            (before, cached.saturating_add(unwritten))
+        });
+        // A bucket's share also records which unwritten units have drained. They count in the next window too.
+        let last_window = if bucket.is_some() { window_id.next() } else { window_id };
+        FallbackRequest {
+            key,
+            window_id,
+            // The caller's anchor may still move to a later day, which reopens this month.
+            ends: plan.limit().window.latest().end(last_window),
+            cost: plan.cost,
+            ceiling: self.fallback_ceiling(plan, now),
+            nodes,
+            bucket: bucket.map(|bucket| (bucket, before)),
+            level,
+        }
+    }
+
+    /// The level of a limit that `degrade` answers for by a bucket.
+    fn fallback_level(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        nodes: u64,
+        used: u64,
+    ) -> Option<LimitStatus> {
+        let degrades = plan.policy.on_store_failure == OnStoreFailure::Degrade;
+        plan.limit().bucket().filter(|_| degrades)?;
+        let wanted = self.fallback_request(now, plan, nodes);
+        self.node.with_shard(plan.key, |shard| shard.degraded.bucket_status(now, &wanted, used))
+    }
+
+    /// The most that may be used in the window, as far as is known without the store. The part of the previous window's
+    /// use that still counts is subtracted.
+    fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
+        let (limit, cluster) = (plan.limit(), self.node.cluster_time(now));
+        let before = || self.use_in(plan, plan.window_id.previous(), cluster);
+        let counts = match limit.algorithm {
+            Algorithm::SlidingWindow => {
+                still_counts(before(), limit.window.usual_length(), cluster)
+            }
+            Algorithm::SlidingLog => before(),
+            Algorithm::FixedWindow
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency => 0,
+        };
+        limit.capacity().saturating_sub(counts)
+    }
+}

@@ -1,0 +1,217 @@
+//! The request path: how the engine applies its state to a [check](crate::check), before and after the store call.
+//!
+//! This file turns the matching limits into one store command, and [`complete`] turns the reply into a decision.
+
+use alloc::boxed::Box;
+use core::{mem, sync::atomic::Ordering};
+
+use self::idempotency::{LocalLookup, idempotency_of};
+use super::Engine;
+use crate::{
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, PlanError, Purpose,
+        plan::PlannedLimit,
+    },
+    guard::{Guard, GuardFamily},
+    ids::Secret,
+    policy::{Algorithm, PolicySet, Scope},
+    store::{COUNT_MAX, Idempotency, StoreCommand},
+    time::{ClusterTime, Micros, MonoTime, StoreTime},
+};
+
+mod ban;
+pub(crate) mod complete;
+mod estimate;
+mod fallback;
+pub(crate) mod idempotency;
+pub(crate) mod reconcile;
+pub(crate) mod refusals;
+mod usage;
+
+/// The result of planning a check.
+#[derive(Debug)]
+pub enum CheckPlan {
+    /// No policy applies: the request passes without a store call.
+    Unmatched,
+    /// A tier or an override has lifted every limit that would apply: the request passes without a store call.
+    Unlimited,
+    /// Send the command to the store, then [`Engine::complete`] the ticket.
+    Send(StoreCommand, CheckTicket),
+    /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
+    Replayed(Box<Decision>),
+    /// The idempotency key was used before for another request.
+    IdempotencyMismatch,
+}
+
+/// The conditions that all limits of one command are planned under.
+#[derive(Clone, Copy)]
+struct Attempt {
+    now: MonoTime,
+    cluster: ClusterTime,
+    charges: bool,
+    is_retry: bool,
+    /// Whether this node has ever decided without its store.
+    has_fallen_back: bool,
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Plans one all-or-nothing command over every limit of every policy that applies to a subject.
+    pub fn plan(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+    ) -> Result<CheckPlan, PlanError> {
+        self.plan_with(policies, secret, now, subjects, purpose, &CheckOptions::default())
+    }
+
+    /// Like [`plan`](Self::plan), with options, which matter only for a charge.
+    pub fn plan_with(
+        &self,
+        policies: &PolicySet,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+    ) -> Result<CheckPlan, PlanError> {
+        let limits = CheckLimits::find(policies, secret, subjects, options)?;
+        Ok(self.plan_limits(limits, secret, now, subjects, purpose, options))
+    }
+
+    /// Plans the command for limits that [`CheckLimits::find`] has found, with the same secret, subjects and options.
+    pub fn plan_limits(
+        &self,
+        CheckLimits { planned, has_matched }: CheckLimits,
+        secret: &Secret,
+        now: MonoTime,
+        subjects: &[CheckSubject<'_>],
+        purpose: Purpose,
+        options: &CheckOptions<'_>,
+    ) -> CheckPlan {
+        if planned.is_empty() {
+            return if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched };
+        }
+        let mut ticket =
+            CheckTicket { reserve: options.reserve, ..CheckTicket::new(purpose, planned, now) };
+        if let Some((name, ttl)) = options.idempotency_key {
+            let nonce = ticket.reserve.map_or_else(|| self.node.hold_id(), |reserve| reserve.id);
+            let idempotency =
+                idempotency_of(name, ttl, nonce.0, secret, subjects, options.costs, &ticket);
+            ticket.idempotency = Some(idempotency);
+            match self.local_answers.find(now, &idempotency) {
+                Some(LocalLookup::Same(decision)) => {
+                    return CheckPlan::Replayed(Box::new(decision));
+                }
+                Some(LocalLookup::Other) => return CheckPlan::IdempotencyMismatch,
+                None => {}
+            }
+        }
+        if let Some(refusal) = self.refusals.recall(now, &ticket) {
+            return CheckPlan::Replayed(refusal);
+        }
+        let mut slot_id = ticket.idempotency.map(|key| Idempotency::hold_id(key.nonce));
+        for plan in &mut ticket.planned {
+            plan.hold = self.reservations.hold_terms(plan, ticket.reserve, &mut slot_id);
+        }
+        let command = self.build_command(&mut ticket, now, None);
+        CheckPlan::Send(command, ticket)
+    }
+
+    /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
+    ///
+    /// Commands have a deadline, so that the store does not apply one long after its client has stopped waiting.
+    pub(super) fn build_command(
+        &self,
+        ticket: &mut CheckTicket,
+        now: MonoTime,
+        reading: Option<StoreTime>,
+    ) -> StoreCommand {
+        let (cluster, clock, shows) = self.node.clock.with(|clock| {
+            let cluster = clock.cluster_time(now);
+            (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
+        });
+        ticket.sent_at = now;
+
+        let has_strict = ticket.planned.iter().any(PlannedLimit::is_strict);
+        let charges = ticket.purpose == Purpose::Charge;
+        // Read before the weights themselves, which may be loaded in between.
+        let awaits_weights = has_strict && !self.node.regions.is_loaded();
+        let suspended = charges && has_strict && (awaits_weights || self.escrow.is_suspended(now));
+        let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
+        let attempt = Attempt { now, cluster, charges, is_retry: ticket.is_retry, has_fallen_back };
+
+        for plan in &mut ticket.planned {
+            self.plan_window(plan, cluster);
+            plan.suspended = suspended && plan.is_strict();
+            plan.awaits_weights = plan.suspended && awaits_weights;
+            self.lower_ceiling(plan, attempt);
+        }
+
+        let until = self.node.command_deadline(shows.max(reading));
+        let operations =
+            ticket.planned.iter().map(|plan| plan.operation(ticket.purpose, clock, until));
+        StoreCommand { idempotency: ticket.idempotency, ..StoreCommand::new(operations.collect()) }
+    }
+
+    /// Sets a limit's window, and its full quota and allocation in that window.
+    fn plan_window(&self, plan: &mut PlannedLimit, now: ClusterTime) {
+        let window_id = plan.window().id_at(now).max(plan.required_window);
+        let is_same_window = mem::replace(&mut plan.window_id, window_id) == window_id;
+
+        // Credits raise the quota, so they come before everything that is derived from it.
+        self.credits.apply_known(plan, is_same_window);
+        plan.ceiling =
+            if plan.policy.counts_unlimited() { COUNT_MAX } else { plan.limit().capacity() };
+        plan.allocation = (plan.is_strict() && self.node.regions.share_limits())
+            .then(|| self.escrow.request(plan.limit(), window_id));
+    }
+
+    /// Leaves headroom for usage that the store cannot see: unwritten, lost, or in flight from other regions.
+    fn lower_ceiling(&self, plan: &mut PlannedLimit, attempt: Attempt) {
+        let Attempt { now, cluster, charges, is_retry, has_fallen_back } = attempt;
+        let may_be_hot = charges && self.peers.has_any() && plan.limit().scope == Scope::Global;
+        // A retry lets the store decide, because a refund may have outdated the cache.
+        let may_be_spent = charges && !is_retry && self.can_cache_deny(plan);
+        plan.is_spent = false;
+        plan.shares_last =
+            if may_be_hot { self.peers.shares_last(plan.limit()) } else { Micros::ZERO };
+        let is_starting = charges && self.keeps_for_unmet_regions(plan.limit(), now);
+        if !may_be_hot && !may_be_spent && !has_fallen_back && !is_starting {
+            // Nothing in the node's tables applies, so skip the lock.
+            return;
+        }
+
+        self.node.with_shard(plan.key, |shard| {
+            if let Some(shape) = self.node.shape_of(plan.limit()) {
+                // The store lacks what this node has admitted without it.
+                let unwritten = shard.unwritten.units(plan.key, &shape, plan.window_id, cluster);
+                plan.ceiling = plan.ceiling.saturating_sub(unwritten);
+                plan.is_spent = may_be_spent && {
+                    let known = shard.cache.total(&plan.key, plan.window_id);
+                    known > 0 && known.saturating_add(plan.needed()) > plan.ceiling
+                };
+            }
+
+            // The forecast and the headroom for unmet regions do not add up: the larger one applies.
+            let ceiling = plan.ceiling;
+            if may_be_hot && !plan.suspended {
+                self.forecast(shard, plan, now, cluster, !is_retry);
+            }
+            if is_starting {
+                let kept = self.kept_for_unmet_regions(shard, plan, cluster);
+                plan.ceiling = plan.ceiling.min(ceiling.saturating_sub(kept));
+            }
+        });
+    }
+
+    /// Whether cached usage can show a limit as spent. Only in a fixed window does usage not decay over time.
+    fn can_cache_deny(&self, plan: &PlannedLimit) -> bool {
+        self.node.settings.cached_max > 0
+            && plan.limit().algorithm == Algorithm::FixedWindow
+            && plan.allocation.is_none()
+            && !plan.policy.shadow
+    }
+}

@@ -1,0 +1,267 @@
+//! Reconciles the store with the decision that a client got without it.
+//!
+//! | client | store charged | store did not charge | no reply |
+//! |---|---|---|---|
+//! | admitted | nothing to do | write the units | uncertain, unless writing is safe |
+//! | denied | reverse the charge | nothing to do | uncertain |
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::{mem, sync::atomic::Ordering};
+
+use crate::{
+    check::{CheckTicket, Decision, EarlyAnswer, Purpose, Reason, plan::PlannedLimit},
+    engine::{Engine, PendingUsage, StepTime, StoreResult, reservations::LOOK_AFTER},
+    guard::{Guard, GuardFamily},
+    node_tables::UnwrittenSum,
+    store::{OperationReply, StoreReply},
+    time::MonoTime,
+};
+
+/// The checks that wait for a late reply, by [`EarlyAnswer::id`]. The limit on pending store calls bounds them.
+pub(crate) type LateChecks = BTreeMap<usize, LateCheck>;
+
+/// A check whose client has a decision, while its store call is still pending.
+#[derive(Debug)]
+pub(crate) struct LateCheck {
+    /// The limits and windows that the client was told about.
+    ticket: CheckTicket,
+    /// Which limits passed; `None` if the client was denied.
+    passes: Option<Vec<bool>>,
+    /// The admitted units. They count as unwritten in the meantime, so that `degrade` sees them.
+    in_flight: Vec<UnwrittenSum>,
+}
+
+/// Whether the store has charged a check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Charged {
+    Yes,
+    No,
+    Unknown,
+}
+
+impl<G: GuardFamily> Engine<G> {
+    /// Decides a check by `on_store_failure` while its store call stays pending. [Completing](Self::complete) the
+    /// ticket that holds `early` later reconciles the store with this decision.
+    ///
+    /// `ticket` is either that ticket or a second plan of the same request, which needs no completion. Returns `None`
+    /// if the store's reply is already being evaluated.
+    pub fn answer_early(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        early: &EarlyAnswer,
+    ) -> Option<Decision> {
+        self.has_fallen_back.store(true, Ordering::Relaxed);
+        let decision = self.local_answers.answer_once(now, ticket, || {
+            self.decide_fallback(now, ticket, Reason::StoreUnavailable, |passes| {
+                self.await_late_reply(now, ticket, early, passes)
+            })
+        })?;
+
+        // A replayed decision has not claimed the response yet. Its first attempt accounts for the units.
+        (early.is_given() || early.claim(decision.allowed)).then_some(decision)
+    }
+
+    /// Claims the response and tracks the check until its call ends. Returns false if the reply came first.
+    fn await_late_reply(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        early: &EarlyAnswer,
+        passes: Option<&[bool]>,
+    ) -> bool {
+        let ticket = CheckTicket {
+            planned: ticket.planned.clone(),
+            // Keeps the ID from being reused.
+            early: Some(early.clone()),
+            ..*ticket
+        };
+        let cluster = self.node.cluster_time(now);
+        let mut in_flight = self.sums.of_check(cluster, &ticket, passes.unwrap_or_default());
+
+        // Under the lock, so that a reply that sees the claim also finds the check.
+        self.late_checks.with(|checks| {
+            if !early.claim(passes.is_some()) {
+                return false;
+            }
+            in_flight.retain_mut(|sum| self.node.add_unwritten(sum, true, cluster));
+            let passes = passes.map(<[bool]>::to_vec);
+            checks.insert(early.id(), LateCheck { ticket, passes, in_flight });
+            true
+        })
+    }
+
+    /// Handles the result of a call whose client already has a decision.
+    pub(super) fn reconcile(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        was_admitted: bool,
+        result: &StoreResult,
+    ) {
+        if ticket.purpose != Purpose::Charge {
+            return;
+        }
+
+        let charged = match result {
+            Ok(StoreReply::Done { admitted, now: at, epoch, operations }) => {
+                let time = self.node.call_time(ticket.sent_at, now);
+                let is_valid = self.accept_reply(ticket, *admitted, operations)
+                    && self.observe_check(time, ticket, *admitted, operations);
+                // The successor of a replaced server may lack the charge.
+                let is_outdated = ticket
+                    .planned
+                    .first()
+                    .is_some_and(|plan| self.node.is_superseded(plan.key, *epoch));
+                if !admitted {
+                    Charged::No
+                } else if is_valid && !is_outdated {
+                    let step = StepTime { at: *at, epoch: *epoch };
+                    self.correct_late_charge(now, ticket, was_admitted, step, operations);
+                    Charged::Yes
+                } else {
+                    Charged::Unknown
+                }
+            }
+            Ok(StoreReply::Repeated { first, .. }) => {
+                // Another attempt has accounted for its charge. If it was this one, the reply with the counts is lost.
+                let is_this_attempt =
+                    ticket.idempotency.is_some_and(|key| key.nonce == first.nonce);
+                if is_this_attempt { Charged::Unknown } else { Charged::Yes }
+            }
+            Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
+                self.follow_store_windows(now, ticket, *reading, newest);
+                Charged::No
+            }
+            Err(failure) if ticket.may_be_charged(*failure) => Charged::Unknown,
+            Ok(StoreReply::IdempotencyMismatch { .. }) | Err(_) => Charged::No,
+        };
+
+        match self.late_checks.with(|checks| checks.remove(&ticket.early.as_ref()?.id())) {
+            Some(check) => self.finish_late_check(now, &check, charged),
+            // The client got a cached denial.
+            None if !was_admitted => {
+                self.account_fallback(now, ticket, None, charged == Charged::Unknown);
+            }
+            None => {}
+        }
+        self.peers.pacing.want_store();
+    }
+
+    /// Settles the holds of a late charge, since the client has no token for them, and reverses a denied client's charge.
+    fn correct_late_charge(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        was_admitted: bool,
+        step: StepTime,
+        replies: &[OperationReply],
+    ) {
+        let passes = replies.iter().map(|reply| reply.passes);
+        let reservation = self.reservations.of_ticket(ticket, step.at, passes);
+        if let Some(reservation) = &reservation {
+            self.reservations.track(now, step, ticket, reservation);
+        }
+
+        if !was_admitted && ticket.idempotency.is_some() {
+            // A retry replays the stored admission, perhaps at another node. After a reversal, it would be free.
+            return self.account_fallback(now, ticket, None, true);
+        }
+
+        if let Some(reservation) = reservation
+            && self.settle_unclaimed(now, ticket, reservation, was_admitted).is_err()
+            && ticket.reserve.is_some()
+        {
+            self.count_uncertain(&ticket.planned);
+        }
+        if !was_admitted {
+            for (plan, reply) in ticket.planned.iter().zip(replies) {
+                if reply.passes && plan.hold.is_none() {
+                    self.reversals.add(plan, reply.epoch);
+                }
+            }
+        }
+    }
+
+    fn finish_late_check(&self, now: MonoTime, check: &LateCheck, charged: Charged) {
+        if charged != Charged::Yes {
+            let passes = check.passes.as_deref();
+            self.account_fallback(now, &check.ticket, passes, charged == Charged::Unknown);
+        }
+        // Last, so that the units are never missing from both the cache and the sums.
+        for sum in &check.in_flight {
+            self.node.with_shard(sum.key, |shard| shard.unwritten.finish(sum));
+        }
+    }
+
+    /// Accounts for a check that was decided without the store, once its call has ended. `passes` is `None` if the
+    /// client was denied.
+    pub(super) fn account_fallback(
+        &self,
+        now: MonoTime,
+        ticket: &CheckTicket,
+        passes: Option<&[bool]>,
+        may_be_charged: bool,
+    ) {
+        let may_stay_charged = may_be_charged && !ticket.is_refunded_on_expiry();
+        let is_queued =
+            passes.is_some_and(|passes| self.sums.add(now, ticket, passes, may_stay_charged));
+
+        if may_stay_charged && !is_queued {
+            self.count_uncertain(&ticket.planned);
+        }
+        if may_be_charged && !is_queued {
+            // Nothing else would replicate the charge, if there was one.
+            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
+        }
+        if let Some(reserve) = ticket.reserve.filter(|_| may_be_charged) {
+            // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
+            let expired = now + reserve.lasts + LOOK_AFTER;
+            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
+        }
+    }
+
+    /// Counts the cost as uncertain under each limit that records usage.
+    pub(crate) fn count_uncertain(&self, planned: &[PlannedLimit]) {
+        for plan in planned.iter().filter(|plan| self.node.record_of(plan).is_some()) {
+            self.node.count_uncertain(plan.cost);
+        }
+    }
+
+    /// The growth of [`uncertain_units`](crate::engine::EngineStatus::uncertain_units) since the last call.
+    pub fn take_uncertain_units(&self) -> u64 {
+        let total = self.node.uncertain_units.load(Ordering::Relaxed);
+        total.saturating_sub(self.logged_uncertain_units.fetch_max(total, Ordering::Relaxed))
+    }
+
+    /// Whether a late reply or a reversal is outstanding.
+    pub(crate) fn is_reconciling(&self) -> bool {
+        self.late_checks.with(|checks| !checks.is_empty()) || self.reversals.has_work()
+    }
+
+    /// The units that the store has, or may have, charged to denied clients.
+    pub(crate) fn pending_reversals(&self) -> Vec<PendingUsage> {
+        let mut usage: Vec<_> = self.late_checks.with(|checks| {
+            let denied = checks.values().filter(|check| check.passes.is_none());
+            denied
+                .flat_map(|check| &check.ticket.planned)
+                .map(|plan| PendingUsage {
+                    key: plan.key,
+                    window_id: plan.window_id,
+                    units: plan.cost,
+                    in_doubt: true,
+                })
+                .collect()
+        });
+        usage.extend(self.reversals.pending());
+        usage
+    }
+
+    /// Stops waiting for late replies and reversals, because the node is shutting down.
+    pub(crate) fn abandon_reconciliation(&self, now: MonoTime) {
+        for check in self.late_checks.with(mem::take).values() {
+            self.finish_late_check(now, check, Charged::Unknown);
+        }
+        self.reversals.abandon();
+    }
+}

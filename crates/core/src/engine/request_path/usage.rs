@@ -1,0 +1,130 @@
+//! Usage by region, and by how much a limit may be exceeded, for the answer to a usage query.
+
+use alloc::vec::Vec;
+
+use crate::{
+    algorithm::sliding_window::still_counts,
+    check::{LimitVerdict, RegionUse, plan::PlannedLimit},
+    engine::Engine,
+    guard::{Guard, GuardFamily},
+    ids::{RegionName, RegionNumber},
+    node_tables::{HoldBack, QuietRule},
+    policy::{Algorithm, Limit, Scope},
+    replication::RegionFreshness,
+    store::{Counts, Entries, Entry},
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// A region sends every second, so it is unreachable if its newest frame is older than this.
+const OUT_OF_TOUCH: Micros = Micros::from_millis(2_500);
+/// The shortest time over which a rate is computed.
+const RATE_OVER_MIN: Micros = Micros::from_millis(100);
+
+impl<G: GuardFamily> Engine<G> {
+    /// Adds the counts of each region to a verdict, from all entries of its record.
+    pub(super) fn add_regions(
+        &self,
+        now: MonoTime,
+        plan: &PlannedLimit,
+        entries: &Entries,
+        verdict: &mut LimitVerdict,
+    ) {
+        let (limit, window_id, cluster) =
+            (&*plan.limit().at_anchor(plan.anchor), plan.window_id, self.node.cluster_time(now));
+        let own = self.node.settings.session.id.region.clone();
+        let mut views = Vec::from([RegionFreshness {
+            region: RegionNumber::OWN,
+            name: own,
+            as_of: Some(now),
+            busy_at: None,
+        }]);
+        if limit.scope == Scope::Global {
+            let (unmet, is_known) = self.peers.view.with(|known| {
+                views.extend(known.regions.iter().cloned());
+                (known.unmet, known.knows_all_regions())
+            });
+            // The store has counts of regions that this node has not met yet, and it has no names.
+            let recent =
+                |entry: &&Entry| entry.has_region() && entry.window_id >= window_id.previous();
+            for entry in entries.all().iter().filter(recent) {
+                if views.iter().all(|view| view.region != entry.region)
+                    && let Ok(name) = RegionName::new(&entry.region.placeholder_name())
+                {
+                    views.push(RegionFreshness {
+                        region: entry.region,
+                        name,
+                        as_of: None,
+                        busy_at: None,
+                    });
+                }
+            }
+            let silent = views.iter().filter(|view| view.as_of.is_none());
+            let unnamed = silent.filter(|view| view.name.as_str().starts_with("region-")).count();
+            let of_unmet =
+                limit.max_per_window().saturating_mul(unmet.saturating_sub(unnamed) as u64);
+            let max_held_back = self.max_held_back(plan, views.len());
+            let others = views[1..].iter().map(|view| {
+                let in_flight = exposure(limit, entries, view, now, cluster);
+                // Held-back usage outlasts the load, and can count until the next window ends.
+                let lifetime = limit.window.usual_length().times(2);
+                let was_busy = view.busy_at.is_some_and(|at| now.since(at) < lifetime);
+                let held_back = if was_busy { max_held_back } else { 0 };
+                in_flight.saturating_add(held_back).min(limit.max_per_window())
+            });
+            let exposure = others.fold(of_unmet, u64::saturating_add);
+            verdict.worst_over_admission =
+                is_known.then_some(if limit.is_strict() { 0 } else { exposure });
+        }
+        let use_of = |view: &RegionFreshness| {
+            let mut counts = counts_of(entries, view.region, window_id);
+            if limit.scope == Scope::Region {
+                counts.used = verdict.used.saturating_add(counts.refunded);
+            } else if limit.algorithm == Algorithm::SlidingWindow {
+                let before = counts_of(entries, view.region, window_id.previous()).net();
+                counts.used += still_counts(before, limit.window.usual_length(), cluster);
+            }
+            RegionUse { region: view.name.clone(), counts, staleness: view.staleness(now) }
+        };
+        verdict.regions = views.iter().map(use_of).collect();
+    }
+
+    /// The maximum units of this caller that a busy region holds back.
+    fn max_held_back(&self, plan: &PlannedLimit, regions: usize) -> u64 {
+        if !QuietRule::applies_to(&plan.policy, plan.limit()) {
+            return 0;
+        }
+
+        let rule = QuietRule { regions: regions as u64, hold_back: HoldBack::Active };
+        self.node.shape_of(plan.limit()).map_or(0, |shape| rule.threshold(&shape))
+    }
+}
+
+/// A region's counts in a window, summed over the epochs of its store.
+fn counts_of(entries: &Entries, region: RegionNumber, window_id: WindowId) -> Counts {
+    let of_region = entries.of(window_id).filter(|entry| entry.region == region);
+    of_region.fold(Counts::default(), |sum, entry| sum.plus(entry.counts))
+}
+
+/// The most that a region may have admitted beyond its entries: its rate times the age of its counts, at most what is
+/// left to it. An unreachable region counts with all that is left to it. `docs/how-it-works/proofs.md` has the formula.
+fn exposure(
+    limit: &Limit,
+    entries: &Entries,
+    view: &RegionFreshness,
+    now: MonoTime,
+    cluster: ClusterTime,
+) -> u64 {
+    let (window, region) = (limit.window, view.region);
+    let window_id = window.id_at(cluster);
+    let room = limit.max_per_window().saturating_sub(counts_of(entries, region, window_id).net());
+    let Some(age) = view.staleness(now).filter(|age| *age < OUT_OF_TOUCH) else { return room };
+    let in_age = |window_id, over: Micros| {
+        let of_region = entries.of(window_id).filter(|entry| entry.region == region);
+        let offered: u128 =
+            of_region.map(|entry| u128::from(entry.counts.used + entry.refused)).sum();
+        offered * u128::from(age.0) / u128::from(over.max(RATE_OVER_MIN).0)
+    };
+    let current = in_age(window_id, cluster.since(window.start(window_id)));
+    let before = in_age(window_id.previous(), window.length_of(window_id.previous()));
+    u64::try_from(current.max(before)).unwrap_or(u64::MAX).min(room)
+}

@@ -1,0 +1,679 @@
+//! Merges: changes of other regions, and what the store has lost, enter the store in few calls.
+//!
+//! A frame is acknowledged when the store has all its changes. If the store fails, they are dropped, and their sender
+//! repeats them. A change is acknowledged too if a full store refuses it, or if only its server is down: it would hold
+//! up all others. This node requests a sweep for it later.
+//!
+//! **Read repair.** A change has the weight of all that its sender's store has in the windows that count. If this store has
+//! more, the sender gets the whole record. It would not notice what an eviction or an old dump has taken.
+//! If the difference may be usage that this region has [held back](QuietRule), all regions get the record.
+
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, VecDeque},
+    vec::Vec,
+};
+use core::mem;
+
+use super::{StoreSync, merge_window::MergeWindow};
+use crate::{
+    algorithm::Level,
+    engine::{DueCommand, StoreResult},
+    guard::{Guard, GuardFamily},
+    ids::{Key, LimitId, RegionNumber, Session},
+    node_tables::{
+        CallTime, Change, ChangeKind, Extent, Observation, QuietRule, ReplySource, entries_of,
+        own_entries,
+    },
+    policy::{Counting, LimitShape, PolicySet},
+    replication::ReceivedChanges,
+    sharding::key_hash,
+    store::{
+        CallerBucket, Entries, Entry, Merge, Operation, OperationReply, StoreCommand, StoreReply,
+        Work,
+    },
+    store_guard::StoreFailure,
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// Commands under way at a time. On a store with several servers they are small.
+const CALLS_MAX: usize = 32;
+/// The most changes that wait. Further frames are not acknowledged.
+const WAITING_MAX: usize = 131_072;
+/// The maximum number of entries in the frames that wait: 64 MiB.
+const MAX_WAITING_ENTRIES: usize = 1 << 20;
+/// The pause after a call that failed.
+const RETRY_AFTER: Micros = Micros::from_millis(100);
+/// How long one of the store's servers may be down before changes for it are left to a sweep.
+const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
+/// How long to wait for a reachable server whose breaker is open. Giving up ends the backpressure on senders and
+/// starts a fast sweep of the whole store, so doing it early would keep an overloaded server overloaded.
+const GIVE_UP_ON_SLOW_AFTER: Micros = Micros::from_secs(15);
+/// Unacknowledged changes come again within this time, so an older result says nothing about a server.
+const RESULT_LASTS: Micros = Micros::from_secs(3);
+/// The use of a fresh change has happened within this time.
+const FRESH_SPAN: Micros = Micros::from_secs(2);
+/// A region that lacks what this store had so long ago has missed it. Newer changes are still on their way.
+const SETTLED_AFTER: Micros = Micros::from_secs(1);
+/// Keys whose last weight is remembered for read repair.
+const WEIGHTS: usize = 4_096;
+
+/// Why a change is merged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MergeReason {
+    /// Another region has sent it, in the frame with this receipt.
+    Received { receipt: u64, from: RegionNumber, is_backlog: bool },
+    /// The store has lost it.
+    Lost,
+    /// This node has reset or banned the caller, and all regions are to learn that.
+    ForAll,
+}
+
+/// The merges of a command.
+#[derive(Debug)]
+pub(crate) struct MergeTicket {
+    bucket: CallerBucket,
+    merges: Vec<(Change, MergeReason)>,
+    /// How much of the window it takes while it is in flight.
+    load: usize,
+}
+
+impl MergeTicket {
+    const fn new(bucket: CallerBucket, merges: Vec<(Change, MergeReason)>) -> Self {
+        Self { bucket, merges, load: 0 }
+    }
+
+    /// Whether a full store's rejection means that `strict` records do not fit. Ad hoc limits run out of space
+    /// earlier, so a batch with one proves nothing until it has been split.
+    pub(crate) fn blocks_strict_recovery(&self) -> bool {
+        let shapes = || self.merges.iter().map(|(change, _)| &change.shape);
+        shapes().any(LimitShape::is_strict) && !shapes().any(|shape| shape.limit.is_ad_hoc())
+    }
+}
+
+/// How a command of merges ended.
+#[derive(Debug, Clone, Copy)]
+enum MergeOutcome {
+    /// The store has every change.
+    Merged,
+    /// At least one record is damaged, or does not fit.
+    Rejected { is_full: bool },
+    /// One of several shards is down, or its circuit breaker is open (`is_slow`).
+    ShardDown { is_slow: bool },
+    /// Any other failure, which may affect the whole store.
+    Failed,
+}
+
+impl MergeOutcome {
+    fn of(result: &StoreResult, replies: &[OperationReply], is_sharded: bool) -> Self {
+        match result {
+            Ok(_) if !replies.is_empty() => Self::Merged,
+            Err(StoreFailure::Record) => Self::Rejected { is_full: false },
+            Err(StoreFailure::Full) => Self::Rejected { is_full: true },
+            Err(StoreFailure::Open) if is_sharded => Self::ShardDown { is_slow: true },
+            Err(StoreFailure::Unreachable | StoreFailure::Refused | StoreFailure::Unserved)
+                if is_sharded =>
+            {
+                Self::ShardDown { is_slow: false }
+            }
+            _ => Self::Failed,
+        }
+    }
+}
+
+/// The messages that other regions are owed after a command.
+struct Resolution {
+    /// The sender and number of each frame to acknowledge.
+    acknowledged: Vec<(Session, u64)>,
+    /// Whether anti-entropy must deliver some of the changes again.
+    needs_sweep: bool,
+}
+
+/// A frame whose changes are not all merged yet.
+#[derive(Debug)]
+struct OpenFrame {
+    from: Session,
+    /// `None` if it is not to be acknowledged.
+    number: Option<u64>,
+    left: usize,
+    entries: usize,
+}
+
+/// The weight that a key had in this store at a time.
+#[derive(Debug, Clone, Copy)]
+struct WeightSample {
+    key: Key,
+    window_id: WindowId,
+    weight: u64,
+    at: MonoTime,
+}
+
+/// The changes that wait for the store.
+#[derive(Debug, Default)]
+pub(crate) struct MergeQueue {
+    /// A command is for one bucket of the store.
+    waiting: BTreeMap<CallerBucket, VecDeque<(Change, MergeReason)>>,
+    /// The halves of commands that the store has refused for one of their records.
+    halves: Vec<MergeTicket>,
+    /// This node's own merges for a server that is down, and when each is tried again.
+    deferred: VecDeque<(MonoTime, MergeTicket)>,
+    /// For each failing shard, the first and the last failure since it last merged.
+    outages: BTreeMap<CallerBucket, (MonoTime, MonoTime)>,
+    /// When a command last succeeded.
+    merged_at: MonoTime,
+    /// The bucket of the last command.
+    turn: CallerBucket,
+    len: usize,
+    in_flight: usize,
+    in_flight_load: usize,
+    calls: usize,
+    window: MergeWindow,
+    not_before: MonoTime,
+    frames: BTreeMap<u64, OpenFrame>,
+    /// The sum of the entries in `frames`.
+    frame_entries: usize,
+    receipts: u64,
+    weights: Box<[Option<WeightSample>]>,
+    stats: MergeStats,
+}
+
+/// Metrics of merges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MergeStats {
+    /// Changes that wait for the store, or are under way.
+    pub waiting: usize,
+    /// Changes that the store has merged.
+    pub merged: u64,
+    /// Changes that the store has refused for good: it was full, their server was down, or their key held something else.
+    pub refused: u64,
+    /// Records that read repair has sent to another region.
+    pub repairs: u64,
+}
+
+impl MergeQueue {
+    pub(crate) fn stats(&self) -> MergeStats {
+        MergeStats { waiting: self.len + self.in_flight, ..self.stats }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.len * (size_of::<(Change, MergeReason)>() + size_of::<Entry>())
+            + size_of_val(&*self.weights)
+    }
+
+    /// Adds a change of this node, if there is room.
+    pub(super) fn push(&mut self, bucket: CallerBucket, change: Change, reason: MergeReason) {
+        if self.len < 2 * WAITING_MAX {
+            self.len += 1;
+            // A caller waits for it, and not for a sweep's backlog.
+            self.waiting.entry(bucket).or_default().push_front((change, reason));
+        }
+    }
+
+    /// Drops the changes of other regions, since the store cannot be reached.
+    pub(crate) fn drop_received(&mut self) {
+        if !self.frames.is_empty() {
+            self.frames.clear();
+            self.frame_entries = 0;
+            self.waiting.retain(|_, queue| {
+                queue.retain(|(_, reason)| !is_received(*reason));
+                !queue.is_empty()
+            });
+            self.len = self.waiting.values().map(VecDeque::len).sum::<usize>()
+                + self.halves.iter().map(|half| half.merges.len()).sum::<usize>()
+                + self.deferred.iter().map(|(_, ticket)| ticket.merges.len()).sum::<usize>();
+        }
+    }
+
+    /// When the next command is due; `None` if none is, or not before an answer comes.
+    pub(crate) fn next_call(&self) -> Option<MonoTime> {
+        let is_only_deferred = self.waiting.is_empty() && self.halves.is_empty();
+        let due = if is_only_deferred {
+            self.deferred.front()?.0.max(self.not_before)
+        } else {
+            self.not_before
+        };
+        (self.calls < CALLS_MAX && self.in_flight_load < self.window.size()).then_some(due)
+    }
+
+    fn take(&mut self, now: MonoTime) -> Option<MergeTicket> {
+        self.next_call().filter(|due| *due <= now)?;
+        let is_due = self.deferred.front().is_some_and(|(due, _)| *due <= now);
+        let deferred =
+            is_due.then(|| self.deferred.pop_front()).flatten().map(|(_, ticket)| ticket);
+        let mut ticket = deferred.or_else(|| self.halves.pop()).or_else(|| self.next_batch())?;
+
+        ticket.load =
+            ticket.merges.iter().map(|(change, _)| self.window.load_of(&change.entries)).sum();
+        self.len -= ticket.merges.len();
+        self.in_flight += ticket.merges.len();
+        self.in_flight_load += ticket.load;
+        self.calls += 1;
+        Some(ticket)
+    }
+
+    /// Takes a command's worth of merges from the next shard that has any.
+    fn next_batch(&mut self) -> Option<MergeTicket> {
+        let later = self.waiting.range(CallerBucket(self.turn.0 + 1)..).next();
+        self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
+        let queue = self.waiting.get_mut(&self.turn)?;
+
+        let mut budget = self.window.command_size();
+        let mut merges = Vec::with_capacity(budget.min(queue.len()));
+        while budget > 0
+            && let Some((change, reason)) = queue.pop_front()
+        {
+            budget = budget.saturating_sub(self.window.load_of(&change.entries));
+            merges.push((change, reason));
+        }
+
+        if queue.is_empty() {
+            self.waiting.remove(&self.turn);
+        }
+        Some(MergeTicket::new(self.turn, merges))
+    }
+
+    /// Frees the capacity that a command took while it was in flight.
+    fn release(&mut self, ticket: &MergeTicket) {
+        self.calls -= 1;
+        self.in_flight -= ticket.merges.len();
+        self.in_flight_load -= ticket.load;
+    }
+
+    /// Completes, retries or abandons the merges of a command that has ended.
+    fn resolve(
+        &mut self,
+        now: MonoTime,
+        mut ticket: MergeTicket,
+        outcome: MergeOutcome,
+    ) -> Resolution {
+        match outcome {
+            MergeOutcome::Merged => {
+                self.merged_at = now;
+                self.outages.remove(&ticket.bucket);
+                self.stats.merged += ticket.merges.len() as u64;
+                self.complete(ticket, false)
+            }
+            // One record must not keep the others out, so bisect the batch until it is alone.
+            MergeOutcome::Rejected { is_full } if ticket.merges.len() > 1 => {
+                self.bisect(ticket);
+                Resolution { acknowledged: Vec::new(), needs_sweep: is_full }
+            }
+            // A retry would fail too. A full store may have capacity later, but a sweep cannot fix a damaged key.
+            MergeOutcome::Rejected { is_full } => self.abandon(ticket, is_full),
+            // The queue does not pause, because the other shards still work.
+            MergeOutcome::ShardDown { is_slow } => {
+                self.defer_local(now, &mut ticket);
+                let is_lasting = self.record_outage(ticket.bucket, is_slow, now);
+                if is_lasting && !ticket.merges.is_empty() {
+                    // Unacknowledged frames would hold up the changes for healthy shards.
+                    self.abandon(ticket, true)
+                } else {
+                    self.retry(ticket)
+                }
+            }
+            MergeOutcome::Failed => {
+                self.not_before = now + RETRY_AFTER;
+                self.retry(ticket)
+            }
+        }
+    }
+
+    /// Ends merges for good, and acknowledges the frames that were waiting only for them.
+    fn complete(&mut self, ticket: MergeTicket, needs_sweep: bool) -> Resolution {
+        let frames = ticket.merges.into_iter().filter_map(|(_, reason)| self.finish(reason, true));
+        Resolution { acknowledged: frames.collect(), needs_sweep }
+    }
+
+    /// Acknowledges merges that the store has not applied.
+    fn abandon(&mut self, ticket: MergeTicket, needs_sweep: bool) -> Resolution {
+        self.stats.refused += ticket.merges.len() as u64;
+        self.complete(ticket, needs_sweep)
+    }
+
+    /// Requeues local merges. Received ones are dropped without an acknowledgement, so their sender repeats them.
+    fn retry(&mut self, ticket: MergeTicket) -> Resolution {
+        for (change, reason) in ticket.merges {
+            if is_received(reason) {
+                self.finish(reason, false);
+            } else {
+                self.push(ticket.bucket, change, reason);
+            }
+        }
+        Resolution { acknowledged: Vec::new(), needs_sweep: false }
+    }
+
+    /// Requeues a command as two halves.
+    fn bisect(&mut self, ticket: MergeTicket) {
+        let MergeTicket { bucket, mut merges, .. } = ticket;
+        self.len += merges.len();
+        let second = MergeTicket::new(bucket, merges.split_off(merges.len() / 2));
+        self.halves.extend([second, MergeTicket::new(bucket, merges)]);
+    }
+
+    /// Moves local merges out of a command for a later attempt, since no sender would repeat them.
+    fn defer_local(&mut self, now: MonoTime, ticket: &mut MergeTicket) {
+        let local: Vec<_> =
+            ticket.merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
+        if !local.is_empty() {
+            self.len += local.len();
+            self.deferred.push_back((now + RETRY_AFTER, MergeTicket::new(ticket.bucket, local)));
+        }
+    }
+
+    /// Records that a shard's server is down or slow. Returns whether that has lasted while other servers have merged.
+    fn record_outage(&mut self, shard: CallerBucket, is_slow: bool, now: MonoTime) -> bool {
+        let known = self.outages.get(&shard).filter(|(_, last)| now.since(*last) < RESULT_LASTS);
+        let since = known.map_or(now, |(since, _)| *since);
+        self.outages.insert(shard, (since, now));
+
+        let timeout = if is_slow { GIVE_UP_ON_SLOW_AFTER } else { GIVE_UP_AFTER };
+        now.since(since) >= timeout
+            && self.merged_at > since
+            && now.since(self.merged_at) < RESULT_LASTS
+    }
+
+    /// Notes that a merge has ended. Returns the frame to acknowledge, if it was the last of that.
+    fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Session, u64)> {
+        let MergeReason::Received { receipt, .. } = reason else { return None };
+        let frame = self.frames.get_mut(&receipt)?;
+        frame.left -= 1;
+        frame.number = frame.number.filter(|_| is_merged);
+        let frame = (frame.left == 0).then(|| self.frames.remove(&receipt))??;
+        self.frame_entries -= frame.entries;
+        Some((frame.from, frame.number?))
+    }
+
+    /// Whether the sender of a change has missed something, if this store now has `weight`.
+    /// `is_held` means that the local usage in the change's window may never have been sent.
+    fn has_missed(&mut self, change: &Change, weight: u64, is_held: bool, now: MonoTime) -> bool {
+        if weight <= change.weight {
+            return false;
+        }
+        if self.weights.is_empty() {
+            self.weights = alloc::vec![None; WEIGHTS].into();
+        }
+        let (key, window_id) = (change.key(), change.window_id);
+        let slot = &mut self.weights[key_hash(&key) as usize % WEIGHTS];
+        // A caller that is busy in several regions always has changes on the way.
+        let earlier = slot
+            .filter(|sample| sample.key == key && now.since(sample.at) < SETTLED_AFTER.times(3));
+        // A caller can be quiet again in each window, so a recent repair of an earlier one must not delay the release.
+        let earlier = earlier.filter(|sample| !is_held || sample.window_id >= window_id);
+        if earlier.is_some_and(|sample| now.since(sample.at) < SETTLED_AFTER) {
+            return false;
+        }
+        *slot = Some(WeightSample { key, window_id, weight, at: now });
+        earlier.is_none_or(|sample| sample.window_id == window_id && change.weight < sample.weight)
+    }
+}
+
+/// Joins the pieces that the sender has split large changes into. Each would make the store read the whole record.
+fn reassemble(changes: &mut Vec<Change>) {
+    let identity = |change: &Change| (change.caller, change.shape, change.window_id, change.kind);
+    changes.dedup_by(|piece, whole| {
+        let is_continuation = identity(piece) == identity(whole);
+        if is_continuation {
+            whole.absorb(piece);
+        }
+        is_continuation
+    });
+}
+
+const fn is_received(reason: MergeReason) -> bool {
+    matches!(reason, MergeReason::Received { .. })
+}
+
+impl<G: GuardFamily> StoreSync<G> {
+    /// Queues the changes of a frame.
+    pub(crate) fn queue_merges(&self, received: ReceivedChanges) {
+        let ReceivedChanges { from, number, is_backlog, mut changes } = received;
+        if let (Some(number), true) = (number, changes.is_empty()) {
+            self.peers.replication.with(|replication| replication.acknowledge(&from, number));
+            return;
+        }
+
+        reassemble(&mut changes);
+        let entries: usize = changes.iter().map(|change| change.entries.all().len()).sum();
+        let region = RegionNumber::of(&from.id.region);
+        self.merges.with(|queue| {
+            let is_full = queue.len + changes.len() > WAITING_MAX
+                || queue.frame_entries + entries > MAX_WAITING_ENTRIES;
+            if changes.is_empty() || is_full {
+                return;
+            }
+            queue.receipts += 1;
+            queue.len += changes.len();
+            queue.frame_entries += entries;
+            let frame = OpenFrame { from, number, left: changes.len(), entries };
+            queue.frames.insert(queue.receipts, frame);
+            let reason =
+                MergeReason::Received { receipt: queue.receipts, from: region, is_backlog };
+            for change in changes {
+                let bucket = self.node.bucket_of(change.caller);
+                queue.waiting.entry(bucket).or_default().push_back((change, reason));
+            }
+        });
+        self.peers.pacing.want_store();
+    }
+
+    /// Queues a change of this node for its store, and then for all regions.
+    pub(crate) fn queue_for_all(&self, change: Change) {
+        let bucket = self.node.bucket_of(change.caller);
+        self.merges.with(|queue| queue.push(bucket, change, MergeReason::ForAll));
+        self.peers.pacing.want_store();
+    }
+
+    /// The operation that merges a change. `is_recent`: its new use has just happened.
+    pub(crate) fn merge_operation(
+        &self,
+        change: &Change,
+        is_recent: bool,
+        now: MonoTime,
+    ) -> Operation {
+        let cluster = self.node.cluster_time(now);
+        // A sender's level has drained since it admitted that use, and must still cover it.
+        let empty_at = if is_recent {
+            change.empty_at.max(cluster - FRESH_SPAN) + FRESH_SPAN
+        } else {
+            change.empty_at
+        };
+        let level =
+            change.shape.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
+        let merge = Merge { entries: change.entries.all().to_vec(), level, is_recent };
+        self.node.operation_on(change.record(), Work::Merge, now).merging(merge)
+    }
+
+    /// The next command of merges, if one is due.
+    pub(crate) fn poll_merges(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> DueCommand<MergeTicket> {
+        let mut ticket = self.merges.with(|queue| queue.take(now))?;
+        let operation = |(change, reason): &mut (Change, MergeReason)| {
+            let found = policies.limit(change.shape.limit);
+            let known = found.map(|(_, limit)| self.node.shape_of(limit));
+            let is_alike = |own: LimitShape| {
+                let is_counted_alike =
+                    mem::discriminant(&own.counting) == mem::discriminant(&change.shape.counting);
+                own.window == change.shape.window
+                    && own.scope == change.shape.scope
+                    && is_counted_alike
+            };
+            if known.is_some_and(|own| !own.is_some_and(is_alike)) {
+                // A limit's number stands for its shape. Windows of another length would push the right ones out.
+                let shape =
+                    LimitShape { quantity: 0, counting: Counting::FixedWindow, ..change.shape };
+                *change = Change::copy(change.caller, shape, WindowId(0), &Entries::new());
+            }
+            // A ban has a level without any use.
+            let is_recent = change.kind == ChangeKind::Fresh
+                && change.shape.limit != LimitId::AD_HOC_BAN
+                && found.is_none_or(|(policy, _)| !policy.is_ban())
+                && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
+            self.merge_operation(change, is_recent, now)
+        };
+        Some((StoreCommand::new(ticket.merges.iter_mut().map(operation).collect()), ticket))
+    }
+
+    /// Takes the reply to one merge. Returns false if it is [outdated](Self::observe).
+    fn observe_merge(
+        &self,
+        time: CallTime,
+        change: &Change,
+        reason: MergeReason,
+        reply: &OperationReply,
+    ) -> bool {
+        let source = match (reason, change.kind) {
+            (MergeReason::ForAll, _) => ReplySource::Change(Extent::All),
+            (_, ChangeKind::Fresh) => ReplySource::Merge,
+            (_, ChangeKind::Copy) => ReplySource::Repair,
+        };
+        let record = change.record();
+        let is_current = self.observe_if_current(&Observation { record, reply, source, time });
+
+        // A copy may carry an outdated quota and so feign a debt. It matters only if it restores an earlier epoch.
+        let is_restored = |entry: &Entry| entry.is_own() && entry.epoch != reply.epoch;
+        let may_reveal_debt =
+            change.kind == ChangeKind::Fresh || change.entries.all().iter().any(is_restored);
+        if is_current && record.shape.is_strict() && may_reveal_debt {
+            self.transfers.detect_debt(time.now, record, reply);
+        }
+        is_current
+    }
+
+    /// Handles the result of a command of merges.
+    pub(crate) fn handle_merged(&self, time: CallTime, ticket: MergeTicket, result: &StoreResult) {
+        let now = time.now;
+        let replies = match result {
+            Ok(StoreReply::Done { operations, .. }) if operations.len() == ticket.merges.len() => {
+                &operations[..]
+            }
+            _ => &[],
+        };
+        self.observe_merges(time, &ticket.merges, replies);
+
+        let outcome = MergeOutcome::of(result, replies, self.node.epochs.len() > 1);
+        let Resolution { acknowledged, needs_sweep } = self.merges.with(|queue| {
+            queue.release(&ticket);
+            match result {
+                Ok(_) => {
+                    let latency = now.since(time.sent_at);
+                    let timeout = self.node.settings.call_max;
+                    queue.window.handle_reply(ticket.load, latency, timeout, queue.len > 0);
+                    queue.window.observe_records(replies);
+                }
+                Err(StoreFailure::Timeout) => queue.window.handle_timeout(ticket.load),
+                // Other failures say nothing about how many merges the store can take.
+                Err(_) => {}
+            }
+            queue.resolve(now, ticket, outcome)
+        });
+
+        self.peers.replication.with(|replication| {
+            acknowledged.iter().for_each(|(from, number)| replication.acknowledge(from, *number));
+            if needs_sweep {
+                replication.handle_refused_merge(now);
+            }
+        });
+        self.peers.note_change(now);
+    }
+
+    /// Caches the merged records, and repairs the senders that are behind.
+    fn observe_merges(
+        &self,
+        time: CallTime,
+        merges: &[(Change, MergeReason)],
+        replies: &[OperationReply],
+    ) {
+        let mut is_current = true;
+        for ((change, reason), reply) in merges.iter().zip(replies) {
+            is_current &= self.observe_merge(time, change, *reason, reply);
+        }
+        // A replaced server may show `strict` entries that its successor never had. They must not spread.
+        if is_current {
+            self.read_repair(time, merges, replies);
+        }
+    }
+
+    /// Sends the records of which this store has more than a change's sender. This also releases held-back usage.
+    fn read_repair(
+        &self,
+        time: CallTime,
+        merges: &[(Change, MergeReason)],
+        replies: &[OperationReply],
+    ) {
+        let CallTime { now, cluster, .. } = time;
+        let rule = self.peers.replication.with(|replication| replication.region_quiet_rule(now));
+
+        for ((change, reason), reply) in merges.iter().zip(replies) {
+            let MergeReason::Received { from, .. } = *reason else { continue };
+            let is_release = may_have_held(rule, change, reply);
+            if change.kind == ChangeKind::Copy && !is_release {
+                continue;
+            }
+
+            let weight = weigh(change, reply, cluster);
+            let is_held =
+                is_release && (1..=rule.threshold(&change.shape)).contains(&reply.counts.used);
+            if !self.merges.with(|queue| queue.has_missed(change, weight, is_held, now)) {
+                continue;
+            }
+
+            self.merges.with(|queue| queue.stats.repairs += 1);
+            self.peers.replication.with(|replication| {
+                let regions = if is_release { replication.other_regions() } else { [from].into() };
+                replication.queue_for(&regions, repair(change, reply, cluster));
+                replication.send_soon_to(now, &[from]);
+            });
+            self.peers.pacing.want_frames();
+        }
+    }
+}
+
+/// Whether the record in the reply to a change has local usage that may never have been sent.
+fn may_have_held(rule: QuietRule, change: &Change, reply: &OperationReply) -> bool {
+    let has_local_usage = reply.counts.used > 0
+        || reply.previous.used > 0
+        || reply.entries.all().iter().any(Entry::is_own);
+    has_local_usage && rule.may_have_held(&change.shape)
+}
+
+/// The weight of the record in the reply to a change.
+fn weigh(change: &Change, reply: &OperationReply, now: ClusterTime) -> u64 {
+    let Change { shape, window_id, .. } = change;
+    // The sender of a change in an ended window may have dropped the one before.
+    let windows = if *window_id < shape.window.id_at(now) {
+        *window_id..=*window_id
+    } else {
+        Change::weighed(shape, *window_id)
+    };
+    Change::weigh(windows, reply.entries.all().iter().chain(&own_entries(*window_id, reply)))
+}
+
+/// Copies of all that still counts of the record in the reply to a change.
+fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Change> {
+    let entries = entries_of(change.window_id, reply);
+    let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
+    Change::copies(change.caller, change.shape, &entries, empty_at, now).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_server_keeps_its_backpressure_longer_than_a_dead_one() {
+        let seconds_until_given_up = |is_slow| {
+            let mut queue = MergeQueue::default();
+            (0..60).find(|seconds| {
+                let now = MonoTime(0) + Micros::from_secs(*seconds);
+                queue.merged_at = now;
+                queue.record_outage(CallerBucket(3), is_slow, now)
+            })
+        };
+
+        assert_eq!(seconds_until_given_up(false), Some(1));
+        assert_eq!(seconds_until_given_up(true), Some(15));
+    }
+}

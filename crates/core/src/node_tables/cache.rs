@@ -1,0 +1,476 @@
+//! The node's cache of records, as the store's replies have shown them.
+//!
+//! Changes for other regions are built from it. It also decides while the store is down, and is written back after a
+//! loss. A full cache evicts the records that were not used lately (CLOCK), and never refuses a caller.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::mem;
+
+use super::{Change, ChangeKind, HoldBack, QuietRule};
+use crate::{
+    ids::{Caller, Key, LimitId, RegionNumber},
+    key_table::KeyTable,
+    memory,
+    policy::{Counting, LimitShape},
+    store::{Entries, Entry, EpochTag, OperationReply},
+    time::{ClusterTime, Micros, MonoTime, WindowId},
+};
+
+/// The least time between two write-backs of a record, since the store may have no room for it.
+const RESTORE_APART: Micros = Micros::from_millis(500);
+/// How long after its end a window is measured, so that its last changes have arrived.
+const MEASURE_AFTER: Micros = Micros::from_secs(2);
+/// How long after its end a `strict` window is still copied.
+const CLOCK_MARGIN: Micros = Micros::from_secs(1);
+/// The usage entries that a record's own slot covers: two windows in each of 33 regions.
+const INCLUDED_ENTRIES: usize = 66;
+/// This many further entries need about as much memory as an ordinary record.
+const ENTRIES_PER_SLOT: usize = 4;
+/// If the average record takes more slots than this, most of the table is empty.
+const LARGE_RECORD_SLOTS: usize = 8;
+
+/// By how much a global limit was exceeded in ended windows, among the callers that this node has cached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct OverAdmission {
+    /// Units admitted in all regions above the quantity, summed over callers and windows.
+    pub admitted: u64,
+    /// Windows of a caller in which the limit was exceeded.
+    pub windows: u64,
+}
+
+impl OverAdmission {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.admitted = self.admitted.saturating_add(other.admitted);
+        self.windows = self.windows.saturating_add(other.windows);
+    }
+}
+
+/// Which entries of a window are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Extent {
+    /// Like `Present`, but a busy node sends nothing while the caller is [quiet](QuietRule).
+    UnlessQuiet,
+    /// The one that the store charges.
+    Present,
+    /// All of the local region, including its transfers and its usage in earlier epochs.
+    Region,
+    /// Those of all regions, after a reset.
+    All,
+}
+
+/// The changes that move from the cache to the outboxes at one time.
+#[derive(Debug, Default)]
+pub(crate) struct Flush {
+    pub(crate) changes: Vec<Change>,
+    /// The number of quiet callers' changes, whether sent or held back.
+    pub(crate) quiet: u64,
+    /// Whether a change was evicted before it could be sent.
+    pub(crate) has_lost: bool,
+}
+
+/// All entries that a reply about a window shows, the store's own ones too.
+pub(crate) fn entries_of(window_id: WindowId, reply: &OperationReply) -> Entries {
+    let mut entries = reply.entries.clone();
+    own_entries(window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
+    entries
+}
+
+/// The store's own entries in a reply, of its window and of the one before.
+pub(crate) fn own_entries(window_id: WindowId, reply: &OperationReply) -> [Entry; 2] {
+    let own = |window_id, counts| Entry::new(RegionNumber::OWN, reply.epoch, window_id, counts);
+    let current = Entry { refused: reply.refused, ..own(window_id, reply.counts) };
+    [current, own(window_id.previous(), reply.previous)]
+}
+
+/// A record in the cache.
+#[derive(Debug)]
+pub(crate) struct CachedRecord {
+    pub(crate) shape: LimitShape,
+    /// The largest copy of each entry that a reply has shown, the store's own ones too.
+    pub(crate) entries: Entries,
+    /// Of a bucket: when its level has drained.
+    pub(crate) empty_at: ClusterTime,
+    /// The epoch of the entry that the store charges.
+    pub(super) epoch: EpochTag,
+    /// When the last reply arrived.
+    pub(super) seen_at: MonoTime,
+    restored_at: Option<MonoTime>,
+    /// The largest quantity that was applied to it.
+    quantity_max: u64,
+    /// Windows before this one are measured.
+    measured_before: WindowId,
+    /// Its last item in the list of changes to send, until that is taken.
+    pub(super) unsent: Option<(WindowId, Extent)>,
+    /// Whether the previous window's held-back usage has been sent during the current window.
+    has_sent_previous: bool,
+    /// Whether it was used since the last search for a record to evict passed it.
+    was_used: bool,
+    /// Its share of [`RecordCache::extra_slots`].
+    extra_slots: u16,
+}
+
+impl CachedRecord {
+    /// The own region's entry that the store charges in a window.
+    pub(crate) fn present(&self, window_id: WindowId) -> Option<&Entry> {
+        self.entries.of(window_id).find(|entry| entry.is_local_usage_in(self.epoch))
+    }
+
+    /// Whether a reply shows that the store has lost something that this record has. `own` is the reply's own entry.
+    pub(super) fn is_lost_in(
+        &self,
+        reply: &OperationReply,
+        own: &Entry,
+        sent_at: MonoTime,
+    ) -> bool {
+        // A store that has counted in a later window no longer has the one before the reply's.
+        let has_previous =
+            self.entries.all().last().is_some_and(|last| last.window_id <= own.window_id);
+        // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
+        let is_comparable = self.seen_at < sent_at;
+        let is_lost = |known: &Entry| {
+            if known.is_local_usage_in(own.epoch) {
+                let stored =
+                    if known.window_id == own.window_id { own.counts } else { reply.previous };
+                return is_comparable
+                    && (known.window_id == own.window_id || has_previous)
+                    && stored.used < known.counts.used;
+            }
+            reply.entries.find(known).is_none_or(|stored| {
+                (known.is_own() && stored.counts.used < known.counts.used)
+                    || (is_comparable && stored.given < known.given)
+            })
+        };
+        let oldest = self.shape.oldest(own.window_id);
+        self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
+    }
+
+    /// Whether it may be written back now. If so, this counts as a write-back.
+    pub(super) fn may_restore(&mut self, now: MonoTime) -> bool {
+        let may = self.restored_at.is_none_or(|at| now.since(at) >= RESTORE_APART);
+        self.restored_at = if may { Some(now) } else { self.restored_at };
+        may
+    }
+
+    /// Copies for a write-back, oldest first. They include the previous window, which exports read.
+    pub(super) fn copies(&self, caller: Caller, now: ClusterTime) -> impl Iterator<Item = Change> {
+        let mut live =
+            Change::copies(caller, self.shape, &self.entries, self.empty_at, now).peekable();
+        let ended = Change::copy(caller, self.shape, self.oldest_retained(now), &self.entries);
+
+        let is_included = live.peek().is_some_and(|first| first.window_id == ended.window_id);
+        (!is_included && ended.is_of_use(now)).then_some(ended).into_iter().chain(live)
+    }
+
+    /// The change that reports new usage in a window.
+    fn change(&self, caller: Caller, window_id: WindowId, extent: Extent) -> Change {
+        let is_sent = |entry: &&Entry| match extent {
+            Extent::UnlessQuiet | Extent::Present => entry.is_local_usage_in(self.epoch),
+            Extent::Region => entry.is_own(),
+            Extent::All => true,
+        };
+        Change {
+            caller,
+            shape: self.shape,
+            window_id,
+            kind: ChangeKind::Fresh,
+            entries: self.entries.of(window_id).filter(is_sent).copied().collect(),
+            weight: Change::weigh(Change::weighed(&self.shape, window_id), self.entries.all()),
+            empty_at: self.empty_at,
+        }
+    }
+
+    /// The oldest window that the store retains, with any anchor.
+    fn oldest_retained(&self, now: ClusterTime) -> WindowId {
+        self.shape.window.latest().id_at(now).previous()
+    }
+
+    /// Whether it may count as more than one record towards the cache's capacity.
+    pub(super) fn may_need_extra_slots(&self) -> bool {
+        self.shape.is_strict() || self.entries.all().len() > INCLUDED_ENTRIES
+    }
+
+    /// Updates its share of the cache's extra slots.
+    fn recount_slots(&mut self, total: &mut usize) {
+        let entries = self.entries.all();
+        let transfers = entries.iter().filter(|entry| entry.is_transfer()).count();
+        let excess = (entries.len() - transfers).saturating_sub(INCLUDED_ENTRIES);
+
+        *total -= usize::from(self.extra_slots);
+        self.extra_slots = u16::try_from(transfers + excess / ENTRIES_PER_SLOT).unwrap_or(u16::MAX);
+        *total += usize::from(self.extra_slots);
+    }
+
+    /// Measures the windows before `window_id`.
+    fn measure(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
+        let most = match self.shape.counting {
+            _ if !self.shape.is_global() => None,
+            Counting::Bucket { burst } => Some(self.quantity_max.saturating_add(burst)),
+            Counting::FixedWindow
+            | Counting::SlidingWindow
+            | Counting::SlidingLog
+            | Counting::Strict => Some(self.quantity_max),
+        };
+        let windows = self.entries.all().chunk_by(|a, b| a.window_id == b.window_id);
+        let ids = windows.map(|entries| entries[0].window_id);
+        for ended in ids.filter(|id| (self.measured_before..window_id).contains(id)) {
+            let admitted = self.entries.net(ended).saturating_sub(most.unwrap_or(u64::MAX));
+            if admitted > 0 {
+                let excess = OverAdmission { admitted, windows: 1 };
+                over.entry(self.shape.limit).or_default().add(excess);
+            }
+        }
+        self.measured_before = self.measured_before.max(window_id);
+    }
+}
+
+impl Change {
+    /// Copies of all that still counts of a record: its entries, and when its bucket has drained.
+    pub(crate) fn copies(
+        caller: Caller,
+        shape: LimitShape,
+        entries: &Entries,
+        empty_at: ClusterTime,
+        now: ClusterTime,
+    ) -> impl Iterator<Item = Self> {
+        let current = shape.window.id_at(now);
+        let mut windows = shape.oldest_at(now).0..=current.0;
+        if shape.is_strict() {
+            // Nodes whose clocks differ slightly may be spending in a neighboring window.
+            windows = shape.oldest_at(now - CLOCK_MARGIN).0..=current.next().0;
+        }
+        let copies = windows.map(WindowId).map(move |window_id| Self {
+            empty_at: if window_id == current { empty_at } else { ClusterTime(0) },
+            ..Self::copy(caller, shape, window_id, entries)
+        });
+        copies.filter(move |change| change.is_of_use(now))
+    }
+}
+
+/// A bounded cache of records.
+#[derive(Debug)]
+pub(crate) struct RecordCache {
+    table: KeyTable<CachedRecord>,
+    /// The bound on records and extra slots together.
+    capacity: usize,
+    /// How many records are displaced by transfers and by the entries of many epochs, so that memory stays bounded.
+    extra_slots: usize,
+    evicted_strict_at: Option<MonoTime>,
+    /// What is to be sent to other regions, in the order of the checks.
+    unsent: Vec<(Key, WindowId, Extent)>,
+    /// Whether a record of that list was evicted. It may be cached again by now, but without its change.
+    has_lost_unsent: bool,
+    over_admitted: BTreeMap<LimitId, OverAdmission>,
+}
+
+impl RecordCache {
+    /// An empty cache for `records_max` records.
+    pub(super) const fn new(records_max: usize) -> Self {
+        Self {
+            table: KeyTable::new(records_max),
+            capacity: records_max,
+            extra_slots: 0,
+            evicted_strict_at: None,
+            unsent: Vec::new(),
+            has_lost_unsent: false,
+            over_admitted: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.table.memory_bytes(|record| record.entries.memory_bytes())
+            + memory::of_vec(&self.unsent)
+    }
+
+    pub(crate) const fn over_admitted(&self) -> &BTreeMap<LimitId, OverAdmission> {
+        &self.over_admitted
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<&CachedRecord> {
+        self.table.get(key)
+    }
+
+    /// All cached records, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Key, CachedRecord)> {
+        (0..self.table.slots()).filter_map(|slot| self.table.at(slot))
+    }
+
+    /// The entries of a key in a window.
+    pub(crate) fn entries(
+        &self,
+        key: &Key,
+        window_id: WindowId,
+    ) -> impl Iterator<Item = &Entry> + Clone {
+        self.get(key).into_iter().flat_map(move |record| record.entries.of(window_id))
+    }
+
+    /// The net use of a key in a window, in all regions.
+    pub(crate) fn total(&self, key: &Key, window_id: WindowId) -> u64 {
+        self.get(key).map_or(0, |record| record.entries.net(window_id))
+    }
+
+    /// The credit of a key in a fixed window.
+    pub(crate) fn credit(&self, key: &Key, window_id: WindowId) -> u64 {
+        self.get(key).map_or(0, |record| record.entries.credit(window_id))
+    }
+
+    /// The record of a key, about to be used in the window `window_id`. A new one may evict another. `None` only if the
+    /// cache has no room at all.
+    pub(super) fn entry(
+        &mut self,
+        key: &Key,
+        shape: LimitShape,
+        window_id: WindowId,
+    ) -> Option<&mut CachedRecord> {
+        if self.table.is_full() && self.table.get(key).is_none() {
+            self.evict(key.limit.is_ad_hoc());
+        }
+        let record = self.table.entry(key, || CachedRecord {
+            shape,
+            entries: Entries::new(),
+            empty_at: ClusterTime(0),
+            epoch: EpochTag::NONE,
+            seen_at: MonoTime(0),
+            restored_at: None,
+            quantity_max: 0,
+            measured_before: WindowId(0),
+            unsent: None,
+            has_sent_previous: false,
+            was_used: false,
+            extra_slots: 0,
+        })?;
+        if record.entries.all().last().is_some_and(|newest| newest.window_id < window_id) {
+            record.has_sent_previous = false;
+        }
+        // A caller that comes once, such as an invented key, is evicted before those that return.
+        record.was_used = !record.entries.is_empty();
+        record.quantity_max = record.quantity_max.max(shape.quantity);
+        if record.measured_before < window_id.previous() {
+            record.measure(window_id.previous(), &mut self.over_admitted);
+            record.entries.drop_before(record.shape.oldest(window_id.previous()));
+        }
+        Some(record)
+    }
+
+    /// Accounts for the size of a record that was just updated.
+    pub(super) fn recount(&mut self, updated: &Key) {
+        if let Some(record) = self.table.get_mut(updated) {
+            record.recount_slots(&mut self.extra_slots);
+        }
+    }
+
+    /// Evicts records until the cache is within bounds.
+    pub(super) fn trim(&mut self) {
+        // Among a few large records, eviction has little choice. It waits for unsent changes, whose loss costs a sweep.
+        let defers = !self.unsent.is_empty() && self.extra_slots > LARGE_RECORD_SLOTS * self.len();
+        let capacity = if defers { self.capacity.saturating_mul(2) } else { self.capacity };
+        while self.len() > 1 && self.len() + self.extra_slots > capacity {
+            self.evict(false);
+        }
+    }
+
+    /// Evicts the least valuable record in the next few slots, unless they are all free.
+    fn evict(&mut self, prefer_ad_hoc: bool) {
+        // The loss of an unsent change costs a sweep of the whole store.
+        let evicted = self.table.evict(|record| {
+            u8::from(mem::take(&mut record.was_used))
+                + 2 * u8::from(prefer_ad_hoc && !record.shape.limit.is_ad_hoc())
+                + 4 * u8::from(record.unsent.is_some())
+        });
+        let Some(record) = evicted else { return };
+
+        self.has_lost_unsent |= record.unsent.is_some();
+        self.extra_slots -= usize::from(record.extra_slots);
+        if record.shape.is_strict() {
+            self.evicted_strict_at = self.evicted_strict_at.max(Some(record.seen_at));
+        }
+    }
+
+    /// The time of the newest `strict` reply that was evicted. A write-back restores all later ones.
+    pub(crate) const fn evicted_strict_at(&self) -> Option<MonoTime> {
+        self.evicted_strict_at
+    }
+
+    /// Notes that entries of a cached record are to be sent.
+    pub(super) fn mark_unsent(&mut self, key: &Key, window_id: WindowId, extent: Extent) {
+        let Some(record) = self.table.get_mut(key) else { return };
+        if record.unsent.is_none_or(|(known, most)| known != window_id || most < extent) {
+            record.unsent = Some((window_id, extent));
+            self.unsent.push((*key, window_id, extent));
+        }
+    }
+
+    /// Moves the pending changes to `flush`, except those that `rule` holds back.
+    pub(crate) fn take_unsent(&mut self, rule: QuietRule, flush: &mut Flush) {
+        for (key, window_id, extent) in self.unsent.drain(..) {
+            let Some(record) = self.table.get_mut(&key) else { continue };
+            record.unsent = None;
+
+            let is_quiet = extent == Extent::UnlessQuiet
+                && rule.is_quiet(&record.shape, window_id, &record.entries);
+            flush.quiet += u64::from(is_quiet);
+            if is_quiet && rule.hold_back == HoldBack::Active {
+                continue;
+            }
+
+            // The present entry's total omits usage that was held back in an earlier epoch or window.
+            let may_have_held =
+                rule.may_have_held(&record.shape) && record.entries.all().iter().all(Entry::is_own);
+            let extent = if may_have_held { extent.max(Extent::Region) } else { extent };
+            let change = record.change(key.caller, window_id, extent);
+            if may_have_held && !mem::replace(&mut record.has_sent_previous, true) {
+                flush.changes.extend(rule.held_previous(&change, &record.entries));
+            }
+            flush.changes.push(change);
+        }
+
+        self.trim();
+        flush.has_lost |= mem::take(&mut self.has_lost_unsent);
+    }
+
+    /// Appends copies of the wanted records to `out`, from slot `from` on. Each record lowers `budget` by its load, and
+    /// each slot lowers `slots`, until either is 0. Returns where to continue, or `None` at the end.
+    pub(crate) fn collect(
+        &self,
+        from: u32,
+        slots: &mut u32,
+        now: ClusterTime,
+        wanted: impl Fn(Caller, &LimitShape) -> bool,
+        budget: &mut usize,
+        out: &mut Vec<Vec<Change>>,
+    ) -> Option<u32> {
+        let (mut at, end) = (from, self.table.slots());
+        while at < end && *slots > 0 && *budget > 0 {
+            let record =
+                self.table.at(at).filter(|(key, record)| wanted(key.caller, &record.shape));
+            let copies =
+                record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
+            if let Some(copies) = copies.filter(|copies| !copies.is_empty()) {
+                *budget = budget.saturating_sub(Change::record_load(&copies));
+                out.push(copies);
+            }
+            (at, *slots) = (at + 1, *slots - 1);
+        }
+        (at < end).then_some(at)
+    }
+
+    /// Measures ended windows in the next part of the cache, and removes records that the store no longer retains.
+    pub(super) fn sweep(&mut self, now: ClusterTime) {
+        let over = &mut self.over_admitted;
+        self.table.sweep(|record| {
+            // A late write to an ended window has to stay cached until it is sent.
+            if record.unsent.is_none() {
+                let unmeasured = record.shape.window.latest().id_at(now - MEASURE_AFTER);
+                record.measure(unmeasured, over);
+
+                let oldest = record.shape.oldest(unmeasured).min(record.oldest_retained(now));
+                record.entries.drop_before(oldest);
+            }
+            record.recount_slots(&mut self.extra_slots);
+            record.entries.is_empty() && record.empty_at <= now && record.unsent.is_none()
+        });
+    }
+}

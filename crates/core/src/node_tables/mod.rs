@@ -1,0 +1,17 @@
+//! A node's bounded in-memory tables: cached records, fallback allowances, and usage that the store has yet to receive.
+//! The store is the source of truth, so killing a node loses no stored count.
+
+pub use cache::OverAdmission;
+pub(crate) use cache::{Extent, Flush, entries_of, own_entries};
+pub(crate) use change::{Change, ChangeKind};
+pub(crate) use fallback::FallbackRequest;
+pub(crate) use quiet::{HoldBack, QuietRule};
+pub(crate) use shard::{CallTime, Observation, RecordWindow, ReplySource, Shard};
+pub(crate) use unwritten::UnwrittenSum;
+
+mod cache;
+mod change;
+mod fallback;
+mod quiet;
+mod shard;
+mod unwritten;

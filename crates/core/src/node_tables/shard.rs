@@ -1,0 +1,282 @@
+//! One shard of a node's tables. All limits of a caller are in one shard, behind one lock.
+
+use alloc::vec::Vec;
+
+use super::{
+    Change, Extent,
+    cache::{CachedRecord, RecordCache, own_entries},
+    fallback::FallbackShares,
+    unwritten::UnwrittenSums,
+};
+use crate::{
+    forecast::HotKeys,
+    ids::Key,
+    policy::{Counting, LimitShape},
+    store::{Entry, EpochTag, OperationReply},
+    time::{ClusterTime, MonoTime, WindowId},
+};
+
+/// A shard tracks one hot key for this many cached records.
+const RECORDS_PER_HOT_KEY: usize = 16;
+/// A node without a cache still has room for this many callers in a shard while its store fails.
+const FALLBACK_KEYS_MIN: usize = 1_024;
+
+/// The kind of operation that a reply answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplySource {
+    /// A peek. The store has not written the own counts that it shows.
+    Peek,
+    /// A merge of recent usage. Most are of callers that this node never sees.
+    Merge,
+    /// A merge from anti-entropy, read repair or a write-back, which says nothing about current demand.
+    Repair,
+    /// An operation that has changed no count, except by ending expired holds.
+    Refusal,
+    /// An operation that has changed these entries.
+    Change(Extent),
+}
+
+/// One window of a key's record, with the shape of its limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RecordWindow {
+    pub(crate) key: Key,
+    pub(crate) shape: LimitShape,
+    pub(crate) window_id: WindowId,
+}
+
+/// When a call to the store began, and when its reply arrived by both of the node's clocks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CallTime {
+    pub(crate) sent_at: MonoTime,
+    pub(crate) now: MonoTime,
+    pub(crate) cluster: ClusterTime,
+}
+
+/// A store's reply about one record.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observation<'a> {
+    pub(crate) record: RecordWindow,
+    pub(crate) reply: &'a OperationReply,
+    pub(crate) source: ReplySource,
+    pub(crate) time: CallTime,
+}
+
+impl Observation<'_> {
+    /// Whether the reply comes from another epoch than the newest one that the node has seen.
+    pub(crate) fn is_late(&self, newest: Option<EpochTag>) -> bool {
+        self.reply.epoch != EpochTag::NONE
+            && newest.is_some_and(|newest| newest != self.reply.epoch)
+    }
+
+    /// Whether the store has no usage of this key from any region.
+    fn is_unused(&self) -> bool {
+        let reply = self.reply;
+        // A bucket's level can outlive its entries, as that of a long ban does.
+        let has_level = matches!(self.record.shape.counting, Counting::Bucket { .. })
+            && reply.status.is_some_and(|status| status.used > 0);
+        !has_level && reply.total() == 0 && reply.previous.net() == 0 && reply.entries.is_empty()
+    }
+
+    /// Whether the key deserves a new cache slot. `current` is the entry that the store charges.
+    fn is_worth_caching(&self, current: &Entry, is_hot: bool) -> bool {
+        let shape = &self.record.shape;
+        match self.source {
+            ReplySource::Change(_) => !current.is_empty() || !self.is_unused(),
+            // A client that is refused could otherwise push honest callers out with invented keys.
+            ReplySource::Refusal => !self.is_unused() || current.counts.used > 0,
+            ReplySource::Peek => false,
+            // Rebalancing a hot key needs the other regions' entries, even without local requests.
+            ReplySource::Merge | ReplySource::Repair => {
+                (is_hot && shape.is_strict()) || self.reply.total() > shape.quantity
+            }
+        }
+    }
+
+    /// Merges the reply and its `local` entries into the cached record. Returns which entries to replicate.
+    fn merge_entries(
+        &self,
+        record: &mut CachedRecord,
+        local: [Entry; 2],
+        is_hot: bool,
+    ) -> Option<Extent> {
+        self.reply.entries.all().iter().for_each(|entry| record.entries.merge(*entry));
+        if self.source == ReplySource::Peek {
+            // The store has not written the local counts that a peek shows.
+            return None;
+        }
+
+        let [mut current, previous] = local;
+        let extent = self.extent_to_send(record, &current, is_hot);
+        if is_hot && extent.is_some() {
+            // Other regions need the time to derive this region's demand.
+            current.at = self.time.cluster;
+        }
+
+        record.entries.merge(current);
+        record.entries.merge(previous);
+        record.epoch = current.epoch;
+        record.seen_at = self.time.now;
+        extent
+    }
+
+    /// Chooses the entries to replicate. `record` must not include `current` yet.
+    fn extent_to_send(
+        &self,
+        record: &CachedRecord,
+        current: &Entry,
+        is_hot: bool,
+    ) -> Option<Extent> {
+        let extent = match self.source {
+            ReplySource::Change(extent) => Some(extent),
+            ReplySource::Refusal => {
+                // Even a denial refunds expired holds, and forecasts of a hot key include its denials.
+                let known_refunds =
+                    record.present(self.record.window_id).map_or(0, |known| known.counts.refunded);
+                (is_hot || current.counts.refunded > known_refunds).then_some(Extent::Present)
+            }
+            ReplySource::Peek | ReplySource::Merge | ReplySource::Repair => None,
+        };
+
+        let has_changed_epoch = record.epoch != current.epoch && !record.entries.is_empty();
+        // A failover must not replicate every quiet caller.
+        let may_stay_local = extent == Some(Extent::UnlessQuiet) && record.unsent.is_none();
+        if !has_changed_epoch || may_stay_local {
+            return extent;
+        }
+
+        // The previous epoch's last change may still be unsent, and `Present` no longer covers it.
+        let unsent = record.unsent.map(|(_, extent)| extent);
+        extent.or(unsent).map(|extent| extent.max(Extent::Region))
+    }
+
+    /// Caches the time at which a bucket will have drained.
+    fn update_level(&self, record: &mut CachedRecord, is_lost: bool) {
+        let CallTime { sent_at, now, cluster } = self.time;
+        if let (Some(status), Counting::Bucket { .. }) =
+            (self.reply.status, self.record.shape.counting)
+        {
+            let empty_at = cluster - now.since(sent_at) + status.reset;
+            // After a loss the store's level is too low, and the write-back needs the cached one.
+            record.empty_at = if is_lost { record.empty_at.max(empty_at) } else { empty_at };
+        }
+    }
+}
+
+/// What follows from an observation.
+#[derive(Debug, Default)]
+pub(crate) struct FollowUp {
+    /// Whether a change waits to be sent.
+    pub(crate) has_unsent: bool,
+    /// What the store has lost of the record.
+    pub(crate) restore: Vec<Change>,
+}
+
+/// One shard of a node's tables.
+#[derive(Debug)]
+pub(crate) struct Shard {
+    pub(crate) cache: RecordCache,
+    /// Keys whose demand is tracked.
+    pub(crate) hot_keys: HotKeys,
+    /// Shares of limits while the store is unavailable.
+    pub(crate) degraded: FallbackShares,
+    /// What was admitted by those shares.
+    pub(crate) unwritten: UnwrittenSums,
+}
+
+impl Shard {
+    /// An empty shard that caches `cached_max` records.
+    pub(crate) fn new(cached_max: usize) -> Self {
+        Self {
+            cache: RecordCache::new(cached_max),
+            hot_keys: HotKeys::new(cached_max.div_ceil(RECORDS_PER_HOT_KEY)),
+            degraded: FallbackShares::new(cached_max.max(FALLBACK_KEYS_MIN)),
+            unwritten: UnwrittenSums::new(4 * cached_max.max(FALLBACK_KEYS_MIN)),
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.cache.memory_bytes()
+            + self.hot_keys.memory_bytes()
+            + self.degraded.memory_bytes()
+            + self.unwritten.memory_bytes()
+    }
+
+    /// Takes a reply into the cache. `epoch` is the newest of the record's store, and `has_peers` whether changes are
+    /// sent.
+    pub(crate) fn observe(
+        &mut self,
+        seen: &Observation<'_>,
+        epoch: Option<EpochTag>,
+        has_peers: bool,
+    ) -> FollowUp {
+        let Observation { record: RecordWindow { key, shape, window_id }, reply, source, .. } =
+            *seen;
+        let CallTime { sent_at, now, cluster } = seen.time;
+        let local = own_entries(window_id, reply);
+        let [current, _] = &local;
+        let is_hot = self.hot_keys.get(&key).is_some();
+        if !seen.is_worth_caching(current, is_hot) && self.cache.get(&key).is_none() {
+            return FollowUp::default();
+        }
+        let Some(record) = self.cache.entry(&key, shape, window_id) else {
+            return FollowUp::default();
+        };
+
+        // A loss shows only in the difference between the cache and the reply, so look before merging them.
+        let has_lost_level =
+            record.epoch != current.epoch && record.empty_at > cluster && seen.is_unused();
+        // A late reply from the previous epoch has counts that the write-back may have passed already.
+        let is_lost =
+            seen.is_late(epoch) || has_lost_level || record.is_lost_in(reply, current, sent_at);
+
+        let extent = seen.merge_entries(record, local, is_hot);
+        seen.update_level(record, is_lost);
+        if matches!(source, ReplySource::Change(_) | ReplySource::Refusal) {
+            // A merge carries its sender's quota, which may be outdated.
+            record.shape = shape;
+        }
+
+        // Schedule the write-back, the forecast and replication.
+        let mut follow_up = FollowUp::default();
+        if is_lost && record.may_restore(now) {
+            follow_up.restore.extend(record.copies(key.caller, cluster));
+        }
+        if is_hot && let Some(forecast) = self.hot_keys.touch(&key, now) {
+            forecast.observe(&record.entries, cluster);
+        }
+        if record.may_need_extra_slots() {
+            self.cache.recount(&key);
+        }
+        if let Some(extent) = extent.filter(|_| has_peers && shape.is_global()) {
+            self.cache.mark_unsent(&key, window_id, extent);
+            follow_up.has_unsent = true;
+        }
+        self.cache.trim();
+        follow_up
+    }
+
+    /// Caches the local usage in a stored response, which has none of the record's other entries.
+    pub(crate) fn observe_replay(
+        &mut self,
+        now: MonoTime,
+        record: RecordWindow,
+        reply: &OperationReply,
+    ) {
+        let RecordWindow { key, shape, window_id } = record;
+        let [usage, _] = own_entries(window_id, reply);
+        if let Some(cached) = self.cache.entry(&key, shape, window_id) {
+            cached.entries.merge(usage);
+            cached.seen_at = now;
+        }
+        self.cache.trim();
+    }
+
+    /// Removes what is over from the next part of each table. `may_forget`: the clock is reliable enough for that.
+    pub(crate) fn sweep(&mut self, now: MonoTime, cluster: ClusterTime, may_forget: bool) {
+        self.hot_keys.sweep(now);
+        if may_forget {
+            self.cache.sweep(cluster);
+            self.degraded.sweep(now, cluster);
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Region weights: each region holds a share of a `strict` quota and spends it without coordination.
+//!
+//! [`RegionWeights`] divides a quota among the regions, and [`Regions`] is the replicated history of those weights.
+//! The base shares of a window never add up to more than its quota (INV-12), even while regions know different
+//! versions of the history. Transfers between regions are ordinary [entries](crate::store::Entry).
+//!
+//! Everything here uses integers, because the model checkers run these same types.
+
+pub(crate) use regions::ConfigSummary;
+pub use regions::Regions;
+pub use split::{REGIONS_MAX, RegionWeights, RegionWeightsError, WEIGHT_MAX};
+
+mod regions;
+mod split;

@@ -1,0 +1,81 @@
+//! How callers are divided: into shards of an engine, buckets of a store, and places of hash tables.
+//!
+//! All of them use the bits of a caller's fingerprint, which is a keyed hash already.
+
+use crate::ids::{Caller, Key};
+
+/// Mixes the bits of a number by one multiplication (Fibonacci hashing). Only the upper bits of the result are mixed
+/// well.
+pub(crate) const fn mix(number: u64) -> u64 {
+    // An odd number of which half the bits are set: 2^64 by the golden ratio.
+    number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// A short hash for fixed-size arrays that tolerate collisions. The limits of one caller get adjacent slots.
+pub(crate) const fn key_hash(key: &Key) -> u32 {
+    (key.caller.0[0] as u32 & !0b111) | (key.limit.0 & 0b111)
+}
+
+/// A caller's position among all callers. Its lowest bits choose the shard and the bucket.
+const fn caller_position(caller: Caller) -> u32 {
+    (caller.0[0] >> 32) as u32
+}
+
+/// Which shard holds a caller's counts, of `count`, a power of two.
+pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
+    caller_position(caller) as usize & (count - 1)
+}
+
+pub use tidegate_model::BUCKETS;
+
+/// One of the parts that the callers of a store are divided into; all of them are bucket 0 of a store that is one
+/// server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct CallerBucket(pub u16);
+
+impl CallerBucket {
+    /// The only one of a store that is one server.
+    pub const ALL: Self = Self(0);
+
+    /// Which of `count` buckets a caller is in: a power of two, up to 65,536.
+    pub const fn of(caller: Caller, count: usize) -> Self {
+        Self((caller_position(caller) as usize & (count - 1)) as u16)
+    }
+
+    /// Its place in a list of all buckets.
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+
+    /// The shards, out of `shards`, that have its records, if there are `count` buckets. Both are powers of two.
+    pub(crate) fn shards(self, count: usize, shards: usize) -> impl Iterator<Item = usize> {
+        (self.index() & (shards - 1)..shards).step_by(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::vec::Vec;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_bucket_is_within_its_shards(caller: [u64; 2], buckets in 0_u32..=10, shards in 0_u32..=10) {
+            let (caller, buckets, shards) = (Caller(caller), 1 << buckets, 1 << shards);
+            let bucket = CallerBucket::of(caller, buckets);
+            prop_assert!(bucket.index() < buckets);
+            let within: Vec<_> = bucket.shards(buckets, shards).collect();
+            prop_assert!(within.contains(&shard_of(caller, shards)));
+            prop_assert_eq!(within.len(), (shards / buckets).max(1));
+        }
+    }
+
+    #[test]
+    fn one_bucket_is_everywhere_and_one_of_many_in_few_shards() {
+        assert!(CallerBucket::ALL.shards(1, 64).eq(0..64));
+        assert!(CallerBucket(1).shards(BUCKETS, 64).eq([1, 17, 33, 49]));
+    }
+}

@@ -1,0 +1,334 @@
+//! A circuit breaker: stops calls to a store that fails or is slow.
+//!
+//! While closed, it admits all calls and records their outcomes. While open, it admits none, so that no client waits
+//! for a reply that will not come, and the store can recover. After a back-off it is half open: it admits a few calls,
+//! whose outcomes close it or open it again, for longer.
+//!
+//! It has no clock and no lock. Time is an argument, and the constructor takes the random generator.
+//!
+//! ```
+//! use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
+//! use tidegate_core::{
+//!     store_guard::breaker::{Breaker, BreakerSettings, BreakerState, CallOutcome},
+//!     time::{Micros, MonoTime},
+//! };
+//!
+//! let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
+//! let mut breaker = Breaker::new(BreakerSettings::default(), random);
+//! breaker.set_reachable(MonoTime(0), true);
+//! for ms in (0..200).step_by(10) {
+//!     let now = MonoTime(ms * 1_000);
+//!     if let Some(call) = breaker.admit(now) {
+//!         breaker.complete(now, call, CallOutcome::Failed);
+//!     }
+//! }
+//! assert_eq!(breaker.state(MonoTime(200_000)), BreakerState::Open);
+//! assert_eq!(breaker.state(MonoTime(0) + Micros::from_secs(10)), BreakerState::HalfOpen);
+//! ```
+
+use alloc::boxed::Box;
+use core::fmt;
+
+use rand::Rng;
+
+use crate::time::{Micros, MonoTime};
+use window::CallWindow;
+
+#[cfg(test)]
+mod tests;
+mod window;
+
+/// Failures in a row over a shorter time are a hiccup, such as a fork of the store's process or a lost packet.
+const ROW_MIN: Micros = Micros::from_millis(100);
+
+/// When a breaker opens, and how it closes again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BreakerSettings {
+    /// It opens when this many percent of the calls of a window fail: 1 to 100.
+    pub failures_percent: u32,
+    /// It opens when the 95th percentile of the call times in a window is above this. A call that timed out counts as
+    /// slower, whatever its deadline. `None`: slowness alone does not open it.
+    pub p95: Option<Micros>,
+    /// Fewer calls in a window are not evaluated: 1 or more.
+    pub calls_min: u32,
+    /// It opens when this many calls fail in a row, over 100 ms at least: 1 or more.
+    pub in_a_row: u32,
+    /// Length of the window in which calls count, evaluated ten times in that span.
+    pub window: Micros,
+    /// How long it stays open the first time; twice as long each further time, with jitter.
+    pub backoff: Micros,
+    /// The longest that it stays open.
+    pub backoff_max: Micros,
+    /// Calls that it admits while half open; all must succeed, and fast: 1 or more.
+    pub probes: u32,
+}
+
+impl Default for BreakerSettings {
+    fn default() -> Self {
+        Self {
+            failures_percent: 50,
+            p95: Some(Micros::from_millis(50)),
+            calls_min: 50,
+            in_a_row: 5,
+            window: Micros::from_secs(10),
+            backoff: Micros::from_millis(250),
+            backoff_max: Micros::from_secs(5),
+            probes: 3,
+        }
+    }
+}
+
+/// What a breaker does with calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum BreakerState {
+    /// All pass.
+    Closed,
+    /// A few pass.
+    HalfOpen,
+    /// None passes.
+    Open,
+}
+
+/// Why a breaker opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum TripReason {
+    /// Calls failed one after the other.
+    InARow,
+    /// Too large a share of the calls failed.
+    Failures,
+    /// The 95th percentile of the calls' times was too high.
+    Slow,
+    /// There was no connection.
+    Unreachable,
+    /// A call failed, or was slow, while the breaker was half open.
+    Probe,
+}
+
+impl TripReason {
+    /// All of them.
+    pub const ALL: [Self; 5] =
+        [Self::InARow, Self::Failures, Self::Slow, Self::Unreachable, Self::Probe];
+
+    /// A short name, for metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::InARow => "in_a_row",
+            Self::Failures => "failures",
+            Self::Slow => "slow",
+            Self::Unreachable => "unreachable",
+            Self::Probe => "probe",
+        }
+    }
+}
+
+/// The outcome of a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallOutcome {
+    /// The store replied after this time, even if it refused or rejected the request.
+    Answered(Micros),
+    /// The store did not reply in time: this counts as failed and as slow.
+    TimedOut,
+    /// The store reported that it can do nothing at present, or the connection broke.
+    Failed,
+    /// The call was not sent after all.
+    NotSent,
+}
+
+/// A change of state to report to operators.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BreakerTransition {
+    /// It opened.
+    Opened {
+        /// Why.
+        cause: TripReason,
+        /// After which it is half open; `None`: when there is a connection again.
+        wait: Option<Micros>,
+    },
+    /// It closed.
+    Closed,
+}
+
+/// The permit of an admitted call: return it with its outcome, exactly once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use = "a call that is never completed keeps a half-open breaker from deciding"]
+pub struct BreakerPermit {
+    /// Number of the breaker's state that admitted it. Outcomes from earlier states are ignored.
+    turn: u64,
+}
+
+#[expect(clippy::large_enum_variant, reason = "there is one of it, and it is nearly always closed")]
+enum Phase {
+    Closed {
+        since: MonoTime,
+        window: CallWindow,
+        /// Failures in a row, and when the first of them was recorded.
+        row: u32,
+        row_since: MonoTime,
+    },
+    /// `until: None`: until there is a connection.
+    Open {
+        until: Option<MonoTime>,
+    },
+    HalfOpen {
+        under_way: u32,
+        answered: u32,
+    },
+}
+
+/// The circuit breaker of one store.
+pub struct Breaker {
+    settings: BreakerSettings,
+    phase: Phase,
+    turn: u64,
+    /// Times that it opened without having been closed for a whole window in between.
+    relapses: u32,
+    /// By cause, in the order of [`TripReason::ALL`].
+    opened: [u64; TripReason::ALL.len()],
+    random: Box<dyn Rng + Send>,
+}
+
+impl Breaker {
+    /// A breaker that is open until there is a connection: see
+    /// [`set_reachable`](Self::set_reachable).
+    pub fn new(settings: BreakerSettings, random: Box<dyn Rng + Send>) -> Self {
+        let phase = Phase::Open { until: None };
+        Self { settings, phase, turn: 0, relapses: 0, opened: [0; TripReason::ALL.len()], random }
+    }
+
+    /// Admits a call, or returns `None`.
+    pub fn admit(&mut self, now: MonoTime) -> Option<BreakerPermit> {
+        if let Phase::Open { until } = self.phase {
+            if until.is_none_or(|until| now < until) {
+                return None;
+            }
+            self.turn_to(Phase::HalfOpen { under_way: 0, answered: 0 });
+        }
+        if let Phase::HalfOpen { under_way, answered } = &mut self.phase {
+            if *under_way + *answered >= self.settings.probes {
+                return None;
+            }
+            *under_way += 1;
+        }
+        Some(BreakerPermit { turn: self.turn })
+    }
+
+    /// Records the outcome of a call.
+    pub fn complete(
+        &mut self,
+        now: MonoTime,
+        call: BreakerPermit,
+        outcome: CallOutcome,
+    ) -> Option<BreakerTransition> {
+        if call.turn != self.turn {
+            return None;
+        }
+        let slow = match outcome {
+            CallOutcome::Answered(took) => self.settings.p95.is_some_and(|bound| took > bound),
+            CallOutcome::TimedOut => self.settings.p95.is_some(),
+            CallOutcome::Failed | CallOutcome::NotSent => false,
+        };
+        let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
+        let was_sent = outcome != CallOutcome::NotSent;
+        match &mut self.phase {
+            Phase::Closed { window, row, row_since, .. } if was_sent => {
+                if !failed {
+                    *row = 0;
+                } else if *row == 0 {
+                    (*row, *row_since) = (1, now);
+                } else {
+                    *row = row.saturating_add(1);
+                }
+                let cause = if *row >= self.settings.in_a_row && now.since(*row_since) >= ROW_MIN {
+                    Some(TripReason::InARow)
+                } else {
+                    window.note(&self.settings, now, failed, slow)
+                };
+                cause.map(|cause| self.open(now, cause))
+            }
+            Phase::HalfOpen { under_way, answered } => {
+                *under_way -= 1;
+                if was_sent && (failed || slow) {
+                    return Some(self.open(now, TripReason::Probe));
+                }
+                *answered += u32::from(was_sent);
+                (*answered >= self.settings.probes).then(|| self.close(now))
+            }
+            // An open breaker has no calls of its own, and outcomes from earlier states are ignored.
+            Phase::Closed { .. } | Phase::Open { .. } => None,
+        }
+    }
+
+    /// Records whether there is a connection over which the store replies at all. Losing it opens the breaker without
+    /// statistics, and its return closes it without probes.
+    pub fn set_reachable(&mut self, now: MonoTime, reachable: bool) -> Option<BreakerTransition> {
+        match (&mut self.phase, reachable) {
+            (Phase::Open { until: None }, true) => Some(self.close(now)),
+            (Phase::Open { until }, false) => {
+                *until = None;
+                None
+            }
+            (Phase::Closed { .. } | Phase::HalfOpen { .. }, false) => {
+                Some(self.open(now, TripReason::Unreachable))
+            }
+            (_, true) => None,
+        }
+    }
+
+    /// What it would do with a call now.
+    pub fn state(&self, now: MonoTime) -> BreakerState {
+        match self.phase {
+            Phase::Closed { .. } => BreakerState::Closed,
+            Phase::Open { until: Some(until) } if now >= until => BreakerState::HalfOpen,
+            Phase::Open { .. } => BreakerState::Open,
+            Phase::HalfOpen { .. } => BreakerState::HalfOpen,
+        }
+    }
+
+    /// How often it has opened, by cause.
+    pub fn opened(&self) -> [(TripReason, u64); TripReason::ALL.len()] {
+        core::array::from_fn(|at| (TripReason::ALL[at], self.opened[at]))
+    }
+
+    fn open(&mut self, now: MonoTime, cause: TripReason) -> BreakerTransition {
+        if let Phase::Closed { since, .. } = self.phase
+            && now.since(since) >= self.settings.window
+        {
+            self.relapses = 0;
+        }
+        let wait = (cause != TripReason::Unreachable).then(|| self.next_wait());
+        self.opened[cause as usize] += 1;
+        self.turn_to(Phase::Open { until: wait.map(|wait| now + wait) });
+        BreakerTransition::Opened { cause, wait }
+    }
+
+    fn close(&mut self, now: MonoTime) -> BreakerTransition {
+        let window = CallWindow::new(now);
+        self.turn_to(Phase::Closed { since: now, window, row: 0, row_since: now });
+        BreakerTransition::Closed
+    }
+
+    fn turn_to(&mut self, phase: Phase) {
+        self.turn += 1;
+        self.phase = phase;
+    }
+
+    /// The back-off with jitter: between half and all of it, so that nodes that opened together do not probe together.
+    fn next_wait(&mut self) -> Micros {
+        let BreakerSettings { backoff, backoff_max, .. } = self.settings;
+        let whole = backoff.times(1 << self.relapses.min(32)).min(backoff_max);
+        self.relapses = self.relapses.saturating_add(1);
+        let half = whole.divided_by(2);
+        half + Micros(self.random.next_u64() % (half.0 + 1))
+    }
+}
+
+impl fmt::Debug for Breaker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let phase = match self.phase {
+            Phase::Closed { .. } => "closed",
+            Phase::Open { .. } => "open",
+            Phase::HalfOpen { .. } => "half open",
+        };
+        f.debug_struct("Breaker").field("phase", &phase).field("turn", &self.turn).finish()
+    }
+}

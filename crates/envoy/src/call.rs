@@ -1,0 +1,183 @@
+//! Mounts tonic's codec on axum routes.
+//!
+//! Tonic's generated servers would read outside the listener's memory budget. They would also fail an oversized call
+//! with an error, after which Envoy admits the request by default.
+
+use std::time::Duration;
+
+use axum::{
+    body::Body,
+    extract::{FromRequest, Request},
+    http::{HeaderMap, HeaderValue, StatusCode, Version, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+};
+use futures_util::{Stream, StreamExt as _, stream};
+use prost::Message;
+use tidegate_listener::{
+    body::{self, MESSAGE_BYTES_MAX, RequestBody},
+    problem::HttpProblem,
+};
+use tonic::{
+    Status, Streaming,
+    codec::{BufferSettings, EncodeBody},
+    metadata::GRPC_CONTENT_TYPE,
+};
+use tonic_prost::{ProstDecoder, ProstEncoder};
+
+/// Tonic's default of 8 KiB is more than the listener budgets for each unsent response.
+const INITIAL_BUFFER_BYTES: usize = 512;
+/// Envoy's default timeout for its rate-limit service.
+const USUAL_TIMEOUT: Duration = Duration::from_millis(20);
+/// The most of a timeout that is left for the network.
+const MARGIN_MAX: Duration = Duration::from_millis(5);
+
+/// A call whose request has arrived.
+pub struct GrpcCall {
+    /// Its headers.
+    pub metadata: HeaderMap,
+    body: Result<RequestBody<'static>, HttpProblem>,
+}
+
+impl<S: Sync> FromRequest<S> for GrpcCall {
+    type Rejection = HttpProblem;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, HttpProblem> {
+        require_grpc(&request)?;
+        let (head, body) = request.into_parts();
+        Ok(Self { metadata: head.headers, body: body::read(body, MESSAGE_BYTES_MAX).await })
+    }
+}
+
+impl GrpcCall {
+    /// The reason, if the message is too large. A client of Envoy can cause that, so it must not let a request pass.
+    pub fn too_large(&self) -> Option<&str> {
+        let problem = self.body.as_ref().err()?;
+        (problem.status == StatusCode::PAYLOAD_TOO_LARGE).then_some(&problem.detail)
+    }
+
+    /// Decodes the request. Fails unless it is exactly one valid, uncompressed message.
+    pub async fn message<M: Message + Default + 'static>(&self) -> Result<M, Status> {
+        let body = self.body.as_ref().map_err(|problem| Status::unavailable(&problem.detail))?;
+        // Tonic reports all of these client errors as INTERNAL.
+        let invalid = |status: Status| match body.first() {
+            Some(1) => {
+                Status::unimplemented("compression is not supported: turn it off in the client")
+            }
+            _ => Status::invalid_argument(status.message()),
+        };
+
+        let decoder = ProstDecoder::new(buffer_settings());
+        let mut messages =
+            Streaming::new_request(decoder, Body::from(body.to_bytes()), None, Some(body.len()));
+        let first = messages.message().await.map_err(invalid)?;
+        match (first, messages.message().await) {
+            (Some(message), Ok(None)) => Ok(message),
+            _ => Err(Status::invalid_argument("expected exactly one message")),
+        }
+    }
+
+    /// How long a check may wait for the store, so that its answer arrives within the caller's timeout.
+    pub fn deadline(&self) -> Duration {
+        deadline_within(self.metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()))
+    }
+}
+
+/// Refuses other protocols with a status that they understand. To them, an error of gRPC is a 200.
+fn require_grpc(request: &Request) -> Result<(), HttpProblem> {
+    let media_type =
+        request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    if request.version() == Version::HTTP_2 && media_type.starts_with(b"application/grpc") {
+        return Ok(());
+    }
+    let detail =
+        "this is `listen.grpc`, which needs gRPC over HTTP/2: send other requests to `listen.http`";
+    Err(HttpProblem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail))
+}
+
+fn buffer_settings() -> BufferSettings {
+    BufferSettings::new(INITIAL_BUFFER_BYTES, INITIAL_BUFFER_BYTES)
+}
+
+fn deadline_within(timeout: Option<&str>) -> Duration {
+    let timeout = timeout.and_then(parse_timeout).unwrap_or(USUAL_TIMEOUT);
+    timeout - MARGIN_MAX.min(timeout / 4)
+}
+
+/// Reads a number and a unit, such as `20m`.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(number.parse().ok()?)
+}
+
+/// Answers a call of a method that does not exist.
+pub(crate) async fn unknown(request: Request) -> Response {
+    match require_grpc(&request) {
+        Ok(()) => Status::unimplemented(
+            "there is no such method; Envoy's services are served in version 3",
+        )
+        .into_http(),
+        Err(problem) => problem.into_response(),
+    }
+}
+
+/// The response with one message, or with an error.
+pub fn respond(result: Result<impl Message + 'static, Status>) -> Response {
+    match result {
+        Ok(message) => respond_with_stream(stream::iter([message])),
+        Err(status) => status.into_http(),
+    }
+}
+
+pub(crate) fn respond_with_stream<M: Message + 'static>(
+    messages: impl Stream<Item = M> + Send + 'static,
+) -> Response {
+    let encoder = ProstEncoder::new(buffer_settings());
+    let body = EncodeBody::new_server(encoder, messages.map(Ok), None, Default::default(), None);
+    ([(CONTENT_TYPE, GRPC_CONTENT_TYPE)], Body::new(body)).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn the_deadline_leaves_a_margin() {
+        for (timeout, millis) in [("20m", 15), ("1S", 995), ("4000u", 3), ("0n", 0), ("1M", 59_995)]
+        {
+            assert_eq!(deadline_within(Some(timeout)), Duration::from_millis(millis), "{timeout}");
+        }
+        for timeout in [None, Some(""), Some("m"), Some("5"), Some("5\u{b5}"), Some("99999999999H")]
+        {
+            assert_eq!(deadline_within(timeout), Duration::from_millis(15), "{timeout:?}");
+        }
+    }
+
+    async fn read(bytes: &[u8]) -> Result<String, Code> {
+        let body = body::read(bytes.to_vec().into(), MESSAGE_BYTES_MAX).await;
+        let call = GrpcCall { metadata: HeaderMap::new(), body };
+        call.message().await.map_err(|status| status.code())
+    }
+
+    #[tokio::test]
+    async fn a_request_is_one_whole_message_without_compression() {
+        let response = respond(Ok("text".to_owned()));
+        let body = body::read(response.into_body(), MESSAGE_BYTES_MAX).await.unwrap();
+        assert_eq!(read(&body).await.as_deref(), Ok("text"));
+        for length in 0..body.len() {
+            assert_eq!(read(&body[..length]).await, Err(Code::InvalidArgument));
+        }
+        assert_eq!(read(&body.repeat(2)).await, Err(Code::InvalidArgument));
+        assert_eq!(read(&[1, 0, 0, 0, 0]).await, Err(Code::Unimplemented));
+    }
+}

@@ -1,0 +1,94 @@
+//! The errors of a query to a single region or node.
+
+use std::time::Duration;
+
+use bincode::{
+    Decode, Encode,
+    de::Decoder,
+    enc::Encoder,
+    error::{DecodeError, EncodeError},
+};
+use tidegate_cluster::transport::RequestError;
+use tidegate_core::engine::BacklogFull;
+use tidegate_store::StoreError;
+
+use super::reconfigure::ChangeError;
+use crate::service::AdjustmentError;
+
+/// The reason that a region or node could not serve a query. Messages are shown after its name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RegionError {
+    /// The query was never sent to its region, so it is safe to try another route.
+    #[error("none of its nodes can be reached")]
+    NoRoute,
+    #[error("there is no cluster")]
+    NoCluster,
+    #[error("it has not answered within {0:?}")]
+    TimedOut(Duration),
+    #[error("the request timed out")]
+    HandoffTimedOut,
+    #[error("it has too many names to search in {0:?}: look the caller up by its attributes")]
+    SearchTimedOut(Duration),
+    #[error("it does not respond")]
+    Unresponsive,
+    #[error("a message cannot be read: run the same release on all nodes")]
+    Undecodable,
+    #[error("it does not have this limit: give all nodes the same policies")]
+    UnknownLimit,
+    #[error("its store is overloaded or unavailable")]
+    Unconfirmed,
+    #[error("it holds {0} unwritten units")]
+    UnwrittenUsage(u64),
+    #[error("it holds unwritten labels")]
+    UnwrittenLabels,
+    #[error("it is restoring data that its store has lost")]
+    Healing,
+    #[error("it is stopping too")]
+    Stopping,
+    #[error("it already holds too much usage for other regions")]
+    HintsFull,
+    #[error(transparent)]
+    Backlog(#[from] BacklogFull),
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Reset(#[from] AdjustmentError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The message of an error that occurred on another node.
+    #[error("{0}")]
+    Remote(String),
+}
+
+/// Errors travel as text, so that adding a variant does not change the wire format.
+impl Encode for RegionError {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        self.to_string().encode(encoder)
+    }
+}
+
+impl<Context> Decode<Context> for RegionError {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let message = String::decode(decoder)?;
+        // A relay's `NoRoute` is the only remote error that the sender acts on.
+        Ok(if message == Self::NoRoute.to_string() { Self::NoRoute } else { Self::Remote(message) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    #[test]
+    fn errors_travel_as_text_and_no_route_stays_recognizable() {
+        let stopping = codec::encode(&RegionError::Stopping);
+        assert_eq!(stopping, codec::encode(&"it is stopping too"));
+        assert!(matches!(codec::decode(&stopping), Some(RegionError::Remote(_))));
+
+        let no_route = codec::encode(&"none of its nodes can be reached");
+        assert!(matches!(codec::decode(&no_route), Some(RegionError::NoRoute)));
+    }
+}

@@ -1,0 +1,38 @@
+//! Errors from reading and validating policies.
+
+use std::{io, path::PathBuf};
+
+use super::{SourceError, texts::SOURCE_BYTES_MAX};
+
+/// Why a set of policies cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// A file or directory cannot be read.
+    #[error("cannot read the policies in {0}: {1}")]
+    Read(PathBuf, io::Error),
+    /// A directory holds more than 16 MiB of policies.
+    #[error("{0} has more than {SOURCE_BYTES_MAX} bytes of policies")]
+    TooLarge(PathBuf),
+    /// The source is down, or returned something unusable.
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    /// The policies are invalid, or this node cannot serve them. Lists every problem with its location.
+    #[error("{}", .0.join("\n"))]
+    Invalid(Vec<String>),
+    /// The named source has no documents, so its address is probably wrong.
+    #[error(
+        "{0} has no policy file: check `policies.source`, or add one. For no limits, write policy = [] into it"
+    )]
+    NoDocuments(String),
+    /// The source lost all its policies without saying `policy = []`.
+    #[error(
+        "{address} has no policy, but {active} are in force. The file may have been read while it was being \
+         written: write a new file, then rename it into place. To remove all limits, write policy = []"
+    )]
+    Emptied {
+        /// The source, without credentials.
+        address: String,
+        /// The number of policies currently enforced.
+        active: usize,
+    },
+}

@@ -1,0 +1,94 @@
+//! Limits with `ban`: a caller who exceeds one is refused for a fixed time.
+//!
+//! A ban is a bucket for one token, which each check needs empty. Exceeding the limit sets a level, with a debt if need
+//! be, that drains in the ban's length. So stores and replication treat a ban like any other bucket. A second
+//! policy has these buckets.
+
+use alloc::{sync::Arc, vec::Vec};
+
+use super::{Algorithm, Consistency, Limit, OnStoreFailure, Policy};
+use tidegate_model::{
+    algorithm::Bucket,
+    ids::LimitId,
+    time::{Micros, Window},
+};
+
+/// The shortest ban. It may take a second to reach other regions.
+pub(super) const BAN_MIN: Micros = Micros::from_secs(1);
+
+/// The time in which one token drains. It is the same for all bans, so that a stored level denotes the same end under
+/// every version of the policy.
+const DRAIN_PERIOD: Micros = Micros::from_secs(3_600);
+
+impl Policy {
+    /// Whether this is the policy that has the bans of another one.
+    pub const fn is_ban(&self) -> bool {
+        self.is_ban
+    }
+
+    /// Whether its verdicts are in no answer. It counts unlimited callers, or has bans.
+    pub const fn is_hidden(&self) -> bool {
+        self.counts_unlimited || self.is_ban
+    }
+
+    /// The policy with a bucket for each limit that has `ban`. A bucket has the name and the `ban` of its limit.
+    pub const fn bans(&self) -> Option<&Arc<Self>> {
+        self.bans.as_ref()
+    }
+
+    /// The policy and the index of the bucket for the limit at an index.
+    #[inline]
+    pub fn ban_of(&self, index: usize) -> Option<(&Arc<Self>, usize)> {
+        let bans = self.bans.as_ref()?;
+        Some((bans, bans.limits.iter().position(|ban| ban.name == self.limit(index).name)?))
+    }
+
+    /// The length of new bans, if `limit` is a ban's bucket. Labels and rankings must last that long, whatever the
+    /// bucket's window is.
+    pub fn ban_length(&self, limit: &Limit) -> Option<Window> {
+        limit.ban.filter(|_| self.is_ban)
+    }
+
+    /// Adds the policy of its bans, if it has any.
+    pub(super) fn with_bans(self) -> Self {
+        let limits: Vec<_> = self.limits.iter().filter_map(|one| one.ban_bucket(&self)).collect();
+        let is_open = self.on_store_failure == OnStoreFailure::Open;
+        let bans = (!limits.is_empty()).then(|| Self {
+            show: self.show.clone(),
+            shadow: self.shadow,
+            // Under `closed`, the limit itself refuses.
+            on_store_failure: if is_open { OnStoreFailure::Open } else { OnStoreFailure::Degrade },
+            is_ban: true,
+            ..self.derive(limits)
+        });
+        Self { bans: bans.map(Arc::new), ..self }
+    }
+}
+
+impl Limit {
+    fn ban_bucket(&self, policy: &Policy) -> Option<Self> {
+        let length = self.ban?;
+        let window = Window::new(DRAIN_PERIOD)?;
+        // Bans recorded in shadow mode must not deny anyone once the policy is enforced.
+        let kind = if policy.shadow { "shadow ban" } else { "ban" };
+        Some(Self {
+            name: self.name.clone(),
+            explicit_id: self.explicit_id.clone(),
+            quantity: 1,
+            unit: None,
+            window,
+            anchor: None,
+            algorithm: Algorithm::TokenBucket(Bucket::new(1, window, 1)?),
+            scope: self.scope,
+            consistency: Consistency::Eventual,
+            wait: Micros::ZERO,
+            ban: Some(length),
+            notify: [].into(),
+            id: if self.id.is_ad_hoc() {
+                LimitId::AD_HOC_BAN
+            } else {
+                LimitId::of(&[&policy.id, self.stable_id(), kind, self.scope.as_str()])
+            },
+        })
+    }
+}

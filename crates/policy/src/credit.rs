@@ -1,0 +1,50 @@
+//! A limit as it applies to a caller with a credit. The engine grants them.
+
+use alloc::{boxed::Box, sync::Arc};
+
+use super::{Algorithm, Limit, Policy, QUANTITY_MAX};
+
+/// The limit that a credit has raised.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CreditedLimit {
+    policy: Arc<Policy>,
+    index: usize,
+    units: u64,
+}
+
+impl Limit {
+    /// Whether a credit raises its quantity. Other algorithms would count the credit's use against the next window, and
+    /// a blocked caller stays blocked.
+    pub fn takes_credit(&self) -> bool {
+        self.algorithm == Algorithm::FixedWindow && self.quantity > 0
+    }
+}
+
+impl Policy {
+    /// The units by which a credit has raised its only limit; else 0.
+    pub fn credit(&self) -> u64 {
+        self.credited.as_ref().map_or(0, |credited| credited.units)
+    }
+
+    /// The policy and the index of a limit without its credit.
+    #[inline]
+    pub fn without_credit(self: &Arc<Self>, index: usize) -> (&Arc<Self>, usize) {
+        self.credited.as_ref().map_or((self, index), |usual| (&usual.policy, usual.index))
+    }
+
+    /// The policy and the index of a limit with a credit of so many units, in place of any other.
+    pub fn with_credit(self: &Arc<Self>, index: usize, units: u64) -> (Arc<Self>, usize) {
+        let (usual, index) = self.without_credit(index);
+        let limit = usual.limit(index);
+        if units == 0 || !limit.takes_credit() || usual.is_hidden() {
+            return (Arc::clone(usual), index);
+        }
+        let quantity = limit.quantity.saturating_add(units).min(QUANTITY_MAX);
+        let raised = Self {
+            of_request: usual.of_request.clone(),
+            credited: Some(Box::new(CreditedLimit { policy: Arc::clone(usual), index, units })),
+            ..usual.with_limit(Limit { quantity, ..limit.clone() })
+        };
+        (Arc::new(raised), 0)
+    }
+}

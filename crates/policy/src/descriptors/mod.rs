@@ -1,0 +1,292 @@
+//! Envoy's descriptors: for each domain, a tree of keys and values whose nodes may have a limit.
+//!
+//! The files and the matching rules are those of [envoyproxy/ratelimit](https://github.com/envoyproxy/ratelimit).
+//! A tree may have tens of thousands of limits, and the engine needs few. So all limits of a domain with the same window
+//! are one [`Limit`] with several quantities, and the descriptor's entries are the caller.
+
+use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
+
+use super::{Algorithm, Consistency, Limit, OnStoreFailure, Policy, Scope, identity::limit_id};
+use tidegate_model::{
+    ids::{Caller, CallerHasher, LimitId, Secret},
+    time::Micros,
+};
+
+pub use rate::{Rate, TimeUnit};
+#[cfg(feature = "parse")]
+pub use table::{DescriptorDocument, DescriptorTable, Located};
+use tree::{DescriptorLevel, DescriptorNode};
+
+mod export;
+#[cfg(feature = "parse")]
+mod load;
+mod rate;
+#[cfg(feature = "parse")]
+mod table;
+#[cfg(test)]
+mod tests;
+mod tree;
+#[cfg(feature = "parse")]
+mod validate;
+
+/// A key and a value of a request's descriptor. A client may have written the value, so it need not be UTF-8.
+pub type DescriptorEntry<'a> = (&'a str, &'a [u8]);
+
+/// Settings for all domains, and what their files cannot say.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DescriptorSettings {
+    /// Whether several files may have the same domain.
+    pub merge_domains: bool,
+    /// Whether all costs of a refused call are counted. Otherwise only those that exceed their own limit are.
+    pub count_refused: bool,
+    /// Whether every call passes, whatever its statuses are.
+    pub shadow: bool,
+    /// By the name of a domain. `*` is for all domains without settings of their own.
+    pub domains: BTreeMap<String, DomainSettings>,
+}
+
+impl Default for DescriptorSettings {
+    fn default() -> Self {
+        Self { merge_domains: false, count_refused: true, shadow: false, domains: BTreeMap::new() }
+    }
+}
+
+/// How all limits of a domain count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DomainSettings {
+    /// Where counts add up.
+    pub scope: Scope,
+    /// What global limits promise.
+    pub consistency: Consistency,
+    /// How calls are decided while the store is unavailable.
+    pub on_store_failure: OnStoreFailure,
+}
+
+impl Default for DomainSettings {
+    fn default() -> Self {
+        Self {
+            scope: Scope::Region,
+            consistency: Consistency::Eventual,
+            on_store_failure: OnStoreFailure::Degrade,
+        }
+    }
+}
+
+/// The trees of all domains, validated as a whole.
+#[derive(Debug, PartialEq, Eq, Default)]
+pub struct Descriptors {
+    /// Sorted by name.
+    domains: Vec<Domain>,
+    settings: DescriptorSettings,
+    warnings: Vec<String>,
+    fingerprint: u64,
+}
+
+impl Descriptors {
+    /// Whether there is no domain.
+    pub fn is_empty(&self) -> bool {
+        self.domains.is_empty()
+    }
+
+    /// The domain of this name.
+    pub fn domain(&self, name: &str) -> Option<&Domain> {
+        let found = self.domains.binary_search_by(|domain| (*domain.name).cmp(name));
+        found.ok().map(|at| &self.domains[at])
+    }
+
+    /// All domains, sorted by name.
+    pub fn domains(&self) -> &[Domain] {
+        &self.domains
+    }
+
+    /// The settings that the trees were loaded with.
+    pub fn settings(&self) -> &DescriptorSettings {
+        &self.settings
+    }
+
+    /// What is valid in the sources but probably not meant, one line each.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// Lists all limits, one a line, as `/rlconfig` of envoyproxy/ratelimit does.
+    pub fn dump(&self) -> String {
+        let mut text = String::new();
+        for domain in &self.domains {
+            domain.root.visit(&mut Vec::new(), &mut |path| {
+                let Some(rule) = path.last().and_then(|step| step.node.rule.as_ref()) else {
+                    return;
+                };
+                text += &domain.name;
+                for step in path {
+                    let DescriptorNode { key, value, .. } = step.node;
+                    text.extend([".", key, if value.is_empty() { "" } else { "_" }, value]);
+                }
+                let unit =
+                    rule.rate.map_or("unknown", |rate| rate.unit.as_str()).to_ascii_uppercase();
+                let (quantity, shadow) =
+                    (rule.rate.map_or(0, |rate| rate.quantity), rule.is_shadow);
+                text +=
+                    &format!(": unit={unit} requests_per_unit={quantity}, shadow_mode: {shadow}\n");
+            });
+        }
+        text
+    }
+
+    /// A number that is equal on nodes that decide alike.
+    pub(super) const fn fingerprint(&self) -> u64 {
+        self.fingerprint
+    }
+
+    /// One policy for each domain, with all its limits. These match no request: background tasks look limits up there.
+    pub(super) fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
+        self.domains.iter().map(|domain| &domain.policy)
+    }
+
+    /// The policy at an index of [`policies`](Self::policies).
+    pub(super) fn policy(&self, index: usize) -> Option<&Arc<Policy>> {
+        Some(&self.domains.get(index)?.policy)
+    }
+}
+
+/// The tree of one domain.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Domain {
+    name: Box<str>,
+    settings: DomainSettings,
+    root: DescriptorLevel,
+    /// Has a limit for each window of the tree.
+    policy: Arc<Policy>,
+    /// The policies that decide, by their rate and by whether they refuse. Leaves share them.
+    by_rate: hashbrown::HashMap<(Rate, bool), Arc<Policy>>,
+}
+
+/// The `rate_limit` of a node of the tree.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DescriptorRule {
+    /// The name by which other rules replace it; may be empty.
+    pub name: Box<str>,
+    /// `None`: unlimited.
+    pub rate: Option<Rate>,
+    /// The names of rules that do not apply to a call that meets this one.
+    pub replaces: Vec<Box<str>>,
+    /// Whether it counts, but never refuses.
+    pub is_shadow: bool,
+    /// Whether it refuses only if all other quotas of the call are used up too.
+    pub is_quota: bool,
+}
+
+/// What a descriptor of a request has met in a tree.
+#[derive(Debug, Clone, Copy)]
+pub struct DescriptorMatch<'a> {
+    /// The rule at its last entry.
+    pub rule: &'a DescriptorRule,
+    /// Whom it is counted for.
+    pub caller: Caller,
+    /// Its first two entries as metrics show them. Values are those of the file, unless the file says otherwise.
+    pub metric_labels: [DescriptorEntry<'a>; 2],
+}
+
+impl Domain {
+    /// The name that calls have.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// How its limits count.
+    pub const fn settings(&self) -> DomainSettings {
+        self.settings
+    }
+
+    /// Follows a descriptor down the tree, one entry at each level, and never back up. `None` unless a rule stands at
+    /// its last entry.
+    pub fn find<'a>(
+        &'a self,
+        secret: &Secret,
+        entries: &[DescriptorEntry<'a>],
+    ) -> Option<DescriptorMatch<'a>> {
+        let mut hasher = self.hasher(secret);
+        let (mut metric_labels, mut detailed) = ([("", &[][..]); 2], [("", &[][..]); 2]);
+        let (mut level, mut last) = (&self.root, None);
+        for (depth, &(key, value)) in entries.iter().enumerate() {
+            let node = level.find(key, value)?;
+            let counted = if node.shares_threshold { node.value.as_bytes() } else { value };
+            hasher.add(key);
+            hasher.add_bytes(counted);
+            if depth < metric_labels.len() {
+                metric_labels[depth] =
+                    (key, if node.shows_value { counted } else { node.value.as_bytes() });
+                detailed[depth] = (key, counted);
+            }
+            (level, last) = (&node.children, Some(node));
+        }
+        let last = last?;
+        let metric_labels = if last.shows_all_values { detailed } else { metric_labels };
+        Some(DescriptorMatch { rule: last.rule.as_ref()?, caller: hasher.finish(), metric_labels })
+    }
+
+    /// The caller of a descriptor that brings its own limit.
+    pub fn caller(&self, secret: &Secret, entries: &[DescriptorEntry<'_>]) -> Caller {
+        let mut hasher = self.hasher(secret);
+        for (key, value) in entries {
+            hasher.add(key);
+            hasher.add_bytes(value);
+        }
+        hasher.finish()
+    }
+
+    /// The policy that decides by a rate; its only limit is at index 0. Unless it `refuses`, it is in shadow.
+    ///
+    /// `None` if the limit is strict and the tree lacks its window: other regions would transfer none.
+    pub fn policy_for(&self, rate: Rate, refuses: bool) -> Option<Arc<Policy>> {
+        if let Some(policy) = self.by_rate.get(&(rate, refuses)) {
+            return Some(Arc::clone(policy));
+        }
+        let mut policy = self.settings.policy(&self.name, rate, refuses)?;
+        let limit = &mut policy.limits[0];
+        let is_known = self.policy.limits.iter().any(|known| known.id == limit.id);
+        if !is_known && limit.is_eventual() {
+            // Anti-entropy cannot find this window in the tree.
+            limit.id = LimitId::AD_HOC;
+        }
+        (is_known || !limit.is_strict()).then(|| Arc::new(policy))
+    }
+
+    fn hasher(&self, secret: &Secret) -> CallerHasher {
+        // No policy has an empty name, so no caller of a policy begins like this.
+        CallerHasher::new(secret).part("").part(&self.name)
+    }
+}
+
+impl DomainSettings {
+    /// A policy with these settings and one limit; `None` if the rate's window is too long.
+    fn policy(self, domain: &str, rate: Rate, refuses: bool) -> Option<Policy> {
+        let Self { scope, consistency, on_store_failure } = self;
+        let (name, window, algorithm) =
+            (rate.window_name(), rate.window()?, Algorithm::FixedWindow);
+        let names = [domain, "envoy:", algorithm.as_str(), &window.shape(), scope.as_str()];
+        let id = limit_id(names, consistency.is_strict());
+        let limit = Limit {
+            name: name.into(),
+            quantity: rate.quantity.into(),
+            unit: None,
+            window,
+            anchor: None,
+            algorithm,
+            scope,
+            consistency,
+            wait: Micros::ZERO,
+            ban: None,
+            explicit_id: None,
+            notify: [].into(),
+            id,
+        };
+        let policy = Policy::new(&policy_name(domain), [limit].into());
+        Some(Policy { on_store_failure, shadow: !refuses, ..policy })
+    }
+}
+
+/// The name of a domain in Tidegate's own metrics and traces. It has no character that these would have to escape.
+fn policy_name(domain: &str) -> String {
+    format!("envoy:{}", domain.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "_"))
+}

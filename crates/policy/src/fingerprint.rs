@@ -1,0 +1,89 @@
+//! Fingerprints of callers. All callers of a policy have the first parts in common, so these are hashed once.
+
+use alloc::vec::Vec;
+
+use super::{Attributes, Policy, attribute, memo::Memo, network::counted_address};
+use tidegate_model::ids::{Caller, CallerHasher, Secret};
+
+/// The common starts of a policy's fingerprints, under the secret that was used first. A node rarely has another one
+/// later; then nothing is kept.
+pub(super) type CommonStarts = Memo<(Secret, Vec<CallerHasher>)>;
+
+impl Policy {
+    /// The caller that a request counts for. Attribute names are part of the fingerprint: `api_key=x` and `user=x` are
+    /// two callers.
+    pub fn caller(&self, secret: &Secret, attributes: &Attributes<'_>) -> Caller {
+        self.identify(secret, attributes).0
+    }
+
+    /// The caller that a request counts for, and whether it [is anonymous](Self::is_anonymous).
+    pub fn identify(&self, secret: &Secret, attributes: &Attributes<'_>) -> (Caller, bool) {
+        let alternative = self.alternative(attributes);
+        let names = self.names(alternative);
+        let mut hasher = self.common_start(secret, alternative);
+        for (at, name) in names.iter().enumerate() {
+            if at > 0 {
+                hasher.add(name);
+            }
+            self.add_value(&mut hasher, name, attributes);
+        }
+        (self.stored_caller(hasher.finish()), names.is_empty() && !self.key.is_empty())
+    }
+
+    /// Hashes the attributes that name the caller of a request, without the policy's `id`.
+    pub(super) fn add_identity(&self, hasher: &mut CallerHasher, attributes: &Attributes<'_>) {
+        for name in self.names(self.alternative(attributes)) {
+            hasher.add(name);
+            self.add_value(hasher, name, attributes);
+        }
+    }
+
+    #[inline]
+    fn add_value(&self, hasher: &mut CallerHasher, name: &str, attributes: &Attributes<'_>) {
+        let value = attribute(attributes, name).unwrap_or_default();
+        let counted = if name == "ip" { counted_address(value, self.ipv6_prefix) } else { None };
+        hasher.add(counted.as_deref().unwrap_or(value));
+    }
+
+    /// The hasher after the policy's `id` and the first attribute name of an alternative.
+    fn common_start(&self, secret: &Secret, alternative: usize) -> CallerHasher {
+        let start = |alternative: usize| {
+            let hasher = CallerHasher::new(secret).part(&self.id);
+            match self.names(alternative).first() {
+                Some(name) => hasher.part(name),
+                None => hasher,
+            }
+        };
+        let all = || (*secret, (0..=self.key.len()).map(start).collect());
+        let (kept_for, starts) = self.common_starts.get_or_init(all);
+        match starts.get(alternative) {
+            Some(kept) if kept_for == secret => kept.clone(),
+            _ => start(alternative),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fingerprint_is_that_of_its_parts_under_any_secret() {
+        let mut policy = Policy::new("p", Vec::new());
+        let key = [&["user", "ip"][..], &["api_key"]];
+        policy.key = key.map(|names| names.iter().map(|name| (*name).into()).collect()).into();
+        let cases = [
+            (&[("ip", "::1"), ("user", "ann")][..], &["p", "user", "ann", "ip", "::/64"][..]),
+            (&[("api_key", "k"), ("user", "ann")], &["p", "api_key", "k"]),
+            (&[("user", "ann")], &["p"]),
+        ];
+        for secret in [1, 2, 1].map(|n| Secret([n; 16])) {
+            for (attributes, parts) in cases {
+                let start = CallerHasher::new(&secret);
+                let whole = parts.iter().fold(start, |hasher, part| hasher.part(part)).finish();
+                let is_anonymous = parts.len() == 1;
+                assert_eq!(policy.identify(&secret, attributes), (whole, is_anonymous));
+            }
+        }
+    }
+}

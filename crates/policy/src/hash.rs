@@ -1,0 +1,140 @@
+//! The fingerprint of a policy set: equal on nodes that decide alike, whatever their files look like.
+
+use alloc::{boxed::Box, format, sync::Arc};
+
+use super::{Adjustment, Adjustments, Condition, Descriptors, Limit, Policy, Until, ValuePattern};
+use tidegate_model::ids::{CallerHasher, Secret};
+
+/// 16 hex digits over everything that decides.
+///
+/// Every list is preceded by its length, so that no two sets feed the hash the same parts.
+pub(super) fn of(policies: &[Arc<Policy>], descriptors: &Descriptors) -> Box<str> {
+    let start = CallerHasher::new(&Secret([0; 16]));
+    let mut hash = policies.iter().fold(start.count(policies.len()), policy);
+    // Without descriptors, the fingerprint is that of earlier versions.
+    if !descriptors.is_empty() {
+        hash = hash.number(descriptors.fingerprint());
+    }
+    format!("{:016x}", hash.finish().0[0]).into()
+}
+
+fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
+    let Policy {
+        name,
+        id,
+        matches,
+        key,
+        show,
+        on_store_failure,
+        shadow,
+        reserve_max,
+        request_limits,
+        of_request: _,
+        limits,
+        tiers,
+        overrides,
+        // Nodes read each change of a row at different instants, so a busy table would look like drift.
+        rows: _,
+        // Tiers and overrides refer to these.
+        adjusted: _,
+        unlimited: _,
+        counts_unlimited: _,
+        bans: _,
+        is_ban: _,
+        credited: _,
+        ipv6_prefix,
+        cohort,
+        common_starts: _,
+    } = &**policy;
+    let mut hash = hash.part(name).part(on_store_failure.as_str());
+    hash = hash.part(if *shadow { "shadow" } else { "enforced" }).number(u64::from(*ipv6_prefix));
+    // Without these settings, the fingerprint is that of earlier versions.
+    if *request_limits || reserve_max.is_some() {
+        let max = reserve_max.map_or(0, u64::from);
+        hash = hash.part("budget").number((*request_limits).into()).number(max);
+    }
+    if id != name {
+        hash = hash.part("id").part(id);
+    }
+    hash = show.iter().fold(hash, |hash, name| hash.part("show").part(name));
+    if let Some(cohort) = cohort {
+        hash = hash.part(if cohort.is_new { "new" } else { "old" }).number(cohort.share.into());
+    }
+    hash = conditions(hash, matches).count(key.len());
+    for attributes in key {
+        hash = attributes.iter().fold(hash.count(attributes.len()), |hash, name| hash.part(name));
+    }
+    hash = limits.iter().fold(hash.count(limits.len()), limit).count(tiers.len());
+    for tier in tiers {
+        hash = quantities(hash.part(&tier.name), policy, &tier.quantities);
+    }
+    hash = hash.count(overrides.iter().len());
+    for one in overrides.iter() {
+        hash = quantities(conditions(hash, &one.matches), policy, &one.quantities);
+        if one.until != Until::NEVER {
+            hash = hash.part("until").number(one.until.0.into());
+        }
+    }
+    hash
+}
+
+fn conditions(hash: CallerHasher, conditions: &[Condition]) -> CallerHasher {
+    conditions.iter().fold(hash.count(conditions.len()), |hash, condition| {
+        let Condition { attribute, negated, patterns } = condition;
+        let hash = hash.part(attribute).part(if *negated { "not" } else { "in" });
+        patterns.iter().fold(hash.count(patterns.len()), |hash, pattern| match pattern {
+            ValuePattern::Glob(glob) => hash.part(glob.as_str()),
+            ValuePattern::Network(network) => hash.part(&format!("{network}")),
+        })
+    })
+}
+
+/// What a tier or an override makes of each limit.
+fn quantities(hash: CallerHasher, policy: &Policy, quantities: &Adjustments) -> CallerHasher {
+    (0..policy.limits.len()).fold(hash, |hash, index| match quantities.of(index) {
+        None => hash.part(""),
+        Some(Adjustment::Unlimited) => hash.part("unlimited"),
+        Some(Adjustment::Quantity(adjusted)) => {
+            hash.number(policy.limit(adjusted as usize).quantity)
+        }
+    })
+}
+
+fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
+    // The ID follows from the other fields.
+    let Limit {
+        name,
+        explicit_id,
+        quantity,
+        unit,
+        window,
+        anchor,
+        algorithm,
+        scope,
+        consistency,
+        wait,
+        ban,
+        notify,
+        id: _,
+    } = limit;
+    let mut hash = hash.part(name).number(*quantity).part(&window.shape());
+    hash = explicit_id.iter().fold(hash, |hash, id| hash.part("id").part(id));
+    hash = unit.iter().fold(hash, |hash, unit| hash.part("unit").part(unit));
+    if let Some((_, zone)) = window.unit() {
+        // Releases may have different rules for the same zone name.
+        hash = hash.number(zone.fingerprint());
+    }
+    if let Some(anchor) = anchor {
+        hash = hash.part("anchor").part(anchor);
+    }
+    if wait.0 > 0 {
+        hash = hash.part("wait").number(wait.0);
+    }
+    hash = ban.iter().fold(hash, |hash, ban| hash.part("ban").part(&ban.shape()));
+    hash = notify.iter().fold(hash, |hash, part| hash.part("notify").number((*part).into()));
+    hash.part(algorithm.as_str())
+        .number(limit.capacity())
+        .part(if limit.shapes() { "shaper" } else { "" })
+        .part(scope.as_str())
+        .part(consistency.as_str())
+}

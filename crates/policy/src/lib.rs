@@ -1,0 +1,647 @@
+//! Policies: which requests they match, whom they count, and under which limits.
+//!
+//! The feature `parse` adds the file formats and spelling suggestions, whose libraries need `std`. The engine does not
+//! enable it.
+#![no_std]
+#![cfg_attr(not(feature = "parse"), allow(dead_code, reason = "only the parser builds policies"))]
+
+extern crate alloc;
+#[cfg(feature = "parse")]
+extern crate std;
+
+use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
+
+use tidegate_model::{
+    algorithm::{Bucket, Rule, WindowBounds},
+    amount::COUNT_MAX,
+    ids::LimitId,
+    time::{Micros, StoreTime, Window},
+};
+
+pub use algorithms::{Algorithm, AlgorithmKind};
+pub use budget::{CheckBudget, MatchBudget};
+pub use canary::SHARE_ALL;
+pub use condition::{Condition, ValuePattern};
+#[cfg(feature = "parse")]
+pub use descriptors::{DescriptorDocument, DescriptorTable, Located};
+pub use descriptors::{
+    DescriptorEntry, DescriptorMatch, DescriptorRule, DescriptorSettings, Descriptors, Domain,
+    DomainSettings, Rate, TimeUnit,
+};
+pub use error::PolicyError;
+pub use explain::{ExplainedLimit, PolicyExplanation, QuantitySource};
+pub use glob::{GLOB_BYTES_MAX, Glob, GlobError};
+#[cfg(feature = "parse")]
+pub use load::{DomainTable, PolicyFile, json_schema, too_deep, unknown_field_hint};
+pub use network::{IpNetwork, IpNetworkError, counted_address, parse_address};
+pub use overrides::{Override, Overrides};
+pub use quantities::{Adjustment, Adjustments, QuantityError, Tier};
+pub use request::{RequestLimit, RequestLimitError};
+pub use row_table::{ClientRow, RowChange, RowTable};
+pub use rows::{QuantityReader, RowError, WrongRows};
+pub use shape::{Counting, LimitShape};
+pub use show::{SHOW_MAX, SHOWN_BYTES_MAX};
+pub use syntax::{
+    ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, FILE_BYTES_MAX, LIMITS_MAX, NAME_CHARS_MAX, POLICIES_MAX,
+    SyntaxError, WAIT_MAX, parse_percent, percent_text,
+};
+pub use units::{Costs, UnknownUnit, cost_in};
+pub use until::Until;
+
+use canary::Cohort;
+use credit::CreditedLimit;
+use fingerprint::CommonStarts;
+use match_index::MatchIndex;
+use quantities::AdjustedLimit;
+use rows::PolicyRows;
+
+mod ad_hoc;
+mod algorithms;
+mod anchor;
+mod ban;
+mod budget;
+mod canary;
+mod condition;
+mod credit;
+mod descriptors;
+mod error;
+mod explain;
+mod fingerprint;
+mod glob;
+mod hash;
+mod identity;
+#[cfg(feature = "parse")]
+mod load;
+mod match_index;
+mod memo;
+mod network;
+mod overrides;
+mod quantities;
+mod request;
+mod row_table;
+mod rows;
+mod shape;
+mod show;
+mod suggest;
+mod syntax;
+mod units;
+mod unknown_tier;
+mod until;
+mod warnings;
+
+/// Trying this many policies one by one is faster than a search of their index.
+const UNINDEXED_POLICIES_MAX: usize = 8;
+
+/// The largest quantity of a limit: what every store counts exactly.
+pub const QUANTITY_MAX: u64 = COUNT_MAX;
+
+/// How many leading bits of an IPv6 address identify a caller, unless a node sets it otherwise. One customer usually has
+/// a whole network of this size.
+pub const IPV6_PREFIX: u8 = 64;
+
+/// Where the counts of a limit add up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Scope {
+    /// In each region by itself.
+    Region,
+    /// Over all regions.
+    Global,
+}
+
+impl Scope {
+    /// The word for it in policy files and answers.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Region => "region",
+            Self::Global => "global",
+        }
+    }
+}
+
+/// How a global limit treats usage in other regions that has not been replicated yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Consistency {
+    /// Admit while the known usage, plus what others are expected to have admitted since, leaves room.
+    Eventual,
+    /// Admit only from the local region's share of the quota. Requires a fixed window.
+    Strict,
+}
+
+impl Consistency {
+    /// The word for it in policy files and answers.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Eventual => "eventual",
+            Self::Strict => "strict",
+        }
+    }
+
+    /// Whether the quota is split among the regions.
+    pub const fn is_strict(self) -> bool {
+        matches!(self, Self::Strict)
+    }
+}
+
+/// How a check is decided while the store is unavailable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum OnStoreFailure {
+    /// Limit by the counts last known.
+    Degrade,
+    /// Admit.
+    Open,
+    /// Refuse.
+    Closed,
+}
+
+impl OnStoreFailure {
+    /// The word for it in policy files and answers.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Degrade => "degrade",
+            Self::Open => "open",
+            Self::Closed => "closed",
+        }
+    }
+}
+
+/// A quantity per window.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limit {
+    /// Unique within its policy.
+    pub name: Box<str>,
+    /// Its `id` setting, if that differs from the name. See [`stable_id`](Self::stable_id).
+    pub explicit_id: Option<Box<str>>,
+    /// How much may be used in one window, up to [`QUANTITY_MAX`]. Only tiers and overrides have 0, which refuses every
+    /// request.
+    pub quantity: u64,
+    /// Which of a request's [`Costs`] it is charged. Without a unit, it is charged the request's cost.
+    pub unit: Option<Box<str>>,
+    /// What a window is: a length, or a unit of the calendar.
+    pub window: Window,
+    /// The attribute with the date on which a caller's months or years begin. Its window is then anchored.
+    pub anchor: Option<Box<str>>,
+    /// How use is counted.
+    pub algorithm: Algorithm,
+    /// Where counts add up.
+    pub scope: Scope,
+    /// The guarantee of a global limit. Regional limits are exact, and leave this at `Eventual`.
+    pub consistency: Consistency,
+    /// How long a check may wait for units that another region holds, up to [`WAIT_MAX`].
+    pub wait: Micros,
+    /// For how long a caller who exceeds it is refused: a window with a length.
+    pub ban: Option<Window>,
+    /// The parts of its capacity at which an event is sent, in millionths and in ascending order.
+    pub notify: Box<[u32]>,
+    /// The hash of its identity and shape; see [`LimitId`].
+    pub id: LimitId,
+}
+
+impl Limit {
+    /// Its bucket, if that is how it counts.
+    pub const fn bucket(&self) -> Option<Bucket> {
+        match self.algorithm {
+            Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => Some(bucket),
+            Algorithm::FixedWindow
+            | Algorithm::SlidingWindow
+            | Algorithm::SlidingLog
+            | Algorithm::Concurrency => None,
+        }
+    }
+
+    /// Whether it shapes traffic: admitted requests get a delay.
+    pub fn shapes(&self) -> bool {
+        self.bucket().is_some_and(|bucket| bucket.shapes)
+    }
+
+    /// The most that can be used at a time: the burst of a bucket, else the quantity.
+    pub const fn capacity(&self) -> u64 {
+        match self.bucket() {
+            Some(bucket) => bucket.capacity,
+            None => self.quantity,
+        }
+    }
+
+    /// The most that can be used in one window.
+    pub const fn max_per_window(&self) -> u64 {
+        match self.algorithm {
+            Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
+                self.quantity.saturating_add(bucket.capacity)
+            }
+            Algorithm::FixedWindow
+            | Algorithm::SlidingWindow
+            | Algorithm::SlidingLog
+            | Algorithm::Concurrency => self.quantity,
+        }
+    }
+
+    /// The store's rule for a window that starts at `starts` by the store's clock. `None` for fixed windows and
+    /// concurrency limits, which need no more than counts and holds.
+    pub const fn rule(&self, starts: StoreTime) -> Option<Rule> {
+        let window = WindowBounds { starts, length: self.window.usual_length() };
+        match self.algorithm {
+            Algorithm::FixedWindow | Algorithm::Concurrency => None,
+            Algorithm::SlidingWindow => Some(Rule::SlidingWindow(window)),
+            Algorithm::SlidingLog => Some(Rule::SlidingLog(window)),
+            Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
+                Some(Rule::Bucket(window, bucket))
+            }
+        }
+    }
+
+    /// The time it takes for the whole capacity to become available again, rounded up: a bucket's drain time, or else
+    /// the window length.
+    pub fn refill_time(&self) -> Micros {
+        let length = self.window.usual_length();
+        match self.bucket() {
+            // A blocked caller has no rate to divide by.
+            Some(bucket) if self.quantity > 0 => {
+                let time = u128::from(length.0) * u128::from(bucket.capacity);
+                Micros(time.div_ceil(u128::from(self.quantity)) as u64)
+            }
+            _ => length,
+        }
+    }
+
+    /// Whether this is a global `eventual` limit, whose decisions include a forecast of other regions' usage.
+    pub const fn is_eventual(&self) -> bool {
+        matches!((self.scope, self.consistency), (Scope::Global, Consistency::Eventual))
+    }
+
+    /// Whether the quota is split among the regions. A strict limit is always a global fixed window.
+    pub const fn is_strict(&self) -> bool {
+        self.consistency.is_strict()
+    }
+}
+
+/// Matches requests by attributes, names the caller, carries limits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+// Every check changes the count of its `Arc`. In another cache line, that does not slow threads that read the fields.
+#[repr(align(64))]
+pub struct Policy {
+    /// Unique within the file.
+    pub name: Box<str>,
+    /// The identity under which its usage is stored. Defaults to the name.
+    pub id: Box<str>,
+    /// What requests it applies to: all conditions must fit.
+    pub matches: Vec<Condition>,
+    /// Alternatives; the first whose attributes are all present names the caller.
+    pub key: Vec<Vec<Box<str>>>,
+    /// The attributes by which lists, exports and events name a caller. If there are none, no name is stored.
+    pub show: Vec<Box<str>>,
+    /// How checks are decided while the store is unavailable.
+    pub on_store_failure: OnStoreFailure,
+    /// Decide, count and log, but admit.
+    pub shadow: bool,
+    /// The most that a caller's reservations may hold in one region, in millionths of each limit's capacity.
+    pub reserve_max: Option<u32>,
+    /// Whether requests may bring limits.
+    pub request_limits: bool,
+    /// Set if this is the form of a policy for one limit of one request.
+    pub of_request: Option<Box<RequestLimit>>,
+    /// In file order; at least one, unless requests bring limits.
+    pub limits: Vec<Limit>,
+    /// Other quantities by the attribute `tier`, sorted by name.
+    pub tiers: Vec<Tier>,
+    /// Other quantities for some requests. An override counts before a tier, and a tier before the limit itself.
+    pub overrides: Overrides,
+    /// The rows of a table. A row counts after an override, and before a tier.
+    rows: Option<Box<PolicyRows>>,
+    /// The limits with the quantities of tiers, overrides and rows.
+    adjusted: Vec<AdjustedLimit>,
+    /// The policy that counts its unlimited callers, if it has `show`.
+    unlimited: Option<Arc<Self>>,
+    counts_unlimited: bool,
+    /// The policy that has the bans of its limits.
+    bans: Option<Arc<Self>>,
+    is_ban: bool,
+    /// Set if this is the form of one limit for a caller with a credit.
+    credited: Option<Box<CreditedLimit>>,
+    /// How many leading bits of an IPv6 address count, where the attribute `ip` names the caller.
+    ipv6_prefix: u8,
+    /// Set if this is the old or the new version of a policy in a canary.
+    cohort: Option<Box<Cohort>>,
+    common_starts: CommonStarts,
+}
+
+/// The attributes of one request: names and values; each name occurs once.
+pub type Attributes<'a> = [(&'a str, &'a str)];
+
+/// The value of attribute `name`, if the request has it. A `route` is returned without its trailing slash.
+pub fn attribute<'a>(attributes: &Attributes<'a>, name: &str) -> Option<&'a str> {
+    attributes.iter().find(|(n, _)| *n == name).map(|(_, value)| canonical_value(name, value))
+}
+
+/// Most frameworks serve `/login` and `/login/` alike, so a trailing slash must not let a request escape a policy.
+fn canonical_value<'a>(name: &str, value: &'a str) -> &'a str {
+    if name != "route" {
+        return value;
+    }
+    // Routers that end their regular expressions with `$` also accept a trailing newline.
+    let route = value.strip_suffix("%0A").or_else(|| value.strip_suffix("%0a")).unwrap_or(value);
+    match route.trim_end_matches('/') {
+        "" if !route.is_empty() => "/",
+        trimmed => trimmed,
+    }
+}
+
+impl Policy {
+    /// A policy with these limits, for all requests, which are counted together.
+    pub fn new(name: &str, limits: Vec<Limit>) -> Self {
+        Self {
+            name: name.into(),
+            id: name.into(),
+            matches: Vec::new(),
+            key: Vec::new(),
+            show: Vec::new(),
+            on_store_failure: OnStoreFailure::Degrade,
+            shadow: false,
+            reserve_max: None,
+            request_limits: false,
+            of_request: None,
+            limits,
+            tiers: Vec::new(),
+            overrides: Overrides::default(),
+            rows: None,
+            adjusted: Vec::new(),
+            unlimited: None,
+            counts_unlimited: false,
+            bans: None,
+            is_ban: false,
+            credited: None,
+            ipv6_prefix: IPV6_PREFIX,
+            cohort: None,
+            common_starts: CommonStarts::default(),
+        }
+    }
+
+    /// Whether the policy applies to a request.
+    pub fn applies_to(&self, attributes: &Attributes<'_>) -> bool {
+        self.applies_within(attributes, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`applies_to`](Self::applies_to), but it stops when the budget is spent.
+    pub fn applies_within(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
+        // Each policy of a canary hashes the caller, about 8 bytes in the time of a step.
+        let hashing = || attributes.iter().map(|(_, value)| value.len() / 8).sum::<usize>();
+        self.fits(attributes, budget)
+            && (self.cohort.is_none() || budget.spend(hashing()))
+            && self.is_for_caller(attributes)
+    }
+
+    /// Whether a request fits all conditions.
+    fn fits(&self, attributes: &Attributes<'_>, budget: &mut MatchBudget) -> bool {
+        self.matches.iter().all(|condition| condition.applies_within(attributes, budget))
+    }
+
+    /// Whether the caller of a request has this version of the policy. Without a canary, all callers have.
+    fn is_for_caller(&self, attributes: &Attributes<'_>) -> bool {
+        self.cohort.as_ref().is_none_or(|cohort| cohort.contains(attributes))
+    }
+
+    /// The indices of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](Self::limits),
+    /// or the same one with the quantity of an override or a tier, unless that is unlimited.
+    pub fn limits_for<'p>(
+        &'p self,
+        attributes: &Attributes<'_>,
+    ) -> impl Iterator<Item = usize> + use<'p> {
+        self.limits_within(attributes, &mut MatchBudget::unlimited())
+    }
+
+    /// Like [`limits_for`](Self::limits_for), but it stops when the budget is spent.
+    pub fn limits_within<'p>(
+        &'p self,
+        attributes: &Attributes<'_>,
+        budget: &mut MatchBudget,
+    ) -> impl Iterator<Item = usize> + use<'p> {
+        let special =
+            self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quantities);
+        let row = self.row_quantities(attributes);
+        let tier = self.tier(attributes).map(|tier| &tier.quantities);
+        (0..self.limits.len()).filter_map(move |index| {
+            let by = |quantities: Option<&Adjustments>| quantities?.of(index);
+            match by(special).or_else(|| by(row)).or_else(|| by(tier)) {
+                None => Some(index),
+                Some(Adjustment::Quantity(adjusted)) => Some(adjusted as usize),
+                Some(Adjustment::Unlimited) => None,
+            }
+        })
+    }
+
+    /// The limit at an index that [`limits_for`](Self::limits_for) has returned.
+    pub fn limit(&self, index: usize) -> &Limit {
+        match self.limits.get(index) {
+            Some(limit) => limit,
+            None => &self.adjusted[index - self.limits.len()].limit,
+        }
+    }
+
+    /// The tier whose quantity the limit at an index has; empty if it has that of no tier.
+    pub fn tier_of(&self, index: usize) -> &str {
+        let adjusted = index.checked_sub(self.limits.len()).and_then(|at| self.adjusted.get(at));
+        adjusted.map_or("", |adjusted| &adjusted.tier)
+    }
+
+    /// The tier of a request, if the policy has other quantities for it.
+    pub fn tier(&self, attributes: &Attributes<'_>) -> Option<&Tier> {
+        if self.tiers.is_empty() {
+            return None;
+        }
+        let name = attribute(attributes, "tier")?;
+        let found = self.tiers.binary_search_by(|tier| (*tier.name).cmp(name));
+        found.ok().map(|at| &self.tiers[at])
+    }
+
+    /// This policy, and its [hidden](Self::is_hidden) ones.
+    fn parts(self: &Arc<Self>) -> impl Iterator<Item = &Arc<Self>> {
+        [self].into_iter().chain(&self.unlimited).chain(&self.bans)
+    }
+
+    /// All limits, with every quantity that some request may have.
+    fn all_limits(&self) -> impl Iterator<Item = &Limit> {
+        self.limits.iter().chain(self.adjusted.iter().map(|adjusted| &adjusted.limit))
+    }
+
+    /// The attributes that name the caller of a request; empty where none of `key` is present.
+    pub fn identity<'a>(&'a self, attributes: &Attributes<'a>) -> Vec<(&'a str, &'a str)> {
+        let names = self.names(self.alternative(attributes)).iter();
+        names.filter_map(|name| Some((&**name, attribute(attributes, name)?))).collect()
+    }
+
+    /// Whether a request has none of the attributes that would name its caller. All such requests count together.
+    pub fn is_anonymous(&self, attributes: &Attributes<'_>) -> bool {
+        !self.key.is_empty() && self.names(self.alternative(attributes)).is_empty()
+    }
+
+    /// Which alternative of the key names the caller of a request: the number of alternatives if none does.
+    fn alternative(&self, attributes: &Attributes<'_>) -> usize {
+        // An empty value identifies nobody. Accepting it would silently merge all callers that lack the attribute.
+        let is_there =
+            |name: &str| attribute(attributes, name).is_some_and(|value| !value.is_empty());
+        let found = self.key.iter().position(|names| names.iter().all(|name| is_there(name)));
+        found.unwrap_or(self.key.len())
+    }
+
+    /// The attribute names of an alternative.
+    fn names(&self, alternative: usize) -> &[Box<str>] {
+        self.key.get(alternative).map_or(&[], |names| names)
+    }
+}
+
+/// All policies of one file, checked as a whole.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PolicySet {
+    /// In file order. The other fields are built from them, so other policies need a [new](Self::new) set.
+    pub policies: Vec<Arc<Policy>>,
+    /// The trees of Envoy's descriptors. They decide only calls of Envoy's rate-limit service.
+    pub descriptors: Arc<Descriptors>,
+    /// Fingerprint of everything that decides but rows, equal on nodes that decide alike: 16 hex digits.
+    pub hash: Box<str>,
+    /// Where each limit is, sorted by its number and quantity.
+    positions: Box<[LimitPosition]>,
+    /// The index of the policies' conditions.
+    index: MatchIndex,
+    /// The units of all limits.
+    units: BTreeSet<Box<str>>,
+    /// The tiers that any policy names.
+    known_tiers: BTreeSet<Box<str>>,
+}
+
+/// Where one limit is in a [`PolicySet`], with the quantity of the policy, a tier or an override.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LimitPosition {
+    id: LimitId,
+    quantity: u64,
+    /// As in [`PolicySet::with_domains`].
+    policy: usize,
+    /// Which of that policy's [parts](Policy::parts).
+    part: usize,
+    /// As in [`Policy::limit`].
+    limit: usize,
+}
+
+/// No policy at all: every request passes, unmatched.
+impl Default for PolicySet {
+    fn default() -> Self {
+        Self::new(Vec::new())
+    }
+}
+
+impl PolicySet {
+    /// Builds a set of policies, in the order in which they apply.
+    pub fn new(policies: Vec<Arc<Policy>>) -> Self {
+        Self::with_parts(policies, Arc::default())
+    }
+
+    /// These policies, with other trees of descriptors.
+    #[must_use]
+    pub fn with_descriptors(&self, descriptors: Arc<Descriptors>) -> Self {
+        Self::with_parts(self.policies.clone(), descriptors)
+    }
+
+    /// The policies, and then one for each domain of descriptors. Together they have every limit that is in force.
+    pub fn with_domains(&self) -> impl Iterator<Item = &Arc<Policy>> {
+        self.policies.iter().chain(self.descriptors.policies())
+    }
+
+    fn with_parts(policies: Vec<Arc<Policy>>, descriptors: Arc<Descriptors>) -> Self {
+        let hash = hash::of(&policies, &descriptors);
+        let mut positions = Vec::new();
+        for (at, policy) in policies.iter().chain(descriptors.policies()).enumerate() {
+            for (part, own) in policy.parts().enumerate() {
+                for (limit, &Limit { id, quantity, .. }) in own.all_limits().enumerate() {
+                    positions.push(LimitPosition { id, quantity, policy: at, part, limit });
+                }
+            }
+        }
+        positions.sort_unstable();
+        let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
+        let (units, known_tiers) = (units::of(&policies), unknown_tier::known_tiers(&policies));
+        Self { policies, descriptors, hash, positions: positions.into(), index, units, known_tiers }
+    }
+
+    /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
+    #[must_use]
+    pub fn with_ipv6_prefix(self, prefix: u8) -> Self {
+        if self.policies.iter().all(|policy| policy.ipv6_prefix == prefix) {
+            return self;
+        }
+        let with_prefix = |policy: Arc<Policy>| {
+            Arc::new(Policy { ipv6_prefix: prefix, ..Arc::unwrap_or_clone(policy) })
+        };
+        Self::with_parts(self.policies.into_iter().map(with_prefix).collect(), self.descriptors)
+    }
+
+    /// The limit with this number, and its policy. Tiers and overrides may have the same limit with other quantities.
+    ///
+    /// This and the next two take a time that grows with the logarithm of the number of limits: callers hold a lock on a
+    /// shard.
+    pub fn limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
+        let (policy, _) = self.largest_limit(id)?;
+        Some((policy, policy.limits.iter().find(|limit| limit.id == id)?))
+    }
+
+    /// The limit with this number and the largest quantity that any request may have.
+    pub fn largest_limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
+        let after = self.positions.partition_point(|at| at.id <= id);
+        self.at(self.positions[..after].last().filter(|at| at.id == id)?)
+    }
+
+    /// The limit with this number and quantity, if requests may have it.
+    pub fn limit_with_quantity(&self, id: LimitId, quantity: u64) -> Option<(&Policy, &Limit)> {
+        self.at(self.position_of(id, quantity)?)
+    }
+
+    /// The policy and the index of the limit with this number: with this quantity, or else with its usual one.
+    pub fn find(&self, id: LimitId, quantity: u64) -> Option<(&Arc<Policy>, usize)> {
+        let usual = || self.position_of(id, self.limit(id)?.1.quantity);
+        let position = self.position_of(id, quantity).or_else(usual)?;
+        Some((self.policy_at(position)?, position.limit))
+    }
+
+    fn position_of(&self, id: LimitId, quantity: u64) -> Option<&LimitPosition> {
+        let found = self.positions.binary_search_by_key(&(id, quantity), |at| (at.id, at.quantity));
+        self.positions.get(found.ok()?)
+    }
+
+    fn at(&self, position: &LimitPosition) -> Option<(&Policy, &Limit)> {
+        let policy = self.policy_at(position)?;
+        Some((policy, policy.limit(position.limit)))
+    }
+
+    fn policy_at(&self, position: &LimitPosition) -> Option<&Arc<Policy>> {
+        let of_domain = || self.descriptors.policy(position.policy - self.policies.len());
+        let policy = self.policies.get(position.policy).or_else(of_domain)?;
+        policy.parts().nth(position.part)
+    }
+
+    /// The policies that apply to a request, in file order. Those in shadow mode have a budget, as in a check.
+    #[inline]
+    pub fn matching<'a>(
+        &'a self,
+        attributes: &'a Attributes<'_>,
+    ) -> impl Iterator<Item = &'a Arc<Policy>> {
+        let candidates = self.candidates(attributes).map(move |index| &self.policies[index]);
+        let mut budget = MatchBudget::SHADOW;
+        candidates.filter(move |policy| {
+            if !policy.shadow {
+                return policy.applies_to(attributes);
+            }
+            let applies = policy.applies_within(attributes, &mut budget);
+            if applies {
+                // Callers go on to find the override, without a budget.
+                policy.overrides.find_within(attributes, &mut budget);
+            }
+            applies && !budget.is_spent()
+        })
+    }
+
+    /// The indices of the [policies](Self::policies) that may apply to a request, in ascending order.
+    #[inline]
+    pub fn candidates(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = usize> + use<> {
+        let (few, indexed) = match self.policies.len() {
+            few @ ..=UNINDEXED_POLICIES_MAX => (few, Vec::new()),
+            _ => (0, self.index.candidates(attributes)),
+        };
+        (0..few).chain(indexed.into_iter().map(|index| index as usize))
+    }
+}

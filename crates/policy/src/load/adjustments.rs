@@ -1,0 +1,138 @@
+//! Validates tiers and overrides: other quantities for some callers.
+
+use alloc::{format, vec::Vec};
+
+use hashbrown::HashMap;
+use toml::{Spanned, Value};
+
+use super::{
+    Text,
+    conditions::conditions,
+    diagnostics::{Errors, Invalid, invalid},
+    tables::{MAX_OVERRIDES, MAX_TIERS, Map, OverrideTable, PolicyTable, TierTable},
+};
+use crate::{
+    AdjustedLimit, Adjustment, Adjustments, Limit, Override, Overrides, Policy, QUANTITY_MAX, Tier,
+    Until,
+    suggest::{choices, unknown_value},
+};
+
+/// Adds tiers and overrides to a policy that already has its limits.
+pub(super) fn apply(table: &PolicyTable, policy: &mut Policy, errors: &mut Errors) {
+    let mut builder = Builder { policy, positions: HashMap::new() };
+    if let Some(tiers) = &table.tier {
+        builder.add_tiers(tiers, errors);
+    }
+
+    let tables = errors.at_most(MAX_OVERRIDES, &table.r#override);
+    let overrides = tables.iter().map(|table| builder.build_override(table.get_ref(), errors));
+    builder.policy.overrides = Overrides::new(overrides.collect());
+}
+
+/// Builds each adjusted limit once, however many overrides have the same quantity.
+struct Builder<'a> {
+    policy: &'a mut Policy,
+    /// The positions of adjusted limits, by tier, limit and quantity.
+    positions: HashMap<(&'a str, usize, u64), u32>,
+}
+
+impl<'a> Builder<'a> {
+    fn add_tiers(&mut self, tiers: &'a Map<TierTable>, errors: &mut Errors) {
+        if tiers.get_ref().len() > MAX_TIERS {
+            return errors.push(invalid(tiers, format!("has more than {MAX_TIERS} tiers")));
+        }
+        // The map is sorted by name, as the binary search for a tier requires.
+        for (name, table) in tiers.get_ref() {
+            let name = name.get_ref().as_str();
+            let quantities = match &table.get_ref().quantity {
+                Some(table) => self.quantities(table, name, errors),
+                // An empty tier only keeps its name from being reported as unknown.
+                None => Adjustments::default(),
+            };
+            self.policy.tiers.push(Tier { name: name.into(), quantities });
+        }
+    }
+
+    fn build_override(&mut self, table: &OverrideTable, errors: &mut Errors) -> Override {
+        let matches = conditions(&table.r#match, errors);
+        let quantities = self.quantities(&table.quantity, "", errors);
+        let until = table.until.as_ref().and_then(|value| errors.check(until(value)));
+
+        // A caller's bucket is one record, so each request with the smaller size would truncate its usage.
+        let mut attributes = matches.iter().map(|condition| &*condition.attribute);
+        if let Some(attribute) = attributes.find(|name| matches!(*name, "route" | "method"))
+            && let Some(Limit { name, .. }) = self.resized_bucket(&quantities)
+        {
+            let message = format!(
+                "names \"{attribute}\", but limit \"{name}\" is a bucket, which has one size for all requests of a caller: write a policy of its own for these requests"
+            );
+            errors.push(invalid(&table.r#match, message));
+        }
+        Override { matches, quantities, until: until.unwrap_or(Until::NEVER) }
+    }
+
+    fn resized_bucket(&self, quantities: &Adjustments) -> Option<&Limit> {
+        (0..self.policy.limits.len()).find_map(|index| {
+            let Adjustment::Quantity(position) = quantities.of(index)? else { return None };
+            let limit = self.policy.limit(position as usize);
+            (limit.bucket().is_some() && limit.quantity > 0).then_some(limit)
+        })
+    }
+
+    fn quantities(
+        &mut self,
+        table: &Map<Value>,
+        tier: &'a str,
+        errors: &mut Errors,
+    ) -> Adjustments {
+        if table.get_ref().is_empty() {
+            errors.push(invalid(table, "is empty: write quantity = { hourly = 50_000 }"));
+        }
+        let changes = table.get_ref().iter().filter_map(|(name, value)| {
+            let index = errors.check(self.limit_index(name))?;
+            Some((index as u8, errors.check(self.adjustment(value, index, tier))?))
+        });
+        Adjustments::new(changes.collect())
+    }
+
+    fn limit_index(&self, name: &Text) -> Result<usize, Invalid> {
+        let names = self.policy.limits.iter().map(|limit| &*limit.name);
+        names.clone().position(|known| known == name.get_ref()).ok_or_else(|| {
+            let known = choices(name.get_ref(), &names.collect::<Vec<_>>());
+            invalid(name, format!("is no limit of this policy; {known}"))
+        })
+    }
+
+    fn adjustment(
+        &mut self,
+        value: &Spanned<Value>,
+        index: usize,
+        tier: &'a str,
+    ) -> Result<Adjustment, Invalid> {
+        let quantity = match value.get_ref() {
+            Value::String(text) if text == "unlimited" => return Ok(Adjustment::Unlimited),
+            Value::String(text) => return Err(invalid(value, unknown_value(text, &["unlimited"]))),
+            other => other.as_integer().and_then(|number| u64::try_from(number).ok()),
+        };
+        let Some(quantity @ ..=QUANTITY_MAX) = quantity else {
+            return Err(invalid(value, format!("must be a whole number from 0 to {QUANTITY_MAX}")));
+        };
+        if let Some(position) = self.positions.get(&(tier, index, quantity)) {
+            return Ok(Adjustment::Quantity(*position));
+        }
+
+        let Policy { limits, adjusted, .. } = &mut *self.policy;
+        let limit = limits[index].with_quantity(quantity).map_err(|error| invalid(value, error))?;
+        let position = (limits.len() + adjusted.len()) as u32;
+        adjusted.push(AdjustedLimit { limit, tier: tier.into() });
+        self.positions.insert((tier, index, quantity), position);
+        Ok(Adjustment::Quantity(position))
+    }
+}
+
+fn until(value: &Spanned<Value>) -> Result<Until, Invalid> {
+    let Value::String(text) = value.get_ref() else {
+        return Err(invalid(value, "must be a time in quotes, such as \"2027-03-01T00:00:00Z\""));
+    };
+    text.parse().map_err(|error| invalid(value, error))
+}

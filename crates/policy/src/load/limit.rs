@@ -1,0 +1,202 @@
+//! Validates a `[[policy.limit]]` table.
+
+use alloc::{boxed::Box, collections::BTreeSet, format};
+
+use tidegate_model::{
+    algorithm::Bucket,
+    time::{Micros, Window},
+};
+
+use super::{
+    diagnostics::{Errors, Invalid, invalid},
+    tables::{LimitTable, MAX_THRESHOLDS},
+    values,
+};
+use crate::{
+    Algorithm, AlgorithmKind, Consistency, Limit, Scope, WAIT_MAX, algorithms::why_not_global,
+    ban::BAN_MIN, identity::limit_id,
+};
+
+const NEEDS_WINDOW: &str = "is for use in a window, and a concurrency limit has none: leave it out";
+
+impl LimitTable {
+    /// `None` stands for a value whose error has been recorded. Only the checks that depend on it are skipped.
+    pub(super) fn validate(
+        &self,
+        policy_id: Option<&str>,
+        id: Option<&str>,
+        errors: &mut Errors,
+    ) -> Option<Limit> {
+        let quantity = errors.check(values::quantity(&self.quantity));
+        let unit = self.unit.as_ref().and_then(|text| errors.check(values::name(text)));
+        let anchor = self.anchor.as_ref().and_then(|text| errors.check(values::attribute(text)));
+        let window = self.window(errors);
+        let kind = errors.check(self.algorithm_kind(window));
+        let algorithm =
+            kind.and_then(|kind| errors.check(self.algorithm(kind, quantity?, window?)));
+        let scope = errors.check(self.scope(algorithm));
+        let consistency = scope.and_then(|scope| errors.check(self.consistency(scope, kind)));
+        let wait = consistency.and_then(|consistency| errors.check(self.wait(consistency)));
+        let ban = errors.check(self.ban(kind));
+        let notify = self.notify(kind, errors);
+
+        let name = self.name.get_ref().as_str();
+        let identity = [policy_id?, id?, algorithm?.as_str(), &window?.shape(), scope?.as_str()];
+        Some(Limit {
+            name: name.into(),
+            explicit_id: id.filter(|id| *id != name).map(Into::into),
+            quantity: quantity?,
+            unit,
+            window: window?,
+            anchor,
+            algorithm: algorithm?,
+            scope: scope?,
+            consistency: consistency?,
+            wait: wait?,
+            ban: ban?,
+            notify,
+            id: limit_id(identity, consistency?.is_strict()),
+        })
+    }
+
+    fn algorithm_kind(&self, window: Option<Window>) -> Result<AlgorithmKind, Invalid> {
+        let Some(text) = &self.algorithm else { return Ok(AlgorithmKind::FixedWindow) };
+        let kind =
+            values::choice(text, AlgorithmKind::ALL, |kind| Algorithm::NAMES[kind as usize])?;
+        if let Some((unit, _)) = window.and_then(Window::unit)
+            && kind != AlgorithmKind::FixedWindow
+        {
+            let unit = unit.as_str();
+            let message = format!(
+                "{text} needs a window of fixed length, and a calendar {unit} has none: write algorithm = \"fixed-window\", or a length such as window = \"1d\""
+            );
+            return Err(invalid(text, message));
+        }
+        Ok(kind)
+    }
+
+    fn algorithm(
+        &self,
+        kind: AlgorithmKind,
+        quantity: u64,
+        window: Window,
+    ) -> Result<Algorithm, Invalid> {
+        if let Some(shaper) = self.shaper.as_ref().filter(|_| kind != AlgorithmKind::LeakyBucket) {
+            let message =
+                "is for leaky buckets: leave it out, or write algorithm = \"leaky-bucket\"";
+            return Err(invalid(shaper, message));
+        }
+
+        let algorithm = match (kind, &self.burst) {
+            (AlgorithmKind::TokenBucket, _) => {
+                Algorithm::TokenBucket(self.bucket(quantity, window)?)
+            }
+            (AlgorithmKind::LeakyBucket, _) => {
+                Algorithm::LeakyBucket(self.bucket(quantity, window)?)
+            }
+            (AlgorithmKind::FixedWindow, None) => Algorithm::FixedWindow,
+            (AlgorithmKind::SlidingWindow, None) => Algorithm::SlidingWindow,
+            (AlgorithmKind::SlidingLog, None) => Algorithm::SlidingLog,
+            (AlgorithmKind::Concurrency, None) => Algorithm::Concurrency,
+            (_, Some(burst)) => {
+                let message = "is for buckets: leave it out, or write algorithm = \"token-bucket\" or \"leaky-bucket\"";
+                return Err(invalid(burst, message));
+            }
+        };
+        algorithm.check_quantity(quantity).map_err(|error| invalid(&self.quantity, error))?;
+        Ok(algorithm)
+    }
+
+    fn bucket(&self, quantity: u64, window: Window) -> Result<Bucket, Invalid> {
+        let burst = self.burst.as_ref().unwrap_or(&self.quantity);
+        let Some(bucket) = Bucket::new(quantity, window, values::quantity(burst)?) else {
+            let message = format!(
+                "a bucket of {burst} cannot be counted exactly with this quantity and window: make the bucket smaller, or the window shorter or rounder"
+            );
+            return Err(invalid(burst, message));
+        };
+        let shapes = self.shaper.as_ref().is_some_and(|shaper| *shaper.get_ref());
+        Ok(if shapes { bucket.shaping() } else { bucket })
+    }
+
+    /// A limit is global by default, unless its algorithm needs a single store.
+    fn scope(&self, algorithm: Option<Algorithm>) -> Result<Scope, Invalid> {
+        let (Some(reason), Some(text)) = (algorithm.and_then(why_not_global), &self.algorithm)
+        else {
+            return values::scope(self.scope.as_ref(), Scope::Global);
+        };
+
+        // With a `consistency`, a global limit was meant, so explain why there can be none.
+        let default = if self.consistency.is_some() { Scope::Global } else { Scope::Region };
+        if values::scope(self.scope.as_ref(), default)? == Scope::Region {
+            return Ok(Scope::Region);
+        }
+        let conjunction = if algorithm == Some(Algorithm::Concurrency) { "and" } else { "or" };
+        let message = format!("{reason}, {conjunction} write scope = \"region\"");
+        Err(match &self.shaper {
+            Some(shaper) => invalid(shaper, message),
+            None => invalid(text, message),
+        })
+    }
+
+    fn consistency(
+        &self,
+        scope: Scope,
+        kind: Option<AlgorithmKind>,
+    ) -> Result<Consistency, Invalid> {
+        let consistency = values::consistency(self.consistency.as_ref(), scope)?;
+        if consistency.is_strict()
+            && kind.is_some_and(|kind| kind != AlgorithmKind::FixedWindow)
+            && let Some(algorithm) = &self.algorithm
+        {
+            let message = format!(
+                "a {algorithm} cannot be strict: write algorithm = \"fixed-window\" for a hard cap, or consistency = \"eventual\" to keep the algorithm"
+            );
+            return Err(invalid(algorithm, message));
+        }
+        Ok(consistency)
+    }
+
+    fn wait(&self, consistency: Consistency) -> Result<Micros, Invalid> {
+        let Some(text) = &self.wait else { return Ok(Micros::ZERO) };
+        if !consistency.is_strict() {
+            let message = "is for strict limits, whose units another region may hold: leave it out, or write consistency = \"strict\"";
+            return Err(invalid(text, message));
+        }
+
+        let wait = values::duration(text)?;
+        if wait > WAIT_MAX {
+            let message = format!(
+                "\"{text}\" is longer than \"{}s\": write about two round trips between your regions, such as \"500ms\"",
+                WAIT_MAX.as_secs_ceil()
+            );
+            return Err(invalid(text, message));
+        }
+        Ok(wait)
+    }
+
+    fn ban(&self, kind: Option<AlgorithmKind>) -> Result<Option<Window>, Invalid> {
+        let Some(text) = &self.ban else { return Ok(None) };
+        if kind == Some(AlgorithmKind::Concurrency) {
+            return Err(invalid(text, NEEDS_WINDOW));
+        }
+
+        let length = values::duration(text)?;
+        match Window::new(length) {
+            Some(window) if length >= BAN_MIN => Ok(Some(window)),
+            _ => Err(invalid(text, format!("\"{text}\" is not within \"1s\" to \"400d\""))),
+        }
+    }
+
+    /// The distinct thresholds, in ascending order.
+    fn notify(&self, kind: Option<AlgorithmKind>, errors: &mut Errors) -> Box<[u32]> {
+        let Some(list) = &self.notify else { return Box::default() };
+        if kind == Some(AlgorithmKind::Concurrency) {
+            errors.push(invalid(list, NEEDS_WINDOW));
+        }
+
+        let texts = errors.at_most(MAX_THRESHOLDS, list.get_ref());
+        let thresholds = texts.iter().filter_map(|text| errors.check(values::percent(text)));
+        thresholds.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+}

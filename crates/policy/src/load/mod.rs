@@ -1,0 +1,105 @@
+//! Loads a policy file in two phases.
+//!
+//! 1. Serde decodes the text into the types in [`tables`]. It stops at the first syntax error, unknown or missing
+//!    field, or value of the wrong type.
+//! 2. Validation turns those into policies, and reports every invalid value. It may substitute a default for one in
+//!    order to continue, because any error rejects the whole file.
+
+use alloc::{format, string::String, sync::Arc, vec::Vec};
+
+use serde::Deserialize;
+use toml::{
+    Spanned,
+    de::{DeTable, Deserializer},
+};
+
+use crate::{FILE_BYTES_MAX, POLICIES_MAX, Policy, PolicyError, PolicySet};
+use diagnostics::{Errors, Source};
+use tables::FileTable;
+
+pub use diagnostics::unknown_field_hint;
+pub use domain::DomainTable;
+pub use nesting::too_deep;
+pub use schema::json_schema;
+
+mod adjustments;
+mod conditions;
+mod diagnostics;
+mod domain;
+mod limit;
+mod nesting;
+mod policy;
+mod schema;
+mod tables;
+#[cfg(test)]
+mod tests;
+mod values;
+mod window;
+
+type Text = Spanned<String>;
+
+/// A validated policy file.
+#[derive(Debug)]
+pub struct PolicyFile {
+    /// The policies in file order, each with the line of its name.
+    pub policies: Vec<(Arc<Policy>, usize)>,
+}
+
+impl PolicyFile {
+    /// Parses and validates TOML text.
+    ///
+    /// # Errors
+    ///
+    /// The first syntax error, unknown or missing field, or value of the wrong type. If there is none, all invalid
+    /// values in file order.
+    pub fn parse(text: &str) -> Result<Self, Vec<PolicyError>> {
+        if text.len() > FILE_BYTES_MAX {
+            let message = format!("the file has more than {FILE_BYTES_MAX} bytes");
+            return Err([PolicyError::at(1, message)].into());
+        }
+
+        let source = Source::new(text);
+        let root = parse_toml(&source).map_err(|error| [error])?;
+        let file = FileTable::deserialize(Deserializer::from(root))
+            .map_err(|error| [source.decoding_error(&error)])?;
+
+        let mut errors = Errors::default();
+        let mut validator = policy::Validator::new(&source);
+        let mut policies = Vec::new();
+        for table in errors.at_most(POLICIES_MAX, &file.policy) {
+            if let Some(policy) = validator.policy(table, &mut errors) {
+                policies.push((Arc::new(policy), source.line_of(&table.get_ref().name)));
+            }
+        }
+
+        if errors.count() == 0 { Ok(Self { policies }) } else { Err(source.locate(errors)) }
+    }
+
+    /// Whether the text has the key `policy`. This tells a deliberate `policy = []` from a truncated file.
+    pub fn declares_policies(text: &str) -> bool {
+        parse_toml(&Source::new(text)).is_ok_and(|root| root.get_ref().contains_key("policy"))
+    }
+}
+
+impl PolicySet {
+    /// Parses and validates a policy file.
+    ///
+    /// # Errors
+    ///
+    /// See [`PolicyFile::parse`].
+    pub fn parse(text: &str) -> Result<Self, Vec<PolicyError>> {
+        let file = PolicyFile::parse(text)?;
+        Ok(Self::new(file.policies.into_iter().map(|(policy, _)| policy).collect()))
+    }
+}
+
+fn parse_toml<'a>(source: &Source<'a>) -> Result<Spanned<DeTable<'a>>, PolicyError> {
+    if let Some(offset) = too_deep(source.text) {
+        let message = format!("more than {} nested brackets and dots", nesting::DEPTH_MAX);
+        return Err(PolicyError::at(source.line_at(offset), message));
+    }
+    DeTable::parse(source.text).map_err(|error| {
+        let line = source.line_at(error.span().unwrap_or_default().start);
+        PolicyError::at(line, format!("not TOML: {}", error.message().replace('\n', " ")))
+    })
+}

@@ -1,0 +1,207 @@
+//! Validates a `[[policy]]` table.
+
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    format,
+    vec::Vec,
+};
+
+use tidegate_model::{amount::UNITS_MAX, ids::LimitId};
+use toml::Spanned;
+
+use super::{
+    Text, adjustments,
+    conditions::conditions,
+    diagnostics::{Errors, Invalid, Source, invalid},
+    tables::{OneOrMany, PolicyTable},
+    values,
+};
+use crate::{
+    ATTRIBUTES_MAX, AdjustedLimit, LIMITS_MAX, Limit, OnStoreFailure, Policy, SHOW_MAX,
+    error::QuotedText,
+};
+
+/// Validates the policies of one file, and tracks what must be unique among them.
+pub(super) struct Validator<'a> {
+    source: &'a Source<'a>,
+    policy_names: Namespace,
+    /// The names of the policy and the limit that have each ID.
+    limit_ids: BTreeMap<LimitId, (&'a Text, &'a Text)>,
+}
+
+impl<'a> Validator<'a> {
+    pub(super) fn new(source: &'a Source<'a>) -> Self {
+        Self { source, policy_names: Namespace::default(), limit_ids: BTreeMap::new() }
+    }
+
+    pub(super) fn policy(
+        &mut self,
+        spanned: &'a Spanned<PolicyTable>,
+        errors: &mut Errors,
+    ) -> Option<Policy> {
+        let table = spanned.get_ref();
+        let id = errors.check(self.policy_names.claim(&table.name, table.id.as_ref(), self.source));
+        let mut policy = table.without_limits(errors);
+
+        let errors_before = errors.count();
+        policy.limits = self.limits(table, id.as_deref(), errors);
+        // An invalid limit is left out, so every tier that names it would be reported too.
+        if id.is_none() || errors.count() > errors_before {
+            return None;
+        }
+        errors.check(check_limit_count(spanned, &policy.limits))?;
+        errors.check(table.check_strict_fails_closed(&policy));
+
+        adjustments::apply(table, &mut policy, errors);
+        if policy.request_limits {
+            let largest = |limit: &Limit| AdjustedLimit { limit: limit.largest(), tier: "".into() };
+            policy.adjusted.extend(policy.limits.iter().map(largest));
+        }
+        Some(policy.with_unlimited_counts().with_bans())
+    }
+
+    fn limits(
+        &mut self,
+        policy: &'a PolicyTable,
+        policy_id: Option<&str>,
+        errors: &mut Errors,
+    ) -> Vec<Limit> {
+        let Some(tables) = &policy.limit else { return Vec::new() };
+        let mut names = Namespace::default();
+        let mut limits = Vec::new();
+        for spanned in errors.at_most(LIMITS_MAX, tables.get_ref()) {
+            let table = spanned.get_ref();
+            let id = errors.check(names.claim(&table.name, table.id.as_ref(), self.source));
+            let Some(limit) = table.validate(policy_id, id.as_deref(), errors) else { continue };
+
+            if let Some((policy, other)) =
+                self.limit_ids.insert(limit.id, (&policy.name, &table.name))
+            {
+                let message = format!(
+                    "has by chance the same number as policy \"{policy}\", limit \"{other}\": rename one of them"
+                );
+                errors.push(invalid(spanned, message));
+            }
+            limits.push(limit);
+        }
+        limits
+    }
+}
+
+/// Names and IDs in use, with their lines. Rows and requests may refer to either, so they share a namespace.
+#[derive(Default)]
+struct Namespace(BTreeMap<Box<str>, usize>);
+
+impl Namespace {
+    /// Reserves a name and an ID. Returns the ID, which defaults to the name.
+    fn claim(
+        &mut self,
+        name: &Text,
+        id: Option<&Text>,
+        source: &Source<'_>,
+    ) -> Result<Box<str>, Invalid> {
+        if let Some(line) = self.0.insert(values::name(name)?, source.line_of(name)) {
+            let message = format!("line {line} has this name already: names are unique");
+            return Err(invalid(name, message));
+        }
+        if let Some(id) = id.filter(|id| *id != name)
+            && let Some(line) = self.0.insert(values::name(id)?, source.line_of(id))
+        {
+            let message =
+                format!("line {line} already uses \"{id}\" as a name or id: choose a unique one");
+            return Err(invalid(id, message));
+        }
+        values::name(id.unwrap_or(name))
+    }
+}
+
+impl PolicyTable {
+    fn without_limits(&self, errors: &mut Errors) -> Policy {
+        if let Some(reserve) = self.reserve.as_ref().filter(|text| text.get_ref() != "full") {
+            let message = "must be \"full\" or left out. \"expected\" was removed, because a caller could train it to \
+                exceed a budget. To hold less, reserve a smaller cost and settle the actual one";
+            errors.push(invalid(reserve, message));
+        }
+
+        let key = errors.at_most(ATTRIBUTES_MAX, &self.key);
+        let failure_mode = errors.check(values::on_store_failure(self.on_store_failure.as_ref()));
+        Policy {
+            id: self.id.as_ref().unwrap_or(&self.name).get_ref().as_str().into(),
+            matches: self.r#match.iter().flat_map(|table| conditions(table, errors)).collect(),
+            key: key.iter().map(|names| key_alternative(names, errors)).collect(),
+            show: self.show(errors),
+            on_store_failure: failure_mode.unwrap_or(OnStoreFailure::Degrade),
+            shadow: self.shadow,
+            reserve_max: self
+                .reserve_max
+                .as_ref()
+                .and_then(|text| errors.check(values::percent(text))),
+            request_limits: self.request_limits,
+            ..Policy::new(self.name.get_ref(), Vec::new())
+        }
+    }
+
+    fn show(&self, errors: &mut Errors) -> Vec<Box<str>> {
+        let mut names = Vec::new();
+        for text in errors.at_most(SHOW_MAX, &self.show) {
+            let Some(name) = errors.check(values::attribute(text)) else { continue };
+            if names.contains(&name) {
+                errors.push(invalid(text, format!("names {} twice", QuotedText(&name))));
+            }
+            names.push(name);
+        }
+        names
+    }
+
+    fn check_strict_fails_closed(&self, policy: &Policy) -> Result<(), Invalid> {
+        if policy.on_store_failure == OnStoreFailure::Open
+            && let Some(Limit { name, .. }) = policy.limits.iter().find(|limit| limit.is_strict())
+            && let Some(text) = &self.on_store_failure
+        {
+            let message = format!(
+                "must not be \"open\": limit \"{name}\" is strict, and could be exceeded without the store; write \"closed\""
+            );
+            return Err(invalid(text, message));
+        }
+        Ok(())
+    }
+}
+
+fn key_alternative(alternative: &Spanned<OneOrMany>, errors: &mut Errors) -> Vec<Box<str>> {
+    let names = OneOrMany::to_list(alternative);
+    if names.is_empty() {
+        let message =
+            "an alternative names no attribute: write key = [] to count all requests together";
+        errors.push(invalid(alternative, message));
+    }
+    let names = errors.at_most(ATTRIBUTES_MAX, &names);
+    names.iter().filter_map(|name| errors.check(values::attribute(name))).collect()
+}
+
+/// A policy needs a limit, and all of its limits must fit into one request.
+fn check_limit_count(policy: &Spanned<PolicyTable>, limits: &[Limit]) -> Result<(), Invalid> {
+    let Some(list) = &policy.get_ref().limit else {
+        let message = "has no limit: write at least one [[policy.limit]] below the policy";
+        return if policy.get_ref().request_limits {
+            Ok(())
+        } else {
+            Err(invalid(policy, message))
+        };
+    };
+
+    let bans = limits.iter().filter(|limit| limit.ban.is_some()).count();
+    let units = limits.iter().flat_map(|limit| &limit.unit).collect::<BTreeSet<_>>().len();
+    let message = if limits.is_empty() {
+        "is empty: a policy has at least one [[policy.limit]]".into()
+    } else if limits.len() + bans > LIMITS_MAX {
+        format!("has more than {LIMITS_MAX} limits, since one with `ban` counts twice: remove some")
+    } else if units > UNITS_MAX {
+        format!(
+            "the limits have {units} units, and a request may have at most {UNITS_MAX}: use fewer"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(invalid(list, message))
+}

@@ -1,0 +1,126 @@
+//! The JSON Schema of policy files, and of the values whose syntax serde does not know.
+
+use alloc::{borrow::Cow, vec::Vec};
+
+use schemars::{
+    JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings, transform::RecursiveTransform,
+};
+use tidegate_model::time::CalendarUnit;
+
+use super::{
+    tables::{FileTable, MAX_PATTERNS, MatcherTable},
+    values::{CONSISTENCIES, FAILURE_MODES, SCOPES},
+};
+use crate::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, AlgorithmKind, GLOB_BYTES_MAX, QUANTITY_MAX};
+
+/// The JSON Schema (draft 7) of a policy file.
+pub fn json_schema() -> Schema {
+    // TOML has no null.
+    let remove_null_default = RecursiveTransform(|schema: &mut Schema| {
+        if schema.get("default").is_some_and(|default| default.is_null()) {
+            schema.remove("default");
+        }
+    });
+    let mut settings = SchemaSettings::draft07().with_transform(remove_null_default);
+    settings.inline_subschemas = true;
+    settings.into_generator().into_root_schema_for::<FileTable>()
+}
+
+/// Declares marker types for `#[schemars(with = "…")]`.
+macro_rules! syntax {
+    ($($name:ident($generator:pat) $schema:tt)+) => {$(
+        pub(super) enum $name {}
+
+        impl JsonSchema for $name {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn json_schema($generator: &mut SchemaGenerator) -> Schema {
+                schemars::json_schema!($schema)
+            }
+        }
+    )+};
+}
+
+syntax! {
+    Name(_) { "type": "string", "pattern": "^[A-Za-z0-9._-]{1,64}$" }
+    Attribute(_) { "type": "string", "minLength": 1, "maxLength": ATTRIBUTE_BYTES_MAX }
+    Duration(_) { "type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$" }
+    Percentage(_) { "type": "string", "pattern": r"^(100(\.0{1,4})?|0?[0-9]{1,2}(\.[0-9]{1,4})?)%$" }
+    Timestamp(_) { "type": "string", "pattern": "^[0-9]{4}-[0-9]{2}-[0-9]{2}[Tt ][0-9:.]+([Zz]|[+-][0-9:]+)$" }
+    Pattern(_) { "type": "string", "maxLength": GLOB_BYTES_MAX }
+    Quantity(_) { "type": "integer", "minimum": 1, "maximum": QUANTITY_MAX }
+    Scope(_) { "type": "string", "enum": SCOPES.map(crate::Scope::as_str) }
+    OnStoreFailure(_) { "type": "string", "enum": FAILURE_MODES.map(crate::OnStoreFailure::as_str) }
+    Consistency(_) {
+        "type": "string",
+        "enum": CONSISTENCIES.map(crate::Consistency::as_str),
+        "x-taplo": { "docs": { "enumValues": CONSISTENCIES.map(describe_consistency) } },
+    }
+    Algorithm(_) {
+        "type": "string",
+        "enum": crate::Algorithm::NAMES,
+        "x-taplo": {
+            "docs": { "enumValues": AlgorithmKind::ALL.iter().copied().map(describe_algorithm).collect::<Vec<_>>() },
+        },
+    }
+    Window(generator) {
+        "type": "string",
+        "anyOf": [{ "enum": CalendarUnit::ALL.map(CalendarUnit::as_str) }, Duration::json_schema(generator)],
+    }
+    KeyAlternative(generator) { "anyOf": one_or_many::<Attribute>(generator, ATTRIBUTES_MAX) }
+    Patterns(generator) { "anyOf": one_or_many::<Pattern>(generator, MAX_PATTERNS) }
+    Conditions(generator) {
+        "type": "object",
+        "maxProperties": ATTRIBUTES_MAX,
+        "propertyNames": Attribute::json_schema(generator),
+        "additionalProperties": { "anyOf": [Pattern::json_schema(generator), MatcherTable::json_schema(generator)] },
+    }
+    Quantities(_) {
+        "type": "object",
+        "minProperties": 1,
+        "additionalProperties": {
+            "anyOf": [{ "type": "integer", "minimum": 0, "maximum": QUANTITY_MAX }, { "enum": ["unlimited"] }],
+        },
+    }
+}
+
+fn one_or_many<T: JsonSchema>(generator: &mut SchemaGenerator, max: usize) -> [Schema; 2] {
+    let one = T::json_schema(generator);
+    let many =
+        schemars::json_schema!({ "type": "array", "minItems": 1, "maxItems": max, "items": one });
+    [one, many]
+}
+
+const fn describe_algorithm(algorithm: AlgorithmKind) -> &'static str {
+    match algorithm {
+        AlgorithmKind::FixedWindow => {
+            "Counts in the current window. Around its end, a caller may use the quantity twice."
+        }
+        AlgorithmKind::SlidingWindow => {
+            "Counts the current window, and a proportional part of the previous one."
+        }
+        AlgorithmKind::SlidingLog => "Counts exactly what was used within the last `window`.",
+        AlgorithmKind::TokenBucket => {
+            "`quantity` tokens come back in each `window`, up to `burst`."
+        }
+        AlgorithmKind::LeakyBucket => {
+            "A bucket of `burst` units leaks `quantity` units in each `window`."
+        }
+        AlgorithmKind::Concurrency => {
+            "Allows `quantity` requests at a time. Each holds a slot until it is released, for `window` at most."
+        }
+    }
+}
+
+const fn describe_consistency(consistency: crate::Consistency) -> &'static str {
+    match consistency {
+        crate::Consistency::Eventual => {
+            "Is usually exceeded by less than 1 %, and at worst by what other regions admit before their counts arrive. Near the limit, it may briefly deny what would fit."
+        }
+        crate::Consistency::Strict => {
+            "Is not exceeded unless Redis loses writes, since each region spends only its own share. It may deny while other regions hold the units left."
+        }
+    }
+}

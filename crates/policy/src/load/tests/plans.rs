@@ -1,0 +1,255 @@
+//! Tiers, overrides and conditions.
+
+use super::*;
+use crate::{Attributes, QuantitySource};
+
+const PLANS: &str = r#"
+[[policy]]
+name = "api"
+match = { route = "/api/**", method = { not = "OPTIONS" } }
+key = ["tenant", "ip"]
+
+[[policy.limit]]
+name = "burst"
+quantity = 10
+window = "1s"
+algorithm = "token-bucket"
+burst = 20
+
+[[policy.limit]]
+name = "hourly"
+quantity = 100
+window = "1h"
+
+[policy.tier.premium]
+quantity.hourly = 5_000
+quantity.burst = 50
+
+[policy.tier.free]
+quantity = { hourly = 7 }
+
+[[policy.override]]
+match = { tenant = "acme" }
+quantity = { hourly = "unlimited" }
+
+[[policy.override]]
+match = { ip = { in = ["192.0.2.0/24", "2001:db8::/32"] } }
+quantity = { hourly = 0 }
+
+[[policy.override]]
+match = { tenant = { in = ["acme", "beta*"] } }
+quantity = { hourly = 9 }
+"#;
+
+/// The names and quantities of the limits that apply to a request.
+fn quantities(attributes: &Attributes<'_>) -> Vec<(String, u64)> {
+    let policies = PolicySet::parse(PLANS).expect("right");
+    let policy = &policies.policies[0];
+    let limits = policy.limits_for(attributes).map(|index| policy.limit(index));
+    limits.map(|limit| (limit.name.to_string(), limit.quantity)).collect()
+}
+
+#[test]
+fn an_override_counts_before_a_tier_and_a_tier_before_the_limit() {
+    let both = |burst, hourly| vec![("burst".to_string(), burst), ("hourly".to_string(), hourly)];
+    assert_eq!(quantities(&[]), both(10, 100));
+    assert_eq!(quantities(&[("tier", "unknown")]), both(10, 100));
+    assert_eq!(quantities(&[("tier", "free")]), both(10, 7));
+    assert_eq!(quantities(&[("tier", "premium")]), both(50, 5_000));
+    assert_eq!(quantities(&[("tenant", "acme"), ("tier", "premium")]), both(50, 0)[..1]);
+    assert_eq!(quantities(&[("tenant", "beta-2"), ("tier", "premium")]), both(50, 9));
+    assert_eq!(quantities(&[("tenant", "x"), ("ip", "192.0.2.7")]), both(10, 0));
+    assert_eq!(quantities(&[("ip", "::ffff:192.0.2.7")]), both(10, 0));
+    assert_eq!(quantities(&[("ip", "2001:db8:1::1")]), both(10, 0));
+    assert_eq!(quantities(&[("ip", "198.51.100.1")]), both(10, 100));
+}
+
+#[test]
+fn the_same_limit_has_one_number_with_every_quantity() {
+    let policies = PolicySet::parse(PLANS).expect("right");
+    let [burst, hourly] = [0, 1].map(|index| policies.policies[0].limits[index].id);
+    let quantity = |found: Option<(&Policy, &Limit)>| found.map(|(_, limit)| limit.quantity);
+    assert_eq!(quantity(policies.limit(hourly)), Some(100));
+    assert_eq!(quantity(policies.largest_limit(hourly)), Some(5_000));
+    assert_eq!(quantity(policies.limit_with_quantity(hourly, 7)), Some(7));
+    assert_eq!(quantity(policies.limit_with_quantity(hourly, 8)), None);
+    let capacity =
+        |quantity| policies.limit_with_quantity(burst, quantity).map(|(_, l)| l.capacity());
+    assert_eq!([capacity(10), capacity(50)], [Some(20), Some(100)], "the burst keeps its ratio");
+}
+
+#[test]
+fn a_request_without_the_attribute_fits_a_negated_condition() {
+    let policies = PolicySet::parse(PLANS).expect("right");
+    let applies = |method: Option<&str>| {
+        let mut attributes = vec![("route", "/api/x")];
+        attributes.extend(method.map(|method| ("method", method)));
+        policies.policies[0].applies_to(&attributes)
+    };
+    assert_eq!([None, Some("GET"), Some("OPTIONS")].map(applies), [true, true, false]);
+}
+
+#[test]
+fn explanations_name_where_a_quantity_comes_from() {
+    let policies = PolicySet::parse(PLANS).expect("right");
+    let explained = policies.explain(&[("tenant", "acme"), ("tier", "premium"), ("route", "/x")]);
+    assert_eq!(explained[0].failed.len(), 1);
+    assert_eq!(&*explained[0].failed[0].attribute, "route");
+    assert_eq!(explained[0].identity, [("tenant", "acme")]);
+    let [burst, hourly] = &explained[0].limits[..] else { panic!("two limits") };
+    assert_eq!(burst.source, QuantitySource::Tier("premium"));
+    assert_eq!((hourly.source, hourly.applied), (QuantitySource::Override(1), None));
+}
+
+#[test]
+fn callers_by_address_are_counted_by_network() {
+    let policies = PolicySet::parse(PLANS).expect("right");
+    let single = policies.clone().with_ipv6_prefix(128);
+    assert_ne!(policies.hash, single.hash, "nodes that count otherwise do not agree");
+    let caller = |policies: &PolicySet, ip: &str| {
+        policies.policies[0].caller(&tidegate_model::ids::Secret([1; 16]), &[("ip", ip)])
+    };
+    assert_eq!(caller(&policies, "2001:db8:1:2::1"), caller(&policies, "2001:DB8:1:2:9::2"));
+    assert_ne!(caller(&policies, "2001:db8:1:2::1"), caller(&policies, "2001:db8:1:3::1"));
+    assert_ne!(caller(&single, "2001:db8:1:2::1"), caller(&single, "2001:db8:1:2::2"));
+    assert_eq!(caller(&policies, "::ffff:192.0.2.1"), caller(&single, "::ffff:192.0.2.1"));
+    assert_ne!(caller(&policies, "192.0.2.1"), caller(&policies, "192.0.2.2"));
+}
+
+#[test]
+fn mistakes_in_plans_are_named_with_their_place() {
+    let found = |old: &str, new: &str| {
+        let text = PLANS.replacen(old, new, 1);
+        assert_ne!(text, PLANS, "{old}");
+        let mistakes = PolicySet::parse(&text).expect_err(new);
+        let shown: Vec<_> =
+            mistakes.iter().map(|m| format!("{}: {}", m.location, m.message)).collect();
+        shown.join("\n")
+    };
+    for (old, new, expected) in [
+        (
+            "quantity.burst = 50",
+            "quantity.bust = 50",
+            "tier \"premium\", field \"quantity\", field \"bust\": is no limit of this policy; did you mean \"burst\"?",
+        ),
+        (
+            "\"unlimited\"",
+            "\"unlimitd\"",
+            "override 1, field \"quantity\", field \"hourly\": unknown value \"unlimitd\"; did you mean \"unlimited\"?",
+        ),
+        ("match = { tenant = \"acme\" }\n", "", "override 1, field \"match\": is missing"),
+        (
+            "{ not = \"OPTIONS\" }",
+            "{ nott = \"OPTIONS\" }",
+            "field \"match\", field \"method\", field \"nott\": unknown",
+        ),
+        ("{ not = \"OPTIONS\" }", "{}", "field \"method\": is empty"),
+        ("\"192.0.2.0/24\"", "\"192.0.2.1/24\"", "write \"192.0.2.0/24\""),
+        (
+            "quantity = { hourly = 7 }",
+            "quantity = 7",
+            "tier \"free\", field \"quantity\": invalid type: integer `7`, expected a map: write",
+        ),
+    ] {
+        let found = found(old, new);
+        assert!(found.contains(expected), "{found}");
+    }
+}
+
+#[test]
+fn what_probably_never_fits_is_warned_about() {
+    let text = PLANS.replace("key = [\"tenant\"", "key = [\"apikey\", \"tenant\"").replace(
+        "{ route = \"/api/**\", method = { not = \"OPTIONS\" } }",
+        "{ rout = \"/x\", route = \"/api/\", method = \"get\" }",
+    );
+    let warnings = PolicySet::parse(&text).expect("right").warnings(true);
+    let expected = [
+        "field \"key\": gateways send no attribute \"apikey\": did you mean \"api_key\"?",
+        "field \"match\": no method fits \"get\": write \"GET\"",
+        "field \"match\": gateways send no attribute \"rout\": did you mean \"route\"?",
+        "field \"match\": \"/api/\" fits only this one route, not those below it: write \"/api/**\"",
+    ];
+    let expected = expected.map(|warning| format!("policy \"api\", {warning}"));
+    assert_eq!(warnings, expected);
+    assert_eq!(PolicySet::parse(PLANS).expect("right").warnings(true), [""; 0]);
+}
+
+fn with_limit(lines: &str) -> Result<PolicySet, Vec<PolicyError>> {
+    PolicySet::parse(&format!(
+        "[[policy]]\nname = 'p'\nkey = []\nlimit = [{{ name = 'l', {lines} }}]"
+    ))
+}
+
+#[test]
+fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
+    for (lines, expected) in [
+        ("quantity = 5, window = '15m'", Some("gets 5 in each")),
+        ("quantity = 60, window = '1m', consistency = 'strict'", Some("write wait")),
+        ("quantity = 5, window = '15m', scope = 'region'", None),
+        ("quantity = 5, window = '15m', consistency = 'strict', wait = '500ms'", None),
+        ("quantity = 60, window = '1m'", None),
+        ("quantity = 10, window = '1s'", None),
+        ("quantity = 1_000_000, window = 'month', consistency = 'strict'", Some("write wait")),
+        ("quantity = 5, window = '15m', algorithm = 'sliding-window'", Some("fixed-window")),
+    ] {
+        let set = with_limit(lines).expect("right");
+        let warning = set.warnings(true).pop();
+        assert_eq!(warning.is_some(), expected.is_some(), "{lines}");
+        assert!(warning.unwrap_or_default().contains(expected.unwrap_or_default()), "{lines}");
+        assert_eq!(set.warnings(false), [""; 0]);
+    }
+}
+
+#[test]
+fn wait_is_short_and_only_for_strict_limits() {
+    for (lines, expected) in [
+        ("wait = '500ms'", "is for strict limits"),
+        ("consistency = 'strict', wait = '6s'", "is longer than \"5s\""),
+        ("consistency = 'strict', wait = 'soon'", "\"soon\" is "),
+    ] {
+        let mistakes =
+            with_limit(&format!("quantity = 5, window = '1m', {lines}")).expect_err("wrong");
+        assert!(mistakes[0].message.contains(expected), "{mistakes:?}");
+    }
+}
+
+#[test]
+fn a_long_wait_names_the_client_timeout() {
+    let set =
+        with_limit("quantity = 5, window = '1m', consistency = 'strict', wait = '2s'").unwrap();
+    assert!(set.warnings(true)[0].ends_with("clients and gateways to 2500 ms"));
+}
+
+fn with_match(conditions: &str, key: &str) -> PolicySet {
+    let limit = "limit = [{ name = 'l', quantity = 1, window = '1s' }]";
+    PolicySet::parse(&format!(
+        "[[policy]]\nname = 'p'\nmatch = {{ {conditions} }}\nkey = [{key}]\n{limit}"
+    ))
+    .unwrap()
+}
+
+#[test]
+fn a_trailing_slash_never_matters() {
+    for pattern in ["/login", "/login/", "/log*/", "/login/**"] {
+        let set = with_match(&format!("route = '{pattern}'"), "'route'");
+        for route in ["/login", "/login/", "/login//", "/login%0A"] {
+            let request = [("route", route)];
+            assert_eq!(set.matching(&request).count(), 1, "{pattern} {route}");
+            assert_eq!(set.policies[0].identity(&request), [("route", "/login")]);
+        }
+        assert_eq!(set.matching(&[("route", "/")]).count(), 0, "{pattern}");
+    }
+    assert_eq!(with_match("route = '/'", "").matching(&[("route", "/")]).count(), 1);
+}
+
+#[test]
+fn empty_values_and_ports_do_not_identify_callers() {
+    let set = with_match("ip = '192.0.2.0/24'", "'user', 'ip'");
+    let policy = &set.policies[0];
+    let secret = tidegate_model::ids::Secret([1; 16]);
+    let request = [("user", ""), ("ip", "192.0.2.7:41000")];
+
+    assert_eq!(set.matching(&request).count(), 1);
+    assert_eq!(policy.caller(&secret, &request), policy.caller(&secret, &[("ip", "192.0.2.7")]));
+    assert!(policy.is_anonymous(&[("user", "")]));
+}

@@ -1,0 +1,92 @@
+//! Validates single values.
+
+use alloc::{boxed::Box, format, vec::Vec};
+
+use tidegate_model::time::Micros;
+use toml::Spanned;
+
+use super::{
+    Text,
+    diagnostics::{Invalid, invalid},
+};
+use crate::{
+    ATTRIBUTE_BYTES_MAX, Consistency, OnStoreFailure, QUANTITY_MAX, Scope,
+    error::QuotedText,
+    suggest::unknown_value,
+    syntax::{check_name, parse_percent},
+};
+
+pub(super) const SCOPES: [Scope; 2] = [Scope::Region, Scope::Global];
+pub(super) const CONSISTENCIES: [Consistency; 2] = [Consistency::Eventual, Consistency::Strict];
+pub(super) const FAILURE_MODES: [OnStoreFailure; 3] =
+    [OnStoreFailure::Degrade, OnStoreFailure::Open, OnStoreFailure::Closed];
+
+pub(super) fn name(text: &Text) -> Result<Box<str>, Invalid> {
+    check_name(text.get_ref()).map_err(|error| invalid(text, error))?;
+    Ok(text.get_ref().as_str().into())
+}
+
+pub(super) fn attribute(text: &Text) -> Result<Box<str>, Invalid> {
+    let name = text.get_ref().as_str();
+    if (1..=ATTRIBUTE_BYTES_MAX).contains(&name.len()) {
+        return Ok(name.into());
+    }
+    let message = format!(
+        "{} is not the name of an attribute: it has {} bytes, not 1 to {ATTRIBUTE_BYTES_MAX}",
+        QuotedText(name),
+        name.len()
+    );
+    Err(invalid(text, message))
+}
+
+pub(super) fn quantity(number: &Spanned<u64>) -> Result<u64, Invalid> {
+    match *number.get_ref() {
+        quantity @ 1..=QUANTITY_MAX => Ok(quantity),
+        _ => Err(invalid(number, format!("must be a whole number from 1 to {QUANTITY_MAX}"))),
+    }
+}
+
+pub(super) fn percent(text: &Text) -> Result<u32, Invalid> {
+    parse_percent(text.get_ref()).map_err(|error| invalid(text, error))
+}
+
+pub(super) fn duration(text: &Text) -> Result<Micros, Invalid> {
+    let shown = QuotedText(text.get_ref());
+    text.get_ref().parse().map_err(|error| invalid(text, format!("{shown} is {error}")))
+}
+
+/// Looks up one of `known` by its name.
+pub(super) fn choice<T: Copy>(
+    text: &Text,
+    known: &[T],
+    name: fn(T) -> &'static str,
+) -> Result<T, Invalid> {
+    known.iter().copied().find(|value| name(*value) == text.get_ref()).ok_or_else(|| {
+        let names: Vec<_> = known.iter().copied().map(name).collect();
+        invalid(text, unknown_value(text.get_ref(), &names))
+    })
+}
+
+pub(super) fn on_store_failure(text: Option<&Text>) -> Result<OnStoreFailure, Invalid> {
+    let Some(text) = text else { return Ok(OnStoreFailure::Degrade) };
+    choice(text, &FAILURE_MODES, OnStoreFailure::as_str)
+}
+
+pub(super) fn scope(text: Option<&Text>, default: Scope) -> Result<Scope, Invalid> {
+    text.map_or(Ok(default), |text| choice(text, &SCOPES, Scope::as_str))
+}
+
+pub(super) fn consistency(text: Option<&Text>, scope: Scope) -> Result<Consistency, Invalid> {
+    let Some(text) = text else { return Ok(Consistency::Eventual) };
+    let message = match text.get_ref().as_str() {
+        _ if scope == Scope::Region => {
+            "is for global limits: leave it out of a regional one, which is exact, or write scope = \"global\""
+        }
+        "plain" => "\"plain\" was removed: write \"eventual\"",
+        "bounded" => {
+            "\"bounded\" was removed: write \"strict\" if the quota must not be exceeded, or else \"eventual\""
+        }
+        _ => return choice(text, &CONSISTENCIES, Consistency::as_str),
+    };
+    Err(invalid(text, message))
+}

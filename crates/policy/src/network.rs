@@ -1,0 +1,161 @@
+//! IP networks in CIDR notation, such as `10.0.0.0/8` or `::1/128`.
+
+use alloc::{format, string::String};
+use core::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
+use ipnet::IpNet;
+
+/// `64:ff9b::/96`, behind which NAT64 writes an IPv4 address (RFC 6052, 2.1).
+const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
+
+/// A text that is not a network.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum IpNetworkError {
+    /// No address, or no prefix length that fits it.
+    #[error(
+        "not a network: write an address and how many leading bits count, such as \"10.0.0.0/8\" or \"::1/128\""
+    )]
+    Form,
+    /// The address has bits behind the prefix; this is the network that was likely meant.
+    #[error("not a network, since the address has bits beyond the prefix: write \"{0}\"")]
+    HostBits(IpNetwork),
+}
+
+/// An [`IpNet`] without host bits, which also contains the IPv4-mapped forms of its addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IpNetwork(IpNet);
+
+impl IpNetwork {
+    /// Whether one customer may have the whole network: at most a /24, or a /48 of IPv6.
+    pub(super) fn is_of_one_site(self) -> bool {
+        self.0.prefix_len() >= if self.0.addr().is_ipv4() { 24 } else { 48 }
+    }
+
+    /// Whether an address belongs to the network. An IPv4 address may be mapped into IPv6.
+    pub fn contains(self, address: IpAddr) -> bool {
+        self.0.contains(&address.to_canonical())
+    }
+}
+
+/// Reads an address as proxies and their logs write it: with or without a port, IPv6 with or without brackets.
+pub fn parse_address(text: &str) -> Option<IpAddr> {
+    let text = text.trim();
+    let address = text
+        .parse::<IpAddr>()
+        .or_else(|_| text.parse::<SocketAddr>().map(|with_port| with_port.ip()))
+        .or_else(|_| text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>());
+    // CloudFront appends the port to an IPv6 address without brackets.
+    let with_bare_port = || text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let address = address.ok().or_else(|| Some(IpAddr::V6(with_bare_port()?.0.parse().ok()?)));
+    address.map(|address| address.to_canonical())
+}
+
+/// The text that an address is counted by: of IPv6 the network with this prefix, 1 to 128, of IPv4 each address. `None`
+/// if that is the text itself.
+pub fn counted_address(text: &str, prefix: u8) -> Option<String> {
+    // Most addresses are IPv4, and have no colon.
+    if !text.contains(':') {
+        return None;
+    }
+    let address = parse_address(text)?;
+    // All IPv4 clients of a translator would share one network.
+    let address = match address {
+        IpAddr::V6(v6) if v6.segments()[..6] == NAT64_PREFIX => {
+            IpAddr::V4((v6.to_bits() as u32).into())
+        }
+        _ => address,
+    };
+    if address.is_ipv4() {
+        return Some(format!("{address}"));
+    }
+    Some(format!("{}", IpNet::new(address, prefix.min(128)).ok()?.trunc()))
+}
+
+impl From<IpAddr> for IpNetwork {
+    /// The network that has only this address.
+    fn from(address: IpAddr) -> Self {
+        Self(address.into())
+    }
+}
+
+impl FromStr for IpNetwork {
+    type Err = IpNetworkError;
+
+    fn from_str(text: &str) -> Result<Self, IpNetworkError> {
+        let network: IpNet = text.parse().map_err(|_| IpNetworkError::Form)?;
+        if network != network.trunc() {
+            return Err(IpNetworkError::HostBits(Self(network.trunc())));
+        }
+        Ok(Self(network))
+    }
+}
+
+impl fmt::Display for IpNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::ToString;
+
+    use super::*;
+
+    #[test]
+    fn a_network_holds_what_begins_like_it() {
+        for (network, inside, outside) in [
+            (
+                "10.0.0.0/8",
+                &["10.0.0.0", "10.255.1.2", "::ffff:10.1.2.3"][..],
+                &["11.0.0.0", "::a00:0"][..],
+            ),
+            ("192.0.2.6/31", &["192.0.2.6", "192.0.2.7"], &["192.0.2.5", "192.0.2.8"]),
+            ("192.0.2.7/32", &["192.0.2.7"], &["192.0.2.6"]),
+            ("0.0.0.0/0", &["1.2.3.4"], &["::1"]),
+            ("::1/128", &["::1"], &["::2", "127.0.0.1"]),
+            ("2001:db8::/33", &["2001:db8:7fff::1"], &["2001:db8:8000::1"]),
+            ("::/0", &["::1", "ffff::"], &["1.2.3.4"]),
+        ] {
+            let parsed: IpNetwork = network.parse().expect(network);
+            assert_eq!(parsed.to_string(), network);
+            for address in inside {
+                assert!(parsed.contains(address.parse().expect(address)), "{network} {address}");
+            }
+            for address in outside {
+                assert!(!parsed.contains(address.parse().expect(address)), "{network} {address}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_client_behind_nat64_counts_by_its_ipv4_address() {
+        assert_eq!(counted_address("64:ff9b::c000:221", 64).as_deref(), Some("192.0.2.33"));
+        assert_eq!(counted_address("64:ff9b::1:c000:221", 64).as_deref(), Some("64:ff9b::/64"));
+    }
+
+    #[test]
+    fn an_address_is_a_network_of_its_own() {
+        for (address, network) in [("10.1.2.3", "10.1.2.3/32"), ("2001:db8::1", "2001:db8::1/128")]
+        {
+            let address: IpAddr = address.parse().expect(address);
+            assert_eq!(IpNetwork::from(address).to_string(), network);
+            assert_eq!(network.parse(), Ok(IpNetwork::from(address)));
+        }
+    }
+
+    #[test]
+    fn what_is_no_network_is_refused() {
+        for bad in
+            ["", "10.0.0.0", "10.0.0.0/", "10.0.0.0/33", "::/129", "x/8", "10.0.0.0/+8", "10.0/8"]
+        {
+            assert_eq!(bad.parse::<IpNetwork>(), Err(IpNetworkError::Form), "{bad}");
+        }
+        let error = "10.1.2.3/8".parse::<IpNetwork>().expect_err("host bits");
+        assert!(error.to_string().ends_with("write \"10.0.0.0/8\""), "{error}");
+    }
+}

@@ -1,0 +1,286 @@
+//! Limits that come with a request: what a gateway's own database says about this caller.
+//!
+//! Such a limit either sets the quantity of a policy's limit of the same name, or is an
+//! [ad hoc limit](super::ad_hoc).
+
+use alloc::{
+    borrow::ToOwned,
+    format,
+    string::{String, ToString},
+    sync::Arc,
+    vec::Vec,
+};
+
+use bincode::{Decode, Encode};
+
+use super::{
+    Algorithm, Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, Scope,
+    algorithms::why_not_global, error::QuotedText, suggest::choices, syntax::check_name,
+};
+use tidegate_model::{
+    algorithm::Bucket,
+    time::{CalendarUnit, Micros, Window, Zone},
+};
+
+/// The longest text of a window, in bytes. Tokens of reservations contain it.
+const WINDOW_BYTES_MAX: usize = 32;
+
+/// A limit as a request describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[non_exhaustive]
+pub struct RequestLimit {
+    /// The policy that identifies the caller. It is needed only if several could be meant.
+    pub policy: Option<String>,
+    /// The name of one of the policy's limits, or a new name.
+    pub name: String,
+    /// Units per window, up to [`QUANTITY_MAX`]; 0 blocks the caller.
+    pub quantity: u64,
+    /// As in a policy file; calendar windows of a new limit are in UTC. A new limit needs it.
+    pub window: Option<String>,
+    /// As in a policy file.
+    pub algorithm: Option<String>,
+    /// As in a policy file.
+    pub burst: Option<u64>,
+    /// How long a caller who exceeds a new limit is denied, from `1ms` to `400d`.
+    pub ban: Option<String>,
+    /// `global` or `region`. A new limit is global by default, if its algorithm allows that.
+    pub scope: Option<String>,
+}
+
+/// A mistake in a limit of a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("limits[{index}].{field}: {message}")]
+pub struct RequestLimitError {
+    /// The limit's place in the request, from 0 on.
+    pub index: usize,
+    /// The name of its field.
+    pub field: &'static str,
+    /// What is wrong, and what to write instead.
+    pub message: String,
+}
+
+/// A field of a limit, and what is wrong with it.
+type FieldMistake = (&'static str, String);
+
+impl PolicySet {
+    /// Each limit of a request as a policy with this one limit. A quantity that an override sets is left out.
+    ///
+    /// # Errors
+    ///
+    /// If a limit is invalid, or no policy accepts it.
+    pub fn resolve_limits(
+        &self,
+        attributes: &Attributes<'_>,
+        limits: &[RequestLimit],
+    ) -> Result<Vec<Arc<Policy>>, RequestLimitError> {
+        let mut resolved: Vec<Arc<Policy>> = Vec::new();
+        let applying: Vec<_> = self.matching(attributes).collect();
+        for (index, limit) in limits.iter().enumerate() {
+            let error = |(field, message)| RequestLimitError { index, field, message };
+            let policy = Self::policy_for(&applying, limit).map_err(error)?;
+            let is_same = |other: &Arc<Policy>| {
+                other.id == policy.id && other.limits[0].is_known_as(&limit.name)
+            };
+            if resolved.iter().any(is_same) {
+                return Err(error(("name", "given twice".into())));
+            }
+            let own = policy.with_only(limit).map_err(error)?;
+            let special = policy.overrides.find(attributes).map(|(_, found)| &found.quantities);
+            let mut changes = special.into_iter().chain(policy.row_quantities(attributes));
+            let is_overridden = policy
+                .index_of(&limit.name)
+                .is_some_and(|index| changes.any(|quantities| quantities.of(index).is_some()));
+            resolved.extend((!is_overridden).then_some(own));
+        }
+        Ok(resolved)
+    }
+
+    /// Resolves a limit of an earlier request again. `None` if its policy no longer accepts it.
+    pub fn resolve_again(&self, limit: &RequestLimit) -> Option<Arc<Policy>> {
+        self.by_id(limit.policy.as_deref()?)?.with_only(limit).ok()
+    }
+
+    fn policy_for<'a>(
+        applying: &[&'a Arc<Policy>],
+        limit: &RequestLimit,
+    ) -> Result<&'a Policy, FieldMistake> {
+        let is_meant = |policy: &&Arc<Policy>| {
+            policy.request_limits
+                && limit.policy.as_deref().is_none_or(|name| policy.is_known_as(name))
+        };
+        let mut policies: Vec<_> = applying.iter().copied().filter(is_meant).collect();
+        let has_limit = |policy: &&Arc<Policy>| policy.index_of(&limit.name).is_some();
+        if policies.iter().any(has_limit) {
+            policies.retain(has_limit);
+        }
+        let message = match (&*policies, &limit.policy) {
+            ([policy], _) => return Ok(policy),
+            ([], None) => "no policy that applies to this request has request_limits = true. For an adapter, add this \
+                to the policy file:\n[[policy]]\nname = 'adapters'\nmatch = { adapter = '**' }\n\
+                key = [['adapter', 'key']]\nrequest_limits = true"
+                .into(),
+            ([], Some(name)) => format!(
+                "no policy {} applies to this request and has request_limits = true",
+                QuotedText(name)
+            ),
+            ([one, other, ..], _) => {
+                let (one, other) = (&one.name, &other.name);
+                format!("missing; policies \"{one}\" and \"{other}\" could both be meant")
+            }
+        };
+        Err(("policy", message))
+    }
+}
+
+impl Policy {
+    fn index_of(&self, name: &str) -> Option<usize> {
+        self.limits.iter().position(|limit| limit.is_known_as(name))
+    }
+
+    /// This policy with a request's limit in place of its own. It identifies the same callers.
+    fn with_only(&self, wanted: &RequestLimit) -> Result<Arc<Self>, FieldMistake> {
+        if wanted.quantity > QUANTITY_MAX {
+            return Err(("quantity", format!("must be a whole number from 0 to {QUANTITY_MAX}")));
+        }
+        let shape = match self.index_of(&wanted.name) {
+            Some(position) => wanted.same_shape(&self.limits[position])?,
+            None => wanted.new_shape()?,
+        };
+        let limit = shape
+            .with_quantity(wanted.quantity)
+            .map_err(|error| ("quantity", error.to_string()))?;
+        // Reservation tokens carry this, and may be settled after a rename.
+        let source = RequestLimit {
+            policy: Some(self.id.to_string()),
+            name: limit.stable_id().into(),
+            ..wanted.clone()
+        };
+        let policy =
+            Self { of_request: Some(source.into()), ..self.with_limit(wanted.with_burst(limit)?) };
+        if !shape.id.is_ad_hoc() {
+            // The ban of a configured limit is planned with its own policy.
+            return Ok(Arc::new(policy));
+        }
+        // Rankings and exports cover only configured limits.
+        Ok(Arc::new(Self { show: Vec::new(), ..policy }.with_bans()))
+    }
+
+    /// A policy with this one's settings and callers, and one limit.
+    pub(super) fn with_limit(&self, limit: Limit) -> Self {
+        Self {
+            key: self.key.clone(),
+            show: self.show.clone(),
+            on_store_failure: self.on_store_failure,
+            shadow: self.shadow,
+            reserve_max: self.reserve_max,
+            ipv6_prefix: self.ipv6_prefix,
+            ..self.derive([limit].into())
+        }
+    }
+}
+
+impl RequestLimit {
+    /// Creates a limit of `quantity` units per window, 0 to 2^53 - 1. Assign the other fields as needed.
+    pub fn new(name: impl Into<String>, quantity: u64) -> Self {
+        Self { name: name.into(), quantity, ..Self::default() }
+    }
+
+    /// A policy's limit, unless this one has another window or algorithm.
+    fn same_shape(&self, limit: &Limit) -> Result<Limit, FieldMistake> {
+        let differs = || {
+            "differs from the policy's limit of this name: leave it out, or choose another name"
+                .to_owned()
+        };
+        let without_zone = |window: Window| (window.length(), window.unit().map(|(unit, _)| unit));
+        if self.window.is_some() && without_zone(self.window()?) != without_zone(limit.window) {
+            return Err(("window", differs()));
+        }
+        if self.algorithm.as_deref().is_some_and(|word| word != limit.algorithm.as_str()) {
+            return Err(("algorithm", differs()));
+        }
+        if self.ban.is_some() && self.ban(limit.algorithm)? != limit.ban {
+            return Err(("ban", differs()));
+        }
+        if self.scope.as_deref().is_some_and(|scope| scope != limit.scope.as_str()) {
+            return Err(("scope", differs()));
+        }
+        Ok(limit.clone())
+    }
+
+    /// An ad hoc limit with this name, window and algorithm, and a quantity of 1.
+    fn new_shape(&self) -> Result<Limit, FieldMistake> {
+        check_name(&self.name).map_err(|error| ("name", error.to_string()))?;
+        let window = self.window()?;
+        let bucket = Bucket::new(1, window, 1);
+        // Calendar windows have no rate.
+        let known = if bucket.is_some() { &Algorithm::NAMES[..] } else { &["fixed-window"] };
+        let word = self.algorithm.as_deref().unwrap_or(Algorithm::FixedWindow.as_str());
+        let Some(algorithm) = Algorithm::named(word, bucket).filter(|_| known.contains(&word))
+        else {
+            let (word, known) = (QuotedText(word), choices(word, known));
+            return Err(("algorithm", format!("{word} is no algorithm for this window; {known}")));
+        };
+        let limit = Limit::ad_hoc(&self.name, window, algorithm, self.scope(algorithm)?);
+        Ok(Limit { ban: self.ban(algorithm)?, ..limit })
+    }
+
+    fn scope(&self, algorithm: Algorithm) -> Result<Scope, FieldMistake> {
+        match (self.scope.as_deref(), why_not_global(algorithm)) {
+            (None | Some("global"), None) => Ok(Scope::Global),
+            (None | Some("region"), _) => Ok(Scope::Region),
+            (Some("global"), Some(reason)) => Err(("scope", reason.into())),
+            _ => Err(("scope", "expected \"global\" or \"region\"".into())),
+        }
+    }
+
+    fn window(&self) -> Result<Window, FieldMistake> {
+        let missing = "missing; the policy has no limit of this name, and a new one needs a window";
+        let text = self.window.as_deref().ok_or_else(|| ("window", missing.to_owned()))?;
+        let window = match CalendarUnit::of(text) {
+            Some(unit) => Zone::named("UTC").map(|zone| Window::calendar(unit, zone)),
+            None => text.parse::<Micros>().ok().and_then(Window::new),
+        };
+        let expected =
+            "expected \"day\", \"week\", \"month\", \"year\", or a length from \"1ms\" to \"400d\"";
+        window.filter(|_| text.len() <= WINDOW_BYTES_MAX).ok_or_else(|| ("window", expected.into()))
+    }
+
+    fn ban(&self, algorithm: Algorithm) -> Result<Option<Window>, FieldMistake> {
+        let Some(text) = &self.ban else { return Ok(None) };
+        if algorithm == Algorithm::Concurrency {
+            return Err(("ban", "does not apply to a concurrency limit: leave it out".into()));
+        }
+        // Unlike in a policy file, it may be under a second: by default, NestJS bans for one window.
+        match text.parse::<Micros>().ok().and_then(Window::new) {
+            Some(length) if text.len() <= WINDOW_BYTES_MAX => Ok(Some(length)),
+            _ => Err(("ban", "expected a length from \"1ms\" to \"400d\"".into())),
+        }
+    }
+
+    fn with_burst(&self, mut limit: Limit) -> Result<Limit, FieldMistake> {
+        let Some(burst) = self.burst.filter(|_| self.quantity > 0) else { return Ok(limit) };
+        let wrong = |message: &str| ("burst", message.to_owned());
+        let (Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket)) =
+            &mut limit.algorithm
+        else {
+            return Err(wrong(
+                "is for buckets: leave it out, or use the algorithm \"token-bucket\"",
+            ));
+        };
+        let sized = Bucket::new(self.quantity, limit.window, burst).filter(|_| burst > 0);
+        let sized = sized
+            .ok_or_else(|| wrong("must be 1 or more, and small enough to be counted exactly"))?;
+        *bucket = Bucket { shapes: bucket.shapes, ..sized };
+        Ok(limit)
+    }
+}
+
+impl Limit {
+    /// This limit with about the largest quantity that a request may give it. Peers are believed up to that.
+    pub(super) fn largest(&self) -> Self {
+        let doubled = |times: u32| self.quantity.saturating_mul(1 << times).min(QUANTITY_MAX);
+        let largest =
+            (1..u64::BITS).rev().find_map(|times| self.with_quantity(doubled(times)).ok());
+        largest.unwrap_or_else(|| self.clone())
+    }
+}

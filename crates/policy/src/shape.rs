@@ -1,0 +1,101 @@
+//! What the counts of a limit need to be merged and sent, without the policy that has the limit.
+
+use super::{Algorithm, Limit, Scope};
+use tidegate_model::{
+    algorithm::{Bucket, Rule, WindowBounds},
+    ids::LimitId,
+    time::{ClusterTime, StoreTime, Window, WindowId},
+};
+
+/// How a limit counts use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Counting {
+    /// One count per window.
+    FixedWindow,
+    /// The counts of the current and the previous window.
+    SlidingWindow,
+    /// One entry per request.
+    SlidingLog,
+    /// A token bucket or a leaky bucket.
+    Bucket {
+        /// The capacity, in units.
+        burst: u64,
+    },
+    /// A fixed window whose quota is split among the regions.
+    Strict,
+}
+
+/// A limit as it applies to one caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LimitShape {
+    /// The limit's ID.
+    pub limit: LimitId,
+    /// Its window, without the caller's anchor.
+    pub window: Window,
+    /// Where counts add up.
+    pub scope: Scope,
+    /// The caller's quantity, which a tier or an override may have changed.
+    pub quantity: u64,
+    /// How usage is counted.
+    pub counting: Counting,
+}
+
+impl LimitShape {
+    /// The shape of a limit; `None` for a concurrency limit, which has no counts. `has_regions`: several regions share
+    /// `strict` limits.
+    pub fn of(limit: &Limit, has_regions: bool) -> Option<Self> {
+        let counting = match limit.algorithm {
+            Algorithm::Concurrency => return None,
+            _ if has_regions && limit.is_strict() => Counting::Strict,
+            Algorithm::FixedWindow => Counting::FixedWindow,
+            Algorithm::SlidingWindow => Counting::SlidingWindow,
+            Algorithm::SlidingLog => Counting::SlidingLog,
+            Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
+                Counting::Bucket { burst: bucket.capacity }
+            }
+        };
+        let Limit { id, scope, quantity, .. } = *limit;
+        Some(Self { limit: id, window: limit.window.for_any_anchor(), scope, quantity, counting })
+    }
+
+    /// Whether counts add up over all regions.
+    pub fn is_global(&self) -> bool {
+        self.scope == Scope::Global
+    }
+
+    /// Whether the quota is split among the regions.
+    pub const fn is_strict(&self) -> bool {
+        matches!(self.counting, Counting::Strict)
+    }
+
+    /// Its bucket, if it has one with a rate.
+    pub fn bucket(&self) -> Option<Bucket> {
+        let Counting::Bucket { burst } = self.counting else { return None };
+        Bucket::new((self.quantity > 0).then_some(self.quantity)?, self.window, burst)
+    }
+
+    /// The rule of its meter in a window that starts at `starts`; `None` if counts are all that a record keeps.
+    pub fn meter_rule(&self, starts: StoreTime) -> Option<Rule> {
+        let window = WindowBounds { starts, length: self.window.usual_length() };
+        match self.counting {
+            Counting::SlidingLog => Some(Rule::SlidingLog(window)),
+            Counting::Bucket { .. } => Some(Rule::Bucket(window, self.bucket()?)),
+            Counting::FixedWindow | Counting::SlidingWindow | Counting::Strict => None,
+        }
+    }
+
+    /// The oldest window whose counts decide about requests at a time, with any anchor.
+    pub fn oldest_at(&self, now: ClusterTime) -> WindowId {
+        self.oldest(self.window.latest().id_at(now))
+    }
+
+    /// The oldest window whose counts decide about requests in the window `current`.
+    pub const fn oldest(&self, current: WindowId) -> WindowId {
+        match self.counting {
+            Counting::FixedWindow | Counting::Strict => current,
+            Counting::SlidingWindow | Counting::SlidingLog | Counting::Bucket { .. } => {
+                current.previous()
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Bounds, names and percentages, which policy files share with requests and node settings.
+
+use alloc::{format, string::String};
+
+use tidegate_model::time::Micros;
+
+use crate::error::QuotedText;
+
+/// The longest policy file, in bytes.
+pub const FILE_BYTES_MAX: usize = 4 << 20;
+/// The most policies of one file.
+pub const POLICIES_MAX: usize = 1_000;
+/// The most limits of one policy: as many as one check may have.
+pub const LIMITS_MAX: usize = 16;
+/// The most attributes that `match` or `key` name: as many as a request may have.
+pub const ATTRIBUTES_MAX: usize = 32;
+/// The longest name of an attribute, in bytes.
+pub const ATTRIBUTE_BYTES_MAX: usize = 64;
+/// The longest `wait` of a limit.
+pub const WAIT_MAX: Micros = Micros::from_secs(5);
+/// The longest name of a policy or a limit.
+pub const NAME_CHARS_MAX: usize = 64;
+
+/// Text that is not a valid name or percentage.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SyntaxError {
+    /// An invalid name of a policy, limit or unit.
+    #[error("{} is not a name: use 1 to {NAME_CHARS_MAX} letters, digits, \"-\", \"_\" or \".\"", QuotedText(.0))]
+    Name(String),
+    /// An invalid percentage.
+    #[error("{} is not a percentage such as \"2%\": write \"0.0001%\" to \"100%\"", QuotedText(.0))]
+    Percentage(String),
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), SyntaxError> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if (1..=NAME_CHARS_MAX).contains(&name.len()) && name.chars().all(is_plain) {
+        return Ok(());
+    }
+    Err(SyntaxError::Name(name.into()))
+}
+
+/// Reads a percentage such as `"2%"` or `"0.25%"`, in millionths: 1 to 1,000,000. The error says what to write.
+pub fn parse_percent(text: &str) -> Result<u32, SyntaxError> {
+    let parsed = text.strip_suffix('%').and_then(|number| {
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+        let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        if !digits(whole) || !digits(fraction) || whole.len() > 3 || fraction.len() > 4 {
+            return None;
+        }
+        let fraction = format!("{fraction:0<4}");
+        Some(whole.parse::<u32>().ok()? * 10_000 + fraction.parse::<u32>().ok()?)
+    });
+    parsed
+        .filter(|parsed| (1..=1_000_000).contains(parsed))
+        .ok_or_else(|| SyntaxError::Percentage(text.into()))
+}
+
+/// Writes millionths as [`parse_percent`] reads them.
+pub fn percent_text(millionths: u32) -> String {
+    format!("{}%", f64::from(millionths) / 1e4)
+}

@@ -1,0 +1,201 @@
+"""Turns the OpenAPI document into the page `docs/reference/http-api.md`, for `scripts/docs reference`."""
+
+import json
+import re
+from urllib.parse import urlencode, urlsplit
+
+METHODS = ("get", "post", "put", "delete")
+CLIENTS_URL = "http://localhost:8080"
+# The largest count. As a bound it would only be noise.
+COUNT_MAX = 2**53 - 1
+INTRODUCTION = """\
+This page is generated from `/openapi.json`, which every node serves for client generators. To browse it, open `/docs/` on `listen.admin`.
+A field is explained where it first occurs. [How the API behaves](http-behaviour.md) has the rules that endpoints share."""
+
+
+def render(openapi: dict) -> str:
+    """The whole page, in Markdown."""
+    return Page(unwrap(openapi)).render()
+
+
+def unwrap(value):
+    """Removes the line breaks that descriptions inherit from doc comments."""
+    if isinstance(value, dict):
+        return {key: unwrap(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [unwrap(inner) for inner in value]
+    return re.sub(r"(?<!\n)\n(?!\n)", " ", value) if isinstance(value, str) else value
+
+
+class Page:
+    """Writes each object and each explanation once, and links to it from then on."""
+
+    def __init__(self, openapi):
+        self.openapi = openapi
+        self.heading = ""
+        self.headings = set()
+        # The heading under which each schema is described.
+        self.homes = {}
+        self.explained = set()
+
+    def render(self):
+        blocks = ["# HTTP API", self.openapi["info"]["description"], INTRODUCTION]
+        for tag in self.openapi["tags"]:
+            blocks += [f"## {tag['name'].capitalize()}", tag["description"]]
+            for path, item in self.openapi["paths"].items():
+                for method in METHODS:
+                    if method in item and tag["name"] in item[method]["tags"]:
+                        blocks += self.endpoint(method, path, item)
+        problem = self.openapi["components"]["schemas"]["Problem"]
+        blocks += ["## Errors", problem["description"]]
+        blocks.append("\n".join(self.fields(problem)))
+        return "\n\n".join(filter(None, blocks)) + "\n"
+
+    def follow(self, value):
+        """Resolves a `$ref`, and "one schema or null". Keywords beside them take precedence."""
+        variants = [variant for variant in value.get("oneOf", []) if variant != {"type": "null"}]
+        if len(variants) == 1:
+            return self.follow(variants[0]) | {key: own for key, own in value.items() if key != "oneOf"}
+        if "$ref" not in value:
+            return value
+        kind, name = value["$ref"].split("/")[2:]
+        target = self.openapi["components"][kind][name]
+        for part in target.get("allOf", []):
+            target = target | {"properties": self.follow(part)["properties"] | target.get("properties", {})}
+        return target | value
+
+    def endpoint(self, method, path, item):
+        operation = item[method]
+        url = (item["servers"][0]["url"] if "servers" in item else CLIENTS_URL) + path
+        self.heading = f"`{method.upper()} {urlsplit(url).path}`"
+        if self.heading in self.headings:
+            self.heading += f" for {operation['tags'][0]}"
+        self.headings.add(self.heading)
+
+        text = [f"**{operation['summary']}**", operation.get("description"), self.access(operation)]
+        request = self.parameters(operation) + self.body(operation.get("requestBody", {}), is_request=True)
+        return [
+            f"### {self.heading}",
+            " ".join(filter(None, text)),
+            self.example(method, url, operation),
+            request and "Request:\n\n" + "\n".join(request),
+            *self.responses(operation),
+        ]
+
+    def access(self, operation):
+        choices = operation.get("security", [])
+        if not choices or {} in choices:
+            return None
+        (name,) = choices[0]
+        return f"Needs {self.openapi['components']['securitySchemes'][name]['description']}."
+
+    def example(self, method, url, operation):
+        parameters = map(self.follow, operation.get("parameters", []))
+        query = {}
+        for name, value in ((one["name"], one["example"]) for one in parameters if "example" in one):
+            query |= value if isinstance(value, dict) else {name: value}
+        request = media(operation.get("requestBody", {})).get("example")
+        answer = media(operation["responses"]["200"]).get("example")
+        if not request and not answer:
+            return None
+        url = url.removeprefix("http://")
+        command = ["$ curl", f"'{url}?{urlencode(query)}'" if query else url]
+        command += [f"-X {method.upper()}"] if method in ("put", "delete") else []
+        command += ['-H "Authorization: Bearer $TOKEN"'] if self.access(operation) else []
+        command += [f"-d '{compact(request)}'"] if request else []
+        return "\n".join(["```console", " ".join(command), *([compact(answer)] if answer else []), "```"])
+
+    def parameters(self, operation):
+        parameters = [self.follow(one) for one in operation.get("parameters", [])]
+        return [
+            f"- `{one['name']}` ({'; '.join([one['in'], *facts(one['schema'])])})"
+            + (f": {one['description']}" if "description" in one else "")
+            for one in parameters
+            if one["in"] != "path" or "description" in one
+        ]
+
+    def responses(self, operation):
+        """The statuses with a meaning of their own, and then the fields of the answer."""
+        own = {status: one for status, one in operation["responses"].items() if "description" in one}
+        statuses = " ".join(f"**{status}** {one['description']}" for status, one in own.items())
+        return [f"Answer: {statuses}", "\n".join(self.body(own["200"], is_request=False))]
+
+    def body(self, message, is_request):
+        schema = self.follow(media(message).get("schema", {}))
+        return self.fields(self.element(schema), is_request)
+
+    def alternatives(self, variants, is_request):
+        lines = []
+        for place, variant in enumerate(variants):
+            lines += ["- or" if place else "- either", *indent(self.fields(self.follow(variant), is_request))]
+        return lines
+
+    def element(self, schema):
+        """The object that a list or a map contains, or else the schema itself."""
+        inner = schema.get("items", schema.get("additionalProperties"))
+        return self.follow(inner) if isinstance(inner, dict) else schema
+
+    def fields(self, schema, is_request=False):
+        """A list of an object's fields. Neighbours without anything new to explain share a line."""
+        if any("properties" in self.follow(variant) for variant in schema.get("oneOf", [])):
+            return self.alternatives(schema["oneOf"], is_request)
+        if "properties" not in schema:
+            return []
+        name = schema.get("$ref", id(schema))
+        if name in self.homes:
+            return [f"- As in [{self.homes[name]}](#{anchor(self.homes[name])})"]
+        self.homes[name] = self.heading
+        lines, shares_line = [], False
+        for field, reference in schema["properties"].items():
+            own = self.follow(reference)
+            inner = self.element(own)
+            is_object = "properties" in own
+            sources = [reference, *reference.get("oneOf", [])] if is_object else [own]
+            text = next((source["description"] for source in sources if "description" in source), "")
+            # Rust requires docs on public fields, even where they only repeat the name.
+            if text == f"The {field}'s name.":
+                text = ""
+            notes = facts(own) if is_request or "enum" in own else []
+            if (explanation := (field, text, *notes)) in self.explained:
+                text, notes = "", []
+            self.explained.add(explanation)
+            if is_request and field in schema.get("required", []):
+                notes = ["required", *notes]
+            title = f"`{field}`" + (f" ({'; '.join(notes)})" if notes else "")
+            is_repeated = self.homes.get(inner.get("$ref")) == self.heading
+            members = [] if is_repeated else self.fields(inner, is_request)
+            is_bare = not text and not members
+            if is_bare and shares_line:
+                lines[-1] += f", {title}"
+            else:
+                lines += [f"- {title}: {text}" if text else f"- {title}", *indent(members)]
+            shares_line = is_bare
+        return lines
+
+
+def media(message):
+    """The only media type of a request or a response."""
+    return next(iter(message.get("content", {}).values()), {})
+
+
+def facts(schema):
+    """The values, the bounds and the default of a schema, in words."""
+    found = [", ".join(f"`{value}`" for value in schema["enum"])] if "enum" in schema else []
+    if (most := schema.get("maximum", schema.get("maxItems", COUNT_MAX))) < COUNT_MAX:
+        found.append(f"up to {most:,}")
+    if "default" in schema:
+        found.append(f"default `{schema['default']}`")
+    return found
+
+
+def indent(lines):
+    return [f"  {line}" for line in lines]
+
+
+def compact(value):
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+
+
+def anchor(heading):
+    """The anchor that GitHub and mdBook make of a heading."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")

@@ -1,7 +1,0 @@
-# The names of a release, which all follow from Cargo.toml. scripts/release and scripts/publish source this file.
-# shellcheck shell=bash disable=SC2034
-
-version="$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)"
-address="$(sed -n 's/^repository = "\(.*\)"$/\1/p' Cargo.toml)"
-# Empty until the address is on GitHub. Registries allow no capitals.
-image_name="$(sed -n 's|^https://github\.com/|ghcr.io/|p' <<<"$address" | tr '[:upper:]' '[:lower:]')"
