@@ -1,7 +1,5 @@
 //! The load that checks put on stores and on the network.
 
-use std::fmt;
-
 use serde::Serialize;
 
 /// The mean cost of a check, admitted or denied, across all regions while the load runs.
@@ -15,16 +13,6 @@ pub struct CheckCost {
     pub merges: f64,
     /// Bytes of UDP payload between regions, including QUIC overhead.
     pub bytes: f64,
-}
-
-impl fmt::Display for CheckCost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { store_calls, merges, bytes } = self;
-        write!(
-            f,
-            "{store_calls:.2} store calls, {merges:.2} merges, {bytes:.1} bytes between regions"
-        )
-    }
 }
 
 /// Running totals of the work done by stores.

@@ -98,14 +98,10 @@ enum RunError {
     Panic(#[from] Panic),
 }
 
-/// One seed's run.
-struct SeedResult {
-    kinds: Vec<FaultKind>,
-    report: Result<RunReport, RunError>,
-}
+type RunResult = Result<RunReport, RunError>;
 
 /// Runs one seed; an error says why there is no report.
-fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> Result<RunReport, RunError> {
+fn attempt(source: &ScenarioSource, seed: u64, kinds: &[FaultKind]) -> RunResult {
     let scenario = source.scenario_with(seed, kinds)?;
     Ok(catch_panic(|| run(&scenario, seed))??)
 }
@@ -119,16 +115,11 @@ pub fn explore(
     mut progress: impl FnMut(u64, u64),
 ) -> Exploration {
     let mut sum = Exploration::default();
-    let run = |seed| {
-        let kinds = source.kinds(seed);
-        SeedResult { report: attempt(source, seed, &kinds), kinds }
-    };
+    let run = |seed| attempt(source, seed, &source.kinds(seed));
     for_each(seeds, jobs, run, |seed, outcome| {
-        sum.add(seed, &outcome, replay);
+        sum.add(seed, &source.kinds(seed), &outcome, replay(seed));
         progress(sum.seeds, sum.failed);
     });
-    sum.failures.sort_by_key(|failure| failure.seed);
-    sum.failures.truncate(FAILURES_SHOWN_MAX);
     for failure in &mut sum.failures {
         failure.smallest = shrink(source, failure.seed);
     }
@@ -138,7 +129,8 @@ pub fn explore(
 /// Leaves out one kind of fault after the other, as long as the run still fails.
 fn shrink(source: &ScenarioSource, seed: u64) -> Option<Vec<String>> {
     let fails = |kinds: &[FaultKind]| attempt(source, seed, kinds).map_or(true, |r| !r.holds());
-    let mut kinds = source.drawn(seed)?.kinds;
+    let ScenarioSource::Swarm(swarm) = source else { return None };
+    let mut kinds = swarm.draw_kinds(seed);
     let mut at = 0;
     while at < kinds.len() {
         let mut fewer = kinds.clone();
@@ -163,12 +155,12 @@ impl Exploration {
         RareState::ALL.into_iter().filter(|state| !self.rare_states.contains_key(state)).collect()
     }
 
-    fn add(&mut self, seed: u64, outcome: &SeedResult, replay: &dyn Fn(u64) -> String) {
+    fn add(&mut self, seed: u64, kinds: &[FaultKind], outcome: &RunResult, replay: String) {
         self.seeds += 1;
-        for kind in &outcome.kinds {
+        for kind in kinds {
             *self.worlds.entry(kind.name()).or_default() += 1;
         }
-        let (trace_hash, messages) = match &outcome.report {
+        let (trace_hash, messages) = match outcome {
             Ok(report) => {
                 self.count(report);
                 if report.holds() {
@@ -197,15 +189,13 @@ impl Exploration {
             seed,
             trace_hash,
             messages,
-            faults: names(&outcome.kinds),
+            faults: names(kinds),
             smallest: None,
-            replay: replay(seed),
+            replay,
         });
-        // Threads end in any order: more failures are kept than shown, so that the lowest seeds are shown.
-        if self.failures.len() > 8 * FAILURES_SHOWN_MAX {
-            self.failures.sort_by_key(|failure| failure.seed);
-            self.failures.truncate(FAILURES_SHOWN_MAX);
-        }
+        // Threads finish in any order, so keep the lowest seeds.
+        self.failures.sort_by_key(|failure| failure.seed);
+        self.failures.truncate(FAILURES_SHOWN_MAX);
     }
 
     fn count(&mut self, report: &RunReport) {

@@ -2,6 +2,7 @@
 //!
 //! This is a second implementation of the wire format, on purpose: a node that lies does not use the engine's.
 
+use bincode::{BorrowDecode, config};
 use tidegate_core::{
     ids::RegionNumber,
     store::{COUNT_MAX, EpochTag},
@@ -29,18 +30,13 @@ pub(crate) struct FrameOutline {
 }
 
 /// Reads a frame's header and the kinds of its sections; `None` if they cannot be parsed.
-pub(crate) fn outline(bytes: &[u8]) -> Option<FrameOutline> {
-    let mut frame = RawFrameReader(bytes);
-    frame.byte().filter(|version| *version == VERSION)?;
-    let (_number, sent) = (frame.number()?, frame.number()?);
-    if frame.byte().filter(|has_echo| *has_echo <= 1)? == 1 {
-        frame.number()?;
-        frame.number()?;
-    }
+pub(crate) fn outline(mut bytes: &[u8]) -> Option<FrameOutline> {
+    read::<u8>(&mut bytes).filter(|version| *version == VERSION)?;
+    let (_number, sent, _echo): (u64, u64, Option<(u64, u64)>) = read(&mut bytes)?;
+
     let mut has_changes = false;
-    while let Some(kind) = frame.byte() {
-        let length = usize::try_from(frame.number()?).ok()?;
-        frame.take(length)?;
+    while !bytes.is_empty() {
+        let (kind, _section): (u8, &[u8]) = read(&mut bytes)?;
         has_changes |= kind == KIND_CHANGES;
     }
     Some(FrameOutline { sent, has_changes })
@@ -131,45 +127,15 @@ fn numbers(to: &mut Vec<u8>, all: &[u64]) {
     all.iter().for_each(|each| number(to, *each));
 }
 
-/// Writes a variable-length number, as [`RawFrameReader::number`] reads it.
 fn number(to: &mut Vec<u8>, number: u64) {
-    let bytes = number.to_le_bytes();
-    let (marker, width) = match number {
-        0..=250 => return to.push(bytes[0]),
-        251..=0xffff => (251, 2),
-        0x1_0000..=0xffff_ffff => (252, 4),
-        _ => (253, 8),
-    };
-    to.push(marker);
-    to.extend(&bytes[..width]);
+    to.extend(bincode::encode_to_vec(number, config::standard()).expect("a vector has room"));
 }
 
-/// The bytes that are left to read.
-struct RawFrameReader<'a>(&'a [u8]);
-
-impl<'a> RawFrameReader<'a> {
-    fn take(&mut self, n: usize) -> Option<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(n)?;
-        self.0 = rest;
-        Some(head)
-    }
-
-    fn byte(&mut self) -> Option<u8> {
-        self.take(1).map(|bytes| bytes[0])
-    }
-
-    /// A variable-length number: one byte up to 250, else a marker and 2, 4 or 8 bytes, little-endian.
-    fn number(&mut self) -> Option<u64> {
-        let width = match self.byte()? {
-            small @ 0..=250 => return Some(u64::from(small)),
-            251 => 2,
-            252 => 4,
-            253 => 8,
-            _ => return None,
-        };
-        let bytes = self.take(width)?;
-        Some(bytes.iter().rev().fold(0, |n, byte| (n << 8) | u64::from(*byte)))
-    }
+/// Decodes a value and advances `bytes` past it.
+fn read<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Option<T> {
+    let (value, length) = bincode::borrow_decode_from_slice(bytes, config::standard()).ok()?;
+    *bytes = &bytes[length..];
+    Some(value)
 }
 
 #[cfg(test)]

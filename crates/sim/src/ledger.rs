@@ -203,18 +203,10 @@ impl AdmissionLedger {
     ) {
         let window_id = charge.window_id;
         self.record_admission(charge.key, window_id, charge.cost);
-        let over = facts
-            .meter(now)
-            .map(|spec| self.meters[charge.key].charge(spec, now, charge.cost, held));
-        if let Some(over) = over {
-            self.record_peak(charge.key, window_id, (over + ROUNDING) as u64);
-        }
-    }
-
-    /// Records by how much a meter exceeded its capacity at some time in a window.
-    fn record_peak(&mut self, key: usize, window_id: WindowId, over: u64) {
-        if let Some(cell) = self.cell(key, window_id) {
-            cell.peak = cell.peak.max(over);
+        let Some(spec) = facts.meter(now) else { return };
+        let over = self.meters[charge.key].charge(spec, now, charge.cost, held);
+        if let Some(cell) = self.cell(charge.key, window_id) {
+            cell.peak = cell.peak.max((over + ROUNDING) as u64);
         }
     }
 
@@ -379,8 +371,9 @@ impl AdmissionLedger {
                 accuracy.over.worst_pct = accuracy.over.worst_pct.max(window.over_pct);
             }
             for window in self.deviations(key, &subjects.keys[key], row.measured.ids()) {
-                accuracy.over.add(window.over_pct, window.mean_over_pct);
-                accuracy.under.add(window.under_pct, window.mean_under_pct);
+                accuracy.over.mean_pct += window.mean_over_pct;
+                accuracy.under.mean_pct += window.mean_under_pct;
+                accuracy.under.worst_pct = accuracy.under.worst_pct.max(window.under_pct);
                 accuracy.windows += 1;
                 accuracy.cut_off += u64::from(row.measured.cut_off);
             }
@@ -406,14 +399,6 @@ pub struct WindowDeviation {
     /// Its part in the mean of `under_pct`. A meter may admit in one window what it has saved in another, so there it
     /// is the shortfall of the whole run.
     pub mean_under_pct: f64,
-}
-
-impl Deviation {
-    /// Adds one window; the mean is a sum until it is divided.
-    fn add(&mut self, percent: f64, in_mean: f64) {
-        self.mean_pct += in_mean;
-        self.worst_pct = self.worst_pct.max(percent);
-    }
 }
 
 /// `part` of `whole` in percent; 0 of nothing.

@@ -171,7 +171,7 @@ fn simulate(arguments: &Run) -> CommandResult {
     let seed = arguments.seed.unwrap_or(source.seed());
     if let Some(path) = &arguments.drawn {
         let nothing = "`--drawn` is for swarms only: a scenario is not drawn from a seed";
-        write(path, &source.drawn(seed).ok_or(nothing)?.text)?;
+        write(path, &source.drawn(seed).ok_or(nothing)?)?;
     }
     let scenario = source.scenario(seed)?;
     warn_of_skipped_lines(&scenario);

@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, collections::BinaryHeap, ops::Add};
 
+use slab::Slab;
 use tidegate_core::time::Micros;
 
 /// An instant of the simulated world, in microseconds since it began. This is true time: nodes see it only through
@@ -23,35 +24,12 @@ impl Add<Micros> for SimTime {
     }
 }
 
-/// An entry of the heap; `E` takes no part in the order.
-#[derive(Debug)]
-struct QueuedEvent<E> {
-    at: SimTime,
-    sequence: u64,
-    event: E,
-}
-
-impl<E> PartialEq for QueuedEvent<E> {
-    fn eq(&self, other: &Self) -> bool {
-        (self.at, self.sequence) == (other.at, other.sequence)
-    }
-}
-impl<E> Eq for QueuedEvent<E> {}
-impl<E> PartialOrd for QueuedEvent<E> {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl<E> Ord for QueuedEvent<E> {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.sequence).cmp(&(other.at, other.sequence))
-    }
-}
-
 /// Events and when they are due.
 #[derive(Debug)]
 pub(crate) struct EventQueue<E> {
-    heap: BinaryHeap<Reverse<QueuedEvent<E>>>,
+    /// Each event's due time, sequence number and key in `events`.
+    heap: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
+    events: Slab<E>,
     /// The time of the event handled last.
     now: SimTime,
     sequence: u64,
@@ -60,25 +38,23 @@ pub(crate) struct EventQueue<E> {
 impl<E> EventQueue<E> {
     /// An empty queue at the beginning of time.
     pub(crate) fn new() -> Self {
-        Self { heap: BinaryHeap::new(), now: SimTime(0), sequence: 0 }
+        Self { heap: BinaryHeap::new(), events: Slab::new(), now: SimTime(0), sequence: 0 }
     }
 
     /// Schedules `event` at `at`, or now if that is past. Of two events due at one instant the one that was pushed
     /// first comes first.
     pub(crate) fn push(&mut self, at: SimTime, event: E) {
-        let due = QueuedEvent { at: at.max(self.now), sequence: self.sequence, event };
+        let due = (at.max(self.now), self.sequence, self.events.insert(event));
         self.sequence += 1;
         self.heap.push(Reverse(due));
     }
 
     /// The next event, if it is due before `end`; time moves to it.
     pub(crate) fn pop_before(&mut self, end: SimTime) -> Option<(SimTime, E)> {
-        if self.heap.peek()?.0.at >= end {
-            return None;
-        }
-        let Reverse(due) = self.heap.pop()?;
-        self.now = due.at;
-        Some((due.at, due.event))
+        let &Reverse((at, _, key)) = self.heap.peek().filter(|Reverse((at, ..))| *at < end)?;
+        self.heap.pop();
+        self.now = at;
+        Some((at, self.events.remove(key)))
     }
 }
 

@@ -4,7 +4,7 @@ use std::{borrow::Cow, path::Path};
 
 use crate::{
     scenario::{Scenario, ScenarioError, read},
-    swarm::{FaultKind, RandomScenario, Swarm},
+    swarm::{FaultKind, Swarm},
 };
 
 /// Where a run's scenario comes from.
@@ -53,14 +53,14 @@ impl ScenarioSource {
         match self {
             Self::One(scenario) => Ok(Cow::Borrowed(scenario)),
             Self::Swarm(swarm) => {
-                let (text, name) = (swarm.draw_with(seed, kinds).text, format!("world {seed}"));
+                let (text, name) = (swarm.draw_with(seed, kinds), format!("world {seed}"));
                 Scenario::parse(&text, &name, Path::new(".")).map(Cow::Owned)
             }
         }
     }
 
     /// The file that a seed draws; `None` if nothing is drawn.
-    pub fn drawn(&self, seed: u64) -> Option<RandomScenario> {
+    pub fn drawn(&self, seed: u64) -> Option<String> {
         match self {
             Self::One(_) => None,
             Self::Swarm(swarm) => Some(swarm.draw(seed)),
@@ -69,6 +69,6 @@ impl ScenarioSource {
 
     /// The kinds of faults that a seed has, if they are drawn.
     pub fn kinds(&self, seed: u64) -> Vec<FaultKind> {
-        self.drawn(seed).map_or_else(Vec::new, |drawn| drawn.kinds)
+        if let Self::Swarm(swarm) = self { swarm.draw_kinds(seed) } else { Vec::new() }
     }
 }

@@ -35,12 +35,10 @@ const WINDOWS_MAX: usize = 256;
 pub(crate) struct LifeFacts {
     pub node: usize,
     pub region: usize,
-    /// When it began.
-    pub since: SimTime,
 }
 
 /// Facts about a run that are known beforehand.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct RunFacts {
     /// The times of the run.
     pub schedule: RunSchedule,
@@ -156,7 +154,7 @@ pub(crate) struct WindowBook {
     pub net_admitted: u64,
 }
 
-fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
+pub(super) fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
     if list.len() <= index {
         list.resize(index + 1, T::default());
     }
@@ -207,7 +205,7 @@ impl WindowBook {
 }
 
 /// The record that all checkers share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Book {
     /// The keys that are counted.
     pub keys: Vec<CountedKey>,
@@ -245,16 +243,10 @@ impl Book {
             keys,
             regions,
             facts,
-            lives: Vec::new(),
-            alive: Vec::new(),
             losses: vec![RegionLosses::default(); regions],
-            busy: BusyRegions::default(),
-            last_store_failure: SimTime(0),
-            expires_until: SimTime(0),
-            fallen: Vec::new(),
-            clocks: ObservedClocks::default(),
             open: vec![Vec::new(); followed],
             closed_below: vec![WindowId(0); followed],
+            ..Self::default()
         }
     }
 

@@ -40,11 +40,8 @@ impl ObservedClocks {
         at: SimTime,
         shows: ClusterTime,
     ) {
-        if self.offsets.len() <= life {
-            self.offsets.resize(life + 1, None);
-        }
         let new = shows.0 as i64 - truth.cluster_time(at).0 as i64;
-        if let Some(old) = self.offsets[life].replace(new) {
+        if let Some(old) = super::book::at_least(&mut self.offsets, life).replace(new) {
             self.stepped = self.stepped.max(Micros(new.abs_diff(old)));
         }
     }

@@ -64,10 +64,7 @@ mod tests {
         let (mut book, mut heal) = (book(), HealTime::default());
         book.facts.faulty = true;
         for region in 0..2 {
-            book.record(
-                AT,
-                &Observation::Started(LifeFacts { node: region, region, since: SimTime(0) }),
-            );
+            book.record(AT, &Observation::Started(LifeFacts { node: region, region }));
         }
         let mut after = |ms, seen| {
             heal.observe(&book, AT + Micros::from_millis(ms), &seen);

@@ -240,6 +240,7 @@ pub(crate) trait Checker {
 }
 
 /// All checkers of a run, and the book that they share.
+#[derive(Default)]
 pub(crate) struct Checkers {
     pub book: Book,
     durability: Durability,
@@ -260,22 +261,7 @@ pub(crate) struct Checkers {
 impl Checkers {
     /// All checkers, with an empty book.
     pub(crate) fn new(book: Book) -> Self {
-        Self {
-            book,
-            durability: Durability::default(),
-            conservation: Conservation::default(),
-            gate: GateChecker::default(),
-            strict_bound: StrictBound::default(),
-            recovery: RecoveryChecker::default(),
-            meter_bound: MeterBound::default(),
-            availability: Availability::default(),
-            liveness: Liveness::default(),
-            convergence: Convergence::default(),
-            invariants: Invariants::default(),
-            breaker: BreakerChecker::default(),
-            budget: BudgetChecker::default(),
-            heal_time: HealTime::default(),
-        }
+        Self { book, ..Self::default() }
     }
 
     /// Units admitted beyond what the limit's mode allows.

@@ -27,11 +27,7 @@ pub(super) struct BusyRegions {
 
 impl BusyRegions {
     pub(super) fn record_charge(&mut self, at: SimTime, life: usize, region: usize) {
-        if self.recent.len() <= life {
-            self.recent.resize_with(life + 1, VecDeque::new);
-        }
-
-        let recent = &mut self.recent[life];
+        let recent = super::book::at_least(&mut self.recent, life);
         recent.push_back(at);
         if recent.len() == BUSY_CHARGES
             && recent.pop_front().is_some_and(|oldest| at.since(oldest) <= BUSY_INTERVAL)

@@ -132,18 +132,16 @@ impl Checker for RecoveryChecker {
                 key,
                 spent_in: Some(window_id),
                 ..
-            } if book.keys[key].is_strict() && book.losses[region].is_recovering(at) => {
-                let window = book.keys[key].show(window_id);
-                let message = format_args!("{window}: store {region} spent units while recovering");
-                self.violations.record(at, message);
+            } if book.keys[key].is_strict() => {
+                if book.losses[region].is_recovering(at) {
+                    let window = book.keys[key].show(window_id);
+                    let message =
+                        format_args!("{window}: store {region} spent units while recovering");
+                    self.violations.record(at, message);
+                } else {
+                    self.resumed.insert(region);
+                }
             }
-            Observation::Stored {
-                region,
-                server: ServerChoice::Current,
-                key,
-                spent_in: Some(_),
-                ..
-            } if book.keys[key].is_strict() => _ = self.resumed.insert(region),
             Observation::StrictUnavailable { region, is_recovering } => {
                 self.check_denial(book, at, region, is_recovering);
             }

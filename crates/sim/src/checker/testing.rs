@@ -87,8 +87,8 @@ pub(super) struct CheckerBench<C> {
 impl<C: Checker> CheckerBench<C> {
     pub(super) fn new(book: Book, checker: C) -> Self {
         let mut bench = Self { book, checker, stored: [[0; 2]; 2] };
-        bench.observe(Observation::Started(LifeFacts { node: 0, region: 0, since: SimTime(0) }));
-        bench.observe(Observation::Started(LifeFacts { node: 1, region: 1, since: SimTime(0) }));
+        bench.observe(Observation::Started(LifeFacts { node: 0, region: 0 }));
+        bench.observe(Observation::Started(LifeFacts { node: 1, region: 1 }));
         bench
     }
 

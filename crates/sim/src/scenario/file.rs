@@ -37,19 +37,10 @@ impl<'de> Deserialize<'de> for Date {
     }
 }
 
-fn days_since_1970(date: &str) -> Option<u64> {
-    let number = |part: &str| {
-        let plain = part.len() <= 4 && part.bytes().all(|byte| byte.is_ascii_digit());
-        part.parse::<i64>().ok().filter(|_| plain)
-    };
-    let parts: Vec<i64> = date.split('-').map(number).collect::<Option<_>>()?;
-    let [year, month, day] = parts[..] else { return None };
-    if date.len() != 10 || !YEARS.contains(&year) || !(1..=12).contains(&month) {
-        return None;
-    }
-    let ends = if month == 12 { day_of(year + 1, 1, 1) } else { day_of(year, month + 1, 1) };
-    let days = day_of(year, month, day);
-    u64::try_from(days).ok().filter(|_| day >= 1 && days < ends)
+fn days_since_1970(text: &str) -> Option<u64> {
+    let date = text.parse::<jiff::civil::Date>().ok().filter(|date| date.to_string() == text)?;
+    let year = date.year().into();
+    YEARS.contains(&year).then(|| day_of(year, date.month().into(), date.day().into()) as u64)
 }
 
 #[derive(Debug, Deserialize)]

@@ -119,9 +119,6 @@ fn number_or_table<'de, D: Deserializer<'de>>(input: D) -> Result<Option<CostVal
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a whole number, or a table such as { uniform = [1, 10] }")
         }
-        fn visit_u64<E: Error>(self, cost: u64) -> Result<CostValue, E> {
-            Ok(CostValue::Constant(cost))
-        }
         fn visit_i64<E: Error>(self, cost: i64) -> Result<CostValue, E> {
             // A negative cost is as wrong as 0, and reported with all other mistakes.
             Ok(CostValue::Constant(u64::try_from(cost).unwrap_or(0)))

@@ -155,7 +155,7 @@ impl Default for NodeSettings {
 }
 
 /// The times of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RunSchedule {
     /// The load begins; the first window too.
     pub load_start: SimTime,

@@ -107,10 +107,9 @@ fn sees_the_same(a: &Scenario, b: &Scenario) -> bool {
         let instants = [schedule.load_start, schedule.measured_from, schedule.measured_to];
         (instants, schedule.load_end, schedule.epoch)
     };
-    let regions = |scenario: &Scenario| {
-        scenario.topology.regions.iter().map(|region| region.name.clone()).collect::<Vec<_>>()
-    };
-    a.loads == b.loads && times(a) == times(b) && regions(a) == regions(b)
+    a.loads == b.loads
+        && times(a) == times(b)
+        && a.topology.region_names() == b.topology.region_names()
 }
 
 /// The scenario of one variant.

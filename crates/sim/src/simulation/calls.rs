@@ -86,11 +86,12 @@ impl Simulation<'_> {
         // A refusal is an answer to a call that was not carried out.
         let first = fate.answers[0].or(fate.refused);
         let in_time = first.is_some_and(|after| after <= timeout);
+        let call = self.calls.vacant_key();
         let due = [
-            fate.step.map(|after| (after, 0)),
-            first.map(|after| (after, 1)),
-            fate.answers[1].map(|after| (after, 1)),
-            (!in_time).then_some((timeout, 2)),
+            fate.step.map(|after| (after, SimEvent::Step { call })),
+            first.map(|after| (after, SimEvent::Answer { call })),
+            fate.answers[1].map(|after| (after, SimEvent::Answer { call })),
+            (!in_time).then_some((timeout, SimEvent::Deadline { call })),
         ];
         let events = due.iter().flatten().count() as u8;
         let answer = fate.refused.map(|_| Err(StoreFailure::Refused));
@@ -98,13 +99,8 @@ impl Simulation<'_> {
         let pending = Some(pending);
         let call =
             CallInFlight { request, command, pending, gets_reply, late: None, answer, events };
-        let call = self.calls.insert(call);
-        for (after, kind) in due.into_iter().flatten() {
-            let event = match kind {
-                0 => SimEvent::Step { call },
-                1 => SimEvent::Answer { call },
-                _ => SimEvent::Deadline { call },
-            };
+        self.calls.insert(call);
+        for (after, event) in due.into_iter().flatten() {
             self.queue.push(now + after, event);
         }
     }
@@ -188,12 +184,7 @@ impl Simulation<'_> {
     fn answer_early(&mut self, now: SimTime, call: usize, request: Request, pending: PendingCheck) {
         let PendingCheck { mut ticket, mut permit, called_at, .. } = pending;
         let Some(life) = self.nodes[request.node].living(request.life) else {
-            return self.record_unanswered(
-                now,
-                request.region,
-                request.spec.subject(),
-                request.spec.client,
-            );
+            return self.drop_request(now, &request);
         };
         let mono = life.mono(now);
         permit.note(mono.since(life.mono(called_at)), &Err(StoreFailure::Timeout));
@@ -276,12 +267,7 @@ impl Simulation<'_> {
         let PendingCheck { mut ticket, mut permit, called_at, again } = pending;
         let Some(life) = self.nodes[request.node].living(request.life) else {
             // The node died during the call: the client receives no answer.
-            return self.record_unanswered(
-                now,
-                request.region,
-                request.spec.subject(),
-                request.spec.client,
-            );
+            return self.drop_request(now, &request);
         };
         let mono = life.mono(now);
         permit.note(mono.since(life.mono(called_at)), &answer);

@@ -29,7 +29,7 @@ impl Simulation<'_> {
         let region = started.region;
         let session = started.start(number, self.scenario, now, clocks, self.seed);
         self.sessions.insert(session, number);
-        self.panel.observe(now, &Observation::Started(LifeFacts { node, region, since: now }));
+        self.panel.observe(now, &Observation::Started(LifeFacts { node, region }));
         for link in self.network.of_node(node) {
             self.queue.push(now, SimEvent::Dial { link });
         }

@@ -1,7 +1,7 @@
 //! A request's path through its node: arrival, plan, decision. Its store call is in `calls`.
 
 use tidegate_core::{
-    check::{CheckOptions, CheckTicket, Decision, LimitVerdict, Reason, ReservationTerms},
+    check::{CheckOptions, Decision, LimitVerdict, Reason, ReservationTerms},
     engine::{CheckPlan, Completion},
     store_guard::StoreFailure,
     time::Micros,
@@ -88,7 +88,7 @@ impl Simulation<'_> {
         }
         *target = target.or_else(|| self.draw_node(region));
         let Some((node, life)) = *target else {
-            return self.record_unanswered(now, region, subject, None);
+            return self.record_unanswered(now, region, subject);
         };
         let spec = RequestSpec {
             // A subject and a cost fit: a scenario bounds both.
@@ -149,28 +149,26 @@ impl Simulation<'_> {
     }
 
     /// Records a request without a living node to answer it.
-    pub(super) fn record_unanswered(
-        &mut self,
-        now: SimTime,
-        region: usize,
-        subject: usize,
-        client: Option<ClientCall>,
-    ) {
-        if client.is_some_and(ClientCall::is_lease) {
-            return;
-        }
+    pub(super) fn record_unanswered(&mut self, now: SimTime, region: usize, subject: usize) {
         self.counts[region].unanswered += 1;
         self.explain_unchecked(now, region, subject, Cause::NO_RESPONSE);
         self.panel.observe(now, &Observation::Unanswered { region });
     }
 
+    /// Drops a request whose node has stopped. A lease request has no caller waiting for it.
+    pub(super) fn drop_request(&mut self, now: SimTime, request: &Request) {
+        if !request.spec.client.is_some_and(ClientCall::is_lease) {
+            self.record_unanswered(now, request.region, request.spec.subject());
+        }
+    }
+
     pub(super) fn check(&mut self, now: SimTime, node: usize, life: usize, spec: RequestSpec) {
         let policies = self.policies(now, node);
         let region = self.nodes[node].region;
+        let request = Request { spec, node, life, region };
         let Some(life) = self.nodes[node].serving(life) else {
-            return self.record_unanswered(now, region, spec.subject(), spec.client);
+            return self.drop_request(now, &request);
         };
-        let request = Request { spec, node, life: life.number, region };
         let key = (spec.idempotency_key > 0).then(|| format!("request-{}", spec.idempotency_key));
         let new_id = || life.engine.hold_id();
         let reserve = match spec.reserve {
@@ -195,7 +193,13 @@ impl Simulation<'_> {
                 }
                 Err(why) => {
                     self.counts[region].shed += u64::from(why == StoreFailure::Overload);
-                    self.answer_without_store(now, request, ticket, why);
+                    let life = self.nodes[node].life.as_ref().expect("the node is serving");
+                    match life.engine.complete(life.mono(now), ticket, Err(why)) {
+                        Completion::Decided(decision) => {
+                            self.decide(now, request, None, true, &decision);
+                        }
+                        _ => unreachable!("only a store's reply leaves a check undecided"),
+                    }
                 }
             },
             // The node has answered the key before, without its store.
@@ -207,30 +211,6 @@ impl Simulation<'_> {
                 }
             }
             CheckPlan::IdempotencyMismatch => unreachable!("a key is used for one request"),
-        }
-    }
-
-    /// Answers a check whose store was not called, for this reason.
-    fn answer_without_store(
-        &mut self,
-        now: SimTime,
-        request: Request,
-        ticket: CheckTicket,
-        why: StoreFailure,
-    ) {
-        let Some(life) = &self.nodes[request.node].life else {
-            return self.record_unanswered(
-                now,
-                request.region,
-                request.spec.subject(),
-                request.spec.client,
-            );
-        };
-        match life.engine.complete(life.mono(now), ticket, Err(why)) {
-            Completion::Decided(decision) => self.decide(now, request, None, true, &decision),
-            Completion::Retry(..) | Completion::IdempotencyMismatch => {
-                unreachable!("only a store says so")
-            }
         }
     }
 

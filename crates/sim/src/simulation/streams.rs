@@ -73,7 +73,7 @@ impl Simulation<'_> {
         let node = self.draw_running_node(now, region);
         let Some(decision) = node.and_then(|node| self.check_stream(now, node, subject, settings))
         else {
-            return self.record_unanswered(now, region, subject, None);
+            return self.record_unanswered(now, region, subject);
         };
         self.counts[region].admitted += u64::from(decision.allowed);
         self.counts[region].refused += u64::from(!decision.allowed);

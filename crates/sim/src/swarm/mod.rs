@@ -58,10 +58,6 @@ impl Mode {
             Self::Strict => "strict",
         }
     }
-
-    const fn is_strict(self) -> bool {
-        matches!(self, Self::Strict)
-    }
 }
 
 /// A swarm file.
@@ -123,15 +119,6 @@ impl Default for SwarmRanges {
     }
 }
 
-/// One world that was drawn.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RandomScenario {
-    /// The kinds of faults that it has.
-    pub kinds: Vec<FaultKind>,
-    /// As a scenario file.
-    pub text: String,
-}
-
 impl Swarm {
     /// Parses a swarm file. All mistakes are reported at once.
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
@@ -167,7 +154,7 @@ impl Swarm {
     }
 
     /// Draws which kinds of faults a world has: none, one, a few, or each with some chance.
-    fn draw_kinds(&self, seed: u64) -> Vec<FaultKind> {
+    pub fn draw_kinds(&self, seed: u64) -> Vec<FaultKind> {
         let mut random = RandomStream::new(seed, "swarm-kinds", 0);
         let count = self.ranges.faults.len() as u64;
         let few = match random.below(10) {
@@ -186,17 +173,14 @@ impl Swarm {
         drawn
     }
 
-    /// Draws a world.
-    pub fn draw(&self, seed: u64) -> RandomScenario {
+    /// Draws a world as a scenario file.
+    pub fn draw(&self, seed: u64) -> String {
         self.draw_with(seed, &self.draw_kinds(seed))
     }
 
     /// Draws a seed's world with these kinds of faults instead of its own.
-    pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> RandomScenario {
-        RandomScenario {
-            kinds: kinds.to_vec(),
-            text: world::draw(&self.name, &self.ranges, seed, kinds),
-        }
+    pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> String {
+        world::draw(&self.name, &self.ranges, seed, kinds)
     }
 }
 
@@ -215,7 +199,7 @@ mod tests {
     fn one_seed_is_one_world() {
         let swarm = swarm("");
         assert_eq!(swarm.draw(7), swarm.draw(7));
-        assert_ne!(swarm.draw(7).text, swarm.draw(8).text);
+        assert_ne!(swarm.draw(7), swarm.draw(8));
     }
 
     #[test]
@@ -223,11 +207,11 @@ mod tests {
         let swarm = swarm("");
         for seed in 0..300 {
             let drawn = swarm.draw(seed);
-            let scenario = Scenario::parse(&drawn.text, "drawn", Path::new("."))
-                .unwrap_or_else(|error| panic!("{error}\n{}", drawn.text));
+            let scenario = Scenario::parse(&drawn, "drawn", Path::new("."))
+                .unwrap_or_else(|error| panic!("{error}\n{drawn}"));
             let healed = scenario.faults.healed(&scenario.topology);
             let safe = scenario.schedule.load_start + swarm.ranges.safety;
-            assert!(healed.is_none_or(|at| at <= safe), "{}", drawn.text);
+            assert!(healed.is_none_or(|at| at <= safe), "{drawn}");
         }
     }
 
@@ -235,7 +219,7 @@ mod tests {
     fn large_worlds_have_any_number_of_regions_and_often_the_most() {
         let swarm = swarm("regions = [5, 32]");
         let regions = |seed| {
-            let scenario = Scenario::parse(&swarm.draw(seed).text, "drawn", Path::new("."));
+            let scenario = Scenario::parse(&swarm.draw(seed), "drawn", Path::new("."));
             scenario.unwrap_or_else(|error| panic!("{error}")).topology.regions.len()
         };
         let counts: Vec<_> = (0..40).map(regions).collect();
@@ -246,7 +230,7 @@ mod tests {
     #[test]
     fn seeds_differ_in_their_kinds_and_every_kind_comes() {
         let swarm = swarm("");
-        let drawn: Vec<_> = (0..300).map(|seed| swarm.draw(seed).kinds).collect();
+        let drawn: Vec<_> = (0..300).map(|seed| swarm.draw_kinds(seed)).collect();
         let with = |n: usize| drawn.iter().filter(|kinds| kinds.len() == n).count();
         assert!(with(0) > 15 && with(1) > 35 && with(swarm.ranges.faults.len()) > 15);
         let all: BTreeSet<FaultKind> = drawn.into_iter().flatten().collect();
@@ -257,8 +241,8 @@ mod tests {
     #[test]
     fn leaving_a_kind_out_leaves_the_others_as_they_were() {
         let swarm = swarm("");
-        let both = swarm.draw_with(3, &[FaultKind::Cut, FaultKind::StoreSlow]).text;
-        let one = swarm.draw_with(3, &[FaultKind::StoreSlow]).text;
+        let both = swarm.draw_with(3, &[FaultKind::Cut, FaultKind::StoreSlow]);
+        let one = swarm.draw_with(3, &[FaultKind::StoreSlow]);
         assert!(both.contains("[[cut]]") && !one.contains("[[cut]]"));
         let part = |text: &str| text.split("[[store_fault]]").nth(1).expect("a fault").to_owned();
         assert_eq!(part(&both), part(&one));
@@ -266,7 +250,7 @@ mod tests {
 
     #[test]
     fn modes_are_drawn_and_change_nothing_else() {
-        let text = |settings: &str, seed| swarm(settings).draw(seed).text;
+        let text = |settings: &str, seed| swarm(settings).draw(seed);
         let without = |text: &str| {
             let kept = |line: &&str| {
                 let of_mode = ["consistency", "wait", "on_store_failure"];
@@ -292,7 +276,7 @@ mod tests {
     fn kinds_may_be_named() {
         let swarm = swarm("faults = [\"clock-step\"]");
         assert_eq!(swarm.ranges.faults, [FaultKind::ClockStep]);
-        assert!((0..50).any(|seed| swarm.draw(seed).text.contains("[[clock]]")));
+        assert!((0..50).any(|seed| swarm.draw(seed).contains("[[clock]]")));
     }
 
     #[test]

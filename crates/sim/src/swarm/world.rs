@@ -97,7 +97,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
             };
             // Half of the `strict` limits let checks wait.
             if let Some(ms) = [100, 500, 2_000].get(waits.below(6) as usize)
-                && mode.is_some_and(Mode::is_strict)
+                && mode == Some(Mode::Strict)
             {
                 writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
             }

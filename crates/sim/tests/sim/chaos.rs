@@ -15,32 +15,33 @@ const SCENARIO: &str = "name = 'mine'\nduration = '3s'\npolicies = 'policies.tom
 /// Runs a shell command in the test's directory, asserts its exit code, and returns stdout, or stderr after an error.
 #[track_caller]
 fn shell(test: &str, command: &str, code: i32) -> String {
-    let programs = Path::new(env!("CARGO_BIN_EXE_tidegate-sim")).parent().unwrap();
+    let programs =
+        Path::new(env!("CARGO_BIN_EXE_tidegate-sim")).parent().expect("a target directory");
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", command]).env("PATH", programs).current_dir(folder(test));
 
-    let output = shell.output().unwrap();
-    let stdout = String::from_utf8(output.stdout).unwrap();
-    let stderr = String::from_utf8(output.stderr).unwrap();
+    let output = shell.output().expect("a shell");
+    let stdout = String::from_utf8(output.stdout).expect("UTF-8 output");
+    let stderr = String::from_utf8(output.stderr).expect("UTF-8 output");
     assert_eq!(output.status.code(), Some(code), "{command}\n{stdout}{stderr}");
     if code == 2 { stderr } else { stdout }
 }
 
 #[track_caller]
 fn json(test: &str, command: &str, code: i32) -> Value {
-    serde_json::from_str(&shell(test, &format!("{command} --json"), code)).unwrap()
+    serde_json::from_str(&shell(test, &format!("{command} --json"), code)).expect("a JSON report")
 }
 
 fn write(test: &str, name: &str, text: &str) {
-    fs::write(folder(test).join(name), text).unwrap();
+    fs::write(folder(test).join(name), text).expect("a writable folder");
 }
 
 fn cases(report: &Value) -> &[Value] {
-    report["cases"].as_array().unwrap()
+    report["cases"].as_array().expect("a list of cases")
 }
 
 fn missed(case: &Value) -> bool {
-    !case["report"]["missed"].as_array().unwrap().is_empty()
+    !case["report"]["missed"].as_array().expect("a list of missed expectations").is_empty()
 }
 
 #[test]

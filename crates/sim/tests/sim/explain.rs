@@ -151,10 +151,10 @@ fn an_unknown_caller_is_an_error_that_lists_valid_ones() {
 fn replication_adds_to_the_cost_of_a_check() {
     let cost = |text: &str| run(&scenario(text), 1).unwrap().cost;
     let single = cost(&BASE.replace(", \"us\"", ""));
-    assert!((1.0..1.2).contains(&single.store_calls), "{single}");
-    assert!(single.merges == 0.0 && single.bytes == 0.0, "{single}");
+    assert!((1.0..1.2).contains(&single.store_calls), "{single:?}");
+    assert!(single.merges == 0.0 && single.bytes == 0.0, "{single:?}");
 
     let replicated = cost(BASE);
-    assert!(replicated.store_calls > single.store_calls, "{replicated}");
-    assert!((0.2..1.5).contains(&replicated.merges) && replicated.bytes > 0.0, "{replicated}");
+    assert!(replicated.store_calls > single.store_calls, "{replicated:?}");
+    assert!((0.2..1.5).contains(&replicated.merges) && replicated.bytes > 0.0, "{replicated:?}");
 }

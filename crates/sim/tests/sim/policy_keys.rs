@@ -30,7 +30,8 @@ fn parse(scenario: &str, policy: &str, load: &str) -> Result<Scenario, ScenarioE
 }
 
 fn simulate(scenario: &str, policy: &str, load: &str) -> RunReport {
-    let report = run(&parse(scenario, policy, load).unwrap(), 1).unwrap();
+    let report =
+        run(&parse(scenario, policy, load).expect("a valid scenario"), 1).expect("a small run");
     assert_eq!(report.violations(), 0, "{policy}\n{load}\n{:?}", report.checkers);
     report
 }

@@ -50,7 +50,11 @@ fn parse(variants: &str) -> Result<Variants, ScenarioError> {
 #[track_caller]
 fn result(variants: &str) -> Vec<RunReport> {
     let variants = parse(variants).unwrap_or_else(|error| panic!("{error}"));
-    variants.all.iter().map(|variant| tidegate_sim::run(&variant.scenario, 7).unwrap()).collect()
+    variants
+        .all
+        .iter()
+        .map(|variant| tidegate_sim::run(&variant.scenario, 7).expect("a small run"))
+        .collect()
 }
 
 const TWO: &str =

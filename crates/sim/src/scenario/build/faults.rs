@@ -34,23 +34,6 @@ pub(super) fn build(
     topology: &mut Topology,
     schedule: &RunSchedule,
 ) -> ScenarioFaults {
-    let lists = [
-        ("cut", file.cut.len()),
-        ("link_fault", file.link_fault.len()),
-        ("restart", file.restart.len()),
-        ("pause", file.pause.len()),
-        ("lie", file.lie.len()),
-        ("store_fault", file.store_fault.len()),
-        ("store_loss", file.store_loss.len()),
-        ("clock", file.clock.len()),
-        ("config", file.config.len()),
-    ];
-    for (name, length) in lists {
-        if length > FAULTS_MAX {
-            notes.add(name, format_args!("{length} entries; at most {FAULTS_MAX} are allowed"));
-            return ScenarioFaults::default();
-        }
-    }
     let names = topology.nodes().iter().map(|(_, id)| id.node.to_string()).collect();
     let faults = ScenarioFaults::default();
     let mut builder = FaultBuilder { notes, topology, schedule, names, faults };
@@ -62,7 +45,8 @@ pub(super) fn build(
     builder.add_each("store_fault", &file.store_fault, FaultBuilder::add_store_fault);
     builder.add_each("store_loss", &file.store_loss, FaultBuilder::add_store_loss);
     builder.add_each("clock", &file.clock, FaultBuilder::add_clock);
-    ScenarioFaults { configs: builder.configs(&file.config), ..builder.faults }
+    builder.add_each("config", &file.config, FaultBuilder::add_config);
+    builder.faults
 }
 
 struct FaultBuilder<'a> {
@@ -77,6 +61,12 @@ struct FaultBuilder<'a> {
 impl FaultBuilder<'_> {
     /// Adds all tables of a kind. Mistakes name a table by its kind and its number.
     fn add_each<T>(&mut self, kind: &str, tables: &[T], add: fn(&mut Self, &str, &T)) {
+        let length = tables.len();
+        if length > FAULTS_MAX {
+            let message = format!("{length} entries; at most {FAULTS_MAX} are allowed");
+            return self.notes.add(kind, message);
+        }
+
         for (n, table) in tables.iter().enumerate() {
             add(self, &format!("{kind} {}", n + 1), table);
         }
@@ -233,32 +223,23 @@ impl FaultBuilder<'_> {
         }
     }
 
-    /// Validates the later configurations: each replaces the one before.
-    fn configs(&mut self, files: &[RegionChangeTable]) -> Vec<RegionChange> {
-        let mut configs: Vec<RegionChange> = Vec::new();
-        for (n, config) in files.iter().enumerate() {
-            let location = format!("config {}", n + 1);
-            let at = self.moment(&location, "at", config.at.0);
-            if configs.last().is_some_and(|earlier| earlier.at >= at) {
-                self.notes.add(&location, "`at` must be later than in the previous entry");
-            }
-            let region = |builder: &mut Self, name: &String| {
-                let at = builder.region(&location, name)?;
-                Some(RegionNumber::of(&builder.topology.regions[at].name))
-            };
-            let named = config.weights.iter().filter(|(_, weight)| **weight > 0);
-            let weights = named.filter_map(|(name, weight)| Some((region(self, name)?, *weight)));
-            let split = RegionWeights::new(&weights.collect::<Vec<_>>());
-            let gone: Vec<_> = config.gone.iter().filter_map(|name| region(self, name)).collect();
-            match split {
-                Ok(weights) => configs.push(RegionChange { at, weights, gone }),
-                Err(error) => {
-                    self.notes.add(&format!("{location}, weights"), error);
-                    return Vec::new();
-                }
-            }
+    fn add_config(&mut self, location: &str, config: &RegionChangeTable) {
+        let at = self.moment(location, "at", config.at.0);
+        if self.faults.configs.last().is_some_and(|earlier| earlier.at >= at) {
+            self.notes.add(location, "`at` must be later than in the previous entry");
         }
-        configs
+        let region = |builder: &mut Self, name: &String| {
+            let at = builder.region(location, name)?;
+            Some(RegionNumber::of(&builder.topology.regions[at].name))
+        };
+        let named = config.weights.iter().filter(|(_, weight)| **weight > 0);
+        let weights = named.filter_map(|(name, weight)| Some((region(self, name)?, *weight)));
+        let split = RegionWeights::new(&weights.collect::<Vec<_>>());
+        let gone: Vec<_> = config.gone.iter().filter_map(|name| region(self, name)).collect();
+        match split {
+            Ok(weights) => self.faults.configs.push(RegionChange { at, weights, gone }),
+            Err(error) => self.notes.add(&format!("{location}, weights"), error),
+        }
     }
 
     fn add_restart(&mut self, location: &str, restart: &RestartTable) {

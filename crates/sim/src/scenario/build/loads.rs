@@ -126,9 +126,7 @@ pub(super) fn build(
             format_args!("{callers} callers in all; at most {CALLERS_MAX} are simulated"),
         );
     } else {
-        notes
-            .0
-            .extend(coverage::check_loads(&loads, policies).err().map(|error| error.to_string()));
+        notes.check(coverage::check_loads(&loads, policies));
     }
     loads
 }

@@ -46,6 +46,10 @@ impl ScenarioMistakes {
         self.0.push(format!("{location}: {message}"));
     }
 
+    fn check<T>(&mut self, result: Result<T, impl Display>) {
+        self.0.extend(result.err().map(|error| error.to_string()));
+    }
+
     fn into_error(self, name: &str) -> ScenarioError {
         ScenarioError(self.0.into_iter().map(|line| format!("{name}: {line}")).collect())
     }
@@ -116,22 +120,12 @@ pub(super) fn build(
     }
     let reloads = build_reloads(&mut notes, &file.reload, &policies, &schedule, folder);
     let end = schedule.cluster_time(schedule.load_end);
-    notes.0.extend(
-        coverage::check_overrides(&policies, date, end).err().map(|error| error.to_string()),
-    );
+    notes.check(coverage::check_overrides(&policies, date, end));
     for reload in &reloads {
         reload.policies.set_time(date);
-        notes.0.extend(
-            coverage::check_overrides(&reload.policies, date, end)
-                .err()
-                .map(|error| error.to_string()),
-        );
+        notes.check(coverage::check_overrides(&reload.policies, date, end));
         if notes.0.is_empty() {
-            notes.0.extend(
-                coverage::check_reload(&loads, &policies, &reload.policies)
-                    .err()
-                    .map(|error| error.to_string()),
-            );
+            notes.check(coverage::check_reload(&loads, &policies, &reload.policies));
         }
     }
     let mut credits = Vec::new();
