@@ -326,8 +326,10 @@ async fn replicas_with_the_environment_of_istio_share_their_counts() {
     {
         assert_eq!(send(Method::PUT, port, path, body.into()).await.unwrap().status, 200, "{path}");
     }
-    // The limit of open files is the machine's.
-    let is_warning = |line: &str| line.contains("WARN") && !line.contains("open_files");
+    // The open file limit depends on the machine, and the test's Redis really has no persistence.
+    let is_warning = |line: &str| {
+        line.contains("WARN") && !line.contains("open_files") && !line.contains("no_persistence")
+    };
     assert!(!one.process.log().lines().any(is_warning), "{}", one.process.log());
     assert!(apart.process.log().contains("REDIS_POOL_SIZE is not supported"));
 

@@ -86,7 +86,15 @@ impl FromStr for IpNetwork {
     type Err = IpNetworkError;
 
     fn from_str(text: &str) -> Result<Self, IpNetworkError> {
-        let network: IpNet = text.parse().map_err(|_| IpNetworkError::Form)?;
+        // `IpNet`'s parser rejects a padded prefix such as "/008", which a policy would then silently take for a glob.
+        let (address, prefix) = text
+            .split_once('/')
+            .filter(|(_, prefix)| !prefix.starts_with('+'))
+            .ok_or(IpNetworkError::Form)?;
+        let address: IpAddr = address.parse().map_err(|_| IpNetworkError::Form)?;
+        let prefix: u8 = prefix.parse().map_err(|_| IpNetworkError::Form)?;
+
+        let network = IpNet::new(address, prefix).map_err(|_| IpNetworkError::Form)?;
         if network != network.trunc() {
             return Err(IpNetworkError::HostBits(Self(network.trunc())));
         }
@@ -146,6 +154,11 @@ mod tests {
             assert_eq!(IpNetwork::from(address).to_string(), network);
             assert_eq!(network.parse(), Ok(IpNetwork::from(address)));
         }
+    }
+
+    #[test]
+    fn a_prefix_may_be_padded() {
+        assert_eq!("10.0.0.0/008".parse::<IpNetwork>().expect("valid").to_string(), "10.0.0.0/8");
     }
 
     #[test]

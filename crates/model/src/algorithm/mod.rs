@@ -294,7 +294,7 @@ impl<'a> MeterReading<'a> {
         match &mut self.state {
             State::Log(_, log) => log.refund_at(amount, made),
             State::Bucket(..) | State::SlidingWindow(_) | State::Missing => {
-                self.refund(amount, made)
+                self.refund(amount, made);
             }
         }
     }

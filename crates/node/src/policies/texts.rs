@@ -69,7 +69,7 @@ impl PolicyTexts {
                     }
                 }
                 Err(found) => {
-                    mistakes.extend(found.iter().map(|error| error.in_source(&document.name)))
+                    mistakes.extend(found.iter().map(|error| error.in_source(&document.name)));
                 }
             }
         }

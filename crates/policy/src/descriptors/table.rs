@@ -129,9 +129,27 @@ fn decoding_error(error: &Error) -> PolicyError {
             location: format!("field {}", QuotedText(field)),
             message: format!("unknown; {}", choices(field, expected)),
         },
-        Error::InvalidScalar { ty: "u64", .. } => {
-            PolicyError::at(line, "expected a whole number without quotes or leading zeros".into())
-        }
-        _ => PolicyError::at(line, UserMessageFormatter.format_message(error).replace('\n', " ")),
+        _ => PolicyError::at(line, error_message(error)),
     }
+}
+
+/// Replaces the decoder's message where that does not say what to write.
+fn error_message(error: &Error) -> String {
+    let message = match error {
+        Error::InvalidScalar { ty: "u64", .. } => {
+            "expected a whole number without quotes or leading zeros"
+        }
+        Error::InvalidScalar { ty: "boolean", .. } => "expected true or false, without quotes",
+        Error::Unexpected { expected: "string scalar", .. } => {
+            "expected a string. Is this a template that was not filled in?"
+        }
+        Error::Unexpected { expected: "sequence start", .. } => {
+            "expected a list: begin each element with \"- \""
+        }
+        Error::Unexpected { expected: "mapping start", .. } => {
+            "expected a table of fields, such as \"key: user\" or \"unit: minute\""
+        }
+        _ => return UserMessageFormatter.format_message(error).replace('\n', " "),
+    };
+    message.into()
 }

@@ -253,13 +253,13 @@ descriptors:
 fn decoding_errors_have_a_line() {
     for (text, line, expected) in [
         ("descriptors:\n- key: a\n  rate_limt:\n    unit: day", 3, "did you mean \"rate_limit\"?"),
-        ("domain: a\nshadow_mode: maybe", 2, "bool"),
+        ("domain: a\nshadow_mode: maybe", 2, "true or false"),
         ("domain: a\nrequests_per_unit: '5'", 2, "whole number"),
         ("domain: a\nrequests_per_unit: 010", 2, "whole number"),
         ("domain: a\ndescriptors: [", 2, "unclosed"),
         ("domain: a\n---\ndomain: b", 3, "a second document"),
         ("descriptors: &x [*x]", 1, "Recursive"),
-        ("domain: a\nname: {{ .Values.b }}", 2, "expected string"),
+        ("domain: a\nname: {{ .Values.b }}", 2, "Is this a template"),
         ("<<: 1", 1, "merge"),
     ] {
         let error = DescriptorDocument::from_yaml(text).unwrap_err();

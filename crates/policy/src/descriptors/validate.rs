@@ -194,7 +194,7 @@ impl Validator {
         match text {
             None => self.error(table.line, field, format!("is missing: write {example}")),
             Some(text) if text.value.is_empty() => {
-                self.error(text.line, field, "must not be empty")
+                self.error(text.line, field, "must not be empty");
             }
             Some(_) => return text,
         }

@@ -161,7 +161,7 @@ fn locate_fields(table: &DeTable<'_>, parent: &str, kind: &str, found: &mut Loca
                 }
             }
             ("tier", DeValue::Table(tiers)) if is_section => {
-                locate_fields(tiers, parent, "tier", found)
+                locate_fields(tiers, parent, "tier", found);
             }
             _ => locate_value(value, &location, found),
         }
