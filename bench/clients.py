@@ -17,13 +17,13 @@ from harness import PLENTY, dev_cluster, free_port
 ORDERS = Request("GET", "/api/orders", headers=KEY)
 CALLERS = 10
 # The run with killed clients: a `strict` limit, and more requests than it allows.
-CLIENTS, QUANTITY, WINDOW, WINDOWS, PER_SECOND = 20, 15_000, 10, 6, 2_000
+CLIENTS, QUOTA, WINDOW, WINDOWS, PER_SECOND = 20, 15_000, 10, 6, 2_000
 
 
 def speed(arguments, directory, keep):
     """The service has one core. The load generator shares the other one with the node and Redis."""
     redis = keep(Redis(directory))
-    # The usual file's quantity is too large for the short path of Redis' script, which real limits take.
+    # The usual file's quota is too large for the short path of Redis' script, which real limits take.
     policies = directory / "policies.toml"
     policies.write_text((HERE / "one-limit.toml").read_text().replace("1_000_000_000_000", str(PLENTY)))
     start = lambda store: keep(Node(arguments.tidegate, directory, policies, store, core=GENERATOR_CORE))
@@ -139,11 +139,11 @@ async def kills(arguments, nodes):
             killed[dies // WINDOW] += 1
 
     await asyncio.gather(*(run(f"http://{nodes[at % len(nodes)]['http']}") for at in range(CLIENTS)))
-    print(f"| requests | admitted, of {QUANTITY:,} | held in vain | clients killed |\n|--:|--:|--:|--:|")
+    print(f"| requests | admitted, of {QUOTA:,} | held in vain | clients killed |\n|--:|--:|--:|--:|")
     for window in range(first, first + WINDOWS):
-        in_vain = (min(QUANTITY, offered[window]) - admitted[window]) / QUANTITY
+        in_vain = (min(QUOTA, offered[window]) - admitted[window]) / QUOTA
         print(f"| {offered[window]:,} | {admitted[window]:,} | {in_vain:.2%} | {killed[window]} |")
-    if max(admitted.values()) > QUANTITY:
+    if max(admitted.values()) > QUOTA:
         raise SystemExit("a window is over its limit")
 
 
@@ -173,7 +173,7 @@ def main():
             policies = directory / "strict.toml"
             policies.write_text(
                 '[[policy]]\nname = "api"\nkey = ["api_key"]\n[[policy.limit]]\nname = "strict"\n'
-                f'quantity = {QUANTITY}\nwindow = "{WINDOW}s"\nscope = "global"\nconsistency = "strict"\n'
+                f'quota = {QUOTA}\nwindow = "{WINDOW}s"\nscope = "global"\nconsistency = "strict"\n'
             )
             with dev_cluster(arguments.tidegate, policies, "--store", "redis", "--wan", "typical") as nodes:
                 asyncio.run(kills(arguments, nodes))

@@ -26,7 +26,7 @@ NAMES = ["eu", "us", "ap"]
 ONE_WAY_DELAYS_MS = {(0, 1): 40, (1, 2): 60, (0, 2): 90}
 SECOND_QUOTA = 10
 HOURLY_QUOTA = 5_000
-PER_SECOND = f'quantity = {SECOND_QUOTA}, window = "1s", {SLIDING}'
+PER_SECOND = f'quota = {SECOND_QUOTA}, window = "1s", {SLIDING}'
 TARGET_RATE = 100_000
 BATCH_SIZE = 250
 BATCH_CONNECTIONS = 6
@@ -34,7 +34,7 @@ CALLERS_PER_ROUND = 15_000
 CHECK_CONNECTIONS = 256
 # Loading pauses at this backlog of changes or unwritten usage, well before a queue overflows.
 MAX_BACKLOG = 30_000
-BACKLOG_METRICS = ("tidegate_outbox_changes", "tidegate_unwritten_sums")
+BACKLOG_METRICS = ("tidegate_outbox_changes", "tidegate_pending_write_backs")
 CALLERS_WITH_HISTORY = 2_000
 SAMPLED_CALLERS = 1_000
 PROGRESS_SECONDS = 15
@@ -110,7 +110,7 @@ class Run(ExitStack):
         self.load_deadline = self.window_end - lead_time
         self.central = CentralLimiter([(SECOND_QUOTA, 1), (HOURLY_QUOTA, window_ms / 1000)])
         log(f"the window of {window_ms / 1000} s ends in {self.window_end - time.time():.0f} s")
-        return f'quantity = {HOURLY_QUOTA}, window = "{window_ms}ms", {SLIDING}'
+        return f'quota = {HOURLY_QUOTA}, window = "{window_ms}ms", {SLIDING}'
 
     def set_limits(self, limits):
         """Reloads the policy on all nodes. Limits that keep their position keep their usage."""
@@ -144,7 +144,7 @@ class Run(ExitStack):
             bytes=self.metric("tidegate_peer_bytes_total", 'direction="sent"'),
             merges=self.metric("tidegate_merges_total"),
             held=self.metric("tidegate_held_back_changes_total"),
-            swept=self.metric("tidegate_swept_changes_total"),
+            swept=self.metric("tidegate_anti_entropy_changes_total"),
             seconds=time.monotonic(),
         )
 

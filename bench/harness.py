@@ -264,7 +264,7 @@ def wait_for_peers(nodes):
     """Waits until all nodes are connected, and have finished their initial anti-entropy pass."""
 
     def is_settled(node):
-        is_syncing = node.metric("tidegate_sweep_needed") or node.metric("tidegate_store_recovering")
+        is_syncing = node.metric("tidegate_anti_entropy_pending") or node.metric("tidegate_store_recovering")
         return node.metric("tidegate_peer_connected") == len(nodes) - 1 and not is_syncing
 
     deadline = time.monotonic() + 60

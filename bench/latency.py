@@ -24,7 +24,7 @@ POLICY = f"""
 [[policy]]
 name = "api"
 key = ["api_key"]
-limit = [{{ name = "hourly", quantity = {PLENTY}, window = "1h", algorithm = "sliding-window", scope = "global" }}]
+limit = [{{ name = "hourly", quota = {PLENTY}, window = "1h", algorithm = "sliding-window", scope = "global" }}]
 """
 
 # The same limit as it is usually written by hand: two counters, with the older one weighted by its overlap.

@@ -21,10 +21,10 @@ from harness import GENERATOR_CORE, JSON, MANY, PLENTY, REQUESTS, SERVER_CORE, L
 from harness import cluster_settings, cpu_seconds, open_loop, send_callers, wait_for_peers
 
 TEXTBOOK = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], 3600000) end return n"
-HOURLY = 'quantity = 5000, window = "1h"'
-MONTHLY = 'quantity = 1_000_000, window = "month"'
+HOURLY = 'quota = 5000, window = "1h"'
+MONTHLY = 'quota = 1_000_000, window = "month"'
 SLIDING = 'algorithm = "sliding-window"'
-TWO_WINDOWS = [f'quantity = 10, window = "1s", {SLIDING}', f"{HOURLY}, {SLIDING}"]
+TWO_WINDOWS = [f'quota = 10, window = "1s", {SLIDING}', f"{HOURLY}, {SLIDING}"]
 LIMITS = {
     "a fixed window": [HOURLY],
     "a sliding window": [f"{HOURLY}, {SLIDING}"],
@@ -215,7 +215,7 @@ def expiry(trial):
     length = min(range(30, 45), key=lambda length: time.time() % length)
     expires = (time.time() // length + 2) * length
     redis = trial.own(Redis(trial.directory))
-    node = trial.node(policy([f'quantity = 5000, window = "{length}s"']), redis, timeout=None)
+    node = trial.node(policy([f'quota = 5000, window = "{length}s"']), redis, timeout=None)
     send_callers(node.port, 0, MANY)
     yield "millions of records that expire (none in the layout of 0.1)", int(redis.query("eval", MULTIPLY, "0")[0]) / 1e6
     time.sleep(max(0, expires - 28 - time.time()))
@@ -236,7 +236,7 @@ def expiry(trial):
 def refusals(trial):
     """A hundred callers who are over their limit flood a node."""
     redis = trial.own(Redis(trial.directory))
-    node = trial.node(policy(['quantity = 10, window = "400d"']), redis)
+    node = trial.node(policy(['quota = 10, window = "400d"']), redis)
     trial.cost(node, [], callers=100)
     calls = lambda: node.metric("rate_limit_store_seconds_count", 'op="check"')
     before = calls()
@@ -248,8 +248,8 @@ def refusals(trial):
 def holds(trial):
     """Microseconds of Redis for a call of one caller, by what it has done before."""
     redis = trial.own(Redis(trial.directory))
-    budget = policy([f'quantity = {PLENTY}, window = "400d", consistency = "strict"'])
-    log = policy(['quantity = 1000, window = "400d", algorithm = "sliding-log"'], "user", "region")
+    budget = policy([f'quota = {PLENTY}, window = "400d", consistency = "strict"'])
+    log = policy(['quota = 1000, window = "400d", algorithm = "sliding-log"'], "user", "region")
     node = trial.node(budget + log, redis)
     connection = trial.connect(node)
 
@@ -277,7 +277,7 @@ def holds(trial):
 
 def batches(trial):
     """One service floods a node with batches, while another checks a `strict` limit. The timeouts are the defaults."""
-    budget = policy([f'quantity = {PLENTY}, window = "400d", consistency = "strict"'], "customer")
+    budget = policy([f'quota = {PLENTY}, window = "400d", consistency = "strict"'], "customer")
     node = trial.node(policy([HOURLY]) + budget, trial.own(Redis(trial.directory)), timeout=None)
     connection, refused = trial.connect(node), []
     time.sleep(2)
@@ -290,11 +290,11 @@ def batches(trial):
 
 
 def named(policies):
-    return policies.replace("limit = [", 'show = ["api_key"]\nlimit = [')
+    return policies.replace("limit = [", 'labels = ["api_key"]\nlimit = [')
 
 
 def show(trial):
-    """CPU of node and Redis for a check with `show`, in % of that without. A node caches 200,000 names."""
+    """CPU of node and Redis for a check with `labels`, in % of that without. A node caches 200,000 names."""
     for name, limits in (("a monthly quota", [MONTHLY]), ("two sliding windows", TWO_WINDOWS)):
         with Trial(trial.arguments, trial.program) as row:
             stores = [row.own(Redis(row.directory)) for _ in range(2)]
@@ -327,7 +327,7 @@ def lists(trial):
         lines = subprocess.run(command, check=True, capture_output=True).stdout.count(b"\n")
         return time.monotonic() - began, lines
 
-    for by in ("used", "share", "refused"):
+    for by in ("used", "share", "denied"):
         yield f"top by {by}", timed(trial.program, "top", "--url", url, "--by", by)[0]
     yield "search by name", timed("curl", "-sf", f"{url}/v1/callers/search", "-d", '{"name":"caller-000999999"}')[0]
     seconds, lines = timed(trial.program, "export", "--url", url)

@@ -22,10 +22,10 @@ from harness import GENERATOR_CORE, HERE, JSON, PLENTY, SERVER_CORE, cpu_seconds
 POLICY = f"""[[policy]]
 name = "api"
 key = ["api_key"]
-limit = [{{ name = "l", quantity = {PLENTY}, window = "1h" }}]
+limit = [{{ name = "l", quota = {PLENTY}, window = "1h" }}]
 """
 FIRST_CLIENT = f"key-{1:028}"
-WAIT_MAX = 120
+MAX_WAIT = 120
 # PostgreSQL refuses to run as root.
 AS_USER = "setpriv --reuid nobody --regid nogroup --clear-groups".split() if os.geteuid() == 0 else []
 
@@ -40,8 +40,8 @@ def program(name):
 def seconds_until(is_done):
     started = time.monotonic()
     while not is_done():
-        if time.monotonic() - started > WAIT_MAX:
-            raise SystemExit(f"it did not happen within {WAIT_MAX} s")
+        if time.monotonic() - started > MAX_WAIT:
+            raise SystemExit(f"it did not happen within {MAX_WAIT} s")
         time.sleep(0.005)
     return time.monotonic() - started
 
@@ -72,7 +72,7 @@ class Postgres:
 
 
 class RowNode:
-    """A node that has started, and gives client 1 the quantity of its row."""
+    """A node that has started, and gives client 1 the quota of its row."""
 
     def __init__(self, stack, tidegate, directory, postgres):
         self.port = free_port()
@@ -81,13 +81,13 @@ class RowNode:
             f'[listen]\nhttp = "127.0.0.1:{self.port}"\nadmin = "127.0.0.1:{free_port()}"\n'
         )
         self.pid = start(stack, SERVER_CORE, [tidegate, "serve", "--config", "node.toml"], directory).pid
-        self.start_seconds = seconds_until(lambda: self.quantity(FIRST_CLIENT) not in (None, PLENTY))
+        self.start_seconds = seconds_until(lambda: self.quota(FIRST_CLIENT) not in (None, PLENTY))
 
-    def quantity(self, client):
+    def quota(self, client):
         body = json.dumps({"attributes": {"api_key": client}}).encode()
         try:
             with urlopen(Request(f"http://127.0.0.1:{self.port}/v1/check", body, JSON), timeout=5) as answer:
-                return json.load(answer)["limits"][0]["quantity"]
+                return json.load(answer)["limits"][0]["quota"]
         except OSError:
             return None
 
@@ -100,8 +100,8 @@ def measure(arguments, directory, stack):
     (directory / "policies.toml").write_text(POLICY)
     postgres = Postgres(stack, directory)
     postgres.execute(
-        "INSERT INTO rate_limits (policy, client, quantities) SELECT 'api', 'key-' || lpad(n::text, 28, '0'), "
-        f"jsonb_build_object('l', {PLENTY + 1} + n % {arguments.quantities}) FROM generate_series(1, {arguments.rows}) AS n"
+        "INSERT INTO rate_limits (policy, client, quotas) SELECT 'api', 'key-' || lpad(n::text, 28, '0'), "
+        f"jsonb_build_object('l', {PLENTY + 1} + n % {arguments.quotas}) FROM generate_series(1, {arguments.rows}) AS n"
     )
     with ExitStack() as first:
         node = RowNode(first, arguments.tidegate, directory, postgres)
@@ -112,14 +112,14 @@ def measure(arguments, directory, stack):
         yield "cache of rows, MiB", size / 2**20
         changes = {
             "insert": (f"""INSERT INTO rate_limits VALUES ('api', 'new', NULL, '{{"l": {PLENTY - 1}}}')""", PLENTY - 1),
-            "update": (f"""UPDATE rate_limits SET quantities = '{{"l": {PLENTY - 2}}}' WHERE (policy, client) = ('api', 'new')""", PLENTY - 2),
+            "update": (f"""UPDATE rate_limits SET quotas = '{{"l": {PLENTY - 2}}}' WHERE (policy, client) = ('api', 'new')""", PLENTY - 2),
             "delete": ("DELETE FROM rate_limits WHERE (policy, client) = ('api', 'new')", PLENTY),
         }
         delays = {name: [] for name in changes}
         for _ in range(arguments.rounds):
-            for name, (sql, quantity) in changes.items():
+            for name, (sql, quota) in changes.items():
                 postgres.execute(sql)
-                delays[name].append(seconds_until(lambda quantity=quantity: node.quantity("new") == quantity))
+                delays[name].append(seconds_until(lambda quota=quota: node.quota("new") == quota))
         for name, seconds in delays.items():
             yield f"{name}, median, s", statistics.median(seconds)
             yield f"{name}, longest, s", max(seconds)
@@ -136,7 +136,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tidegate", required=True, type=lambda path: Path(path).resolve())
     parser.add_argument("--rows", type=int, default=1_000_000)
-    parser.add_argument("--quantities", type=int, default=1_000, help="how many different ones the rows have")
+    parser.add_argument("--quotas", type=int, default=1_000, help="how many different ones the rows have")
     parser.add_argument("--rounds", type=int, default=10)
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {GENERATOR_CORE})

@@ -23,7 +23,7 @@ def policies(directory, number):
     path.write_text(
         "".join(
             f'[[policy]]\nname = "policy-{at}"\nmatch = {{ route = "{route}" }}\nkey = ["api_key"]\n'
-            '[[policy.limit]]\nname = "limit"\nquantity = 1_000_000_000\nwindow = "1h"\n'
+            '[[policy.limit]]\nname = "limit"\nquota = 1_000_000_000\nwindow = "1h"\n'
             'scope = "global"\nconsistency = "eventual"\n'
             for at, route in enumerate(routes)
         )

@@ -25,15 +25,15 @@ class Size:
     per_second: int
     seconds: int
     # For each caller, in a minute.
-    quantity: int
+    quota: int
 
 
 SIZES = [
-    Size(callers=1, regions=3, nodes_per_region=1, per_second=3_000, seconds=120, quantity=60_000),
-    Size(callers=100, regions=3, nodes_per_region=1, per_second=1_000, seconds=120, quantity=600),
-    Size(callers=1_000, regions=4, nodes_per_region=3, per_second=1_000, seconds=120, quantity=100),
-    Size(callers=10_000, regions=4, nodes_per_region=1, per_second=1_000, seconds=180, quantity=100),
-    Size(callers=10_000, regions=4, nodes_per_region=3, per_second=1_000, seconds=120, quantity=100),
+    Size(callers=1, regions=3, nodes_per_region=1, per_second=3_000, seconds=120, quota=60_000),
+    Size(callers=100, regions=3, nodes_per_region=1, per_second=1_000, seconds=120, quota=600),
+    Size(callers=1_000, regions=4, nodes_per_region=3, per_second=1_000, seconds=120, quota=100),
+    Size(callers=10_000, regions=4, nodes_per_region=1, per_second=1_000, seconds=180, quota=100),
+    Size(callers=10_000, regions=4, nodes_per_region=3, per_second=1_000, seconds=120, quota=100),
 ]
 
 
@@ -46,7 +46,7 @@ name = "api"
 key = ["api_key"]
 [[policy.limit]]
 name = "minute"
-quantity = {size.quantity}
+quota = {size.quota}
 window = "1m"
 algorithm = "{algorithm}"
 scope = "global"

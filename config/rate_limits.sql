@@ -3,8 +3,8 @@ CREATE TABLE rate_limits (
     policy     text NOT NULL CHECK (policy <> ''),  -- the name of a policy
     client     text NOT NULL,  -- the value of the first attribute in its `key`
     tier       text,           -- one of its tiers, or NULL
-    quantities jsonb,          -- such as {"hourly": 5000, "daily": "unlimited"}, or NULL
-    until      timestamptz,    -- when the tier and the quantities end, or NULL
+    quotas jsonb,          -- such as {"hourly": 5000, "daily": "unlimited"}, or NULL
+    until      timestamptz,    -- when the tier and the quotas end, or NULL
     anchor     date CHECK (isfinite(anchor)),  -- a date on which the client's months begin, or NULL
     PRIMARY KEY (policy, client)
 );

@@ -6,7 +6,7 @@ body:
     id: need
     attributes:
       label: What do you want to achieve?
-      description: For a limit, name the callers, the quantity, the window and the regions.
+      description: For a limit, name the callers, the quota, the window and the regions.
     validations:
       required: true
   - type: textarea

@@ -36,7 +36,7 @@ func (c *Client) Acquire(ctx context.Context, request Request) (Result, error) {
 
 		denied = &DeniedError{result}
 		pause, hopeless := backoff, result.Outcome == Invalid || c.life.Err() != nil
-		if d := result.Decision; result.Outcome == Refused {
+		if d := result.Decision; result.Outcome == Denied {
 			pause = max(pause, d.RetryAfter.Duration())
 			hopeless = d.Reason == "cost_exceeds_limit" || d.Reason == "blocked"
 		}

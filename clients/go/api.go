@@ -26,10 +26,10 @@ type Request struct {
 // Cost returns a pointer to n, for [Request].
 func Cost(n int64) *int64 { return &n }
 
-// A Limit comes with a request. With a name that the policy has, it needs only a Quantity.
+// A Limit comes with a request. With a name that the policy has, it needs only a Quota.
 type Limit struct {
 	Name      string `json:"name"`
-	Quantity  int64  `json:"quantity"`
+	Quota     int64  `json:"quota"`
 	Window    string `json:"window,omitempty"` // such as "1m" or "month"
 	Algorithm string `json:"algorithm,omitempty"`
 	Scope     string `json:"scope,omitempty"` // "global" (the default) or "region"
@@ -61,7 +61,7 @@ type Decision struct {
 	Reason     string       `json:"reason"`
 	Policy     string       `json:"policy"`
 	Limit      string       `json:"limit"`
-	Quantity   int64        `json:"quantity"`
+	Quota      int64        `json:"quota"`
 	Remaining  int64        `json:"remaining"`
 	ResetAfter Millis       `json:"reset_after_ms"`
 	RetryAfter Millis       `json:"retry_after_ms"`
@@ -77,7 +77,7 @@ type LimitState struct {
 	Name       string `json:"name"`
 	Unit       string `json:"unit"`
 	Algorithm  string `json:"algorithm"`
-	Quantity   int64  `json:"quantity"`
+	Quota      int64  `json:"quota"`
 	Used       int64  `json:"used"`
 	Remaining  int64  `json:"remaining"`
 	Window     Millis `json:"window_ms"`

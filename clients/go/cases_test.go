@@ -56,7 +56,7 @@ func TestCalls(t *testing.T) {
 			for _, s := range example.Steps {
 				got := map[string]any{}
 				err := s.run(t, c, got)
-				for outcome, kind := range map[Outcome]error{Refused: ErrRefused, Unavailable: ErrUnavailable, Invalid: ErrInvalid} {
+				for outcome, kind := range map[Outcome]error{Denied: ErrDenied, Unavailable: ErrUnavailable, Invalid: ErrInvalid} {
 					if errors.Is(err, kind) {
 						got["outcome"] = outcome
 					}

@@ -16,7 +16,7 @@ type Outcome string
 
 const (
 	Admitted    Outcome = "admitted"    // A node has admitted the request.
-	Refused     Outcome = "refused"     // A limit has no room.
+	Denied      Outcome = "denied"      // A limit has no room.
 	Unavailable Outcome = "unavailable" // No node has decided, or a node has refused because of its store.
 	Invalid     Outcome = "invalid"     // The request has a mistake. It never fails open.
 )
@@ -45,7 +45,7 @@ var customerHeaders = [...]string{
 
 // Check decides a request, and charges it if it is admitted. Concurrent checks share HTTP requests.
 //
-// A refusal and a failure of the nodes are results. Check returns an error only if ctx ends, and then nothing is
+// A denial and a failure of the nodes are results. Check returns an error only if ctx ends, and then nothing is
 // allowed. With a shaper, wait for [Result.Delay] before you proceed. With a concurrency limit,
 // call [Result.Release] when the work is done.
 func (c *Client) Check(ctx context.Context, request Request) (Result, error) {
@@ -134,7 +134,7 @@ func readResult(a answer) (Result, bool) {
 		result.Allowed, result.Outcome = true, Admitted
 		return result, a.status == http.StatusOK
 	}
-	result.Outcome = Refused
+	result.Outcome = Denied
 	if body.Reason == "store_unavailable" || body.Reason == "store_recovering" || body.Reason == "overload" {
 		result.Err = fmt.Errorf("%w: %s has refused because of its store: %s", ErrUnavailable, a.node.name, body.Reason)
 	}
@@ -156,7 +156,7 @@ func (c *Client) conclude(ctx context.Context, result Result, mode OnFailure) (R
 		c.warn(ctx, "failing open: requests are not being limited", result.Err)
 		return result, nil
 	default:
-		// A refusal because of the store is the choice of the node's policy, so it never fails open.
+		// A denial because of the store is the choice of the node's policy, so it never fails open.
 		result.Outcome = Unavailable
 		result.Header = http.Header{"Retry-After": {cmp.Or(result.Header.Get("Retry-After"), "1")}}
 	}

@@ -172,7 +172,7 @@ func TestEachLineHasItsOwnAnswer(t *testing.T) {
 	all := []context.Context{background, background, background}
 	chat := Attributes{"route": "/chat", "user": "a"}
 	requests := []Request{{Attributes: chat}, {Attributes: chat, Cost: Cost(11)}, {Cost: Cost(-1)}}
-	equal(t, "real node", gather(connect(t, startNode(t)), all, requests), []Outcome{Admitted, Refused, Invalid})
+	equal(t, "real node", gather(connect(t, startNode(t)), all, requests), []Outcome{Admitted, Denied, Invalid})
 
 	leaving, leave := context.WithCancel(background)
 	defer leave()
@@ -185,14 +185,14 @@ func TestEachLineHasItsOwnAnswer(t *testing.T) {
 		io.WriteString(w, "503\t{}\n425\t{}\n200\t"+admitted+"\n")
 	})
 	c := connect(t, node.url)
-	equal(t, "outcomes", gather(c, []context.Context{leaving, background, background}, requests), []Outcome{"", Refused, Admitted})
+	equal(t, "outcomes", gather(c, []context.Context{leaving, background, background}, requests), []Outcome{"", Denied, Admitted})
 	equal(t, "sent alone", node.received()[1:], []string{"/v1/check " + string(must(newCall("", "", requests[1], 99)).body)})
 	equal(t, "too many lines", gather(c, all, requests[:2]), []Outcome{Unavailable, Unavailable})
 }
 
 func TestAcquireIsNoTightLoop(t *testing.T) {
 	node := startFake(t, func(w http.ResponseWriter, _ *http.Request, _ string) { refuse(w, "limit", 0) })
-	for url, want := range map[string]error{node.url: ErrRefused, dead: ErrUnavailable} {
+	for url, want := range map[string]error{node.url: ErrDenied, dead: ErrUnavailable} {
 		ctx, cancel := context.WithTimeout(background, time.Second)
 		_, err := connect(t, url).Acquire(ctx, Request{OnFailure: FailClosed})
 		cancel()
@@ -295,7 +295,7 @@ func TestMiddlewareOptions(t *testing.T) {
 
 func TestLimitEncodesItsScope(t *testing.T) {
 	body, err := json.Marshal(Limit{Name: "l", Scope: "region"})
-	if string(body) != `{"name":"l","quantity":0,"scope":"region"}` {
+	if string(body) != `{"name":"l","quota":0,"scope":"region"}` {
 		t.Fatal(string(body), err)
 	}
 }

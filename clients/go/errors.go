@@ -7,8 +7,8 @@ import (
 
 // The errors of calls match one of these with [errors.Is], unless the caller's context has ended.
 var (
-	// ErrRefused means that a limit has refused the request.
-	ErrRefused = errors.New("tidegate: refused")
+	// ErrDenied means that a limit has refused the request.
+	ErrDenied = errors.New("tidegate: denied")
 	// ErrUnavailable means that no node has answered, or that a node's store has failed.
 	ErrUnavailable = errors.New("tidegate: unavailable")
 	// ErrInvalid means that the request or the token has a mistake. Repeating it does not help.
@@ -32,17 +32,17 @@ type DeniedError struct {
 
 func (e *DeniedError) Error() string {
 	if d := e.Result.Decision; d != nil && e.Result.Err == nil {
-		return fmt.Sprintf("%v by the limit %q (%s)", ErrRefused, d.Limit, d.Reason)
+		return fmt.Sprintf("%v by the limit %q (%s)", ErrDenied, d.Limit, d.Reason)
 	}
 	return e.Unwrap().Error()
 }
 
-// Unwrap returns the result's error, or [ErrRefused] if it has none.
+// Unwrap returns the result's error, or [ErrDenied] if it has none.
 func (e *DeniedError) Unwrap() error {
 	if e.Result.Err != nil {
 		return e.Result.Err
 	}
-	return ErrRefused
+	return ErrDenied
 }
 
 // A NodeError is an error that a node has answered with.

@@ -45,7 +45,7 @@ func ExampleClient_Acquire() {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	_, err := client.Acquire(ctx, tidegate.Request{Attributes: tidegate.Attributes{"partner": "maps"}})
-	if errors.Is(err, tidegate.ErrRefused) {
+	if errors.Is(err, tidegate.ErrDenied) {
 		fmt.Println("no room within 30 s")
 	}
 }

@@ -20,7 +20,7 @@ type Problem struct {
 	Detail string `json:"detail,omitempty"`
 	// ViolatedPolicies has the name of the limit that has refused the request.
 	ViolatedPolicies []string `json:"violated-policies,omitempty"`
-	// RetryAfter is the header Retry-After of a refusal, in seconds. It is 0 if waiting does not help.
+	// RetryAfter is the header Retry-After of a denial, in seconds. It is 0 if waiting does not help.
 	RetryAfter int64 `json:"retry_after,omitempty"`
 }
 
@@ -33,7 +33,7 @@ func (r Result) Problem() *Problem {
 		return newProblem(http.StatusBadRequest, "")
 	case r.Outcome == Invalid:
 		return newProblem(http.StatusInternalServerError, "")
-	case r.Outcome != Refused || r.Decision == nil:
+	case r.Outcome != Denied || r.Decision == nil:
 		return newProblem(http.StatusServiceUnavailable, "The rate limiter failed, please try again later.")
 	}
 	sentence := `The limit "%s" is used up.`
@@ -41,7 +41,7 @@ func (r Result) Problem() *Problem {
 		sentence = fmt.Sprintf(`The limit "%%s" has only %d left.`, r.Decision.Remaining)
 	}
 	switch r.Decision.Reason {
-	case "quota_elsewhere", "reserve_max", "too_many_reservations":
+	case "quota_elsewhere", "max_reserve", "too_many_reservations":
 		sentence = `The limit "%s" has no room at the moment.`
 	case "banned":
 		sentence = `You have exceeded the limit "%s", and are locked out.`

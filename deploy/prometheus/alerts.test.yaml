@@ -22,17 +22,17 @@ tests:
       - {series: 'tidegate_breaker_state{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 2 0x60'}
       - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 1 0x60'}
       - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 1 0x60'}
-      - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 0 0x60'}
-      - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 0 0x60'}
-      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b"}', values: '9x60'}
-      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="a",limit="b"}', values: '9x60'}
+      - {series: 'tidegate_strict_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0 0 0 0 _ _ 0 0x60'}
+      - {series: 'tidegate_strict_suspended{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '0x10 _ _ 0 0x60'}
+      - {series: 'tidegate_allocation_units{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b"}', values: '9x60'}
+      - {series: 'tidegate_allocation_units{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="a",limit="b"}', values: '9x60'}
       - {series: 'tidegate_policies_agree{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1 1 1 1 _ _ 0x8 1x60'}
       - {series: 'tidegate_policies_agree{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '1 1 1 1 1 1 0x8 1x60'}
       - {series: 'tidegate_peer_staleness_seconds{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",region="us",node="us-0"}', values: '0x10 30 60 0x60'}
       - {series: 'tidegate_peer_staleness_seconds{job="tidegate",tidegate_region="us",tidegate_node="us-0",region="eu",node="eu-0"}', values: '0x4 30 60 0x60'}
       - {series: 'tidegate_peer_staleness_seconds{job="tidegate",tidegate_region="us",tidegate_node="us-0",region="eu",node="eu-1"}', values: '0x7 30 60 0x60'}
       - {series: 'tidegate_store_errors_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="full"}', values: '0x60'}
-      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b",result="refused"}', values: '0+90x3 _ _ 0+90x60'}
+      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b",result="denied"}', values: '0+90x3 _ _ 0+90x60'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b",result="allowed"}', values: '0+900x3 _ _ 0+900x60'}
     promql_expr_test:
       - expr: &firing count by (alertname, severity) (ALERTS{alertstate="firing"})
@@ -152,9 +152,9 @@ tests:
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
-      - {series: 'tidegate_http_connections_refused_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",listener="http"}', values: '0x4 1+5x60'}
-      - {series: 'tidegate_http_connections_refused_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",listener="admin"}', values: '0x60'}
-      - {series: 'tidegate_http_bodies_refused_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
+      - {series: 'tidegate_http_connections_rejected_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",listener="http"}', values: '0x4 1+5x60'}
+      - {series: 'tidegate_http_connections_rejected_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",listener="admin"}', values: '0x60'}
+      - {series: 'tidegate_http_bodies_rejected_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 7m
@@ -162,7 +162,7 @@ tests:
       - expr: *firing
         eval_time: 8m
         exp_samples:
-          - {labels: '{alertname="TidegateClientsTurnedAway", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateClientsRejected", severity="page"}', value: 1}
 
   - name: the memory store is full
     interval: 30s
@@ -170,7 +170,7 @@ tests:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_store_errors_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="full"}', values: '0x4 1+5x60'}
       - {series: 'tidegate_store_errors_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",kind="timeout"}', values: '0+5x60'}
-      - {series: 'tidegate_merges_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",result="refused"}', values: '0x60'}
+      - {series: 'tidegate_merges_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",result="rejected"}', values: '0x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 7m
@@ -200,7 +200,7 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_store_records{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '7900+10x200'}
-      - {series: 'tidegate_store_records_max{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '10000x200'}
+      - {series: 'tidegate_store_max_records{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '10000x200'}
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
@@ -351,9 +351,9 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '0+95x120 11400+50x60'}
-      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="refused"}', values: '0+5x120 600+50x60'}
+      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="denied"}', values: '0+5x120 600+50x60'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="scrapers",limit="l",tier="",result="allowed"}', values: '0+50x180'}
-      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="scrapers",limit="l",tier="",result="refused"}', values: '0+50x180'}
+      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="scrapers",limit="l",tier="",result="denied"}', values: '0+50x180'}
     promql_expr_test:
       - expr: *firing
         eval_time: 59m
@@ -361,9 +361,9 @@ tests:
       - expr: *firing
         eval_time: 70m
         exp_samples:
-          - {labels: '{alertname="TidegateManyRefusals", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateHighDenialRate", severity="page"}', value: 1}
     alert_rule_test:
-      - alertname: TidegateManyRefusals
+      - alertname: TidegateHighDenialRate
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: page, policy: public-api, limit: hourly}
@@ -372,16 +372,16 @@ tests:
               description: >-
                 The refused part of its requests has grown by 45% of all. Either a few clients send too much, which is
                 what the limit is for, or the limit is too low for paying customers. See who is refused on the first
-                page of any node's console, or with `tidegate top --by refused --policy public-api --limit hourly`.
-                Both need `show` in the policy. If the policies were changed, change them back.
-              runbook_url: docs/reference/runbook.md#tidegatemanyrefusals
+                page of any node's console, or with `tidegate top --by denied --policy public-api --limit hourly`.
+                Both need `labels` in the policy. If the policies were changed, change them back.
+              runbook_url: docs/reference/runbook.md#tidegatehighdenialrate
 
   - name: a new limit refuses half of all requests
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '_x40 0+50x60'}
-      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="refused"}', values: '_x40 0+50x60'}
+      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="denied"}', values: '_x40 0+50x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 24m
@@ -389,14 +389,14 @@ tests:
       - expr: *firing
         eval_time: 28m
         exp_samples:
-          - {labels: '{alertname="TidegateManyRefusals", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateHighDenialRate", severity="page"}', value: 1}
 
   - name: a limit that always refuses half of all requests is silent when the rules are new
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '0+50x100'}
-      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="refused"}', values: '0+50x100'}
+      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="denied"}', values: '0+50x100'}
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
@@ -416,7 +416,7 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '0+1x60'}
-      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="refused"}', values: '0+1x60'}
+      - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="denied"}', values: '0+1x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 20m
@@ -426,8 +426,8 @@ tests:
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
-      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
-      - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
+      - {series: 'tidegate_allocation_units{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
+      - {series: 'tidegate_strict_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x60'}
       - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x4 1x60'}
     promql_expr_test:
       - expr: *firing
@@ -436,13 +436,13 @@ tests:
       - expr: *firing
         eval_time: 5m
         exp_samples:
-          - {labels: '{alertname="TidegateStrictLimitsClosed", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateStrictLimitsUnavailable", severity="page"}', value: 1}
 
   - name: a region without such limits is silent
     interval: 30s
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
-      - {series: 'tidegate_rights_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
+      - {series: 'tidegate_strict_suspended{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
       - {series: 'tidegate_store_recovering{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
     promql_expr_test:
       - expr: *firing
@@ -454,7 +454,7 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_store_warning{kind="settings_unknown",job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
-      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b"}', values: '500x60'}
+      - {series: 'tidegate_allocation_units{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="a",limit="b"}', values: '500x60'}
       - {series: 'tidegate_recovery_timeouts_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '0x9 1x60'}
     promql_expr_test:
       - expr: *firing
@@ -470,7 +470,7 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'up{job="tidegate",tidegate_region="us",tidegate_node="us-0"}', values: '1x60'}
-      - {series: 'tidegate_rights_held{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
+      - {series: 'tidegate_allocation_units{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '500x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly"}', values: '0x9 3x60'}
       - {series: 'tidegate_over_admitted_total{job="tidegate",tidegate_region="us",tidegate_node="us-0",policy="public-api",limit="hourly"}', values: '0x9 3x60'}
       - {series: 'rate_limit_requests_total{job="tidegate",tidegate_region="eu",tidegate_node="eu-0",policy="public-api",limit="hourly",tier="",result="allowed"}', values: '0+1000x60'}
@@ -517,7 +517,7 @@ tests:
       - expr: *firing
         eval_time: 5m
         exp_samples:
-          - {labels: '{alertname="TidegateRegionCutOff", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateRegionPartitioned", severity="page"}', value: 1}
 
   - name: nodes have different secrets and policies
     interval: 30s
@@ -561,7 +561,7 @@ tests:
     input_series:
       - {series: 'up{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x200'}
       - {series: 'tidegate_clock_alarm{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '1x60'}
-      - {series: 'tidegate_clock_error_seconds{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '400x60'}
+      - {series: 'tidegate_clock_skew_seconds{job="tidegate",tidegate_region="eu",tidegate_node="eu-0"}', values: '400x60'}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m30s
@@ -569,7 +569,7 @@ tests:
       - expr: *firing
         eval_time: 2m
         exp_samples:
-          - {labels: '{alertname="TidegateClockWrong", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateClockSkew", severity="ticket"}', value: 1}
 
   - name: files are rejected
     interval: 30s
@@ -672,7 +672,7 @@ tests:
       - expr: *firing
         eval_time: 17m
         exp_samples:
-          - {labels: '{alertname="TidegateWebhooksLate", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateWebhooksDelayed", severity="ticket"}', value: 1}
 
   - name: a delivery has failed
     interval: 30s
@@ -701,7 +701,7 @@ tests:
       - expr: *firing
         eval_time: 22m
         exp_samples:
-          - {labels: '{alertname="TidegateCertificateExpires", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateCertificateExpiring", severity="ticket"}', value: 1}
 
   - name: a listener's certificate has a day left
     interval: 30s
@@ -713,9 +713,9 @@ tests:
       - expr: *firing
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="TidegateCertificateExpires", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateCertificateExpiring", severity="ticket"}', value: 1}
       - expr: *firing
         eval_time: 22m
         exp_samples:
-          - {labels: '{alertname="TidegateCertificateExpires", severity="ticket"}', value: 1}
-          - {labels: '{alertname="TidegateCertificateExpires", severity="page"}', value: 1}
+          - {labels: '{alertname="TidegateCertificateExpiring", severity="ticket"}', value: 1}
+          - {labels: '{alertname="TidegateCertificateExpiring", severity="page"}', value: 1}

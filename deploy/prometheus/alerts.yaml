@@ -23,15 +23,15 @@ groups:
       - record: tidegate:ready:ratio
         expr: avg by (tidegate_region) (tidegate_ready or up{job="tidegate"})
       # Which part of the checks each limit has refused.
-      - record: tidegate:refused:ratio5m
+      - record: tidegate:denied:ratio5m
         expr: |
-          sum by (policy, limit) (rate(rate_limit_requests_total{result="refused"}[5m]))
+          sum by (policy, limit) (rate(rate_limit_requests_total{result="denied"}[5m]))
             / (sum by (policy, limit) (rate(rate_limit_requests_total[5m])) > 0)
       # Which part of its room the store of each region uses.
       - record: tidegate:store_fill:ratio
         expr: |
           max by (tidegate_region) (
-            tidegate_store_used_bytes / tidegate_store_max_bytes or tidegate_store_records / tidegate_store_records_max
+            tidegate_store_used_bytes / tidegate_store_max_bytes or tidegate_store_records / tidegate_store_max_records
           )
       # For how long each certificate is still valid.
       - record: tidegate:certificate_left:seconds
@@ -101,10 +101,10 @@ groups:
             away, or the nodes need more CPU.
           runbook_url: docs/reference/runbook.md#tidegatechecksslow
 
-      - alert: TidegateClientsTurnedAway
+      - alert: TidegateClientsRejected
         expr: |
-          sum by (tidegate_region) (increase(tidegate_http_connections_refused_total{listener="http"}[5m]))
-            + sum by (tidegate_region) (increase(tidegate_http_bodies_refused_total[5m])) > 0
+          sum by (tidegate_region) (increase(tidegate_http_connections_rejected_total{listener="http"}[5m]))
+            + sum by (tidegate_region) (increase(tidegate_http_bodies_rejected_total[5m])) > 0
         for: 5m
         labels:
           severity: page
@@ -112,13 +112,13 @@ groups:
           summary: Nodes in region {{ $labels.tidegate_region }} turn gateways away
           description: >-
             {{ $value | humanize }} connections or requests got a 503 in 5 minutes, and no decision. The nodes have as
-            many connections or request bodies as they accept. Add nodes, or raise `listen.connections_max`.
-          runbook_url: docs/reference/runbook.md#tidegateclientsturnedaway
+            many connections or request bodies as they accept. Add nodes, or raise `listen.max_connections`.
+          runbook_url: docs/reference/runbook.md#tidegateclientsrejected
 
       - alert: TidegateTableFull
         expr: |
           sum by (tidegate_region) (increase(tidegate_store_errors_total{kind="full"}[5m]))
-            + sum by (tidegate_region) (increase(tidegate_merges_total{result="refused"}[5m])) > 0
+            + sum by (tidegate_region) (increase(tidegate_merges_total{result="rejected"}[5m])) > 0
         for: 5m
         labels:
           severity: page
@@ -164,7 +164,7 @@ groups:
           summary: The store of region {{ $labels.tidegate_region }} is {{ $value | humanizePercentage }} full
           description: >-
             A full Redis fails for all callers, and a full memory store for new ones. Every region's store holds the
-            callers of all regions. Raise `maxmemory` or `store.records_max`. If it has grown suddenly, look for a
+            callers of all regions. Raise `maxmemory` or `store.max_records`. If it has grown suddenly, look for a
             policy that counts callers by a value that clients can make up.
           runbook_url: docs/reference/runbook.md#tidegatestorefilling
 
@@ -217,14 +217,14 @@ groups:
 
   - name: tidegate-limits
     rules:
-      - alert: TidegateManyRefusals
+      - alert: TidegateHighDenialRate
         # Compared with the day before. A limit that is new began with no refusals. The second condition ignores limits
         # that few requests reach. The last one waits until these rules have recorded something to compare with.
         expr: |
-          tidegate:refused:ratio5m
-            - (avg_over_time(tidegate:refused:ratio5m[1d] offset 15m) or tidegate:refused:ratio5m * 0) > 0.2
+          tidegate:denied:ratio5m
+            - (avg_over_time(tidegate:denied:ratio5m[1d] offset 15m) or tidegate:denied:ratio5m * 0) > 0.2
           and on (policy, limit)
-            sum by (policy, limit) (increase(rate_limit_requests_total{result="refused"}[5m])) > 100
+            sum by (policy, limit) (increase(rate_limit_requests_total{result="denied"}[5m])) > 100
           and on () tidegate:ready:ratio offset 15m
         for: 5m
         labels:
@@ -235,14 +235,14 @@ groups:
             The refused part of its requests has grown by {{ $value | humanizePercentage }} of all. Either a few clients
             send too much, which is what the limit is for, or the limit is too low for paying customers. See who is
             refused on the first page of any node's console, or with
-            `tidegate top --by refused --policy {{ $labels.policy }} --limit {{ $labels.limit }}`. Both need `show` in
+            `tidegate top --by denied --policy {{ $labels.policy }} --limit {{ $labels.limit }}`. Both need `labels` in
             the policy. If the policies were changed, change them back.
-          runbook_url: docs/reference/runbook.md#tidegatemanyrefusals
+          runbook_url: docs/reference/runbook.md#tidegatehighdenialrate
 
-      - alert: TidegateStrictLimitsClosed
+      - alert: TidegateStrictLimitsUnavailable
         expr: |
-          max by (tidegate_region) (tidegate_store_recovering + tidegate_rights_suspended) > 0
-            and on (tidegate_region) tidegate_rights_held
+          max by (tidegate_region) (tidegate_store_recovering + tidegate_strict_suspended) > 0
+            and on (tidegate_region) tidegate_allocation_units
         for: 2m
         labels:
           severity: page
@@ -251,12 +251,12 @@ groups:
           description: >-
             Customers are denied although they have quota left. A clock or the region weights are wrong, or Redis keeps
             losing data. /readyz on a node has the reason.
-          runbook_url: docs/reference/runbook.md#tidegatestrictlimitsclosed
+          runbook_url: docs/reference/runbook.md#tidegatestrictlimitsunavailable
 
       - alert: TidegateRecoveryIncomplete
         expr: |
           max by (tidegate_region) (increase(tidegate_recovery_timeouts_total[1h])) > 0
-            and on (tidegate_region) tidegate_rights_held
+            and on (tidegate_region) tidegate_allocation_units
         labels:
           severity: ticket
         annotations:
@@ -270,7 +270,7 @@ groups:
         # Only `strict` limits have an allocation.
         expr: |
           max by (policy, limit) (increase(tidegate_over_admitted_total[1h])) > 0
-            and on (policy, limit) tidegate_rights_held
+            and on (policy, limit) tidegate_allocation_units
         labels:
           severity: page
         annotations:
@@ -299,7 +299,7 @@ groups:
 
   - name: tidegate-regions
     rules:
-      - alert: TidegateRegionCutOff
+      - alert: TidegateRegionPartitioned
         expr: max by (tidegate_region, region) (tidegate_region_connected) == 0
         for: 2m
         labels:
@@ -309,7 +309,7 @@ groups:
           description: >-
             Customers who use both regions can use up their limits in each of them, and `strict` limits may refuse too
             early. Check that region {{ $labels.region }} runs, and that UDP between the regions gets through.
-          runbook_url: docs/reference/runbook.md#tidegateregioncutoff
+          runbook_url: docs/reference/runbook.md#tidegateregionpartitioned
 
       - alert: TidegateSecretsDiffer
         expr: min(tidegate_secrets_agree) == 0
@@ -347,7 +347,7 @@ groups:
             the node is not yours, or was not upgraded just now, revoke its certificate.
           runbook_url: docs/reference/runbook.md#tidegatepeerquarantined
 
-      - alert: TidegateClockWrong
+      - alert: TidegateClockSkew
         expr: max by (tidegate_region) (tidegate_clock_alarm) == 1
         for: 2m
         labels:
@@ -355,11 +355,11 @@ groups:
         annotations:
           summary: The clock of Redis in region {{ $labels.tidegate_region }} is wrong
           description: >-
-            {{ with printf "tidegate_clock_error_seconds{tidegate_region='%s'}" $labels.tidegate_region | query }}It is
+            {{ with printf "tidegate_clock_skew_seconds{tidegate_region='%s'}" $labels.tidegate_region | query }}It is
             {{ . | first | value | humanizeDuration }} ahead of the other regions. {{ end }}In a cluster,
             the region refuses all requests under `strict` limits until that is mended. Synchronize the
             clock of the machine that Redis runs on (NTP).
-          runbook_url: docs/reference/runbook.md#tidegateclockwrong
+          runbook_url: docs/reference/runbook.md#tidegateclockskew
 
   - name: tidegate-files
     rules:
@@ -399,7 +399,7 @@ groups:
         annotations:
           summary: Wrong rows in the table of clients are ignored, {{ $value }} in all
           description: >-
-            Their clients have the usual quantities, also those that a row should block. /readyz names the first rows
+            Their clients have the usual quotas, also those that a row should block. /readyz names the first rows
             and their mistakes.
           runbook_url: docs/reference/runbook.md#tidegatepolicyrowsignored
 
@@ -414,7 +414,7 @@ groups:
             without its cache. `tidegate policy canary status` has the reason.
           runbook_url: docs/reference/runbook.md#tidegatecanaryrolledback
 
-      - alert: TidegateCertificateExpires
+      - alert: TidegateCertificateExpiring
         expr: tidegate:certificate_left:seconds < 14 * 86400
         for: 10m
         labels:
@@ -425,9 +425,9 @@ groups:
             After that, {{ if eq $labels.certificate "cluster.cert" }}other nodes refuse this one, and its region may be
             cut off{{ else }}clients refuse its connections, and get no decision{{ end }}. Replace the file of
             `{{ $labels.certificate }}`. The node loads it without a restart.
-          runbook_url: docs/reference/runbook.md#tidegatecertificateexpires
+          runbook_url: docs/reference/runbook.md#tidegatecertificateexpiring
 
-      - alert: TidegateCertificateExpires
+      - alert: TidegateCertificateExpiring
         expr: tidegate:certificate_left:seconds < 86400
         for: 10m
         labels:
@@ -477,7 +477,7 @@ groups:
             middleware instead.
           runbook_url: docs/reference/runbook.md#tidegategatewaycannothonorlimit
 
-      - alert: TidegateWebhooksLate
+      - alert: TidegateWebhooksDelayed
         expr: max by (tidegate_region, sender) (tidegate_webhook_oldest_seconds) > 900
         for: 1m
         labels:
@@ -486,8 +486,8 @@ groups:
           summary: Webhooks of {{ $labels.sender }} have waited for {{ $value | humanizeDuration }}
           description: >-
             The receiver is down, or deliveries come faster than their policy allows. They fail after
-            `webhook.age_max`, and a full queue refuses new ones.
-          runbook_url: docs/reference/runbook.md#tidegatewebhookslate
+            `webhook.max_age`, and a full queue refuses new ones.
+          runbook_url: docs/reference/runbook.md#tidegatewebhooksdelayed
 
       - alert: TidegateWebhooksFailed
         expr: max by (tidegate_region, sender) (tidegate_webhook_failed) > 0

@@ -12,7 +12,7 @@ policies: |
 
   [[policy.limit]]
   name = "hourly"
-  quantity = 1_000
+  quota = 1_000
   window = "1h"
 store: { kind: redis, existingSecret: redis, existingSecretKey: address }
 cluster:
@@ -25,14 +25,14 @@ cluster:
   loadBalancer: { class: example.com/udp, ip: 10.0.0.7, readySeconds: 5, externalTrafficPolicy: Cluster, sourceRanges: [192.0.2.0/24] }
   annotations: { external-dns.alpha.kubernetes.io/hostname: eu.example.com }
 config:
-  listen: { deadline: 150ms, connections_max: 20000 }
-  store: { calls_max: 4096, breaker: { in_a_row: 10, p95: "off" } }
+  listen: { deadline: 150ms, max_connections: 20000 }
+  store: { max_calls: 4096, breaker: { consecutive_failures: 10, p95: "off" } }
   identity: { trusted_proxies: [10.0.0.0/8], headers: { device: X-Device-ID } }
   cluster: { regions: { eu: 1, us: 2 } }
 drainSeconds: 20
 service: { type: LoadBalancer, port: 80, annotations: { a: b } }
 grpc: { enabled: true, port: 81 }
-tokens: { operators: { existingSecret: tidegate }, gateways: { existingSecret: gateways, existingSecretKey: tidegate } }
+tokens: { admin: { existingSecret: tidegate }, service: { existingSecret: gateways, existingSecretKey: tidegate } }
 networkPolicy:
   enabled: true
   clients: [{ ipBlock: { cidr: 10.0.0.0/8 } }]

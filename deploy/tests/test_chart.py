@@ -44,7 +44,7 @@ REFUSED = [
     ({**REDIS, "persistence": {"enabled": True}}, "persistence.enabled: only a memory store needs a volume"),
     ({"cluster": {"enabled": True}}, "cluster.existingSecret: is missing"),
     ({"cluster": {"seeds": ["us:7946"]}}, "cluster.enabled: must be true"),
-    ({"config": {"cluster": {"gossip": "1s"}}}, "cluster.enabled: must be true"),
+    ({"config": {"cluster": {"gossip_interval": "1s"}}}, "cluster.enabled: must be true"),
     ({"cluster": {"address": "eu:7946"}}, "cluster.enabled: must be true"),
     ({"cluster": {"certManager": {"issuerName": "i"}}}, "cluster.enabled: must be true"),
     ({"cluster": {**CLUSTER["cluster"], "address": "eu.example.com"}}, "at '/cluster/address'"),

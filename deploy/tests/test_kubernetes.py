@@ -12,7 +12,7 @@ from containers import run
 from processes import WithProcesses, free_ports
 
 TOKEN = "administrator"
-POLICIES = '[[policy]]\nname = "p"\nkey = ["k"]\n[[policy.limit]]\nname = "l"\nquantity = {}\nwindow = "1m"\n'
+POLICIES = '[[policy]]\nname = "p"\nkey = ["k"]\n[[policy.limit]]\nname = "l"\nquota = {}\nwindow = "1m"\n'
 # The API server has a certificate of its own making.
 UNVERIFIED = ssl._create_unverified_context()
 
@@ -170,7 +170,7 @@ class Kubernetes(WithProcesses):
         self.assertEqual(self.api(nodes)["items"], [])
 
         self.succeeds({"policies": POLICIES.format(1)})
-        self.fails({"policies": POLICIES.format('"many"'), "drainSeconds": 9}, "quantity")
+        self.fails({"policies": POLICIES.format('"many"'), "drainSeconds": 9}, "quota")
         self.assertEqual(self.config_map("tidegate")["policies.toml"], POLICIES.format(1))
         self.assertEqual(self.api(f"{nodes}/tidegate")["metadata"]["generation"], 1)
 

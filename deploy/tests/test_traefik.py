@@ -24,7 +24,7 @@ BY_HEADERS = """
 name = "headers"
 match = { route = "/headers" }
 key = ["api_key", "user", "tenant", "ip"]
-limit = [{ name = "l", quantity = 3, window = "1h", algorithm = "token-bucket" }]
+limit = [{ name = "l", quota = 3, window = "1h", algorithm = "token-bucket" }]
 """
 
 # Headers by which a client could try to choose its limit. `#` differs in each request.

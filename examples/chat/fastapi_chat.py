@@ -4,10 +4,10 @@ from fastapi import Body, Depends, FastAPI, Header
 from fastapi.responses import StreamingResponse
 from model import count_tokens, generate
 from tidegate import Client, NotAllowedError
-from tidegate.fastapi import refusal_handler
+from tidegate.fastapi import denial_handler
 
 tidegate = Client(os.environ["TIDEGATE_URL"], on_failure="closed")
-app = FastAPI(exception_handlers={NotAllowedError: refusal_handler})
+app = FastAPI(exception_handlers={NotAllowedError: denial_handler})
 
 
 async def reserve(x_api_key: str = Header(min_length=1), prompt: str = Body(), max_tokens: int = Body(gt=0)):

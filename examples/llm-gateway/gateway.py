@@ -141,7 +141,7 @@ class Handler(BaseHTTPRequestHandler):
     def open_budget(self, request, contract):
         caller = {
             "attributes": {"customer": request["customer"]},
-            "limits": [{"name": "monthly", "quantity": contract["budget"]}],
+            "limits": [{"name": "monthly", "quota": contract["budget"]}],
         }
         if contract["plan"] == "metered":
             return Reporting(self.server.tidegate, caller)

@@ -83,9 +83,9 @@ class World:
         with socket.create_connection((url.hostname, url.port)) as redis:
             redis.sendall(b"SHUTDOWN NOSAVE\r\n")
 
-    def cut(self, region, is_cut):
+    def partition(self, region, is_partitioned):
         for node in self.nodes:
-            fault = {"to": "*" if node["region"] == region else region, "cut": is_cut}
+            fault = {"to": "*" if node["region"] == region else region, "partition": is_partitioned}
             with closing(HTTPConnection(node["admin"])) as admin:
                 admin.request("PUT", "/v1/faults", json.dumps(fault))
                 assert admin.getresponse().status == 200
@@ -122,7 +122,7 @@ class World:
         contract = self.contracts[customer]
         check = {
             "attributes": {"customer": customer},
-            "limits": [{"name": "monthly", "quantity": contract["budget"]}],
+            "limits": [{"name": "monthly", "quota": contract["budget"]}],
             "cost": 0,
         }
         return tidegate.call("/v1/check", check)["limits"][0]["used"]
@@ -146,10 +146,10 @@ def through_faults(world, customers):
     world.say(f"{len(customers)} customers begin to stream; a third of them use eu only")
     budgets = sum(world.contracts[customer]["budget"] for customer in customers)
     faults = [
-        (0.15, "ap is cut off", lambda: world.cut("ap", True)),
+        (0.15, "ap is cut off", lambda: world.partition("ap", True)),
         (0.30, "the gateway of us is killed", lambda: world.kill_gateway("us")),
         (0.45, "the Redis of eu restarts, empty", lambda: world.restart_redis("eu")),
-        (0.70, "the cut heals", lambda: world.cut("ap", False)),
+        (0.70, "the cut heals", lambda: world.partition("ap", False)),
     ]
     world.last_piece = time.monotonic()
     with ThreadPoolExecutor(STREAMS * len(REGIONS)) as pool:

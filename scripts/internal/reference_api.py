@@ -7,10 +7,10 @@ from urllib.parse import urlencode, urlsplit
 METHODS = ("get", "post", "put", "delete")
 CLIENTS_URL = "http://localhost:8080"
 # The largest count. As a bound it would only be noise.
-COUNT_MAX = 2**53 - 1
+MAX_COUNT = 2**53 - 1
 INTRODUCTION = """\
 This page is generated from `/openapi.json`, which every node serves for client generators. To browse it, open `/docs/` on `listen.admin`.
-A field is explained where it first occurs. [How the API behaves](http-behaviour.md) has the rules that endpoints share."""
+Each field is described where it first appears. For behavior shared by all endpoints, see [HTTP headers, retries and idempotency](http-behaviour.md)."""
 
 
 def render(openapi: dict) -> str:
@@ -181,7 +181,7 @@ def media(message):
 def facts(schema):
     """The values, the bounds and the default of a schema, in words."""
     found = [", ".join(f"`{value}`" for value in schema["enum"])] if "enum" in schema else []
-    if (most := schema.get("maximum", schema.get("maxItems", COUNT_MAX))) < COUNT_MAX:
+    if (most := schema.get("maximum", schema.get("maxItems", MAX_COUNT))) < MAX_COUNT:
         found.append(f"up to {most:,}")
     if "default" in schema:
         found.append(f"default `{schema['default']}`")

@@ -5,11 +5,11 @@ import { test } from "node:test";
 import { launchBrowser } from "./browser.js";
 import { startCluster } from "./cluster.js";
 
-const policies = (quantity) => `
+const policies = (quota) => `
 [[policy]]
 name = "api"
 key = ["api_key"]
-limit = [{ name = "quota", quantity = ${quantity}, window = "400d" }]
+limit = [{ name = "quota", quota = ${quota}, window = "400d" }]
 `;
 
 test("the console shows old and new policies side by side, and why they were rolled back", async (t) => {
@@ -22,13 +22,13 @@ test("the console shows old and new policies side by side, and why they were rol
   await page.goto(cluster.eu.admin);
   const shows = (text) => page.locator("#release").getByText(text).waitFor();
   await shows("In force: 1 policy");
-  await page.getByText("Add show to a policy").waitFor();
+  await page.getByText("Add labels to a policy").waitFor();
 
   cluster.write("policies.toml", policies(10));
   await shows("New policies hold for 100 % of callers");
   for (let sent = 0; sent < 20; sent++) await (await fetch(`${cluster.eu.http}/check?api_key=k`)).text();
   await page.getByRole("heading", { name: "New policies were rolled back", level: 1 }).waitFor();
   await shows("Of the same 20 requests");
-  assert.match(await page.locator(".comparison").innerText(), /would have refused\s0\s%[^]*refused\s50\s%/);
+  assert.match(await page.locator(".comparison").innerText(), /would have denied\s0\s%[^]*denied\s50\s%/);
   assert.deepEqual(mistakes, []);
 });

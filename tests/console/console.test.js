@@ -12,34 +12,34 @@ const POLICIES = `
 name = "api"
 match = { route = "/api/**" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 2, window = "400d", scope = "global" }]
-tier.premium.quantity.quota = 3
-override = [{ match = { api_key = "banned" }, quantity = { quota = 0 } }]
+limit = [{ name = "quota", quota = 2, window = "400d", scope = "global" }]
+tier.premium.quota.quota = 3
+override = [{ match = { api_key = "banned" }, quota = { quota = 0 } }]
 
 [[policy]]
 name = "plan"
 match = { route = "/plan" }
 key = ["api_key"]
-show = ["customer", "tier"]
+labels = ["customer", "tier"]
 limit = [
-  { name = "quota", quantity = 10, window = "400d", scope = "global" },
-  { name = "bucket", quantity = 100, window = "300d", algorithm = "token-bucket", burst = 50, scope = "region" },
+  { name = "quota", quota = 10, window = "400d", scope = "global" },
+  { name = "bucket", quota = 100, window = "300d", algorithm = "token-bucket", burst = 50, scope = "region" },
 ]
-tier.premium.quantity.quota = 1000
+tier.premium.quota.quota = 1000
 
 [[policy]]
 name = "login"
 match = { route = "/login" }
 key = ["api_key"]
-show = ["ip"]
-limit = [{ name = "failures", quantity = 1, window = "200d", ban = "1h" }]
+labels = ["ip"]
+limit = [{ name = "failures", quota = 1, window = "200d", ban = "1h" }]
 
 [[policy]]
 name = "reports"
 match = { route = "/reports" }
 key = ["api_key"]
-show = ["customer"]
-limit = [{ name = "exports", quantity = 5, window = "100d" }]
+labels = ["customer"]
+limit = [{ name = "exports", quota = 5, window = "100d" }]
 `;
 
 let browser, context, cluster;
@@ -92,8 +92,8 @@ async function enterToken(page, token) {
   await page.keyboard.press("Enter");
 }
 
-async function setCut(node, to, cut) {
-  const request = { method: "PUT", headers: { authorization: `Bearer ${TOKEN}` }, body: JSON.stringify({ to, cut }) };
+async function setPartition(node, to, partition) {
+  const request = { method: "PUT", headers: { authorization: `Bearer ${TOKEN}` }, body: JSON.stringify({ to, partition }) };
   assert.equal((await fetch(`${node.admin}/v1/faults`, request)).status, 200);
 }
 
@@ -106,9 +106,9 @@ test("a caller is looked up, freed after a confirmation, and admitted again", ()
 
     await lookUp(page, caller);
     await enterToken(page, "a-wrong-token-of-a-stranger");
-    await page.getByText("The node has refused this token.").waitFor();
+    await page.getByText("The node has rejected this token.").waitFor();
     await enterToken(page, TOKEN);
-    await heading(`${name} is refused`);
+    await heading(`${name} is denied`);
     assert.match(
       await page.locator(".limit").innerText(),
       /3 of 3, used up.*ap 0.*eu 2.*us 1.*tier premium, instead of 2/s,
@@ -131,9 +131,9 @@ test("a caller is looked up, freed after a confirmation, and admitted again", ()
     await heading(`${name} passes`);
     await page.locator(".limit").getByText("0 of 3").waitFor();
 
-    // A try charges nothing: the whole quantity is left after it.
+    // A try charges nothing: the whole quota is left after it.
     await page.getByLabel("Cost").fill("4");
-    await page.getByText("Would be refused. Waiting does not help.").waitFor();
+    await page.getByText("Would be denied. Waiting does not help.").waitFor();
     await page.getByLabel("Cost").fill("3");
     await page.getByText("Would pass.").waitFor();
     for (const allowed of [true, true, true, false]) assert.equal(await check(cluster.eu, caller), allowed);
@@ -151,14 +151,14 @@ test("the first page lists the callers of all regions, and a click or a name ope
     await page.setViewportSize({ width: 390, height: 800 });
     await page.locator("#region-traffic").getByText("ap", { exact: true }).waitFor();
     await enterToken(page, "a-wrong-token-of-a-stranger");
-    await page.locator("#top-notice").getByText("The node has refused this token.").waitFor();
+    await page.locator("#top-notice").getByText("The node has rejected this token.").waitFor();
     await enterToken(page, TOKEN);
     const first = (list, name) => page.locator(`#top-${list} li:first-child`).getByRole("link", { name });
     await first("share", /^<img .* 90\s% 9 of 10$/).waitFor();
     await first("used", /^acme.*premium 40 in ap of 1,000$/).waitFor();
     assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
-    await first("refused", /^acme.*premium 1 bucket of plan in ap$/).click();
-    await heading("acme was refused recently");
+    await first("denied", /^acme.*premium 1 bucket of plan in ap$/).click();
+    await heading("acme was denied recently");
     assert.match(page.url(), /#caller\/plan\/[0-9a-f]{32}$/);
     assert.match(await page.locator("#named-data").innerText(), /40 of 1,000.*40 of a burst of 50.*premium/s);
 
@@ -181,7 +181,7 @@ test("a caller's page shows all its policies and grants a credit", () =>
     await enterToken(page, TOKEN);
     await page.locator("#top-used").getByRole("link", { name: /^globex/ }).click();
     await heading("Policy reports");
-    await heading("globex is refused");
+    await heading("globex is denied");
 
     await page.getByRole("button", { name: "Grant a credit" }).click();
     await page.locator("#credit-limit").selectOption("exports of reports");
@@ -252,7 +252,7 @@ test("a region that is cut off is shown within 5 s, and so is its return", (t) =
     await heading("All is well");
     await enterToken(page, TOKEN);
     const start = performance.now();
-    await Promise.all([setCut(cluster.ap, "*", true), setCut(cluster.eu, "ap", true), setCut(cluster.us, "ap", true)]);
+    await Promise.all([setPartition(cluster.ap, "*", true), setPartition(cluster.eu, "ap", true), setPartition(cluster.us, "ap", true)]);
     await heading("Region ap is unreachable");
     const took = Math.round(performance.now() - start);
     t.diagnostic(`shown after ${took} ms`);
@@ -262,9 +262,9 @@ test("a region that is cut off is shown within 5 s, and so is its return", (t) =
     await page.locator("#top-used").getByText("No answer from ap.").waitFor();
 
     await Promise.all([
-      setCut(cluster.ap, "*", false),
-      setCut(cluster.eu, "ap", false),
-      setCut(cluster.us, "ap", false),
+      setPartition(cluster.ap, "*", false),
+      setPartition(cluster.eu, "ap", false),
+      setPartition(cluster.us, "ap", false),
     ]);
     await heading("All is well");
   }));

@@ -18,7 +18,7 @@ policies = """
 [[policy]]
 name = "api"
 key = ["user"]
-limit = [{ name = "second", quantity = 10, window = "1s", scope = "global" }]
+limit = [{ name = "second", quota = 10, window = "1s", scope = "global" }]
 """
 topology.regions = ["eu", "us"]
 load = [

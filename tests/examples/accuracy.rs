@@ -43,9 +43,9 @@ const SEED: u64 = 1;
 /// Measures accuracy.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The quantity of each limit, per window of one second.
+    /// The quota of each limit, per window of one second.
     #[arg(long, default_value_t = 1_000)]
-    quantity: u64,
+    quota: u64,
     /// How many windows are measured for each mode and load.
     #[arg(long, default_value_t = 20)]
     windows: u64,
@@ -87,14 +87,15 @@ async fn main() -> Result<ExitCode, Failed> {
     )?;
     let mut over = 0;
     for regions in TOPOLOGIES {
-        let cluster = ClusterBuilder::new(regions, &policies(arguments.quantity));
+        let cluster = ClusterBuilder::new(regions, &policies(arguments.quota));
         let cluster = cluster.far_apart().start().await;
         for (mode, consistency) in MODES {
             for (spread, multiple) in
                 SPREADS.into_iter().flat_map(|spread| MULTIPLES.map(|multiple| (spread, multiple)))
             {
-                let per_second = multiple * arguments.quantity as f64;
-                let (route, api_key) = (route(mode), format!("{spread} at {multiple}"));
+                let per_second = multiple * arguments.quota as f64;
+                let route = route(mode);
+                let api_key = format!("{spread} at {multiple}");
                 let flow = Flow { route, api_key, per_second };
                 let nodes = regions.iter().map(|region| cluster.node(&format!("{region}-0")));
                 let nodes = nodes.zip(parts(spread, regions.len()));
@@ -102,7 +103,7 @@ async fn main() -> Result<ExitCode, Failed> {
                 load.wait_for_windows(arguments.windows + WARM_UP as u64 + 2).await;
                 let results = load.stop().await;
                 let predicted =
-                    simulated(&sim, regions, arguments.quantity, consistency, spread, multiple)?;
+                    simulated(&sim, regions, arguments.quota, consistency, spread, multiple)?;
                 let row = row(regions.len(), mode, spread, multiple, &results, predicted);
                 writeln!(out, "{row}")?;
                 if results.errors + results.unsent + results.interrupted + results.unreachable > 0 {
@@ -123,10 +124,12 @@ async fn main() -> Result<ExitCode, Failed> {
 /// Prints what real and simulated regions admit, in percent of what one central limiter admits of the same requests.
 async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
     let algorithms = ["fixed-window", "sliding-window", "token-bucket", "leaky-bucket"];
-    let all = GlobalPolicy::all(arguments.quantity, 1);
+    let all = GlobalPolicy::all(arguments.quota, 1);
     let groups = [("eventual", &all[1..]), ("strict", &all[..1])];
     let file: String = all.iter().map(|policy| &*policy.text).collect();
-    let (regions, mut out, mut widest) = (TOPOLOGIES[0], std::io::stdout(), 0.0_f64);
+    let regions = TOPOLOGIES[0];
+    let mut out = std::io::stdout();
+    let mut widest = 0.0_f64;
     writeln!(
         out,
         "| store, load | consistency | {} |\n|---|---|--:|--:|--:|--:|",
@@ -149,14 +152,14 @@ async fn all_algorithms(arguments: &Arguments) -> Result<ExitCode, Failed> {
                 SEED,
             );
             let per_second: f64 = flows.iter().map(|flow| flow.per_second).sum();
-            load.wait_for_answers(per_second as u64 * arguments.windows).await;
+            load.wait_for_responses(per_second as u64 * arguments.windows).await;
             let results = load.stop().await;
             write!(out, "| {store}, {spread}, {multiple}x | `{consistency}` |")?;
             for policy in policies {
-                let answers = &results.answers[&policy.route];
-                let admitted = answers.iter().filter(|answer| answer.allowed).count() as u64;
-                let [real, simulated] = [admitted, policy.simulated(answers, regions)]
-                    .map(|count| 100.0 * count as f64 / policy.central(answers) as f64);
+                let responses = &results.responses[&policy.route];
+                let admitted = responses.iter().filter(|response| response.allowed).count() as u64;
+                let [real, simulated] = [admitted, policy.simulated(responses, regions)]
+                    .map(|count| 100.0 * count as f64 / policy.central(responses) as f64);
                 widest = widest.max((real - simulated).abs());
                 write!(out, " {real:.1} ({simulated:.1}) |")?;
             }
@@ -185,10 +188,11 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
         (Customer::FailsOver, 0, 1_000_000, "30d", 0),
         (Customer::MeetsOutage, 0, 600, "15m", 0),
     ];
-    let (slot, mut trials) = (window.parse::<Micros>()?.divided_by(25), Vec::new());
-    for (customer, home, quantity, window, first_slot) in customers {
+    let slot = window.parse::<Micros>()?.divided_by(25);
+    let mut trials = Vec::new();
+    for (customer, home, quota, window, first_slot) in customers {
         for (index, variant) in (first_slot..).zip(variants) {
-            let limit = format!("quantity = {quantity}, window = '{window}', {variant}");
+            let limit = format!("quota = {quota}, window = '{window}', {variant}");
             let is_at_once = matches!(customer, Customer::Sprays | Customer::Bursts);
             let delay = if is_at_once { slot.times(index) } else { Micros::ZERO };
             trials.push(CustomerTrial::new(trials.len(), customer, home, &limit, delay));
@@ -218,7 +222,7 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     for (trials, real) in trials.chunks(each).zip(outcomes.chunks(each)) {
         write!(out, "| {} |", real[0].customer.name().to_lowercase())?;
         for (trial, real) in trials.iter().zip(real) {
-            write!(out, " {} ({}) |", in_words(real), in_words(&trial.simulated()))?;
+            write!(out, " {} ({}) |", format_wait(real), format_wait(&trial.simulated()))?;
         }
         writeln!(out)?;
     }
@@ -226,15 +230,15 @@ async fn all_customers(window: &str) -> Result<ExitCode, Failed> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn in_words(outcome: &Outcome) -> String {
+fn format_wait(outcome: &Outcome) -> String {
     let first = outcome.admitted[0];
-    match outcome.most_after(2) {
+    match outcome.max_after(2) {
         Some(later) => format!("{:.0} %, first {first}, later {later}", outcome.percent()),
         None if outcome.customer == Customer::FailsOver => format!("{:.1} %", outcome.percent()),
         None if outcome.retried > 0 => {
             format!("{} + {} retried", first - outcome.retried, outcome.retried)
         }
-        None if outcome.store_refusals > 0 => format!("{} name the store", outcome.store_refusals),
+        None if outcome.store_denials > 0 => format!("{} name the store", outcome.store_denials),
         None => first.to_string(),
     }
 }
@@ -253,11 +257,11 @@ fn route(mode: &str) -> String {
     format!("/{mode}")
 }
 
-fn policies(quantity: u64) -> String {
-    MODES.iter().map(|(mode, consistency)| policy(&route(mode), quantity, consistency)).collect()
+fn policies(quota: u64) -> String {
+    MODES.iter().map(|(mode, consistency)| policy(&route(mode), quota, consistency)).collect()
 }
 
-fn policy(route: &str, quantity: u64, consistency: &str) -> String {
+fn policy(route: &str, quota: u64, consistency: &str) -> String {
     format!(
         r#"
 [[policy]]
@@ -266,7 +270,7 @@ match = {{ route = "{route}" }}
 key = ["api_key"]
 [[policy.limit]]
 name = "second"
-quantity = {quantity}
+quota = {quota}
 window = "1s"
 scope = "global"
 {consistency}
@@ -279,7 +283,7 @@ scope = "global"
 fn simulated(
     sim: &Path,
     regions: &[&str],
-    quantity: u64,
+    quota: u64,
     consistency: &str,
     spread: &str,
     multiple: f64,
@@ -305,7 +309,7 @@ multiple = {multiple:?}
 split = {spread:?}
 "#,
         SIMULATED + WARM_UP,
-        policy("/r", quantity, consistency)
+        policy("/r", quota, consistency)
     )?;
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("scenario.toml");

@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(900);
 /// The callers that are read again and again while a store is healed. All are read once afterwards.
 const SAMPLED: usize = 1_000;
 /// The most callers that send a request after each restart.
-const RESTART_CALLERS_MAX: usize = 10_000;
+const MAX_RESTART_CALLERS: usize = 10_000;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Row {
@@ -40,14 +40,14 @@ enum Row {
     /// The time until a wiped Redis has all quiet callers again.
     Wipe,
     /// The time until the callers of a cut are counted on its other side.
-    Cut,
+    Partition,
 }
 
 /// Prints a line of JSON for each measurement.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// What to measure, each with a new cluster.
-    #[arg(default_values = ["eventual", "strict", "restarts", "wipe", "cut"])]
+    #[arg(default_values = ["eventual", "strict", "restarts", "wipe", "partition"])]
     rows: Vec<Row>,
     /// The program `tidegate` to measure.
     #[arg(long)]
@@ -67,7 +67,7 @@ async fn main() -> Result<(), Failed> {
     for row in rows {
         let consistency = if matches!(row, Row::Strict) { "strict" } else { "eventual" };
         let policy = format!(
-            "[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{{ name = 'quota', quantity = 3000, \
+            "[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{{ name = 'quota', quota = 3000, \
              window = '400d', scope = 'global', consistency = '{consistency}' }}]"
         );
         let mut cluster = ClusterBuilder::new(&REGIONS, &policy).redis(2).start().await;
@@ -78,7 +78,7 @@ async fn main() -> Result<(), Failed> {
             Row::Eventual | Row::Strict => memory_and_start(&mut cluster, callers).await?,
             Row::Restarts => rolling_restarts(&mut cluster, callers, restarts).await?,
             Row::Wipe => wiped_redis(&mut cluster, callers).await?,
-            Row::Cut => long_cut(&cluster, callers).await?,
+            Row::Partition => long_partition(&cluster, callers).await?,
         };
         figures["row"] = format!("{row:?}").to_lowercase().into();
         writeln!(std::io::stdout(), "{figures}")?;
@@ -87,14 +87,16 @@ async fn main() -> Result<(), Failed> {
 }
 
 async fn memory_and_start(cluster: &mut Cluster, callers: usize) -> Result<Value, Failed> {
-    let (empty, begun) = (redis_bytes(cluster).await?, Instant::now());
+    let empty = redis_bytes(cluster).await?;
+    let begun = Instant::now();
     let admitted = charge(cluster.nodes(), 0..callers).await;
     let charged = begun.elapsed();
     if admitted == callers {
         wait_everywhere(cluster, &Callers::sample(ROUTE, 0..callers, SAMPLED), 1).await;
     }
     let replicated = begun.elapsed();
-    let (peak, stored) = (node_mib(cluster, "VmHWM:")?, redis_bytes(cluster).await?);
+    let peak = node_mib(cluster, "VmHWM:")?;
+    let stored = redis_bytes(cluster).await?;
 
     cluster.kill("eu-0").await;
     let started = Instant::now();
@@ -104,7 +106,7 @@ async fn memory_and_start(cluster: &mut Cluster, callers: usize) -> Result<Value
     cluster.node("eu-0").admits(&[("api_key", "last")], TIMEOUT).await;
     Ok(json!({
         "callers": callers,
-        "refused": callers - admitted,
+        "denied": callers - admitted,
         "charged_s": seconds(charged),
         "replicated_s": seconds(replicated),
         "node_peak_mib": peak,
@@ -119,9 +121,10 @@ async fn rolling_restarts(
     callers: usize,
     restarts: u64,
 ) -> Result<Value, Failed> {
-    let callers = callers.min(RESTART_CALLERS_MAX);
+    let callers = callers.min(MAX_RESTART_CALLERS);
     let names: Vec<_> = cluster.nodes().map(|node| node.name.clone()).collect();
-    let (all, mut sizes) = (Callers::new(ROUTE, 0..callers), Vec::new());
+    let all = Callers::new(ROUTE, 0..callers);
+    let mut sizes = Vec::new();
     for round in 1..=restarts {
         for name in &names {
             cluster.restart(name).await;
@@ -152,20 +155,21 @@ async fn wiped_redis(cluster: &mut Cluster, callers: usize) -> Result<Value, Fai
     for node in cluster.nodes() {
         node.replicated(TIMEOUT).await;
     }
-    let (eu, active) = (cluster.node("eu-0"), Callers::new(ROUTE, callers..callers + SAMPLED));
+    let eu = cluster.node("eu-0");
+    let active = Callers::new(ROUTE, callers..callers + SAMPLED);
     active.charge(eu, 1).await;
 
     // It returns at once, so the time to free the memory is not counted.
     cluster.redis("eu").command::<()>(&["FLUSHALL", "ASYNC"]).await?;
     let wiped = Instant::now();
-    active.wait_for_use(eu, 1, TIMEOUT).await;
+    active.wait_for_usage(eu, 1, TIMEOUT).await;
     let active_healed = wiped.elapsed();
     let mut figures = healing(cluster, eu, callers, wiped).await?;
     figures["active_healed_s"] = seconds(active_healed).into();
     Ok(figures)
 }
 
-async fn long_cut(cluster: &Cluster, callers: usize) -> Result<Value, Failed> {
+async fn long_partition(cluster: &Cluster, callers: usize) -> Result<Value, Failed> {
     cluster.cut_off("eu").await;
     charge(cluster.nodes().filter(|node| node.region != "eu"), 0..callers).await;
     cluster.heal().await;
@@ -179,7 +183,8 @@ async fn healing(
     callers: usize,
     since: Instant,
 ) -> Result<Value, Failed> {
-    let (sample, mut took) = (Callers::sample(ROUTE, 0..callers, SAMPLED), Vec::new());
+    let sample = Callers::sample(ROUTE, 0..callers, SAMPLED);
+    let mut took = Vec::new();
     let before = cpu_seconds(cluster).await?;
     let time_checks = async {
         loop {
@@ -190,7 +195,7 @@ async fn healing(
         }
     };
     tokio::select! {
-        () = sample.wait_for_use(node, 1, TIMEOUT) => {}
+        () = sample.wait_for_usage(node, 1, TIMEOUT) => {}
         () = time_checks => {}
     }
     let healed = since.elapsed();
@@ -198,7 +203,7 @@ async fn healing(
     cpu.iter_mut().for_each(|(name, used)| *used = (10.0 * (*used - before[name])).round() / 10.0);
     let peak = node_mib(cluster, "VmHWM:")?;
     let all = Callers::new(ROUTE, 0..callers);
-    let is_exact = timeout(TIMEOUT, all.wait_for_use(node, 1, 2 * TIMEOUT)).await.is_ok();
+    let is_exact = timeout(TIMEOUT, all.wait_for_usage(node, 1, 2 * TIMEOUT)).await.is_ok();
     took.sort_unstable();
     let ms = |percent: usize| took.get(took.len() * percent / 100).map(Duration::as_millis);
     Ok(json!({
@@ -213,7 +218,8 @@ async fn healing(
 /// Sends one check of each caller. The nodes share them. Returns how many were admitted.
 async fn charge(nodes: impl Iterator<Item = &NodeClient>, numbers: Range<usize>) -> usize {
     let nodes: Vec<_> = nodes.cloned().collect();
-    let (part, mut clients) = (numbers.len().div_ceil(nodes.len()), JoinSet::new());
+    let part = numbers.len().div_ceil(nodes.len());
+    let mut clients = JoinSet::new();
     for (node, first) in nodes.into_iter().zip(numbers.clone().step_by(part)) {
         let callers = Callers::new(ROUTE, first..numbers.end.min(first + part));
         clients.spawn(async move { callers.charge(&node, 1).await });
@@ -223,19 +229,19 @@ async fn charge(nodes: impl Iterator<Item = &NodeClient>, numbers: Range<usize>)
 
 async fn wait_everywhere(cluster: &Cluster, callers: &Callers, used: u64) {
     for region in REGIONS {
-        callers.wait_for_use(cluster.nodes_in(region)[0], used, TIMEOUT).await;
+        callers.wait_for_usage(cluster.nodes_in(region)[0], used, TIMEOUT).await;
     }
 }
 
 /// The largest value of all nodes for a field of `/proc/PID/status`, in MiB.
 fn node_mib(cluster: &Cluster, field: &str) -> Result<u64, Failed> {
-    let mut most = 0;
+    let mut max = 0;
     for node in cluster.nodes() {
         let status =
             fs::read_to_string(format!("/proc/{}/status", cluster.process(&node.name).pid()))?;
-        most = most.max(number_behind(&status, field)? / 1024);
+        max = max.max(number_behind(&status, field)? / 1024);
     }
-    Ok(most)
+    Ok(max)
 }
 
 /// The memory that the Redis of `eu` uses, without its buffers for clients.

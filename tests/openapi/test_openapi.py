@@ -15,15 +15,15 @@ name = "api"
 key = ["api_key"]
 request_limits = true
 limit = [
-  { name = "daily", quantity = 20, window = "day", scope = "global", consistency = "strict" },
-  { name = "smooth", quantity = 100, window = "1s", algorithm = "leaky-bucket", shaper = true },
+  { name = "daily", quota = 20, window = "day", scope = "global", consistency = "strict" },
+  { name = "smooth", quota = 100, window = "1s", algorithm = "leaky-bucket", shaper = true },
 ]
 
 [[policy]]
 name = "trial"
 shadow = true
 key = ["api_key"]
-limit = [{ name = "hourly", quantity = 2, window = "1h", algorithm = "sliding-log" }]
+limit = [{ name = "hourly", quota = 2, window = "1h", algorithm = "sliding-log" }]
 """
 
 
@@ -60,10 +60,10 @@ def test_answers_that_need_a_history_are_documented(api, url):
     token = send("/v1/reserve", body={**caller, "ttl_ms": 60_000, "on_expiry": "charge"})["reservation"]
     assert send("/v1/settle", body={"reservation": token, "actual": 1, "final": False})["reservation"]
     assert send("/v1/refund", body={"reservation": token})["charged"] == 1
-    own = {"name": "own", "quantity": 9, "window": "1m", "algorithm": "token-bucket", "burst": 9, "policy": "api"}
+    own = {"name": "own", "quota": 9, "window": "1m", "algorithm": "token-bucket", "burst": 9, "policy": "api"}
     checked = send("/v1/check", body={**caller, "cost": 3, "limits": [own]})
     assert checked["shadow"]
-    send("/v1/refund", body={**caller, "label": checked["limits"][0]["label"]})
+    send("/v1/refund", body={**caller, "window_id": checked["limits"][0]["window_id"]})
     assert not send("/v1/report", body={**caller, "cost": 50})["allowed"]
     assert send("/v1/check", 429, body=caller)["reason"] == "limit"
     assert not send("/v1/check/batch", body={"checks": [caller]})["results"][0]["allowed"]

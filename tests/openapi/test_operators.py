@@ -16,8 +16,8 @@ POLICIES = """
 [[policy]]
 name = "plan"
 key = ["api_key"]
-show = ["customer"]
-limit = [{ name = "monthly", quantity = 10, window = "month", scope = "global", consistency = "strict" }]
+labels = ["customer"]
+limit = [{ name = "monthly", quota = 10, window = "month", scope = "global", consistency = "strict" }]
 """
 NODE = """
 region = "{region}"
@@ -41,7 +41,7 @@ store = {{ kind = "redis", url = "redis://127.0.0.1:{redis}" }}
 
 [webhook]
 listen = "127.0.0.1:{port}"
-attempts_max = 1
+max_attempts = 1
 sender.github = {{ signature = "github", secrets_file = "token", deliver_to = "{receiver}/v1/check" }}
 """
 CALLER = {"attributes": {"api_key": "k", "customer": "acme"}}
@@ -123,7 +123,7 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     assert send("GET /v1/cluster").json()["regions"][0]["nodes"]
     eventually(lambda: requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 3}).ok)
     assert send("GET /v1/cluster/regions").json()["regions"]
-    send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "gone": []})
+    send("POST /v1/cluster/regions", body={"add": [], "weights": {"eu": 1}, "remove": [], "force_remove": []})
 
     # A refusal is always among the recent checks, which a plan reads.
     assert requests.post(f"{eu['http']}/v1/check", json=CALLER | {"cost": 9}).status_code == 429
@@ -137,7 +137,7 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     jsonschema_rs.validate(document | {"$ref": "#/components/schemas/ExportRow"}, json.loads(row))
     exported = json.loads(row)
     imported = {name: exported[name] for name in ("id", "used", "regions", "window_start", "window_end", "policy", "limit")}
-    imported |= {"attributes": exported["show"], "quota": 10}
+    imported |= {"attributes": exported["labels"], "quota": 10}
     valid, invalid = send("POST /v1/import", body=query | {"dry_run": True, "rows": [imported, imported]}).json()["rows"]
     assert valid["status"] == "pending" and "duplicate" in invalid["error"]
 
@@ -149,7 +149,7 @@ def test_answers_to_operators_are_documented(api, document, home, eu, hooks):
     eventually(lambda: send("GET /v1/policies").json()["canary"])
     send("POST /v1/policies/canary/{command}", path_parameters={"command": "start"})
 
-    send("PUT /v1/faults", body={"to": "us", "cut": False, "delay_ms": 1, "jitter_ms": 1, "loss": 0.01})
+    send("PUT /v1/faults", body={"to": "us", "partition": False, "delay_ms": 1, "jitter_ms": 1, "loss": 0.01})
     assert send("GET /v1/faults").json()["faults"]
     send("DELETE /v1/faults")
 

@@ -20,14 +20,14 @@ POLICIES = """
 name = "api"
 match = { method = { in = ["GET"] } }
 key = ["api_key", ["tenant", "route"]]
-limit = [{ name = "hourly", quantity = 100, window = "1h", consistency = "strict", wait = "1s", notify = ["2%"] }]
-override = [{ match = { tenant = "acme" }, quantity.hourly = "unlimited", until = "2027-03-01T00:00:00Z" }]
+limit = [{ name = "hourly", quota = 100, window = "1h", consistency = "strict", wait = "1s", notify = ["2%"] }]
+override = [{ match = { tenant = "acme" }, quota.hourly = "unlimited", until = "2027-03-01T00:00:00Z" }]
 """
 NODE = """
 region = "${REGION}"
 policies = { source = "dir:policies.d" }
 listen = { http = "[::]:${PORT}", admin = "127.0.0.1:9090", drain = "${DRAIN}", cert = "a.pem", key = "a.key" }
-store = { kind = "${KIND}", url = "rediss://redis:6379", timeout = "30ms", calls_max = 100 }
+store = { kind = "${KIND}", url = "rediss://redis:6379", timeout = "30ms", max_calls = 100 }
 identity = { trusted_proxies = ["10.0.0.0/8"] }
 [cluster]
 listen = "0.0.0.0:7946"

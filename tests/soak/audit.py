@@ -19,7 +19,7 @@ MAX_STRICT_DOWNTIME = 30
 
 def serves_strict(node):
     metrics = node.metrics()
-    return not metrics["tidegate_store_recovering"] and not metrics["tidegate_rights_suspended"]
+    return not metrics["tidegate_store_recovering"] and not metrics["tidegate_strict_suspended"]
 
 
 def troubles(cluster):
@@ -110,7 +110,7 @@ class Auditor:
             return False
         used, nameless = {}, []
         for row in map(json.loads, text.splitlines()):
-            account = row["show"]["customer"] if row["show"] else None
+            account = row["labels"]["customer"] if row["labels"] else None
             if account in used or row["used"] != sum(row["regions"].values()):
                 self.history.add(Incident(0, f"a row of the export is repeated, or has a wrong sum: {row}"))
             if account and account not in self.history.operations:

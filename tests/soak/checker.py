@@ -170,11 +170,11 @@ class Account:
         for limit in self.limits.values():
             least = max(certain, min(self.totals_shown(limit), default=0))
             for threshold in limit.notify:
-                units = limit.quantity * int(threshold.rstrip("%")) / 100
+                units = limit.quota * int(threshold.rstrip("%")) / 100
                 if least >= units and threshold not in self.events:
-                    yield EVENTS, f"no event for {threshold}, although {least} of {limit.quantity} are used"
+                    yield EVENTS, f"no event for {threshold}, although {least} of {limit.quota} are used"
                 if most < units and threshold in self.events:
-                    yield EVENTS, f"an event for {threshold}, although at most {most} of {limit.quantity} are used"
+                    yield EVENTS, f"an event for {threshold}, although at most {most} of {limit.quota} are used"
 
     def totals_shown(self, limit):
         """The use in all regions, as each region shows it."""
@@ -188,17 +188,17 @@ class Account:
             return
         beyond = sum(map(ledger.charged_without_room, by_request(self.operations)))
         for limit in (limit for limit in self.limits.values() if limit.consistency == "strict"):
-            if (used := max(self.totals_shown(limit), default=0)) > limit.quantity + max(self.credits) + beyond:
-                yield NEVER_OVER, f"{used} of {limit.quantity} are charged in {limit.name}"
+            if (used := max(self.totals_shown(limit), default=0)) > limit.quota + max(self.credits) + beyond:
+                yield NEVER_OVER, f"{used} of {limit.quota} are charged in {limit.name}"
 
     def check_strict(self):
         """Clients keep at most a `strict` quota, plus the lost writes that a region may not have recovered."""
         for limit in (limit for limit in self.limits.values() if limit.consistency == "strict"):
-            quota = limit.quantity + max(self.credits)
+            quota = limit.quota + max(self.credits)
             for window, kept in self.kept_by_window().items():
                 operations = [call for call in self.operations if self.is_booked or call.window == window]
                 if kept > quota + ledger.max_strict_excess(operations, self.faults, quota):
-                    yield NEVER_OVER, f"{kept} of {limit.quantity} were admitted in window {window} of {limit.name}"
+                    yield NEVER_OVER, f"{kept} of {limit.quota} were admitted in window {window} of {limit.name}"
 
     def kept_by_window(self):
         """The units that clients have certainly received, and never returned. Booked accounts have one window."""

@@ -17,7 +17,7 @@ from history import DONE, FAILED, RESERVATION_MS, STORE_REASONS, UNKNOWN, Event,
 
 DRIVERS = Path(__file__).parent / "drivers"
 # How long a driver may take for a request, in seconds. A run of checks with leases may meet a paused node many times.
-CALL_MAX = 180
+MAX_CALL = 180
 PATHS = {"check": "/v1/check", "report": "/v1/report", "reserve": "/v1/reserve", "credit": "/v1/credit"}
 REQUEST_NUMBERS = itertools.count()
 
@@ -26,7 +26,7 @@ def attributes(account):
     return {"kind": kind_of(account), "customer": account, "team": account}
 
 
-def result_of_refusal(reason):
+def result_of_denial(reason):
     return UNKNOWN if reason in STORE_REASONS else FAILED
 
 
@@ -75,9 +75,9 @@ class HttpClient(Client):
                 operation.result = FAILED if answer["charged"] == operation.amount else UNKNOWN
             elif status == 200:
                 operation.result = DONE
-                operation.window = (answer.get("limits") or [{}])[0].get("label")
+                operation.window = (answer.get("limits") or [{}])[0].get("window_id")
             elif status == 429:
-                operation.result = result_of_refusal(operation.reason)
+                operation.result = result_of_denial(operation.reason)
             elif status == 404 and operation.call == "settle":
                 operation.result, operation.reason = FAILED, "expired"
             elif status == 422 and operation.keyed and kind_of(operation.account) == "mixed":
@@ -130,7 +130,7 @@ class HttpClient(Client):
             return
         request, answer = self.repeat(account, "check", cost, PATHS["check"], body, keyed=True)
         if answer and self.chance(0.3):
-            body["label"] = answer["limits"][0]["label"]
+            body["window_id"] = answer["limits"][0]["window_id"]
             self.repeat(account, "refund", cost, "/v1/refund", body, request, keyed=True)
 
     def reserve_and_settle(self, account, cost):
@@ -179,7 +179,7 @@ class Driver:
 
     def call(self, **request):
         print(json.dumps(request), file=self.child.stdin)
-        if not select.select([self.child.stdout], [], [], CALL_MAX)[0]:
+        if not select.select([self.child.stdout], [], [], MAX_CALL)[0]:
             raise TimeoutError(f"the client for {self.language} hangs in {request}")
         return json.loads(self.child.stdout.readline())
 
@@ -193,7 +193,7 @@ class LibraryClient(Client):
         operation.client = self.driver.language
         answer = self.driver.call(attributes=attributes(operation.account), cost=operation.amount, **request)
         operation.reason, operation.degraded = answer["reason"], bool(answer["degraded"])
-        results = {"admitted": DONE, "refused": result_of_refusal(operation.reason)}
+        results = {"admitted": DONE, "denied": result_of_denial(operation.reason)}
         operation.result = results.get(answer["outcome"], UNKNOWN)
         if answer["outcome"] == "invalid":
             self.history.add(Incident(self.round, f"a client takes its request for invalid: {operation}"))
@@ -257,7 +257,7 @@ class EventHandler(http.server.BaseHTTPRequestHandler):
         if self.headers["webhook-signature"] != f"v1,{signature}":
             raise ValueError(f"a wrong signature on {body}")
         data = json.loads(body)["data"]
-        account = data["show"]["customer"]
+        account = data["labels"]["customer"]
         self.server.history.add(Event(round_of(account), account, data["threshold"]))
         self.send_response(204)
         self.end_headers()

@@ -22,7 +22,7 @@ TOKEN = secrets.token_hex(16)
 # How long a client waits for an answer, in seconds.
 TIMEOUT = 3
 # How long a node may take to stop, by its documents: `listen.drain` and 15 s.
-STOP_MAX = 20
+MAX_STOP = 20
 # Redis writes before it replies, and the kernel keeps that over a kill. With `everysec`, it may postpone the write.
 APPEND_ONLY = "appendonly yes\nappendfsync no"
 
@@ -70,7 +70,7 @@ class Process:
         child, self.child = self.child, None
         child.send_signal(how)
         try:
-            return child.wait(STOP_MAX)
+            return child.wait(MAX_STOP)
         except subprocess.TimeoutExpired:
             child.kill()
             return child.wait()
@@ -253,7 +253,7 @@ class Cluster:
         patience = self.store_timeout
         return f"""
             region = "{node.region}"
-            policies = {{ source = "{source}", canary = {{ watch = "1s", max_refused_increase = "100%" }} }}
+            policies = {{ source = "{source}", canary = {{ step_duration = "1s", max_denied_increase = "100%" }} }}
             notify = {{ url = "http://{ROUTER}:{RECEIVER}/", secret_file = "../notify-secret" }}
             [listen]
             http = "0.0.0.0:{HTTP}"
@@ -266,7 +266,7 @@ class Cluster:
             kind = "redis"
             url = "{self.stores[node.region].url}"
             # With the default of an hour, Redis would grow for the whole soak.
-            remember = "3m"
+            idempotency_ttl = "3m"
             {f'timeout = "{patience}ms"' if patience else ""}
             {'breaker.p95 = "off"' if patience else ""}
             [cluster]

@@ -13,7 +13,7 @@ from network import number_of, subnet
 from watch import OVERFLOWS
 
 # How long a flood may take, in seconds.
-FLOOD_MAX = 300
+MAX_FLOOD = 300
 # By deck: the names of its faults.
 DECKS = {"network": [], "nodes": [], "stores": []}
 
@@ -75,7 +75,7 @@ class Injection:
     @fault("network")
     def region_isolated_and_flooded(self):
         self.record.detail = self.node.name
-        require("an outbox overflows", self.flood, FLOOD_MAX)
+        require("an outbox overflows", self.flood, MAX_FLOOD)
 
     def flood(self):
         """Sends new callers to an isolated node until its outbox overflows. Returns whether it has."""
@@ -84,7 +84,7 @@ class Injection:
         if set(self.node.readiness()["peers"].values()) != {"connected"}:
             return False
         with self.cluster.network.dropping(*self.isolation()):
-            while self.node.child is child and time.monotonic() < self.record.begin + FLOOD_MAX:
+            while self.node.child is child and time.monotonic() < self.record.begin + MAX_FLOOD:
                 for _ in range(10):
                     names = (f"{self.random.getrandbits(48):x}" for _ in range(250))
                     checks = [{"attributes": {"kind": "flood", "customer": name}} for name in names]
@@ -137,7 +137,7 @@ class Injection:
 
     @fault("network")
     def policies_changed(self):
-        limit = f'{{ name = "trial", quantity = {self.random.randint(1, 9)}, window = "{self.random.randint(1, 9)}s" }}'
+        limit = f'{{ name = "trial", quota = {self.random.randint(1, 9)}, window = "{self.random.randint(1, 9)}s" }}'
         trial = f'[[policy]]\nname = "trial"\nmatch = {{ kind = "mixed" }}\nkey = []\nshadow = true\nlimit = [{limit}]'
         self.cluster.write_policies(f"{self.cluster.policies}\n{trial}")
 

@@ -27,7 +27,7 @@ class Limit:
     kind: str
     policy: str
     name: str
-    quantity: int
+    quota: int
     window: str
     algorithm: str = "fixed-window"
     scope: str = "global"

@@ -27,7 +27,7 @@ from cluster import ADMIN, Cluster
 from faults import DECKS, Injection, Postponed
 from history import DONE, FAILED, REGIONS, UNKNOWN, History, Incident, Limit, kind_of, round_of
 from network import Network
-from watch import GROWTH_MAX, LEVEL_GROWTH_MAX, RARE_STATES, Watch, fill_tables
+from watch import MAX_GROWTH, MAX_LEVEL_GROWTH, RARE_STATES, Watch, fill_tables
 
 POLICIES = (Path(__file__).parent / "policies.toml").read_text()
 LANGUAGES = ("Rust", "Go", "JavaScript", "Python")
@@ -155,7 +155,7 @@ class Soak:
         self.watch.sample()
         texts = list(self.watch.incidents())
         if self.arguments.seconds >= VERY_LONG:
-            texts += self.watch.leaks(LEVEL_GROWTH_MAX if self.arguments.memory else GROWTH_MAX)
+            texts += self.watch.leaks(MAX_LEVEL_GROWTH if self.arguments.memory else MAX_GROWTH)
         if self.arguments.seconds >= LONG and not self.arguments.faults:
             texts += [f"there were no {name}" for name, count in self.rare_states().items() if not count]
         for text in texts:

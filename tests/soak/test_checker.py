@@ -19,7 +19,7 @@ class Story:
         self.history, self.account, self.clock = History(), f"{kind}-1-0", itertools.count()
         if kind in checker.BOOKED:
             self.history.add(Limit(kind, kind, "large", 1_000, "400d"))
-        self.history.add(Limit(kind, kind, "small", **{"quantity": 10, "window": "400d", **small}))
+        self.history.add(Limit(kind, kind, "small", **{"quota": 10, "window": "400d", **small}))
 
     def call(self, call, request, amount, result=DONE, **more):
         now = next(self.clock)

@@ -10,7 +10,7 @@ from history import Uncertainty
 OVERFLOWS = "tidegate_outbox_dropped_total"
 # The counters that show each rare state.
 RARE_STATES = {
-    "changes sent by a sweep": "tidegate_swept_changes_total",
+    "changes sent by a sweep": "tidegate_anti_entropy_changes_total",
     "read repairs": "tidegate_read_repairs_total",
     "changes that overflowed an outbox": OVERFLOWS,
     "checks that passed after a wait": 'tidegate_waited_checks_total{result="allowed"}',
@@ -19,10 +19,10 @@ INVARIANTS = "tidegate_broken_invariants_total"
 UNCERTAIN = "tidegate_uncertain_units_total"
 # How much each figure may grow from the second third of the watch to the last. The tables grow with the accounts,
 # whose windows never end.
-GROWTH_MAX = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
+MAX_GROWTH = {"MiB allocated besides tables": 2, "MiB of tables": 8, "MiB resident": 16, "open files": 8}
 # The same if the accounts end.
-LEVEL_GROWTH_MAX = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
-# `UPDATES_MAX` of the core, and more than the recent checks that a node records.
+MAX_LEVEL_GROWTH = {"MiB allocated besides tables": 0.5, "MiB of tables": 0.5, "MiB resident": 4, "open files": 8}
+# `MAX_UPDATES` of the core, and more than the recent checks that a node records.
 REMEMBERED_REPORTS, RECORDED_CHECKS = 65_536, 25_000
 MEMORY = ("tidegate_allocated_bytes", "tidegate_resident_bytes", "tidegate_table_bytes")
 MIB = 1 << 20
@@ -99,7 +99,7 @@ class Watch:
             allocated, tables, *others = map(min, zip(*self._samples[count * third // 3 : count * (third + 1) // 3]))
             # Not sample by sample: outboxes share their changes, so the tables' figure is too high while they are full.
             thirds.append((allocated - tables, tables, *others))
-        return dict(zip(GROWTH_MAX, zip(*thirds)))
+        return dict(zip(MAX_GROWTH, zip(*thirds)))
 
     def incidents(self):
         for node in self.cluster.nodes:
@@ -109,9 +109,9 @@ class Watch:
         if broken := self.count(INVARIANTS):
             yield f"nodes have counted {broken} broken invariants"
 
-    def leaks(self, growth_max):
+    def leaks(self, max_growth):
         if not self.memory():
             yield "no node's memory was sampled"
         for name, (_, middle, last) in self.memory().items():
-            if last > middle + growth_max[name]:
+            if last > middle + max_growth[name]:
                 yield f"{self.spared.name} has grown from {middle:.1f} to {last:.1f} {name}"

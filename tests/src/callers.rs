@@ -32,9 +32,10 @@ impl Callers {
     pub async fn charge(&self, node: &NodeClient, cost: u64) -> usize {
         let mut admitted = 0;
         for body in self.batches(cost) {
-            let answer = send(node, body).await;
-            let without_store = answer.matches(r#""degraded":true"#).count();
-            admitted += answer.matches(r#"{"allowed":true"#).count().saturating_sub(without_store);
+            let response = send(node, body).await;
+            let without_store = response.matches(r#""degraded":true"#).count();
+            admitted +=
+                response.matches(r#"{"allowed":true"#).count().saturating_sub(without_store);
         }
         admitted
     }
@@ -46,22 +47,23 @@ impl Callers {
     /// # Panics
     ///
     /// If one batch of callers takes longer than `within`.
-    pub async fn wait_for_use(&self, node: &NodeClient, used: u64, within: Duration) {
-        let (what, expected) = (format!("{} counts {used}", node.name), used.to_string());
+    pub async fn wait_for_usage(&self, node: &NodeClient, used: u64, within: Duration) {
+        let what = format!("{} counts {used}", node.name);
+        let expected = used.to_string();
         for body in self.batches(0) {
             eventually(within, &what, async || {
-                let answer = send(node, body.clone()).await;
-                let numbers = answer.split(r#""used":"#).skip(1);
+                let response = send(node, body.clone()).await;
+                let numbers = response.split(r#""used":"#).skip(1);
                 let numbers: Vec<_> =
                     numbers.filter_map(|rest| rest.split([',', '}']).next()).collect();
                 let wrong: Vec<_> = numbers.iter().filter(|number| **number != expected).collect();
-                let is_read = !numbers.is_empty() && !answer.contains(r#""degraded":true"#);
+                let is_read = !numbers.is_empty() && !response.contains(r#""degraded":true"#);
                 if is_read && wrong.is_empty() {
                     return Ok(());
                 }
                 // The store needs its time for merges.
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                ensure(is_read, || format!("{answer:.300}"))?;
+                ensure(is_read, || format!("{response:.300}"))?;
                 Err(format!("{} of {} differ, such as {}", wrong.len(), numbers.len(), wrong[0]))
             })
             .await;
@@ -69,7 +71,8 @@ impl Callers {
     }
 
     fn batches(&self, cost: u64) -> impl Iterator<Item = String> {
-        let (route, mut numbers) = (self.route, self.numbers.clone());
+        let route = self.route;
+        let mut numbers = self.numbers.clone();
         let check = move |number| {
             format!(r#"{{"attributes":{{"api_key":"c{number}","route":"{route}"}},"cost":{cost}}}"#)
         };
@@ -81,7 +84,7 @@ impl Callers {
 }
 
 async fn send(node: &NodeClient, batch: String) -> String {
-    let answer = node.request(Method::POST, "/v1/check/batch", &[], batch).await;
-    assert_eq!(answer.status, 200, "{}: {}", node.name, answer.text());
-    answer.text()
+    let response = node.request(Method::POST, "/v1/check/batch", &[], batch).await;
+    assert_eq!(response.status, 200, "{}: {}", node.name, response.text());
+    response.text()
 }

@@ -79,7 +79,8 @@ impl Process {
     ///
     /// If it cannot be started.
     pub fn start_ratelimit(name: &str, home: &Path, variables: &[(&str, &str)]) -> Self {
-        let (link, log) = (home.join("ratelimit"), home.join(format!("{name}.log")));
+        let link = home.join("ratelimit");
+        let log = home.join(format!("{name}.log"));
         if !link.exists() {
             std::os::unix::fs::symlink(tidegate(), &link).expect("a link can be made");
         }

@@ -105,7 +105,8 @@ impl ClusterBuilder {
     /// If a server does not start.
     pub async fn prepare(self) -> Cluster {
         let site = Site::new(&self.policies);
-        let (mut redis, mut specs) = (BTreeMap::new(), Vec::new());
+        let mut redis = BTreeMap::new();
+        let mut specs = Vec::new();
         for RegionSpec { name, nodes, store } in &self.regions {
             let store = match store {
                 StoreSpec::Settings(settings) => settings.clone(),
@@ -346,14 +347,15 @@ impl Cluster {
         assert_eq!(logs.lines().find(|line| line.contains("panicked")), None);
     }
 
-    /// Sends checks to all nodes in turn until `least` are admitted, and then until all nodes refuse.
+    /// Sends checks to all nodes in turn until `min` are admitted, and then until all nodes refuse.
     ///
     /// Returns the number of admissions. Under `strict`, a node may deny checks while units are on their way to it.
-    pub async fn spend_all(&self, attributes: &Attributes<'_>, least: u64) -> u64 {
+    pub async fn spend_all(&self, attributes: &Attributes<'_>, min: u64) -> u64 {
         /// The rounds of refusals at the end. They give units too many the time to show.
-        const REFUSED_ROUNDS: u32 = 10;
-        let (mut admitted, mut refused_rounds) = (0, 0);
-        eventually(SOON, &format!("{least} of {attributes:?} are admitted"), async || {
+        const DENIED_ROUNDS: u32 = 10;
+        let mut admitted = 0;
+        let mut denied_rounds = 0;
+        eventually(SOON, &format!("{min} of {attributes:?} are admitted"), async || {
             let before = admitted;
             for node in self.nodes() {
                 // The last units go to the region that has refused last. A client retries there.
@@ -364,10 +366,8 @@ impl Cluster {
                     sleep(Duration::from_millis(5)).await;
                 }
             }
-            refused_rounds = if admitted == before { refused_rounds + 1 } else { 0 };
-            ensure(admitted >= least && refused_rounds >= REFUSED_ROUNDS, || {
-                format!("{admitted} were")
-            })
+            denied_rounds = if admitted == before { denied_rounds + 1 } else { 0 };
+            ensure(admitted >= min && denied_rounds >= DENIED_ROUNDS, || format!("{admitted} were"))
         })
         .await;
         admitted
@@ -377,7 +377,7 @@ impl Cluster {
     pub async fn cut_off(&self, region: &str) {
         for node in self.nodes() {
             let to = if node.region == region { "*" } else { region };
-            node.put_fault(&json!({ "to": to, "cut": true })).await;
+            node.put_fault(&json!({ "to": to, "partition": true })).await;
         }
     }
 

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 /// How many chunks may wait in one direction of a connection. Beyond that, the proxy reads no more.
-const CHUNKS_MAX: usize = 4_096;
+const MAX_CHUNKS: usize = 4_096;
 
 /// A running proxy. It stops when this is dropped.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ async fn forward(client: TcpStream, mut target: watch::Receiver<u16>, delay_ms: 
 
 /// Delays each chunk by the delay at its arrival, and keeps the order.
 async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &AtomicU64) {
-    let (sender, mut chunks) = tokio::sync::mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
+    let (sender, mut chunks) = tokio::sync::mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS);
     let read = async move {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(length @ 1..) = from.read(&mut buffer).await {

@@ -119,11 +119,11 @@ fn nginx_modules() -> PathBuf {
 ///
 /// If there is no such page.
 pub fn files_of(page: &str) -> HashMap<String, String> {
-    let folder = match page {
+    let dir = match page {
         "envoy-grpc" | "envoy-descriptors" => "reference",
         _ => "recipes/gateways",
     };
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/{folder}/{page}.md"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/{dir}/{page}.md"));
     let text = fs::read_to_string(path).expect("the page is there");
     let mut files = HashMap::new();
     let mut paragraphs = text.split("\n\n```").peekable();
@@ -341,9 +341,9 @@ impl GatewaySetup {
             };
             let request = format!("{head}{length}\r\n{body}");
             stream.write_all(request.as_bytes()).await?;
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).await?;
-            Ok::<_, std::io::Error>(String::from_utf8_lossy(&answer).into_owned())
+            let mut response = Vec::new();
+            stream.read_to_end(&mut response).await?;
+            Ok::<_, std::io::Error>(String::from_utf8_lossy(&response).into_owned())
         };
         let text = time::timeout(TIMEOUT, send_and_read)
             .await
@@ -408,7 +408,9 @@ impl GatewaySetup {
         let port_of = |address: &str| u16::from_str_radix(address.rsplit(':').next()?, 16).ok();
         let connections = table.lines().skip(1).filter_map(|line| {
             let mut fields = line.split_whitespace().skip(1);
-            let (local, remote, state) = (fields.next()?, fields.next()?, fields.next()?);
+            let local = fields.next()?;
+            let remote = fields.next()?;
+            let state = fields.next()?;
             (port_of(remote)? == self.node_port && state == ESTABLISHED).then(|| port_of(local))?
         });
         connections.collect()
@@ -460,10 +462,10 @@ async fn echo(mut stream: TcpStream) -> std::io::Result<()> {
             let length: usize = length.and_then(|length| length.trim().parse().ok()).unwrap_or(0);
             if body.len() >= length {
                 let length = text.len();
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{text}"
                 );
-                return stream.write_all(answer.as_bytes()).await;
+                return stream.write_all(response.as_bytes()).await;
             }
         }
         if stream.read_buf(&mut request).await? == 0 {

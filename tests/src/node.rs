@@ -68,10 +68,11 @@ pub async fn post_until_decided(
 ) -> HttpResponse {
     let deadline = Instant::now() + SOON;
     for node in nodes.iter().cycle().skip(first % nodes.len()) {
-        let (url, headers) = (format!("http://{}{path}", node.http), [("Idempotency-Key", key)]);
+        let url = format!("http://{}{path}", node.http);
+        let headers = [("Idempotency-Key", key)];
         match node.client.request(Method::POST, &url, &headers, body.to_string()).await {
-            Ok(answer) if answer.status != 503 && answer.json()["degraded"] != true => {
-                return answer;
+            Ok(response) if response.status != 503 && response.json()["degraded"] != true => {
+                return response;
             }
             // The node is down, has died during the request, or has not reached its store.
             failed => assert!(Instant::now() < deadline, "{path} with {key}: {failed:?}"),
@@ -87,8 +88,11 @@ pub type Attributes<'a> = [(&'a str, &'a str)];
 impl NodeClient {
     /// A node at these addresses.
     pub fn new(region: &str, name: &str, http: &str, admin: &str, cluster: &str) -> Self {
-        let (region, name) = (region.into(), name.into());
-        let (http, admin, cluster) = (http.into(), admin.into(), cluster.into());
+        let region = region.into();
+        let name = name.into();
+        let http = http.into();
+        let admin = admin.into();
+        let cluster = cluster.into();
         Self { region, name, http, admin, cluster, client: HttpClient::default() }
     }
 
@@ -105,8 +109,8 @@ impl NodeClient {
         body: impl Into<bytes::Bytes>,
     ) -> HttpResponse {
         let url = format!("http://{}{path}", self.http);
-        let answer = self.client.request(method, &url, headers, body).await;
-        answer.unwrap_or_else(|error| panic!("{} {path}: {error}", self.name))
+        let response = self.client.request(method, &url, headers, body).await;
+        response.unwrap_or_else(|error| panic!("{} {path}: {error}", self.name))
     }
 
     /// Sends a request to the address for operators.
@@ -135,11 +139,11 @@ impl NodeClient {
     ///
     /// If the answer is an error.
     pub async fn check(&self, attributes: &Attributes<'_>, cost: u64) -> Decision {
-        let answer = self.check_raw(attributes, cost).await;
-        let check: Decision = serde_json::from_slice(&answer.body).unwrap_or_else(|error| {
-            panic!("{}: {error}: {} {}", self.name, answer.status, answer.text())
+        let response = self.check_raw(attributes, cost).await;
+        let check: Decision = serde_json::from_slice(&response.body).unwrap_or_else(|error| {
+            panic!("{}: {error}: {} {}", self.name, response.status, response.text())
         });
-        assert_eq!(answer.status, if check.allowed { 200 } else { 429 }, "{check:?}");
+        assert_eq!(response.status, if check.allowed { 200 } else { 429 }, "{check:?}");
         check
     }
 
@@ -151,12 +155,12 @@ impl NodeClient {
     pub async fn try_check(&self, attributes: &Attributes<'_>) -> Result<Decision, String> {
         let body = json!({ "attributes": object(attributes) }).to_string();
         let url = format!("http://{}/v1/check", self.http);
-        let answer = self.client.request(Method::POST, &url, &[], body).await;
-        let answer = answer.map_err(|error| format!("{}: {error}", self.name))?;
-        serde_json::from_slice(&answer.body)
+        let response = self.client.request(Method::POST, &url, &[], body).await;
+        let response = response.map_err(|error| format!("{}: {error}", self.name))?;
+        serde_json::from_slice(&response.body)
             .ok()
-            .filter(|check: &Decision| answer.status == if check.allowed { 200 } else { 429 })
-            .ok_or_else(|| format!("{}: {} {}", self.name, answer.status, answer.text()))
+            .filter(|check: &Decision| response.status == if check.allowed { 200 } else { 429 })
+            .ok_or_else(|| format!("{}: {} {}", self.name, response.status, response.text()))
     }
 
     /// Sends this number of checks for one unit, one after the other. Returns how many were admitted.
@@ -169,18 +173,21 @@ impl NodeClient {
     }
 
     /// Waits until a metric, written as for [`metric`](Self::metric), has at least this value.
-    pub async fn metric_reaches(&self, series: &str, least: f64) {
-        eventually(SOON, &format!("{series} of {} reaches {least}", self.name), async || {
+    pub async fn metric_reaches(&self, series: &str, min: f64) {
+        eventually(SOON, &format!("{series} of {} reaches {min}", self.name), async || {
             let value = self.metric(series).await?;
-            ensure(value >= least, || value.to_string())
+            ensure(value >= min, || value.to_string())
         })
         .await;
     }
 
     /// Waits until its store and the other regions have all its changes, and no fast sweep is due in its region.
     pub async fn replicated(&self, within: Duration) {
-        const WAITING: [&str; 3] =
-            ["tidegate_unwritten_sums", "tidegate_outbox_changes", "tidegate_sweep_needed"];
+        const WAITING: [&str; 3] = [
+            "tidegate_pending_write_backs",
+            "tidegate_outbox_changes",
+            "tidegate_anti_entropy_pending",
+        ];
         eventually(within, &format!("{} has replicated everything", self.name), async || {
             let metrics = self.metrics().await?;
             let waiting = metrics.lines().filter(|line| {
@@ -229,11 +236,11 @@ impl NodeClient {
         let query: Vec<_> =
             attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let path = format!("/v1/usage?{}", query.join("&"));
-        let answer = self.request(Method::GET, &path, &[], "").await;
-        ensure(answer.status == 200, || {
-            format!("{}: {} {}", self.name, answer.status, answer.text())
+        let response = self.request(Method::GET, &path, &[], "").await;
+        ensure(response.status == 200, || {
+            format!("{}: {} {}", self.name, response.status, response.text())
         })?;
-        let body = answer.json();
+        let body = response.json();
         let policies = body["policies"].as_array().into_iter().flatten();
         let limits = policies.map(|policy| policy["limits"].as_array().cloned());
         limits.collect::<Option<_>>().ok_or_else(|| format!("{}: no limits in {body}", self.name))
@@ -264,9 +271,9 @@ impl NodeClient {
     ///
     /// If there is no answer.
     pub async fn readyz(&self) -> Result<(u16, Value), String> {
-        let answer = self.request_admin(Method::GET, "/readyz", "").await;
-        let answer = answer.map_err(|error| format!("{}: {error}", self.name))?;
-        Ok((answer.status, answer.json()))
+        let response = self.request_admin(Method::GET, "/readyz", "").await;
+        let response = response.map_err(|error| format!("{}: {error}", self.name))?;
+        Ok((response.status, response.json()))
     }
 
     /// Waits until `/readyz` answers 200.
@@ -289,8 +296,8 @@ impl NodeClient {
     ///
     /// If there is no answer.
     pub async fn cluster(&self) -> Result<Value, String> {
-        let answer = self.request_admin(Method::GET, "/v1/cluster", "").await;
-        answer.map(|answer| answer.json()).map_err(|error| format!("{}: {error}", self.name))
+        let response = self.request_admin(Method::GET, "/v1/cluster", "").await;
+        response.map(|response| response.json()).map_err(|error| format!("{}: {error}", self.name))
     }
 
     /// The node's connection to another region: `connected`, `half_open`, `missing`, or null for an unknown one.
@@ -312,9 +319,9 @@ impl NodeClient {
     ///
     /// If it is refused.
     pub async fn put_fault(&self, fault: &Value) {
-        let answer = self.request_admin(Method::PUT, "/v1/faults", fault.to_string()).await;
-        let answer = answer.unwrap_or_else(|error| panic!("{}: {error}", self.name));
-        assert_eq!(answer.status, 200, "{}: {}", self.name, answer.text());
+        let response = self.request_admin(Method::PUT, "/v1/faults", fault.to_string()).await;
+        let response = response.unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        assert_eq!(response.status, 200, "{}: {}", self.name, response.text());
     }
 
     /// Removes all faults.
@@ -323,9 +330,9 @@ impl NodeClient {
     ///
     /// If that does not work.
     pub async fn clear_faults(&self) {
-        let answer = self.request_admin(Method::DELETE, "/v1/faults", "").await;
-        let answer = answer.unwrap_or_else(|error| panic!("{}: {error}", self.name));
-        assert_eq!(answer.status, 200, "{}: {}", self.name, answer.text());
+        let response = self.request_admin(Method::DELETE, "/v1/faults", "").await;
+        let response = response.unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        assert_eq!(response.status, 200, "{}: {}", self.name, response.text());
     }
 
     /// `/metrics`.
@@ -334,8 +341,8 @@ impl NodeClient {
     ///
     /// If there is no answer.
     pub async fn metrics(&self) -> Result<String, String> {
-        let answer = self.request_admin(Method::GET, "/metrics", "").await;
-        answer.map(|answer| answer.text()).map_err(|error| format!("{}: {error}", self.name))
+        let response = self.request_admin(Method::GET, "/metrics", "").await;
+        response.map(|response| response.text()).map_err(|error| format!("{}: {error}", self.name))
     }
 
     /// The value of one metric, written as in the text: `name{label="value"}`.

@@ -16,7 +16,7 @@ use tokio::process::Command;
 use crate::{child::Process, eventually, programs};
 
 /// How long a server may take to start.
-const START_MAX: Duration = Duration::from_secs(60);
+const MAX_START: Duration = Duration::from_secs(60);
 /// The password of the user that nodes have. It needs escapes in a URL.
 const PASSWORD: &str = "p@ss/word";
 const PASSWORD_IN_URL: &str = "p%40ss%2Fword";
@@ -90,12 +90,13 @@ impl EtcdServer {
             self.port
         );
         let line = [&words(&access), command].concat();
-        eventually(START_MAX, "etcd answers", async || run(&line, self.home.path()).await).await;
+        eventually(MAX_START, "etcd answers", async || run(&line, self.home.path()).await).await;
     }
 
     /// The settings of `[policies]` for the prefix `/t/`. The first server in them does not exist.
     pub fn settings(&self) -> String {
-        let (port, ca) = (self.port, self.home.path().join("tls.crt"));
+        let port = self.port;
+        let ca = self.home.path().join("tls.crt");
         format!(
             "source = 'etcds://root:{PASSWORD_IN_URL}@localhost:1,localhost:{port}/t/', ca = {ca:?}"
         )
@@ -175,7 +176,8 @@ impl PostgresServer {
 
     /// The settings of `[policies]` for its table.
     pub fn settings(&self) -> String {
-        let (port, ca) = (self.port, self.home.path().join("tls.crt"));
+        let port = self.port;
+        let ca = self.home.path().join("tls.crt");
         let url = format!(
             "postgres://node:{PASSWORD_IN_URL}@localhost:{port}/postgres?table=rate_limits&sslmode=require"
         );
@@ -190,7 +192,7 @@ impl PostgresServer {
             self.port
         );
         let line = [postgres_line("psql", &access), vec![sql.into()]].concat();
-        eventually(START_MAX, "PostgreSQL answers", async || run(&line, self.home.path()).await)
+        eventually(MAX_START, "PostgreSQL answers", async || run(&line, self.home.path()).await)
             .await;
     }
 
@@ -218,7 +220,7 @@ impl PostgresServer {
             "pg_isready",
             &format!("-h {} -p {}", self.home.path().display(), self.port),
         );
-        eventually(START_MAX, "PostgreSQL runs again", async || {
+        eventually(MAX_START, "PostgreSQL runs again", async || {
             if self.process.has_ended() {
                 self.process = start("postgres", &self.line, self.home.path());
             }

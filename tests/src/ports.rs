@@ -12,9 +12,9 @@ use std::{
 /// The ports of nodes and gateways. Those of `tidegate dev` and the demo are below, and ephemeral ones begin at 32768.
 const ALL: Range<u16> = 23_000..32_600;
 /// The ports of Redis servers.
-const OF_REDIS: Range<u16> = 4_000..8_000;
+const REDIS_RANGE: Range<u16> = 4_000..8_000;
 /// The distance between the port of a Redis Cluster's server and the port of its bus.
-pub const BUS_BEHIND: u16 = 10_000;
+pub const BUS_PORT_OFFSET: u16 = 10_000;
 /// Ports of one range: four nodes in each of ten regions, as `tidegate dev` lays them out.
 const RANGE: u16 = 400;
 /// The port of a range that marks it as claimed. No layout uses it: a region uses the first five of ten.
@@ -81,14 +81,14 @@ impl RedisPort {
     ///
     /// If there is none.
     pub fn claim() -> Self {
-        let first = rand::random_range(OF_REDIS);
-        let claimed = (first..OF_REDIS.end).chain(OF_REDIS.start..first).find_map(|number| {
+        let first = rand::random_range(REDIS_RANGE);
+        let claimed = (first..REDIS_RANGE.end).chain(REDIS_RANGE.start..first).find_map(|number| {
             let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
             let is_unused = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-            (is_unused(number) && is_unused(number + BUS_BEHIND))
+            (is_unused(number) && is_unused(number + BUS_PORT_OFFSET))
                 .then_some(Self { number, _claim: claim })
         });
-        claimed.unwrap_or_else(|| panic!("no free port within {OF_REDIS:?}"))
+        claimed.unwrap_or_else(|| panic!("no free port within {REDIS_RANGE:?}"))
     }
 }
 

@@ -23,7 +23,7 @@ pub fn path() -> OsString {
 ///
 /// If it is missing.
 pub fn find(name: &str) -> PathBuf {
-    let found = directories().into_iter().map(|folder| folder.join(name)).find(|it| it.is_file());
+    let found = directories().into_iter().map(|dir| dir.join(name)).find(|it| it.is_file());
     found.unwrap_or_else(|| panic!("{name} is missing; `./scripts/test --full` unpacks it"))
 }
 

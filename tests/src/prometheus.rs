@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{child::Process, ensure, eventually, http::HttpClient, node::NodeClient, programs};
 
 /// How long a server may take to start.
-const START_MAX: Duration = Duration::from_secs(20);
+const MAX_START: Duration = Duration::from_secs(20);
 
 /// A running server. It scrapes and evaluates twice a second.
 #[derive(Debug)]
@@ -62,10 +62,10 @@ impl Prometheus {
         let log = home.join("log");
         let process = Process::start_program("prometheus", &program, &arguments, &log, &home);
         let client = HttpClient::default();
-        eventually(START_MAX, "Prometheus is ready", async || {
+        eventually(MAX_START, "Prometheus is ready", async || {
             let url = format!("http://{address}/-/ready");
-            let answer = client.request(Method::GET, &url, &[], "").await;
-            let status = answer.map_err(|error| error.to_string())?.status;
+            let response = client.request(Method::GET, &url, &[], "").await;
+            let status = response.map_err(|error| error.to_string())?.status;
             ensure(status == 200, || status.to_string())
         })
         .await;
@@ -94,7 +94,8 @@ impl Prometheus {
         let alerts = body["data"]["alerts"].as_array().into_iter().flatten();
         let firing = alerts.filter(|alert| alert["state"] == "firing");
         let read = |alert: &Value| {
-            let (labels, annotations) = (alert["labels"].clone(), alert["annotations"].clone());
+            let labels = alert["labels"].clone();
+            let annotations = alert["annotations"].clone();
             let name = labels["alertname"].as_str().unwrap_or_default().to_owned();
             Alert { name, labels, annotations }
         };
@@ -108,7 +109,7 @@ impl Prometheus {
 
     async fn get(&self, path: &str) -> Result<Value, String> {
         let url = format!("http://{}{path}", self.address);
-        let answer = self.client.request(Method::GET, &url, &[], "").await;
-        answer.map(|answer| answer.json()).map_err(|error| format!("prometheus: {error}"))
+        let response = self.client.request(Method::GET, &url, &[], "").await;
+        response.map(|response| response.json()).map_err(|error| format!("prometheus: {error}"))
     }
 }

@@ -76,7 +76,7 @@ impl RawClient {
     /// # Panics
     ///
     /// If it does not.
-    pub async fn wait_for_refusal(&self, port: u16, bytes: &[u8]) -> String {
+    pub async fn wait_for_rejection(&self, port: u16, bytes: &[u8]) -> String {
         let connection = match self.connect(port).await {
             Ok(connection) => connection,
             Err(error) => return error.to_string(),
@@ -163,8 +163,10 @@ pub fn hello(region: &str, node: &str) -> Vec<u8> {
         let length = u8::try_from(text.len()).expect("names are short");
         [&[length], text.as_bytes()].concat()
     };
-    let (protocol, boot) = (PROTOCOL.to_le_bytes(), [1]);
-    let (address, proof) = (text("127.0.0.1:1"), secret_proof(region, node));
+    let protocol = PROTOCOL.to_le_bytes();
+    let boot = [1];
+    let address = text("127.0.0.1:1");
+    let proof = secret_proof(region, node);
     let rest = [&protocol[..], &text(region), &text(node), &boot, &address, &proof].concat();
     let length = u16::try_from(rest.len()).expect("names are short");
     [&length.to_le_bytes()[..], &rest].concat()

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use redis::FromRedisValue;
-use tidegate_core::store::CallerBucket;
+use tidegate_core::store::StoreShard;
 use tidegate_store::hash_tag;
 
-use crate::{SOON, ensure, eventually, ports::BUS_BEHIND, redis_server::RedisServer};
+use crate::{SOON, ensure, eventually, ports::BUS_PORT_OFFSET, redis_server::RedisServer};
 
 /// Slots of every cluster.
 const SLOTS: u16 = 16_384;
@@ -162,8 +162,8 @@ impl RedisCluster {
     ///
     /// If it fails.
     pub async fn command<T: FromRedisValue>(&self, at: usize, words: &[&str]) -> T {
-        let answer = self.try_command(at, words).await;
-        answer.unwrap_or_else(|error| panic!("{words:?}: {error}"))
+        let response = self.try_command(at, words).await;
+        response.unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
 
     /// The slot of a key, as a server computes it.
@@ -172,8 +172,8 @@ impl RedisCluster {
     }
 
     /// The slot of a bucket of callers.
-    pub async fn slot_of_bucket(&self, bucket: u16) -> u16 {
-        self.slot_of(&format!("{{{}}}", hash_tag(CallerBucket(bucket)))).await
+    pub async fn slot_of_shard(&self, bucket: u16) -> u16 {
+        self.slot_of(&format!("{{{}}}", hash_tag(StoreShard(bucket)))).await
     }
 
     /// The slots in which a server has records.
@@ -287,7 +287,7 @@ impl RedisCluster {
 
     fn ports(&self, at: usize) -> [u16; 2] {
         let port = self.servers[at].port();
-        [port, port + BUS_BEHIND]
+        [port, port + BUS_PORT_OFFSET]
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{
     child::Process,
     gateway::replace_ports,
     node::accepts,
-    ports::{BUS_BEHIND, RedisPort},
+    ports::{BUS_PORT_OFFSET, RedisPort},
     programs,
     redis_server::RedisServer,
 };
@@ -57,14 +57,15 @@ impl RedisProxy {
     ///
     /// If it does not start.
     pub async fn in_front_of(program: ProxyProgram, [first, second, third]: [u16; 3]) -> Self {
-        let (port, home) = (RedisPort::claim(), tempfile::tempdir().expect("a directory"));
+        let port = RedisPort::claim();
+        let home = tempfile::tempdir().expect("a directory");
         let (name, example, options) = match program {
             ProxyProgram::Twemproxy => (
                 "nutcracker",
                 include_str!("../../config/twemproxy.example.yml"),
                 format!(
                     "--output proxy.log --stats-addr 127.0.0.1 --stats-port {}",
-                    port.number + BUS_BEHIND
+                    port.number + BUS_PORT_OFFSET
                 ),
             ),
             ProxyProgram::Envoy => (

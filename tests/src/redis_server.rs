@@ -55,7 +55,8 @@ impl RedisServer {
     /// Starts a server with further arguments, and waits until it answers.
     pub async fn start_with(more: &[&str]) -> io::Result<Self> {
         let more: Vec<_> = more.iter().map(ToString::to_string).collect();
-        let (port, directory) = (RedisPort::claim(), tempfile::tempdir()?);
+        let port = RedisPort::claim();
+        let directory = tempfile::tempdir()?;
         let child = spawn(port.number, &directory, &more)?;
         let mut server = Self { child, directory, port, more };
         server.wait_until_up().await?;

@@ -8,7 +8,7 @@ use tidegate_sim::{
     scenario::Scenario,
 };
 
-use crate::load::{Flow, TimedAnswer};
+use crate::load::{Flow, TimedResponse};
 
 /// A policy with one global limit, for a route of its own.
 #[derive(Debug, Clone)]
@@ -21,12 +21,12 @@ pub struct GlobalPolicy {
 }
 
 impl GlobalPolicy {
-    /// A limit of `quantity` units in a window of `seconds`.
+    /// A limit of `quota` units in a window of `seconds`.
     ///
     /// # Panics
     ///
     /// If there is no such limit.
-    pub fn new(algorithm: &str, consistency: &str, quantity: u64, seconds: u64) -> Self {
+    pub fn new(algorithm: &str, consistency: &str, quota: u64, seconds: u64) -> Self {
         let name = format!("{consistency}-{algorithm}-{seconds}s");
         let text = format!(
             r#"
@@ -36,7 +36,7 @@ match = {{ route = "/{name}" }}
 key = ["api_key"]
 [[policy.limit]]
 name = "limit"
-quantity = {quantity}
+quota = {quota}
 window = "{seconds}s"
 algorithm = "{algorithm}"
 scope = "global"
@@ -60,22 +60,23 @@ consistency = "{consistency}"
 
     /// A caller who requests a multiple of the limit.
     pub fn flow(&self, api_key: &str, multiple: f64) -> Flow {
-        let rate = self.limit.quantity as f64 * 1e6 / self.limit.window.usual_length().0 as f64;
+        let rate = self.limit.quota as f64 * 1e6 / self.limit.window.nominal_length().0 as f64;
         Flow { route: self.route.clone(), api_key: api_key.into(), per_second: multiple * rate }
     }
 
     /// How many of these requests one central limiter admits.
-    pub fn central(&self, answers: &[TimedAnswer]) -> u64 {
-        let answers = in_order(answers);
+    pub fn central(&self, responses: &[TimedResponse]) -> u64 {
+        let responses = in_order(responses);
         let Some(spec) = MeterSpec::of(&self.limit) else {
-            let Limit { window, quantity, .. } = self.limit;
-            let windows = answers.chunk_by(|a, b| window.id_at(a.sent) == window.id_at(b.sent));
-            return windows.map(|offered| quantity.min(offered.len() as u64)).sum();
+            let Limit { window, quota, .. } = self.limit;
+            let windows = responses.chunk_by(|a, b| window.id_at(a.sent) == window.id_at(b.sent));
+            return windows.map(|offered| quota.min(offered.len() as u64)).sum();
         };
-        let (mut meter, mut admitted) = (IdealMeter::default(), 0);
-        for answer in answers {
-            if meter.has_room(&spec, answer.sent, 1) {
-                meter.charge(&spec, answer.sent, 1, None);
+        let mut meter = IdealMeter::default();
+        let mut admitted = 0;
+        for response in responses {
+            if meter.has_capacity(&spec, response.sent, 1) {
+                meter.charge(&spec, response.sent, 1, None);
                 admitted += 1;
             }
         }
@@ -88,22 +89,23 @@ consistency = "{consistency}"
     /// # Panics
     ///
     /// If there are no answers.
-    pub fn simulated(&self, answers: &[TimedAnswer], regions: &[&str]) -> u64 {
-        let answers = in_order(answers);
-        let (first, last) = (answers[0].sent, answers[answers.len() - 1].sent);
+    pub fn simulated(&self, responses: &[TimedResponse], regions: &[&str]) -> u64 {
+        let responses = in_order(responses);
+        let (first, last) = (responses[0].sent, responses[responses.len() - 1].sent);
         let mut trace = String::from("time,region\n");
-        for answer in &answers {
-            let seconds = answer.sent.since(first).0 as f64 / 1e6;
-            writeln!(trace, "{seconds:.6},{}", regions[answer.node]).expect("a string");
+        for response in &responses {
+            let seconds = response.sent.since(first).0 as f64 / 1e6;
+            writeln!(trace, "{seconds:.6},{}", regions[response.node]).expect("a string");
         }
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::write(folder.path().join("trace.csv"), trace).expect("a file");
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::write(dir.path().join("trace.csv"), trace).expect("a file");
 
         let mut names = regions.to_vec();
         names.dedup();
         let Self { route, text, limit: Limit { window, .. } } = self;
         let begin = first.since(window.start(window.id_at(first))).as_millis();
-        let (duration, nodes) = (last.since(first).as_millis() + 2, regions.len() / names.len());
+        let duration = last.since(first).as_millis() + 2;
+        let nodes = regions.len() / names.len();
         let scenario = format!(
             r#"name = "replay"
 begin = "{begin}ms"
@@ -113,14 +115,14 @@ topology = {{ regions = {names:?}, nodes_per_region = {nodes}, jitter_tail = "0m
 load = [{{ attributes = {{ route = "{route}", api_key = "k" }}, trace = "trace.csv" }}]
 "#
         );
-        let scenario = Scenario::parse(&scenario, "replay", folder.path())
+        let scenario = Scenario::parse(&scenario, "replay", dir.path())
             .unwrap_or_else(|error| panic!("{error}"));
         tidegate_sim::run(&scenario, 1).expect("few windows").admitted
     }
 }
 
-fn in_order(answers: &[TimedAnswer]) -> Vec<TimedAnswer> {
-    let mut answers = answers.to_vec();
-    answers.sort_by_key(|answer| answer.sent);
-    answers
+fn in_order(responses: &[TimedResponse]) -> Vec<TimedResponse> {
+    let mut responses = responses.to_vec();
+    responses.sort_by_key(|response| response.sent);
+    responses
 }

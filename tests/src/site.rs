@@ -63,8 +63,8 @@ impl TestNodeSpec {
     /// # Panics
     ///
     /// If the authority's files are missing.
-    pub fn make_short_certificate(&self, authority: &Path, lifetime: Duration) {
-        let read = |name: &str| fs::read_to_string(authority.join(name)).expect("it is there");
+    pub fn make_short_certificate(&self, ca: &Path, lifetime: Duration) {
+        let read = |name: &str| fs::read_to_string(ca.join(name)).expect("it is there");
         let signer = KeyPair::from_pem(&read(certs::CA_KEY_FILE)).expect("a key");
         let issuer = Issuer::from_ca_cert_pem(&read(certs::CA_CERT_FILE), signer).expect("a pair");
         let mut params = CertificateParams::new([certs::SERVER_NAME.to_owned()]).expect("a name");
@@ -100,7 +100,7 @@ impl Site {
     pub fn new(policies: &str) -> Self {
         let home = tempfile::tempdir().expect("a directory can be made");
         let site = Self { home, ports: Ports::claim(), next: Cell::new(0) };
-        site.authority("ca");
+        site.ca("ca");
         site.write("secret", &format!("{SECRET}\n"));
         site.write("policies.toml", policies);
         site
@@ -128,7 +128,7 @@ impl Site {
     }
 
     /// Creates another certificate authority, in a directory of this name.
-    pub fn authority(&self, name: &str) -> PathBuf {
+    pub fn ca(&self, name: &str) -> PathBuf {
         let directory = self.home().join(name);
         done(&["certs", "ca", "--out"], &[&directory]);
         directory
@@ -148,13 +148,16 @@ impl Site {
     }
 
     /// A node to start, with a certificate of the authority in the directory of this name.
-    pub fn spec_under(&self, authority: &str, region: &str, node: &str) -> TestNodeSpec {
-        let certificate = self.home().join(format!("{authority}-{region}-{node}"));
-        let ca = self.home().join(authority);
+    pub fn spec_under(&self, issuer: &str, region: &str, node: &str) -> TestNodeSpec {
+        let certificate = self.home().join(format!("{issuer}-{region}-{node}"));
+        let ca = self.home().join(issuer);
         let names = ["certs", "node", "--region", region, "--node", node];
         done(&names, &[Path::new("--ca"), &ca, Path::new("--out"), &certificate]);
-        let (region, node) = (region.into(), node.into());
-        let (http, admin, cluster) = (self.port(), self.port(), self.port());
+        let region = region.into();
+        let node = node.into();
+        let http = self.port();
+        let admin = self.port();
+        let cluster = self.port();
         TestNodeSpec { region, node, http, admin, cluster, certificate }
     }
 
@@ -241,7 +244,9 @@ secret_file = "secret"
         let log = self.log_of(spec);
         let process = Process::start_logging(&spec.node, &arguments, &log, self.home(), filter);
         let at = |port: u16| format!("127.0.0.1:{port}");
-        let (http, admin, cluster) = (at(spec.http), at(spec.admin), at(spec.cluster));
+        let http = at(spec.http);
+        let admin = at(spec.admin);
+        let cluster = at(spec.cluster);
         TestNode {
             node: NodeClient::new(&spec.region, &spec.node, &http, &admin, &cluster),
             process,
@@ -261,7 +266,7 @@ secret_file = "secret"
     }
 
     /// Starts a node that must exit by itself, and returns its exit code and its log.
-    pub async fn refused(&self, spec: &TestNodeSpec, config: &str) -> (Option<i32>, String) {
+    pub async fn rejected(&self, spec: &TestNodeSpec, config: &str) -> (Option<i32>, String) {
         let mut served = self.serve(spec, config);
         let status = served.ended().await;
         (status.code(), served.process.log())

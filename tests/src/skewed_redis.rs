@@ -42,7 +42,8 @@ impl SkewedRedis {
     pub async fn start() -> io::Result<Self> {
         let server = RedisServer::start().await?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (address, port) = (listener.local_addr()?, server.port());
+        let address = listener.local_addr()?;
+        let port = server.port();
         let hashes = Arc::<Hashes>::default();
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -77,8 +78,8 @@ impl SkewedRedis {
     /// # Panics
     ///
     /// If the server refuses it.
-    pub async fn clock(&self) -> StillClock {
-        StillClock(self.server.connection().await.expect("the server is there"))
+    pub async fn clock(&self) -> FrozenClock {
+        FrozenClock(self.server.connection().await.expect("the server is there"))
     }
 
     /// Like [`set_ahead`](Self::set_ahead), but leaves the server out of memory, so that it rejects writes.
@@ -109,9 +110,9 @@ impl SkewedRedis {
 
 /// A stopped clock that can be set.
 #[derive(Debug)]
-pub struct StillClock(redis::aio::MultiplexedConnection);
+pub struct FrozenClock(redis::aio::MultiplexedConnection);
 
-impl StillClock {
+impl FrozenClock {
     /// Sets it to a time in microseconds since 1970.
     ///
     /// # Panics

@@ -14,8 +14,8 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "all"
 key = ["api_key"]
-show = ["api_key"]
-limit = [{ name = "quota", quantity = 1000000, window = "400d" }]
+labels = ["api_key"]
+limit = [{ name = "quota", quota = 1000000, window = "400d" }]
 "#;
 const KEY: [(&str, &str); 1] = [("api_key", "secret-customer")];
 const SERVICE: &str = "secret-service-token";
@@ -53,7 +53,7 @@ fn for_customer(mut body: Value) -> Value {
 /// Charges 900 units, and returns a request to refund 30 of them.
 async fn charge(served: &TestNode) -> Value {
     let decision = served.node.check_raw(&KEY, 900).await.json();
-    for_customer(json!({ "cost": 30, "label": decision["limits"][0]["label"] }))
+    for_customer(json!({ "cost": 30, "window_id": decision["limits"][0]["window_id"] }))
 }
 
 #[tokio::test]

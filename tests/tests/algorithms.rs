@@ -10,7 +10,7 @@ use tidegate_tests::{
     SOON,
     cluster::ClusterBuilder,
     ensure, eventually,
-    load::{CheckLoad, Flow, LoadResults, TimedAnswer},
+    load::{CheckLoad, Flow, LoadResults, TimedResponse},
     site::{Site, TestNode},
 };
 use tokio::time::{Instant, sleep};
@@ -27,23 +27,23 @@ const ROUTES: [&str; 7] = [
     "shaper",
     "calendar",
 ];
-const QUANTITY: u64 = 40;
-/// The quantity of a day, small enough for a test to use it up.
-const OF_CALENDAR: u64 = 2 * QUANTITY;
+const QUOTA: u64 = 40;
+/// The quota of a day, small enough for a test to use it up.
+const OF_CALENDAR: u64 = 2 * QUOTA;
 const WINDOW: Duration = Duration::from_secs(2);
 
 /// A policy for each route.
 fn policies(more: &str) -> String {
     let policy = |route: &str| {
-        let (algorithm, quantity, window, more) = match route {
-            "shaper" => ("leaky-bucket", QUANTITY, "2s", "shaper = true\n"),
+        let (algorithm, quota, window, more) = match route {
+            "shaper" => ("leaky-bucket", QUOTA, "2s", "shaper = true\n"),
             "calendar" => ("fixed-window", OF_CALENDAR, "day", ""),
-            bucket if bucket.ends_with("bucket") => (bucket, QUANTITY, "2s", more),
-            other => (other, QUANTITY, "2s", ""),
+            bucket if bucket.ends_with("bucket") => (bucket, QUOTA, "2s", more),
+            other => (other, QUOTA, "2s", ""),
         };
         format!(
             "[[policy]]\nname = \"{route}\"\nmatch = {{ route = \"/{route}\" }}\nkey = [\"api_key\"]\n\
-             on_store_failure = \"closed\"\n[[policy.limit]]\nname = \"limit\"\nquantity = {quantity}\n\
+             on_store_failure = \"closed\"\n[[policy.limit]]\nname = \"limit\"\nquota = {quota}\n\
              window = \"{window}\"\nscope = 'region'\nalgorithm = \"{algorithm}\"\n{more}"
         )
     };
@@ -67,30 +67,30 @@ async fn a_client_that_waits_for_retry_after_passes() {
     for algorithm in ALGORITHMS {
         let attributes = route(algorithm);
         let attributes = attributes.each_ref().map(|(name, value)| (*name, &**value));
-        let most = if algorithm.ends_with("bucket") { 5 } else { QUANTITY };
-        let whole = served.node.check(&attributes, most).await;
+        let max = if algorithm.ends_with("bucket") { 5 } else { QUOTA };
+        let whole = served.node.check(&attributes, max).await;
         assert!(whole.allowed, "{algorithm}: {whole:?}");
         assert_eq!(whole.remaining, Some(0), "{algorithm}");
         assert_eq!(whole.limits[0].algorithm, algorithm);
-        let beyond = served.node.check(&attributes, most + 1).await;
+        let beyond = served.node.check(&attributes, max + 1).await;
         let reason = beyond.reason.as_deref();
         assert_eq!(
             (beyond.retry_after_ms, reason),
             (None, Some("cost_exceeds_limit")),
             "{algorithm}"
         );
-        let refused = served.node.check(&attributes, 3).await;
+        let denied = served.node.check(&attributes, 3).await;
         assert_eq!(
-            (refused.allowed, refused.reason.as_deref()),
+            (denied.allowed, denied.reason.as_deref()),
             (false, Some("limit")),
             "{algorithm}"
         );
         // A client that waits as advised passes at the first attempt.
-        let wait = Duration::from_millis(refused.retry_after_ms.expect("it may pass later"));
+        let wait = Duration::from_millis(denied.retry_after_ms.expect("it may pass later"));
         assert!(wait <= 2 * WINDOW, "{algorithm}: {wait:?}");
         sleep(wait).await;
         let after = served.node.check(&attributes, 3).await;
-        assert!(after.allowed, "{algorithm}: {refused:?}, then {after:?}");
+        assert!(after.allowed, "{algorithm}: {denied:?}, then {after:?}");
     }
 }
 
@@ -99,15 +99,15 @@ async fn a_late_refund_from_a_log_leaves_newer_use() {
     let (_site, served) = alone().await;
     let attributes = [("api_key", "k"), ("route", "/sliding-log")];
     let post = async |path, body: Value| {
-        let answer = served.node.request(Method::POST, path, &[], body.to_string()).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.json()
+        let response = served.node.request(Method::POST, path, &[], body.to_string()).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()
     };
     let caller = json!({ "api_key": "k", "route": "/sliding-log" });
-    let request = json!({ "attributes": caller, "cost": QUANTITY, "ttl_ms": 60_000 });
+    let request = json!({ "attributes": caller, "cost": QUOTA, "ttl_ms": 60_000 });
     let reserved = post("/v1/reserve", request).await;
     eventually(SOON, "the reservation has left the log", async || {
-        ensure(served.node.check(&attributes, QUANTITY).await.allowed, || "it counts".into())
+        ensure(served.node.check(&attributes, QUOTA).await.allowed, || "it counts".into())
     })
     .await;
     post("/v1/refund", json!({ "reservation": reserved["reservation"] })).await;
@@ -118,8 +118,8 @@ async fn a_late_refund_from_a_log_leaves_newer_use() {
 async fn a_bucket_reports_its_level_and_refills() {
     let (_site, served) = alone().await;
     let attributes = [("api_key", "k"), ("route", "/token-bucket")];
-    let answer = served.node.check_raw(&attributes, 2).await;
-    let header = |name: &str| answer.header(name).unwrap_or_default().to_owned();
+    let response = served.node.check_raw(&attributes, 2).await;
+    let header = |name: &str| response.header(name).unwrap_or_default().to_owned();
     assert_eq!(header("ratelimit-policy"), "\"limit\";q=40;w=2");
     assert_eq!(header("ratelimit"), "\"limit\";r=3;t=1");
     assert_eq!(
@@ -139,7 +139,7 @@ async fn a_bucket_reports_its_level_and_refills() {
 #[tokio::test]
 async fn a_shaper_delays_each_request_behind_the_earlier_ones() {
     let shaper = "[[policy]]\nname = \"s\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
-                  quantity = 2\nwindow = \"1s\"\nalgorithm = \"leaky-bucket\"\nburst = 4\nshaper = true\n";
+                  quota = 2\nwindow = \"1s\"\nalgorithm = \"leaky-bucket\"\nburst = 4\nshaper = true\n";
     let site = Site::new(shaper);
     let spec = site.spec("eu", "eu-0");
     let served = site.serve_ready(&spec, &site.config_alone(&spec, "kind = \"memory\"")).await;
@@ -158,9 +158,9 @@ async fn a_shaper_delays_each_request_behind_the_earlier_ones() {
         let due = Duration::from_millis(500) * n;
         assert!(*delay <= due && *delay + passed >= due, "{n}: {delays:?} after {passed:?}");
     }
-    let refused = served.node.check(&attributes, 1).await;
-    assert_eq!((refused.allowed, refused.delay_ms), (false, None));
-    assert!(refused.retry_after_ms.is_some_and(|wait| wait <= 500), "{refused:?}");
+    let denied = served.node.check(&attributes, 1).await;
+    assert_eq!((denied.allowed, denied.delay_ms), (false, None));
+    assert!(denied.retry_after_ms.is_some_and(|wait| wait <= 500), "{denied:?}");
     let raw = served.node.check_raw(&attributes, 1).await.json();
     assert!(
         raw["delay_ms"].is_null() && raw.as_object().is_some_and(|o| o.contains_key("delay_ms"))
@@ -169,10 +169,10 @@ async fn a_shaper_delays_each_request_behind_the_earlier_ones() {
 
 /// The most admissions that certainly went on within any period of a length: sent and answered in it, both with the
 /// delay of the answer.
-fn most_within(answers: &[TimedAnswer], length: Micros) -> u64 {
-    let admitted = || answers.iter().filter(|one| one.allowed);
+fn max_within(responses: &[TimedResponse], length: Micros) -> u64 {
+    let admitted = || responses.iter().filter(|one| one.allowed);
     let within = |start| {
-        let inside = |one: &&TimedAnswer| {
+        let inside = |one: &&TimedResponse| {
             one.sent + one.delay >= start && one.answered + one.delay <= start + length
         };
         admitted().filter(inside).count() as u64
@@ -181,21 +181,21 @@ fn most_within(answers: &[TimedAnswer], length: Micros) -> u64 {
 }
 
 /// The admitted and the refused requests of each window.
-fn by_window(answers: &[TimedAnswer]) -> BTreeMap<u64, (u64, u64)> {
+fn by_window(responses: &[TimedResponse]) -> BTreeMap<u64, (u64, u64)> {
     let mut windows = BTreeMap::<_, (u64, u64)>::new();
     // A node that has just started may refuse without its store.
-    for answer in answers.iter().filter(|answer| !answer.degraded) {
-        let (admitted, refused) = windows.entry(answer.window_id).or_default();
-        *if answer.allowed { admitted } else { refused } += 1;
+    for response in responses.iter().filter(|response| !response.degraded) {
+        let (admitted, denied) = windows.entry(response.window_id).or_default();
+        *if response.allowed { admitted } else { denied } += 1;
     }
     windows
 }
 
-/// Waits until each limit that renews has admitted its quantity once more.
-async fn wait_for_another_quantity(load: &CheckLoad) {
+/// Waits until each limit that renews has admitted its quota once more.
+async fn wait_for_another_quota(load: &CheckLoad) {
     let routes = ROUTES.iter().filter(|name| **name != "calendar").map(|name| format!("/{name}"));
     let wanted: Vec<_> = routes
-        .map(|route| (load.read(|results| results.admitted_of(&route, "k")) + QUANTITY, route))
+        .map(|route| (load.read(|results| results.admitted_of(&route, "k")) + QUOTA, route))
         .collect();
     let is_reached = |results: &LoadResults| {
         wanted.iter().all(|(sum, route)| results.admitted_of(route, "k") >= *sum)
@@ -207,47 +207,46 @@ async fn wait_for_another_quantity(load: &CheckLoad) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_algorithm_keeps_its_limit_while_nodes_are_killed() {
     let mut cluster = ClusterBuilder::new(&["eu"], &policies("")).redis(4).start().await;
-    let per_second = 3.0 * QUANTITY as f64 / WINDOW.as_secs_f64();
+    let per_second = 3.0 * QUOTA as f64 / WINDOW.as_secs_f64();
     let flows =
         ROUTES.map(|name| Flow { route: format!("/{name}"), api_key: "k".into(), per_second });
     let load = CheckLoad::open(cluster.nodes(), &flows, 1);
     for victim in ["eu-1", "eu-3"] {
-        wait_for_another_quantity(&load).await;
+        wait_for_another_quota(&load).await;
         cluster.kill_and_restart(victim).await;
     }
-    wait_for_another_quantity(&load).await;
-    wait_for_another_quantity(&load).await;
+    wait_for_another_quota(&load).await;
+    wait_for_another_quota(&load).await;
     let results = load.stop().await;
     assert_eq!(results.errors, 0, "{:?}", results.first_error);
 
     let window = Micros(WINDOW.as_micros() as u64);
     for (name, Flow { route, .. }) in ROUTES.into_iter().zip(&flows) {
-        let answers = &results.answers[route];
-        assert!(answers.iter().any(|answer| !answer.allowed), "{name} refuses nothing");
+        let responses = &results.responses[route];
+        assert!(responses.iter().any(|response| !response.allowed), "{name} refuses nothing");
         let clients = results.clients.iter().filter(|client| client.route == *route);
         let ambiguous: u64 = clients.map(|client| client.ambiguous + client.degraded).sum();
         match name {
             "fixed-window" | "calendar" => {
-                let quantity = if name == "calendar" { OF_CALENDAR } else { QUANTITY };
-                for (admitted, refused) in by_window(answers).into_values() {
+                let quota = if name == "calendar" { OF_CALENDAR } else { QUOTA };
+                for (admitted, denied) in by_window(responses).into_values() {
                     // A window refuses only when it is full. A killed node may have charged without an answer.
-                    let least = if refused > 0 { quantity.saturating_sub(ambiguous) } else { 0 };
-                    assert!((least..=quantity).contains(&admitted), "{name}: {admitted}");
+                    let min = if denied > 0 { quota.saturating_sub(ambiguous) } else { 0 };
+                    assert!((min..=quota).contains(&admitted), "{name}: {admitted}");
                 }
             }
             "sliding-window" => {
-                let windows = by_window(answers);
-                assert!(windows.values().all(|(admitted, _)| *admitted <= QUANTITY), "{windows:?}");
+                let windows = by_window(responses);
+                assert!(windows.values().all(|(admitted, _)| *admitted <= QUOTA), "{windows:?}");
             }
-            "sliding-log" => assert!(most_within(answers, window) <= QUANTITY),
+            "sliding-log" => assert!(max_within(responses, window) <= QUOTA),
             "token-bucket" | "leaky-bucket" | "shaper" => {
                 for length in [window.0 / 20, window.0 / 4, window.0, 3 * window.0] {
                     // A shaper has no burst. Its delays are rounded to milliseconds, at both ends of a period.
-                    let (burst, rounding) =
-                        if name == "shaper" { (1, 2_000) } else { (QUANTITY, 0) };
-                    let most = burst + QUANTITY * (length + rounding) / window.0;
-                    let found = most_within(answers, Micros(length));
-                    assert!(found <= most, "{name}: {found} of {most} within {length} µs");
+                    let (burst, rounding) = if name == "shaper" { (1, 2_000) } else { (QUOTA, 0) };
+                    let max = burst + QUOTA * (length + rounding) / window.0;
+                    let found = max_within(responses, Micros(length));
+                    assert!(found <= max, "{name}: {found} of {max} within {length} µs");
                 }
             }
             other => panic!("write the bounds of {other} here"),

@@ -17,12 +17,12 @@ match = { route = "/api/**" }
 key = ["api_key", "user", "ip"]
 [[policy.limit]]
 name = "burst"
-quantity = 10
+quota = 10
 window = "300d"
 scope = "region"
 [[policy.limit]]
 name = "long"
-quantity = 40
+quota = 40
 window = "400d"
 scope = "global"
 
@@ -32,7 +32,7 @@ match = { tenant = "*" }
 key = ["tenant"]
 [[policy.limit]]
 name = "small"
-quantity = 3
+quota = 3
 window = "400d"
 scope = "region"
 
@@ -43,17 +43,17 @@ key = []
 shadow = true
 [[policy.limit]]
 name = "tiny"
-quantity = 1
+quota = 1
 window = "400d"
 scope = "region"
 "#;
 
 /// The fields of an answer to a check: exactly these.
-const ANSWER: [&str; 14] = [
+const RESPONSE: [&str; 14] = [
     "allowed",
     "policy",
     "limit",
-    "quantity",
+    "quota",
     "cost",
     "remaining",
     "reset_after_ms",
@@ -69,9 +69,9 @@ const ANSWER: [&str; 14] = [
 const LIMIT: [&str; 14] = [
     "policy",
     "name",
-    "quantity",
+    "quota",
     "window_ms",
-    "label",
+    "window_id",
     "algorithm",
     "scope",
     "consistency",
@@ -103,10 +103,10 @@ fn has_exactly(object: &Value, fields: &[&str]) {
 async fn an_answer_has_every_field_and_header_of_the_contract() {
     let (_site, served) = alone().await;
     let caller = [("api_key", "k"), ("route", "/api/orders")];
-    let answer = served.node.check_raw(&caller, 3).await;
-    let body = answer.json();
-    assert_eq!(answer.status, 200, "{body}");
-    has_exactly(&body, &ANSWER);
+    let response = served.node.check_raw(&caller, 3).await;
+    let body = response.json();
+    assert_eq!(response.status, 200, "{body}");
+    has_exactly(&body, &RESPONSE);
     for limit in body["limits"].as_array().unwrap() {
         has_exactly(limit, &LIMIT);
         assert_eq!((&limit["used"], &limit["algorithm"]), (&json!(3), &json!("fixed-window")));
@@ -120,24 +120,25 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
     let resets =
         |limit: usize| body["limits"][limit]["reset_after_ms"].as_u64().unwrap().div_ceil(1000);
     let header =
-        |name| answer.header(name).unwrap_or_else(|| panic!("{name}: {:?}", answer.headers));
+        |name| response.header(name).unwrap_or_else(|| panic!("{name}: {:?}", response.headers));
     assert_eq!(header("ratelimit-policy"), r#""burst";q=10;w=25920000, "long";q=40;w=34560000"#);
-    let (burst, long) = (resets(0), resets(1));
+    let burst = resets(0);
+    let long = resets(1);
     assert_eq!(header("ratelimit"), format!(r#""burst";r=7;t={burst}, "long";r=37;t={long}"#));
     assert_eq!((header("x-ratelimit-limit"), header("x-ratelimit-remaining")), ("10", "7"));
-    let window_ends = (body["limits"][0]["label"].as_u64().unwrap() + 1) * 25_920_000;
+    let window_ends = (body["limits"][0]["window_id"].as_u64().unwrap() + 1) * 25_920_000;
     assert_eq!(header("x-ratelimit-reset"), window_ends.to_string());
-    assert_eq!(answer.header("retry-after"), None);
+    assert_eq!(response.header("retry-after"), None);
     assert!(!header("x-request-id").is_empty());
 
     // Eight are more than remain.
-    let refused = served.node.check_raw(&caller, 8).await;
-    let body = refused.json();
-    assert_eq!(refused.status, 429, "{body}");
-    has_exactly(&body, &ANSWER);
+    let denied = served.node.check_raw(&caller, 8).await;
+    let body = denied.json();
+    assert_eq!(denied.status, 429, "{body}");
+    has_exactly(&body, &RESPONSE);
     assert_eq!((&body["allowed"], &body["reason"]), (&json!(false), &json!("limit")));
     let wait = body["retry_after_ms"].as_u64().unwrap().div_ceil(1000).to_string();
-    assert_eq!(refused.header("retry-after"), Some(&*wait));
+    assert_eq!(denied.header("retry-after"), Some(&*wait));
     // More than the whole limit: waiting is useless.
     let hopeless = served.node.check_raw(&caller, 11).await;
     assert_eq!(hopeless.json()["reason"], "cost_exceeds_limit");
@@ -150,7 +151,7 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
         (unmatched.status, &body["policy"], &body["limits"]),
         (200, &json!(null), &json!([]))
     );
-    has_exactly(&body, &ANSWER);
+    has_exactly(&body, &RESPONSE);
     for name in ["ratelimit", "ratelimit-policy", "x-ratelimit-limit"] {
         assert_eq!(unmatched.header(name), None);
     }
@@ -161,11 +162,12 @@ async fn an_answer_has_every_field_and_header_of_the_contract() {
 async fn a_request_id_is_taken_or_made() {
     let (_site, served) = alone().await;
     let request_id = async |headers: &[(&str, &str)]| {
-        let answer = served.node.request(Method::GET, "/check?api_key=k", headers, "").await;
-        answer.header("x-request-id").expect("every answer has one").to_owned()
+        let response = served.node.request(Method::GET, "/check?api_key=k", headers, "").await;
+        response.header("x-request-id").expect("every answer has one").to_owned()
     };
     assert_eq!(request_id(&[("x-request-id", "abc-1")]).await, "abc-1");
-    let (one, other) = (request_id(&[]).await, request_id(&[]).await);
+    let one = request_id(&[]).await;
+    let other = request_id(&[]).await;
     assert!(!one.is_empty() && one != other, "{one} {other}");
     served.stop().await;
 }
@@ -201,7 +203,7 @@ async fn a_shadow_policy_decides_and_counts_but_admits() {
     let second = served.node.check(&route, 1).await;
     assert!(second.allowed && second.shadow && !second.limits[0].allowed, "{second:?}");
     let series =
-        r#"rate_limit_requests_total{policy="trial",limit="tiny",tier="",result="shadow_refused"}"#;
+        r#"rate_limit_requests_total{policy="trial",limit="tiny",tier="",result="shadow_denied"}"#;
     assert_eq!(served.node.metric(series).await.unwrap(), 1.0);
     served.stop().await;
 }
@@ -212,19 +214,19 @@ async fn a_batch_is_answered_in_order_and_a_query_like_a_body() {
     let node = &served.node;
     let check = |key: &str, cost: u64| json!({ "attributes": { "api_key": key, "route": "/api/x" }, "cost": cost });
     let checks = json!([check("a", 10), check("b", 4), check("a", 1), { "attributes": {} }]);
-    let answer = node.batch(&checks).await;
-    let results = answer.json()["results"].as_array().cloned().unwrap();
-    assert_eq!(answer.status, 200);
-    results.iter().for_each(|result| has_exactly(result, &ANSWER));
+    let response = node.batch(&checks).await;
+    let results = response.json()["results"].as_array().cloned().unwrap();
+    assert_eq!(response.status, 200);
+    results.iter().for_each(|result| has_exactly(result, &RESPONSE));
     let passes: Vec<_> = results.iter().map(|result| result["allowed"].clone()).collect();
     assert_eq!(passes, [true, true, false, true]);
     assert_eq!((&results[1]["remaining"], &results[3]["policy"]), (&json!(6), &json!(null)));
 
     let query = "/check?user_id=u&tenant_id=t&route=/api/x&cost=2";
-    let answer = node.request(Method::GET, query, &[], "").await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    has_exactly(&answer.json(), &ANSWER);
-    assert!(answer.header("ratelimit").is_some());
+    let response = node.request(Method::GET, query, &[], "").await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    has_exactly(&response.json(), &RESPONSE);
+    assert!(response.header("ratelimit").is_some());
     assert_eq!(node.used(&[("tenant", "t")]).await.unwrap(), 2);
     assert_eq!(node.used(&[("user", "u"), ("route", "/api/x")]).await.unwrap(), 2);
     served.stop().await;
@@ -238,12 +240,12 @@ async fn a_gateway_sends_the_headers_of_the_original_request() {
         node.request(method, &format!("/v1/authorize{path}"), headers, "ignored").await
     };
     let key = ("x-api-key", "k");
-    let answer = authorize(Method::PUT, "/api/orders", &[key]).await;
-    assert_eq!((answer.status, &*answer.text()), (200, ""));
-    assert_eq!(answer.header("x-ratelimit-remaining"), Some("9"));
+    let response = authorize(Method::PUT, "/api/orders", &[key]).await;
+    assert_eq!((response.status, &*response.text()), (200, ""));
+    assert_eq!(response.header("x-ratelimit-remaining"), Some("9"));
     let original = ("x-original-uri", "/api/orders?page=2");
-    let answer = authorize(Method::GET, "", &[key, original]).await;
-    assert_eq!(answer.header("x-ratelimit-remaining"), Some("8"));
+    let response = authorize(Method::GET, "", &[key, original]).await;
+    assert_eq!(response.header("x-ratelimit-remaining"), Some("8"));
     assert_eq!(node.used(&[("api_key", "k"), ("route", "/api/x")]).await.unwrap(), 2);
     // The tenant's third request passes, its fourth does not, with an answer for the gateway.
     let tenant = ("x-tenant-id", "acme");
@@ -272,7 +274,7 @@ const METRICS: &[&str] = &[
     "tidegate_peer_frames_total{",
     "tidegate_peer_bytes_total{",
     "tidegate_frames_dropped_total{",
-    "tidegate_peer_refused_total{",
+    "tidegate_peer_rejected_total{",
     "tidegate_policy_info{",
     "tidegate_cached_records",
     "tidegate_table_bytes",
@@ -281,7 +283,7 @@ const METRICS: &[&str] = &[
     #[cfg(feature = "jemalloc")]
     "tidegate_resident_bytes",
     r#"result="allowed""#,
-    r#"result="refused""#,
+    r#"result="denied""#,
     r#"direction="sent""#,
     r#"direction="received""#,
 ];
@@ -327,16 +329,16 @@ async fn operators_see_the_cluster_metrics_and_faults() {
     assert_eq!((status, ready), (200, expected));
 
     let faults = async |method: Method, body: Value| {
-        let answer = eu.request_admin(method, "/v1/faults", body.to_string()).await.unwrap();
-        (answer.status, answer.json())
+        let response = eu.request_admin(method, "/v1/faults", body.to_string()).await.unwrap();
+        (response.status, response.json())
     };
     let put = json!({ "to": "us", "delay_ms": 5, "jitter_ms": 1, "loss": 0.01 });
     let (status, table) = faults(Method::PUT, put).await;
     let expected =
-        json!({ "to": "us", "cut": false, "delay_ms": 5.0, "jitter_ms": 1.0, "loss": 0.01 });
+        json!({ "to": "us", "partition": false, "delay_ms": 5.0, "jitter_ms": 1.0, "loss": 0.01 });
     assert_eq!((status, &table["faults"][0]), (200, &expected));
     assert_eq!(faults(Method::GET, Value::Null).await, (200, table));
-    assert_eq!(faults(Method::PUT, json!({ "to": "mars", "cut": true })).await.0, 404);
+    assert_eq!(faults(Method::PUT, json!({ "to": "mars", "partition": true })).await.0, 404);
     assert_eq!(faults(Method::PUT, json!({ "to": "us", "colour": 1 })).await.0, 400);
     let (status, table) = faults(Method::DELETE, Value::Null).await;
     assert_eq!((status, &table["faults"][0]["delay_ms"]), (200, &json!(0.0)));
@@ -349,8 +351,8 @@ async fn faults_can_be_injected_only_where_that_is_enabled() {
     let spec = site.spec("eu", "eu-0");
     let served = site.serve_plain(&spec, &site.config_alone(&spec, ""));
     served.node.ready(SOON).await;
-    let answer = served.node.request_admin(Method::GET, "/v1/faults", "").await.unwrap();
-    assert_eq!(answer.status, 404, "{}", answer.text());
+    let response = served.node.request_admin(Method::GET, "/v1/faults", "").await.unwrap();
+    assert_eq!(response.status, 404, "{}", response.text());
     served.stop().await;
 }
 
@@ -368,11 +370,11 @@ async fn bench_prints_its_report_as_json() {
     let report: Value = serde_json::from_str(&text).unwrap();
     has_exactly(
         &report,
-        &["offered", "sent", "allowed", "refused", "errors", "duration_s", "latency_us"],
+        &["offered", "sent", "allowed", "denied", "errors", "duration_s", "latency_us"],
     );
     has_exactly(&report["latency_us"], &["p50", "p90", "p99", "p999", "max"]);
     assert_eq!((&report["offered"], &report["errors"]), (&json!(50), &json!(0)), "{report}");
     // The requests have no attribute of a caller, and count as one: the limit of 10 holds for all of them.
-    assert_eq!((&report["allowed"], &report["refused"]), (&json!(10), &json!(40)), "{report}");
+    assert_eq!((&report["allowed"], &report["denied"]), (&json!(10), &json!(40)), "{report}");
     served.stop().await;
 }

@@ -10,19 +10,19 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 5
+quota = 5
 window = "400d"
 "#;
 
 /// Five mistakes, on the lines 4, 5, 8, 9 and 10.
-const FIVE_MISTAKES: &str = r#"
+const FIVE_ERRORS: &str = r#"
 [[policy]]
 name = "public-api"
 key = [""]
 on_store_failure = "shrug"
 [[policy.limit]]
 name = "hourly"
-quantity = 0
+quota = 0
 window = "1 fortnight"
 scope = "galaxy"
 "#;
@@ -30,7 +30,7 @@ const LINES: [u32; 5] = [4, 5, 8, 9, 10];
 
 #[tokio::test]
 async fn every_invalid_value_in_a_policy_file_is_reported_at_once() {
-    let site = Site::new(FIVE_MISTAKES);
+    let site = Site::new(FIVE_ERRORS);
     let file = site.home().join("policies.toml");
     let reported = |text: &str| {
         LINES.map(|line| text.matches(&format!("{}:{line}: ", file.display())).count())
@@ -45,7 +45,7 @@ async fn every_invalid_value_in_a_policy_file_is_reported_at_once() {
     );
 
     let spec = site.spec("eu", "eu-0");
-    let (code, log) = site.refused(&spec, &site.config_alone(&spec, "")).await;
+    let (code, log) = site.rejected(&spec, &site.config_alone(&spec, "")).await;
     assert_eq!(code, Some(2), "{log}");
     assert_eq!(reported(&log), [1; 5], "{log}");
 
@@ -100,14 +100,14 @@ async fn a_contradictory_configuration_is_exit_2_and_names_the_fields() {
         ("policies.toml", "no-such.toml", &["no-such.toml"]),
     ] {
         assert!(good.contains(from), "{from}");
-        let (code, log) = site.refused(&spec, &good.replacen(from, to, 1)).await;
+        let (code, log) = site.rejected(&spec, &good.replacen(from, to, 1)).await;
         assert_eq!(code, Some(2), "{to}: {log}");
         assert!(named.iter().all(|name| log.contains(name)), "{to}: {log}");
     }
     // Two mistakes at once are both reported.
     let two =
         good.replace("kind = \"memory\"", "kind = \"paper\"").replace("region = \"eu\"\n", "");
-    let (code, log) = site.refused(&spec, &two).await;
+    let (code, log) = site.rejected(&spec, &two).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("store.kind") && log.contains("region"), "{log}");
 }
@@ -149,14 +149,14 @@ async fn malformed_and_oversized_requests_charge_nothing() {
         ("/v1/check/batch", " ".repeat(1024 * 1024 + 1), 413, ""),
         ("/v1/reserve", k().to_string(), 400, "ttl_ms"),
         ("/v1/settle", r#"{"reservation":"x","actual":1}"#.into(), 404, ""),
-        ("/v1/refund", k().to_string(), 400, "label"),
+        ("/v1/refund", k().to_string(), 400, "window_id"),
         ("/v1/nothing", String::new(), 404, ""),
     ] {
         let start: String = body.chars().take(80).collect();
-        let answer = node.request(Method::POST, path, &[], body).await;
-        let problem = answer.json();
-        assert_eq!(answer.status, status, "{path} {start}: {problem}");
-        assert_eq!(answer.header("content-type"), Some("application/problem+json"));
+        let response = node.request(Method::POST, path, &[], body).await;
+        let problem = response.json();
+        assert_eq!(response.status, status, "{path} {start}: {problem}");
+        assert_eq!(response.header("content-type"), Some("application/problem+json"));
         assert_eq!(problem["status"], status, "{problem}");
         assert!(problem["title"].is_string() && problem["detail"].is_string(), "{problem}");
         if !field.is_empty() {
@@ -164,15 +164,15 @@ async fn malformed_and_oversized_requests_charge_nothing() {
             assert!(first.starts_with(field), "{path} {start}: {field} in {problem}");
         }
     }
-    let answer = node.request(Method::DELETE, "/v1/check", &[], "").await;
-    assert_eq!(answer.status, 405, "{}", answer.text());
+    let response = node.request(Method::DELETE, "/v1/check", &[], "").await;
+    assert_eq!(response.status, 405, "{}", response.text());
     for query in ["api_key=k&api_key=l", "api_key=k&cost=x", "api_key=%ff"] {
-        let answer = node.request(Method::GET, &format!("/check?{query}"), &[], "").await;
-        assert_eq!(answer.status, 400, "{query}: {}", answer.text());
+        let response = node.request(Method::GET, &format!("/check?{query}"), &[], "").await;
+        assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
     let key = [("idempotency-key", "")];
-    let answer = node.request(Method::POST, "/v1/check", &key, k().to_string()).await;
-    assert_eq!(answer.status, 400, "{}", answer.text());
+    let response = node.request(Method::POST, "/v1/check", &key, k().to_string()).await;
+    assert_eq!(response.status, 400, "{}", response.text());
 
     assert_eq!(node.used(&[("api_key", "k")]).await.unwrap(), 0);
     assert!(!served.process.log().contains("panicked"));
@@ -191,13 +191,13 @@ async fn check_reports_its_result_by_its_exit_code() {
     assert_eq!(allowed.status.code(), Some(0));
     let text = String::from_utf8(allowed.stdout).unwrap();
     assert_eq!(text.lines().count(), 1);
-    let answer: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!((&answer["allowed"], &answer["remaining"]), (&json!(true), &json!(0)));
+    let response: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!((&response["allowed"], &response["remaining"]), (&json!(true), &json!(0)));
 
-    let refused = check(&url, &["api_key=k"]);
-    assert_eq!(refused.status.code(), Some(1));
-    let answer: Value = serde_json::from_slice(&refused.stdout).unwrap();
-    assert_eq!((&answer["allowed"], &answer["reason"]), (&json!(false), &json!("limit")));
+    let rejected = check(&url, &["api_key=k"]);
+    assert_eq!(rejected.status.code(), Some(1));
+    let response: Value = serde_json::from_slice(&rejected.stdout).unwrap();
+    assert_eq!((&response["allowed"], &response["reason"]), (&json!(false), &json!("limit")));
 
     for wrong in [&["novalue"][..], &["--cost", "many", "api_key=k"], &["--frobnicate"]] {
         let output = check(&url, wrong);

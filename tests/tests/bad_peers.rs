@@ -19,8 +19,14 @@ const NEITHER: u8 = 0;
 
 /// A frame with changes for a region that does not exist, written by hand as specified in `docs/how-it-works/wire.md`.
 fn misdirected_frame() -> Vec<u8> {
-    let (version, number, sent, no_echo, changes) = (5, 1, 0, 0, 1);
-    let (region, time, caller) = (7, 0, [0; 17]);
+    let version = 5;
+    let number = 1;
+    let sent = 0;
+    let no_echo = 0;
+    let changes = 1;
+    let region = 7;
+    let time = 0;
+    let caller = [0; 17];
     let header = [version, number, sent, no_echo];
     [&header[..], &[changes, 2 + caller.len() as u8, region, time], &caller].concat()
 }
@@ -30,7 +36,7 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "global"
 "#;
@@ -50,9 +56,11 @@ impl Pair {
     async fn start() -> Self {
         let site = Site::new(POLICIES);
         let (eu, us) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
-        let (port, ca) = (eu.cluster, site.home().join("ca/ca.pem"));
+        let port = eu.cluster;
+        let ca = site.home().join("ca/ca.pem");
         let us_config = site.config(&us, &[&eu]);
-        let (eu, us) = (site.serve(&eu, &site.config(&eu, &[&us])), site.serve(&us, &us_config));
+        let eu = site.serve(&eu, &site.config(&eu, &[&us]));
+        let us = site.serve(&us, &us_config);
         cluster::wait_connected([&eu.node, &us.node]).await;
         Self { site, eu, us, port, ca }
     }
@@ -62,8 +70,8 @@ impl Pair {
     }
 
     /// Waits until `eu` has counted a refusal for this reason.
-    async fn refused(&self, reason: &str) {
-        let series = format!(r#"tidegate_peer_refused_total{{reason="{reason}"}}"#);
+    async fn rejected(&self, reason: &str) {
+        let series = format!(r#"tidegate_peer_rejected_total{{reason="{reason}"}}"#);
         eventually(SOON, &format!("eu counts {series}"), async || {
             let count = self.eu.node.metric(&series).await?;
             ensure(count >= 1.0, || format!("{count}"))
@@ -104,15 +112,15 @@ impl Pair {
 async fn a_peer_without_a_certificate_is_refused() {
     let pair = Pair::start().await;
     let client = RawClient::without_certificate(&pair.ca);
-    client.wait_for_refusal(pair.port, &hello("ap", "ap-0")).await;
-    pair.refused("no_certificate").await;
+    client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
+    pair.rejected("no_certificate").await;
     pair.assert_works().await;
 }
 
 #[tokio::test]
 async fn a_node_of_another_authority_is_refused() {
     let pair = Pair::start().await;
-    pair.site.authority("foreign");
+    pair.site.ca("foreign");
     let spec = pair.site.spec_under("foreign", "ap", "ap-0");
     let config = pair.site.config(&spec, &[]).replace("ca/ca.pem", "foreign/ca.pem");
     let seed = format!(r#"seeds = ["127.0.0.1:{}"]"#, pair.port);
@@ -120,15 +128,15 @@ async fn a_node_of_another_authority_is_refused() {
     // It refuses the certificate of `eu` and reports that. `eu` counts the refusal, or refuses the other certificate
     // itself.
     eventually(SOON, "ap has refused eu's certificate", async || {
-        let series = r#"tidegate_peer_refused_total{reason="foreign_certificate"}"#;
+        let series = r#"tidegate_peer_rejected_total{reason="foreign_certificate"}"#;
         let count = ap.node.metric(series).await?;
         ensure(count >= 1.0, || format!("{count}"))
     })
     .await;
     // A client that trusts our authority, but has a certificate of another one.
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
-    client.wait_for_refusal(pair.port, &hello("ap", "ap-0")).await;
-    pair.refused("foreign_certificate").await;
+    client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
+    pair.rejected("foreign_certificate").await;
     assert_eq!(ap.node.state_of("eu").await.unwrap(), Value::Null);
     ap.stop().await;
     pair.assert_works().await;
@@ -140,13 +148,13 @@ async fn a_peer_with_another_regions_name_is_refused() {
     // Its certificate is of `us`, and its hello names `ap`.
     let spec = pair.site.spec("us", "us-1");
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
-    let why = client.wait_for_refusal(pair.port, &hello("ap", "ap-0")).await;
-    assert!(why.contains("ap/ap-0") && why.contains("us/us-1"), "{why}");
-    pair.refused("identity_mismatch").await;
+    let reason = client.wait_for_rejection(pair.port, &hello("ap", "ap-0")).await;
+    assert!(reason.contains("ap/ap-0") && reason.contains("us/us-1"), "{reason}");
+    pair.rejected("identity_mismatch").await;
 
     // A node with such a configuration does not even start.
     let config = pair.site.config(&spec, &[]).replace(r#"region = "us""#, r#"region = "ap""#);
-    let (code, log) = pair.site.refused(&spec, &config).await;
+    let (code, log) = pair.site.rejected(&spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cluster.cert") && log.contains("us/us-1"), "{log}");
     pair.assert_works().await;
@@ -165,9 +173,9 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
         stream.write_all(&frame).await.unwrap();
         stream.finish().unwrap();
     }
-    let why = closed(&connection).await;
-    assert!(why.contains("reported impossible values"), "{why}");
-    pair.refused("quarantined").await;
+    let reason = closed(&connection).await;
+    assert!(reason.contains("reported impossible values"), "{reason}");
+    pair.rejected("quarantined").await;
     let series = r#"tidegate_peer_quarantined{region="us",node="us-1"}"#;
     assert_eq!(pair.eu.node.metric(series).await, Ok(1.0));
     let series = r#"tidegate_frames_dropped_total{reason="misdirected"}"#;
@@ -182,8 +190,8 @@ async fn a_peer_that_reports_impossible_values_is_quarantined() {
     assert_eq!(log.matches("quarantined a peer").count(), 1, "{log}");
 
     // It is refused until its quarantine is over. Counts of its region are received as before.
-    let why = client.wait_for_refusal(pair.port, &hello("us", "us-1")).await;
-    assert!(why.contains("is quarantined for another"), "{why}");
+    let reason = client.wait_for_rejection(pair.port, &hello("us", "us-1")).await;
+    assert!(reason.contains("is quarantined for another"), "{reason}");
     pair.assert_works().await;
 }
 
@@ -225,13 +233,13 @@ async fn random_bytes_of_a_peer_break_nothing() {
     let client = RawClient::with_certificate(&pair.ca, &spec.certificate);
     // Random bytes in place of a hello, whole or cut short.
     for length in [0, 1, 2, 30, 600] {
-        client.wait_for_refusal(pair.port, &bytes(length)).await;
+        client.wait_for_rejection(pair.port, &bytes(length)).await;
     }
     let whole = hello("us", "us-1");
     for length in 0..whole.len() {
-        client.wait_for_refusal(pair.port, &whole[..length]).await;
+        client.wait_for_rejection(pair.port, &whole[..length]).await;
     }
-    pair.refused("version").await;
+    pair.rejected("version").await;
 
     // Random bytes as messages, after a valid hello: in place of frames, of membership, and of neither. Each name
     // commits fewer offences than quarantine takes, so that all is read.

@@ -25,7 +25,7 @@ key = ["api_key"]
 on_store_failure = "degrade"
 [[policy.limit]]
 name = "quota"
-quantity = 5
+quota = 5
 window = "400d"
 scope = "region"
 
@@ -36,7 +36,7 @@ key = ["api_key"]
 on_store_failure = "open"
 [[policy.limit]]
 name = "quota"
-quantity = 5
+quota = 5
 window = "400d"
 scope = "region"
 
@@ -47,13 +47,13 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 5
+quota = 5
 window = "400d"
 scope = "region"
 "#;
 
 const STRICT: &str = "[[policy]]\nname = 'api'\nkey = ['api_key']\n\
-    limit = [{ name = 'quota', quantity = 10, window = '400d', consistency = 'strict' }]";
+    limit = [{ name = 'quota', quota = 10, window = '400d', consistency = 'strict' }]";
 
 /// Starts a node of a single-region cluster without seeds, and waits until it serves [`STRICT`].
 async fn serve_strict(site: &Site, name: &str, redis: &RedisServer) -> TestNode {
@@ -214,17 +214,17 @@ async fn an_eviction_policy_warns_until_it_is_fixed_and_denies_nothing() {
 }
 
 /// Waits until a node reports the same reason in its log and to operators.
-async fn reports_reason(served: &TestNode, why: &str) {
-    eventually(SOON, &format!("the node reports: {why}"), async || {
+async fn reports_reason(served: &TestNode, reason: &str) {
+    eventually(SOON, &format!("the node reports: {reason}"), async || {
         let (status, body) = served.node.readyz().await?;
         let reasons = body["reasons"].to_string();
-        ensure(status == 503 && reasons.contains(why), || format!("{status} {body}"))?;
+        ensure(status == 503 && reasons.contains(reason), || format!("{status} {body}"))?;
         let log = served.process.log();
-        ensure(log.contains(why), || log)
+        ensure(log.contains(reason), || log)
     })
     .await;
     let shown = ready(served, 1);
-    assert!(shown.starts_with("not ready\n- ") && shown.contains(why), "{shown}");
+    assert!(shown.starts_with("not ready\n- ") && shown.contains(reason), "{shown}");
 }
 
 /// What `tidegate ready` prints, which must end with this exit code.
@@ -250,7 +250,8 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
     const WRONG: &str = "does not accept the user or the password in `store.url`";
     const UNWANTED: &str = "the server has no password, and `store.url` has one";
     let site = Site::new(POLICIES);
-    let (open, locked) = (RedisServer::start().await.unwrap(), RedisServer::start().await.unwrap());
+    let open = RedisServer::start().await.unwrap();
+    let locked = RedisServer::start().await.unwrap();
     let of_cluster = RedisServer::start_with(&["--cluster-enabled", "yes"]).await.unwrap();
     of_cluster.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.unwrap();
     let sentinel = Sentinel::of(locked.port());
@@ -264,7 +265,7 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
     let [open, locked, of_cluster] =
         [&open, &locked, &of_cluster].map(|server| format!("127.0.0.1:{}", server.port()));
     let sentinel = format!("127.0.0.1:{}/main", sentinel.port());
-    for (at, (url, why)) in [
+    for (at, (url, reason)) in [
         (format!("redis://{locked}"), MISSING),
         (format!("redis://:wrong@{locked}/3"), WRONG),
         (format!("redis://other:right@{locked}"), WRONG),
@@ -280,7 +281,7 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
         let spec = site.spec("eu", &format!("eu-{at}"));
         let store = format!("kind = \"redis\"\nurl = \"{url}\"");
         let served = site.serve(&spec, &site.config_alone(&spec, &store));
-        reports_reason(&served, why).await;
+        reports_reason(&served, reason).await;
         if at == 0 {
             usage_refers_to_readyz(&served).await;
         }
@@ -293,36 +294,38 @@ async fn a_missing_wrong_or_needless_password_is_reported() {
 
 /// A fake Redis that answers every connection with these bytes, again and again. Returns its address, and the most
 /// bytes that a connection has taken.
-async fn fake_redis(answer: Vec<u8>) -> (SocketAddr, Arc<AtomicU64>) {
+async fn fake_redis(response: Vec<u8>) -> (SocketAddr, Arc<AtomicU64>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let (address, most) = (listener.local_addr().expect("bound"), Arc::new(AtomicU64::new(0)));
-    let taken = Arc::clone(&most);
+    let address = listener.local_addr().expect("bound");
+    let max = Arc::new(AtomicU64::new(0));
+    let taken = Arc::clone(&max);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (answer, taken) = (answer.clone(), Arc::clone(&taken));
+            let response = response.clone();
+            let taken = Arc::clone(&taken);
             tokio::spawn(async move {
                 let mut bytes = 0;
-                while bytes < 1 << 30 && stream.write_all(&answer).await.is_ok() {
-                    bytes += answer.len() as u64;
+                while bytes < 1 << 30 && stream.write_all(&response).await.is_ok() {
+                    bytes += response.len() as u64;
                     taken.fetch_max(bytes, Ordering::Relaxed);
                 }
             });
         }
     });
-    (address, most)
+    (address, max)
 }
 
 #[tokio::test]
 async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
     const FORGED: &str = "2026-01-01T00:00:00.000000Z ERROR tidegate_node: forged\n";
     /// Includes the system's buffers of a connection.
-    const TAKEN_MAX: u64 = 32 << 20;
+    const MAX_TAKEN: u64 = 32 << 20;
     let site = Site::new(POLICIES);
     let endless = [b"$3000000000\r\n", &[b'x'; 1 << 20][..]].concat();
     let many = format!("*1000000000\r\n{}", ":1\r\n".repeat(1 << 18)).into_bytes();
     let long = format!("-ERR {}\r\n", FORGED.repeat(100_000)).into_bytes();
     let short = format!("-ERR no\n{}\r\n", FORGED.repeat(100)).into_bytes();
-    for (at, (answer, why)) in [
+    for (at, (response, reason)) in [
         (endless, "its answer has more than"),
         (many, "its answer has more than"),
         (long, "its answer has more than"),
@@ -331,16 +334,16 @@ async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
     .into_iter()
     .enumerate()
     {
-        let (address, most) = fake_redis(answer).await;
+        let (address, max) = fake_redis(response).await;
         for (kind, scheme) in ["redis", "redis-cluster", "redis-sentinel"].into_iter().enumerate() {
             let spec = site.spec("eu", &format!("eu-{at}-{kind}"));
             let name = if scheme == "redis-sentinel" { "/main" } else { "" };
             let store = format!("kind = \"redis\"\nurl = \"{scheme}://{address}{name}\"");
             let served = site.serve(&spec, &site.config_alone(&spec, &store));
-            eventually(SOON, &format!("the node reports: {why}"), async || {
+            eventually(SOON, &format!("the node reports: {reason}"), async || {
                 let (status, body) = served.node.readyz().await?;
                 let reasons = body["reasons"].to_string();
-                ensure(status == 503 && reasons.contains(why), || format!("{status} {body}"))
+                ensure(status == 503 && reasons.contains(reason), || format!("{status} {body}"))
             })
             .await;
             let log = served.process.log();
@@ -352,7 +355,7 @@ async fn a_fake_redis_can_neither_fill_memory_nor_forge_the_log() {
             }
             served.stop().await;
         }
-        let most = most.load(Ordering::Relaxed);
-        assert!(most < TAKEN_MAX, "{most}");
+        let max = max.load(Ordering::Relaxed);
+        assert!(max < MAX_TAKEN, "{max}");
     }
 }

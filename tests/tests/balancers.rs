@@ -30,7 +30,7 @@ match = { route = "/eventual" }
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 90
+quota = 90
 window = "400d"
 scope = "global"
 consistency = "eventual"
@@ -41,7 +41,7 @@ match = { route = "/strict" }
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 90
+quota = 90
 window = "400d"
 scope = "global"
 consistency = "strict"
@@ -71,7 +71,8 @@ impl Balancer {
         let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.expect("a port"));
         let address = front.local_addr().expect("it is bound");
         let flows = Arc::new(Mutex::new(Flows { nodes: nodes.to_vec(), ..Flows::default() }));
-        let (shared, mut task) = (Arc::clone(&flows), JoinSet::new());
+        let shared = Arc::clone(&flows);
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let mut buffer = vec![0; 1 << 16];
             while let Ok((length, client)) = front.recv_from(&mut buffer).await {
@@ -101,7 +102,9 @@ impl Flows {
             back.set_nonblocking(true).expect("a socket");
             self.turn += 1;
             let back = Arc::new(UdpSocket::from_std(back).expect("a runtime"));
-            let (from, to, mut task) = (Arc::clone(&back), Arc::clone(front), JoinSet::new());
+            let from = Arc::clone(&back);
+            let to = Arc::clone(front);
+            let mut task = JoinSet::new();
             task.spawn(async move {
                 let mut buffer = vec![0; 1 << 16];
                 loop {
@@ -135,7 +138,8 @@ impl BalancedCluster {
             sockets.entry(spec.region.clone()).or_default().push(socket);
             config.into()
         });
-        let (mut regions, mut firewalls) = (BTreeMap::new(), BTreeMap::new());
+        let mut regions = BTreeMap::new();
+        let mut firewalls = BTreeMap::new();
         for (region, nodes) in sockets {
             for (number, node) in nodes.iter().enumerate() {
                 let local = nodes.clone();
@@ -186,7 +190,8 @@ async fn assert_exact_sums(cluster: &Cluster, route: &str, key: &str) {
 
 /// Spends a whole `strict` quota in one node, which needs the shares of both other regions.
 async fn assert_takes_whole_quota(cluster: &Cluster, node: &str, caller: &Attributes<'_>) {
-    let (node, mut admitted) = (cluster.node(node), 0);
+    let node = cluster.node(node);
+    let mut admitted = 0;
     eventually(SOON, &format!("{} admits the whole quota", node.name), async || {
         admitted += node.spend(caller, 10).await;
         ensure(admitted >= QUOTA, || admitted.to_string())
@@ -234,8 +239,8 @@ async fn sums_are_exact_with_one_link_to_each_region_and_after_a_node_is_killed(
     }
     let logs = cluster.logs();
     // Six nodes that start on a busy machine can miss the 3 s of a handshake. Any other refusal is the balancer's doing.
-    let is_refusal = |line: &str| line.contains("refused") && !line.contains("in time");
-    assert!(!logs.lines().any(is_refusal), "{logs}");
+    let is_rejection = |line: &str| line.contains("refused") && !line.contains("in time");
+    assert!(!logs.lines().any(is_rejection), "{logs}");
 
     // `eu-0` and `ap-0` lose their only link to `us`. The last counts of `us-0` may be in its store only.
     let last = [("api_key", "last"), ("route", "/eventual")];
@@ -272,7 +277,8 @@ async fn sums_are_exact_with_a_region_that_can_only_dial_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
     let site = Site::new(POLICIES);
-    let (out, policies) = (site.home().join("out"), site.home().join("policies.toml"));
+    let out = site.home().join("out");
+    let policies = site.home().join("policies.toml");
     let mut regions = BTreeMap::new();
     for region in ["ap", "eu", "sa", "us"] {
         let specs = [0, 1].map(|number| site.spec(region, &format!("{region}-{number}")));
@@ -287,18 +293,17 @@ async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
     let setup = |names: &[&str]| {
         let named: Vec<_> =
             names.iter().map(|name| format!("{name}={}", regions[name].1.address)).collect();
-        let (out, policies, named) = (out.display(), policies.display(), named.join(" "));
+        let out = out.display();
+        let policies = policies.display();
+        let named = named.join(" ");
         run(format!("setup --out {out} --policies {policies} --redis redis://{{region}} {named}"));
     };
     let start = async |region: &str| {
-        let ((specs, balancer, redis), folder) = (&regions[region], out.join(region));
-        assert_eq!(
-            fs::read_to_string(folder.join("redis-url")).unwrap(),
-            format!("redis://{region}")
-        );
-        fs::write(folder.join("redis-url"), redis.url()).unwrap();
-        let mut config = fs::read_to_string(folder.join("node.toml")).unwrap();
-        for file in fs::read_dir(&folder).unwrap().flatten() {
+        let ((specs, balancer, redis), dir) = (&regions[region], out.join(region));
+        assert_eq!(fs::read_to_string(dir.join("redis-url")).unwrap(), format!("redis://{region}"));
+        fs::write(dir.join("redis-url"), redis.url()).unwrap();
+        let mut config = fs::read_to_string(dir.join("node.toml")).unwrap();
+        for file in fs::read_dir(&dir).unwrap().flatten() {
             config = config.replace(
                 &format!("\"{}\"", file.file_name().display()),
                 &format!("'{}'", file.path().display()),
@@ -350,7 +355,8 @@ async fn the_files_of_setup_make_three_regions_and_then_a_fourth() {
         .unwrap();
     nodes.push(start("sa").await);
     assert_sums(&nodes, "/eventual", "four").await;
-    let (url, token) = (&nodes[0][0].node.admin, out.join("admin-token"));
+    let url = &nodes[0][0].node.admin;
+    let token = out.join("admin-token");
     let add =
         format!("cluster regions --add sa --url http://{url} --token-file {}", token.display());
     run(add);

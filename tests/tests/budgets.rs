@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use serde_json::{Value, json};
-use tidegate_core::store::COUNT_MAX;
+use tidegate_core::store::MAX_COUNT;
 use tidegate_tests::{
     SOON, binary,
     cluster::{Cluster, ClusterBuilder},
@@ -23,14 +23,14 @@ const POLICIES: &str = r#"
 name = "key"
 key = ["api_key"]
 request_limits = true
-limit = [{ name = "budget", quantity = 1000, window = "400d", scope = "global", consistency = "strict" }]
-override = [{ match = { api_key = "blocked" }, quantity = { budget = 0 } }]
+limit = [{ name = "budget", quota = 1000, window = "400d", scope = "global", consistency = "strict" }]
+override = [{ match = { api_key = "blocked" }, quota = { budget = 0 } }]
 
 [[policy]]
 name = "team"
 match = { team = "*" }
 key = ["team"]
-limit = [{ name = "shared", quantity = 5000, window = "400d", scope = "region", algorithm = "token-bucket" }]
+limit = [{ name = "shared", quota = 5000, window = "400d", scope = "region", algorithm = "token-bucket" }]
 "#;
 
 async fn post(node: &NodeClient, path: &str, body: Value) -> HttpResponse {
@@ -60,7 +60,8 @@ async fn until_status(node: &NodeClient, check: &Value, status: u16) -> Value {
 }
 
 async fn serve(site: &Site, name: &str, store: &str) -> TestNode {
-    let (spec, token) = (site.spec("eu", name), site.write("token", TOKEN));
+    let spec = site.spec("eu", name);
+    let token = site.write("token", TOKEN);
     let listen = format!("[listen]\ntoken_file = '{}'\n", token.display());
     site.serve_ready(&spec, &site.config_alone(&spec, store).replace("[listen]\n", &listen)).await
 }
@@ -86,22 +87,25 @@ async fn a_report_beyond_the_limit_closes_every_region_also_after_a_cut() {
     }
     cluster.cut_off("ap").await;
     for policy in &policies {
-        let answer = accepted(cluster.node("eu-0"), "/v1/report", request(policy, 2_000)).await;
-        assert!(answer["allowed"] == false && answer["limits"][0]["used"] == 2_000, "{answer}");
+        let response = accepted(cluster.node("eu-0"), "/v1/report", request(policy, 2_000)).await;
+        assert!(
+            response["allowed"] == false && response["limits"][0]["used"] == 2_000,
+            "{response}"
+        );
         until_status(cluster.node("us-0"), &request(policy, 0), 429).await;
     }
     cluster.heal().await;
     for policy in &policies {
-        let answer = until_status(cluster.node("ap-0"), &request(policy, 0), 429).await;
-        assert!(answer["reason"] == "limit" && answer["remaining"] == 0, "{answer}");
+        let response = until_status(cluster.node("ap-0"), &request(policy, 0), 429).await;
+        assert!(response["reason"] == "limit" && response["remaining"] == 0, "{response}");
     }
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn one_region_spends_the_whole_quantity_of_a_request() {
+async fn one_region_spends_the_whole_quota_of_a_request() {
     let cluster = cluster(POLICIES).await;
-    let request = |cost: u64, quantity: u64| json!({ "attributes": { "api_key": "k" }, "cost": cost, "limits": [{ "name": "budget", "quantity": quantity }] });
+    let request = |cost: u64, quota: u64| json!({ "attributes": { "api_key": "k" }, "cost": cost, "limits": [{ "name": "budget", "quota": quota }] });
     until_status(cluster.node("eu-0"), &request(9_000_000_000, 9_000_000_000), 200).await;
     assert_eq!(
         post(cluster.node("us-0"), "/v1/check", request(1, 9_000_000_000)).await.status,
@@ -120,8 +124,8 @@ async fn one_region_spends_the_whole_quantity_of_a_request() {
 async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
     let cluster = cluster(POLICIES).await;
     let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
-    let request = |key: &str, cost: u64, quantity: u64| json!({ "attributes": { "api_key": key }, "cost": cost, "limits": [{ "name": "budget", "quantity": quantity }] });
-    // The others give `eu` more than their parts of the later quantity.
+    let request = |key: &str, cost: u64, quota: u64| json!({ "attributes": { "api_key": key }, "cost": cost, "limits": [{ "name": "budget", "quota": quota }] });
+    // The others give `eu` more than their parts of the later quota.
     let mut large = request("unspent", 25_000_000, 30_000_000);
     large["ttl_ms"] = json!(60_000);
     let reserved = eventually(SOON, "the reservation is admitted", async || {
@@ -146,8 +150,8 @@ async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
 
     cluster.cut_off("ap").await;
     eventually(SOON, "the wait is that of a cut", async || {
-        let answer = post(ap, "/v1/check", request("cut", 20_000, 30_000)).await.json();
-        ensure(answer["retry_after_ms"] == 10_000, || answer.to_string())
+        let reply = post(ap, "/v1/check", request("cut", 20_000, 30_000)).await.json();
+        ensure(reply["retry_after_ms"] == 10_000, || reply.to_string())
     })
     .await;
     cluster.stop().await;
@@ -155,12 +159,13 @@ async fn a_lowered_budget_is_divided_anew_and_a_cut_means_a_short_wait() {
 
 #[tokio::test]
 async fn a_stream_is_settled_for_key_and_team_by_any_node_of_a_redis_cluster() {
-    let (site, redis) = (Site::new(POLICIES), RedisCluster::start(3, 0).await);
+    let site = Site::new(POLICIES);
+    let redis = RedisCluster::start(3, 0).await;
     let store = store_with_long_timeout(&redis.url());
     let nodes = [serve(&site, "eu-0", &store).await, serve(&site, "eu-1", &store).await];
     let attributes = json!({ "api_key": "k", "team": "t" });
-    let limits = json!([{ "name": "model", "quantity": 300, "window": "400d", "algorithm": "token-bucket", "burst": 400 }]);
-    let used = |answer: &Value| [0, 1, 2].map(|at| answer["limits"][at]["used"].clone());
+    let limits = json!([{ "name": "model", "quota": 300, "window": "400d", "algorithm": "token-bucket", "burst": 400 }]);
+    let used = |reply: &Value| [0, 1, 2].map(|at| reply["limits"][at]["used"].clone());
     for served in &nodes {
         until_status(&served.node, &json!({ "attributes": attributes, "cost": 0 }), 200).await;
     }
@@ -186,23 +191,25 @@ async fn a_stream_is_settled_for_key_and_team_by_any_node_of_a_redis_cluster() {
         );
     }
     assert_eq!(post(&nodes[1].node, "/v1/reserve", reserve).await.status, 429);
-    let answer = accepted(
+    let reply = accepted(
         &nodes[1].node,
         "/v1/report",
         json!({ "attributes": attributes, "limits": limits, "cost": 100 }),
     )
     .await;
     assert!(
-        used(&answer) == [450; 3] && answer["limit"] == "model" && answer["allowed"] == false,
-        "{answer}"
+        used(&reply) == [450; 3] && reply["limit"] == "model" && reply["allowed"] == false,
+        "{reply}"
     );
 }
 
 #[tokio::test]
 async fn use_during_an_outage_is_written_once_when_the_store_returns_empty() {
-    let (site, mut redis) = (Site::new(POLICIES), RedisServer::start().await.unwrap());
+    let site = Site::new(POLICIES);
+    let mut redis = RedisServer::start().await.unwrap();
     let served = serve(&site, "eu-0", &store_with_long_timeout(&redis.url())).await;
-    let (node, attributes) = (&served.node, json!({ "api_key": "k" }));
+    let node = &served.node;
+    let attributes = json!({ "api_key": "k" });
     until_status(node, &json!({ "attributes": attributes, "cost": 0 }), 200).await;
     let token = accepted(
         node,
@@ -239,15 +246,16 @@ async fn a_settlement_without_the_token_exceeds_its_reservation_by_one_limit_at_
     for (caller, headers, charged) in [
         ("a", &[][..], 1_001),
         ("b", &[("authorization", "Bearer another")], 1_001),
-        ("c", &[("authorization", &*bearer)], COUNT_MAX),
+        ("c", &[("authorization", &*bearer)], MAX_COUNT),
     ] {
-        let (node, attributes) = (&served.node, json!({ "api_key": caller, "team": caller }));
+        let node = &served.node;
+        let attributes = json!({ "api_key": caller, "team": caller });
         until_status(node, &json!({ "attributes": attributes, "cost": 0 }), 200).await;
         let reserve = json!({ "attributes": attributes, "cost": 1, "ttl_ms": 60_000 });
         let reservation = accepted(node, "/v1/reserve", reserve).await["reservation"].take();
-        let body = json!({ "reservation": reservation, "actual": COUNT_MAX }).to_string();
-        let answer = node.request(Method::POST, "/v1/settle", headers, body).await.json();
-        assert!(answer["charged"] == charged && answer["allowed"] == false, "{answer}");
+        let body = json!({ "reservation": reservation, "actual": MAX_COUNT }).to_string();
+        let response = node.request(Method::POST, "/v1/settle", headers, body).await.json();
+        assert!(response["charged"] == charged && response["allowed"] == false, "{response}");
     }
 }
 
@@ -255,12 +263,12 @@ async fn a_settlement_without_the_token_exceeds_its_reservation_by_one_limit_at_
 async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-1");
-    let (code, log) = site.refused(&spec, &site.config_alone(&spec, "")).await;
+    let (code, log) = site.rejected(&spec, &site.config_alone(&spec, "")).await;
     assert!(code == Some(2) && log.contains("listen.token_file"), "{log}");
     let served = serve(&site, "eu-0", "").await;
     let with =
         |key: &str, limit: Value| json!({ "attributes": { "api_key": key }, "limits": [limit] });
-    let larger = json!({ "name": "budget", "quantity": COUNT_MAX });
+    let larger = json!({ "name": "budget", "quota": MAX_COUNT });
     let reserve = json!({ "attributes": {}, "limits": [larger], "ttl_ms": 1 });
     for (path, body) in [
         ("/v1/check", with("k", larger.clone())),
@@ -281,21 +289,21 @@ async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
         "blocked"
     );
     for (limit, field) in [
-        (json!({ "name": "budget", "quantity": 1, "window": "1m" }), "limits[0].window"),
-        (json!({ "name": "new", "quantity": 1 }), "limits[0].window"),
-        (json!({ "name": "a b", "quantity": 1, "window": "1m" }), "limits[0].name"),
+        (json!({ "name": "budget", "quota": 1, "window": "1m" }), "limits[0].window"),
+        (json!({ "name": "new", "quota": 1 }), "limits[0].window"),
+        (json!({ "name": "a b", "quota": 1, "window": "1m" }), "limits[0].name"),
         (
-            json!({ "name": "new", "quantity": 1, "window": "month", "algorithm": "token-bucket" }),
+            json!({ "name": "new", "quota": 1, "window": "month", "algorithm": "token-bucket" }),
             "limits[0].algorithm",
         ),
-        (json!({ "name": "new", "quantity": 1, "window": "1m", "burst": 2 }), "limits[0].burst"),
-        (json!({ "name": "shared", "quantity": 1, "policy": "team" }), "limits[0].policy"),
+        (json!({ "name": "new", "quota": 1, "window": "1m", "burst": 2 }), "limits[0].burst"),
+        (json!({ "name": "shared", "quota": 1, "policy": "team" }), "limits[0].policy"),
         (
-            json!({ "name": "new", "quantity": 1, "window": "1m", "algorithm": "sliding-log", "scope": "global" }),
+            json!({ "name": "new", "quota": 1, "window": "1m", "algorithm": "sliding-log", "scope": "global" }),
             "limits[0].scope",
         ),
         (
-            json!({ "name": "new", "quantity": 1, "window": "1m", "algorithm": "concurrency" }),
+            json!({ "name": "new", "quota": 1, "window": "1m", "algorithm": "concurrency" }),
             "attributes",
         ),
     ] {
@@ -308,15 +316,15 @@ async fn reports_and_limits_need_the_token_and_mistakes_are_named() {
     }
     assert_eq!(served.node.used(&[("api_key", "k")]).await, Ok(0));
     for _ in 0..2 {
-        let answer = accepted(
+        let reply = accepted(
             &served.node,
             "/v1/report",
-            json!({ "attributes": { "team": "t" }, "cost": COUNT_MAX }),
+            json!({ "attributes": { "team": "t" }, "cost": MAX_COUNT }),
         )
         .await;
         assert!(
-            answer["limits"][0]["used"] == COUNT_MAX && answer["limits"][1]["used"] == COUNT_MAX,
-            "{answer}"
+            reply["limits"][0]["used"] == MAX_COUNT && reply["limits"][1]["used"] == MAX_COUNT,
+            "{reply}"
         );
     }
 }
@@ -349,7 +357,7 @@ request_limits = true
 name = "configured"
 match = { user = "*" }
 key = ["user"]
-limit = [{ name = "quota", quantity = 2, window = "400d" }]
+limit = [{ name = "quota", quota = 2, window = "400d" }]
 "#;
 
 fn ad_hoc_check(limit: &Value, cost: u64) -> Value {
@@ -372,11 +380,11 @@ async fn wait_for_remaining(cluster: &Cluster, limit: &Value, remaining: u64) {
 async fn request_limits_are_shared_recovered_and_reset_across_regions() {
     let mut cluster = cluster(AD_HOC_POLICIES).await;
     let limits = [
-        json!({ "name": "l", "quantity": 10, "window": "400d" }),
-        json!({ "name": "l", "quantity": 10, "window": "400d", "algorithm": "sliding-window" }),
-        json!({ "name": "l", "quantity": 10, "window": "400d", "algorithm": "leaky-bucket" }),
-        json!({ "name": "l", "quantity": 4, "window": "400d", "algorithm": "token-bucket", "burst": 10 }),
-        json!({ "name": "banning", "quantity": 10, "window": "400d", "ban": "2h" }),
+        json!({ "name": "l", "quota": 10, "window": "400d" }),
+        json!({ "name": "l", "quota": 10, "window": "400d", "algorithm": "sliding-window" }),
+        json!({ "name": "l", "quota": 10, "window": "400d", "algorithm": "leaky-bucket" }),
+        json!({ "name": "l", "quota": 4, "window": "400d", "algorithm": "token-bucket", "burst": 10 }),
+        json!({ "name": "banning", "quota": 10, "window": "400d", "ban": "2h" }),
     ];
     for limit in &limits {
         for (node, remaining) in cluster.nodes().zip([7, 4, 1]) {
@@ -412,13 +420,12 @@ async fn a_flood_of_request_limits_leaves_configured_limits_enforced() {
     let site = Site::new(AD_HOC_POLICIES);
     let redis = RedisServer::start_with(&["--maxmemory", "4mb"]).await.unwrap();
     let stores =
-        [store_with_long_timeout(&redis.url()), "kind = 'memory'\nrecords_max = 4096".into()];
+        [store_with_long_timeout(&redis.url()), "kind = 'memory'\nmax_records = 4096".into()];
     for (name, store) in ["eu-0", "eu-1"].into_iter().zip(stores) {
         let served = serve(&site, name, &store).await;
         let mut rejected = 0;
         for key in 0..1_500 {
-            let limit =
-                |n| json!({ "name": format!("l{key}-{n}"), "quantity": 9, "window": "400d" });
+            let limit = |n| json!({ "name": format!("l{key}-{n}"), "quota": 9, "window": "400d" });
             let limits: Vec<_> = (0..16).map(limit).collect();
             let check = json!({ "attributes": { "key": key.to_string() }, "limits": limits });
             let body = accepted(&served.node, "/v1/check", check).await;

@@ -23,25 +23,25 @@ name = "api"
 key = ["api_key"]
 [[policy.limit]]
 name = "day"
-quantity = 100
+quota = 100
 window = "day"
 scope = "region"
 time_zone = "Europe/Zurich"
 [[policy.limit]]
 name = "week"
-quantity = 200
+quota = 200
 window = "week"
 scope = "region"
 time_zone = "Asia/Kathmandu"
 [[policy.limit]]
 name = "month"
-quantity = 300
+quota = 300
 window = "month"
 scope = "region"
 time_zone = "Europe/Zurich"
 [[policy.limit]]
 name = "universal"
-quantity = 400
+quota = 400
 window = "month"
 scope = "region"
 "#;
@@ -124,9 +124,10 @@ fn assert_is(limit: &Value, name: &str, from: i64, to: i64) {
     let Expected { number, begins, ends } = expected(name, from / 1_000);
     let number_of =
         |field: &str| limit[field].as_i64().unwrap_or_else(|| panic!("{field}: {limit}"));
-    assert_eq!(number_of("label"), number, "{limit}");
+    assert_eq!(number_of("window_id"), number, "{limit}");
     assert_eq!(number_of("window_ms"), (ends - begins) * 1_000, "{limit}");
-    let (reset, left) = (number_of("reset_after_ms"), |at: i64| ends * 1_000 - at);
+    let reset = number_of("reset_after_ms");
+    let left = |at: i64| ends * 1_000 - at;
     // Cluster time follows the machine's clock, to some milliseconds.
     assert!((left(to) - 1_000..=left(from) + 1_000).contains(&reset), "{reset} of {limit}");
 }
@@ -140,29 +141,29 @@ async fn windows_have_the_lengths_of_the_calendar() {
     let all = |at: i64| names.map(|name| expected(name, at / 1_000));
     loop {
         let from = now();
-        let answer = served.node.check_raw(&KEY, 3).await;
+        let response = served.node.check_raw(&KEY, 3).await;
         let usages = served.node.usages(&KEY).await.expect("there are some");
         let to = now();
         // Unless a window ended meanwhile.
         if all(from - 1_000) != all(to + 1_000) {
             continue;
         }
-        let body = answer.json();
+        let body = response.json();
         for (at, name) in names.into_iter().enumerate() {
             let limit = &body["limits"][at];
             assert_eq!((&limit["name"], &limit["used"]), (&name.into(), &3.into()), "{limit}");
             assert_is(limit, name, from, to);
             assert_is(&usages[at], name, from, to);
         }
-        let quantities = [100, 200, 300, 400];
+        let quotas = [100, 200, 300, 400];
         let policies: Vec<_> = names
             .into_iter()
-            .zip(quantities)
+            .zip(quotas)
             .zip(all(from))
             .map(|((name, q), e)| format!("\"{name}\";q={q};w={}", e.ends - e.begins))
             .collect();
-        assert_eq!(answer.header("ratelimit-policy"), Some(&*policies.join(", ")));
-        let state = answer.header("ratelimit").expect("it has the header").to_owned();
+        assert_eq!(response.header("ratelimit-policy"), Some(&*policies.join(", ")));
+        let state = response.header("ratelimit").expect("it has the header").to_owned();
         let resets = state.split("t=").skip(1).map(|text| {
             let digits: String = text.chars().take_while(char::is_ascii_digit).collect();
             digits.parse::<i64>().expect("a number")
@@ -184,7 +185,7 @@ match = { route = "/exact" }
 key = ["api_key"]
 [[policy.limit]]
 name = "day"
-quantity = 200
+quota = 200
 window = "day"
 time_zone = "Asia/Beirut"
 scope = "global"
@@ -195,7 +196,7 @@ match = { route = "/about" }
 key = ["api_key"]
 [[policy.limit]]
 name = "day"
-quantity = 10
+quota = 10
 window = "day"
 time_zone = "Asia/Beirut"
 scope = "global"
@@ -214,7 +215,7 @@ async fn day_at(node: &NodeClient) -> (u64, u64, u64) {
     let check = node.check_raw(&ABOUT, 1).await.json();
     let limit = &check["limits"][0];
     let of = |field: &str| limit[field].as_u64().unwrap_or_else(|| panic!("{limit}"));
-    (of("label"), of("window_ms"), of("reset_after_ms"))
+    (of("window_id"), of("window_ms"), of("reset_after_ms"))
 }
 
 #[tokio::test]
@@ -259,8 +260,8 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
         })
         .await;
     }
-    let answer = of(0).check_raw(&ABOUT, 1).await;
-    assert_eq!(answer.header("ratelimit-policy"), Some("\"day\";q=10;w=82800"));
+    let response = of(0).check_raw(&ABOUT, 1).await;
+    assert_eq!(response.header("ratelimit-policy"), Some("\"day\";q=10;w=82800"));
 
     // The new day's quota is spent to the last unit, and no more, most of it in a region that had none at first.
     let mut admitted = of(1).spend(&EXACT, 20).await;
@@ -272,7 +273,7 @@ async fn a_day_ends_everywhere_where_a_midnight_does_not_exist() {
     assert_eq!(admitted + of(0).spend(&EXACT, 5).await + of(1).spend(&EXACT, 5).await, 200);
     let usage = of(0).usage(&EXACT).await.expect("there is one");
     assert_eq!(
-        (&usage["label"], &usage["window_ms"]),
+        (&usage["window_id"], &usage["window_ms"]),
         (&(LAST_DAY + 1).into(), &82_800_000.into())
     );
 }

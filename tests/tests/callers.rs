@@ -32,16 +32,16 @@ const POLICIES: &str = r#"
 name = "plan"
 match = { route = "/api" }
 key = ["api_key"]
-show = ["customer", "tier"]
-limit = [{ name = "quota", quantity = 100, window = "400d", notify = ["80%", "100%"] }]
-tier.pro.quantity.quota = 1_000
-tier.partner.quantity.quota = "unlimited"
+labels = ["customer", "tier"]
+limit = [{ name = "quota", quota = 100, window = "400d", notify = ["80%", "100%"] }]
+tier.pro.quota.quota = 1_000
+tier.partner.quota.quota = "unlimited"
 
 [[policy]]
 name = "nameless"
 match = { route = "/other" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 100, window = "400d" }]
+limit = [{ name = "quota", quota = 100, window = "400d" }]
 "#;
 
 /// Sends a check of a customer, and returns whether it was admitted.
@@ -62,7 +62,7 @@ async fn wait_for_top(node: &NodeClient, by: &str, first: &[(&str, f64)]) -> Val
         let top = get(node, &format!("/v1/top?by={by}&count=5")).await;
         let fits = |(index, (name, value)): (usize, &(&str, f64))| {
             let caller = &top["callers"][index];
-            caller["show"]["customer"] == *name && caller[by].as_f64() == Some(*value)
+            caller["labels"]["customer"] == *name && caller[by].as_f64() == Some(*value)
         };
         ensure(first.iter().enumerate().all(fits), || top.to_string()).map(|()| top)
     })
@@ -82,7 +82,7 @@ async fn exported(node: &NodeClient, options: &str) -> Result<BTreeMap<String, V
         let row: Value = serde_json::from_str(line).expect("JSON");
         let parts = row["regions"].as_object().expect("regions").values();
         assert_eq!(row["used"], parts.filter_map(Value::as_u64).sum::<u64>());
-        let name = row["show"]["customer"].as_str().or(row["id"].as_str());
+        let name = row["labels"]["customer"].as_str().or(row["id"].as_str());
         (name.expect("an id").to_owned(), row["regions"].clone())
     };
     Ok(String::from_utf8_lossy(&output.stdout).lines().map(row).collect())
@@ -105,7 +105,9 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     let (ap, eu, us) = (cluster.node("ap-0"), cluster.node("eu-1"), cluster.node("us-0"));
     let mut sums = BTreeMap::new();
     for number in 0..200 {
-        let (name, node, cost) = (format!("c{number}"), nodes[number % 6], 1 + number as u64 % 9);
+        let name = format!("c{number}");
+        let node = nodes[number % 6];
+        let cost = 1 + number as u64 % 9;
         assert!(charge(node, &name, "free", cost).await);
         sums.insert(name, json!({ &node.region: cost }));
     }
@@ -132,20 +134,20 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
         wait_for_top(eu, "used", &[("friend", 5_000.0), ("large", 600.0), ("Only in AP", 100.0)])
             .await;
     assert_eq!(
-        (&top["callers"][0]["quantity"], &top["callers"][1]["quantity"]),
+        (&top["callers"][0]["quota"], &top["callers"][1]["quota"]),
         (&Value::Null, &json!(1_000))
     );
     wait_for_top(eu, "share", &[("Only in AP", 1.0), ("near", 0.95), ("large", 0.6)]).await;
-    let top = wait_for_top(eu, "refused", &[("Only in AP", 6.0)]).await;
-    assert_eq!(top["callers"][0]["regions"], json!({ "ap": { "used": 100, "refused": 6 } }));
+    let top = wait_for_top(eu, "denied", &[("Only in AP", 6.0)]).await;
+    assert_eq!(top["callers"][0]["regions"], json!({ "ap": { "used": 100, "denied": 6 } }));
     assert_eq!((&top["estimate"], &top["missing_regions"]), (&json!(false), &json!([])));
-    let table = String::from_utf8(command(us, "top --by refused").await.stdout).expect("text");
+    let table = String::from_utf8(command(us, "top --by denied").await.stdout).expect("text");
     assert!(
-        table.contains("100 %        6  customer=Only in AP, tier=free  ap 100 (6 refused)"),
+        table.contains("100 %       6  customer=Only in AP, tier=free  ap 100 (6 denied)"),
         "{table}"
     );
 
-    // A name alone finds a caller with its own quantity, and so does a part of it.
+    // A name alone finds a caller with its own quota, and so does a part of it.
     for name in ["large", "LARG"] {
         let found = eu.request_admin(
             Method::POST,
@@ -154,43 +156,43 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
         );
         let found = found.await.expect("an answer").json();
         assert_eq!(
-            found["callers"][0]["show"],
+            found["callers"][0]["labels"],
             json!({ "customer": "large", "tier": "pro" }),
             "{found}"
         );
         let caller =
             get(eu, &format!("/v1/callers/plan/{}", found["callers"][0]["id"].as_str().unwrap()))
                 .await;
-        assert_eq!(caller["limits"][0]["quantity"], 1_000, "{caller}");
+        assert_eq!(caller["limits"][0]["quota"], 1_000, "{caller}");
     }
     eventually(SOON, "the traffic of all nodes adds up", async || {
         let traffic = get(eu, "/v1/traffic").await;
         let of_ap = traffic["regions"][0]["nodes"].as_array().into_iter().flatten();
         ensure(
-            of_ap.filter_map(|node| node["requests"]["refused"].as_u64()).sum::<u64>() == 6,
+            of_ap.filter_map(|node| node["requests"]["denied"].as_u64()).sum::<u64>() == 6,
             || traffic.to_string(),
         )
     })
     .await;
 
-    // No store has a key or a name without `show`.
+    // No store has a key or a name without `labels`.
     assert_eq!(exported(eu, "").await, Ok(sums.clone()));
     for region in REGIONS {
         let content = content(cluster.redis(region)).await;
         assert!(!content.contains("secret-of") && !content.contains("unnamed"), "{region}");
     }
-    let refusal =
+    let rejection =
         eu.request_admin(Method::GET, "/v1/top?policy=nameless", "").await.expect("an answer");
     assert!(
-        refusal.status == 404 && refusal.text().contains("has no `show`"),
+        rejection.status == 404 && rejection.text().contains("has no `labels`"),
         "{}",
-        refusal.text()
+        rejection.text()
     );
     for path in ["top", "export", "callers/plan/1", "policies/in-force"] {
         for stranger in [("x-forwarded-for", "203.0.113.9"), ("host", "rebound.example")] {
             let url = format!("http://{}/v1/{path}", eu.admin);
-            let answer = HttpClient::default().request(Method::GET, &url, &[stranger], "").await;
-            assert_eq!(answer.expect("an answer").status, 403, "{path}, {stranger:?}");
+            let response = HttpClient::default().request(Method::GET, &url, &[stranger], "").await;
+            assert_eq!(response.expect("an answer").status, 403, "{path}, {stranger:?}");
         }
     }
 
@@ -208,10 +210,13 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
     })
     .await;
     let file = cluster.site().home().join("use.csv");
-    let why = exported(eu, &format!(" --out {}", file.display())).await.expect_err("ap is missing");
+    let reason =
+        exported(eu, &format!(" --out {}", file.display())).await.expect_err("ap is missing");
     assert!(
-        why.contains("region ap is missing") && why.contains("--allow-missing") && !file.exists(),
-        "{why}"
+        reason.contains("region ap is missing")
+            && reason.contains("--allow-missing")
+            && !file.exists(),
+        "{reason}"
     );
     exported(eu, &format!(" --allow-missing --out {}", file.display())).await.expect("it goes on");
     let csv = std::fs::read_to_string(&file).expect("it is written");
@@ -238,8 +243,8 @@ async fn any_node_lists_finds_and_exports_the_callers_of_all_regions() {
 #[tokio::test]
 async fn a_memory_store_exports_the_previous_window_and_keeps_names_over_a_restart() {
     let policies = format!(
-        "{POLICIES}\n[[policy]]\nname = \"brief\"\nkey = [\"api_key\"]\nshow = [\"customer\"]\n\
-         limit = [{{ name = \"rate\", quantity = 900, window = \"3s\" }}]"
+        "{POLICIES}\n[[policy]]\nname = \"brief\"\nkey = [\"api_key\"]\nlabels = [\"customer\"]\n\
+         limit = [{{ name = \"rate\", quota = 900, window = \"3s\" }}]"
     );
     let site = Site::new(&policies);
     let spec = site.spec("eu", "eu-0");
@@ -264,8 +269,8 @@ async fn a_memory_store_exports_the_previous_window_and_keeps_names_over_a_resta
         })
     })
     .await;
-    let why = exported(&second.node, "").await.expect_err("there are two policies");
-    assert!(why.contains("choose one of brief, plan"), "{why}");
+    let reason = exported(&second.node, "").await.expect_err("there are two policies");
+    assert!(reason.contains("choose one of brief, plan"), "{reason}");
 }
 
 /// The application that takes events. It verifies their signatures.
@@ -282,7 +287,8 @@ async fn receive(
     body: String,
 ) -> StatusCode {
     let header = |name| headers[name].to_str().expect("ASCII");
-    let (id, time) = (header("webhook-id"), header("webhook-timestamp").parse().expect("seconds"));
+    let id = header("webhook-id");
+    let time = header("webhook-timestamp").parse().expect("seconds");
     assert!(
         signed("standard", SECRET, id, &body, time)
             .iter()
@@ -298,8 +304,8 @@ async fn receive(
 impl EventReceiver {
     /// Starts a receiver, and returns it with the lines of `[notify]`.
     pub(crate) async fn start(site: &Site) -> (Arc<Self>, String) {
-        let (receiver, listener) =
-            (Arc::<Self>::default(), TcpListener::bind("127.0.0.1:0").await.expect("a port"));
+        let receiver = Arc::<Self>::default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("it is bound");
         let router = Router::new().fallback(receive).with_state(Arc::clone(&receiver));
         tokio::spawn(axum::serve(listener, router).into_future());
@@ -317,7 +323,7 @@ impl EventReceiver {
         eventually(SOON, &format!("{customer} has reached {threshold}"), async || {
             let mut events = self.taken.lock().clone();
             events.retain(|(_, event)| {
-                event["data"]["show"]["customer"] == customer
+                event["data"]["labels"]["customer"] == customer
                     && event["data"]["threshold"] == threshold
             });
             assert!(
@@ -351,7 +357,7 @@ async fn events_have_one_id_in_all_regions_and_outlast_their_receiver_and_their_
         (&json!("limit.threshold"), &json!("plan"), &json!("quota"))
     );
     assert_eq!(
-        (&data["used"], &data["quantity"], &data["show"]["tier"]),
+        (&data["used"], &data["quota"], &data["labels"]["tier"]),
         (&json!(800), &json!(1_000), &json!("pro"))
     );
     assert!(data["window_end"].as_str() > event["timestamp"].as_str(), "{event}");
@@ -387,7 +393,7 @@ async fn events_have_one_id_in_all_regions_and_outlast_their_receiver_and_their_
     // Each region sends an event once, however many of its nodes see the caller.
     let taken = receiver.taken.lock().clone();
     assert_eq!(
-        taken.iter().filter(|(_, event)| event["data"]["show"]["customer"] == "split").count(),
+        taken.iter().filter(|(_, event)| event["data"]["labels"]["customer"] == "split").count(),
         2
     );
     cluster.stop().await;
@@ -477,8 +483,8 @@ async fn an_event_fires_while_a_region_with_usage_stays_unreachable() {
 
 #[tokio::test]
 async fn a_flood_of_events_arrives_and_a_report_raises_one() {
-    let (site, redis) =
-        (Site::new(POLICIES), RedisServer::start_restricted().await.expect("redis-server"));
+    let site = Site::new(POLICIES);
+    let redis = RedisServer::start_restricted().await.expect("redis-server");
     let ((receiver, settings), spec) = (EventReceiver::start(&site).await, site.spec("eu", "eu-0"));
     site.write("token", "a-token-of-the-gateways");
     let config = site.config_alone(&spec, &store_with_long_timeout(&redis.url())) + &settings;
@@ -486,10 +492,8 @@ async fn a_flood_of_events_arrives_and_a_report_raises_one() {
         .serve_ready(&spec, &config.replace("[listen]\n", "[listen]\ntoken_file = \"token\"\n"))
         .await;
     let body = json!({ "attributes": { "route": "/api", "api_key": "k", "customer": "reporter", "tier": "free" }, "cost": 150 });
-    let (url, token) = (
-        format!("http://{}/v1/report", served.node.http),
-        [("authorization", "Bearer a-token-of-the-gateways")],
-    );
+    let url = format!("http://{}/v1/report", served.node.http);
+    let token = [("authorization", "Bearer a-token-of-the-gateways")];
     HttpClient::default()
         .request(Method::POST, &url, &token, body.to_string())
         .await

@@ -16,16 +16,15 @@ use tokio::time::Instant;
 const NODES: [&str; 3] = ["eu-0", "us-0", "ap-0"];
 const CALLERS: usize = 400;
 
-fn policies(quantity: u64) -> String {
-    let limit =
-        format!("{{ name = 'l', quantity = {quantity}, window = '400d', scope = 'global' }}");
+fn policies(quota: u64) -> String {
+    let limit = format!("{{ name = 'l', quota = {quota}, window = '400d', scope = 'global' }}");
     format!("[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{limit}]\n")
 }
 
 /// Three regions with one node and one Redis each. The limit is 100 at first.
-struct World(Cluster);
+struct Fixture(Cluster);
 
-impl World {
+impl Fixture {
     async fn start(canary: &str) -> Self {
         let mut cluster =
             ClusterBuilder::new(&["eu", "us", "ap"], &policies(100)).redis(1).prepare().await;
@@ -66,53 +65,54 @@ async fn canary(node: &NodeClient) -> Value {
         .clone()
 }
 
-/// The callers that have this quantity at a node.
-async fn callers_with(node: &NodeClient, quantity: u64) -> BTreeSet<usize> {
+/// The callers that have this quota at a node.
+async fn callers_with(node: &NodeClient, quota: u64) -> BTreeSet<usize> {
     let mut found = BTreeSet::new();
     for caller in 0..CALLERS {
         let usage =
             node.usage(&[("api_key", &caller.to_string())]).await.expect("the store answers");
-        found.extend((usage["quantity"] == quantity).then_some(caller));
+        found.extend((usage["quota"] == quota).then_some(caller));
     }
     found
 }
 
 #[tokio::test]
 async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
-    let mut world = World::start("share = '5%', watch = '10m'").await;
+    let mut fixture = Fixture::start("share = '5%', step_duration = '10m'").await;
     for caller in 0..CALLERS {
-        world.node(caller).check(&[("api_key", &caller.to_string())], 30).await;
+        fixture.node(caller).check(&[("api_key", &caller.to_string())], 30).await;
     }
-    world.0.write_policies(&policies(10));
-    world.reaches("running").await;
-    let in_canary = callers_with(world.node(0), 10).await;
+    fixture.0.write_policies(&policies(10));
+    fixture.reaches("running").await;
+    let in_canary = callers_with(fixture.node(0), 10).await;
     assert!((8..40).contains(&in_canary.len()), "{in_canary:?}");
-    assert_eq!(callers_with(world.node(1), 10).await, in_canary);
+    assert_eq!(callers_with(fixture.node(1), 10).await, in_canary);
 
     let began = Instant::now();
-    let (mut refusals, mut last_refusal) = (Vec::new(), began);
+    let mut denials = Vec::new();
+    let mut last_denial = began;
     let traffic = async {
         for caller in (0..CALLERS).cycle() {
-            if !world.node(caller).check(&[("api_key", &caller.to_string())], 1).await.allowed {
-                refusals.push(caller);
-                last_refusal = Instant::now();
+            if !fixture.node(caller).check(&[("api_key", &caller.to_string())], 1).await.allowed {
+                denials.push(caller);
+                last_denial = Instant::now();
             }
         }
     };
     tokio::select! {
         () = traffic => {}
-        () = world.reaches("rolled_back") => {}
+        () = fixture.reaches("rolled_back") => {}
     }
-    let harmed: BTreeSet<_> = refusals.iter().copied().collect();
+    let harmed: BTreeSet<_> = denials.iter().copied().collect();
     println!(
         "{} of {CALLERS} callers had {} refusals; the last after {:?}; all regions were back after {:?}",
         harmed.len(),
-        refusals.len(),
-        last_refusal - began,
+        denials.len(),
+        last_denial - began,
         began.elapsed()
     );
     assert!(harmed.is_subset(&in_canary), "{harmed:?}");
-    let (code, text) = world.command("status", 2);
+    let (code, text) = fixture.command("status", 2);
     assert!(
         code == Some(1) && text.contains("refused 100 % of") && text.contains("refused 0 %"),
         "{text}"
@@ -121,59 +121,62 @@ async fn a_zero_too_few_harms_only_the_canary_and_is_rolled_back() {
     assert!(text.contains("100 in 400d → 10 in 400d"), "{text}");
 
     // The source still has the mistake, and a restart must not bring it back.
-    world.0.kill_and_restart(NODES[1]).await;
+    fixture.0.kill_and_restart(NODES[1]).await;
     for (turn, caller) in in_canary.iter().enumerate() {
-        let check = world.node(turn).check(&[("api_key", &caller.to_string())], 1).await;
-        assert!(check.allowed && check.quantity == Some(100), "{check:?}");
+        let check = fixture.node(turn).check(&[("api_key", &caller.to_string())], 1).await;
+        assert!(check.allowed && check.quota == Some(100), "{check:?}");
     }
-    assert!(world.node(1).readyz().await.unwrap().1["reasons"].to_string().contains("rolled back"));
-    world.0.write_policies(&policies(100));
+    assert!(
+        fixture.node(1).readyz().await.unwrap().1["reasons"].to_string().contains("rolled back")
+    );
+    fixture.0.write_policies(&policies(100));
     eventually(SOON, "the canary ends", async || {
-        ensure(canary(world.node(1)).await.is_null(), String::new)
+        ensure(canary(fixture.node(1)).await.is_null(), String::new)
     })
     .await;
 }
 
 #[tokio::test]
 async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
-    let world = World::start(
-        "share = '100%', watch = '10m', max_refused_increase = '20%', start = 'manual'",
+    let fixture = Fixture::start(
+        "share = '100%', step_duration = '10m', max_denied_increase = '20%', start = 'manual'",
     )
     .await;
-    let (node, exhausted, greedy) =
-        (world.node(0), [("api_key", "exhausted")], [("api_key", "greedy")]);
+    let node = fixture.node(0);
+    let exhausted = [("api_key", "exhausted")];
+    let greedy = [("api_key", "greedy")];
     assert!(node.check(&exhausted, 100).await.allowed);
-    assert!(world.command("start", 0).1.contains("no new policies"));
-    world.0.write_policies(&policies(90));
-    world.reaches("waiting").await;
-    assert_eq!(node.usage(&greedy).await.unwrap()["quantity"], 100);
-    assert_eq!(world.command("start", 1).0, Some(0));
-    world.reaches("running").await;
+    assert!(fixture.command("start", 0).1.contains("no new policies"));
+    fixture.0.write_policies(&policies(90));
+    fixture.reaches("waiting").await;
+    assert_eq!(node.usage(&greedy).await.unwrap()["quota"], 100);
+    assert_eq!(fixture.command("start", 1).0, Some(0));
+    fixture.reaches("running").await;
 
     for quiet in 0..8 {
         assert!(node.check(&[("api_key", &quiet.to_string())], 1).await.allowed);
     }
-    // The real count of the greedy caller stops at 90, and would never reach the old quantity.
+    // The real count of the greedy caller stops at 90, and would never reach the old quota.
     assert_eq!((node.spend(&exhausted, 50).await, node.spend(&greedy, 150).await), (0, 90));
     let counts = json!({
-        "requests": 208, "refused_new": 110, "refused_old": 100, "callers": 10, "callers_harmed": 1,
+        "requests": 208, "denied_new": 110, "denied_old": 100, "callers": 10, "callers_harmed": 1,
     });
     eventually(SOON, "another region has the counts", async || {
-        let canary = canary(world.node(2)).await;
+        let canary = canary(fixture.node(2)).await;
         ensure(canary["counts"] == counts && canary["state"] == "running", || canary.to_string())
     })
     .await;
-    let series = r#"tidegate_canary_requests_total{policies="old",result="refused"}"#;
+    let series = r#"tidegate_canary_requests_total{policies="old",result="denied"}"#;
     assert_eq!(node.metric(series).await, Ok(100.0));
 
-    for (turn, (action, state, quantity)) in
+    for (turn, (action, state, quota)) in
         [("promote", "promoted", 90), ("abort", "rolled_back", 100)].into_iter().enumerate()
     {
-        assert_eq!(world.command(action, turn).0, Some(0));
-        world.reaches(state).await;
+        assert_eq!(fixture.command(action, turn).0, Some(0));
+        fixture.reaches(state).await;
         eventually(SOON, "it is in force", async || {
-            let usage = world.node(2).usage(&greedy).await?;
-            ensure(usage["quantity"] == quantity && usage["used"] == 90, || usage.to_string())
+            let usage = fixture.node(2).usage(&greedy).await?;
+            ensure(usage["quota"] == quota && usage["used"] == 90, || usage.to_string())
         })
         .await;
     }
@@ -181,15 +184,15 @@ async fn refusals_that_the_old_policies_had_too_do_not_stop_a_release() {
 
 #[tokio::test]
 async fn a_blocked_key_cannot_roll_back_its_block() {
-    let world = World::start("share = '100%', watch = '10m'").await;
-    let block = "override = [{ match = { api_key = 'stolen' }, quantity = { l = 0 } }]";
-    world.0.write_policies(&format!("{}{block}\n", policies(100)));
-    world.reaches("running").await;
-    let node = world.node(0);
+    let fixture = Fixture::start("share = '100%', step_duration = '10m'").await;
+    let block = "override = [{ match = { api_key = 'stolen' }, quota = { l = 0 } }]";
+    fixture.0.write_policies(&format!("{}{block}\n", policies(100)));
+    fixture.reaches("running").await;
+    let node = fixture.node(0);
     assert_eq!(node.spend(&[("api_key", "stolen")], 50).await, 0);
     assert!(node.check(&[("api_key", "honest")], 1).await.allowed);
     let counts = json!({
-        "requests": 1, "refused_new": 0, "refused_old": 0, "callers": 1, "callers_harmed": 0,
+        "requests": 1, "denied_new": 0, "denied_old": 0, "callers": 1, "callers_harmed": 0,
     });
     eventually(SOON, "only the honest caller counts", async || {
         let canary = canary(node).await;
@@ -200,11 +203,11 @@ async fn a_blocked_key_cannot_roll_back_its_block() {
 
 #[tokio::test]
 async fn a_harmless_change_reaches_all_callers_by_itself() {
-    let world = World::start("share = '20%', watch = '1s'").await;
-    world.0.write_policies(&policies(200));
-    world.reaches("promoted").await;
-    assert_eq!(callers_with(world.node(2), 200).await.len(), CALLERS);
-    let log = world.0.logs();
+    let fixture = Fixture::start("share = '20%', step_duration = '1s'").await;
+    fixture.0.write_policies(&policies(200));
+    fixture.reaches("promoted").await;
+    assert_eq!(callers_with(fixture.node(2), 200).await.len(), CALLERS);
+    let log = fixture.0.logs();
     assert!(
         log.contains("hold for 20 % of callers") && log.contains("hold for 100 % of callers"),
         "{log}"
@@ -213,9 +216,9 @@ async fn a_harmless_change_reaches_all_callers_by_itself() {
 
 #[tokio::test]
 async fn a_bucket_with_a_tenth_of_the_rate_is_rolled_back() {
-    let bucket = |quantity| {
+    let bucket = |quota| {
         let limit = format!(
-            "{{ name = 'l', quantity = {quantity}, window = '1s', scope = 'region', algorithm = 'token-bucket', burst = 5 }}"
+            "{{ name = 'l', quota = {quota}, window = '1s', scope = 'region', algorithm = 'token-bucket', burst = 5 }}"
         );
         format!("[[policy]]\nname = 'api'\nkey = ['api_key']\nlimit = [{limit}]\n")
     };

@@ -16,7 +16,7 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "global"
 "#;
@@ -51,18 +51,19 @@ async fn reports_reload(node: &NodeClient, accepted: bool) {
 }
 
 /// Replaces a certificate, as `tidegate certs node` does.
-fn renew(authority: &Path, spec: &TestNodeSpec) {
+fn renew(ca: &Path, spec: &TestNodeSpec) {
     let id = NodeId::new(&spec.region, &spec.node).expect("names");
-    certs::make_node(authority, &id, &spec.certificate, None).expect("made");
+    certs::make_node(ca, &id, &spec.certificate, None).expect("made");
 }
 
 /// Waits until a node has refused another one's certificate this many times, and has lost the connection to its region.
 async fn shut_out(node: &NodeClient, region: &str, times: f64) {
     let what = format!("{} refuses {region} for its certificate", node.name);
     eventually(SOON, &what, async || {
-        let series = r#"tidegate_peer_refused_total{reason="foreign_certificate"}"#;
-        let (refused, state) = (node.metric(series).await?, node.state_of(region).await?);
-        ensure(refused >= times && state != "connected", || format!("{refused} times, {state}"))
+        let series = r#"tidegate_peer_rejected_total{reason="foreign_certificate"}"#;
+        let rejected = node.metric(series).await?;
+        let state = node.state_of(region).await?;
+        ensure(rejected >= times && state != "connected", || format!("{rejected} times, {state}"))
     })
     .await;
 }
@@ -70,10 +71,11 @@ async fn shut_out(node: &NodeClient, region: &str, times: f64) {
 #[tokio::test]
 async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     let site = Site::new(POLICIES);
-    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
-    let authority = site.home().join("ca");
+    let eu_spec = site.spec("eu", "eu-0");
+    let us_spec = site.spec("us", "us-0");
+    let ca = site.home().join("ca");
     let eu = site.serve_ready(&eu_spec, &site.config(&eu_spec, &[&us_spec])).await;
-    us_spec.make_short_certificate(&authority, Duration::from_secs(8));
+    us_spec.make_short_certificate(&ca, Duration::from_secs(8));
     let us = site.serve(&us_spec, &site.config(&us_spec, &[&eu_spec]));
     let nodes = [&eu.node, &us.node];
     cluster::wait_connected(nodes).await;
@@ -88,7 +90,7 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
     assert_eq!((eu.node.spend(&KEY, 3).await, us.node.spend(&KEY, 4).await), (3, 4));
     assert_eq!(eu.node.usage(&KEY).await.unwrap()["regions"]["us"]["used"], 2);
 
-    renew(&authority, &us_spec);
+    renew(&ca, &us_spec);
     cluster::wait_connected(nodes).await;
     cluster::wait_for_usage(nodes, &KEY, &[("eu", 3), ("us", 6)]).await;
     for served in [eu, us] {
@@ -100,12 +102,11 @@ async fn an_expired_certificate_shuts_its_node_out_until_it_has_another() {
 #[tokio::test]
 async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
     let site = Site::new(POLICIES);
-    site.authority("new");
+    site.ca("new");
     let eu_spec = site.spec_under("new", "eu", "eu-0");
     let us_spec = site.spec("us", "us-0");
-    let pem = |authority: &str| {
-        fs::read_to_string(site.home().join(authority).join("ca.pem")).expect("it is there")
-    };
+    let pem =
+        |ca: &str| fs::read_to_string(site.home().join(ca).join("ca.pem")).expect("it is there");
     let (old, new) = (pem("ca"), pem("new"));
     site.write("eu.pem", &[&*old, &*new].concat());
     site.write("us.pem", &[&*old, &*new].concat());
@@ -137,12 +138,13 @@ async fn a_connected_peer_is_revoked_by_taking_its_authority_out() {
 #[tokio::test]
 async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
     let site = Site::new(POLICIES);
-    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
-    let new = site.authority("new");
-    let pem = |authority: &str| {
-        fs::read_to_string(site.home().join(authority).join("ca.pem")).expect("it is there")
-    };
-    let (old_pem, new_pem) = (pem("ca"), pem("new"));
+    let eu_spec = site.spec("eu", "eu-0");
+    let us_spec = site.spec("us", "us-0");
+    let new = site.ca("new");
+    let pem =
+        |ca: &str| fs::read_to_string(site.home().join(ca).join("ca.pem")).expect("it is there");
+    let old_pem = pem("ca");
+    let new_pem = pem("new");
     let trust = |pems: &[&str]| {
         site.write("trusted.pem", &pems.concat());
     };
@@ -194,9 +196,9 @@ async fn an_authority_is_replaced_step_by_step_while_nodes_run() {
     let ap_spec = site.spec("ap", "ap-0");
     let ap = site.serve_ready(&ap_spec, &site.config(&ap_spec, &[&eu_spec])).await;
     eventually(SOON, "ap and eu have refused each other", async || {
-        let series = r#"tidegate_peer_refused_total{reason="foreign_certificate"}"#;
-        let refused = ap.node.metric(series).await? + eu.node.metric(series).await?;
-        ensure(refused >= 2.0, || format!("{refused}"))
+        let series = r#"tidegate_peer_rejected_total{reason="foreign_certificate"}"#;
+        let rejected = ap.node.metric(series).await? + eu.node.metric(series).await?;
+        ensure(rejected >= 2.0, || format!("{rejected}"))
     })
     .await;
     assert_eq!(eu.node.state_of("ap").await.unwrap(), serde_json::Value::Null);

@@ -26,19 +26,19 @@ const POLICIES: &str = r#"
 name = "strict"
 match = { route = "/strict" }
 key = []
-limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global", consistency = "strict" }]
+limit = [{ name = "quota", quota = 100000, window = "month", scope = "global", consistency = "strict" }]
 
 [[policy]]
 name = "eventual"
 match = { route = "/eventual" }
 key = []
-limit = [{ name = "quota", quantity = 100000, window = "month", scope = "global" }]
+limit = [{ name = "quota", quota = 100000, window = "month", scope = "global" }]
 
 [[policy]]
 name = "bucket"
 match = { route = "/bucket" }
 key = []
-limit = [{ name = "quota", quantity = 100000, window = "24h", scope = "region", algorithm = "token-bucket" }]
+limit = [{ name = "quota", quota = 100000, window = "24h", scope = "region", algorithm = "token-bucket" }]
 "#;
 
 /// Two regions that admit requests under the `strict` limit. One unit of it is used.
@@ -179,7 +179,7 @@ async fn the_layer_settles_with_the_response_and_a_batch_sees_it() {
 #[tokio::test]
 async fn a_check_that_waits_for_units_holds_up_no_other_of_its_request() {
     let limit =
-        "{ name = 'burst', quantity = 90, window = '100d', consistency = 'strict', wait = '5s' }";
+        "{ name = 'burst', quota = 90, window = '100d', consistency = 'strict', wait = '5s' }";
     let policies = format!("[[policy]]\nname = 'api'\nkey = ['user']\nlimit = [{limit}]");
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], &policies).far_apart().start().await;
     for node in cluster.nodes() {

@@ -22,12 +22,12 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "region"
 [[policy.limit]]
 name = "bucket"
-quantity = 1000
+quota = 1000
 window = "399d"
 scope = "region"
 algorithm = "token-bucket"
@@ -64,8 +64,8 @@ async fn concurrent_checks_of_one_caller_are_exact_and_share_calls() {
                 let cost = 1 + u64::from((client + turn) % 16 == 0);
                 let check = node.check(&[("api_key", "k")], cost).await;
                 assert!(!check.degraded, "{check:?}");
-                let least = check.limits.iter().map(|limit| limit.remaining).min();
-                assert!(check.allowed || least.is_some_and(|least| least < cost), "{check:?}");
+                let min = check.limits.iter().map(|limit| limit.remaining).min();
+                assert!(check.allowed || min.is_some_and(|min| min < cost), "{check:?}");
                 admitted += if check.allowed { cost } else { 0 };
             }
             admitted
@@ -91,22 +91,22 @@ async fn concurrent_checks_of_one_caller_are_exact_and_share_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checks_that_move_to_a_new_window_are_coalesced_again() {
     let policies = "[[policy]]\nname = \"all\"\nkey = [\"api_key\"]\non_store_failure = \"closed\"\n\
-                    [[policy.limit]]\nname = \"quota\"\nquantity = 500\nwindow = \"1s\"\n\
+                    [[policy.limit]]\nname = \"quota\"\nquota = 500\nwindow = \"1s\"\n\
                     algorithm = \"sliding-window\"\n";
     let region = region(2, policies).await;
     let load = CheckLoad::closed(region.nodes(), &[("/", "k"); CLIENTS]);
     let window = |results: &LoadResults| {
-        results.answers.get("/").and_then(|all| all.last()).map_or(0, |last| last.window_id)
+        results.responses.get("/").and_then(|all| all.last()).map_or(0, |last| last.window_id)
     };
-    load.wait_for_answers(1).await;
+    load.wait_for_responses(1).await;
     load.wait_for_more("windows begin", 3, window).await;
     let waited = region.node("eu-0").metric(WAITED).await.expect("a number");
     region.node("eu-0").metric_reaches(WAITED, waited + 100.0).await;
     let results = load.stop().await;
     assert_eq!((results.degraded.0, results.errors), (0, 0), "{:?}", results.first_error);
     let mut admitted = BTreeMap::<_, u64>::new();
-    for answer in &results.answers["/"] {
-        *admitted.entry(answer.window_id).or_default() += u64::from(answer.allowed);
+    for response in &results.responses["/"] {
+        *admitted.entry(response.window_id).or_default() += u64::from(response.allowed);
     }
     assert!(admitted.values().all(|sum| *sum <= 500), "{admitted:?}");
     assert!(admitted.values().filter(|sum| **sum > 0).count() >= 2, "{admitted:?}");
@@ -130,7 +130,8 @@ async fn checks_of_clients_that_disconnect_are_counted() {
         client.write_all(request.as_bytes()).await.expect("sent");
     }
     // This connection is accepted after the others, and its answer needs no store.
-    let (later, url) = (HttpClient::default(), format!("http://{}/nothing", node.http));
+    let later = HttpClient::default();
+    let url = format!("http://{}/nothing", node.http);
     assert_eq!(later.request(Method::GET, &url, &[], "").await.expect("answered").status, 404);
     region.redis("eu").resume().expect("resumed");
     eventually(SOON, "all are counted", async || {

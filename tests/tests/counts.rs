@@ -28,13 +28,13 @@ name = "global"
 match = { route = "/global" }
 key = ["api_key"]
 on_store_failure = "degrade"
-limit = [{ name = "quota", quantity = 90, window = "400d", scope = "global" }]
+limit = [{ name = "quota", quota = 90, window = "400d", scope = "global" }]
 
 [[policy]]
 name = "regional"
 match = { route = "/regional" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 90, window = "400d", scope = "region" }]
+limit = [{ name = "quota", quota = 90, window = "400d", scope = "region" }]
 "#;
 
 const GLOBAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/global")];
@@ -42,8 +42,7 @@ const REGIONAL: [(&str, &str); 2] = [("api_key", "k"), ("route", "/regional")];
 
 /// A policy for the route `/wide` with the most global limits, so that few checks make many records.
 fn wide_policy() -> String {
-    let limit =
-        |n| format!("{{ name = 'l{n}', quantity = 90, window = '400d', scope = 'global' }}");
+    let limit = |n| format!("{{ name = 'l{n}', quota = 90, window = '400d', scope = 'global' }}");
     let limits = (0..WIDE_LIMITS).map(limit).collect::<Vec<_>>().join(", ");
     format!(
         "[[policy]]\nname = 'wide'\nmatch = {{ route = '/wide' }}\nkey = ['api_key']\nlimit = [{limits}]\n"
@@ -63,7 +62,7 @@ async fn charge_in(cluster: &Cluster, regions: &[&str], callers: &Callers) {
 async fn wait_for_stores(cluster: &Cluster, callers: &Callers, used: u64) {
     for region in REGIONS {
         if let Some(node) = cluster.nodes_in(region).first() {
-            callers.wait_for_use(node, used, BEFORE_SLOW_SWEEP).await;
+            callers.wait_for_usage(node, used, BEFORE_SLOW_SWEEP).await;
         }
     }
 }
@@ -92,8 +91,8 @@ async fn spend_in_thirds<'a>(cluster: &Cluster, route: &'a str) -> [(&'a str, &'
 async fn a_busy_region_holds_back_a_quiet_caller_until_it_appears_elsewhere() {
     // A bucket's level survives the end of an hour, and takes 12 minutes to drain one unit.
     let policies = wide_policy().replace(
-        "quantity = 90, window = '400d'",
-        "quantity = 5, window = '1h', algorithm = 'token-bucket'",
+        "quota = 90, window = '400d'",
+        "quota = 5, window = '1h', algorithm = 'token-bucket'",
     );
     let cluster = ClusterBuilder::new(&REGIONS, &policies).redis(1).start().await;
     cluster.wait_until_replicated().await;
@@ -113,7 +112,7 @@ async fn a_busy_region_holds_back_a_quiet_caller_until_it_appears_elsewhere() {
         // Once a later change has arrived, the quiet caller's is not merely in flight.
         let loud = Callers::new("/wide", 1_000_000 + round..1_000_001 + round);
         loud.charge(eu, 2).await;
-        loud.wait_for_use(ap, 2, BEFORE_SLOW_SWEEP).await;
+        loud.wait_for_usage(ap, 2, BEFORE_SLOW_SWEEP).await;
 
         let usages = ap.usages(&caller).await?;
         ensure(usages.iter().all(|limit| limit["used"] == 0), || format!("{usages:?}"))?;
@@ -175,7 +174,9 @@ async fn spent_quotas_stay_spent_when_all_nodes_are_stopped_or_killed() {
 #[tokio::test]
 async fn rolling_restarts_leave_records_as_large_as_they_were() {
     let mut cluster = ClusterBuilder::new(&REGIONS[..2], POLICIES).redis(2).start().await;
-    let (callers, mut used, mut sizes) = (Callers::new("/global", 0..200), 0, Vec::new());
+    let callers = Callers::new("/global", 0..200);
+    let mut used = 0;
+    let mut sizes = Vec::new();
     for _ in 0..3 {
         for name in ["eu-0", "eu-1", "us-0", "us-1"] {
             cluster.restart(name).await;
@@ -198,15 +199,15 @@ async fn rolling_restarts_leave_records_as_large_as_they_were() {
 #[tokio::test]
 async fn invented_keys_harm_no_other_caller() {
     /// The records that a node caches.
-    const CACHED_MAX: usize = 262_144;
+    const MAX_CACHED: usize = 262_144;
     let policies = format!("{POLICIES}{}", wide_policy().replace("'global'", "'region'"));
     let mut cluster = ClusterBuilder::new(&["eu"], &policies).redis(1).start().await;
     assert_eq!(cluster.node("eu-0").spend(&GLOBAL, 60).await, 60);
 
-    let invented = CACHED_MAX / WIDE_LIMITS * 21 / 20;
+    let invented = MAX_CACHED / WIDE_LIMITS * 21 / 20;
     assert_eq!(Callers::new("/wide", 0..invented).charge(cluster.node("eu-0"), 1).await, invented);
     let cached = cluster.node("eu-0").metric("tidegate_cached_records").await.unwrap() as usize;
-    assert!((CACHED_MAX * 9 / 10..=CACHED_MAX).contains(&cached), "{cached}");
+    assert!((MAX_CACHED * 9 / 10..=MAX_CACHED).contains(&cached), "{cached}");
 
     assert_eq!(cluster.node("eu-0").spend(&GLOBAL, 40).await, 30);
     assert_eq!(Callers::new("/global", 0..500).charge(cluster.node("eu-0"), 1).await, 500);
@@ -252,7 +253,8 @@ impl LosingRegion {
 
     /// Checks that old and new use add up exactly, whichever reaches the store first.
     async fn assert_healed(self) {
-        let (eu, half) = (self.cluster.node("eu-1"), Callers::new("/global", 0..300));
+        let eu = self.cluster.node("eu-1");
+        let half = Callers::new("/global", 0..300);
         half.charge(eu, 1).await;
         assert_eq!(eu.spend(&REGIONAL, 5).await, 5);
         wait_for_stores(&self.cluster, &half, 7).await;
@@ -351,9 +353,9 @@ async fn a_region_that_loses_its_redis_and_its_nodes_gets_its_counts_from_the_ot
 
 #[tokio::test]
 async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
-    const OUTBOX_MAX: usize = 65_536;
+    const MAX_OUTBOX: usize = 65_536;
     let cluster = ClusterBuilder::new(&REGIONS[..2], &wide_policy()).redis(2).start().await;
-    let number = OUTBOX_MAX / WIDE_LIMITS * 5 / 4;
+    let number = MAX_OUTBOX / WIDE_LIMITS * 5 / 4;
     let callers = Callers::new("/wide", 0..number);
     cluster.wait_until_replicated().await;
 
@@ -366,7 +368,7 @@ async fn a_cut_with_more_changes_than_an_outbox_holds_ends_with_exact_sums() {
     assert!(waiting < number * WIDE_LIMITS, "{waiting}");
 
     cluster.heal().await;
-    callers.wait_for_use(cluster.node("us-0"), 1, BEFORE_SLOW_SWEEP).await;
+    callers.wait_for_usage(cluster.node("us-0"), 1, BEFORE_SLOW_SWEEP).await;
     cluster.stop().await;
 }
 

@@ -22,15 +22,16 @@ async fn start(trials: &[CustomerTrial]) -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_redis_a_burst_waits_and_units_follow_a_login() {
     let customers = [
-        (Customer::Bursts, 2, format!("quantity = 60, {WAITING}")),
-        (Customer::Bursts, 1, format!("quantity = 30, {WAITING}")),
-        (Customer::Bursts, 0, format!("quantity = 30, {WAITING}")),
-        (Customer::LogsIn, 2, "quantity = 5, consistency = 'strict'".into()),
-        (Customer::LogsIn, 0, format!("quantity = 1, {WAITING}")),
-        (Customer::LogsIn, 1, format!("quantity = 1, {WAITING}")),
+        (Customer::Bursts, 2, format!("quota = 60, {WAITING}")),
+        (Customer::Bursts, 1, format!("quota = 30, {WAITING}")),
+        (Customer::Bursts, 0, format!("quota = 30, {WAITING}")),
+        (Customer::LogsIn, 2, "quota = 5, consistency = 'strict'".into()),
+        (Customer::LogsIn, 0, format!("quota = 1, {WAITING}")),
+        (Customer::LogsIn, 1, format!("quota = 1, {WAITING}")),
     ];
     let trial = |(number, (customer, home, limit)): (usize, &(_, _, String))| {
-        let (limit, delay) = (format!("window = '100d', {limit}"), Micros::from_millis(300));
+        let limit = format!("window = '100d', {limit}");
+        let delay = Micros::from_millis(300);
         CustomerTrial::new(number, *customer, *home, &limit, delay.times(number as u64))
     };
     let trials: Vec<_> = customers.iter().enumerate().map(trial).collect();
@@ -68,15 +69,18 @@ async fn on_redis_a_burst_waits_and_units_follow_a_login() {
     // A check of a batch does not wait, and says why it is refused.
     let large =
         serde_json::json!({ "attributes": { "route": "/0", "api_key": "batch" }, "cost": 50 });
-    let answer = cluster.node("eu-0").batch(&serde_json::json!([large])).await.text();
-    assert!(answer.contains(r#""remaining":60"#) && answer.contains("quota_elsewhere"), "{answer}");
+    let response = cluster.node("eu-0").batch(&serde_json::json!([large])).await.text();
+    assert!(
+        response.contains(r#""remaining":60"#) && response.contains("quota_elsewhere"),
+        "{response}"
+    );
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_redis_a_spray_gets_each_region_only_its_share() {
     let trials =
-        [CustomerTrial::new(0, Customer::Sprays, 0, "quantity = 3, window = '2s'", Micros::ZERO)];
+        [CustomerTrial::new(0, Customer::Sprays, 0, "quota = 3, window = '2s'", Micros::ZERO)];
     let cluster = start(&trials).await;
     let mut attempt = 0;
     eventually(SOON + Duration::from_secs(30), "most windows keep the limit", async || {

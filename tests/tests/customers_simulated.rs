@@ -11,7 +11,7 @@ const WAITING: &str = "consistency = 'strict', wait = '500ms'";
 
 /// Plays a customer under each algorithm that `mode` supports, in each region, with one to three nodes there.
 fn play(customer: Customer, limit: (u64, &str), mode: &str, holds: impl Fn(&Outcome) -> bool) {
-    let (quantity, window) = limit;
+    let (quota, window) = limit;
     let algorithms: &[_] = match mode {
         EVENTUAL => &["fixed-window", "sliding-window", "token-bucket"],
         _ => &["fixed-window"],
@@ -23,7 +23,7 @@ fn play(customer: Customer, limit: (u64, &str), mode: &str, holds: impl Fn(&Outc
                  topology = {{ regions = ['eu', 'us', 'ap'], nodes_per_region = {} }}\n\
                  load = [{{ per_second = 1.0 }}]\n\
                  policies = '''\n[[policy]]\nname = 'p'\nkey = []\nlimit = [{{ name = 'l', \
-                 quantity = {quantity}, window = '{window}', algorithm = '{algorithm}', {mode} }}]\n'''",
+                 quota = {quota}, window = '{window}', algorithm = '{algorithm}', {mode} }}]\n'''",
                 home + 1
             );
             let base = Scenario::parse(&text, "n", Path::new(".")).expect("a scenario");
@@ -33,7 +33,7 @@ fn play(customer: Customer, limit: (u64, &str), mode: &str, holds: impl Fn(&Outc
             let report = run(&script.scenario(&base, limit, &base.loads[0]), home.into());
             let report = report.expect("few windows");
             assert!(report.holds(), "{algorithm}, {mode}, region {home}: {report}");
-            let outcome = script.outcome(&report.answers);
+            let outcome = script.outcome(&report.responses);
             assert!(holds(&outcome), "{algorithm}, {mode}, region {home}: {outcome:?}");
         }
     }
@@ -62,15 +62,15 @@ fn every_attempt_of_a_login_passes() {
 
 #[test]
 fn a_spray_pays_only_once() {
-    for (quantity, window) in [(60, "10s"), (300, "1s")] {
-        play(Customer::Sprays, (quantity, window), EVENTUAL, |got| {
-            // Even an exact sliding window admits only about the quantity of two such sprays.
+    for (quota, window) in [(60, "10s"), (300, "1s")] {
+        play(Customer::Sprays, (quota, window), EVENTUAL, |got| {
+            // Even an exact sliding window admits only about the quota of two such sprays.
             let is_served =
-                got.admitted[2..].windows(2).all(|two| two[0] + two[1] >= quantity * 9 / 10);
-            is_served && got.percent() <= 130.0 && got.most_after(2) <= Some(quantity * 11 / 10)
+                got.admitted[2..].windows(2).all(|two| two[0] + two[1] >= quota * 9 / 10);
+            is_served && got.percent() <= 130.0 && got.max_after(2) <= Some(quota * 11 / 10)
         });
     }
-    play(Customer::Sprays, (60, "10s"), WAITING, |got| got.most_after(0) == Some(60));
+    play(Customer::Sprays, (60, "10s"), WAITING, |got| got.max_after(0) == Some(60));
     play(Customer::Sprays, (300, "1s"), WAITING, |got| got.percent() <= 100.0);
 }
 
@@ -83,5 +83,5 @@ fn a_customer_who_fails_over_gets_what_is_left() {
 #[test]
 fn a_refusal_in_an_outage_names_the_store() {
     play(Customer::MeetsOutage, (600, "1m"), EVENTUAL, all_at_once);
-    play(Customer::MeetsOutage, (600, "1m"), WAITING, |got| got.store_refusals == got.due);
+    play(Customer::MeetsOutage, (600, "1m"), WAITING, |got| got.store_denials == got.due);
 }

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     engine::{Engine, EngineSettings},
-    ids::{Boot, NodeId, Secret, Session},
+    ids::{Boot, Incarnation, NodeId, Secret},
     policy::PolicySet,
     store_guard::CallAdmissionSettings,
     time::Micros,
@@ -26,7 +26,7 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "api"
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 1_000_000, window = "400d", scope = "region" }]
+limit = [{ name = "quota", quota = 1_000_000, window = "400d", scope = "region" }]
 "#;
 
 /// How long the last of these checks waits for a Redis that has frozen. Each is given by its idempotency key.
@@ -51,13 +51,13 @@ async fn wait_for_frozen_redis(
         let store = Arc::clone(&store);
         async move { store.maintain().await }
     });
-    let session = Session { id: NodeId::new("eu", "eu-0").expect("a name"), boot: Boot(1) };
+    let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").expect("a name"), boot: Boot(1) };
     let random = Box::new(StdRng::seed_from_u64(1));
     let engine =
-        Engine::new(EngineSettings::new(session), clock.now(), clock.cluster_guess(), random);
+        Engine::new(EngineSettings::new(incarnation), clock.now(), clock.cluster_guess(), random);
     let settings = LimiterSettings {
         secret: Secret([1; 16]),
-        remember: Micros::from_secs(60),
+        idempotency_ttl: Micros::from_secs(60),
         deadline: Duration::from_millis(deadline_ms),
     };
     let limiter = Limiter::new(

@@ -159,7 +159,8 @@ async fn it_reports_a_dead_node_and_stops_the_rest() {
 
 #[tokio::test]
 async fn without_arguments_it_greets_with_a_request_that_works() {
-    let (ports, scratch) = (Ports::claim(), tempfile::tempdir().expect("a folder"));
+    let ports = Ports::claim();
+    let scratch = tempfile::tempdir().expect("a folder");
     let log = scratch.path().join("log");
     let arguments = ["dev", "--base-port", &ports.base().to_string()].map(OsString::from);
     let _process = Process::start("dev", &arguments, &log, scratch.path());
@@ -175,7 +176,7 @@ async fn without_arguments_it_greets_with_a_request_that_works() {
     assert!(greeting.contains(&request), "{greeting}");
 
     let node = NodeClient::new("eu", "eu-0", &address(0), &address(2), &address(3));
-    assert_eq!(node.check(&[("api_key", "ada")], 1).await.quantity, Some(5));
+    assert_eq!(node.check(&[("api_key", "ada")], 1).await.quota, Some(5));
 
     let settings = format!("TIDEGATE_URL=http://{} TIDEGATE_TOKEN=tidegate-dev-token", address(10));
     assert!(greeting.contains(&settings), "{greeting}");
@@ -188,8 +189,8 @@ async fn assert_adapter_calls_are_global(eu: &NodeClient, us: &NodeClient) {
     let post = async |node: &NodeClient, path: &str, key: &str, mut body: Value| {
         body["attributes"] = json!({ "adapter": "test", "key": key });
         body["limits"] = json!([
-            { "name": "other", "quantity": 10, "window": "400d" },
-            { "name": "rate", "quantity": 10, "window": "400d", "scope": "global" },
+            { "name": "other", "quota": 10, "window": "400d" },
+            { "name": "rate", "quota": 10, "window": "400d", "scope": "global" },
         ]);
         assert_eq!(node.request(Method::POST, path, &[], body.to_string()).await.status, 401);
 
@@ -212,7 +213,7 @@ async fn assert_adapter_calls_are_global(eu: &NodeClient, us: &NodeClient) {
     wait_for_usage("ada", [8, 8]).await;
     wait_for_usage("bob", [0, 0]).await;
 
-    post(eu, "/v1/refund", "ada", json!({ "label": check["limits"][0]["label"] })).await;
+    post(eu, "/v1/refund", "ada", json!({ "window_id": check["limits"][0]["window_id"] })).await;
     wait_for_usage("ada", [7, 7]).await;
 
     post(eu, "/v1/reset", "ada", json!({ "limit": "rate" })).await;

@@ -22,7 +22,7 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 1_000_000
+quota = 1_000_000
 window = "400d"
 "#;
 
@@ -51,11 +51,11 @@ async fn use_http1(address: String) -> Result<u64, String> {
     let connection = tokio::spawn(connection);
     for answered in 1.. {
         sender.ready().await.map_err(|error| format!("closed after {answered}: {error}"))?;
-        let answer = sender.send_request(check(&address)).await;
-        let answer = answer.map_err(|error| format!("request {answered} failed: {error:?}"))?;
-        ensure(answer.status() == 200, || format!("{answer:?}"))?;
-        let is_last = answer.headers().get(header::CONNECTION).is_some_and(|it| it == "close");
-        answer.into_body().collect().await.map_err(|error| error.to_string())?;
+        let response = sender.send_request(check(&address)).await;
+        let response = response.map_err(|error| format!("request {answered} failed: {error:?}"))?;
+        ensure(response.status() == 200, || format!("{response:?}"))?;
+        let is_last = response.headers().get(header::CONNECTION).is_some_and(|it| it == "close");
+        response.into_body().collect().await.map_err(|error| error.to_string())?;
         if is_last {
             let closed = connection.await.map_err(|error| error.to_string())?;
             return closed.map(|()| answered).map_err(|error| error.to_string());
@@ -73,9 +73,9 @@ async fn use_http2(address: String) -> Result<u64, String> {
     let mut answered = 0;
     while sender.ready().await.is_ok() {
         match sender.try_send_request(check(&address)).await {
-            Ok(answer) => {
-                ensure(answer.status() == 200, || format!("{answer:?}"))?;
-                answer.into_body().collect().await.map_err(|error| error.to_string())?;
+            Ok(response) => {
+                ensure(response.status() == 200, || format!("{response:?}"))?;
+                response.into_body().collect().await.map_err(|error| error.to_string())?;
                 answered += 1;
             }
             Err(mut error) => {
@@ -101,7 +101,8 @@ async fn readiness(node: &NodeClient) -> (u16, u16) {
 async fn clients_leave_a_node_that_stops_and_no_request_fails() {
     let site = Site::new(POLICIES);
     let mut served = start(&site).await;
-    let (node, address) = (&served.node, &served.node.http);
+    let node = &served.node;
+    let address = &served.node.http;
     assert_eq!(readiness(node).await, (200, 200));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {

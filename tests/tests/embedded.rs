@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 mod example;
 
 const POLICIES: &str = "[[policy]]\nname = 'api'\nkey = ['api_key']\n\
-    limit = [{ name = 'quota', quantity = 10, window = '400d', consistency = 'strict', wait = '5s' }]";
+    limit = [{ name = 'quota', quota = 10, window = '400d', consistency = 'strict', wait = '5s' }]";
 const REGIONS: &str = "regions = { eu = 1, us = 1 }\n";
 
 /// A node's configuration without the settings that only a node has.
@@ -50,7 +50,8 @@ async fn a_service_shares_a_strict_limit_with_a_sibling_and_another_region() {
         node.admits(&[("api_key", &node.name)], SOON).await;
     }
     eventually(SOON, "the service has joined, with the same policies", async || {
-        let (problems, cluster) = (tasks.control().problems(), tasks.control().cluster());
+        let problems = tasks.control().problems();
+        let cluster = tasks.control().cluster();
         ensure(problems.is_empty() && cluster.nodes.len() == 1, || {
             format!("{problems:?} {cluster:?}")
         })
@@ -58,18 +59,19 @@ async fn a_service_shares_a_strict_limit_with_a_sibling_and_another_region() {
     .await;
 
     // The service needs more than its region's half.
-    let (http, caller) = (HttpClient::default(), [("api_key", "acme")]);
+    let http = HttpClient::default();
+    let caller = [("api_key", "acme")];
     let get = async || http.request(Method::GET, &url, &[("x-api-key", "acme")], "").await.unwrap();
     assert_eq!(eu.node.spend(&caller, 2).await, 2);
     for _ in 0..8 {
         eventually(SOON, "a request passes", async || {
-            let answer = get().await;
-            ensure(answer.status == 200, || format!("{answer:?}"))
+            let response = get().await;
+            ensure(response.status == 200, || format!("{response:?}"))
         })
         .await;
     }
-    let refusal = get().await;
-    assert!(refusal.status == 429 && refusal.header("retry-after").is_some(), "{refusal:?}");
+    let denial = get().await;
+    assert!(denial.status == 429 && denial.header("retry-after").is_some(), "{denial:?}");
     let huge = limiter.check(CheckRequest::new(&caller, u64::MAX)).await.unwrap();
     assert_eq!(huge.reason, Some(Reason::CostExceedsLimit));
     assert!(

@@ -18,8 +18,8 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "plan"
 key = ["customer"]
-show = ["customer"]
-limit = [{ name = "quota", quantity = 1_000, window = "400d" }]
+labels = ["customer"]
+limit = [{ name = "quota", quota = 1_000, window = "400d" }]
 "#;
 const CALLER: [(&str, &str); 1] = [("customer", "acme")];
 
@@ -53,7 +53,7 @@ async fn unwritten_usage_blocks_exports_and_imports_of_its_window() {
     // Unwritten labels would block every window.
     eventually(SOON, "the labels are stored", async || {
         let (rows, messages) = export(remote, "").await;
-        ensure(rows.iter().flatten().any(|row| row["show"].is_object()), || messages.clone())
+        ensure(rows.iter().flatten().any(|row| row["labels"].is_object()), || messages.clone())
     })
     .await;
     set_max_memory("1").await;

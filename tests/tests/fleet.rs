@@ -11,15 +11,15 @@ const POLICIES: &str = r#"
 name = "plan"
 match = { route = "/api/**" }
 key = ["api_key"]
-show = ["customer"]
-limit = [{ name = "monthly", quantity = 10, window = "month", anchor = "billing_date" }]
-tier.pro.quantity.monthly = 100
+labels = ["customer"]
+limit = [{ name = "monthly", quota = 10, window = "month", anchor = "billing_date" }]
+tier.pro.quota.monthly = 100
 
 [[policy]]
 name = "unnamed"
 match = { route = "/reports" }
 key = ["team"]
-limit = [{ name = "reports", quantity = 5, window = "month", anchor = "billing_date" }]
+limit = [{ name = "reports", quota = 5, window = "month", anchor = "billing_date" }]
 "#;
 
 fn run(node: &NodeClient, command: &str) -> Output {
@@ -114,7 +114,7 @@ async fn a_name_selects_the_customers_tier_and_billing_window() {
     assert!(us.check(&request("second"), 1).await.allowed);
     wait_for_output(eu, "reset --dry-run acme", 1, "--policy plan --id").await;
 
-    // Without `show` there is no stored billing date, but a route is still unnecessary.
+    // Without `labels` there is no stored billing date, but a route is still unnecessary.
     prints(eu, "usage team=a", 0, "billing date is unknown").unwrap();
     prints(eu, "credit --amount 1 team=a", 2, "`billing_date`").unwrap();
     prints(eu, &format!("credit --amount 1 team=a billing_date={date}"), 0, "0 of 6 used").unwrap();

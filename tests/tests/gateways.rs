@@ -15,7 +15,7 @@ use tokio::time::sleep;
 /// The recipes time out after 1 s, and some retry once. A busy machine may need several attempts.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-const REFUSED: [u16; 4] = [200, 200, 200, 429];
+const DENIED: [u16; 4] = [200, 200, 200, 429];
 
 /// Headers by which a client could try to choose the limit that applies to it. `#` differs in each request.
 const FORGED: [&str; 12] = [
@@ -54,7 +54,7 @@ const SAME_REQUEST: [&str; 12] = [
 async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
     let mut setup = GatewaySetup::start(gateway, changes).await;
     limits_again(&setup).await;
-    refuses_the_fourth_request(gateway, &setup).await;
+    denies_the_fourth_request(gateway, &setup).await;
     clients_cannot_choose_their_limit(&setup).await;
     // The `ratelimit` filter sends no keys.
     if !matches!((gateway, changes), (Gateway::EnvoyGrpc, [])) {
@@ -62,23 +62,23 @@ async fn keeps_its_promises(gateway: Gateway, changes: &[(&str, &str)]) {
     }
     keeps_connections_to_the_node(&setup).await;
     hanging_up_does_not_escape(&setup).await;
-    answers_without_the_node(&mut setup).await;
-    answers_503_without_the_store(&mut setup).await;
+    responds_without_the_node(&mut setup).await;
+    returns_503_without_the_store(&mut setup).await;
 }
 
-async fn refuses_the_fourth_request(gateway: Gateway, setup: &GatewaySetup) {
+async fn denies_the_fourth_request(gateway: Gateway, setup: &GatewaySetup) {
     let client = setup.new_client();
     for _ in 0..3 {
-        let answer = setup.request(client, "GET /login", &[], "").await;
-        assert_eq!(answer.status, 200, "{}", answer.text);
+        let response = setup.request(client, "GET /login", &[], "").await;
+        assert_eq!(response.status, 200, "{}", response.text);
     }
-    let refused = setup.request(client, "GET /login", &[], "").await;
-    assert_eq!(refused.status, 429, "{}", refused.text);
+    let denied = setup.request(client, "GET /login", &[], "").await;
+    assert_eq!(denied.status, 429, "{}", denied.text);
     let wait: u32 =
-        refused.header("Retry-After").and_then(|wait| wait.parse().ok()).expect("seconds");
-    assert!((1..=20).contains(&wait), "{}", refused.text);
-    assert_eq!(refused.header("RateLimit-Policy"), Some(r#""per-minute";q=3;w=60"#));
-    let left = refused.header("RateLimit").expect("a refusal has it");
+        denied.header("Retry-After").and_then(|wait| wait.parse().ok()).expect("seconds");
+    assert!((1..=20).contains(&wait), "{}", denied.text);
+    assert_eq!(denied.header("RateLimit-Policy"), Some(r#""per-minute";q=3;w=60"#));
+    let left = denied.header("RateLimit").expect("a refusal has it");
     assert!(left.starts_with(r#""per-minute";r=0;"#));
 
     let reason = match gateway {
@@ -100,10 +100,10 @@ async fn refuses_the_fourth_request(gateway: Gateway, setup: &GatewaySetup) {
 
 async fn clients_cannot_choose_their_limit(setup: &GatewaySetup) {
     for header in FORGED {
-        assert_eq!(setup.four("GET /login", &[header]).await, REFUSED, "{header}");
+        assert_eq!(setup.four("GET /login", &[header]).await, DENIED, "{header}");
     }
     for request in SAME_REQUEST {
-        assert_eq!(setup.four(request, &[]).await, REFUSED, "{request}");
+        assert_eq!(setup.four(request, &[]).await, DENIED, "{request}");
     }
 }
 
@@ -112,10 +112,10 @@ async fn clients_have_one_key(setup: &GatewaySetup) {
     for number in [2, 99, 100] {
         let keys: Vec<_> = (0..number).map(|key| format!("X-API-Key: {key}")).collect();
         let keys: Vec<_> = keys.iter().map(String::as_str).collect();
-        let answer = setup.request(setup.new_client(), "GET /free", &keys, "").await;
-        let received = answer.text.to_ascii_lowercase().matches("x-api-key:").count();
-        let refused = (400..500).contains(&answer.status);
-        assert!(refused || received == 1, "{number} keys: {}", answer.text);
+        let response = setup.request(setup.new_client(), "GET /free", &keys, "").await;
+        let received = response.text.to_ascii_lowercase().matches("x-api-key:").count();
+        let denied = (400..500).contains(&response.status);
+        assert!(denied || received == 1, "{number} keys: {}", response.text);
     }
 }
 
@@ -134,7 +134,7 @@ async fn keeps_connections_to_the_node(setup: &GatewaySetup) {
 async fn hanging_up_does_not_escape(setup: &GatewaySetup) {
     const DELAY: Duration = Duration::from_millis(50);
     let client = setup.new_client();
-    for expected in REFUSED {
+    for expected in DENIED {
         assert_eq!(setup.request(client, "GET /login", &[], "").await.status, expected);
     }
     let served = setup.requests_served();
@@ -152,15 +152,15 @@ async fn hanging_up_does_not_escape(setup: &GatewaySetup) {
     assert_eq!(setup.requests_served(), served, "{response:?}");
 }
 
-async fn answers_without_the_node(setup: &mut GatewaySetup) {
+async fn responds_without_the_node(setup: &mut GatewaySetup) {
     let node = setup.node().process.pid();
     pause(node);
     // The signal may reach the node after a first request.
     for _ in 0..2 {
         eventually(SOON, "a request passes in time", async || {
-            let answer = setup.get("/login").await;
-            assert_eq!(answer.status, 200, "{}", answer.text);
-            ensure(answer.waited < MAX_WAIT, || format!("{:?}", answer.waited))
+            let response = setup.get("/login").await;
+            assert_eq!(response.status, 200, "{}", response.text);
+            ensure(response.waited < MAX_WAIT, || format!("{:?}", response.waited))
         })
         .await;
     }
@@ -169,25 +169,25 @@ async fn answers_without_the_node(setup: &mut GatewaySetup) {
 
     setup.kill_node().await;
     let client = setup.new_client();
-    let answer = setup.request(client, "POST /login", &[], "name=alice").await;
-    assert_eq!(answer.status, 200, "{}", answer.text);
-    assert!(answer.text.ends_with("name=alice"), "the body arrives: {}", answer.text);
+    let response = setup.request(client, "POST /login", &[], "name=alice").await;
+    assert_eq!(response.status, 200, "{}", response.text);
+    assert!(response.text.ends_with("name=alice"), "the body arrives: {}", response.text);
     setup.restart_node().await;
     limits_again(setup).await;
 }
 
-async fn answers_503_without_the_store(setup: &mut GatewaySetup) {
+async fn returns_503_without_the_store(setup: &mut GatewaySetup) {
     setup.break_store().await;
     let client = setup.new_client();
     // The gateway may not have noticed the new node yet.
     eventually(SOON, "the client receives a 503", async || {
-        let answer = setup.request(client, "GET /login", &[], "").await;
-        ensure(answer.status == 503, || answer.text.clone())?;
-        assert!(answer.text.contains("The rate limiter failed"), "{}", answer.text);
-        assert_eq!(answer.header("Retry-After"), Some("1"), "{}", answer.text);
+        let response = setup.request(client, "GET /login", &[], "").await;
+        ensure(response.status == 503, || response.text.clone())?;
+        assert!(response.text.contains("The rate limiter failed"), "{}", response.text);
+        assert_eq!(response.header("Retry-After"), Some("1"), "{}", response.text);
         for name in ["RateLimit", "RateLimit-Policy", "X-RateLimit-Limit", "X-RateLimit-Remaining"]
         {
-            assert_eq!(answer.header(name), None, "{}", answer.text);
+            assert_eq!(response.header(name), None, "{}", response.text);
         }
         Ok(())
     })
@@ -197,23 +197,21 @@ async fn answers_503_without_the_store(setup: &mut GatewaySetup) {
 async fn limits_again(setup: &GatewaySetup) {
     eventually(SOON, "the node decides again", async || {
         let statuses = setup.four("GET /login", &[]).await;
-        ensure(statuses == REFUSED, || format!("{statuses:?}"))
+        ensure(statuses == DENIED, || format!("{statuses:?}"))
     })
     .await;
 }
 
 /// The change that a page names for refusing requests while no node answers. Clients get one of `statuses`.
-async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), statuses: &[u16]) {
+async fn can_deny_without_the_node(gateway: Gateway, change: (&str, &str), statuses: &[u16]) {
     let mut setup = GatewaySetup::start(gateway, &[change]).await;
     limits_again(&setup).await;
     let node = setup.node().process.pid();
     pause(node);
     // The signal may reach the node after a first request.
     eventually(SOON, "requests are refused", async || {
-        let answer = setup.get("/login").await;
-        ensure(statuses.contains(&answer.status) && answer.waited < MAX_WAIT, || {
-            format!("{answer:?}")
-        })
+        let reply = setup.get("/login").await;
+        ensure(statuses.contains(&reply.status) && reply.waited < MAX_WAIT, || format!("{reply:?}"))
     })
     .await;
     setup.kill_node().await;
@@ -222,7 +220,7 @@ async fn can_refuse_without_the_node(gateway: Gateway, change: (&str, &str), sta
 }
 
 /// nginx then tries both nodes, and `$upstream_status` has two statuses.
-async fn nginx_refuses_beside_a_dead_node() {
+async fn nginx_denies_beside_a_dead_node() {
     // Without `max_fails=0`, nginx leaves out the dead node after one request.
     let dead = ("# server 127.0.0.1:8081;", "server 127.0.0.1:8081 max_fails=0;");
     let setup = GatewaySetup::start(Gateway::Nginx, &[dead]).await;
@@ -235,11 +233,11 @@ async fn nginx_refuses_beside_a_dead_node() {
 }
 
 /// The node closes the connection on a head that it cannot read. Caddy may then miss its answer, and let the request pass.
-async fn caddy_refuses_long_heads() {
+async fn caddy_rejects_long_heads() {
     let mut setup = GatewaySetup::start(Gateway::Caddy, &[]).await;
     setup.kill_node().await;
-    let answer = setup.get(&format!("/login?{}", "a".repeat(33_000))).await;
-    assert_eq!(answer.status, 431, "{}", answer.text);
+    let response = setup.get(&format!("/login?{}", "a".repeat(33_000))).await;
+    assert_eq!(response.status, 431, "{}", response.text);
 }
 
 /// A site has uploads, internal redirects and refusals of its own. None of them may change by the check.
@@ -264,7 +262,7 @@ async fn nginx_keeps_a_site_working() {
 async fn nginx_counts_every_reading_of_a_path() {
     let setup = GatewaySetup::start(Gateway::Nginx, &[]).await;
     limits_again(&setup).await;
-    assert_eq!(setup.four("GET /login\\", &[]).await, REFUSED);
+    assert_eq!(setup.four("GET /login\\", &[]).await, DENIED);
 }
 
 #[tokio::test]
@@ -274,8 +272,8 @@ async fn nginx() {
 
 #[tokio::test]
 async fn nginx_variants() {
-    can_refuse_without_the_node(Gateway::Nginx, ("504 = @pass;", "504 = @forbid;"), &[503]).await;
-    nginx_refuses_beside_a_dead_node().await;
+    can_deny_without_the_node(Gateway::Nginx, ("504 = @pass;", "504 = @forbid;"), &[503]).await;
+    nginx_denies_beside_a_dead_node().await;
 }
 
 #[tokio::test]
@@ -286,29 +284,30 @@ async fn envoy() {
 #[tokio::test]
 async fn envoy_variants() {
     let closed = ("failure_mode_allow: true", "failure_mode_allow: false");
-    can_refuse_without_the_node(Gateway::Envoy, closed, &[503]).await;
+    can_deny_without_the_node(Gateway::Envoy, closed, &[503]).await;
 }
 
 #[tokio::test]
 async fn envoy_with_the_rate_limit_service() {
     keeps_its_promises(Gateway::EnvoyGrpc, &[]).await;
     let closed = ("failure_mode_deny: false", "failure_mode_deny: true");
-    can_refuse_without_the_node(Gateway::EnvoyGrpc, closed, &[503]).await;
+    can_deny_without_the_node(Gateway::EnvoyGrpc, closed, &[503]).await;
 }
 
 #[tokio::test]
 async fn envoy_sends_a_cost_and_makes_headers_of_the_status() {
     let setup = GatewaySetup::start(Gateway::EnvoyGrpc, &[("# hits_addend", "hits_addend")]).await;
     assert_eq!(setup.four("GET /login", &[]).await, [200, 429, 429, 429]);
-    let answer = setup.get("/login").await;
+    let response = setup.get("/login").await;
     let headers =
-        ["limit", "remaining", "reset"].map(|name| answer.header(&format!("x-ratelimit-{name}")));
+        ["limit", "remaining", "reset"].map(|name| response.header(&format!("x-ratelimit-{name}")));
     assert_eq!(headers, [r#"3, 3;w=60;name="per-minute""#, "1", "40"].map(Some));
 }
 
 #[tokio::test]
 async fn envoy_with_files_of_descriptors() {
-    let (mut files, page) = (files_of("envoy-grpc"), files_of("envoy-descriptors"));
+    let mut files = files_of("envoy-grpc");
+    let page = files_of("envoy-descriptors");
     let node = page["node.toml"].replace("\"descriptors\"", "\"shop.yaml\"") + "[identity]\n";
     // No window ends within the test.
     files.extend([
@@ -329,8 +328,9 @@ async fn envoy_with_files_of_descriptors() {
     assert_eq!(setup.four("GET /", &["X-API-Key: stolen"]).await, [429; 4]);
     assert_eq!(setup.four("GET /", &["X-Partner: acme"]).await, [200, 200, 429, 429]);
     // Envoy makes the headers of both statuses.
-    let answer = setup.request(setup.new_client(), "GET /login", &["X-API-Key: ann"], "").await;
-    let headers = ["limit", "remaining"].map(|name| answer.header(&format!("x-ratelimit-{name}")));
+    let response = setup.request(setup.new_client(), "GET /login", &["X-API-Key: ann"], "").await;
+    let headers =
+        ["limit", "remaining"].map(|name| response.header(&format!("x-ratelimit-{name}")));
     assert_eq!(headers, [r#"3, 3;w=31536000;name="login", 1000;w=31536000"#, "2"].map(Some));
 }
 
@@ -354,8 +354,8 @@ async fn caddy() {
 #[tokio::test]
 async fn caddy_variants() {
     let closed = ("reverse_proxy @unchecked 127.0.0.1:9000", "");
-    can_refuse_without_the_node(Gateway::Caddy, closed, &[502, 503, 504]).await;
-    caddy_refuses_long_heads().await;
+    can_deny_without_the_node(Gateway::Caddy, closed, &[502, 503, 504]).await;
+    caddy_rejects_long_heads().await;
 }
 
 #[tokio::test]
@@ -366,7 +366,7 @@ async fn haproxy() {
 #[tokio::test]
 async fn haproxy_variants() {
     let closed = ("# http-request return", "http-request return");
-    can_refuse_without_the_node(Gateway::HaProxy, closed, &[503]).await;
+    can_deny_without_the_node(Gateway::HaProxy, closed, &[503]).await;
 }
 
 #[tokio::test]
@@ -377,12 +377,12 @@ async fn the_plug_in_for_kong() {
 #[tokio::test]
 async fn kong_can_fail_closed() {
     let closed = ("{ nodes =", "{ fail_open = false, nodes =");
-    can_refuse_without_the_node(Gateway::Kong, closed, &[503]).await;
+    can_deny_without_the_node(Gateway::Kong, closed, &[503]).await;
 }
 
 /// Starts Kong with one more policy, which allows three requests an hour.
 async fn kong_with_policy(policy: &str) -> GatewaySetup {
-    let limit = r#"{ name = "hourly", quantity = 3, window = "1h", algorithm = "token-bucket" }"#;
+    let limit = r#"{ name = "hourly", quota = 3, window = "1h", algorithm = "token-bucket" }"#;
     let mut files = files_of("kong");
     let added = format!("[[policy]]\nname = 'added'\n{policy}\nlimit = [{limit}]\n");
     files.get_mut("policies.toml").expect("the page has policies").push_str(&added);
@@ -395,15 +395,15 @@ async fn kong_limits_every_path_that_strip_path_maps_to_an_endpoint() {
         "match.route.in = ['/api', '/api/login', '/shop/login', '/whole/login']\nkey = ['ip']";
     let setup = kong_with_policy(policy).await;
     for (path, upstream, expected) in [
-        ("/api/login", "/login", REFUSED),
-        ("/apilogin", "/login", REFUSED),
-        ("/%61pi%6cogin/", "/login/", REFUSED),
-        ("/api./login", "/login", REFUSED),
-        ("/api%2e./login", "/login", REFUSED),
-        ("/api%2flogin", "/%2Flogin", REFUSED),
-        ("/api..", "/", REFUSED),
-        ("/shoplogin", "/v2/login", REFUSED),
-        ("/whole/login", "/whole/login", REFUSED),
+        ("/api/login", "/login", DENIED),
+        ("/apilogin", "/login", DENIED),
+        ("/%61pi%6cogin/", "/login/", DENIED),
+        ("/api./login", "/login", DENIED),
+        ("/api%2e./login", "/login", DENIED),
+        ("/api%2flogin", "/%2Flogin", DENIED),
+        ("/api..", "/", DENIED),
+        ("/shoplogin", "/v2/login", DENIED),
+        ("/whole/login", "/whole/login", DENIED),
         ("/wholelogin", "/wholelogin", [200; 4]),
         ("/apifree%20", "/free%20", [200; 4]),
     ] {
@@ -418,7 +418,7 @@ async fn kong_limits_every_path_that_strip_path_maps_to_an_endpoint() {
 async fn kong_counts_each_api_key_separately() {
     let setup = kong_with_policy("key = ['api_key', 'user', 'ip']").await;
     assert_eq!(setup.four("GET /", &["X-API-Key: #"]).await, [200; 4]);
-    assert_eq!(setup.four("GET /", &["X-API-Key: eve-key"]).await, REFUSED);
+    assert_eq!(setup.four("GET /", &["X-API-Key: eve-key"]).await, DENIED);
 
     // The verified key counts, although key-auth hides it or reads it from the query string.
     assert_eq!(setup.four("GET /members", &["X-API-Key: eve-key"]).await, [429; 4]);
@@ -426,14 +426,14 @@ async fn kong_counts_each_api_key_separately() {
 
     // Two visitors share the anonymous consumer, but not a counter.
     for _ in 0..2 {
-        assert_eq!(setup.four("GET /members", &["X-API-Key: invented-#"]).await, REFUSED);
+        assert_eq!(setup.four("GET /members", &["X-API-Key: invented-#"]).await, DENIED);
     }
 }
 
 #[tokio::test]
 async fn kong_ignores_an_unverified_key_from_an_authenticated_consumer() {
     let setup = kong_with_policy("key = ['api_key', 'user', 'ip']").await;
-    assert_eq!(setup.four("GET /jwt", &["X-API-Key: #"]).await, REFUSED);
+    assert_eq!(setup.four("GET /jwt", &["X-API-Key: #"]).await, DENIED);
     assert_eq!(setup.four("GET /basic", &["X-API-Key: #"]).await, [429; 4]);
 }
 
@@ -441,14 +441,14 @@ async fn kong_ignores_an_unverified_key_from_an_authenticated_consumer() {
 async fn kong_retries_a_failed_send() {
     let stale = "if ngx.var.arg_stale then harness.break_sends(3) end harness.access()";
     let setup = GatewaySetup::start(Gateway::Kong, &[("harness.access()", stale)]).await;
-    assert_eq!(setup.four("GET /login?stale=1", &[]).await, REFUSED);
+    assert_eq!(setup.four("GET /login?stale=1", &[]).await, DENIED);
 }
 
 #[tokio::test]
 async fn kong_takes_tenant_and_tier_from_consumer_tags() {
     let setup = kong_with_policy("match = { tenant = 'acme', tier = 'pro' }\nkey = ['user']").await;
     let forged = ["X-Tenant-ID: acme", "X-Tier: pro"];
-    assert_eq!(setup.four("GET /members?apikey=ann-key", &[]).await, REFUSED);
+    assert_eq!(setup.four("GET /members?apikey=ann-key", &[]).await, DENIED);
     assert_eq!(setup.four("GET /members?apikey=bob-key", &forged).await, [200; 4]);
 }
 
@@ -518,7 +518,7 @@ async fn node_understands(page: &str, path: &str, headers: &[(&str, &str)]) {
     for status in &mut statuses {
         *status = served.node.request(Method::GET, path, headers, "").await.status;
     }
-    assert_eq!(statuses, REFUSED, "{page}");
+    assert_eq!(statuses, DENIED, "{page}");
     served.stop().await;
 }
 

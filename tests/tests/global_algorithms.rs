@@ -28,7 +28,7 @@ fn file(policies: &[GlobalPolicy]) -> String {
 
 /// Requests twice each limit, most of it at the first node, until each has been renewed twice.
 ///
-/// How close limits come to their quantity depends on the machine's speed. The simulator measures it.
+/// How close limits come to their quota depends on the machine's speed. The simulator measures it.
 async fn limits_renew(nodes: &[&NodeClient], policies: &[GlobalPolicy]) {
     for node in nodes {
         node.admits(&[("route", &policies[1].route)], SOON).await;
@@ -76,7 +76,7 @@ async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their
         })
         .await;
     };
-    let all_refuse = async |route: &str, remaining| {
+    let all_deny = async |route: &str, remaining| {
         for node in cluster.nodes() {
             let caller = [CALLER, ("route", route)];
             eventually(SOON, &format!("{} counts the use of {route}", node.name), async || {
@@ -89,16 +89,16 @@ async fn a_large_cost_passes_once_for_all_regions_and_survives_the_loss_of_their
     };
     for GlobalPolicy { route, .. } in &policies {
         passes("eu-0", route, 50).await;
-        all_refuse(route, 10_u64).await;
+        all_deny(route, 10_u64).await;
     }
     for region in REGIONS {
         cluster.redis(region).wipe().await;
     }
     for GlobalPolicy { route, .. } in &policies {
         // A repair takes the higher of two levels, so a bucket would forgive use that arrives before it is healed.
-        all_refuse(route, 10).await;
+        all_deny(route, 10).await;
         passes("us-0", route, 8).await;
-        all_refuse(route, 2).await;
+        all_deny(route, 2).await;
     }
     cluster.stop().await;
 }
@@ -120,7 +120,7 @@ async fn a_node_without_a_cluster_admits_exactly_the_limit() {
 async fn a_default_sliding_window_admits_a_burst_counts_all_regions_and_outlives_its_store() {
     let site = Site::new(
         "[[policy]]\nname = 'p'\nkey = ['api_key']\n\
-         limit = [{ name = 'l', quantity = 60, window = '400d', algorithm = 'sliding-window' }]",
+         limit = [{ name = 'l', quota = 60, window = '400d', algorithm = 'sliding-window' }]",
     );
     let evicting = RedisServer::start_with(&["--maxmemory-policy", "volatile-lru"]).await;
     let mut redis = evicting.expect("redis-server");

@@ -43,25 +43,26 @@ name = "users"
 match = { domain = "shop", user = "*" }
 key = ["user"]
 on_store_failure = "closed"
-limit = [{ name = "loose", quantity = 1000, window = "400d" }, { name = "tight", quantity = 10, window = "365d" }]
+limit = [{ name = "loose", quota = 1000, window = "400d" }, { name = "tight", quota = 10, window = "365d" }]
 
 [[policy]]
 name = "teams"
 match = { team = "*" }
 key = ["team"]
-limit = [{ name = "team", quantity = 5, window = "400d" }]
+limit = [{ name = "team", quota = 5, window = "400d" }]
 
 [[policy]]
 name = "trial"
 match = { trial = "*" }
 key = []
 shadow = true
-limit = [{ name = "trial", quantity = 1, window = "400d" }]
+limit = [{ name = "trial", quota = 1, window = "400d" }]
 "#;
 
 /// Starts a node with these lines in `[listen]` and `[store]`. Returns its port for gRPC too.
 async fn serve(site: &Site, listen: &str, store: &str) -> (TestNode, u16) {
-    let (spec, port) = (site.spec("eu", "eu-0"), site.port());
+    let spec = site.spec("eu", "eu-0");
+    let port = site.port();
     let config = format!(
         "policies = 'policies.toml'\n[listen]\nhttp = '127.0.0.1:{}'\nadmin = '127.0.0.1:{}'\n\
          grpc = '127.0.0.1:{port}'\ndrain = '0s'\n{listen}\n[store]\n{store}",
@@ -162,21 +163,24 @@ async fn descriptors_are_one_check_and_each_has_its_status() {
             descriptor("trial", "x", None),
         ];
         for code in [Passes, OverLimit] {
-            let answer = channel.check(&descriptors).await.unwrap();
-            let statuses: Vec<_> = answer
+            let response = channel.check(&descriptors).await.unwrap();
+            let statuses: Vec<_> = response
                 .statuses
                 .iter()
                 .map(|status| (status.code(), status.limit_remaining))
                 .collect();
             assert_eq!(statuses, [(Passes, 0), (Passes, 8), (code, 2), (Passes, 1)]);
-            assert_eq!((answer.overall_code(), &answer.statuses[0].current_limit), (code, &None));
+            assert_eq!(
+                (response.overall_code(), &response.statuses[0].current_limit),
+                (code, &None)
+            );
             let tight = RateLimit {
                 name: "tight".into(),
                 requests_per_unit: 10,
                 unit: Unit::Year.into(),
                 unit_multiplier: None,
             };
-            assert_eq!(answer.statuses[1].current_limit, Some(tight));
+            assert_eq!(response.statuses[1].current_limit, Some(tight));
         }
         // Two descriptors of one caller are charged once.
         for (cost, code) in [(0, Passes), (3, Passes), (3, OverLimit), (1, Passes)] {
@@ -192,7 +196,8 @@ async fn descriptors_are_one_check_and_each_has_its_status() {
 async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
     let site = Site::new(POLICIES);
     let (node, port) = serve(&site, "", MEMORY).await;
-    let (channel, red) = (Channel::to(port).await, descriptor("team", "red", None));
+    let channel = Channel::to(port).await;
+    let red = descriptor("team", "red", None);
     for (descriptors, code, text) in [
         (vec![], Code::InvalidArgument, "expected 1 to 256"),
         (
@@ -230,26 +235,28 @@ async fn mistakes_of_operators_are_errors_and_those_of_clients_do_not_pass() {
         (vec![b'x'; 100_000], 1, Passes),
         (vec![b'x'; 300_000], 1, OverLimit),
     ] {
-        let answer = channel.check(&[descriptor("team", value, Some(cost))]).await.unwrap();
-        assert_eq!(answer.overall_code(), code);
+        let response = channel.check(&[descriptor("team", value, Some(cost))]).await.unwrap();
+        assert_eq!(response.overall_code(), code);
     }
     node.stop().await;
 }
 
 #[tokio::test]
 async fn a_frozen_store_is_awaited_as_long_as_the_caller_waits() {
-    let (site, redis) = (Site::new(POLICIES), RedisServer::start().await.unwrap());
+    let site = Site::new(POLICIES);
+    let redis = RedisServer::start().await.unwrap();
     let store = format!("kind = 'redis'\nurl = '{}'\ntimeout = '5s'", redis.url());
     let (_node, port) = serve(&site, "deadline = '10s'", &store).await;
-    let (channel, ann) = (Channel::to(port).await, [descriptor("user", "ann", Some(0))]);
+    let channel = Channel::to(port).await;
+    let ann = [descriptor("user", "ann", Some(0))];
     assert_eq!(channel.check(&ann).await.unwrap().overall_code(), Passes);
     redis.pause().unwrap();
     for (timeout, millis) in [(None, 15), (Some(Duration::from_millis(200)), 195)] {
         let began = Instant::now();
-        let answer = channel.call(SHOULD_RATE_LIMIT, request(&ann, timeout)).await.unwrap();
+        let response = channel.call(SHOULD_RATE_LIMIT, request(&ann, timeout)).await.unwrap();
         // After 5 s, the timeout of the store would have ended the call.
         assert!((millis..5_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
-        assert_eq!(answer.overall_code(), OverLimit);
+        assert_eq!(response.overall_code(), OverLimit);
     }
 }
 
@@ -263,9 +270,9 @@ async fn tools_find_the_services_and_see_the_node_stop() {
         message_request: Some(MessageRequest::ListServices(String::new())),
     };
     let mut reflection = ServerReflectionClient::with_origin(channel.service.clone(), origin());
-    let mut answers =
+    let mut responses =
         reflection.server_reflection_info(tokio_stream::once(list)).await.unwrap().into_inner();
-    let services = format!("{:?}", answers.message().await);
+    let services = format!("{:?}", responses.message().await);
     for service in ["ratelimit.v3.RateLimitService", "auth.v3.Authorization", "v1.Health"] {
         assert!(services.contains(service), "{services}");
     }
@@ -280,7 +287,7 @@ async fn tools_find_the_services_and_see_the_node_stop() {
     let mut watch = health.watch(named("")).await.unwrap().into_inner();
     node.stop().await;
     for status in [Some(ServingStatus::Serving), Some(ServingStatus::NotServing), None] {
-        assert_eq!(watch.message().await.unwrap().map(|answer| answer.status()), status);
+        assert_eq!(watch.message().await.unwrap().map(|response| response.status()), status);
     }
 }
 
@@ -288,14 +295,14 @@ async fn tools_find_the_services_and_see_the_node_stop() {
 async fn connections_have_a_bound_of_their_own_and_end_in_order_when_old() {
     let site = Site::new(POLICIES);
     let (node, port) =
-        serve(&site, "connections_max = 1\ngrpc_connection_age = '4s'", MEMORY).await;
+        serve(&site, "max_connections = 1\ngrpc_connection_age = '4s'", MEMORY).await;
     let channel = Channel::to(port).await;
     channel.check(&[descriptor("other", "", None)]).await.unwrap();
-    let (mut http, mut answer) =
-        (TcpStream::connect(&node.node.http).await.unwrap(), String::new());
+    let mut http = TcpStream::connect(&node.node.http).await.unwrap();
+    let mut response = String::new();
     http.write_all(b"GET /check HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n").await.unwrap();
-    timeout(SOON, http.read_to_string(&mut answer)).await.expect("it is answered").unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    timeout(SOON, http.read_to_string(&mut response)).await.expect("it is answered").unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     assert_eq!(node.node.metric(r#"tidegate_http_connections{listener="grpc"}"#).await, Ok(1.0));
     timeout(SOON, channel.connection).await.expect("it ends").unwrap().expect("in order");
     eventually(SOON, "its place is free", async || {

@@ -15,15 +15,15 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "api"
 key = ["api_key"]
-show = ["api_key"]
+labels = ["api_key"]
 [[policy.limit]]
 name = "global"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "global"
 [[policy.limit]]
 name = "regional"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "region"
 "#;
@@ -73,7 +73,7 @@ async fn check_and_report(node: &NodeClient) {
 
 async fn wait_for_totals(node: &NodeClient, global: u64, regional: u64) {
     eventually(SOON, "all usage is counted once", async || {
-        let pending = node.metric("tidegate_unwritten_sums").await?
+        let pending = node.metric("tidegate_pending_write_backs").await?
             + node.metric("tidegate_reports_queued").await?;
         let limits = node.usages(&CALLER).await?;
         let is_exact = limits[0]["used"] == global && limits[1]["used"] == regional;

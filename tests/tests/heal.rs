@@ -11,7 +11,7 @@ match = { route = "/global" }
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 60
+quota = 60
 window = "400d"
 scope = "global"
 "#;

@@ -18,13 +18,13 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "plan"
 key = ["customer"]
-show = ["customer"]
+labels = ["customer"]
 limit = [
-    { name = "billing", quantity = 100, window = "month", anchor = "since" },
-    { name = "prepaid", quantity = 100, window = "400d", consistency = "strict" },
-    { name = "regional", quantity = 100, window = "400d", scope = "region" },
+    { name = "billing", quota = 100, window = "month", anchor = "since" },
+    { name = "prepaid", quota = 100, window = "400d", consistency = "strict" },
+    { name = "regional", quota = 100, window = "400d", scope = "region" },
 ]
-tier.pro.quantity = { billing = "unlimited", prepaid = 1_000, regional = 1_000 }
+tier.pro.quota = { billing = "unlimited", prepaid = 1_000, regional = 1_000 }
 "#;
 
 async fn start() -> Cluster {
@@ -64,7 +64,7 @@ async fn rows(cluster: &Cluster, limit: &str) -> BTreeMap<String, Value> {
     let parse = |line: &str| {
         let mut row: Value = line.parse().expect("a JSON row");
         row["id"].take();
-        (row["show"]["customer"].as_str().unwrap_or_default().to_owned(), row)
+        (row["labels"]["customer"].as_str().unwrap_or_default().to_owned(), row)
     };
     export(cluster, limit, "json").await.lines().map(parse).collect()
 }

@@ -15,14 +15,14 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "plan"
 key = ["api_key"]
-show = ["customer"]
-limit = [{ name = "quota", quantity = 1_000, window = "year", anchor = "date" }]
+labels = ["customer"]
+limit = [{ name = "quota", quota = 1_000, window = "year", anchor = "date" }]
 
 [[policy]]
 name = "regional"
 key = ["api_key"]
-show = ["resident"]
-limit = [{ name = "quota", quantity = 1_000, window = "400d", scope = "region" }]
+labels = ["resident"]
+limit = [{ name = "quota", quota = 1_000, window = "400d", scope = "region" }]
 "#;
 
 async fn admit(node: &NodeClient, key: &str, customer: &str, date: &str) {
@@ -39,7 +39,7 @@ async fn wait_for_export(node: &NodeClient, expected: &[&str]) {
         let describe = |line: &str| {
             let row: Value = serde_json::from_str(line).ok()?;
             let day = &row["window_start"].as_str()?[5..10];
-            Some(format!("{} {} {day}", row["show"]["customer"].as_str()?, row["used"]))
+            Some(format!("{} {} {day}", row["labels"]["customer"].as_str()?, row["used"]))
         };
         let mut rows: Vec<_> =
             response.text().lines().map(|line| describe(line).unwrap_or_default()).collect();

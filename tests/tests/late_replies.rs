@@ -22,20 +22,20 @@ name = "open"
 key = ["api_key"]
 match = { route = "/open" }
 on_store_failure = "open"
-limit = [{ name = "quota", quantity = 1000, window = "400d" }]
+limit = [{ name = "quota", quota = 1000, window = "400d" }]
 
 [[policy]]
 name = "closed"
 key = ["api_key"]
 match = { route = "/closed" }
 on_store_failure = "closed"
-limit = [{ name = "quota", quantity = 1000, window = "400d" }]
+limit = [{ name = "quota", quota = 1000, window = "400d" }]
 
 [[policy]]
 name = "strict"
 key = ["api_key"]
 match = { route = "/strict" }
-limit = [{ name = "quota", quantity = 1000, window = "400d", consistency = "strict" }]
+limit = [{ name = "quota", quota = 1000, window = "400d", consistency = "strict" }]
 "#;
 
 const fn caller<'a>(route: &'a str, api_key: &'a str) -> [(&'a str, &'a str); 2] {

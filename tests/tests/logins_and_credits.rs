@@ -14,11 +14,11 @@ const QUOTAS: &str = r#"
 [[policy]]
 name = "plan"
 key = ["customer"]
-show = ["customer"]
+labels = ["customer"]
 limit = [
-    { name = "loose", quantity = 30, window = "year" },
-    { name = "exact", quantity = 30, window = "year", consistency = "strict", wait = "2s" },
-    { name = "rate", quantity = 1000, window = "1s", algorithm = "token-bucket", scope = "region" },
+    { name = "loose", quota = 30, window = "year" },
+    { name = "exact", quota = 30, window = "year", consistency = "strict", wait = "2s" },
+    { name = "rate", quota = 1000, window = "1s", algorithm = "token-bucket", scope = "region" },
 ]
 "#;
 
@@ -60,9 +60,9 @@ async fn the_login_example_locks_an_address_out_and_a_good_login_clears_its_fail
         assert!(eu.check(&login(guesser, &user.to_string()), 1).await.allowed);
     }
     let guesser_again = login(guesser, "another");
-    let refusal = eu.check_raw(&guesser_again, 1).await;
+    let denial = eu.check_raw(&guesser_again, 1).await;
     assert_eq!(
-        [refusal.header("tidegate-reason"), refusal.header("retry-after")],
+        [denial.header("tidegate-reason"), denial.header("retry-after")],
         [Some("banned"), Some("3600")]
     );
     for node in cluster.nodes() {
@@ -75,7 +75,7 @@ async fn the_login_example_locks_an_address_out_and_a_good_login_clears_its_fail
             ap.request_admin(Method::GET, "/v1/top?by=banned", "").await.expect("an answer").json();
         let is_listed = top["callers"]
             .as_array()
-            .is_some_and(|all| all.len() == 1 && all[0]["show"]["ip"] == guesser);
+            .is_some_and(|all| all.len() == 1 && all[0]["labels"]["ip"] == guesser);
         ensure(is_listed, || top.to_string())
     })
     .await;
@@ -133,26 +133,26 @@ async fn a_credit_is_spent_in_another_region_and_counts_once() {
     eventually(SOON, "both credits are in us", async || {
         let usages = us.usages(&acme).await?;
         ensure(
-            usages[..2].iter().all(|usage| usage["credit"] == 12 && usage["quantity"] == 42),
+            usages[..2].iter().all(|usage| usage["credit"] == 12 && usage["quota"] == 42),
             || format!("{usages:?}"),
         )
     })
     .await;
     assert_eq!(us.spend(&acme, 13).await, 12);
 
-    // A credit is no use, and lists show it in the quantity.
+    // A credit is no use, and lists show it in the quota.
     let export = String::from_utf8(command(eu, "export --limit loose").await.stdout).expect("text");
     assert!(
         export.lines().any(|row| row.contains("acme") && row.contains("\"used\":42")),
         "{export}"
     );
-    eventually(SOON, "the list has the larger quantity", async || {
+    eventually(SOON, "the list has the larger quota", async || {
         let top = eu
             .request_admin(Method::GET, "/v1/top?limit=exact", "")
             .await
             .expect("an answer")
             .json();
-        ensure(top["callers"][0]["quantity"] == 42, || top.to_string())
+        ensure(top["callers"][0]["quota"] == 42, || top.to_string())
     })
     .await;
     cluster.kill_and_restart("us-1").await;
@@ -168,9 +168,9 @@ async fn a_reset_reaches_a_partitioned_region_and_spares_its_later_usage() {
 name = "plan"
 key = ["customer"]
 limit = [
-    { name = "loose", quantity = 100, window = "year", ban = "1h" },
-    { name = "exact", quantity = 1000, window = "year", consistency = "strict" },
-    { name = "local", quantity = 1000, window = "year", scope = "region" },
+    { name = "loose", quota = 100, window = "year", ban = "1h" },
+    { name = "exact", quota = 1000, window = "year", consistency = "strict" },
+    { name = "local", quota = 1000, window = "year", scope = "region" },
 ]
 "#;
     let cluster = ClusterBuilder::new(&["eu", "us"], POLICIES).redis(1).start().await;

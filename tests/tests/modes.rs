@@ -10,16 +10,16 @@ use tidegate_tests::{
 };
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-const QUANTITY: u64 = 300;
+const QUOTA: u64 = 300;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 /// After this many refusals in a row, a node has no units left.
-const REFUSED: u64 = 100;
+const DENIED: u64 = 100;
 
 const STRICT: &str = r#"consistency = "strict""#;
 /// A window that no test outlasts.
 const LONG: &str = "400d";
 
-fn policies(quantity: u64, window: &str, consistency: &str) -> String {
+fn policies(quota: u64, window: &str, consistency: &str) -> String {
     format!(
         r#"
 [[policy]]
@@ -27,7 +27,7 @@ name = "mode"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = {quantity}
+quota = {quota}
 window = "{window}"
 scope = "global"
 {consistency}
@@ -36,7 +36,7 @@ scope = "global"
 }
 
 fn builder(consistency: &str) -> ClusterBuilder {
-    ClusterBuilder::new(&REGIONS, &policies(QUANTITY, LONG, consistency))
+    ClusterBuilder::new(&REGIONS, &policies(QUOTA, LONG, consistency))
 }
 
 /// A cluster that has finished its initial recovery.
@@ -60,16 +60,17 @@ async fn wait_for_admitted(load: &CheckLoad, sum: u64) {
 
 /// Sends checks to these nodes concurrently, until each has refused 100 in a row. Returns the
 /// number of admissions.
-async fn spend_until_refused(nodes: &[&NodeClient]) -> u64 {
+async fn spend_until_denied(nodes: &[&NodeClient]) -> u64 {
     let mut clients = tokio::task::JoinSet::new();
     for node in nodes {
         let node = NodeClient::clone(node);
         clients.spawn(async move {
-            let (mut admitted, mut refused) = (0, 0);
-            while refused < REFUSED {
+            let mut admitted = 0;
+            let mut denied = 0;
+            while denied < DENIED {
                 let one = node.spend(&CALLER, 1).await;
                 admitted += one;
-                refused = if one == 1 { 0 } else { refused + 1 };
+                denied = if one == 1 { 0 } else { denied + 1 };
             }
             admitted
         });
@@ -82,14 +83,14 @@ fn all(cluster: &Cluster) -> Vec<&NodeClient> {
 }
 
 #[tokio::test]
-async fn strict_admits_the_whole_quantity_in_one_region_and_then_nothing() {
+async fn strict_admits_the_whole_quota_in_one_region_and_then_nothing() {
     let cluster = open(builder(STRICT)).await;
     let load = crowd(cluster.nodes_in("eu"));
-    wait_for_admitted(&load, QUANTITY).await;
+    wait_for_admitted(&load, QUOTA).await;
     // New clients, while the first still send checks, are refused.
-    assert_eq!(spend_until_refused(&all(&cluster)).await, 0);
-    assert_eq!(load.stop().await.admitted(), QUANTITY);
-    let by_region = [("eu", QUANTITY), ("us", 0), ("ap", 0)];
+    assert_eq!(spend_until_denied(&all(&cluster)).await, 0);
+    assert_eq!(load.stop().await.admitted(), QUOTA);
+    let by_region = [("eu", QUOTA), ("us", 0), ("ap", 0)];
     cluster.wait_for_usage(&CALLER, &by_region).await;
     cluster.stop().await;
 }
@@ -104,19 +105,19 @@ async fn strict_is_kept_by_both_sides_of_a_cut_and_spent_whole_after_it() {
         sum += node.spend(&CALLER, 1).await;
     }
     cluster.cut_off("ap").await;
-    // Clients on both sides request the whole quantity. On one side, regions transfer units.
+    // Clients on both sides request the whole quota. On one side, regions transfer units.
     let load = crowd(cluster.nodes_in("eu"));
     let (us, ap) = (cluster.nodes_in("us"), cluster.nodes_in("ap"));
-    let (in_us, in_ap) = tokio::join!(spend_until_refused(&us), spend_until_refused(&ap));
+    let (in_us, in_ap) = tokio::join!(spend_until_denied(&us), spend_until_denied(&ap));
     sum += in_us + in_ap + load.stop().await.admitted();
-    assert!(sum <= QUANTITY, "{sum}");
+    assert!(sum <= QUOTA, "{sum}");
 
     cluster.heal().await;
     cluster.wait_connected().await;
     let load = crowd(cluster.nodes());
-    wait_for_admitted(&load, QUANTITY - sum).await;
-    sum += spend_until_refused(&all(&cluster)).await + load.stop().await.admitted();
-    assert_eq!(sum, QUANTITY);
+    wait_for_admitted(&load, QUOTA - sum).await;
+    sum += spend_until_denied(&all(&cluster)).await + load.stop().await.admitted();
+    assert_eq!(sum, QUOTA);
     cluster.stop().await;
 }
 
@@ -131,23 +132,22 @@ async fn strict_recovers_a_lost_memory_store_from_other_regions() {
 
     cluster.kill_and_restart("eu-0").await;
     cluster.node("eu-0").admits(&[("api_key", "other")], SOON).await;
-    assert_eq!(spent + cluster.spend_all(&CALLER, QUANTITY - spent).await, QUANTITY);
+    assert_eq!(spent + cluster.spend_all(&CALLER, QUOTA - spent).await, QUOTA);
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn settings_that_break_the_guarantee_are_refused_at_load() {
-    let open =
-        policies(QUANTITY, LONG, STRICT).replace("key =", "on_store_failure = \"open\"\nkey =");
+    let open = policies(QUOTA, LONG, STRICT).replace("key =", "on_store_failure = \"open\"\nkey =");
     let site = Site::new(&open);
     let spec = site.spec("eu", "eu-0");
-    let (code, log) = site.refused(&spec, &site.config_alone(&spec, "")).await;
+    let (code, log) = site.rejected(&spec, &site.config_alone(&spec, "")).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("on_store_failure") && log.contains("strict"), "{log}");
 
-    let site = Site::new(&policies(QUANTITY, LONG, STRICT));
+    let site = Site::new(&policies(QUOTA, LONG, STRICT));
     let spec = site.spec("eu", "eu-0");
-    let (code, log) = site.refused(&spec, &site.config(&spec, &[])).await;
+    let (code, log) = site.rejected(&spec, &site.config(&spec, &[])).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cluster.regions"), "{log}");
 }

@@ -38,7 +38,7 @@ match = { route = "/api" }
 key = ["api_key"]
 [[policy.limit]]
 name = "hourly"
-quantity = 10
+quota = 10
 window = "1h"
 scope = "region"
 
@@ -48,7 +48,7 @@ match = { route = "/burst" }
 key = ["api_key"]
 [[policy.limit]]
 name = "per-second"
-quantity = 20
+quota = 20
 window = "1s"
 scope = "global"
 
@@ -56,7 +56,7 @@ scope = "global"
 name = "shaped"
 match = { route = "/shaped" }
 key = ["api_key"]
-limit = [{ name = "even", quantity = 5, window = "1s", algorithm = "leaky-bucket", shaper = true }]
+limit = [{ name = "even", quota = 5, window = "1s", algorithm = "leaky-bucket", shaper = true }]
 
 [[policy]]
 name = "paid"
@@ -64,7 +64,7 @@ match = { route = "/paid" }
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 40
+quota = 40
 window = "WINDOW"
 scope = "global"
 consistency = "strict"
@@ -105,7 +105,7 @@ fn window_that_ends_after(time: Duration) -> u64 {
 }
 
 /// Nodes with different stores, so that each can have a fault of its own.
-struct Lab {
+struct Fixture {
     /// With a Redis.
     eu: TestNode,
     eu_redis: RedisServer,
@@ -137,7 +137,7 @@ fn config(site: &Site, spec: &TestNodeSpec, seeds: &[&TestNodeSpec], store: &str
     site.config_with(spec, seeds, store) + regions
 }
 
-impl Lab {
+impl Fixture {
     /// Starts everything.
     async fn start() -> (Self, RegionToLose) {
         let window = format!("{}s", window_that_ends_after(WINDOW_ENDS_AFTER));
@@ -148,7 +148,8 @@ impl Lab {
             .map(|region| site.spec(region, &format!("{region}-0")));
         let (eu_redis, us_redis, sa_redis) =
             tokio::join!(RedisServer::start(), SkewedRedis::start(), RedisServer::start());
-        let (eu_redis, us_redis) = (eu_redis.expect("it starts"), us_redis.expect("it starts"));
+        let eu_redis = eu_redis.expect("it starts");
+        let us_redis = us_redis.expect("it starts");
         let sa_redis = sa_redis.expect("it starts");
 
         let store = store_with_long_timeout(&eu_redis.url());
@@ -161,10 +162,10 @@ impl Lab {
         let ap_config = config(&site, &ap_spec, &[&eu_spec], "kind = \"memory\"");
         let ap = site.serve(&ap_spec, &ap_config);
         fs::create_dir(site.home().join(SNAPSHOTS)).expect("a directory can be made");
-        let snapshots = format!("snapshot = \"{SNAPSHOTS}/counts\"\nsnapshot_every = \"1s\"\n");
-        let store = format!("kind = \"memory\"\nrecords_max = 64\n{snapshots}");
+        let snapshots = format!("snapshot = \"{SNAPSHOTS}/counts\"\nsnapshot_interval = \"1s\"\n");
+        let store = format!("kind = \"memory\"\nmax_records = 64\n{snapshots}");
         let alone_config = site.config_alone(&alone_spec, &store);
-        let few = "deadline = \"10s\"\nconnections_max = 4";
+        let few = "deadline = \"10s\"\nmax_connections = 4";
         let alone_config = alone_config.replace("deadline = \"10s\"", few);
         let alone = site.serve(&alone_spec, &alone_config);
 
@@ -329,7 +330,7 @@ impl Lab {
         // The node reads the clock with the answers to its calls.
         self.us.node.spend(&API, 1).await;
         let us = [("tidegate_region", "us")];
-        let alert = self.fires("TidegateClockWrong", &us, "a clock is set by 400 s", since).await;
+        let alert = self.fires("TidegateClockSkew", &us, "a clock is set by 400 s", since).await;
         let text = alert.annotations["description"].to_string();
         assert!(text.contains("It is 6m"), "{text}");
     }
@@ -338,18 +339,18 @@ impl Lab {
     async fn files_are_wrong(&self) {
         let since = Instant::now();
         self.site.write("sa.toml", "nonsense = ");
-        let authority = self.site.home().join("ca");
-        self.eu_spec.make_short_certificate(&authority, Duration::from_secs(12 * 3600));
+        let ca = self.site.home().join("ca");
+        self.eu_spec.make_short_certificate(&ca, Duration::from_secs(12 * 3600));
         let labels = [("tidegate_node", "sa-0"), ("file", "policies")];
         self.fires("TidegateFileRejected", &labels, "a policy file has a mistake", since).await;
         for severity in ["ticket", "page"] {
             let labels = [("tidegate_node", "eu-0"), ("severity", severity)];
             let fault = "a certificate for 12 hours";
-            self.fires("TidegateCertificateExpires", &labels, fault, since).await;
+            self.fires("TidegateCertificateExpiring", &labels, fault, since).await;
         }
         let since = Instant::now();
         let policies = fs::read_to_string(self.site.home().join("policies.toml"));
-        let policies = policies.expect("it is there").replace("quantity = 10\n", "quantity = 11\n");
+        let policies = policies.expect("it is there").replace("quota = 10\n", "quota = 11\n");
         self.site.write("sa.toml", &policies);
         let fault = "one node gets another policy file";
         self.fires("TidegatePoliciesDiffer", &[], fault, since).await;
@@ -402,7 +403,8 @@ impl Lab {
         for _ in 0..10 {
             self.sa.node.check(&API, 1).await;
         }
-        let (sa, fault) = ([("tidegate_region", "sa")], "Redis is paused (SIGSTOP)");
+        let sa = [("tidegate_region", "sa")];
+        let fault = "Redis is paused (SIGSTOP)";
         self.fires("TidegateStoreDown", &sa, fault, since).await;
         self.fires("TidegateChecksSlow", &sa, fault, since).await;
     }
@@ -423,14 +425,14 @@ impl Lab {
             open.push(TcpStream::connect(&self.alone.node.http).await.expect("it is accepted"));
         }
         let fault = "8 connections, and room for 4";
-        self.fires("TidegateClientsTurnedAway", &alone, fault, since).await;
+        self.fires("TidegateClientsRejected", &alone, fault, since).await;
         drop(open);
     }
 
     async fn snapshots_fail(&self) {
         let since = Instant::now();
-        let folder = self.site.home().join(SNAPSHOTS);
-        fs::rename(&folder, folder.with_extension("gone")).expect("it is there");
+        let dir = self.site.home().join(SNAPSHOTS);
+        fs::rename(&dir, dir.with_extension("gone")).expect("it is there");
         let alone = [("tidegate_region", "alone")];
         let fault = "the folder of the snapshots is gone";
         self.fires("TidegateSnapshotFailed", &alone, fault, since).await;
@@ -448,7 +450,7 @@ impl Lab {
         let limit = [("policy", "burst")];
         let fault = "bursts in two regions at once";
         let alerts = async {
-            self.fires("TidegateManyRefusals", &limit, fault, since).await;
+            self.fires("TidegateHighDenialRate", &limit, fault, since).await;
             self.fires("TidegateLimitExceeded", &limit, fault, since).await;
         };
         let bursts = async {
@@ -485,7 +487,7 @@ impl Lab {
         self.fires("TidegateRegionDown", &region, fault, since).await;
         self.fires("TidegateNodeDown", &region, fault, since).await;
         let seen = [("tidegate_region", "eu"), ("region", "ap")];
-        self.fires("TidegateRegionCutOff", &seen, fault, since).await;
+        self.fires("TidegateRegionPartitioned", &seen, fault, since).await;
 
         let since = Instant::now();
         let spec = TestNodeSpec { cluster: self.site.port(), ..ap.spec };
@@ -497,7 +499,7 @@ impl Lab {
         assert_eq!(denial.headers["ratelimit"], "\"quota\";r=0;t=1");
 
         let fault = "the node returns empty and partitioned";
-        self.fires("TidegateStrictLimitsClosed", &region, fault, since).await;
+        self.fires("TidegateStrictLimitsUnavailable", &region, fault, since).await;
         self.fires("TidegateRecoveryIncomplete", &region, fault, since).await;
         assert!(ap.node.check(&PAID, 1).await.allowed);
         eventually(SOON, "the log names the missing regions", async || {
@@ -522,7 +524,7 @@ fn with_variables(query: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
-    let (lab, ap) = Lab::start().await;
+    let (lab, ap) = Fixture::start().await;
     lab.is_quiet().await;
     lab.use_limits().await;
     eventually(SOON, "eu has used up the strict limit", async || {
@@ -531,7 +533,11 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         ensure(used >= 37, || format!("{spent} more, {used}"))
     })
     .await;
-    let left = lab.eu.node.metric(r#"tidegate_rights_left{policy="paid",limit="quota"}"#).await;
+    let left = lab
+        .eu
+        .node
+        .metric(r#"tidegate_allocation_remaining_units{policy="paid",limit="quota"}"#)
+        .await;
     assert!(left.as_ref().is_ok_and(|left| *left <= 3.0), "{left:?}");
     let evicted_at = Instant::now();
     lab.evict_and_overspend().await;
@@ -578,7 +584,7 @@ async fn every_alert_fires_for_its_fault_and_the_dashboard_has_data() {
         "TidegatePolicyRowsIgnored",
         "TidegateCanaryRolledBack",
         "TidegateEventsNotDelivered",
-        "TidegateWebhooksLate",
+        "TidegateWebhooksDelayed",
         "TidegateWebhooksFailed",
     ];
     for alert in alerts.filter(|alert| !only_with_made_up_series.contains(alert)) {

@@ -17,12 +17,12 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "regional"
-quantity = 60
+quota = 60
 window = "400d"
 scope = "region"
 [[policy.limit]]
 name = "quota"
-quantity = 60
+quota = 60
 window = "400d"
 scope = "global"
 "#;
@@ -30,7 +30,8 @@ scope = "global"
 #[tokio::test]
 async fn a_new_node_finds_the_counts_that_another_one_restored() {
     let site = Site::new(POLICIES);
-    let (one, other) = (site.spec("eu", "eu-0"), site.spec("eu", "eu-1"));
+    let one = site.spec("eu", "eu-0");
+    let other = site.spec("eu", "eu-1");
     let redis = RedisServer::start().await.unwrap();
     // Without seeds, the first node never sends anything to the second.
     let store = store_with_long_timeout(&redis.url());
@@ -107,13 +108,13 @@ const YEARLY: &str = r#"
 [[policy]]
 name = "all"
 key = ["api_key"]
-show = ["api_key"]
-limit = [{ name = "yearly", quantity = 1000000, window = "400d", scope = "global" }]
+labels = ["api_key"]
+limit = [{ name = "yearly", quota = 1000000, window = "400d", scope = "global" }]
 "#;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 
 /// Replaces the entries of the only usage record by one local unit in each of `epochs` earlier epochs.
-/// `step/plain.lua` describes the bytes.
+/// `step/compact.lua` describes the bytes.
 async fn seed_epochs(redis: &RedisServer, epochs: u32) {
     const PLAIN: u8 = 9;
     let records = redis.records().await;

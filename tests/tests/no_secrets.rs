@@ -18,7 +18,7 @@ match = { route = "/**" }
 key = ["api_key", "user"]
 [[policy.limit]]
 name = "quota"
-quantity = 3
+quota = 3
 window = "400d"
 scope = "global"
 "#;
@@ -40,7 +40,8 @@ async fn no_secret_and_no_caller_shows_anywhere() {
 
     let site = Site::new(POLICIES);
     site.write("secret", CLUSTER_SECRET);
-    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
+    let eu_spec = site.spec("eu", "eu-0");
+    let us_spec = site.spec("us", "us-0");
     site.write("redis-url", &format!("redis://:{PASSWORD}@127.0.0.1:{}/0\n", redis.port()));
     let store = &format!("kind = 'redis'\nurl_file = 'redis-url'\n{LONG_TIMEOUT}");
     let eu = site.serve_traced(&eu_spec, &site.config_with(&eu_spec, &[&us_spec], store));
@@ -57,8 +58,8 @@ async fn no_secret_and_no_caller_shows_anywhere() {
             let path = format!("/check?user_id={user}&route=/x");
             assert!([200, 429].contains(&node.request(Method::GET, &path, &[], "").await.status));
             let headers = [("x-api-key", key), ("x-user-id", user), ("x-tenant-id", tenant)];
-            let answer = node.request(Method::GET, "/v1/authorize/x", &headers, "").await;
-            assert!([200, 429].contains(&answer.status));
+            let response = node.request(Method::GET, "/v1/authorize/x", &headers, "").await;
+            assert!([200, 429].contains(&response.status));
             let check = json!({ "attributes": { "api_key": mallory, "route": "/y" }, "cost": 1 });
             assert_eq!(node.batch(&json!([check])).await.status, 200);
         }
@@ -69,14 +70,14 @@ async fn no_secret_and_no_caller_shows_anywhere() {
             ("/v1/check", &format!("{{\"attributes\":{{\"user\":\"{user}\"")),
             ("/v1/check/batch", &format!("[{user:?}]")),
         ] {
-            let answer = node.request(Method::POST, path, &[], body.to_owned()).await;
-            assert_eq!(answer.status, 400, "{}", answer.text());
-            output += &answer.text();
+            let response = node.request(Method::POST, path, &[], body.to_owned()).await;
+            assert_eq!(response.status, 400, "{}", response.text());
+            output += &response.text();
         }
         let path = format!("/check?user={user}&user_id={user}&tenant={tenant}%ff");
-        let answer = node.request(Method::GET, &path, &[], "").await;
-        assert_eq!(answer.status, 400, "{}", answer.text());
-        output += &answer.text();
+        let response = node.request(Method::GET, &path, &[], "").await;
+        assert_eq!(response.status, 400, "{}", response.text());
+        output += &response.text();
     }
 
     // A store that goes away causes many log lines.

@@ -23,7 +23,7 @@ name = "api"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "global"
 "#;
@@ -62,14 +62,15 @@ async fn a_paused_node_receives_the_counts_that_it_missed() {
 async fn links_that_flap_lose_nothing() {
     let cluster = ClusterBuilder::new(&["eu", "us", "ap"], POLICIES).start().await;
     let [eu, us, ap] = ["eu-0", "us-0", "ap-0"].map(|name| cluster.node(name));
-    let (mut ticks, mut spent) = (interval(FLAP), 0);
+    let mut ticks = interval(FLAP);
+    let mut spent = 0;
     for flap in 0..FLAPS {
         ticks.tick().await;
         let cut = flap % 2 == 0;
-        eu.put_fault(&json!({ "to": "us", "cut": cut })).await;
-        us.put_fault(&json!({ "to": "eu", "cut": cut })).await;
+        eu.put_fault(&json!({ "to": "us", "partition": cut })).await;
+        us.put_fault(&json!({ "to": "eu", "partition": cut })).await;
         // One direction of another pair, out of step.
-        ap.put_fault(&json!({ "to": "eu", "cut": flap % 3 == 0 })).await;
+        ap.put_fault(&json!({ "to": "eu", "partition": flap % 3 == 0 })).await;
         for node in [eu, us, ap] {
             assert_eq!(node.spend(&KEY, 3).await, 3);
         }
@@ -83,7 +84,8 @@ async fn links_that_flap_lose_nothing() {
 #[tokio::test]
 async fn a_second_process_under_a_name_is_refused_until_the_first_is_gone() {
     let site = Site::new(POLICIES);
-    let (eu_spec, us_spec) = (site.spec("eu", "eu-0"), site.spec("us", "us-0"));
+    let eu_spec = site.spec("eu", "eu-0");
+    let us_spec = site.spec("us", "us-0");
     let eu = site.serve(&eu_spec, &site.config(&eu_spec, &[&us_spec]));
     let first = site.serve(&us_spec, &site.config(&us_spec, &[&eu_spec]));
     wait_connected([&eu.node, &first.node]).await;
@@ -91,15 +93,17 @@ async fn a_second_process_under_a_name_is_refused_until_the_first_is_gone() {
     wait_for_usage([&eu.node, &first.node], &KEY, &[("eu", 0), ("us", 3)]).await;
 
     // The same name and certificate, at another address.
-    let (http, admin, cluster) = (site.port(), site.port(), site.port());
+    let http = site.port();
+    let admin = site.port();
+    let cluster = site.port();
     let again = TestNodeSpec { http, admin, cluster, ..us_spec };
     let second = site.serve(&again, &site.config(&again, &[&eu_spec]));
     eventually(SOON, "the second is refused, and reports that", async || {
-        let series = r#"tidegate_peer_refused_total{reason="duplicate_name"}"#;
-        let refused = eu.node.metric(series).await?;
+        let series = r#"tidegate_peer_rejected_total{reason="duplicate_name"}"#;
+        let denied = eu.node.metric(series).await?;
         let (_, ready) = second.node.readyz().await?;
         let reasons = ready["reasons"].to_string();
-        ensure(refused >= 1.0 && reasons.contains("us/us-0"), || format!("{refused} {reasons}"))
+        ensure(denied >= 1.0 && reasons.contains("us/us-0"), || format!("{denied} {reasons}"))
     })
     .await;
     second.node.accepts(SOON).await;

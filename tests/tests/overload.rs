@@ -19,7 +19,7 @@ key = ["api_key"]
 on_store_failure = "degrade"
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 
 [[policy]]
@@ -29,7 +29,7 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 "#;
 const DEGRADE: [(&str, &str); 2] = [("api_key", "k"), ("route", "/degrade")];
@@ -42,7 +42,7 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\ncalls_max = 4\n[store.breaker]\np95 = \"off\"",
+        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 4\n[store.breaker]\np95 = \"off\"",
         redis.url()
     );
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
@@ -51,7 +51,8 @@ async fn checks_beyond_the_call_limit_are_shed_at_once_and_charged_once() {
     // Each has a caller of its own: checks of one caller would be coalesced.
     let send = |route: &'static str, callers: Range<usize>| -> JoinSet<_> {
         let check = |n| {
-            let (node, key) = (node.clone(), format!("k{n}"));
+            let node = node.clone();
+            let key = format!("k{n}");
             async move {
                 let check = node.check(&[("api_key", &key), ("route", route)], 1).await;
                 (check.allowed, check.degraded, check.reason)
@@ -94,8 +95,8 @@ fn batch_of(checks: usize, callers: usize) -> Value {
 }
 
 /// How many results of a batch have this reason.
-fn count(answer: &Value, reason: &Value) -> usize {
-    let results = answer["results"].as_array().expect("results");
+fn count(response: &Value, reason: &Value) -> usize {
+    let results = response["results"].as_array().expect("results");
     results.iter().filter(|result| result["reason"] == *reason).count()
 }
 
@@ -105,7 +106,7 @@ async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
     let spec = site.spec("eu", "eu-0");
     let redis = RedisServer::start().await.unwrap();
     let store = format!(
-        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\ncalls_max = 8\n[store.breaker]\np95 = \"off\"",
+        "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"5s\"\nmax_calls = 8\n[store.breaker]\np95 = \"off\"",
         redis.url()
     );
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
@@ -113,7 +114,8 @@ async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
     assert!(!node.check(&DEGRADE, 1).await.degraded);
     let send = |route: &'static str, count: usize| -> JoinSet<_> {
         let check = |n| {
-            let (node, key) = (node.clone(), format!("k{n}"));
+            let node = node.clone();
+            let key = format!("k{n}");
             async move { node.check(&[("api_key", &key), ("route", route)], 1).await.degraded }
         };
         (0..count).map(check).collect()
@@ -134,33 +136,35 @@ async fn batches_wait_for_room_and_checks_that_fail_closed_are_shed_last() {
 
     assert_eq!(closed.join_all().await, [false]);
     assert_eq!(open.join_all().await.into_iter().filter(|degraded| *degraded).count(), 8);
-    for answer in batches.join_all().await {
-        assert_eq!(count(&answer, &Value::Null), 100, "{answer}");
+    for response in batches.join_all().await {
+        assert_eq!(count(&response, &Value::Null), 100, "{response}");
     }
     served.stop().await;
 }
 
 #[tokio::test]
 async fn callers_over_their_limit_are_refused_from_memory_until_a_refund() {
-    let policies = POLICIES.replace("quantity = 1000", "quantity = 1");
+    let policies = POLICIES.replace("quota = 1000", "quota = 1");
     let region = ClusterBuilder::new(&["eu"], &policies).redis(2).start().await;
-    let (node, sibling) = (region.node("eu-0"), region.node("eu-1"));
+    let node = region.node("eu-0");
+    let sibling = region.node("eu-1");
     let calls =
         async || node.metric(r#"rate_limit_store_seconds_count{op="check"}"#).await.unwrap();
-    let (before, mut refused) = (calls().await, 0);
+    let before = calls().await;
+    let mut denied = 0;
     for _ in 0..3 {
-        refused += count(&node.batch(&batch_of(1_000, 10)).await.json(), &"limit".into());
+        denied += count(&node.batch(&batch_of(1_000, 10)).await.json(), &"limit".into());
     }
     let calls = calls().await - before;
-    assert!(refused == 2_990 && calls < 150.0, "{refused} refusals in {calls} calls");
+    assert!(denied == 2_990 && calls < 150.0, "{denied} refusals in {calls} calls");
     let counted = node.metric(r#"rate_limit_exceeded_total{policy="closed",limit="quota"}"#).await;
     assert_eq!(counted, Ok(2_990.0));
 
     let caller = [("api_key", "b0"), ("route", "/closed")];
     let refund = async |through: &NodeClient| {
-        let label = node.check_raw(&caller, 1).await.json()["limits"][0]["label"].take();
+        let label = node.check_raw(&caller, 1).await.json()["limits"][0]["window_id"].take();
         let attributes = json!({ "api_key": "b0", "route": "/closed" });
-        let body = json!({ "attributes": attributes, "cost": 1, "label": label }).to_string();
+        let body = json!({ "attributes": attributes, "cost": 1, "window_id": label }).to_string();
         assert_eq!(through.request(Method::POST, "/v1/refund", &[], body).await.status, 200);
     };
     refund(node).await;
@@ -177,7 +181,7 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
     // The breaker stays closed, so that all checks wait for the store: it judges no share of fewer than 50 calls.
     let store = format!(
         "kind = \"redis\"\nurl = \"{}\"\ntimeout = \"200ms\"\n[store.breaker]\np95 = \"off\"\n\
-         in_a_row = 1000000",
+         consecutive_failures = 1000000",
         redis.url()
     );
     let config = site.config_alone(&spec, &store);
@@ -196,8 +200,11 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
             if n == 0 {
                 let body = r#"{"attributes":{"api_key":"k","route":"/degrade"}}"#;
                 let key = [("idempotency-key", "order-1")];
-                let answer = node.request(Method::POST, "/v1/check", &key, body).await.json();
-                assert_eq!((&answer["allowed"], &answer["degraded"]), (&true.into(), &true.into()));
+                let response = node.request(Method::POST, "/v1/check", &key, body).await.json();
+                assert_eq!(
+                    (&response["allowed"], &response["degraded"]),
+                    (&true.into(), &true.into())
+                );
             } else {
                 let check = node.check(&DEGRADE, 1).await;
                 assert!(check.allowed && check.degraded, "{check:?}");
@@ -218,12 +225,13 @@ async fn checks_that_pass_their_deadline_are_answered_and_charged_once() {
 async fn a_full_memory_store_answers_new_keys_by_on_store_failure() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
-    let config = site.config_alone(&spec, "kind = \"memory\"\nrecords_max = 64");
+    let config = site.config_alone(&spec, "kind = \"memory\"\nmax_records = 64");
     let served = site.serve_ready(&spec, &config).await;
     let node = &served.node;
     let existing = [("api_key", "existing"), ("route", "/closed")];
     assert!(node.check(&existing, 1).await.allowed);
-    let (mut taken, mut full) = (1, 0);
+    let mut taken = 1;
+    let mut full = 0;
     for n in 0..300 {
         let key = format!("k{n}");
         let check = node.check(&[("api_key", &key), ("route", "/closed")], 1).await;
@@ -243,7 +251,7 @@ async fn a_full_memory_store_answers_new_keys_by_on_store_failure() {
         Ok(f64::from(full))
     );
     let log = served.process.log();
-    assert_eq!(log.matches("store.records_max").count(), 1, "one line for all of them: {log}");
+    assert_eq!(log.matches("store.max_records").count(), 1, "one line for all of them: {log}");
     assert_eq!(node.readyz().await.unwrap().0, 200);
     served.stop().await;
 }

@@ -15,25 +15,25 @@ key = ["tenant"]
 
 [[policy.limit]]
 name = "quota"
-quantity = 120
+quota = 120
 window = "400d"
 scope = "global"
 consistency = "strict"
 
 [policy.tier.premium]
-quantity.quota = 300
+quota.quota = 300
 
 [[policy.override]]
 match = { tenant = "acme" }
-quantity.quota = 600
+quota.quota = 600
 
 [[policy.override]]
 match = { tenant = "gone" }
-quantity.quota = 0
+quota.quota = 0
 
 [[policy.override]]
 match = { tenant = "own" }
-quantity.quota = "unlimited"
+quota.quota = "unlimited"
 "#;
 
 type Attributes = [(&'static str, &'static str)];
@@ -56,7 +56,7 @@ async fn assert_left(cluster: &Cluster, caller: &Attributes, left: u64) {
 }
 
 #[tokio::test]
-async fn a_strict_limit_admits_exactly_the_quantity_of_each_plan() {
+async fn a_strict_limit_admits_exactly_the_quota_of_each_plan() {
     let cluster = cluster().await;
     assert_left(&cluster, &[("tenant", "small")], 120).await;
     assert_left(&cluster, &[("tenant", "big"), ("tier", "premium")], 300).await;
@@ -94,8 +94,8 @@ async fn an_operator_frees_a_caller_in_all_regions_also_after_a_cut() {
     for region in ["eu", "us"] {
         has_refunded(&cluster, region, &caller).await;
     }
-    let refused = cluster.node("ap-0").check(&caller, 1).await;
-    assert!(!refused.allowed, "a region that is cut off has not heard of it");
+    let denied = cluster.node("ap-0").check(&caller, 1).await;
+    assert!(!denied.allowed, "a region that is cut off has not heard of it");
 
     cluster.heal().await;
     has_refunded(&cluster, "ap", &caller).await;
@@ -107,12 +107,12 @@ async fn an_operator_frees_a_caller_in_all_regions_also_after_a_cut() {
 async fn usage_shows_why_a_caller_was_refused() {
     let cluster = cluster().await;
     let node = cluster.node("us-0");
-    let refused = node.check(&[("tenant", "gone")], 1).await;
-    assert!(!refused.allowed);
+    let denied = node.check(&[("tenant", "gone")], 1).await;
+    assert!(!denied.allowed);
     let shown = binary::run(["usage", "--url", &format!("http://{}", node.admin), "tenant=gone"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     assert!(shown.starts_with("api, tenant=gone\n  quota: 0 of 0 used"), "{shown}");
-    assert!(shown.contains("ago: refused by quota (blocked)"), "{shown}");
+    assert!(shown.contains("ago: denied by quota (blocked)"), "{shown}");
 
     let reset = node.request_admin(Method::POST, "/v1/reset", r#"{"attributes":{}}"#).await;
     assert_eq!(reset.expect("an answer").status, 404, "nobody is named");

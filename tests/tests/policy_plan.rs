@@ -11,10 +11,10 @@ use tidegate_tests::{
 /// No window ends, and no bucket refills, while a test runs.
 fn policies(all: u64, search: u64, gold: u64) -> String {
     format!(
-        "[[policy]]\nname = 'api'\nkey = ['user']\ntier.gold.quantity.all = {gold}\n\
-         limit = [{{ name = 'all', quantity = {all}, window = '400d', scope = 'global', consistency = 'strict' }}]\n\
+        "[[policy]]\nname = 'api'\nkey = ['user']\ntier.gold.quota.all = {gold}\n\
+         limit = [{{ name = 'all', quota = {all}, window = '400d', scope = 'global', consistency = 'strict' }}]\n\
          [[policy]]\nname = 'search'\nmatch = {{ route = '/search' }}\nkey = ['user']\n\
-         limit = [{{ name = 'bucket', quantity = {search}, window = '30d', algorithm = 'token-bucket' }}]\n"
+         limit = [{{ name = 'bucket', quota = {search}, window = '30d', algorithm = 'token-bucket' }}]\n"
     )
 }
 
@@ -40,19 +40,20 @@ fn plan(site: &Site, new: &str, more: &[&str]) -> (Option<i32>, Value) {
 async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
     let site = Site::new(&policies(40, 10, 50));
     site.write("new.toml", &policies(30, 6, 90));
-    let (old, new) =
-        (start(&site, "old", "policies.toml").await, start(&site, "new", "new.toml").await);
+    let old = start(&site, "old", "policies.toml").await;
+    let new = start(&site, "new", "new.toml").await;
     let (mut trace, mut expected) =
         ("time,user,tier,route,cost\n".to_owned(), BTreeMap::<_, [u64; 2]>::new());
     for n in 0..600_u64 {
         let user = (n * n + n / 7) % 13;
-        let (tier, route) =
-            (if user % 4 == 0 { "gold" } else { "free" }, if n % 5 == 0 { "/search" } else { "/" });
-        let (user, cost) = (format!("u{user}"), 1 + n % 3);
+        let tier = if user % 4 == 0 { "gold" } else { "free" };
+        let route = if n % 5 == 0 { "/search" } else { "/" };
+        let user = format!("u{user}");
+        let cost = 1 + n % 3;
         writeln!(trace, "1800000000.{n:03},{user},{tier},{route},{cost}").unwrap();
         let attributes = [("user", &*user), ("tier", tier), ("route", route)];
-        let (before, after) =
-            (old.node.check(&attributes, cost).await, new.node.check(&attributes, cost).await);
+        let before = old.node.check(&attributes, cost).await;
+        let after = new.node.check(&attributes, cost).await;
         if before.allowed != after.allowed {
             expected.entry(format!("user={user}")).or_default()[usize::from(after.allowed)] += 1;
         }
@@ -62,10 +63,10 @@ async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
         "{expected:?}"
     );
     let trace = site.write("trace.csv", &trace).display().to_string();
-    let (code, answer) = plan(&site, "new.toml", &["--trace", &trace]);
+    let (code, response) = plan(&site, "new.toml", &["--trace", &trace]);
     let counts =
-        |one: &Value| ["newly_refused", "newly_admitted"].map(|name| one[name].as_u64().unwrap());
-    let callers = answer["trace"]["callers"].as_array().unwrap().iter();
+        |one: &Value| ["newly_denied", "newly_admitted"].map(|name| one[name].as_u64().unwrap());
+    let callers = response["trace"]["callers"].as_array().unwrap().iter();
     let found: BTreeMap<_, _> =
         callers.map(|one| (one["caller"].as_str().unwrap().to_owned(), counts(one))).collect();
     assert_eq!((code, found), (Some(1), expected));
@@ -73,57 +74,54 @@ async fn the_plan_of_a_trace_is_what_nodes_do_with_it() {
     // Rows of a table hold under both sets.
     let rows: String =
         (0..13).map(|user| format!("api,u{user},,\"{{\"\"all\"\": 0}}\"\n")).collect();
-    let rows = site
-        .write("rows.csv", &format!("policy,client,tier,quantities\n{rows}"))
-        .display()
-        .to_string();
-    let (code, answer) = plan(&site, "new.toml", &["--trace", &trace, "--rows", &rows]);
-    assert_eq!((code, &answer["trace"]["refused_old"]), (Some(0), &json!(600)));
+    let rows =
+        site.write("rows.csv", &format!("policy,client,tier,quotas\n{rows}")).display().to_string();
+    let (code, response) = plan(&site, "new.toml", &["--trace", &trace, "--rows", &rows]);
+    assert_eq!((code, &response["trace"]["denied_old"]), (Some(0), &json!(600)));
 
     // A change that no request of the trace meets passes a pipeline.
     site.write(
         "harmless.toml",
-        &policies(40, 10, 50).replace("tier.gold", "tier.new.quantity.all = 1\ntier.gold"),
+        &policies(40, 10, 50).replace("tier.gold", "tier.new.quota.all = 1\ntier.gold"),
     );
     assert_eq!(plan(&site, "harmless.toml", &["--trace", &trace]).0, Some(0));
     assert_eq!(plan(&site, "harmless.toml", &[]).0, Some(1));
 }
 
 #[tokio::test]
-async fn a_live_plan_compares_recent_checks_with_the_new_quantities() {
+async fn a_live_plan_compares_recent_checks_with_the_new_quotas() {
     let site = Site::new(&policies(200, 10, 5));
     let running = start(&site, "eu-0", "policies.toml").await;
     assert_eq!(running.node.spend(&[("user", "busy")], 120).await, 120);
     assert_eq!(running.node.spend(&[("user", "rich"), ("tier", "gold")], 6).await, 5);
     let live = ["--live", "--url", &format!("http://{}", running.node.admin)];
     site.write("new.toml", &policies(100, 10, 50));
-    let (code, answer) = plan(&site, "new.toml", &live);
+    let (code, response) = plan(&site, "new.toml", &live);
     assert_eq!(code, Some(1));
-    let refused =
+    let denied =
         json!([{ "caller": "user=busy", "limit": "api/all", "needed": 120, "capacity": 100 }]);
-    assert_eq!(answer["live"]["newly_refused"], refused);
-    assert_eq!(answer["live"]["newly_admitted"][0]["caller"], "user=rich");
+    assert_eq!(response["live"]["newly_denied"], denied);
+    assert_eq!(response["live"]["newly_admitted"][0]["caller"], "user=rich");
 
     site.write("new.toml", &policies(150, 10, 5));
     assert_eq!(plan(&site, "new.toml", &live).0, Some(0));
     site.write("new.toml", &policies(200, 10, 5).replace("400d", "300d"));
-    let (code, answer) = plan(&site, "new.toml", &live);
-    assert_eq!((code, &answer["live"]["unknown_limits"]), (Some(1), &json!(["api/all"])));
+    let (code, response) = plan(&site, "new.toml", &live);
+    assert_eq!((code, &response["live"]["unknown_limits"]), (Some(1), &json!(["api/all"])));
 }
 
 #[tokio::test]
 async fn a_shadow_refusal_is_in_the_answer_and_in_the_recent_checks() {
     let site = Site::new(&policies(100, 1, 5).replace("match =", "shadow = true\nmatch ="));
     let node = &start(&site, "eu-0", "policies.toml").await;
-    let (node, caller) = (&node.node, [("user", "ann"), ("route", "/search")]);
+    let node = &node.node;
+    let caller = [("user", "ann"), ("route", "/search")];
     let first = node.check_raw(&caller, 1).await;
-    assert!(
-        first.header("tidegate-shadow").is_none() && first.json().get("would_refuse").is_none()
-    );
+    assert!(first.header("tidegate-shadow").is_none() && first.json().get("would_deny").is_none());
     node.spend(&caller, 2).await;
-    let answer = node.check_raw(&caller, 1).await;
-    assert_eq!((answer.status, answer.header("tidegate-shadow")), (200, Some("search/bucket")));
-    assert_eq!(answer.json()["would_refuse"], json!({ "policy": "search", "limit": "bucket" }));
+    let response = node.check_raw(&caller, 1).await;
+    assert_eq!((response.status, response.header("tidegate-shadow")), (200, Some("search/bucket")));
+    assert_eq!(response.json()["would_deny"], json!({ "policy": "search", "limit": "bucket" }));
     let output = binary::run([
         "usage",
         "--url",
@@ -132,10 +130,10 @@ async fn a_shadow_refusal_is_in_the_answer_and_in_the_recent_checks() {
         "route=/search",
     ]);
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("refused in shadow mode 3 times by bucket"), "{text}");
+    assert!(text.contains("denied in shadow mode 3 times by bucket"), "{text}");
 
     site.write("enforced.toml", &policies(100, 1, 5));
-    let (_, answer) =
+    let (_, response) =
         plan(&site, "enforced.toml", &["--live", "--url", &format!("http://{}", node.admin)]);
-    assert_eq!(answer["live"]["newly_refused"][0]["caller"], "user=ann");
+    assert_eq!(response["live"]["newly_denied"][0]["caller"], "user=ann");
 }

@@ -17,23 +17,23 @@ use tidegate_tests::{
 use tokio::{process::Command, sync::oneshot, time::Instant};
 
 const CALLER: [(&str, &str); 1] = [("api_key", "load")];
-/// All quantities are this much more than the tests say, so that the load is never refused.
+/// All quotas are this much more than the tests say, so that the load is never refused.
 const ROOM: u64 = 1_000_000_000;
 
-fn policy(name: &str, quantity: u64) -> String {
-    let limit = format!("{{ name = 'l', quantity = {}, window = '400d' }}", ROOM + quantity);
+fn policy(name: &str, quota: u64) -> String {
+    let limit = format!("{{ name = 'l', quota = {}, window = '400d' }}", ROOM + quota);
     format!("[[policy]]\nname = '{name}'\nkey = ['api_key']\nlimit = [{limit}]\n")
 }
 
 /// A node with a source of policies.
-struct World {
+struct Fixture {
     site: Site,
     spec: TestNodeSpec,
     config: String,
     running: TestNode,
 }
 
-impl World {
+impl Fixture {
     async fn start(site: Site, settings: &str) -> Self {
         let spec = site.spec("eu", "eu-0");
         let config = site.config_alone(&spec, "kind = 'memory'");
@@ -46,12 +46,12 @@ impl World {
         &self.running.node
     }
 
-    /// Waits until the caller has this quantity.
-    async fn has_quantity(&self, quantity: u64, after: &str) {
+    /// Waits until the caller has this quota.
+    async fn has_quota(&self, quota: u64, after: &str) {
         let began = Instant::now();
         eventually(SOON, after, async || {
-            let found = self.node().usage(&CALLER).await?["quantity"].clone();
-            ensure(found == ROOM + quantity, || found.to_string())
+            let found = self.node().usage(&CALLER).await?["quota"].clone();
+            ensure(found == ROOM + quota, || found.to_string())
         })
         .await;
         println!("in force {:?} after {after}", began.elapsed());
@@ -112,13 +112,13 @@ impl World {
     }
 
     /// Restarts the node while its source is gone. It has its last policies, and without its cache it does not start.
-    async fn restarts_without_source(&mut self, quantity: u64) {
+    async fn restarts_without_source(&mut self, quota: u64) {
         self.running.process.kill().await;
         self.running = self.site.serve_ready(&self.spec, &self.config).await;
-        self.has_quantity(quantity, "a restart without the source").await;
+        self.has_quota(quota, "a restart without the source").await;
         self.running.process.kill().await;
         fs::remove_file(self.site.home().join("eu-0.policies.json")).expect("there is a cache");
-        let (code, log) = self.site.refused(&self.spec, &self.config).await;
+        let (code, log) = self.site.rejected(&self.spec, &self.config).await;
         assert!(code == Some(2) && log.contains("cannot read"), "{code:?} {log}");
     }
 }
@@ -126,24 +126,24 @@ impl World {
 #[tokio::test]
 async fn a_folder_is_one_set() {
     let site = Site::new("");
-    let folder = site.home().join("policies.d");
-    fs::create_dir(&folder).unwrap();
+    let dir = site.home().join("policies.d");
+    fs::create_dir(&dir).unwrap();
     site.write("policies.d/a.toml", &policy("api", 1));
     site.write("policies.d/.a.toml", "an editor's");
-    let mut world = World::start(site, "source = 'dir:policies.d'").await;
-    world
+    let mut fixture = Fixture::start(site, "source = 'dir:policies.d'").await;
+    fixture
         .under_load(async || {
-            world.site.write("policies.d/a.toml", &policy("api", 2));
-            world.has_quantity(2, "a write to the folder").await;
-            world.site.write("policies.d/b.toml", &policy("api", 3));
-            world.reports(&["b.toml:2", "a.toml:2"]).await;
-            world.has_quantity(2, "a conflict").await;
-            fs::remove_file(folder.join("a.toml")).unwrap();
-            world.has_quantity(3, "the end of the conflict").await;
+            fixture.site.write("policies.d/a.toml", &policy("api", 2));
+            fixture.has_quota(2, "a write to the folder").await;
+            fixture.site.write("policies.d/b.toml", &policy("api", 3));
+            fixture.reports(&["b.toml:2", "a.toml:2"]).await;
+            fixture.has_quota(2, "a conflict").await;
+            fs::remove_file(dir.join("a.toml")).unwrap();
+            fixture.has_quota(3, "the end of the conflict").await;
         })
         .await;
-    fs::remove_dir_all(&folder).unwrap();
-    world.restarts_without_source(3).await;
+    fs::remove_dir_all(&dir).unwrap();
+    fixture.restarts_without_source(3).await;
 }
 
 #[tokio::test]
@@ -152,14 +152,14 @@ async fn etcd_is_wrong_frozen_killed_and_back() {
     let mut etcd = EtcdServer::start(site.port(), site.port()).await;
     etcd.put("/t/a", &policy("api", 1)).await;
     etcd.put("/t0", "not under the prefix").await;
-    let mut world = World::start(site, &etcd.settings()).await;
+    let mut fixture = Fixture::start(site, &etcd.settings()).await;
     let open_files = |pid| fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count();
     let before = open_files(etcd.process.pid());
-    world
+    fixture
         .under_load(async || {
-            for quantity in (1..=4).cycle().take(12) {
-                etcd.put("/t/a", &policy("api", quantity)).await;
-                world.has_quantity(quantity, "a write to etcd").await;
+            for quota in (1..=4).cycle().take(12) {
+                etcd.put("/t/a", &policy("api", quota)).await;
+                fixture.has_quota(quota, "a write to etcd").await;
             }
             // Each change is read over a new connection.
             eventually(SOON, "the node closes its former connections", async || {
@@ -168,83 +168,83 @@ async fn etcd_is_wrong_frozen_killed_and_back() {
             })
             .await;
             etcd.put("/t/b", &policy("api", 9)).await;
-            world.reports(&["/t/b:2", "/t/a:2"]).await;
+            fixture.reports(&["/t/b:2", "/t/a:2"]).await;
             etcd.put("/t/b", "policy = []").await;
 
             child::pause(etcd.process.pid());
-            child::hang_up(world.running.process.pid());
-            world.reports(&["did not answer within"]).await;
+            child::hang_up(fixture.running.process.pid());
+            fixture.reports(&["did not answer within"]).await;
             etcd.process.kill().await;
-            world.reports(&["etcds://localhost:1,", "(os error 111). The last"]).await;
-            world.has_quantity(4, "the loss of etcd").await;
+            fixture.reports(&["etcds://localhost:1,", "(os error 111). The last"]).await;
+            fixture.has_quota(4, "the loss of etcd").await;
             etcd.restart();
             etcd.put("/t/a", &policy("api", 5)).await;
-            world.has_quantity(5, "the return of etcd").await;
+            fixture.has_quota(5, "the return of etcd").await;
         })
         .await;
-    let metrics = world.node().metrics().await.unwrap();
+    let metrics = fixture.node().metrics().await.unwrap();
     let is_up = |line: &str| {
         line.starts_with("tidegate_policy_source_up{source=\"etcds://localhost")
             && line.ends_with(" 1")
     };
     assert!(metrics.lines().any(is_up), "{metrics}");
     etcd.process.kill().await;
-    world.restarts_without_source(5).await;
+    fixture.restarts_without_source(5).await;
 }
 
 #[tokio::test]
 async fn postgres_is_wrong_frozen_killed_and_back() {
-    let site = Site::new(&format!("{}tier.premium.quantity.l = {}", policy("api", 1), ROOM + 2));
+    let site = Site::new(&format!("{}tier.premium.quota.l = {}", policy("api", 1), ROOM + 2));
     let mut postgres = PostgresServer::start(site.port()).await;
-    let mut world = World::start(site, &postgres.settings()).await;
-    let set = |quantity| {
-        format!("UPDATE rate_limits SET quantities = '{{\"l\": {}}}', tier = NULL", ROOM + quantity)
+    let mut fixture = Fixture::start(site, &postgres.settings()).await;
+    let set = |quota| {
+        format!("UPDATE rate_limits SET quotas = '{{\"l\": {}}}', tier = NULL", ROOM + quota)
     };
-    world
+    fixture
         .under_load(async || {
             postgres
                 .execute("INSERT INTO rate_limits VALUES ('api', 'load', 'premium', NULL)")
                 .await;
-            world.has_quantity(2, "a new row").await;
-            for quantity in 3..=4 {
-                postgres.execute(&set(quantity)).await;
-                world.has_quantity(quantity, "a write to PostgreSQL").await;
+            fixture.has_quota(2, "a new row").await;
+            for quota in 3..=4 {
+                postgres.execute(&set(quota)).await;
+                fixture.has_quota(quota, "a write to PostgreSQL").await;
             }
             // The wrong row holds back no other.
             postgres.execute("INSERT INTO rate_limits VALUES ('api', 'odd', 'gold', NULL)").await;
-            world.reports(&["table rate_limits", "odd", "policy.tier.gold"]).await;
+            fixture.reports(&["table rate_limits", "odd", "policy.tier.gold"]).await;
             postgres.execute(&format!("{} WHERE client = 'load'", set(6))).await;
-            world.has_quantity(6, "a write beside a wrong row").await;
+            fixture.has_quota(6, "a write beside a wrong row").await;
 
             postgres.signal(Signal::STOP);
-            child::hang_up(world.running.process.pid());
-            world.reports(&["did not answer within"]).await;
+            child::hang_up(fixture.running.process.pid());
+            fixture.reports(&["did not answer within"]).await;
             postgres.signal(Signal::KILL);
-            world.reports(&["postgres://localhost:", "refused"]).await;
-            world.has_quantity(6, "the loss of PostgreSQL").await;
+            fixture.reports(&["postgres://localhost:", "refused"]).await;
+            fixture.has_quota(6, "the loss of PostgreSQL").await;
             postgres.restart().await;
             postgres.execute(&set(5)).await;
-            world.has_quantity(5, "the return of PostgreSQL").await;
+            fixture.has_quota(5, "the return of PostgreSQL").await;
         })
         .await;
     postgres.signal(Signal::KILL);
-    world.restarts_without_source(5).await;
+    fixture.restarts_without_source(5).await;
 }
 
 #[tokio::test]
 async fn rows_hold_at_once_and_leave_a_rollback_alone() {
     let site = Site::new(&policy("api", 1));
     let postgres = PostgresServer::start(site.port()).await;
-    let world =
-        World::start(site, &format!("{}, canary.share = '100%'", postgres.settings())).await;
-    world.site.write("policies.toml", &policy("api", 2));
-    world.has_quantity(2, "the start of a canary").await;
+    let fixture =
+        Fixture::start(site, &format!("{}, canary.share = '100%'", postgres.settings())).await;
+    fixture.site.write("policies.toml", &policy("api", 2));
+    fixture.has_quota(2, "the start of a canary").await;
     let abort = binary::run([
         "policy",
         "canary",
         "abort",
         "--url",
-        &format!("http://{}", world.node().admin),
+        &format!("http://{}", fixture.node().admin),
     ]);
     assert!(abort.status.success());
     postgres
@@ -253,17 +253,17 @@ async fn rows_hold_at_once_and_leave_a_rollback_alone() {
             ROOM + 3
         ))
         .await;
-    world.has_quantity(3, "a new row").await;
-    assert_eq!(world.node().usage(&[("api_key", "another")]).await.unwrap()["quantity"], ROOM + 1);
-    world.reports(&["rolled back"]).await;
+    fixture.has_quota(3, "a new row").await;
+    assert_eq!(fixture.node().usage(&[("api_key", "another")]).await.unwrap()["quota"], ROOM + 1);
+    fixture.reports(&["rolled back"]).await;
 }
 
-/// Waits until both nodes give these clients these quantities.
-async fn both_have(nodes: &[TestNode; 2], quantities: &[(&str, u64)]) {
-    for (running, (client, quantity)) in nodes.iter().flat_map(|one| repeat(one).zip(quantities)) {
+/// Waits until both nodes give these clients these quotas.
+async fn both_have(nodes: &[TestNode; 2], quotas: &[(&str, u64)]) {
+    for (running, (client, quota)) in nodes.iter().flat_map(|one| repeat(one).zip(quotas)) {
         eventually(SOON, client, async || {
-            let found = running.node.usage(&[("api_key", client)]).await?["quantity"].clone();
-            ensure(found == ROOM + quantity, || format!("{found} instead of {quantity} more"))
+            let found = running.node.usage(&[("api_key", client)]).await?["quota"].clone();
+            ensure(found == ROOM + quota, || format!("{found} instead of {quota} more"))
         })
         .await;
     }
@@ -274,8 +274,8 @@ async fn both_count(nodes: &[TestNode; 2], rows: u64) {
     eventually(SOON, "both nodes have the same rows", async || {
         let mut found = Vec::new();
         for running in nodes {
-            let answer = running.node.request_admin(Method::GET, "/v1/policies", "").await;
-            let status = answer.map_err(|error| error.to_string())?.json();
+            let response = running.node.request_admin(Method::GET, "/v1/policies", "").await;
+            let status = response.map_err(|error| error.to_string())?.json();
             found.push((status["current"]["clients"].clone(), status["rows_hash"].clone()));
         }
         ensure(found[0] == found[1] && found[0].0 == rows, || format!("{found:?}"))
@@ -286,9 +286,9 @@ async fn both_count(nodes: &[TestNode; 2], rows: u64) {
 #[tokio::test]
 async fn nodes_read_only_changed_rows_miss_none_and_end_them_on_time() {
     let ended =
-        "override = [{ match.api_key = 'c1', quantity.l = 0, until = '2020-01-01T00:00:00Z' }]";
+        "override = [{ match.api_key = 'c1', quota.l = 0, until = '2020-01-01T00:00:00Z' }]";
     let site =
-        Site::new(&format!("{}tier.premium.quantity.l = {}\n{ended}", policy("api", 1), ROOM + 2));
+        Site::new(&format!("{}tier.premium.quota.l = {}\n{ended}", policy("api", 1), ROOM + 2));
     let postgres = PostgresServer::start(site.port()).await;
     // More than a page, with names that need escapes in SQL.
     postgres
@@ -306,9 +306,9 @@ async fn nodes_read_only_changed_rows_miss_none_and_end_them_on_time() {
     }
     both_count(&nodes, 11_000).await;
     both_have(&nodes, &[("c1", 2), ("c11000%27%5C", 2), ("new", 1)]).await;
-    let set = |client: &str, quantity: u64| {
-        let quantities = format!("'{{\"l\": {}}}'", ROOM + quantity);
-        format!("UPDATE rate_limits SET quantities = {quantities} WHERE client = '{client}'")
+    let set = |client: &str, quota: u64| {
+        let quotas = format!("'{{\"l\": {}}}'", ROOM + quota);
+        format!("UPDATE rate_limits SET quotas = {quotas} WHERE client = '{client}'")
     };
 
     // One change is hidden from the nodes, and one commits after later ones.

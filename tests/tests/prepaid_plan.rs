@@ -18,7 +18,7 @@ name = "prepaid"
 key = ["customer"]
 [[policy.limit]]
 name = "tokens"
-quantity = 1000
+quota = 1000
 window = "month"
 anchor = "billing_date"
 consistency = "strict"
@@ -53,7 +53,7 @@ impl Customer {
         for node in cluster.nodes() {
             eventually(SOON, &format!("{} shows {used} of {quota}", node.name), async || {
                 let usage = node.usage(&self.attributes()).await?;
-                ensure(usage["used"] == used && usage["quantity"] == quota, || usage.to_string())
+                ensure(usage["used"] == used && usage["quota"] == quota, || usage.to_string())
             })
             .await;
         }

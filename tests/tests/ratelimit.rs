@@ -61,7 +61,7 @@ const ENVOY_GATEWAY: &str = "RUNTIME_ROOT=/data RUNTIME_SUBDIRECTORY=ratelimit R
     TRACING_SERVICE_INSTANCE_ID=pod-0 TRACING_SAMPLING_RATE=1.0 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:1";
 
 /// Redis, certificates, a folder of descriptors, and the port of a management server.
-struct World {
+struct Fixture {
     site: Site,
     redis: RedisServer,
     xds: TcpListener,
@@ -76,27 +76,27 @@ struct Replica {
     metrics: u16,
 }
 
-impl World {
+impl Fixture {
     /// The folder allows each user this many requests.
-    async fn new(quantity: u32) -> Self {
+    async fn new(quota: u32) -> Self {
         let site = Site::new("");
-        let mut authority = CertificateParams::default();
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority =
-            CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
-        site.write("ca.crt", &authority.pem());
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+        site.write("ca.crt", &ca.pem());
         for name in ["localhost", "envoy"] {
-            let (params, key) =
-                (CertificateParams::new([name.into()]).unwrap(), KeyPair::generate().unwrap());
-            site.write(&format!("{name}.crt"), &params.signed_by(&key, &authority).unwrap().pem());
+            let params = CertificateParams::new([name.into()]).unwrap();
+            let key = KeyPair::generate().unwrap();
+            site.write(&format!("{name}.crt"), &params.signed_by(&key, &ca).unwrap().pem());
             site.write(&format!("{name}.key"), &key.serialize_pem());
         }
         fs::create_dir_all(site.home().join("data/ratelimit/config")).unwrap();
-        let limit = format!("{{ unit: year, requests_per_unit: {quantity} }}");
+        let limit = format!("{{ unit: year, requests_per_unit: {quota} }}");
         let file = format!("domain: edge\ndescriptors:\n  - key: user\n    rate_limit: {limit}\n");
         site.write("data/ratelimit/config/config.yaml", &file);
         site.write("quick.toml", "listen.drain = '0s'");
-        let (redis, xds) = (RedisServer::start().await, TcpListener::bind("127.0.0.1:0").await);
+        let redis = RedisServer::start().await;
+        let xds = TcpListener::bind("127.0.0.1:0").await;
         Self { site, redis: redis.unwrap(), xds: xds.unwrap() }
     }
 
@@ -156,9 +156,9 @@ impl World {
             Request::new(RateLimitRequest { domain: "edge".into(), descriptors, hits_addend: 0 });
         request.set_timeout(SOON);
         let mut client = Grpc::with_origin(service, Uri::from_static("https://localhost"));
-        let answer =
+        let response =
             client.unary(request, SHOULD_RATE_LIMIT.parse().unwrap(), ProstCodec::default());
-        Ok(answer.await?.into_inner())
+        Ok(response.await?.into_inner())
     }
 
     /// Accepts the next xDS client, which must have a certificate, and reads its subscription.
@@ -185,8 +185,8 @@ impl World {
         });
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             assert_eq!(request.uri().path(), STREAM_RESOURCES);
-            let (mut server, method) =
-                (tonic::server::Grpc::new(ProstCodec::default()), method.clone());
+            let mut server = tonic::server::Grpc::new(ProstCodec::default());
+            let method = method.clone();
             async move { Ok::<_, Infallible>(server.streaming(method, request).await) }
         });
         let server = server::conn::http2::Builder::new(TokioExecutor::new());
@@ -280,19 +280,19 @@ impl Replica {
         send(Method::POST, self.http, "/json", request.to_string()).await.unwrap()
     }
 
-    /// The quantity of the limit in force.
-    async fn quantity(&self) -> Option<u64> {
+    /// The quota of the limit in force.
+    async fn quota(&self) -> Option<u64> {
         self.json().await.json()["statuses"][0]["currentLimit"]["requestsPerUnit"].as_u64()
     }
 }
 
 #[tokio::test]
 async fn replicas_with_the_environment_of_istio_share_their_counts() {
-    let mut world = World::new(2).await;
+    let mut fixture = Fixture::new(2).await;
     let more = "LIMIT_RESPONSE_HEADERS_ENABLED=true REDIS_HEALTH_CHECK_ACTIVE_CONNECTION=true";
-    let (one, other) =
-        (world.start("one", ISTIO), world.start("other", &format!("{ISTIO} {more}")));
-    let apart = world.start(
+    let one = fixture.start("one", ISTIO);
+    let other = fixture.start("other", &format!("{ISTIO} {more}"));
+    let apart = fixture.start(
         "apart",
         &format!("{ISTIO} CACHE_KEY_PREFIX=test: LOG_LEVEL=error REDIS_POOL_SIZE=4"),
     );
@@ -333,18 +333,18 @@ async fn replicas_with_the_environment_of_istio_share_their_counts() {
     assert!(!one.process.log().lines().any(is_warning), "{}", one.process.log());
     assert!(apart.process.log().contains("REDIS_POOL_SIZE is not supported"));
 
-    world.redis.kill().unwrap();
+    fixture.redis.kill().unwrap();
     other.has_health(500).await;
     one.has_health(200).await;
 }
 
 #[tokio::test]
 async fn a_replica_is_unhealthy_until_redis_has_accepted_it() {
-    let world = World::new(1).await;
-    let replica = world.start("replica", &format!("{ISTIO} REDIS_AUTH=ann:secret"));
+    let fixture = Fixture::new(1).await;
+    let replica = fixture.start("replica", &format!("{ISTIO} REDIS_AUTH=ann:secret"));
     eventually(SOON, "it answers without Redis", async || {
-        let answer = send(Method::POST, replica.http, "/json", "{}".into()).await?;
-        ensure(answer.status == 400, || answer.text())
+        let response = send(Method::POST, replica.http, "/json", "{}".into()).await?;
+        ensure(response.status == 400, || response.text())
     })
     .await;
     assert_eq!(get(replica.http, "/healthcheck").await.status, 500);
@@ -355,14 +355,14 @@ async fn a_replica_is_unhealthy_until_redis_has_accepted_it() {
     .await;
 
     let user = ["ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all"];
-    world.redis.command::<()>(&user).await.unwrap();
+    fixture.redis.command::<()>(&user).await.unwrap();
     replica.has_health(200).await;
 }
 
 #[tokio::test]
 async fn a_start_that_fails_names_the_variable() {
-    let world = World::new(1).await;
-    let taken = world.xds.local_addr().unwrap().port();
+    let fixture = Fixture::new(1).await;
+    let taken = fixture.xds.local_addr().unwrap().port();
     for (index, (variables, name)) in [
         (format!("{ISTIO} RUNTIME_ROOT=missing"), "RUNTIME_ROOT"),
         (format!("{ISTIO} DEBUG_PORT={taken}"), "DEBUG_PORT"),
@@ -377,7 +377,7 @@ async fn a_start_that_fails_names_the_variable() {
     .into_iter()
     .enumerate()
     {
-        let mut process = world.start(&index.to_string(), &variables).process;
+        let mut process = fixture.start(&index.to_string(), &variables).process;
         assert_eq!(process.wait_for_exit(SOON).await.code(), Some(2));
         assert!(process.log().split("tidegate: ").last().unwrap().contains(name), "{name}");
     }
@@ -385,17 +385,17 @@ async fn a_start_that_fails_names_the_variable() {
 
 #[tokio::test]
 async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
-    let world = World::new(1).await;
-    let replica = world.start("replica", ENVOY_GATEWAY);
-    let mut subscriber = world.subscriber().await;
+    let fixture = Fixture::new(1).await;
+    let replica = fixture.start("replica", ENVOY_GATEWAY);
+    let mut subscriber = fixture.subscriber().await;
     // It is forced to start without descriptors.
     replica.has_health(200).await;
-    assert_eq!(replica.quantity().await, None);
+    assert_eq!(replica.quota().await, None);
 
     let ack = subscriber.push("1", Unit::Year, 1).await;
     assert_eq!((&*ack.version_info, ack.error_detail), ("1", None));
     for code in [Code::Ok, Code::OverLimit] {
-        assert_eq!(world.call(&replica, "envoy").await.unwrap().overall_code(), code);
+        assert_eq!(fixture.call(&replica, "envoy").await.unwrap().overall_code(), code);
     }
     shows(replica.metrics, "/metrics", 200, "ratelimit_service_rate_limit_over_limit{").await;
     assert_eq!(get(replica.metrics, "/v1/cluster").await.status, 404);
@@ -409,11 +409,11 @@ async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
         );
     }
     drop(subscriber);
-    let mut subscriber = world.subscriber().await;
-    assert_eq!(replica.quantity().await, Some(1));
+    let mut subscriber = fixture.subscriber().await;
+    assert_eq!(replica.quota().await, Some(1));
     // A server that has restarted counts its versions from the beginning.
     assert_eq!(subscriber.push("1", Unit::Week, 9).await.error_detail, None);
-    assert_eq!(replica.quantity().await, Some(9));
+    assert_eq!(replica.quota().await, Some(9));
     let log = replica.process.log();
     assert!(
         log.contains("PROMETHEUS_MAPPER_YAML is not supported") && log.contains("traces are on")
@@ -423,18 +423,18 @@ async fn the_environment_of_envoy_gateway_receives_descriptors_by_xds() {
 
 #[tokio::test]
 async fn calls_need_descriptors_and_the_right_client_certificate() {
-    let world = World::new(1).await;
+    let fixture = Fixture::new(1).await;
     let more = "FORCE_START_WITHOUT_INITIAL_CONFIG=false GRPC_CLIENT_TLS_CACERT=ca.crt GRPC_CLIENT_TLS_SAN=envoy
         HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED=true TIDEGATE_CONFIG=quick.toml TRACING_ENABLED=false";
-    let mut replica = world.start("replica", &format!("{ENVOY_GATEWAY} {more}"));
-    let mut subscriber = world.subscriber().await;
+    let mut replica = fixture.start("replica", &format!("{ENVOY_GATEWAY} {more}"));
+    let mut subscriber = fixture.subscriber().await;
     subscriber.push("1", Unit::Unknown, 5).await;
     replica.has_health(500).await;
     assert!(TcpStream::connect(("127.0.0.1", replica.grpc)).await.is_err());
     subscriber.push("2", Unit::Year, 5).await;
     replica.has_health(200).await;
-    assert!(world.call(&replica, "envoy").await.is_ok());
-    assert!(world.call(&replica, "localhost").await.is_err());
+    assert!(fixture.call(&replica, "envoy").await.is_ok());
+    assert!(fixture.call(&replica, "localhost").await.is_err());
 
     let none = DiscoveryResponse { type_url: RATE_LIMIT_CONFIG.into(), ..Default::default() };
     subscriber.responses.send(Ok(none)).await.unwrap();
@@ -446,12 +446,14 @@ async fn calls_need_descriptors_and_the_right_client_certificate() {
 /// The recipe of `docs/recipes/gateways/envoy-gateway.md`: no file names a pod, or its address.
 #[tokio::test]
 async fn the_pods_of_envoy_gateway_share_a_limit_between_regions() {
-    const QUANTITY: u32 = 1_000;
+    const QUOTA: u32 = 1_000;
     const USED_IN_EU: u32 = 20;
-    let (world, redis_of_us) = (World::new(1).await, RedisServer::start().await.unwrap());
+    let fixture = Fixture::new(1).await;
+    let redis_of_us = RedisServer::start().await.unwrap();
     let start = async |region: &str, redis: &RedisServer, port: u16, seed: u16| {
-        let path = |name: &str| world.site.home().join(name).display().to_string();
-        let (ca, out) = (path("ca"), path(region));
+        let path = |name: &str| fixture.site.home().join(name).display().to_string();
+        let ca = path("ca");
+        let out = path(region);
         let made = binary::run(["certs", "region", "--ca", &ca, "--region", region, "--out", &out]);
         assert!(made.status.success(), "{made:?}");
         let file = format!(
@@ -470,27 +472,28 @@ scope = "global"
 consistency = "eventual"
 "#
         );
-        world.site.write(&format!("{region}.toml"), &file);
+        fixture.site.write(&format!("{region}.toml"), &file);
         let more = format!("TIDEGATE_CONFIG={region}.toml REDIS_URL=127.0.0.1:{}", redis.port());
-        let pod = world.start(region, &format!("{ENVOY_GATEWAY} {more}"));
-        let mut subscriber = world.subscriber().await;
-        assert_eq!(subscriber.push("1", Unit::Year, QUANTITY).await.error_detail, None);
+        let pod = fixture.start(region, &format!("{ENVOY_GATEWAY} {more}"));
+        let mut subscriber = fixture.subscriber().await;
+        assert_eq!(subscriber.push("1", Unit::Year, QUOTA).await.error_detail, None);
         // Kubernetes restarts a pod that is unhealthy, so the first region must not wait for the second.
         pod.has_health(200).await;
         (pod, subscriber)
     };
-    let (port_of_eu, port_of_us) = (world.site.port(), world.site.port());
-    let (eu, _rules_of_eu) = start("eu", &world.redis, port_of_eu, port_of_us).await;
+    let port_of_eu = fixture.site.port();
+    let port_of_us = fixture.site.port();
+    let (eu, _rules_of_eu) = start("eu", &fixture.redis, port_of_eu, port_of_us).await;
     let (us, _rules_of_us) = start("us", &redis_of_us, port_of_us, port_of_eu).await;
 
     for _ in 0..USED_IN_EU {
-        assert_eq!(world.call(&eu, "envoy").await.unwrap().overall_code(), Code::Ok);
+        assert_eq!(fixture.call(&eu, "envoy").await.unwrap().overall_code(), Code::Ok);
     }
     let mut used_in_us = 0;
     eventually(SOON, "us counts the calls of eu", async || {
-        let remaining = world.call(&us, "envoy").await.unwrap().statuses[0].limit_remaining;
+        let remaining = fixture.call(&us, "envoy").await.unwrap().statuses[0].limit_remaining;
         used_in_us += 1;
-        let counted = QUANTITY - remaining;
+        let counted = QUOTA - remaining;
         ensure(counted >= USED_IN_EU + used_in_us, || format!("{counted} after {used_in_us} calls"))
     })
     .await;

@@ -16,7 +16,7 @@ use tidegate_tests::{
 };
 use tokio::task::JoinSet;
 
-const QUANTITY: u64 = 200;
+const QUOTA: u64 = 200;
 const CALLERS: usize = 12;
 
 const POLICIES: &str = r#"
@@ -26,12 +26,12 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 200
+quota = 200
 window = "400d"
 scope = "region"
 [[policy.limit]]
 name = "bucket"
-quantity = 200
+quota = 200
 window = "300d"
 scope = "region"
 algorithm = "token-bucket"
@@ -59,7 +59,7 @@ fn load(region: &Cluster) -> CheckLoad {
 async fn stop_when_spent(load: CheckLoad) -> LoadResults {
     // Without the store these policies admit nothing, so the other answers are the store's refusals.
     let is_spent = |results: &LoadResults| {
-        results.clients.iter().all(|one| one.answers > one.admitted + one.degraded)
+        results.clients.iter().all(|one| one.responses > one.admitted + one.degraded)
     };
     load.wait_until("the store refuses every client", is_spent).await;
     let results = load.stop().await;
@@ -67,14 +67,15 @@ async fn stop_when_spent(load: CheckLoad) -> LoadResults {
     results
 }
 
-/// All slots with records move round and round while their limits are spent. Every limit admits exactly its quantity,
+/// All slots with records move round and round while their limits are spent. Every limit admits exactly its quota,
 /// and every check is answered by the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     let redis = RedisCluster::start(3, 0).await;
     let region = region_on(&redis, POLICIES).await;
-    let (load, mut moves) = (load(&region), 0);
-    let is_spent = || load.read(LoadResults::admitted) >= QUANTITY * CALLERS as u64;
+    let load = load(&region);
+    let mut moves = 0;
+    let is_spent = || load.read(LoadResults::admitted) >= QUOTA * CALLERS as u64;
     load.wait_until("there are records", |results| results.admitted() >= CALLERS as u64).await;
     eventually(SOON, "all is spent", async || {
         for from in 0..3 {
@@ -92,10 +93,10 @@ async fn four_nodes_admit_exactly_the_limit_while_slots_move() {
     // Every move began a new epoch, in which the nodes restored their counts: that changed nothing.
     redis.agree().await;
     for key in keys() {
-        assert_eq!(results.admitted_of("/", &key), QUANTITY, "{key}");
+        assert_eq!(results.admitted_of("/", &key), QUOTA, "{key}");
         for node in region.nodes() {
             let used = node.usages(&[("api_key", &key)]).await.expect("answered");
-            assert_eq!(used[0]["used"].as_u64(), Some(QUANTITY), "{key}: {used:?}");
+            assert_eq!(used[0]["used"].as_u64(), Some(QUOTA), "{key}: {used:?}");
         }
     }
     region.stop().await;
@@ -110,7 +111,7 @@ async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
     let region = region_on(&redis, POLICIES).await;
     let load = load(&region);
     load.wait_until("a tenth is spent", |results| {
-        results.admitted() >= QUANTITY * CALLERS as u64 / 10
+        results.admitted() >= QUOTA * CALLERS as u64 / 10
     })
     .await;
     redis.server_mut(0).kill().expect("killed");
@@ -119,7 +120,7 @@ async fn four_nodes_admit_no_more_than_the_limit_while_a_primary_is_replaced() {
     assert!(by_then < results.admitted(), "all {by_then} were admitted before the kill");
     for key in keys() {
         let admitted = results.admitted_of("/", &key);
-        assert!((QUANTITY - 4..=QUANTITY).contains(&admitted), "{key}: {admitted}");
+        assert!((QUOTA - 4..=QUOTA).contains(&admitted), "{key}: {admitted}");
     }
     region.stop().await;
 }
@@ -130,7 +131,7 @@ async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
     /// Shorter than the pause of the slow sweep, which must not be what heals.
     const WITHIN: Duration = Duration::from_secs(40);
     let policies = "[[policy]]\nname = 'all'\nkey = ['api_key']\n\
-        limit = [{ name = 'quota', quantity = 90, window = '400d', scope = 'global' }]";
+        limit = [{ name = 'quota', quota = 90, window = '400d', scope = 'global' }]";
     let redis = RedisCluster::start(3, 0).await;
     let store = store_with_long_timeout(&redis.url());
     let builder = ClusterBuilder::new(&["eu", "us"], policies).redis(1).store("eu", 1, &store);
@@ -146,7 +147,7 @@ async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
     charge(cluster.node("eu-0"), 1).await;
     charge(cluster.node("us-0"), 2).await;
     for node in cluster.nodes() {
-        callers.wait_for_use(node, 3, WITHIN).await;
+        callers.wait_for_usage(node, 3, WITHIN).await;
         node.replicated(WITHIN).await;
     }
 
@@ -174,10 +175,10 @@ async fn a_region_on_a_cluster_has_exact_sums_and_heals_and_is_healed() {
             "eu-0" => redis.server(1).wipe().await,
             _ => cluster.redis("us").wipe().await,
         }
-        callers.wait_for_use(cluster.node(name), used - 1, WITHIN).await;
+        callers.wait_for_usage(cluster.node(name), used - 1, WITHIN).await;
         charge(cluster.node(name), 1).await;
         for node in cluster.nodes() {
-            callers.wait_for_use(node, used, WITHIN).await;
+            callers.wait_for_usage(node, used, WITHIN).await;
         }
     }
     cluster.wait_for_usage(&[("api_key", "c0")], &[("eu", 2), ("us", 3)]).await;
@@ -205,7 +206,8 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
         ensure(status == 200 && body["store"] == "partial" && named, || format!("{status} {body}"))
     })
     .await;
-    let (mut by_store, mut without) = (0, 0);
+    let mut by_store = 0;
+    let mut without = 0;
     for number in 0..40 {
         let key = format!("key-{number}");
         let check = served.node.check(&[("api_key", &key)], 1).await;
@@ -216,7 +218,7 @@ async fn a_dead_server_is_named_and_the_callers_of_others_are_served() {
     let mut errors = 0.0;
     // The first check may still find the connection, which then breaks, and opens the breaker.
     // A dying server may still accept a connection and then reset it, which counts as a refusal until the next probe.
-    for kind in ["unreachable", "broken", "open", "refused"] {
+    for kind in ["unreachable", "broken", "open", "rejected"] {
         let series = format!("tidegate_store_errors_total{{kind=\"{kind}\"}}");
         errors += served.node.metric(&series).await.unwrap_or_default();
     }
@@ -240,13 +242,13 @@ async fn a_server_that_hangs_holds_up_no_other() {
         checks.spawn(async move { (node.check(&[("api_key", &key)], 1).await.degraded, key) });
     }
     // In the order of their answers: the store decides all that it can before the first call times out.
-    let answers = checks.join_all().await;
-    assert!(answers.is_sorted_by_key(|(degraded, _)| *degraded), "{answers:?}");
-    let hung = answers.iter().filter(|(degraded, _)| *degraded).count();
-    assert!((5..55).contains(&hung), "{answers:?}");
+    let responses = checks.join_all().await;
+    assert!(responses.is_sorted_by_key(|(degraded, _)| *degraded), "{responses:?}");
+    let hung = responses.iter().filter(|(degraded, _)| *degraded).count();
+    assert!((5..55).contains(&hung), "{responses:?}");
 
     // Its breaker is open: its callers are answered without a call, and the others by their servers.
-    for (degraded, key) in &answers {
+    for (degraded, key) in &responses {
         assert_eq!(node.check(&[("api_key", key)], 1).await.degraded, *degraded, "{key}");
     }
     let timeouts = node.metric(r#"tidegate_store_errors_total{kind="timeout"}"#).await.unwrap();
@@ -262,14 +264,15 @@ async fn a_server_that_hangs_holds_up_no_other() {
 #[tokio::test]
 async fn checks_of_several_callers_are_decided_at_all_their_servers() {
     let cluster = RedisCluster::start(3, 0).await;
-    let second = "\n[[policy]]\nname = \"users\"\nmatch = { route = \"/both\" }\nkey = [\"user\"]\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"quota\"\nquantity = 3\nwindow = \"400d\"\n";
+    let second = "\n[[policy]]\nname = \"users\"\nmatch = { route = \"/both\" }\nkey = [\"user\"]\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"quota\"\nquota = 3\nwindow = \"400d\"\n";
     let site = Site::new(&format!("{POLICIES}{second}"));
     let spec = site.spec("eu", "eu-0");
     let store = store_with_long_timeout(&cluster.url());
     let served = site.serve_ready(&spec, &site.config_alone(&spec, &store)).await;
     let node = &served.node;
     for number in 0..20 {
-        let (key, user) = (format!("key-{number}"), format!("user-{number}"));
+        let key = format!("key-{number}");
+        let user = format!("user-{number}");
         let both = [("api_key", &*key), ("user", &*user), ("route", "/both")];
         for n in 0..5 {
             let check = node.check(&both, 1).await;
@@ -291,7 +294,7 @@ async fn an_idempotency_key_of_several_callers_is_charged_once_to_each_while_nod
     let policies = ["api_key", "user", "tenant"].map(|key| {
         format!(
             "[[policy]]\nname = \"{key}\"\nkey = [\"{key}\"]\non_store_failure = \"closed\"\n\
-             [[policy.limit]]\nname = \"quota\"\nquantity = 1000000\nwindow = \"400d\"\n"
+             [[policy.limit]]\nname = \"quota\"\nquota = 1000000\nwindow = \"400d\"\n"
         )
     });
     let mut region = region_on(&cluster, &policies.concat()).await;

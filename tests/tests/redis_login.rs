@@ -15,7 +15,7 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 1000000
+quota = 1000000
 window = "400d"
 "#;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
@@ -47,7 +47,8 @@ async fn admits_until_logged(served: &TestNode, words: &str) {
 
 #[tokio::test]
 async fn a_changed_url_file_logs_in_again_on_the_open_connection() {
-    let (site, redis) = (Site::new(POLICIES), RedisServer::start().await.unwrap());
+    let site = Site::new(POLICIES);
+    let redis = RedisServer::start().await.unwrap();
     let write =
         |login: &str, port: u16| site.write("url", &format!("redis://{login}@127.0.0.1:{port}/2"));
     command(&redis, "ACL SETUSER old on >first-token ~* +@all").await;

@@ -19,14 +19,15 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 3
+quota = 3
 window = "400d"
 "#;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 
 /// Creates a certificate for this machine and its key. The authority in the same folder signs it.
-fn make(folder: &Path, name: &str) {
-    let (ca, ca_key) = (folder.join(certs::CA_CERT_FILE), folder.join(certs::CA_KEY_FILE));
+fn make(dir: &Path, name: &str) {
+    let ca = dir.join(certs::CA_CERT_FILE);
+    let ca_key = dir.join(certs::CA_KEY_FILE);
     let read = |path: &Path| fs::read_to_string(path).expect("it is there");
     let signer = KeyPair::from_pem(&read(&ca_key)).expect("a key");
     let issuer = Issuer::from_ca_cert_pem(&read(&ca), signer).expect("a pair");
@@ -35,25 +36,27 @@ fn make(folder: &Path, name: &str) {
     let key = KeyPair::generate().expect("a key");
     let certificate = params.signed_by(&key, &issuer).expect("a certificate");
     let write = |extension: &str, text: String| {
-        fs::write(folder.join(format!("{name}.{extension}")), text).expect("a file");
+        fs::write(dir.join(format!("{name}.{extension}")), text).expect("a file");
     };
     write("pem", certificate.pem());
     write("key", key.serialize_pem());
 }
 
 /// Starts a server that requires a certificate of the authority in the folder. Returns it and its port.
-async fn server(folder: &Path) -> (RedisServer, RedisPort) {
-    server_with(folder, &[]).await
+async fn server(dir: &Path) -> (RedisServer, RedisPort) {
+    server_with(dir, &[]).await
 }
 
 /// Starts a server that requires a certificate of the authority in the folder, with further arguments.
-async fn server_with(folder: &Path, more: &[&str]) -> (RedisServer, RedisPort) {
+async fn server_with(dir: &Path, more: &[&str]) -> (RedisServer, RedisPort) {
     for name in ["server", "node"] {
-        make(folder, name);
+        make(dir, name);
     }
-    let path = |name: &str| folder.join(name).display().to_string();
+    let path = |name: &str| dir.join(name).display().to_string();
     let port = RedisPort::claim();
-    let (cert, key, ca) = (path("server.pem"), path("server.key"), path(certs::CA_CERT_FILE));
+    let cert = path("server.pem");
+    let key = path("server.key");
+    let ca = path(certs::CA_CERT_FILE);
     let arguments = [
         "--tls-port",
         &port.number.to_string(),
@@ -84,8 +87,8 @@ fn serve(site: &Site, name: &str, store: &str) -> TestNode {
 #[tokio::test]
 async fn new_connections_use_rotated_certificates_or_the_last_valid_ones() {
     let site = Site::new(POLICIES);
-    let folder = site.authority("tls");
-    let (redis, tls) = server(&folder).await;
+    let dir = site.ca("tls");
+    let (redis, tls) = server(&dir).await;
     let files = "ca = 'tls/ca.pem'\ncert = 'tls/node.pem'\nkey = 'tls/node.key'";
     let served =
         serve(&site, "eu-0", &format!("url = 'rediss://127.0.0.1:{}'\n{files}", tls.number));
@@ -96,11 +99,11 @@ async fn new_connections_use_rotated_certificates_or_the_last_valid_ones() {
     };
 
     // Replace the CA and both certificates. Setting any TLS file makes Redis reload all of them.
-    fs::remove_dir_all(&folder).unwrap();
-    site.authority("tls");
-    make(&folder, "server");
-    make(&folder, "node");
-    let ca = folder.join(certs::CA_CERT_FILE).display().to_string();
+    fs::remove_dir_all(&dir).unwrap();
+    site.ca("tls");
+    make(&dir, "server");
+    make(&dir, "node");
+    let ca = dir.join(certs::CA_CERT_FILE).display().to_string();
     redis.command::<()>(&["CONFIG", "SET", "tls-ca-cert-file", &ca]).await.unwrap();
     reconnect("rotated").await;
 
@@ -112,11 +115,13 @@ async fn new_connections_use_rotated_certificates_or_the_last_valid_ones() {
 #[tokio::test]
 async fn redis_over_tls_requires_certificates_of_both_sides() {
     let site = Site::new(POLICIES);
-    let folder = site.authority("redis-ca");
-    let (redis, tls) = server(&folder).await;
+    let dir = site.ca("redis-ca");
+    let (redis, tls) = server(&dir).await;
     let port = tls.number;
-    let of = |name: &str| folder.join(name).display().to_string();
-    let (ca, cert, key) = (of(certs::CA_CERT_FILE), of("node.pem"), of("node.key"));
+    let of = |name: &str| dir.join(name).display().to_string();
+    let ca = of(certs::CA_CERT_FILE);
+    let cert = of("node.pem");
+    let key = of("node.key");
     let url = format!("url = \"rediss://127.0.0.1:{port}/0\"\n");
     let whole = format!("{url}ca = \"{ca}\"\ncert = \"{cert}\"\nkey = \"{key}\"\n");
     let served = serve(&site, "eu-0", &whole);
@@ -127,10 +132,10 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
 
     // A node needs a certificate, the server's authority, and a server of the right name. If one is missing, it stays
     // without its store, and reports why.
-    let other_ca = site.authority("another-ca").join(certs::CA_CERT_FILE).display().to_string();
+    let other_ca = site.ca("another-ca").join(certs::CA_CERT_FILE).display().to_string();
     let own = format!("cert = \"{cert}\"\nkey = \"{key}\"\n");
     let elsewhere = url.replace("127.0.0.1", "127.0.0.2");
-    for (name, store, why) in [
+    for (name, store, cause) in [
         ("eu-1", format!("{url}ca = \"{ca}\"\n"), "CertificateRequired"),
         ("eu-2", format!("{url}ca = \"{other_ca}\"\n{own}"), "invalid peer certificate"),
         ("eu-3", format!("{url}{own}"), "invalid peer certificate: UnknownIssuer"),
@@ -139,7 +144,7 @@ async fn redis_over_tls_requires_certificates_of_both_sides() {
         let served = serve(&site, name, &store);
         eventually(SOON, &format!("{name} reports that it has no store"), async || {
             let log = served.process.log();
-            ensure(log.contains("redis cannot be used") && log.contains(why), || log)?;
+            ensure(log.contains("redis cannot be used") && log.contains(cause), || log)?;
             let (status, body) = served.node.readyz().await?;
             ensure(status == 503 && body["store"] != "ok", || format!("{status} {body}"))?;
             let check = served.node.try_check(&KEY).await?;
@@ -161,8 +166,10 @@ async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certif
     let key = KeyPair::generate().expect("a key");
     let cert = site.write("own.pem", &params.self_signed(&key).expect("a certificate").pem());
     let key = site.write("own.key", &key.serialize_pem());
-    let (cert, key) = (cert.to_str().expect("text"), key.to_str().expect("text"));
-    let (of_server, of_sentinel) = (RedisPort::claim(), RedisPort::claim());
+    let cert = cert.to_str().expect("text");
+    let key = key.to_str().expect("text");
+    let of_server = RedisPort::claim();
+    let of_sentinel = RedisPort::claim();
     let settings = |port: &RedisPort| {
         let port = port.number.to_string();
         [
@@ -200,7 +207,7 @@ async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certif
         assert_eq!(served.node.spend(&KEY, 2).await, admitted);
         served.stop().await;
     }
-    for (name, store, why) in [
+    for (name, store, reason) in [
         (
             "eu-2",
             store("localhost", ""),
@@ -214,9 +221,11 @@ async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certif
         ("eu-4", store("localhost", right) + "tls_name = 'other'\n", "not valid for name"),
     ] {
         let served = serve(&site, name, &store);
-        eventually(SOON, why, async || {
+        eventually(SOON, reason, async || {
             let (status, body) = served.node.readyz().await?;
-            ensure(status == 503 && body["reasons"].to_string().contains(why), || body.to_string())
+            ensure(status == 503 && body["reasons"].to_string().contains(reason), || {
+                body.to_string()
+            })
         })
         .await;
         served.stop().await;
@@ -226,14 +235,15 @@ async fn sentinels_with_tls_and_a_password_lead_to_a_server_with_a_pinned_certif
 #[tokio::test]
 async fn a_url_with_the_wrong_scheme_for_tls_is_reported() {
     let site = Site::new(POLICIES);
-    let folder = site.authority("redis-ca");
-    let (redis, tls) = server(&folder).await;
+    let dir = site.ca("redis-ca");
+    let (redis, tls) = server(&dir).await;
     let port = tls.number;
-    let ca = format!("ca = \"{}\"\n", folder.join(certs::CA_CERT_FILE).display());
-    let (plain, with_tls) = (format!("127.0.0.1:{}", redis.port()), format!("127.0.0.1:{port}"));
-    let (needs_tls, has_none) =
-        ("begin `store.url` with rediss://", "begin `store.url` with redis://");
-    for (name, store, why) in [
+    let ca = format!("ca = \"{}\"\n", dir.join(certs::CA_CERT_FILE).display());
+    let plain = format!("127.0.0.1:{}", redis.port());
+    let with_tls = format!("127.0.0.1:{port}");
+    let needs_tls = "begin `store.url` with rediss://";
+    let has_none = "begin `store.url` with redis://";
+    for (name, store, reason) in [
         ("eu-0", format!("url = \"redis://{with_tls}\"\n"), needs_tls),
         ("eu-1", format!("url = \"redis-cluster://{with_tls}\"\n"), needs_tls),
         ("eu-2", format!("url = \"rediss://{plain}\"\n{ca}"), has_none),
@@ -242,10 +252,10 @@ async fn a_url_with_the_wrong_scheme_for_tls_is_reported() {
         let served = serve(&site, name, &store);
         eventually(SOON, &format!("{name} reports how to correct the URL"), async || {
             let log = served.process.log();
-            ensure(log.contains(why), || log)?;
+            ensure(log.contains(reason), || log)?;
             let (status, body) = served.node.readyz().await?;
             let reasons = body["reasons"].to_string();
-            ensure(status == 503 && reasons.contains(why), || format!("{status} {body}"))
+            ensure(status == 503 && reasons.contains(reason), || format!("{status} {body}"))
         })
         .await;
         served.stop().await;
@@ -258,13 +268,13 @@ async fn a_missing_or_invalid_certificate_stops_the_start() {
     let spec = site.spec("eu", "eu-0");
     let nowhere = "url = \"rediss://127.0.0.1:1/0\"\nca = \"nowhere.pem\"\n";
     let config = site.config_alone(&spec, &format!("kind = \"redis\"\n{nowhere}"));
-    let (code, log) = site.refused(&spec, &config).await;
+    let (code, log) = site.rejected(&spec, &config).await;
     assert_eq!(code, Some(2));
     assert!(log.contains("store.ca") && log.contains("nowhere.pem"), "{log}");
     fs::write(site.home().join("text.pem"), "no certificate").expect("written");
     let text = nowhere.replace("nowhere.pem", "text.pem");
     let config = site.config_alone(&spec, &format!("kind = \"redis\"\n{text}"));
-    let (code, log) = site.refused(&spec, &config).await;
+    let (code, log) = site.rejected(&spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("store"), "{log}");
 }
@@ -273,11 +283,11 @@ async fn a_missing_or_invalid_certificate_stops_the_start() {
 #[tokio::test]
 async fn a_cluster_over_tls_requires_certificates_too() {
     let site = Site::new(POLICIES);
-    let folder = site.authority("redis-ca");
+    let dir = site.ca("redis-ca");
     // The certificate does not have this address, only the name in the URL.
     let of_cluster =
         ["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-announce-ip", "127.0.0.2"];
-    let (redis, tls) = server_with(&folder, &of_cluster).await;
+    let (redis, tls) = server_with(&dir, &of_cluster).await;
     let port = tls.number;
     redis.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await.expect("it takes slots");
     // A new primary refuses writes for its first two seconds.
@@ -287,8 +297,10 @@ async fn a_cluster_over_tls_requires_certificates_too() {
         ensure(info.contains("cluster_state:ok"), || info)
     })
     .await;
-    let of = |name: &str| folder.join(name).display().to_string();
-    let (ca, cert, key) = (of(certs::CA_CERT_FILE), of("node.pem"), of("node.key"));
+    let of = |name: &str| dir.join(name).display().to_string();
+    let ca = of(certs::CA_CERT_FILE);
+    let cert = of("node.pem");
+    let key = of("node.key");
     let url = format!("url = \"rediss-cluster://localhost:{port}\"\n");
     let whole = format!("{url}ca = \"{ca}\"\ncert = \"{cert}\"\nkey = \"{key}\"\n");
     let served = serve(&site, "eu-0", &whole);

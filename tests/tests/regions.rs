@@ -16,13 +16,13 @@ use tidegate_tests::{
 use tokio::{net::UdpSocket, task, time};
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-const QUANTITY: u64 = 120;
+const QUOTA: u64 = 120;
 const KEY: [(&str, &str); 1] = [("api_key", "k")];
 
 fn policies(window: &str) -> String {
     format!(
         "[[policy]]\nname = 'api'\nkey = ['api_key']\n[[policy.limit]]\nname = 'quota'\n\
-         quantity = {QUANTITY}\nwindow = '{window}'\nconsistency = 'strict'\n"
+         quota = {QUOTA}\nwindow = '{window}'\nconsistency = 'strict'\n"
     )
 }
 
@@ -97,7 +97,7 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
     }
     assert!(!cluster.node("ap-0").check(&KEY, 1).await.allowed);
     // A newcomer's other list of regions closes nothing.
-    holds(cluster.node("us-0"), QUANTITY / 2).await;
+    holds(cluster.node("us-0"), QUOTA / 2).await;
 
     let mut admitted = BTreeMap::<u64, u64>::new();
     let load = async {
@@ -105,24 +105,24 @@ async fn a_region_joins_and_weights_change_under_load_and_no_window_is_exceeded(
             // All nodes at once, since a slow machine would not reach the limit with one check at a time.
             for check in join_all(cluster.nodes().map(|node| node.check(&KEY, 10))).await {
                 let units = 10 * u64::from(check.allowed);
-                *admitted.entry(check.limits[0].label).or_default() += units;
+                *admitted.entry(check.limits[0].window_id).or_default() += units;
             }
         }
     };
     let changes = async {
         let table = change(cluster.node("ap-1"), "--add ap").await;
         assert_eq!(table, ["ap 1 33 % ready", "eu 1 33 % ready", "us 1 33 % ready"]);
-        holds(cluster.node("ap-0"), QUANTITY / 3).await;
+        holds(cluster.node("ap-0"), QUOTA / 3).await;
         change(cluster.node("us-1"), "--weight eu=10").await;
         holds(cluster.node("eu-0"), 100).await;
         change(cluster.node("eu-1"), "--weight eu=0 --weight us=0").await;
-        holds(cluster.node("ap-1"), QUANTITY).await;
+        holds(cluster.node("ap-1"), QUOTA).await;
     };
     tokio::select! {
         () = load => {}
         () = changes => {}
     }
-    assert_eq!(admitted.values().max(), Some(&QUANTITY), "{admitted:?}");
+    assert_eq!(admitted.values().max(), Some(&QUOTA), "{admitted:?}");
     cluster.stop().await;
 }
 
@@ -168,14 +168,14 @@ async fn a_running_window_is_spent_exactly_by_a_region_that_joins_and_one_that_l
     assert_eq!(table, ["ap 1 50 % ready", "eu 1 50 % ready", "us - - removed"]);
     wait_for_reason(cluster.node("us-0"), "was removed").await;
     sum += all_admit(&cluster, "k").await;
-    assert_eq!(sum + cluster.spend_all(&KEY, QUANTITY - sum).await, QUANTITY);
+    assert_eq!(sum + cluster.spend_all(&KEY, QUOTA - sum).await, QUOTA);
 }
 
 #[tokio::test]
 async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
     let mut cluster = found(on_redis(&policies("2s")), &REGIONS).await;
     for (options, error) in
-        [("--gone ap", "ap still runs"), ("--remove pa", "there is no region pa")]
+        [("--force-remove ap", "ap still runs"), ("--remove pa", "there is no region pa")]
     {
         let (code, text) = command(cluster.node("us-0"), options).await;
         assert!(code == 2 && text.contains(error), "{text}");
@@ -183,17 +183,17 @@ async fn a_change_waits_for_a_silent_region_until_that_is_named_as_gone() {
     cluster.kill_region("eu").await;
     let (code, text) = command(cluster.node("us-0"), "--weight us=2 --wait 1s").await;
     assert!(code == 1 && text.contains("eu does not answer. The weights are unchanged"), "{text}");
-    let table = change(cluster.node("us-0"), "--gone eu").await;
+    let table = change(cluster.node("us-0"), "--force-remove eu").await;
     assert_eq!(table, ["ap 1 50 % ready", "eu - - gone", "us 1 50 % ready"]);
-    holds(cluster.node("ap-1"), QUANTITY / 2).await;
+    holds(cluster.node("ap-1"), QUOTA / 2).await;
 
     // If it returns all the same, it closes, and the others go on.
     cluster.start_regions(&["eu"]).await;
     wait_for_reason(cluster.node("eu-0"), "--add eu").await;
     assert!(!cluster.node("eu-0").check(&KEY, 1).await.allowed);
-    holds(cluster.node("us-0"), QUANTITY / 2).await;
+    holds(cluster.node("us-0"), QUOTA / 2).await;
     change(cluster.node("us-0"), "--add eu").await;
-    holds(cluster.node("eu-1"), QUANTITY / 3).await;
+    holds(cluster.node("eu-1"), QUOTA / 3).await;
 }
 
 #[tokio::test]
@@ -210,13 +210,13 @@ async fn a_wiped_region_with_outdated_settings_relearns_weights_and_usage() {
     cluster.set_regions("regions = { eu = 1 }");
     cluster.spawn("eu-0");
     cluster.node("eu-0").ready(SOON).await;
-    holds(cluster.node("eu-0"), QUANTITY).await;
+    holds(cluster.node("eu-0"), QUOTA).await;
     child::resume(cluster.process("us-0").pid());
 
     let table = change(cluster.node("us-0"), "--weight us=1").await;
     assert_eq!(table, ["eu 1 50 % ready", "us 1 50 % ready"]);
     cluster.wait_for_usage(&KEY, &[("eu", 1), ("us", 1)]).await;
-    assert_eq!(spent + cluster.spend_all(&KEY, QUANTITY - spent).await, QUANTITY);
+    assert_eq!(spent + cluster.spend_all(&KEY, QUOTA - spent).await, QUOTA);
 }
 
 #[tokio::test]
@@ -232,7 +232,7 @@ async fn a_cluster_does_not_begin_while_its_settings_differ() {
     }
     cluster.set_regions("regions = { eu = 1, us = 1 }");
     cluster.restart("us-0").await;
-    assert_eq!(cluster.spend_all(&KEY, QUANTITY).await, QUANTITY);
+    assert_eq!(cluster.spend_all(&KEY, QUOTA).await, QUOTA);
 }
 
 /// Whether any node dials this port within 3 s. Nodes dial a missing peer several times a second.
@@ -249,7 +249,8 @@ async fn a_removed_region_is_forgotten_within_a_minute_and_one_that_is_down_is_n
         site.serve(spec, &(site.config(spec, seeds) + "regions = { eu = 1, us = 1, ap = 1 }"))
     };
     // Nodes of `eu` find the others only by gossip.
-    let (eu_node, others) = (serve(&eu, &[]), [serve(&us, &[&eu]), serve(&ap, &[&eu])]);
+    let eu_node = serve(&eu, &[]);
+    let others = [serve(&us, &[&eu]), serve(&ap, &[&eu])];
     let node = &eu_node.node;
     wait_connected([node, &others[0].node, &others[1].node]).await;
     node.admits(&KEY, SOON).await;

@@ -19,10 +19,10 @@ use tidegate_tests::{
 };
 use tokio::sync::mpsc;
 
-fn policies(quantity: u64, scope: &str) -> String {
+fn policies(quota: u64, scope: &str) -> String {
     format!(
         "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n\
-         [[policy.limit]]\nname = \"yearly\"\nquantity = {quantity}\nwindow = \"365d\"\nscope = \"{scope}\"\n"
+         [[policy.limit]]\nname = \"yearly\"\nquota = {quota}\nwindow = \"365d\"\nscope = \"{scope}\"\n"
     )
 }
 
@@ -43,10 +43,10 @@ async fn node(file: &Path) -> (Server, Client, String) {
 async fn a_changed_file_is_reloaded_also_behind_the_links_of_a_config_map() {
     let home = tempfile::tempdir().expect("a directory");
     // As Kubernetes mounts a ConfigMap: the file is a link into a directory that is swapped as a whole.
-    let version = |name: &str, quantity| {
+    let version = |name: &str, quota| {
         let directory = home.path().join(name);
         fs::create_dir(&directory).expect("made");
-        fs::write(directory.join("policies.toml"), policies(quantity, "region")).expect("writes");
+        fs::write(directory.join("policies.toml"), policies(quota, "region")).expect("writes");
     };
     let point_to = |name: &str| {
         let fresh = home.path().join("..data_tmp");
@@ -60,20 +60,20 @@ async fn a_changed_file_is_reloaded_also_behind_the_links_of_a_config_map() {
     let (server, client, address) = node(&file).await;
     let running = tokio::spawn(server.run(pending(), pending::<bool>));
     accepts(&address, Duration::from_secs(10)).await;
-    let quantity = async || {
-        let answer = client.send_check(&[("api_key", "k")]).await.map_err(|e| e.to_string())?;
-        answer.decision.quantity.ok_or_else(|| "no limit".to_owned())
+    let quota = async || {
+        let response = client.send_check(&[("api_key", "k")]).await.map_err(|e| e.to_string())?;
+        response.decision.quota.ok_or_else(|| "no limit".to_owned())
     };
-    assert_eq!(quantity().await, Ok(5));
+    assert_eq!(quota().await, Ok(5));
     version("v2", 50);
     point_to("v2");
-    eventually(Duration::from_secs(10), "the new quantity holds", async || {
-        ensure(quantity().await == Ok(50), || "still the old one".into())
+    eventually(Duration::from_secs(10), "the new quota holds", async || {
+        ensure(quota().await == Ok(50), || "still the old one".into())
     })
     .await;
     fs::write(home.path().join("v2/policies.toml"), policies(60, "region")).expect("writes");
-    eventually(Duration::from_secs(10), "the newest quantity holds", async || {
-        ensure(quantity().await == Ok(60), || "still the old one".into())
+    eventually(Duration::from_secs(10), "the newest quota holds", async || {
+        ensure(quota().await == Ok(60), || "still the old one".into())
     })
     .await;
     running.abort();
@@ -97,10 +97,10 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
     };
     let get = async |path: &str| {
         let url = format!("{admin}{path}");
-        let answer = HttpClient::default().request(hyper::Method::GET, &url, &[], "").await;
-        let answer = answer.expect("answered");
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.text().to_owned()
+        let response = HttpClient::default().request(hyper::Method::GET, &url, &[], "").await;
+        let response = response.expect("answered");
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.text().to_owned()
     };
     let count = async |series: &str| {
         let metrics = get("/metrics").await;
@@ -120,12 +120,12 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
             ensure(rejected().await > before, || "not read yet".into())
         })
         .await;
-        let answer = client
+        let response = client
             .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(4))
             .await
             .expect("answered")
             .decision;
-        assert_eq!((answer.quantity, answer.remaining), (Some(5), Some(3)), "{text}");
+        assert_eq!((response.quota, response.remaining), (Some(5), Some(3)), "{text}");
         // The node is still ready.
         let ready = get("/readyz").await;
         let names_file = ready.contains("policies.toml:");
@@ -134,17 +134,17 @@ async fn an_invalid_file_changes_nothing_and_a_valid_one_keeps_the_counts() {
     }
     fs::write(&file, policies(7, "region")).expect("writes");
     reload.send(()).await.expect("the node runs");
-    let answer = eventually(Duration::from_secs(10), "the new quantity holds", async || {
+    let response = eventually(Duration::from_secs(10), "the new quota holds", async || {
         let check = client
             .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(6))
             .await
             .expect("answered")
             .decision;
-        ensure(check.quantity == Some(7), || format!("{:?}", check.quantity))?;
+        ensure(check.quota == Some(7), || format!("{:?}", check.quota))?;
         Ok(check)
     })
     .await;
-    assert_eq!(answer.remaining, Some(5), "earlier use still counts");
+    assert_eq!(response.remaining, Some(5), "earlier use still counts");
     eventually(Duration::from_secs(10), "nothing is wrong any more", async || {
         let ready = get("/readyz").await;
         ensure(ready.contains("\"reasons\":[]"), || ready)
@@ -175,14 +175,13 @@ async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
     let (reload, mut reloads) = mpsc::channel::<()>(1);
     let running = tokio::spawn(server.run(pending(), async move || reloads.recv().await.is_some()));
     accepts(&address, Duration::from_secs(10)).await;
-    let quantity =
-        async || client.send_check(&[("api_key", "k")]).await.map(|a| a.decision.quantity);
-    assert_eq!(quantity().await.expect("answered"), Some(5));
+    let quota = async || client.send_check(&[("api_key", "k")]).await.map(|a| a.decision.quota);
+    assert_eq!(quota().await.expect("answered"), Some(5));
 
     point_to("slow");
     reload.send(()).await.expect("the node runs");
     let mut writer = loop {
-        assert_eq!(quantity().await.expect("answered"), Some(5));
+        assert_eq!(quota().await.expect("answered"), Some(5));
         let ready = HttpClient::default().request(hyper::Method::GET, &admin, &[], "").await;
         assert_eq!(ready.expect("answered").status, 200);
         // Opens as soon as a reader waits at the other end.
@@ -197,13 +196,13 @@ async fn a_slow_read_of_policies_blocks_nothing_and_replaces_no_newer_ones() {
     point_to("last");
     writer.write_all(policies(60, "region").as_bytes()).expect("writes");
     drop(writer);
-    eventually(SOON, "the newest quantity holds", async || {
-        let now = quantity().await.expect("answered");
+    eventually(SOON, "the newest quota holds", async || {
+        let now = quota().await.expect("answered");
         ensure(now == Some(70), || format!("{now:?}"))
     })
     .await;
     for _ in 0..20 {
-        assert_eq!(quantity().await.expect("answered"), Some(70));
+        assert_eq!(quota().await.expect("answered"), Some(70));
     }
     running.abort();
 }

@@ -25,34 +25,34 @@ const CONNECTIONS: &str = "512";
 
 const LOAD: [(&str, &str); 2] = [("api_key", "load"), ("route", "/load")];
 const BLOCKED: [(&str, &str); 2] = [("api_key", "blocked"), ("route", "/blocked")];
-/// The quantity of the limited caller at first.
+/// The quota of the limited caller at first.
 const FIRST: u64 = 5;
 
-/// Policies with one limit that always has room, and one of `quantity`. With `further`, there is a third limit.
-fn policies(quantity: u64, further: bool, window: &str) -> String {
+/// Policies with one limit that always has room, and one of `quota`. With `further`, there is a third limit.
+fn policies(quota: u64, further: bool, window: &str) -> String {
     // The room differs too, so that the limit under load is replaced as well.
-    let room = 1_000_000_000 + quantity;
+    let room = 1_000_000_000 + quota;
     let mut text = format!(
         "[[policy]]\nname = \"load\"\nmatch = {{ route = \"/load\" }}\nkey = [\"api_key\"]\n\
-         [[policy.limit]]\nname = \"room\"\nquantity = {room}\nwindow = \"400d\"\n\
+         [[policy.limit]]\nname = \"room\"\nquota = {room}\nwindow = \"400d\"\n\
          scope = \"global\"\n\n"
     );
     if further {
         text.push_str(
             "[[policy]]\nname = \"further\"\nmatch = { route = \"/load\" }\nkey = []\n\
-             [[policy.limit]]\nname = \"all\"\nquantity = 1_000_000_000\nwindow = \"1h\"\n\n",
+             [[policy.limit]]\nname = \"all\"\nquota = 1_000_000_000\nwindow = \"1h\"\n\n",
         );
     }
     text.push_str(&format!(
         "[[policy]]\nname = \"blocked\"\nmatch = {{ route = \"/blocked\" }}\nkey = [\"api_key\"]\n\
-         [[policy.limit]]\nname = \"few\"\nquantity = {quantity}\nwindow = \"{window}\"\n"
+         [[policy.limit]]\nname = \"few\"\nquota = {quota}\nwindow = \"{window}\"\n"
     ));
     text
 }
 
 /// How the policy file is replaced.
 #[derive(Debug, Clone, Copy)]
-enum Way {
+enum UpdateMethod {
     /// Renamed into place, and noticed by polling.
     Renamed,
     /// Rewritten, and reloaded by SIGHUP.
@@ -69,19 +69,20 @@ struct MountedPolicies<'a> {
 }
 
 impl MountedPolicies<'_> {
-    fn replace(&mut self, text: &str, way: Way) {
+    fn replace(&mut self, text: &str, way: UpdateMethod) {
         self.version += 1;
         match way {
-            Way::Renamed => self.cluster.write_policies(text),
-            Way::Signalled => {
+            UpdateMethod::Renamed => self.cluster.write_policies(text),
+            UpdateMethod::Signalled => {
                 fs::write(self.cluster.policies(), text).expect("writes");
                 child::hang_up(self.cluster.process("eu-0").pid());
             }
-            Way::Swapped => {
+            UpdateMethod::Swapped => {
                 let name = format!("v{}", self.version);
                 fs::create_dir(self.home.join(&name)).expect("made");
                 fs::write(self.home.join(&name).join("policies.toml"), text).expect("writes");
-                let (fresh, data) = (self.home.join("..data_tmp"), self.home.join("..data"));
+                let fresh = self.home.join("..data_tmp");
+                let data = self.home.join("..data");
                 symlink(name, &fresh).expect("linked");
                 fs::rename(&fresh, &data).expect("swapped");
                 let link = self.home.join("link");
@@ -115,7 +116,7 @@ struct BenchTotals {
 
 impl BenchTotals {
     fn add(&mut self, report: &Value) {
-        assert_eq!((&report["errors"], &report["refused"]), (&0.into(), &0.into()), "{report}");
+        assert_eq!((&report["errors"], &report["denied"]), (&0.into(), &0.into()), "{report}");
         // A machine that is too slow sends fewer requests. All that it sends are admitted.
         assert_eq!(report["sent"], report["allowed"], "{report}");
         self.offered += report["offered"].as_u64().expect("a number");
@@ -148,11 +149,16 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
     let mut file = MountedPolicies { cluster: &cluster, home: home.path(), version: 0 };
     assert_eq!(node.spend(&BLOCKED, FIRST + 1).await, FIRST);
 
-    let (mut answered, mut running) = (BenchTotals::default(), load(node));
-    let (mut load_used, mut admitted, mut hashes) = (0, FIRST, BTreeSet::new());
-    let (mut loaded, mut rejected) = (0, 0);
+    let mut answered = BenchTotals::default();
+    let mut running = load(node);
+    let mut load_used = 0;
+    let mut admitted = FIRST;
+    let mut hashes = BTreeSet::new();
+    let mut loaded = 0;
+    let mut rejected = 0;
     for replacement in 1..=REPLACEMENTS {
-        let way = [Way::Renamed, Way::Signalled, Way::Swapped][replacement % 3];
+        let way = [UpdateMethod::Renamed, UpdateMethod::Signalled, UpdateMethod::Swapped]
+            [replacement % 3];
         if replacement % 4 == 0 {
             let before = (reloads(node, "rejected").await, hash(node).await.expect("answered"));
             // The first policy is valid, the second is not: neither is applied.
@@ -168,8 +174,8 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
         } else {
             // Sometimes more than before, sometimes less, and never the same twice in a row.
             let less = 1 + replacement as u64 % 3;
-            let quantity = if replacement % 2 == 0 { admitted + 2 } else { admitted - less };
-            let text = policies(quantity, replacement % 3 == 0, "400d");
+            let quota = if replacement % 2 == 0 { admitted + 2 } else { admitted - less };
+            let text = policies(quota, replacement % 3 == 0, "400d");
             let before = hash(node).await;
             file.replace(&text, way);
             eventually(NOTICED, &format!("{way:?}: loaded"), async || {
@@ -179,8 +185,8 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
             .await;
             hashes.insert(hash(node).await.expect("answered"));
             // The limited caller may at once use an increase, and nothing after a decrease.
-            let more = quantity.saturating_sub(admitted);
-            assert_eq!(node.spend(&BLOCKED, 3).await, more, "{quantity} after {admitted}");
+            let more = quota.saturating_sub(admitted);
+            assert_eq!(node.spend(&BLOCKED, 3).await, more, "{quota} after {admitted}");
             admitted += more;
             loaded += 1;
         }
@@ -204,7 +210,7 @@ async fn policies_are_replaced_under_load_without_an_error_or_a_reset() {
     // Another window length is another key, which starts from zero. The old one keeps its count.
     for (window, used_before) in [("399d", 0), ("400d", admitted)] {
         let before = hash(node).await;
-        file.replace(&policies(admitted, false, window), Way::Signalled);
+        file.replace(&policies(admitted, false, window), UpdateMethod::Signalled);
         eventually(NOTICED, "the other window is in force", async || {
             ensure(hash(node).await != before, || "still the old one".into())
         })

@@ -10,16 +10,16 @@ const ORIGINAL: &str = "
 [[policy]]
 name = 'api'
 key = ['customer']
-show = ['customer']
-limit = [{ name = 'quota', quantity = 100, window = 'year', ban = '1d' }]
+labels = ['customer']
+limit = [{ name = 'quota', quota = 100, window = 'year', ban = '1d' }]
 ";
 const RENAMED: &str = "
 [[policy]]
 name = 'plan'
 id = 'api'
 key = ['customer']
-show = ['customer']
-limit = [{ name = 'yearly', id = 'quota', quantity = 50, window = 'year', ban = '1s' }]
+labels = ['customer']
+limit = [{ name = 'yearly', id = 'quota', quota = 50, window = 'year', ban = '1s' }]
 ";
 const ACME: [(&str, &str); 1] = [("customer", "acme")];
 const ATTACKER: [(&str, &str); 1] = [("customer", "attacker")];
@@ -43,7 +43,7 @@ async fn wait_for_export(node: &NodeClient, used: u64) {
         let output = command(node, "export --policy api --limit quota").await;
         let text = String::from_utf8_lossy(&output.stdout);
         let mut rows = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let found = rows.any(|row| row["show"]["customer"] == "acme" && row["used"] == used);
+        let found = rows.any(|row| row["labels"]["customer"] == "acme" && row["used"] == used);
         ensure(found, || format!("{output:?}"))
     })
     .await;

@@ -31,7 +31,7 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 100000
+quota = 100000
 window = "400d"
 scope = "global"
 
@@ -42,7 +42,7 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "places"
-quantity = 10
+quota = 10
 window = "1m"
 algorithm = "concurrency"
 "#;
@@ -64,20 +64,20 @@ fn reserving(route: &str, cost: u64, ttl_ms: u64) -> Value {
 
 /// Reserves units, and returns the reservation.
 async fn reserve(node: &NodeClient, cost: u64, ttl_ms: u64) -> String {
-    let answer = post(node, "/v1/reserve", &[], &reserving("/tokens", cost, ttl_ms)).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.json()["reservation"].as_str().expect("a reservation").to_owned()
+    let response = post(node, "/v1/reserve", &[], &reserving("/tokens", cost, ttl_ms)).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()["reservation"].as_str().expect("a reservation").to_owned()
 }
 
 async fn settle(node: &NodeClient, reservation: &str, actual: u64) -> (u16, Value) {
     let body = json!({ "reservation": reservation, "actual": actual });
-    let answer = post(node, "/v1/settle", &[], &body).await;
-    status_and_charge(&answer)
+    let response = post(node, "/v1/settle", &[], &body).await;
+    status_and_charge(&response)
 }
 
-fn status_and_charge(answer: &HttpResponse) -> (u16, Value) {
-    let body = answer.json();
-    (answer.status, json!({ "settled": body["settled"], "charged": body["charged"] }))
+fn status_and_charge(response: &HttpResponse) -> (u16, Value) {
+    let body = response.json();
+    (response.status, json!({ "settled": body["settled"], "charged": body["charged"] }))
 }
 
 async fn until_used(node: &NodeClient, used: u64) {
@@ -124,9 +124,8 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
 
     // Without a reservation: by the window in the answer to the check.
     let check = first.check(&TOKENS, 40).await;
-    let label = check.limits[0].label;
-    let body =
-        json!({ "attributes": { "api_key": "k", "route": "/tokens" }, "cost": 15, "label": label });
+    let label = check.limits[0].window_id;
+    let body = json!({ "attributes": { "api_key": "k", "route": "/tokens" }, "cost": 15, "window_id": label });
     for node in [first, second] {
         let refunded = post(node, "/v1/refund", &[("Idempotency-Key", "r")], &body).await;
         let settled = json!({ "settled": true, "charged": 0 });
@@ -134,7 +133,8 @@ async fn any_node_of_the_region_settles_and_all_regions_get_the_result() {
     }
     assert_eq!(second.used(&TOKENS).await.unwrap(), 75);
     until_used(far, 75).await;
-    let nowhere = json!({ "attributes": { "route": "/tokens" }, "cost": 15, "label": label + 7 });
+    let nowhere =
+        json!({ "attributes": { "route": "/tokens" }, "cost": 15, "window_id": label + 7 });
     assert_eq!(post(first, "/v1/refund", &[], &nowhere).await.status, 404);
     cluster.stop().await;
 }
@@ -144,7 +144,7 @@ async fn refunds_late_in_a_window_can_be_spent_again() {
     let policy = |algorithm: &str| {
         format!(
             "[[policy]]\nname = \"{algorithm}\"\nmatch = {{ route = \"/{algorithm}\" }}\n\
-             key = [\"api_key\"]\n[[policy.limit]]\nname = \"limit\"\nquantity = 10\n\
+             key = [\"api_key\"]\n[[policy.limit]]\nname = \"limit\"\nquota = 10\n\
              window = \"1m\"\nscope = 'region'\nalgorithm = \"{algorithm}\"\n"
         )
     };
@@ -169,7 +169,8 @@ async fn refunds_late_in_a_window_can_be_spent_again() {
         // The first refund is complete. The second refunds nothing, since nothing else was used.
         for (cost, charged) in [(5, 0), (8, 8)] {
             let of = json!({ "api_key": "k", "route": route });
-            let body = json!({ "attributes": of, "cost": cost, "label": check.limits[0].label });
+            let body =
+                json!({ "attributes": of, "cost": cost, "window_id": check.limits[0].window_id });
             let refunded = post(node, "/v1/refund", &[], &body).await.json();
             let expected = json!({ "settled": true, "charged": charged });
             assert_eq!((refunded, remaining().await), (expected, Some(10)), "{algorithm}");
@@ -206,17 +207,17 @@ struct Places {
 }
 
 /// Takes a place if one is free, keeps it for a moment, and releases it. The idempotency key makes retries safe.
-async fn hold_a_place(nodes: &[NodeClient], first: usize, key: &str, specs: &Places) {
+async fn hold_slot(nodes: &[NodeClient], first: usize, key: &str, specs: &Places) {
     let request = reserving("/places", 1, 60_000);
-    let answer = post_until_decided(nodes, first, "/v1/reserve", key, &request).await;
-    if answer.status == 429 {
+    let response = post_until_decided(nodes, first, "/v1/reserve", key, &request).await;
+    if response.status == 429 {
         return;
     }
     assert!(specs.held.fetch_add(1, SeqCst) < 10, "more than ten places are held");
     specs.taken.fetch_add(1, SeqCst);
     sleep(Duration::from_millis(30)).await;
     specs.held.fetch_sub(1, SeqCst);
-    let release = json!({ "reservation": answer.json()["reservation"], "actual": 0 });
+    let release = json!({ "reservation": response.json()["reservation"], "actual": 0 });
     let released = post_until_decided(nodes, first + 1, "/v1/settle", key, &release).await;
     assert_eq!(released.status, 200, "{}", released.text());
 }
@@ -225,13 +226,16 @@ async fn hold_a_place(nodes: &[NodeClient], first: usize, key: &str, specs: &Pla
 async fn a_concurrency_limit_is_kept_while_nodes_are_killed() {
     let mut cluster = ClusterBuilder::new(&["eu"], POLICIES).redis(4).start().await;
     let nodes: Arc<[NodeClient]> = cluster.nodes().cloned().collect();
-    let (specs, mut driver) = (Arc::<Places>::default(), Driver::default());
+    let specs = Arc::<Places>::default();
+    let mut driver = Driver::default();
     for client in 0..32 {
-        let (nodes, specs) = (Arc::clone(&nodes), Arc::clone(&specs));
+        let nodes = Arc::clone(&nodes);
+        let specs = Arc::clone(&specs);
         driver.add(Arrivals::Every(Duration::from_millis(15)), move |tick| {
-            let (nodes, specs) = (Arc::clone(&nodes), Arc::clone(&specs));
+            let nodes = Arc::clone(&nodes);
+            let specs = Arc::clone(&specs);
             let key = format!("{client}-{}", tick.number);
-            async move { hold_a_place(&nodes, client + tick.number, &key, &specs).await }
+            async move { hold_slot(&nodes, client + tick.number, &key, &specs).await }
         });
     }
     let more_are_taken = async || {

@@ -44,8 +44,8 @@ async fn the_example_sells_plans_by_each_customers_own_month() {
     assert!(eu.check(&acme, 400).await.allowed);
     let event = receiver.wait_for("acme", "100%", 1).await;
     cluster.wait_for_usage(&acme, &[("us", 600), ("eu", 400)]).await;
-    let refusal = ap.check(&acme, 1).await;
-    assert_eq!((refusal.allowed, refusal.limit.as_deref()), (false, Some("monthly")));
+    let denial = ap.check(&acme, 1).await;
+    assert_eq!((denial.allowed, denial.limit.as_deref()), (false, Some("monthly")));
 
     // Only the misspelled tier and the missing date are reported.
     assert!(ap.check(&customer("globex", "pro"), 2_000).await.allowed);
@@ -70,7 +70,7 @@ async fn the_example_sells_plans_by_each_customers_own_month() {
         let mut rows = export(us, "current").await?;
         rows.sort_by_key(|row| row["used"].as_u64());
         let used: Vec<_> =
-            rows.iter().map(|row| json!([row["show"]["customer"], row["used"]])).collect();
+            rows.iter().map(|row| json!([row["labels"]["customer"], row["used"]])).collect();
         let expected =
             json!([["undated", 7], ["acme", 1_000], ["globex", 2_000], ["hooli", 50_000]]);
         ensure(json!(used) == expected, || format!("{rows:?}")).map(|()| rows)
@@ -86,15 +86,15 @@ async fn the_example_sells_plans_by_each_customers_own_month() {
         let top = ap.request_admin(Method::GET, "/v1/top?limit=monthly&by=share", "").await;
         let top = top.expect("an answer").json();
         let first = &top["callers"][0];
-        ensure(first["show"]["customer"] == "acme" && first["used"] == 1_000, || top.to_string())
+        ensure(first["labels"]["customer"] == "acme" && first["used"] == 1_000, || top.to_string())
     })
     .await;
 
     // A reset finds the stored billing date, and fails rather than guess an unknown one.
     for (customer, status) in [("unknown", 400), ("acme", 200)] {
         let body = json!({ "attributes": { "customer": customer } }).to_string();
-        let answer = ap.request_admin(Method::POST, "/v1/reset", body).await.expect("an answer");
-        assert_eq!(answer.status, status, "{}", answer.text());
+        let response = ap.request_admin(Method::POST, "/v1/reset", body).await.expect("an answer");
+        assert_eq!(response.status, status, "{}", response.text());
     }
     cluster.wait_for_usage(&acme, &[]).await;
     cluster.stop().await;

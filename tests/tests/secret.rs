@@ -22,7 +22,7 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 100
+quota = 100
 window = "400d"
 scope = "global"
 "#;

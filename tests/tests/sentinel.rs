@@ -9,7 +9,7 @@ use tidegate_tests::{
     site::{Site, store_with_long_timeout},
 };
 
-const QUANTITY: u64 = 20;
+const QUOTA: u64 = 20;
 const POLICIES: &str = r#"
 [[policy]]
 name = "all"
@@ -17,11 +17,11 @@ key = ["api_key"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "quota"
-quantity = 20
+quota = 20
 window = "400d"
 [[policy.limit]]
 name = "bucket"
-quantity = 20
+quota = 20
 window = "300d"
 algorithm = "token-bucket"
 "#;
@@ -64,7 +64,7 @@ async fn nodes_follow_a_primary_and_count_on_where_they_were() {
     })
     .await;
     assert_eq!(sentinel.primary().await, Ok(second.port()));
-    assert_eq!(served.node.spend(&KEY, QUANTITY).await, QUANTITY - 8, "earlier use still counts");
+    assert_eq!(served.node.spend(&KEY, QUOTA).await, QUOTA - 8, "earlier use still counts");
 
     // The old one comes back as a replica: it gets no more calls.
     first.restart().await.expect("restarted");
@@ -116,7 +116,7 @@ async fn nodes_leave_a_primary_that_has_become_a_replica() {
         ensure(check.allowed, || format!("{check:?}"))
     })
     .await;
-    admitted += served.node.spend(&KEY, QUANTITY).await;
-    assert_eq!(admitted, QUANTITY);
+    admitted += served.node.spend(&KEY, QUOTA).await;
+    assert_eq!(admitted, QUOTA);
     served.stop().await;
 }

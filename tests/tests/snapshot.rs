@@ -18,18 +18,18 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 60
+quota = 60
 window = "400d"
 scope = "region"
 "#;
 const CALLER: [(&str, &str); 1] = [("api_key", "k")];
 
-struct Alone {
+struct SingleNode {
     site: Site,
     spec: TestNodeSpec,
 }
 
-impl Alone {
+impl SingleNode {
     fn new() -> Self {
         let site = Site::new(POLICIES);
         let spec = site.spec("eu", "eu-0");
@@ -46,7 +46,7 @@ impl Alone {
     }
 
     async fn start(&self) -> TestNode {
-        let config = self.config("snapshot = \"counts\"\nsnapshot_every = \"1s\"");
+        let config = self.config("snapshot = \"counts\"\nsnapshot_interval = \"1s\"");
         self.site.serve_ready(&self.spec, &config).await
     }
 }
@@ -68,7 +68,7 @@ async fn another(node: &NodeClient) {
 
 #[tokio::test]
 async fn a_killed_node_has_the_counts_of_its_last_snapshot() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     let mut served = alone.start().await;
     assert_eq!(served.node.spend(&CALLER, 12).await, 12);
     another(&served.node).await;
@@ -87,7 +87,7 @@ async fn a_killed_node_has_the_counts_of_its_last_snapshot() {
 
 #[tokio::test]
 async fn a_stopped_node_has_all_its_counts() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     let mut spent = 0;
     for _ in 0..3 {
         let served = alone.start().await;
@@ -104,7 +104,7 @@ async fn a_stopped_node_has_all_its_counts() {
 
 #[tokio::test]
 async fn a_damaged_snapshot_is_reported_renamed_and_ignored() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     let served = alone.start().await;
     assert_eq!(served.node.spend(&CALLER, 7).await, 7);
     served.stop().await;
@@ -127,7 +127,7 @@ async fn a_damaged_snapshot_is_reported_renamed_and_ignored() {
 
 #[tokio::test]
 async fn a_snapshot_that_cannot_be_written_is_reported_and_checks_go_on() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     let config = alone.config("snapshot = \"nowhere/counts\"");
     let served = alone.site.serve_ready(&alone.spec, &config).await;
     eventually(WRITTEN, "the failure is counted", async || {
@@ -143,10 +143,10 @@ async fn a_snapshot_that_cannot_be_written_is_reported_and_checks_go_on() {
 
 #[tokio::test]
 async fn a_snapshot_that_cannot_be_read_stops_the_start() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     fs::create_dir(alone.file()).unwrap();
     let config = alone.config("snapshot = \"counts\"");
-    let (code, log) = alone.site.refused(&alone.spec, &config).await;
+    let (code, log) = alone.site.rejected(&alone.spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("store.snapshot"), "{log}");
 }
@@ -194,7 +194,7 @@ async fn orderly_restarts_add_no_entry_and_keep_the_counts_of_other_regions() {
 
 #[tokio::test]
 async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     let served = alone.start().await;
     for n in 0..300 {
         let key = format!("k{n}");
@@ -202,10 +202,10 @@ async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
     }
     served.stop().await;
     let before = fs::read(alone.file()).unwrap();
-    let config = alone.config("snapshot = \"counts\"\nrecords_max = 64");
-    let (code, log) = alone.site.refused(&alone.spec, &config).await;
+    let config = alone.config("snapshot = \"counts\"\nmax_records = 64");
+    let (code, log) = alone.site.rejected(&alone.spec, &config).await;
     assert_eq!(code, Some(2), "{log}");
-    assert!(log.contains("300 live records") && log.contains("`store.records_max` = 64"), "{log}");
+    assert!(log.contains("300 live records") && log.contains("`store.max_records` = 64"), "{log}");
     assert!(fs::read(alone.file()).unwrap() == before, "it was touched");
 
     let served = alone.start().await;
@@ -215,12 +215,12 @@ async fn a_lowered_bound_on_records_stops_the_start_and_keeps_the_snapshot() {
 
 #[tokio::test]
 async fn two_nodes_on_one_snapshot_are_one_too_many() {
-    let alone = Alone::new();
+    let alone = SingleNode::new();
     let mut served = alone.start().await;
     let other = alone.site.spec("eu", "eu-1");
     let store = "kind = \"memory\"\nsnapshot = \"counts\"";
     let config = alone.site.config_alone(&other, store);
-    let (code, log) = alone.site.refused(&other, &config).await;
+    let (code, log) = alone.site.rejected(&other, &config).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("in use by another process"), "{log}");
     assert_eq!(served.node.spend(&CALLER, 5).await, 5);

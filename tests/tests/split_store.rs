@@ -11,14 +11,14 @@ use tidegate_tests::{
     site::redis_store,
 };
 
-const QUANTITY: u64 = 60;
+const QUOTA: u64 = 60;
 const POLICIES: &str = r#"
 [[policy]]
 name = "strict"
 key = ["api_key"]
 [[policy.limit]]
 name = "per-second"
-quantity = 60
+quota = 60
 window = "1s"
 scope = "global"
 consistency = "strict"
@@ -27,10 +27,10 @@ consistency = "strict"
 const TIMES: usize = 2;
 const SETTINGS: &str = "timeout = \"1s\"\nbreaker.p95 = \"off\"";
 
-/// Waits until a window that begins from now on has admitted its whole quantity.
+/// Waits until a window that begins from now on has admitted its whole quota.
 async fn wait_for_a_whole_window(load: &CheckLoad) {
     let before = load.read(|results| results.windows.len());
-    let is_whole = |sum: &Sum| sum.admitted >= QUANTITY;
+    let is_whole = |sum: &Sum| sum.admitted >= QUOTA;
     load.wait_until("a window admits all", |results| {
         results.windows.values().skip(before).any(is_whole)
     })
@@ -40,10 +40,8 @@ async fn wait_for_a_whole_window(load: &CheckLoad) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_is_exact_again_after_a_split_brain() {
     let mut current = RedisServer::start().await.unwrap();
-    let (slow, prompt) = (
-        Forwarder::start(current.port()).await.unwrap(),
-        Forwarder::start(current.port()).await.unwrap(),
-    );
+    let slow = Forwarder::start(current.port()).await.unwrap();
+    let prompt = Forwarder::start(current.port()).await.unwrap();
     let builder = ClusterBuilder::new(&["eu", "us"], POLICIES);
     let mut cluster = builder.store("eu", 2, &redis_store(&slow.url(), SETTINGS)).prepare().await;
     cluster.configure(|node, config| match &*node.node {
@@ -52,7 +50,7 @@ async fn strict_is_exact_again_after_a_split_brain() {
     });
     cluster.start_all().await;
 
-    let flow = Flow { route: "/".into(), api_key: "k".into(), per_second: 3.0 * QUANTITY as f64 };
+    let flow = Flow { route: "/".into(), api_key: "k".into(), per_second: 3.0 * QUOTA as f64 };
     let load = CheckLoad::open(cluster.nodes(), &[flow], 1);
     wait_for_a_whole_window(&load).await;
     for _ in 0..TIMES {
@@ -75,7 +73,7 @@ async fn strict_is_exact_again_after_a_split_brain() {
 
     let results = load.stop().await;
     for (index, sum) in results.windows.values().enumerate() {
-        let bound = if index < healed { 2 * QUANTITY } else { QUANTITY };
+        let bound = if index < healed { 2 * QUOTA } else { QUOTA };
         assert!(sum.admitted <= bound, "window {index}, healed from {healed}: {sum:?}");
     }
     drop(current);

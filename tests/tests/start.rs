@@ -20,7 +20,7 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 60
+quota = 60
 window = "400d"
 scope = "global"
 "#;
@@ -59,7 +59,7 @@ async fn regions_find_each_other_from_one_seed_in_any_order() {
 }
 
 /// The answer to the first connection that a node accepts, whether it is ready or not.
-async fn first_answer(served: &TestNode) -> tidegate_client::Decision {
+async fn first_decision(served: &TestNode) -> tidegate_client::Decision {
     eventually(SOON, "a connection is accepted", async || {
         // The node must answer each connection that it accepts. Otherwise the next line panics.
         TcpStream::connect(&served.node.http).await.map_err(|error| error.to_string())?;
@@ -69,8 +69,8 @@ async fn first_answer(served: &TestNode) -> tidegate_client::Decision {
 }
 
 /// Policies that refuse or admit everything without the store.
-fn without_store(answer: &str) -> String {
-    POLICIES.replace("key =", &format!("on_store_failure = \"{answer}\"\nkey ="))
+fn without_store(response: &str) -> String {
+    POLICIES.replace("key =", &format!("on_store_failure = \"{response}\"\nkey ="))
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn a_node_accepts_no_connection_before_it_can_decide() {
     // Without a cluster, and with a seed that does not run.
     for config in [site.config_alone(&eu, &store), site.config_with(&eu, &[&us], &store)] {
         let served = site.serve(&eu, &config);
-        let check = first_answer(&served).await;
+        let check = first_decision(&served).await;
         assert!(check.allowed && !check.degraded, "{check:?}");
         served.stop().await;
         // A cluster rejects the store of a standalone node.
@@ -114,7 +114,7 @@ async fn a_node_whose_store_is_down_at_the_start_answers_without_it() {
     // With a cluster the secret is configured, without one it is in the Redis.
     for config in [site.config_alone(&spec, &store), site.config_with(&spec, &[], &store)] {
         let served = site.serve(&spec, &config);
-        let check = first_answer(&served).await;
+        let check = first_decision(&served).await;
         assert!(check.allowed && check.degraded, "{check:?}");
         let (status, body) = served.node.readyz().await.unwrap();
         assert_eq!((status, &body["store"]), (503, &"unreachable".into()), "{body}");
@@ -132,14 +132,14 @@ async fn load_balancers_avoid_a_node_whose_login_is_rejected() {
     let served = site.serve(&spec, &config.replace("[listen]", "[listen]\nhealth = true"));
     let node = &served.node;
     let for_balancers = async || node.request(Method::GET, "/readyz", &[], "").await.status;
-    let until_unready_by = async |why: &str| {
-        eventually(SOON, why, async || {
+    let until_unready_by = async |reason: &str| {
+        eventually(SOON, reason, async || {
             let (status, body) = node.readyz().await?;
-            ensure(status == 503 && body.to_string().contains(why), || body.to_string())
+            ensure(status == 503 && body.to_string().contains(reason), || body.to_string())
         })
         .await;
     };
-    assert!(first_answer(&served).await.degraded);
+    assert!(first_decision(&served).await.degraded);
     until_unready_by("does not accept the user or the password").await;
     assert_eq!(for_balancers().await, 503);
 
@@ -182,17 +182,17 @@ async fn a_node_that_stops_answers_what_is_under_way() {
     .await;
 
     stream.write_all(&body.as_bytes()[10..]).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.contains(r#""used":2"#), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(response.contains(r#""used":2"#), "{response}");
     let status = served.ended().await;
     assert_eq!(status.code(), Some(0), "{}", served.process.log());
 }
 
 /// Checks the effect of an address in use: exit 2, and a message that names the setting and the address.
-async fn refused_for(site: &Site, spec: &TestNodeSpec, field: &str, port: u16) {
-    let (code, log) = site.refused(spec, &site.config(spec, &[])).await;
+async fn rejected_for(site: &Site, spec: &TestNodeSpec, field: &str, port: u16) {
+    let (code, log) = site.rejected(spec, &site.config(spec, &[])).await;
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains(&format!("127.0.0.1:{port} (`{field}`)")), "{log}");
     assert!(log.contains("is another process using it?"), "{log}");
@@ -203,13 +203,13 @@ async fn an_address_in_use_is_exit_2_and_named() {
     let site = Site::new(POLICIES);
     let spec = site.spec("eu", "eu-0");
     let http = TcpListener::bind(("127.0.0.1", spec.http)).unwrap();
-    refused_for(&site, &spec, "listen.http", spec.http).await;
+    rejected_for(&site, &spec, "listen.http", spec.http).await;
     drop(http);
     let admin = TcpListener::bind(("127.0.0.1", spec.admin)).unwrap();
-    refused_for(&site, &spec, "listen.admin", spec.admin).await;
+    rejected_for(&site, &spec, "listen.admin", spec.admin).await;
     drop(admin);
     let cluster = UdpSocket::bind(("127.0.0.1", spec.cluster)).unwrap();
-    refused_for(&site, &spec, "cluster.listen", spec.cluster).await;
+    rejected_for(&site, &spec, "cluster.listen", spec.cluster).await;
     drop(cluster);
     // Nothing else was wrong.
     site.serve_ready(&spec, &site.config(&spec, &[])).await.stop().await;

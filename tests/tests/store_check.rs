@@ -48,7 +48,8 @@ async fn it_reports_what_works_and_leaves_only_the_keys_of_others() {
 
 #[tokio::test]
 async fn it_finds_timeouts_that_are_too_short_for_a_distant_proxy() {
-    let (redis, site) = (RedisServer::start().await.unwrap(), Site::new(""));
+    let redis = RedisServer::start().await.unwrap();
+    let site = Site::new("");
     let proxy = Forwarder::start(redis.port()).await.unwrap();
     proxy.delay(Duration::from_millis(25));
     let url = format!("redis-proxy://127.0.0.1:{}", proxy.port());

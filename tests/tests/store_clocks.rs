@@ -12,7 +12,7 @@ use tidegate_tests::{
 };
 use tokio::time::{MissedTickBehavior, interval};
 
-const QUANTITY: u64 = 60;
+const QUOTA: u64 = 60;
 /// More than a window: a node that followed such a step would begin another one.
 const STEP: i64 = 400;
 const WINDOW: i64 = 300;
@@ -24,7 +24,7 @@ name = "api"
 key = ["api_key"]
 [[policy.limit]]
 name = "some-minutes"
-quantity = 60
+quota = 60
 window = "300s"
 scope = "global"
 "#;
@@ -36,14 +36,14 @@ const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const APART: [i64; 3] = [9, 0, -9];
 
 /// Three regions with a node and a Redis each, early in a window.
-struct World {
+struct Fixture {
     cluster: Cluster,
     stores: Vec<SkewedRedis>,
     /// How many seconds the correct time is ahead of the machine's.
     right: i64,
 }
 
-impl World {
+impl Fixture {
     /// Starts the nodes, with stores that are this number of seconds ahead.
     async fn start(ahead: [i64; 3]) -> Self {
         let mut stores = Vec::new();
@@ -60,12 +60,12 @@ impl World {
         for (region, store) in REGIONS.into_iter().zip(&stores) {
             builder = builder.store(region, 1, &store_with_long_timeout(&store.url()));
         }
-        let world = Self { cluster: builder.start().await, stores, right };
+        let fixture = Self { cluster: builder.start().await, stores, right };
         // A node that has not received the others' clocks yet follows its own store's alone.
         for (region, ahead) in ahead.into_iter().enumerate() {
-            world.is_off(region, ahead).await;
+            fixture.is_off(region, ahead).await;
         }
-        world
+        fixture
     }
 
     fn node(&self, region: usize) -> &NodeClient {
@@ -80,7 +80,7 @@ impl World {
     async fn spend(&self, region: usize, times: u64, label: u64) {
         for _ in 0..times {
             let check = self.node(region).check(&KEY, 1).await;
-            assert_eq!((check.allowed, check.limits[0].label), (true, label), "{check:?}");
+            assert_eq!((check.allowed, check.limits[0].window_id), (true, label), "{check:?}");
             assert!(!check.degraded, "{check:?}");
         }
     }
@@ -95,7 +95,7 @@ impl World {
     async fn is_off(&self, region: usize, seconds: i64) {
         let node = self.node(region);
         eventually(SOON, &format!("{} is off by {seconds} s", node.name), async || {
-            let off = node.metric("tidegate_clock_error_seconds").await?;
+            let off = node.metric("tidegate_clock_skew_seconds").await?;
             let alarm = node.metric("tidegate_clock_alarm").await?;
             let is_so = (off - seconds as f64).abs() < 2.0 && (alarm == 1.0) == (seconds != 0);
             ensure(is_so, || format!("{off} s, alarm {alarm}"))
@@ -103,13 +103,13 @@ impl World {
         .await;
     }
 
-    /// Checks that exactly the rest of the quantity is left, and stops the nodes.
+    /// Checks that exactly the rest of the quota is left, and stops the nodes.
     async fn spend_the_rest(self, spent: u64, label: u64) {
-        self.spend(1, QUANTITY - spent, label).await;
+        self.spend(1, QUOTA - spent, label).await;
         for node in self.cluster.nodes() {
-            eventually(SOON, "every node counts the whole quantity", async || {
+            eventually(SOON, "every node counts the whole quota", async || {
                 let used = node.used(&KEY).await?;
-                ensure(used == QUANTITY, || format!("{} reports {used}", node.name))
+                ensure(used == QUOTA, || format!("{} reports {used}", node.name))
             })
             .await;
             assert!(!node.check(&KEY, 1).await.allowed, "{}", node.name);
@@ -120,23 +120,23 @@ impl World {
 
 #[tokio::test]
 async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
-    let world = World::start(APART).await;
-    let label = world.node(0).check(&KEY, 1).await.limits[0].label;
-    world.spend(0, 4, label).await;
-    world.spend(1, 5, label).await;
-    world.spend(2, 5, label).await;
-    world.agree([5, 5, 5]).await;
+    let fixture = Fixture::start(APART).await;
+    let label = fixture.node(0).check(&KEY, 1).await.limits[0].window_id;
+    fixture.spend(0, 4, label).await;
+    fixture.spend(1, 5, label).await;
+    fixture.spend(2, 5, label).await;
+    fixture.agree([5, 5, 5]).await;
     let window_retries = async |region: usize| {
-        world.node(region).metric("tidegate_window_retries_total").await.expect("it is there")
+        fixture.node(region).metric("tidegate_window_retries_total").await.expect("it is there")
     };
     let mut used = [5, 5, 5];
     for (region, step) in [(0, STEP), (2, -STEP)] {
         for ahead in [APART[region] + step, APART[region]] {
-            world.set(region, ahead).await;
-            world.spend(region, 5, label).await;
+            fixture.set(region, ahead).await;
+            fixture.spend(region, 5, label).await;
             used[region] += 5;
-            world.agree(used).await;
-            world.is_off(region, ahead).await;
+            fixture.agree(used).await;
+            fixture.is_off(region, ahead).await;
         }
     }
     // A node also reads the store's clock once a second, and may do so between a step and the next check.
@@ -144,23 +144,23 @@ async fn a_stores_clock_that_is_set_by_minutes_begins_no_window() {
         window_retries(0).await + window_retries(2).await > 0.0,
         "no check has noticed a new time"
     );
-    world.spend_the_rest(35, label).await;
+    fixture.spend_the_rest(35, label).await;
 }
 
 #[tokio::test]
 async fn a_store_that_is_minutes_ahead_does_not_move_cluster_time() {
-    let mut world = World::start([STEP, 0, -9]).await;
-    let label = world.node(1).check(&KEY, 1).await.limits[0].label;
-    world.spend(1, 4, label).await;
-    world.spend(0, 5, label).await;
-    world.agree([5, 5, 0]).await;
+    let mut fixture = Fixture::start([STEP, 0, -9]).await;
+    let label = fixture.node(1).check(&KEY, 1).await.limits[0].window_id;
+    fixture.spend(1, 4, label).await;
+    fixture.spend(0, 5, label).await;
+    fixture.agree([5, 5, 0]).await;
 
     // A node of another region restarts, and has not received the clocks yet.
-    world.cluster.restart("ap-0").await;
-    world.cluster.wait_connected().await;
-    world.spend(2, 5, label).await;
-    world.agree([5, 5, 5]).await;
-    world.spend_the_rest(15, label).await;
+    fixture.cluster.restart("ap-0").await;
+    fixture.cluster.wait_connected().await;
+    fixture.spend(2, 5, label).await;
+    fixture.agree([5, 5, 5]).await;
+    fixture.spend_the_rest(15, label).await;
 }
 
 /// A replica whose clock is behind takes over, or the clock is corrected.
@@ -171,7 +171,7 @@ async fn a_caller_who_keeps_the_limit_passes_while_the_stores_clock_is_set() {
         format!(
             "[[policy]]\nname = \"{algorithm}\"\nmatch = {{ route = \"/{algorithm}\" }}\n\
              key = [\"api_key\"]\non_store_failure = \"closed\"\n[[policy.limit]]\n\
-             name = \"limit\"\nquantity = 10\nwindow = \"1s\"\nalgorithm = \"{algorithm}\"\n"
+             name = \"limit\"\nquota = 10\nwindow = \"1s\"\nalgorithm = \"{algorithm}\"\n"
         )
     };
     let site = Site::new(&ALGORITHMS.map(policy).concat());

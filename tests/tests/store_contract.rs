@@ -6,9 +6,9 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tidegate_core::{
     ids::{Caller, Key, LimitId, RegionName, RegionNumber, StoreEpoch},
     store::{
-        BUCKETS, Basis, CallerBucket, Counts, Entry, EpochTag, HoldId, HoldTerms, Merge, OnExpiry,
-        Operation, OperationReply, PageRequest, ShardCall, ShardChange, ShardReply, StoreCommand,
-        StoreReply, Work,
+        Counts, Entry, EpochTag, HoldId, HoldTerms, LimitKind, Merge, OnExpiry, OpKind, Operation,
+        OperationReply, PageRequest, STORE_SHARDS, ShardCall, ShardChange, ShardReply,
+        StoreCommand, StoreReply, StoreShard,
     },
     store_guard::breaker::BreakerSettings,
     store_guard::{CallAdmissionSettings, StoreFailure},
@@ -51,6 +51,8 @@ mod escrow;
 mod holds;
 #[path = "store_contract/long_lists.rs"]
 mod long_lists;
+#[path = "store_contract/managed_redis.rs"]
+mod managed_redis;
 #[path = "store_contract/merges.rs"]
 mod merges;
 #[path = "store_contract/meters.rs"]
@@ -59,8 +61,6 @@ mod meters;
 mod model;
 #[path = "store_contract/parts.rs"]
 mod parts;
-#[path = "store_contract/rented.rs"]
-mod rented;
 
 /// Three buckets that are on three servers of a cluster.
 const ON_THREE_SERVERS: [u16; 3] = [0, 4, 10];
@@ -123,24 +123,24 @@ impl StoreFixture {
     }
 
     /// The bucket in which the store keeps the callers. A single server has only one.
-    fn stored_bucket(&self) -> CallerBucket {
-        CallerBucket(if self.cluster.is_some() || self.proxy.is_some() { self.bucket } else { 0 })
+    fn stored_shard(&self) -> StoreShard {
+        StoreShard(if self.cluster.is_some() || self.proxy.is_some() { self.bucket } else { 0 })
     }
 
     /// The key of that bucket's marker.
     fn marker(&self) -> String {
-        format!("test:{{{}}}epoch", hash_tag(self.stored_bucket()))
+        format!("test:{{{}}}epoch", hash_tag(self.stored_shard()))
     }
 
     /// Puts all callers into another bucket.
-    fn in_bucket(mut self, bucket: u16) -> Self {
+    fn in_shard(mut self, bucket: u16) -> Self {
         self.bucket = bucket;
         self
     }
 
     /// The newest epoch of the bucket that the store has found.
     fn seen_epoch(&self) -> Option<StoreEpoch> {
-        let own = self.stored_bucket();
+        let own = self.stored_shard();
         let mut epochs = self.store.epochs().into_iter();
         epochs.find_map(|(bucket, epoch)| (bucket == own).then_some(epoch))
     }
@@ -258,8 +258,10 @@ impl StoreFixture {
     /// Waits until all parts of a cluster can be used, and the epoch of each bucket was read.
     async fn until_whole(&self) {
         eventually(Duration::from_secs(10), "the store is whole", async || {
-            let (unavailable, epochs) = (self.store.unavailable(), self.store.epochs().len());
-            let is_whole = self.store.is_reachable() && unavailable.is_empty() && epochs == BUCKETS;
+            let unavailable = self.store.unavailable();
+            let epochs = self.store.epochs().len();
+            let is_whole =
+                self.store.is_reachable() && unavailable.is_empty() && epochs == STORE_SHARDS;
             ensure(is_whole, || {
                 format!("{unavailable:?}, {epochs} epochs, {:?}", self.store.last_error())
             })
@@ -278,13 +280,13 @@ impl StoreFixture {
 
     fn charge(&self, caller: u64, window_id: u64, cost: u64, ceiling: u64) -> Operation {
         let now = self.clock.store_time();
-        let work = Work::Charge { cost, hold: None };
+        let op_kind = OpKind::Charge { cost, hold: None };
         Operation {
             not_before: now - Micros::from_secs(3_600),
             not_after: now + Micros::from_secs(3_600),
             max_used: ceiling,
             expires: now + Micros::from_secs(7_200),
-            ..Operation::new(self.key(caller), WindowId(window_id), Basis::Count, work)
+            ..Operation::new(self.key(caller), WindowId(window_id), LimitKind::Count, op_kind)
         }
     }
 
@@ -295,7 +297,7 @@ impl StoreFixture {
     }
 
     async fn used(&self, caller: u64, window_id: u64) -> u64 {
-        let peek = Operation { work: Work::Peek, ..self.charge(caller, window_id, 1, 0) };
+        let peek = Operation { op_kind: OpKind::Peek, ..self.charge(caller, window_id, 1, 0) };
         match self.apply(vec![peek]).await {
             StoreReply::Done { operations, .. } => operations[0].total(),
             other => panic!("{other:?}"),
@@ -351,26 +353,30 @@ async fn contract(s: &StoreFixture) {
     assert_eq!(s.used(1, 5).await, 10);
 
     // A cost of 0 passes while one unit is left. A report is counted beyond the ceiling.
-    for (cost, used, has_room) in [(9, 9, true), (1, 10, false), (1 << 52, (1 << 52) + 10, false)] {
+    for (cost, used, has_capacity) in
+        [(9, 9, true), (1, 10, false), (1 << 52, (1 << 52) + 10, false)]
+    {
         assert!(admitted(
-            &s.outcome(vec![Operation { work: Work::Report { cost }, ..s.charge(13, 5, 0, 10) }])
-                .await
+            &s.outcome(vec![Operation {
+                op_kind: OpKind::Report { cost },
+                ..s.charge(13, 5, 0, 10)
+            }])
+            .await
         ));
         assert_eq!(
             (admitted(&s.outcome(vec![s.charge(13, 5, 0, 10)]).await), s.used(13, 5).await),
-            (has_room, used)
+            (has_capacity, used)
         );
     }
 
     // A partial settlement keeps its part, whatever the last one says.
-    let hold =
-        HoldTerms { id: HoldId(1), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
-    for (work, used) in [
-        (Work::Charge { cost: 8, hold: Some(hold) }, 8),
-        (Work::Extend { hold, keep: 3 }, 8),
-        (Work::Settle { hold, keep: 0 }, 3),
+    let hold = HoldTerms { id: HoldId(1), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+    for (op_kind, used) in [
+        (OpKind::Charge { cost: 8, hold: Some(hold) }, 8),
+        (OpKind::Extend { hold, keep: 3 }, 8),
+        (OpKind::Settle { hold, keep: 0 }, 3),
     ] {
-        assert!(admitted(&s.outcome(vec![Operation { work, ..s.charge(14, 5, 0, 10) }]).await));
+        assert!(admitted(&s.outcome(vec![Operation { op_kind, ..s.charge(14, 5, 0, 10) }]).await));
         assert_eq!(s.used(14, 5).await, used);
     }
 
@@ -404,9 +410,9 @@ async fn contract(s: &StoreFixture) {
         ..s.charge(6, 5, 1, 9)
     };
     // A command without callers belongs to the first bucket.
-    let is_first_bucket = s.stored_bucket() == CallerBucket(0);
+    let is_first_shard = s.stored_shard() == StoreShard(0);
     for operations in [vec![], vec![late], vec![s.used_elsewhere(11, 6)]] {
-        if operations.is_empty() && !is_first_bucket {
+        if operations.is_empty() && !is_first_shard {
             continue;
         }
         assert_eq!(s.apply(operations).await.epoch(), epoch);
@@ -451,7 +457,8 @@ async fn contract(s: &StoreFixture) {
 
     // Concurrent commands never exceed the ceiling.
     let calls = (0..64).map(|_| {
-        let (store, operation) = (Arc::clone(&s.store), s.charge(9, 5, 1, 40));
+        let store = Arc::clone(&s.store);
+        let operation = s.charge(9, 5, 1, 40);
         tokio::spawn(async move { store.apply(&StoreCommand::new(vec![operation])).await })
     });
     let mut passed = 0;
@@ -466,7 +473,7 @@ async fn contract(s: &StoreFixture) {
 async fn every_store_keeps_the_contract() {
     for (kind, mut subject) in StoreFixture::all().await {
         for bucket in if kind == "cluster" { &ON_THREE_SERVERS[..] } else { &[0] } {
-            subject = subject.in_bucket(*bucket);
+            subject = subject.in_shard(*bucket);
             contract(&subject).await;
             escrow::contract(&subject).await;
         }
@@ -485,7 +492,7 @@ async fn a_restarted_redis_is_found_again_and_is_empty() {
     redis.restart().await.expect("restarted");
     s.redis = Some(redis);
     for _ in 0..2_000 {
-        let peek = vec![Operation { work: Work::Peek, ..s.charge(1, 5, 1, 0) }];
+        let peek = vec![Operation { op_kind: OpKind::Peek, ..s.charge(1, 5, 1, 0) }];
         if let Ok(reply) = s.store.apply(&StoreCommand::new(peek)).await {
             let StoreReply::Done { operations, .. } = reply else { panic!("relabel") };
             assert_eq!(operations[0].counts.used, 0);
@@ -621,8 +628,8 @@ async fn a_full_memory_store_takes_no_new_key() {
     let mut full = 0;
     for caller in 0..1_000 {
         let charge = vec![in_own_shard(s.charge(caller, 5, 1, 10))];
-        let answer = s.store.apply(&StoreCommand::new(charge)).await;
-        full += usize::from(answer.is_err_and(|error| error.kind == StoreFailure::Full));
+        let response = s.store.apply(&StoreCommand::new(charge)).await;
+        full += usize::from(response.is_err_and(|error| error.kind == StoreFailure::Full));
     }
     assert_eq!(full, 1_000 - 64);
 }

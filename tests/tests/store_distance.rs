@@ -14,7 +14,7 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "all"
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 10, window = "400d", scope = "region" }]
+limit = [{ name = "quota", quota = 10, window = "400d", scope = "region" }]
 "#;
 /// Twice the usual `store.timeout`.
 const ROUND_TRIP_MS: u64 = 60;
@@ -45,7 +45,8 @@ async fn logs_timeout_after(served: &TestNode, text: &str) {
 
 #[tokio::test]
 async fn the_default_timeouts_follow_the_round_trip() {
-    let (redis, site) = (RedisServer::start().await.unwrap(), Site::new(POLICIES));
+    let redis = RedisServer::start().await.unwrap();
+    let site = Site::new(POLICIES);
     let forwarder = far_away(&redis).await;
     let served = serve(&site, "eu-0", &forwarder, "");
     served.node.ready(SOON).await;
@@ -66,7 +67,8 @@ async fn the_default_timeouts_follow_the_round_trip() {
 
 #[tokio::test]
 async fn timeouts_that_cannot_follow_get_advice() {
-    let (redis, site) = (RedisServer::start().await.unwrap(), Site::new(POLICIES));
+    let redis = RedisServer::start().await.unwrap();
+    let site = Site::new(POLICIES);
     let forwarder = far_away(&redis).await;
     let explicit = serve(&site, "eu-0", &forwarder, "timeout = '30ms'");
     logs_timeout_after(&explicit, "on_store_failure: set").await;

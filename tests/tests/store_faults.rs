@@ -31,14 +31,14 @@ name = "wide"
 match = { route = "/wide" }
 key = ["api_key"]
 on_store_failure = "degrade"
-limit = [{ name = "quota", quantity = 100_000_000, window = "400d", scope = "region" }]
+limit = [{ name = "quota", quota = 100_000_000, window = "400d", scope = "region" }]
 
 [[policy]]
 name = "spent"
 match = { route = "/spent" }
 key = ["api_key"]
 on_store_failure = "degrade"
-limit = [{ name = "quota", quantity = 20, window = "400d", scope = "region" }]
+limit = [{ name = "quota", quota = 20, window = "400d", scope = "region" }]
 "#;
 /// The callers of each policy on a Redis Cluster: the first server has some of them.
 const CALLERS: [&str; 5] = ["k0", "k1", "k2", "k3", "k4"];
@@ -165,9 +165,9 @@ impl LoadedRegion {
             }
             missing += admitted - used;
         }
-        let answers: u64 = results.clients.iter().map(|client| client.answers).sum();
+        let responses: u64 = results.clients.iter().map(|client| client.responses).sum();
         let figures = json!({
-            "fault": fault, "answers": answers, "without_store": results.degraded.0,
+            "fault": fault, "answers": responses, "without_store": results.degraded.0,
             "missing": missing, "normal_after_ms": normal_after.as_millis() as u64,
         });
         eprintln!("{figures}");
@@ -228,7 +228,7 @@ async fn paused() {
 #[tokio::test]
 async fn paused_again_and_again_without_a_breaker() {
     let redis = RedisServer::start().await.unwrap();
-    let patient = format!("{SHORT_TIMEOUT}\nbreaker.in_a_row = 1000");
+    let patient = format!("{SHORT_TIMEOUT}\nbreaker.consecutive_failures = 1000");
     let region = LoadedRegion::on_server(&redis.url(), &patient).await;
     let clients = region.load.read(|results| results.clients.len()) as u64;
     let mut healed = Instant::now();
@@ -281,11 +281,11 @@ async fn failed_over_to_a_replica_that_is_behind() {
 }
 
 /// Breaks Redis by one command, so that it refuses calls, and heals it by another.
-async fn refusing(fault: &str, redis: &RedisServer, url: &str, breaks: &[&str], heals: &[&str]) {
+async fn rejecting(fault: &str, redis: &RedisServer, url: &str, breaks: &[&str], heals: &[&str]) {
     let region = LoadedRegion::on_server(url, LONG_TIMEOUT).await;
     redis.command::<()>(breaks).await.expect("Redis accepts the command");
     region.wait_until_open().await;
-    for kind in ["refused", "open"] {
+    for kind in ["rejected", "open"] {
         let series = format!(r#"tidegate_store_errors_total{{kind="{kind}"}}"#);
         region.node().metric_reaches(&series, 1.0).await;
     }
@@ -299,7 +299,7 @@ async fn refusing(fault: &str, redis: &RedisServer, url: &str, breaks: &[&str], 
 async fn out_of_memory() {
     let redis = RedisServer::start().await.unwrap();
     let [full, roomy] = ["1", "0"].map(|bytes| ["CONFIG", "SET", "maxmemory", bytes]);
-    refusing("out of memory (noeviction)", &redis, &redis.url(), &full, &roomy).await;
+    rejecting("out of memory (noeviction)", &redis, &redis.url(), &full, &roomy).await;
 }
 
 #[tokio::test]
@@ -323,7 +323,7 @@ async fn a_user_without_a_permission() {
     redis.command::<()>(&["ACL", "SETUSER", "tide", "on", ">gate", "~*", "+@all"]).await.unwrap();
     let url = redis.url().replace("redis://", "redis://tide:gate@");
     let [removed, given] = ["-hset", "+hset"].map(|rule| ["ACL", "SETUSER", "tide", rule]);
-    refusing("a permission removed (ACL)", &redis, &url, &removed, &given).await;
+    rejecting("a permission removed (ACL)", &redis, &url, &removed, &given).await;
 }
 
 /// The other keys are answered by the store as before, and the breaker stays closed.
@@ -372,7 +372,7 @@ async fn slow() {
     forwarder.delay(Duration::from_millis(85));
     eventually(SOON, "slow calls open the breaker", async || {
         let mut opened = 0.0;
-        for reason in ["slow", "in_a_row"] {
+        for reason in ["slow", "consecutive_failures"] {
             let series = format!(r#"tidegate_breaker_opened_total{{reason="{reason}"}}"#);
             opened += region.node().metric(&series).await?;
         }

@@ -1,5 +1,5 @@
 //! `strict` limits in regions whose stores are Redis Clusters, with callers on several servers. No window exceeds its
-//! quantity while slots move and a server comes back empty. Afterwards the whole quantity is admitted again.
+//! quota while slots move and a server comes back empty. Afterwards the whole quota is admitted again.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use tidegate_tests::{
     site::store_with_long_timeout,
 };
 
-const QUANTITY: u64 = 20;
+const QUOTA: u64 = 20;
 const CALLERS: u64 = 3;
 /// The second policy counts all callers together, so most checks span two servers.
 const POLICIES: &str = r#"
@@ -21,13 +21,13 @@ name = "each"
 key = ["api_key"]
 [[policy.limit]]
 name = "per-second"
-quantity = 20
+quota = 20
 window = "1s"
 scope = "global"
 consistency = "strict"
 [[policy.limit]]
 name = "long"
-quantity = 1000000
+quota = 1000000
 window = "400s"
 scope = "global"
 consistency = "strict"
@@ -37,7 +37,7 @@ name = "all"
 key = ["route"]
 [[policy.limit]]
 name = "two-seconds"
-quantity = 1000
+quota = 1000
 window = "2s"
 scope = "global"
 consistency = "strict"
@@ -53,20 +53,19 @@ pub(crate) fn regions_on(eu: &RedisCluster, us: &RedisCluster, policies: &str) -
 /// The admissions of all callers together, by window of a second.
 fn seconds(results: &LoadResults) -> BTreeMap<u64, u64> {
     let mut seconds = BTreeMap::new();
-    for (window, sum) in results.windows.iter().filter(|(_, sum)| sum.quantity == QUANTITY) {
+    for (window, sum) in results.windows.iter().filter(|(_, sum)| sum.quota == QUOTA) {
         *seconds.entry(window.window_id).or_default() += sum.admitted;
     }
     seconds
 }
 
-/// Waits until three windows that begin from now on have admitted nearly their whole quantity.
+/// Waits until three windows that begin from now on have admitted nearly their whole quota.
 async fn until_normal(load: &CheckLoad, after: &str) {
     let before = load.read(seconds).last_key_value().map_or(0, |(label, _)| *label);
     eventually(SOON, &format!("all is admitted after {after}"), async || {
         let seconds = load.read(seconds);
         let since: Vec<_> = seconds.range(before + 1..).map(|(_, admitted)| *admitted).collect();
-        let full =
-            since.iter().filter(|admitted| **admitted >= CALLERS * QUANTITY * 9 / 10).count();
+        let full = since.iter().filter(|admitted| **admitted >= CALLERS * QUOTA * 9 / 10).count();
         ensure(full >= 3, || format!("{since:?}"))
     })
     .await;
@@ -81,7 +80,7 @@ async fn no_window_is_over_while_slots_move_and_a_server_comes_back_empty() {
         .map(|caller| Flow {
             route: "/".into(),
             api_key: format!("k{caller}"),
-            per_second: 3.0 * QUANTITY as f64,
+            per_second: 3.0 * QUOTA as f64,
         })
         .collect();
     let load = CheckLoad::open(cluster.nodes(), &flows, 1);

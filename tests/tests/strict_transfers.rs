@@ -15,22 +15,22 @@ use tidegate_tests::{
 use tokio::time;
 
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-const QUANTITY: u64 = 300;
+const QUOTA: u64 = 300;
 /// The longest advised wait for a transfer. It follows the measured round trip, which a busy machine stretches.
 /// The engine's tests hold the exact wait, in virtual time.
-const TRANSFER_MS_MAX: u64 = 2_000;
+const MAX_TRANSFER_MS: u64 = 2_000;
 
-fn policies(quantity: u64) -> String {
+fn policies(quota: u64) -> String {
     format!(
         "[[policy]]\nname = \"api\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"quota\"\n\
-         quantity = {quantity}\nwindow = \"400d\"\nscope = \"global\"\nconsistency = \"strict\"\n"
+         quota = {quota}\nwindow = \"400d\"\nscope = \"global\"\nconsistency = \"strict\"\n"
     )
 }
 
 /// The cluster of a test. Regions and their nodes are given by their indexes.
-struct Lab(Cluster);
+struct Fixture(Cluster);
 
-impl Lab {
+impl Fixture {
     /// Starts all nodes, and waits until every region spends.
     async fn open(policies: &str) -> Self {
         let lab = Self(ClusterBuilder::new(&REGIONS, policies).redis(2).start().await);
@@ -66,7 +66,7 @@ impl Lab {
 
 #[tokio::test]
 async fn stores_are_restarted_and_wiped_one_after_the_other() {
-    let mut lab = Lab::open(&policies(QUANTITY)).await;
+    let mut lab = Fixture::open(&policies(QUOTA)).await;
     let mut sum = 0;
     for at in 0..3 {
         sum += lab.admits(at, "k").await;
@@ -83,46 +83,46 @@ async fn stores_are_restarted_and_wiped_one_after_the_other() {
     for at in 0..3 {
         sum += lab.admits(at, "k").await;
     }
-    lab.assert_left(QUANTITY - sum).await;
+    lab.assert_left(QUOTA - sum).await;
 }
 
 #[tokio::test]
 async fn an_old_dump_does_not_repeat_a_refund() {
-    let mut lab = Lab::open(&policies(QUANTITY)).await;
+    let mut lab = Fixture::open(&policies(QUOTA)).await;
     let caller = [("api_key", "k")];
     let eu: Vec<_> = lab.nodes(0).cloned().collect();
     let check = eu[0].check(&caller, 60).await;
     assert!(check.allowed);
-    let label = check.limits[0].label;
-    let back = json!({ "attributes": { "api_key": "k" }, "cost": 20, "label": label });
+    let label = check.limits[0].window_id;
+    let back = json!({ "attributes": { "api_key": "k" }, "cost": 20, "window_id": label });
     let json = [("content-type", "application/json")];
-    let answer = eu[0].request(Method::POST, "/v1/refund", &json, back.to_string()).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = eu[0].request(Method::POST, "/v1/refund", &json, back.to_string()).await;
+    assert_eq!(response.status, 200, "{response:?}");
     lab.0.redis("eu").command::<()>(&["SAVE"]).await.expect("saved");
     assert!(eu[1].check(&caller, 40).await.allowed);
     // 100 units were used, and 20 refunded. In the dump, only 60 were used.
     lab.0.redis_mut("eu").kill_and_restart().await;
     let sum = lab.admits(0, "k").await;
-    lab.assert_left(QUANTITY - 80 - sum).await;
+    lab.assert_left(QUOTA - 80 - sum).await;
 }
 
 #[tokio::test]
-async fn a_raised_quantity_holds_at_once() {
-    let lab = Lab::open(&policies(QUANTITY)).await;
-    lab.assert_left(QUANTITY).await;
-    lab.0.write_policies(&policies(2 * QUANTITY));
+async fn a_raised_quota_holds_at_once() {
+    let lab = Fixture::open(&policies(QUOTA)).await;
+    lab.assert_left(QUOTA).await;
+    lab.0.write_policies(&policies(2 * QUOTA));
     let mut more = 0;
     for at in 0..3 {
         more += lab.admits(at, "k").await;
     }
-    lab.assert_left(QUANTITY - more).await;
+    lab.assert_left(QUOTA - more).await;
 }
 
 /// Units move to where they are needed, and back.
 #[tokio::test]
 async fn requests_larger_than_a_share_pass() {
     const LARGE: u64 = 50_000;
-    let lab = Lab::open(&policies(LARGE)).await;
+    let lab = Fixture::open(&policies(LARGE)).await;
     for round in 0..20 {
         // 32 % of the limit, by two regions.
         let caller = format!("two-{round}");
@@ -133,9 +133,9 @@ async fn requests_larger_than_a_share_pass() {
     for at in 0..3 {
         // More than a region's share passes at the second attempt.
         let caller = format!("one-{at}");
-        let refused = lab.check(at, &caller, 20_000).await;
-        let wait = refused.retry_after_ms.expect("it will pass");
-        assert!(!refused.allowed && wait <= TRANSFER_MS_MAX, "{refused:?}");
+        let denied = lab.check(at, &caller, 20_000).await;
+        let wait = denied.retry_after_ms.expect("it will pass");
+        assert!(!denied.allowed && wait <= MAX_TRANSFER_MS, "{denied:?}");
         eventually(SOON, "the next try passes", async || {
             time::sleep(Duration::from_millis(wait)).await;
             let next = lab.check(at, &caller, 20_000).await;
@@ -148,7 +148,7 @@ async fn requests_larger_than_a_share_pass() {
 /// A client requests much once and does not come again. The units that moved for it are there for others.
 #[tokio::test]
 async fn units_that_moved_in_vain_are_found_again() {
-    let lab = Lab::open(&policies(100)).await;
+    let lab = Fixture::open(&policies(100)).await;
     for round in 0..12 {
         let caller = format!("c-{round}");
         for at in 0..3 {
@@ -157,14 +157,14 @@ async fn units_that_moved_in_vain_are_found_again() {
         // 55 are left, in each region some 18 of them.
         let (first, second) = (round % 3, (round + 1 + round / 6) % 3);
         lab.0.wait_for_usage(&[("api_key", &caller)], &REGIONS.map(|region| (region, 15))).await;
-        let refused = lab.check(first, &caller, 55).await;
-        let wait = refused.retry_after_ms.expect("it will pass");
-        assert!(!refused.allowed && wait <= TRANSFER_MS_MAX, "{refused:?}");
+        let denied = lab.check(first, &caller, 55).await;
+        let wait = denied.retry_after_ms.expect("it will pass");
+        assert!(!denied.allowed && wait <= MAX_TRANSFER_MS, "{denied:?}");
         time::sleep(Duration::from_millis(40 * round as u64)).await;
         eventually(SOON, "what is left passes", async || {
             let next = lab.check(second, &caller, 30).await;
             let wait = next.retry_after_ms.unwrap_or(0);
-            assert!(wait <= TRANSFER_MS_MAX, "it would wait until the window ends: {next:?}");
+            assert!(wait <= MAX_TRANSFER_MS, "it would wait until the window ends: {next:?}");
             time::sleep(Duration::from_millis(wait)).await;
             ensure(next.allowed, || format!("{next:?}"))
         })
@@ -175,7 +175,7 @@ async fn units_that_moved_in_vain_are_found_again() {
 /// Without requests there is no traffic but heartbeats.
 #[tokio::test]
 async fn a_quiet_cluster_is_quiet() {
-    let lab = Lab::open(&policies(1_000_000)).await;
+    let lab = Fixture::open(&policies(1_000_000)).await;
     for caller in 0..30 {
         for at in 0..3 {
             assert!(lab.check(at, &format!("c-{caller}"), 1).await.allowed);

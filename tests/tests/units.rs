@@ -19,7 +19,7 @@ async fn post(node: &NodeClient, path: &str, body: &Value) -> HttpResponse {
 }
 
 /// The answer to a request that must have this status.
-async fn answer(node: &NodeClient, path: &str, body: &Value, status: u16) -> Value {
+async fn post_expecting(node: &NodeClient, path: &str, body: &Value, status: u16) -> Value {
     let response = post(node, path, body).await;
     assert_eq!(response.status, status, "{path} {body}: {}", response.text());
     response.json()
@@ -52,17 +52,17 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     let call = json!({ "attributes": caller(), "costs": { "tokens": 800 }, "ttl_ms": 60_000 });
     let mut calls = Vec::new();
     for _ in 0..4 {
-        calls.push(answer(eu, "/v1/reserve", &call, 200).await);
+        calls.push(post_expecting(eu, "/v1/reserve", &call, 200).await);
     }
     assert_eq!((&calls[0]["reserved"], &calls[0]["costs"]), (&json!(1), &call["costs"]));
-    let refusal = answer(eu, "/v1/reserve", &call, 429).await;
-    assert!(
-        refusal["limit"] == "parallel" && refusal["limits"][TOKENS]["used"] == 3_200,
-        "{refusal}"
-    );
+    let denial = post_expecting(eu, "/v1/reserve", &call, 429).await;
+    assert!(denial["limit"] == "parallel" && denial["limits"][TOKENS]["used"] == 3_200, "{denial}");
 
     let mistaken = json!({ "reservation": calls[0]["reservation"], "actual": 312 });
-    assert_eq!(answer(eu, "/v1/settle", &mistaken, 400).await["errors"][0]["field"], "costs");
+    assert_eq!(
+        post_expecting(eu, "/v1/settle", &mistaken, 400).await["errors"][0]["field"],
+        "costs"
+    );
 
     // A stream settles at both nodes. Each learns from Redis what the other has charged.
     for (node, tokens, is_final, charged) in [
@@ -74,15 +74,15 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
         let token = &calls[0]["reservation"];
         let body =
             json!({ "reservation": token, "costs": { "tokens": tokens }, "final": is_final });
-        let settled = answer(node, "/v1/settle", &body, 200).await;
+        let settled = post_expecting(node, "/v1/settle", &body, 200).await;
         assert!(settled["costs"]["tokens"] == charged && settled["charged"] == 1, "{settled}");
     }
-    answer(eu, "/v1/refund", &json!({ "reservation": calls[1]["reservation"] }), 200).await;
+    post_expecting(eu, "/v1/refund", &json!({ "reservation": calls[1]["reservation"] }), 200).await;
     let short = json!({ "reservation": calls[2]["reservation"], "costs": { "tokens": 100 } });
-    let limits = &answer(eu, "/v1/settle", &short, 200).await["limits"];
+    let limits = &post_expecting(eu, "/v1/settle", &short, 200).await["limits"];
     assert!(limits[TOKENS]["used"] == 2_134 && limits[PARALLEL]["used"] == 1, "{limits}");
     // Only the cancelled request was refunded. The minute may have ended meanwhile.
-    let is_same_minute = limits[REQUESTS]["label"] == calls[0]["limits"][REQUESTS]["label"];
+    let is_same_minute = limits[REQUESTS]["window_id"] == calls[0]["limits"][REQUESTS]["window_id"];
     assert!(limits[REQUESTS]["used"] == 3 || !is_same_minute, "{limits}");
     wait_for_tokens(us, 200, 2_134).await;
 
@@ -93,7 +93,7 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
         check("large", "free", json!({ "tokens": 5_000_000 })),
         check("small", "free", json!({ "tokens": 30 })),
     ];
-    let batch = answer(us, "/v1/check/batch", &json!({ "checks": checks }), 200).await;
+    let batch = post_expecting(us, "/v1/check/batch", &json!({ "checks": checks }), 200).await;
     let results = &batch["results"];
     assert!(
         results[0]["allowed"] == true && results[1]["reason"] == "cost_exceeds_limit",
@@ -101,14 +101,14 @@ async fn the_ai_gateway_limits_requests_tokens_and_parallel_calls_together() {
     );
     assert_eq!(results[2]["limits"][TOKENS]["used"], 30, "{batch}");
     checks.push(check("small", "free", json!({ "token": 30 })));
-    let problem = answer(us, "/v1/check", &checks[3], 400).await;
+    let problem = post_expecting(us, "/v1/check", &checks[3], 400).await;
     assert_eq!(problem["errors"][0]["field"], "costs", "{problem}");
-    let problem = answer(us, "/v1/check/batch", &json!({ "checks": checks }), 400).await;
+    let problem = post_expecting(us, "/v1/check/batch", &json!({ "checks": checks }), 400).await;
     assert_eq!(problem["errors"][0]["field"], "checks[3].costs", "{problem}");
 
     // A report spends the day's tokens for all regions.
     let report = json!({ "attributes": caller(), "cost": 0, "costs": { "tokens": 1_000_000 } });
-    answer(ap, "/v1/report", &report, 200).await;
+    post_expecting(ap, "/v1/report", &report, 200).await;
     assert_eq!(wait_for_tokens(us, 429, 1_002_134).await["limit"], "tokens");
     cluster.stop().await;
 }

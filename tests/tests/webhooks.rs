@@ -82,10 +82,10 @@ struct Receiver {
     /// The ids that it has taken, in order.
     taken: Mutex<Vec<String>>,
     /// The status for ids that end with a text, instead of 200.
-    refuses: Mutex<Option<(&'static str, StatusCode)>>,
+    rejects: Mutex<Option<(&'static str, StatusCode)>>,
     attempts: AtomicUsize,
     /// It answers no attempt until this many have begun.
-    answers_from: AtomicUsize,
+    responds_from: AtomicUsize,
 }
 
 async fn receive(
@@ -94,11 +94,12 @@ async fn receive(
     body: String,
 ) -> StatusCode {
     receiver.attempts.fetch_add(1, Relaxed);
-    while receiver.attempts.load(Relaxed) < receiver.answers_from.load(Relaxed) {
+    while receiver.attempts.load(Relaxed) < receiver.responds_from.load(Relaxed) {
         sleep(Duration::from_millis(10)).await;
     }
     let id = headers["tidegate-delivery"].to_str().expect("ASCII");
-    let (sender, now) = (id.split('-').next().unwrap_or_default(), unix_time().as_secs());
+    let sender = id.split('-').next().unwrap_or_default();
+    let now = unix_time().as_secs();
     let is_signed_at = |time| {
         let has = |(name, value): &(&str, String)| {
             headers[*name].to_str().is_ok_and(|found| found.contains(value))
@@ -108,7 +109,7 @@ async fn receive(
     // The senders here sign with a time that is 200 s old.
     assert!((now - 60..=now).rev().any(is_signed_at), "{headers:?}");
     assert!(!headers.contains_key("cookie"));
-    if let Some((_, status)) = receiver.refuses.lock().filter(|(end, _)| id.ends_with(end)) {
+    if let Some((_, status)) = receiver.rejects.lock().filter(|(end, _)| id.ends_with(end)) {
         return status;
     }
     receiver.taken.lock().push(id.into());
@@ -123,7 +124,7 @@ struct WebhookNode {
     config: String,
 }
 
-struct World {
+struct Fixture {
     site: Site,
     store: String,
     receiver: Arc<Receiver>,
@@ -131,7 +132,7 @@ struct World {
     client: HttpClient,
 }
 
-impl World {
+impl Fixture {
     /// The test owns Redis, so that it can kill it meanwhile.
     async fn new(policies: &str) -> (Self, RedisServer) {
         let redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]);
@@ -141,8 +142,8 @@ impl World {
     async fn on(redis: RedisServer, policies: &str) -> (Self, RedisServer) {
         let site = Site::new(policies);
         site.write("secrets", SECRET);
-        let (receiver, listener) =
-            (Arc::<Receiver>::default(), TcpListener::bind("127.0.0.1:0").await.expect("a port"));
+        let receiver = Arc::<Receiver>::default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let receiver_port = listener.local_addr().expect("it is bound").port();
         tokio::spawn(
             axum::serve(listener, Router::new().fallback(receive).with_state(receiver.clone()))
@@ -165,7 +166,7 @@ impl World {
             .config_alone(&spec, &self.store)
             .replace("deadline = \"10s\"", "deadline = \"3s\"");
         config += &format!(
-            "[webhook]\nlisten = '127.0.0.1:{}'\nbackoff = '20ms'\nbackoff_max = '200ms'\n{settings}\n",
+            "[webhook]\nlisten = '127.0.0.1:{}'\nbackoff = '20ms'\nmax_backoff = '200ms'\n{settings}\n",
             spec.cluster
         );
         for sender in SENDERS {
@@ -203,7 +204,7 @@ impl World {
         self.client
             .request(Method::POST, &url, &headers, body)
             .await
-            .map_or(0, |answer| answer.status)
+            .map_or(0, |response| response.status)
     }
 
     /// Waits until the receiver has taken exactly the deliveries of GitHub with these numbers.
@@ -221,8 +222,8 @@ impl WebhookNode {
     /// Waits until the queue of GitHub has these numbers of waiting and failed deliveries, and returns it.
     async fn has_queue(&self, waiting: u64, failed: u64) -> Value {
         eventually(SOON, "the queue", async || {
-            let answer = self.running.node.request_admin(Method::GET, "/v1/webhooks", "").await;
-            let queue = answer.map_err(|error| error.to_string())?.json()[0]["queue"].clone();
+            let response = self.running.node.request_admin(Method::GET, "/v1/webhooks", "").await;
+            let queue = response.map_err(|error| error.to_string())?.json()[0]["queue"].clone();
             ensure(queue["waiting"] == waiting && queue["failed"] == failed, || queue.to_string())
                 .map(|()| queue)
         })
@@ -248,21 +249,25 @@ async fn an_ordered_storm_keeps_its_order_while_a_node_and_redis_are_killed() {
 async fn storm(ordered: bool) {
     let all: usize = env::var("DELIVERIES").map_or(450, |text| text.parse().expect("a number"));
     let limit =
-        "{ name = 'l', quantity = 200, window = '1s', algorithm = 'token-bucket', burst = 20 }";
-    let (world, mut redis) = World::new(&format!(
+        "{ name = 'l', quota = 200, window = '1s', algorithm = 'token-bucket', burst = 20 }";
+    let (fixture, mut redis) = Fixture::new(&format!(
         "[[policy]]\nname = 'p'\nmatch.webhook = '*'\nkey = ['webhook']\nlimit = [{limit}]"
     ))
     .await;
-    let start = async |name| world.start_with_order(name, "timeout = '3s'", ordered).await;
-    let (mut one, other) = (start("one").await, start("other").await);
-    let (ports, began) = ([one.spec.cluster, other.spec.cluster], Instant::now());
-    let (posted, unanswered) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let start = async |name| fixture.start_with_order(name, "timeout = '3s'", ordered).await;
+    let mut one = start("one").await;
+    let other = start("other").await;
+    let ports = [one.spec.cluster, other.spec.cluster];
+    let began = Instant::now();
+    let posted = AtomicUsize::new(0);
+    let unanswered = AtomicUsize::new(0);
 
     // As a real sender, each repeats a delivery until it is taken.
     let senders = SENDERS.map(async |sender| {
         for number in 0..all / SENDERS.len() {
             let mut turn = number;
-            while !matches!(world.post(ports[turn % 2], sender, number, SECRET).await, 200 | 202) {
+            while !matches!(fixture.post(ports[turn % 2], sender, number, SECRET).await, 200 | 202)
+            {
                 unanswered.fetch_add(1, Relaxed);
                 turn += 1;
                 sleep(Duration::from_millis(10)).await;
@@ -270,10 +275,10 @@ async fn storm(ordered: bool) {
             posted.fetch_add(1, Relaxed);
             if number % 5 == 0 {
                 assert!(matches!(
-                    world.post(ports[1], sender, number / 2, SECRET).await,
+                    fixture.post(ports[1], sender, number / 2, SECRET).await,
                     200 | 503
                 ));
-                assert_eq!(world.post(ports[1], sender, all + number, "Zm9yZ2Vk").await, 403);
+                assert_eq!(fixture.post(ports[1], sender, all + number, "Zm9yZ2Vk").await, 403);
             }
         }
     });
@@ -287,7 +292,7 @@ async fn storm(ordered: bool) {
         has_posted(all / 4).await;
         one.running.process.kill().await;
         has_posted(all / 2).await;
-        one.running = world.site.serve_webhooks(&one.spec, &one.config);
+        one.running = fixture.site.serve_webhooks(&one.spec, &one.config);
         redis.kill().expect("killed");
         redis.restart().await.expect("restarted");
     };
@@ -296,7 +301,7 @@ async fn storm(ordered: bool) {
     let expected = all / SENDERS.len() * SENDERS.len();
     let times = eventually(2 * SOON, "all are delivered", async || {
         let mut times = HashMap::<_, usize>::new();
-        world
+        fixture
             .receiver
             .taken
             .lock()
@@ -314,7 +319,7 @@ async fn storm(ordered: bool) {
     // Each fault may repeat the deliveries that are under way: one of each sender, or 16 at each node.
     assert!(twice <= 2 * SENDERS.len() * if ordered { 1 } else { 32 }, "{twice}");
     for sender in SENDERS.into_iter().filter(|_| ordered) {
-        let taken = world.receiver.taken.lock().clone();
+        let taken = fixture.receiver.taken.lock().clone();
         let mut numbers: Vec<usize> =
             taken.iter().filter_map(|id| id.strip_prefix(sender)?[1..].parse().ok()).collect();
         numbers.dedup();
@@ -326,33 +331,33 @@ async fn storm(ordered: bool) {
 #[tokio::test]
 async fn a_restricted_server_queues_and_retries_deliveries() {
     let redis = RedisServer::start_restricted().await.expect("it starts");
-    let (world, _redis) = World::on(redis, "").await;
-    let node = world.start("one", "").await;
-    *world.receiver.refuses.lock() = Some(("-0", StatusCode::SERVICE_UNAVAILABLE));
-    let post = async |number| world.post(node.spec.cluster, "github", number, SECRET).await;
+    let (fixture, _redis) = Fixture::on(redis, "").await;
+    let node = fixture.start("one", "").await;
+    *fixture.receiver.rejects.lock() = Some(("-0", StatusCode::SERVICE_UNAVAILABLE));
+    let post = async |number| fixture.post(node.spec.cluster, "github", number, SECRET).await;
     assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
     eventually(SOON, "the first delivery is tried again", async || {
-        ensure(world.receiver.attempts.load(Relaxed) >= 2, String::new)
+        ensure(fixture.receiver.attempts.load(Relaxed) >= 2, String::new)
     })
     .await;
-    *world.receiver.refuses.lock() = None;
-    world.has_taken(&[0, 1]).await;
+    *fixture.receiver.rejects.lock() = None;
+    fixture.has_taken(&[0, 1]).await;
     node.has_queue(0, 0).await;
 }
 
 #[tokio::test]
 async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
-    let policies = |quantity| {
+    let policies = |quota| {
         format!(
-            "[[policy]]\nname = 'hooks'\nmatch.webhook = 'github'\nkey = ['webhook']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '400d' }}]\n\
-             [[policy]]\nname = 'users'\nkey = []\nlimit = [{{ name = 'l', quantity = 1, window = '400d' }}]"
+            "[[policy]]\nname = 'hooks'\nmatch.webhook = 'github'\nkey = ['webhook']\nlimit = [{{ name = 'l', quota = {quota}, window = '400d' }}]\n\
+             [[policy]]\nname = 'users'\nkey = []\nlimit = [{{ name = 'l', quota = 1, window = '400d' }}]"
         )
     };
-    let (world, redis) = World::new(&policies(2)).await;
-    let node = world.start("one", "queue_max = 3").await;
-    let post = async |number| world.post(node.spec.cluster, "github", number, SECRET).await;
+    let (fixture, redis) = Fixture::new(&policies(2)).await;
+    let node = fixture.start("one", "max_queue_length = 3").await;
+    let post = async |number| fixture.post(node.spec.cluster, "github", number, SECRET).await;
     assert_eq!([post(0).await, post(1).await, post(0).await], [202, 202, 200]);
-    world.has_taken(&[0, 1]).await;
+    fixture.has_taken(&[0, 1]).await;
     eventually(SOON, "they have left the queue", async || {
         let waiting: u64 =
             redis.command(&["XLEN", WAITING]).await.map_err(|error| error.to_string())?;
@@ -370,41 +375,41 @@ async fn deliveries_wait_for_their_own_policy_and_leave_users_alone() {
     );
     assert_eq!(node.running.node.spend(&[("user", "ann")], 2).await, 1);
 
-    world.site.write("policies.toml", &policies(100));
-    world.has_taken(&[0, 1, 2, 3, 4]).await;
+    fixture.site.write("policies.toml", &policies(100));
+    fixture.has_taken(&[0, 1, 2, 3, 4]).await;
     assert_eq!(post(5).await, 202);
 
     // A new secret works beside the old one, without a restart.
-    world.site.write("secrets", &format!("{SECRET}\nbmV3IG9uZQ==\n"));
+    fixture.site.write("secrets", &format!("{SECRET}\nbmV3IG9uZQ==\n"));
     eventually(SOON, "the new secret works", async || {
-        let status = world.post(node.spec.cluster, "standard", 0, "bmV3IG9uZQ==").await;
+        let status = fixture.post(node.spec.cluster, "standard", 0, "bmV3IG9uZQ==").await;
         ensure(status == 202, || status.to_string())
     })
     .await;
-    assert_eq!(world.post(node.spec.cluster, "standard", 1, SECRET).await, 202);
-    assert_eq!(world.post(node.spec.cluster, "nobody", 1, SECRET).await, 404);
+    assert_eq!(fixture.post(node.spec.cluster, "standard", 1, SECRET).await, 202);
+    assert_eq!(fixture.post(node.spec.cluster, "nobody", 1, SECRET).await, 404);
     node.running.stop().await;
 }
 
 #[tokio::test]
 async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for() {
-    let (world, _redis) = World::new("policy = []").await;
-    let node = world.start("one", "attempts_max = 3").await;
+    let (fixture, _redis) = Fixture::new("policy = []").await;
+    let node = fixture.start("one", "max_attempts = 3").await;
     let post = async |number| {
-        assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, 202);
+        assert_eq!(fixture.post(node.spec.cluster, "github", number, SECRET).await, 202);
     };
-    *world.receiver.refuses.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
+    *fixture.receiver.rejects.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
     for number in 0..3 {
         post(number).await;
     }
     eventually(SOON, "it keeps trying", async || {
-        ensure(world.receiver.attempts.load(Relaxed) > 5, String::new)
+        ensure(fixture.receiver.attempts.load(Relaxed) > 5, String::new)
     })
     .await;
     node.has_queue(3, 0).await;
 
-    *world.receiver.refuses.lock() = Some(("-1", StatusCode::BAD_REQUEST));
-    world.has_taken(&[0, 2]).await;
+    *fixture.receiver.rejects.lock() = Some(("-1", StatusCode::BAD_REQUEST));
+    fixture.has_taken(&[0, 2]).await;
     let failure = &node.has_queue(0, 1).await["failures"][0];
     assert!(
         failure["id"] == "github-1" && failure["reason"].as_str().unwrap().contains("400"),
@@ -413,10 +418,10 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
     assert!(
         node.running.node.readyz().await.unwrap().1["reasons"].to_string().contains("github/retry")
     );
-    *world.receiver.refuses.lock() = Some(("-3", StatusCode::UNPROCESSABLE_ENTITY));
+    *fixture.receiver.rejects.lock() = Some(("-3", StatusCode::UNPROCESSABLE_ENTITY));
     assert_eq!(node.command("retry").await, 1);
     post(3).await;
-    world.has_taken(&[0, 2, 1]).await;
+    fixture.has_taken(&[0, 2, 1]).await;
     eventually(SOON, "it has failed", async || {
         ensure(node.command("discard").await == 1, String::new)
     })
@@ -426,45 +431,45 @@ async fn a_rejected_delivery_is_kept_and_an_unavailable_receiver_is_waited_for()
 
 #[tokio::test]
 async fn deliveries_run_side_by_side_and_each_arrives_once() {
-    let (world, _redis) = World::new("policy = []").await;
-    let node = world.start_with_order("one", "timeout = '10m'", false).await;
-    world.receiver.answers_from.store(10, Relaxed);
+    let (fixture, _redis) = Fixture::new("policy = []").await;
+    let node = fixture.start_with_order("one", "timeout = '10m'", false).await;
+    fixture.receiver.responds_from.store(10, Relaxed);
     for number in 0..40 {
-        assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, 202);
+        assert_eq!(fixture.post(node.spec.cluster, "github", number, SECRET).await, 202);
     }
     eventually(SOON, "all are delivered", async || {
-        let taken = world.receiver.taken.lock().len();
+        let taken = fixture.receiver.taken.lock().len();
         ensure(taken >= 40, || taken.to_string())
     })
     .await;
     node.has_queue(0, 0).await;
-    assert_eq!(world.receiver.attempts.load(Relaxed), 40);
+    assert_eq!(fixture.receiver.attempts.load(Relaxed), 40);
 }
 
 #[tokio::test]
 async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
     for ordered in [false, true] {
-        let (world, _redis) = World::new("policy = []").await;
-        let node = world.start_with_order("one", "attempts_max = 2", ordered).await;
+        let (fixture, _redis) = Fixture::new("policy = []").await;
+        let node = fixture.start_with_order("one", "max_attempts = 2", ordered).await;
         let posted = AtomicUsize::new(0);
         let post_next = async || {
             let number = posted.fetch_add(1, Relaxed);
-            assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, 202);
+            assert_eq!(fixture.post(node.spec.cluster, "github", number, SECRET).await, 202);
         };
         for status in [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::GATEWAY_TIMEOUT] {
-            *world.receiver.refuses.lock() = Some(("", status));
-            let before = world.receiver.attempts.load(Relaxed);
+            *fixture.receiver.rejects.lock() = Some(("", status));
+            let before = fixture.receiver.attempts.load(Relaxed);
             post_next().await;
             post_next().await;
             eventually(SOON, "it keeps trying", async || {
-                ensure(world.receiver.attempts.load(Relaxed) > before + 12, String::new)
+                ensure(fixture.receiver.attempts.load(Relaxed) > before + 12, String::new)
             })
             .await;
         }
         assert_eq!(node.command("discard").await, 0);
 
         // The receiver is back, and only the first delivery crashes it.
-        *world.receiver.refuses.lock() = Some(("-0", StatusCode::BAD_GATEWAY));
+        *fixture.receiver.rejects.lock() = Some(("-0", StatusCode::BAD_GATEWAY));
         // Without order it holds up no other, so it stays in the queue.
         eventually(SOON, "the bad one has failed", async || {
             post_next().await;
@@ -472,7 +477,7 @@ async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
         })
         .await;
         eventually(SOON, "all others are delivered", async || {
-            let taken = world.receiver.taken.lock().len();
+            let taken = fixture.receiver.taken.lock().len();
             ensure(taken + 1 == posted.load(Relaxed), || format!("{taken}, ordered: {ordered}"))
         })
         .await;
@@ -481,8 +486,8 @@ async fn an_outage_fails_no_delivery_and_a_bad_delivery_holds_up_no_other() {
 
 #[tokio::test]
 async fn only_the_same_id_with_the_same_body_is_a_repeat() {
-    let (world, _redis) = World::new("policy = []").await;
-    let node = world.start("one", "").await;
+    let (fixture, _redis) = Fixture::new("policy = []").await;
+    let node = fixture.start("one", "").await;
     for (id, body, status) in [
         ("github-1", "a", 202),
         ("github-1", "b", 202),
@@ -490,59 +495,60 @@ async fn only_the_same_id_with_the_same_body_is_a_repeat() {
         ("github-1", "b", 200),
         ("github-2", "a", 202),
     ] {
-        let answer = world.post_body(node.spec.cluster, "github", id, body.into(), SECRET).await;
-        assert_eq!(answer, status, "{id} {body}");
+        let response =
+            fixture.post_body(node.spec.cluster, "github", id, body.into(), SECRET).await;
+        assert_eq!(response, status, "{id} {body}");
     }
-    world.has_taken(&[1, 1, 2]).await;
+    fixture.has_taken(&[1, 1, 2]).await;
 }
 
 #[tokio::test]
 async fn a_queue_is_bounded_in_number_age_and_size() {
-    let (world, _redis) = World::new("policy = []").await;
-    let node = world
+    let (fixture, _redis) = Fixture::new("policy = []").await;
+    let node = fixture
         .start(
             "one",
-            "queue_max = 2\nwhen_full = 'drop-oldest'\nage_max = '2s'\nbody_bytes_max = 1024",
+            "max_queue_length = 2\nwhen_full = 'drop-oldest'\nmax_age = '2s'\nmax_body_bytes = 1024",
         )
         .await;
-    *world.receiver.refuses.lock() = Some(("", StatusCode::TOO_MANY_REQUESTS));
+    *fixture.receiver.rejects.lock() = Some(("", StatusCode::TOO_MANY_REQUESTS));
     for (number, status) in [(0, 202), (1, 202), (2, 202), (499, 413)] {
-        assert_eq!(world.post(node.spec.cluster, "github", number, SECRET).await, status);
+        assert_eq!(fixture.post(node.spec.cluster, "github", number, SECRET).await, status);
     }
-    assert!(node.has_queue(0, 2).await["failures"].to_string().contains("age_max"));
+    assert!(node.has_queue(0, 2).await["failures"].to_string().contains("max_age"));
     let dropped = r#"tidegate_webhook_removed_total{sender="github",result="dropped"}"#;
     assert_eq!(node.running.node.metric(dropped).await, Ok(1.0));
-    *world.receiver.refuses.lock() = None;
+    *fixture.receiver.rejects.lock() = None;
     // On a slow machine, they may expire again.
     eventually(SOON, "both are delivered", async || {
         node.command("retry").await;
-        ensure(world.receiver.taken.lock().len() == 2, String::new)
+        ensure(fixture.receiver.taken.lock().len() == 2, String::new)
     })
     .await;
-    assert!(!world.receiver.taken.lock().contains(&"github-0".into()));
-    assert_eq!(world.post(node.spec.cluster, "github", 0, SECRET).await, 202);
+    assert!(!fixture.receiver.taken.lock().contains(&"github-0".into()));
+    assert_eq!(fixture.post(node.spec.cluster, "github", 0, SECRET).await, 202);
 }
 
 #[tokio::test]
 async fn a_queue_drains_after_redis_was_full_and_its_first_entry_was_deleted() {
-    let (world, redis) = World::new("policy = []").await;
-    let node = world.start("one", "").await;
-    let post = async |number| world.post(node.spec.cluster, "github", number, SECRET).await;
-    *world.receiver.refuses.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
+    let (fixture, redis) = Fixture::new("policy = []").await;
+    let node = fixture.start("one", "").await;
+    let post = async |number| fixture.post(node.spec.cluster, "github", number, SECRET).await;
+    *fixture.receiver.rejects.lock() = Some(("", StatusCode::SERVICE_UNAVAILABLE));
     assert_eq!([post(0).await, post(1).await, post(2).await], [202; 3]);
     redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await.unwrap();
     assert_eq!(post(3).await, 503);
-    let attempts = world.receiver.attempts.load(Relaxed);
+    let attempts = fixture.receiver.attempts.load(Relaxed);
     eventually(SOON, "it keeps trying", async || {
-        ensure(world.receiver.attempts.load(Relaxed) > attempts + 2, String::new)
+        ensure(fixture.receiver.attempts.load(Relaxed) > attempts + 2, String::new)
     })
     .await;
     redis.command::<()>(&["XTRIM", WAITING, "MAXLEN", "2"]).await.unwrap();
-    let attempts = world.receiver.attempts.load(Relaxed);
+    let attempts = fixture.receiver.attempts.load(Relaxed);
     eventually(SOON, "it goes on", async || {
-        ensure(world.receiver.attempts.load(Relaxed) > attempts + 2, String::new)
+        ensure(fixture.receiver.attempts.load(Relaxed) > attempts + 2, String::new)
     })
     .await;
-    *world.receiver.refuses.lock() = None;
-    world.has_taken(&[1, 2]).await;
+    *fixture.receiver.rejects.lock() = None;
+    fixture.has_taken(&[1, 2]).await;
 }

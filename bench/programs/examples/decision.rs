@@ -22,7 +22,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     check::{CheckLimits, CheckOptions, CheckSubject, Purpose},
     engine::{CheckPlan, Completion, Engine, EngineSettings},
-    ids::{Boot, NodeId, Secret, Session},
+    ids::{Boot, Incarnation, NodeId, Secret},
     policy::PolicySet,
 };
 use tidegate_store::MemoryStore;
@@ -33,7 +33,7 @@ type Failed = Box<dyn Error + Send + Sync>;
 const SECRET: Secret = Secret([7; 16]);
 /// What `governor` has: a rate and a burst.
 const BUCKET: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
-                      quantity = 1_000_000_000\nwindow = \"1h\"\nalgorithm = \"token-bucket\"\n";
+                      quota = 1_000_000_000\nwindow = \"1h\"\nalgorithm = \"token-bucket\"\n";
 /// The kinds of limiters, with their policies.
 const KINDS: [(&str, Option<&str>); 4] = [
     ("governor", None),
@@ -210,12 +210,12 @@ struct InProcess {
 
 impl InProcess {
     fn new(policies: &str) -> Result<Self, Failed> {
-        let policies = PolicySet::parse(policies).map_err(|mistakes| format!("{mistakes:?}"))?;
+        let policies = PolicySet::parse(policies).map_err(|errors| format!("{errors:?}"))?;
         let clock = SystemClock::start();
-        let session = Session { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
+        let incarnation = Incarnation { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
         let random = Box::new(StdRng::seed_from_u64(1));
         // A node with the memory store and without a cluster has no cache.
-        let settings = EngineSettings { cached_max: 0, ..EngineSettings::new(session) };
+        let settings = EngineSettings { max_cached: 0, ..EngineSettings::new(incarnation) };
         let engine = Engine::<Mutexes>::new(settings, clock.now(), clock.cluster_guess(), random)?;
         let store = MemoryStore::new(4_000_000, clock);
         Ok(Self { policies, clock, engine, store })
@@ -226,13 +226,15 @@ impl Decides for InProcess {
     fn decide(&self, key: &String) -> Result<bool, Failed> {
         let attributes = [("api_key", key.as_str()), ("route", "/api/orders")];
         let subject = [CheckSubject { attributes: &attributes, cost: 1 }];
-        let (clock, engine) = (self.clock, &self.engine);
-        let (now, options) = (clock.now(), CheckOptions::default());
+        let clock = self.clock;
+        let engine = &self.engine;
+        let now = clock.now();
+        let options = CheckOptions::default();
         let limits = CheckLimits::find(&self.policies, &SECRET, &subject, &options)?;
         let plan = engine.plan_limits(limits, &SECRET, now, &subject, Purpose::Charge, &options);
-        let CheckPlan::Send(command, ticket) = plan else { return Err("nothing to ask".into()) };
+        let CheckPlan::Send(command, pending) = plan else { return Err("nothing to ask".into()) };
         let reply = Ok(self.store.apply(&command)?);
-        match engine.complete(clock.now(), ticket, reply) {
+        match engine.complete(clock.now(), pending, reply) {
             Completion::Decided(decision) => Ok(decision.allowed),
             other => Err(format!("{other:?}").into()),
         }

@@ -38,8 +38,8 @@ async fn call(
     request: hyper::Request<Incoming>,
 ) -> Result<hyper::Response<tonic::body::Body>, Infallible> {
     let admit = tower::service_fn(|_: Request<RateLimitRequest>| {
-        let answer = RateLimitResponse { overall_code: Code::Ok.into(), ..Default::default() };
-        ready(Ok::<_, Status>(Response::new(answer)))
+        let response = RateLimitResponse { overall_code: Code::Ok.into(), ..Default::default() };
+        ready(Ok::<_, Status>(Response::new(response)))
     });
     Ok(Grpc::new(ProstCodec::default()).unary(admit, request).await)
 }

@@ -16,7 +16,7 @@ use clap::{Parser, ValueEnum};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     engine::{Engine, EngineSettings},
-    ids::{Boot, NodeId, Secret, Session},
+    ids::{Boot, Incarnation, NodeId, Secret},
     policy::PolicySet,
     time::Micros,
 };
@@ -111,12 +111,12 @@ fn send(address: SocketAddr, subject: Subject, requests: usize) -> Result<(), Fa
     };
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    let mut answer = [0; 4096];
+    let mut response = [0; 4096];
     for _ in 0..requests {
         stream.write_all(request.as_bytes())?;
-        let length = stream.read(&mut answer)?;
-        if !answer[..length].starts_with(b"HTTP/1.1 200") {
-            return Err(String::from_utf8_lossy(&answer[..length]).into());
+        let length = stream.read(&mut response)?;
+        if !response[..length].starts_with(b"HTTP/1.1 200") {
+            return Err(String::from_utf8_lossy(&response[..length]).into());
         }
     }
     Ok(())
@@ -125,14 +125,14 @@ fn send(address: SocketAddr, subject: Subject, requests: usize) -> Result<(), Fa
 /// A node's endpoints with the memory store, and nothing else of a node.
 fn api() -> Result<Api<Limiter>, Failed> {
     let policies = PolicySet::parse(include_str!("../../one-limit.toml"))
-        .map_err(|mistakes| format!("{mistakes:?}"))?;
+        .map_err(|errors| format!("{errors:?}"))?;
     let clock = SystemClock::start();
     let id = NodeId::new("eu", "eu-0")?;
     let region = id.region.clone();
     let random = Box::new(StdRng::seed_from_u64(1));
     let engine = Engine::<Mutexes>::new(
         // A node with the memory store and without a cluster has no cache.
-        EngineSettings { cached_max: 0, ..EngineSettings::new(Session { id, boot: Boot(1) }) },
+        EngineSettings { max_cached: 0, ..EngineSettings::new(Incarnation { id, boot: Boot(1) }) },
         clock.now(),
         clock.cluster_guess(),
         random,
@@ -144,7 +144,7 @@ fn api() -> Result<Api<Limiter>, Failed> {
         Arc::new(policies),
         LimiterSettings {
             secret: Secret([7; 16]),
-            remember: Micros::from_secs(3_600),
+            idempotency_ttl: Micros::from_secs(3_600),
             deadline: std::time::Duration::from_millis(100),
         },
         Arc::clone(&metrics),

@@ -8,11 +8,11 @@ use tidegate_sim::scenario::{
 };
 use toml::{Table, Value};
 
-use crate::worlds::WorldRanges;
+use crate::random_scenarios::ScenarioRanges;
 
 /// Cells in a grid, and seeds of a cell, at most.
-pub(crate) const CELLS_MAX: usize = 1_000;
-pub(crate) const SEEDS_MAX: u64 = 100_000;
+pub(crate) const MAX_CELLS: usize = 1_000;
+pub(crate) const MAX_SEEDS: u64 = 100_000;
 
 /// One combination, or one random world.
 #[derive(Debug, Clone)]
@@ -29,7 +29,7 @@ pub(crate) enum CellScenario {
     /// The same for each seed, from 1 to `seeds`.
     Fixed { scenario: Box<Scenario>, settings: CellSettings, seeds: u64 },
     /// Drawn from one seed when it runs.
-    Drawn { worlds: WorldRanges, base: CellSettings, seed: u64 },
+    Drawn { worlds: ScenarioRanges, base: CellSettings, seed: u64 },
 }
 
 /// A scenario that is being put together.
@@ -81,18 +81,14 @@ impl CellSettings {
     }
 
     /// Builds the scenario with the current settings.
-    pub(crate) fn scenario(
-        &self,
-        location: &str,
-        folder: &Path,
-    ) -> Result<Scenario, ScenarioError> {
-        settings::scenario(self.table.clone(), &self.limits, location, folder)
+    pub(crate) fn scenario(&self, location: &str, dir: &Path) -> Result<Scenario, ScenarioError> {
+        settings::scenario(self.table.clone(), &self.limits, location, dir)
     }
 
     /// The scenario file with everything inline.
-    pub(crate) fn text(&self, folder: &Path) -> Result<String, ScenarioError> {
+    pub(crate) fn text(&self, dir: &Path) -> Result<String, ScenarioError> {
         let table =
-            settings::with_inline_policies(self.table.clone(), &self.limits, "policies", folder)?;
+            settings::with_inline_policies(self.table.clone(), &self.limits, "policies", dir)?;
         Ok(table.to_string())
     }
 }
@@ -132,22 +128,22 @@ mod tests {
     #[test]
     fn settings_go_into_every_load_and_every_global_limit() {
         let mut settings = CellSettings::new(table(
-            "gossip = \"50ms\"\n[[load]]\nmultiple = 1.0\nsplit = { shape = \"flash\", add = 1.0 }\n[[load]]\ncost = 2\n",
+            "gossip_interval = \"50ms\"\n[[load]]\nmultiple = 1.0\nsplit = { shape = \"flash\", add = 1.0 }\n[[load]]\ncost = 2\n",
         ));
         let given = table(
-            "gossip = \"1s\"\nload = { split = { shape = \"one\" } }\nlimit = { quantity = 7 }",
+            "gossip_interval = \"1s\"\nload = { split = { shape = \"one\" } }\nlimit = { quota = 7 }",
         );
         settings.set(given, "here").expect("good");
         settings.set_mode("eventual");
         settings.set_mode("strict");
-        assert_eq!(settings.table["gossip"].as_str(), Some("1s"));
+        assert_eq!(settings.table["gossip_interval"].as_str(), Some("1s"));
         let loads = settings.table["load"].as_array().expect("loads");
         assert_eq!(loads[0]["split"], Value::Table(table("shape = \"one\"")));
         assert_eq!(
             (loads[0]["multiple"].as_float(), loads[1]["cost"].as_integer()),
             (Some(1.0), Some(2))
         );
-        assert_eq!(settings.limits, table("quantity = 7\nconsistency = \"strict\""));
+        assert_eq!(settings.limits, table("quota = 7\nconsistency = \"strict\""));
         let flash = table("load = { split = { shape = \"flash\", add = 3.0 } }");
         settings.set(flash, "here").expect("good");
         let loads = settings.table["load"].as_array().expect("loads");

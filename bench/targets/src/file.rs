@@ -7,7 +7,7 @@
 //! scenario = "base.toml"       # beside it; everything below is set on top of it
 //! options = "options.toml"     # tables of settings with names
 //! seeds = 5                    # 1 to 5 are run
-//! set = { gossip = "50ms" }
+//! set = { gossip_interval = "50ms" }
 //! short = { seeds = 1, set = { windows = 10 } }
 //!
 //! [[grid]]
@@ -26,10 +26,10 @@ use tidegate_sim::scenario::{self, Scenario, ScenarioError, settings::error_at};
 use toml::{Table, Value};
 
 use crate::{
-    cells::{CELLS_MAX, CellScenario, CellSettings, GridCell, SEEDS_MAX, combinations},
+    cells::{CellScenario, CellSettings, GridCell, MAX_CELLS, MAX_SEEDS, combinations},
     measure::Measure,
+    random_scenarios::ScenarioRanges,
     target::{Grid, MeasuredTarget, Requirement},
-    worlds::WorldRanges,
 };
 
 #[derive(Debug, Deserialize)]
@@ -69,7 +69,7 @@ struct GridTable {
     mode: String,
     #[serde(default)]
     cells: Vec<Vec<Vec<String>>>,
-    worlds: Option<WorldRanges>,
+    worlds: Option<ScenarioRanges>,
     over_mean: Option<GoalValue>,
     over_worst: Option<GoalValue>,
     over_first: Option<GoalValue>,
@@ -167,36 +167,32 @@ pub(crate) fn load(path: &Path, short: bool) -> Result<Option<MeasuredTarget>, S
     }
     let name = path.display().to_string();
     let file: TargetFile = parse(&text, path)?;
-    let folder = path.parent().unwrap_or(Path::new("."));
-    let mut builder = TargetBuilder { name, folder, short, mistakes: Vec::new() };
+    let dir = path.parent().unwrap_or(Path::new("."));
+    let mut builder = TargetBuilder { name, dir, short, errors: Vec::new() };
     let target = builder.target(file)?;
-    if builder.mistakes.is_empty() {
-        Ok(Some(target))
-    } else {
-        Err(ScenarioError(builder.mistakes))
-    }
+    if builder.errors.is_empty() { Ok(Some(target)) } else { Err(ScenarioError(builder.errors)) }
 }
 
 struct TargetBuilder<'a> {
     /// The file's name in errors.
     name: String,
     /// The directory of its paths.
-    folder: &'a Path,
+    dir: &'a Path,
     short: bool,
-    mistakes: Vec<String>,
+    errors: Vec<String>,
 }
 
 impl TargetBuilder<'_> {
     fn note(&mut self, location: &str, message: &str) {
-        self.mistakes.push(format!("{}: {location}: {message}", self.name));
+        self.errors.push(format!("{}: {location}: {message}", self.name));
     }
 
     fn target(&mut self, file: TargetFile) -> Result<MeasuredTarget, ScenarioError> {
         let TargetTable { id, what, scenario, options, seeds, set, short } = file.target;
-        let mut settings = CellSettings::new(read(&self.folder.join(scenario))?);
+        let mut settings = CellSettings::new(read(&self.dir.join(scenario))?);
         settings.set(set, &format!("{}: target.set", self.name))?;
         let options = match options {
-            Some(path) => read(&self.folder.join(path))?,
+            Some(path) => read(&self.dir.join(path))?,
             None => Table::new(),
         };
         let options = self.options(options);
@@ -213,8 +209,8 @@ impl TargetBuilder<'_> {
         if id.is_empty() || what.is_empty() {
             self.note("target", "`id` and `what` must not be empty");
         }
-        if !(1..=SEEDS_MAX).contains(&seeds) {
-            self.note("target.seeds", &format!("{seeds}; must be 1 to {SEEDS_MAX}"));
+        if !(1..=MAX_SEEDS).contains(&seeds) {
+            self.note("target.seeds", &format!("{seeds}; must be 1 to {MAX_SEEDS}"));
         }
         if file.grid.is_empty() {
             self.note("grid", "at least one is required");
@@ -253,7 +249,7 @@ impl TargetBuilder<'_> {
             self.note(location, "it has no measure; add `over_mean` or another one");
         }
         for Requirement { measure, at_most } in &wanted {
-            if at_most.is_some_and(|most| !(most.is_finite() && most >= 0.0)) {
+            if at_most.is_some_and(|max| !(max.is_finite() && max >= 0.0)) {
                 self.note(location, &format!("{}: must be 0 or more", measure.name()));
             }
         }
@@ -275,10 +271,10 @@ impl TargetBuilder<'_> {
         settings: &CellSettings,
         location: &str,
     ) -> Result<Result<(CellSettings, Scenario), String>, ScenarioError> {
-        settings.scenario(location, self.folder)?;
+        settings.scenario(location, self.dir)?;
         let mut settings = settings.clone();
         settings.set_mode(&rows.mode);
-        Ok(match settings.scenario(location, self.folder) {
+        Ok(match settings.scenario(location, self.dir) {
             Ok(scenario) => Ok((settings, scenario)),
             Err(error) => {
                 let first = error.0.first().cloned().unwrap_or_default();
@@ -297,9 +293,9 @@ impl TargetBuilder<'_> {
     ) -> Result<Result<Vec<GridCell>, String>, ScenarioError> {
         let chosen: Vec<Vec<&str>> =
             rows.cells.iter().flat_map(|axes| combinations(axes)).collect();
-        if chosen.is_empty() || chosen.len() > CELLS_MAX {
+        if chosen.is_empty() || chosen.len() > MAX_CELLS {
             let count = chosen.len();
-            self.note(location, &format!("{count} cells; there must be 1 to {CELLS_MAX}"));
+            self.note(location, &format!("{count} cells; there must be 1 to {MAX_CELLS}"));
             return Ok(Ok(Vec::new()));
         }
         let mut cells = Vec::new();
@@ -327,7 +323,7 @@ impl TargetBuilder<'_> {
                         CellScenario::Fixed { scenario: Box::new(scenario), settings, seeds };
                     cells.push(GridCell { name, plan });
                 }
-                Err(refused) => return Ok(Err(refused)),
+                Err(rejected) => return Ok(Err(rejected)),
             }
         }
         Ok(Ok(cells))
@@ -337,21 +333,21 @@ impl TargetBuilder<'_> {
         &mut self,
         location: &str,
         rows: &GridTable,
-        worlds: &WorldRanges,
+        worlds: &ScenarioRanges,
         base: &CellSettings,
         seeds: u64,
     ) -> Result<Result<Vec<GridCell>, String>, ScenarioError> {
-        let mistakes = worlds.mistakes();
-        if !mistakes.is_empty() {
-            mistakes.iter().for_each(|mistake| self.note(location, mistake));
+        let errors = worlds.errors();
+        if !errors.is_empty() {
+            errors.iter().for_each(|error| self.note(location, error));
             return Ok(Ok(Vec::new()));
         }
         // The first world stands for all: every drawn world is a valid scenario.
         let at = format!("{}: {location}, world 1", self.name);
         let mut first = base.clone();
         first.set(worlds.draw(1), &at)?;
-        if let Err(refused) = self.in_mode(rows, &first, &at)? {
-            return Ok(Err(refused));
+        if let Err(rejected) = self.in_mode(rows, &first, &at)? {
+            return Ok(Err(rejected));
         }
         let mut base = base.clone();
         base.set_mode(&rows.mode);

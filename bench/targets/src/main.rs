@@ -19,10 +19,10 @@ use report::MissedTarget;
 mod cells;
 mod file;
 mod measure;
+mod random_scenarios;
 mod report;
 mod runs;
 mod target;
-mod worlds;
 
 /// The allocator of `tidegate-sim`, which uses huge pages.
 #[global_allocator]
@@ -57,16 +57,16 @@ fn main() -> ExitCode {
 }
 
 fn measure_targets(arguments: &Cli) -> CommandResult {
-    let Cli { folder, short, only, jobs, json, keep } = arguments;
-    let all = target::load(folder, only, *short)?;
+    let Cli { folder: dir, short, only, jobs, json, keep } = arguments;
+    let all = target::load(dir, only, *short)?;
     let show_progress = progress_reporter();
-    let results = runs::measure_all(&all, folder, threads(*jobs), |done, total| {
+    let results = runs::measure_all(&all, dir, threads(*jobs), |done, total| {
         show_progress(done, total, "runs");
     });
-    if let Some(folder) = keep {
-        fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    if let Some(dir) = keep {
+        fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         for missed in &results.missed {
-            let path = folder.join(missed.file_name());
+            let path = dir.join(missed.file_name());
             write(&path, &missed.scenario)?;
             let MissedTarget { id, mode, measure, seed, .. } = missed;
             let again = format!("tidegate-sim run {} --seed {seed}", quoted(&path));

@@ -4,7 +4,7 @@ use tidegate_sim::{
     ledger::WindowDeviation, report::CheckerReport, scenario::Scenario, simulation::Simulation,
 };
 
-/// A quantity that is measured.
+/// A quota that is measured.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Measure {
     /// Over-admission, mean of all windows.
@@ -149,8 +149,8 @@ impl RunSample {
     }
 
     /// A run that ended in a panic, or never began.
-    pub(crate) fn broken(seed: u64, why: String) -> Self {
-        let violations = vec![CheckerReport { name: PANIC, violations: 1, messages: vec![why] }];
+    pub(crate) fn broken(seed: u64, reason: String) -> Self {
+        let violations = vec![CheckerReport { name: PANIC, violations: 1, messages: vec![reason] }];
         Self { seed, violations, ..Self::default() }
     }
 

@@ -16,9 +16,9 @@ pub(crate) enum TargetVerdict {
     /// The measure has no target.
     Reported,
     /// There is nothing to measure: the mode does not exist yet.
-    Refused {
+    Rejected {
         /// The policy loader's error.
-        why: String,
+        reason: String,
     },
 }
 
@@ -108,7 +108,7 @@ impl fmt::Display for TargetResults {
                 TargetVerdict::Met => "yes",
                 TargetVerdict::Missed => "NO",
                 TargetVerdict::Reported => "",
-                TargetVerdict::Refused { .. } => "NO, refused",
+                TargetVerdict::Rejected { .. } => "NO, refused",
             };
             vec![
                 line.id.clone(),
@@ -123,13 +123,13 @@ impl fmt::Display for TargetResults {
         });
         let head = ["id", "what", "mode", "measure", "target", "measured", "worst cell", "met"];
         table(f, &head, rows)?;
-        let mut refused: Vec<(&str, &str)> = Vec::new();
+        let mut rejected: Vec<(&str, &str)> = Vec::new();
         for line in &self.lines {
-            if let TargetVerdict::Refused { why } = &line.verdict
-                && !refused.contains(&(&line.mode, why))
+            if let TargetVerdict::Rejected { reason } = &line.verdict
+                && !rejected.contains(&(&line.mode, reason))
             {
-                refused.push((&line.mode, why));
-                writeln!(f, "\nThe mode \"{}\" is refused: {why}", line.mode)?;
+                rejected.push((&line.mode, reason));
+                writeln!(f, "\nThe mode \"{}\" is refused: {reason}", line.mode)?;
             }
         }
         for missed in self.missed.iter().filter(|missed| !missed.messages.is_empty()) {

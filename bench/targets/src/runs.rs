@@ -30,62 +30,63 @@ fn weight(scenario: &Scenario) -> f64 {
     let seconds = scenario.schedule.end.0 as f64 / 1e6;
     let requests: f64 = scenario.loads.iter().map(ScenarioLoad::per_second).sum();
     let nodes: usize = scenario.topology.regions.iter().map(|region| region.nodes).sum();
-    let frames = (nodes * nodes.saturating_sub(1)) as f64 * 1e6 / scenario.gossip.0.max(1) as f64;
+    let frames =
+        (nodes * nodes.saturating_sub(1)) as f64 * 1e6 / scenario.gossip_interval.0.max(1) as f64;
     seconds * (requests + frames * 5.0)
 }
 
-fn jobs<'a>(index: usize, cell: &'a GridCell, folder: &Path) -> Vec<Job<'a>> {
+fn jobs<'a>(index: usize, cell: &'a GridCell, dir: &Path) -> Vec<Job<'a>> {
     match &cell.plan {
         CellScenario::Fixed { scenario, seeds, .. } => {
             let weight = weight(scenario);
             (1..=*seeds).map(|seed| Job { cell, index, seed, weight }).collect()
         }
         CellScenario::Drawn { seed, .. } => {
-            let weight = drawn(cell, folder).map_or(0.0, |scenario| weight(&scenario));
+            let weight = drawn(cell, dir).map_or(0.0, |scenario| weight(&scenario));
             vec![Job { cell, index, seed: *seed, weight }]
         }
     }
 }
 
 /// The scenario of a random world.
-fn drawn(cell: &GridCell, folder: &Path) -> Result<Scenario, String> {
+fn drawn(cell: &GridCell, dir: &Path) -> Result<Scenario, String> {
     let CellScenario::Drawn { worlds, base, seed } = &cell.plan else {
         return Err("it is not drawn".into());
     };
     let mut settings = base.clone();
     let made = settings.set(worlds.draw(*seed), &cell.name);
-    made.and_then(|()| settings.scenario(&cell.name, folder)).map_err(|error| error.to_string())
+    made.and_then(|()| settings.scenario(&cell.name, dir)).map_err(|error| error.to_string())
 }
 
-fn run(job: &Job<'_>, folder: &Path) -> RunSample {
+fn run(job: &Job<'_>, dir: &Path) -> RunSample {
     let run = |scenario: &Scenario| {
         catch_panic(|| RunSample::run(scenario, job.seed))
             .unwrap_or_else(|panic| Err(panic.to_string()))
     };
     let sample = match &job.cell.plan {
         CellScenario::Fixed { scenario, .. } => run(scenario),
-        CellScenario::Drawn { .. } => drawn(job.cell, folder).and_then(|scenario| run(&scenario)),
+        CellScenario::Drawn { .. } => drawn(job.cell, dir).and_then(|scenario| run(&scenario)),
     };
-    sample.unwrap_or_else(|why| RunSample::broken(job.seed, why))
+    sample.unwrap_or_else(|reason| RunSample::broken(job.seed, reason))
 }
 
 /// The scenario of a cell as a file that can be run by itself.
-fn text_of(cell: &GridCell, folder: &Path) -> Option<String> {
+fn text_of(cell: &GridCell, dir: &Path) -> Option<String> {
     match &cell.plan {
-        CellScenario::Fixed { settings, .. } => settings.text(folder).ok(),
+        CellScenario::Fixed { settings, .. } => settings.text(dir).ok(),
         CellScenario::Drawn { worlds, base, seed } => {
             let mut settings = base.clone();
             settings.set(worlds.draw(*seed), &cell.name).ok()?;
-            settings.text(folder).ok()
+            settings.text(dir).ok()
         }
     }
 }
 
-/// Measures all targets, `threads` runs at a time. `folder` is the directory of their files. `progress` receives how
+/// Measures all targets, `threads` runs at a time. `dir` is the directory of their files. `progress` receives how
 /// many runs are done, and how many there are.
 pub(crate) fn measure_all(
     targets: &[MeasuredTarget],
-    folder: &Path,
+    dir: &Path,
     threads: usize,
     mut progress: impl FnMut(u64, u64),
 ) -> TargetResults {
@@ -95,12 +96,13 @@ pub(crate) fn measure_all(
         .flat_map(|grid| grid.cells.iter().flatten())
         .collect();
     let mut jobs: Vec<Job<'_>> =
-        cells.iter().enumerate().flat_map(|(index, cell)| jobs(index, cell, folder)).collect();
+        cells.iter().enumerate().flat_map(|(index, cell)| jobs(index, cell, dir)).collect();
     // The longest first, so that none is left over when all others are done.
     jobs.sort_by(|a, b| b.weight.total_cmp(&a.weight));
     let mut samples: Vec<Vec<RunSample>> = vec![Vec::new(); cells.len()];
-    let (mut done, total) = (0, jobs.len() as u64);
-    let run_job = |n| run(&jobs[n as usize], folder);
+    let mut done = 0;
+    let total = jobs.len() as u64;
+    let run_job = |n| run(&jobs[n as usize], dir);
     for_each(0..total, threads, run_job, |n, sample| {
         samples[jobs[n as usize].index].push(sample);
         done += 1;
@@ -115,7 +117,7 @@ pub(crate) fn measure_all(
         for grid in &target.grids {
             let count = grid.cells.as_ref().map_or(0, Vec::len);
             let of_grid: Vec<Vec<RunSample>> = samples.by_ref().take(count).collect();
-            met &= judge(&mut results, target, grid, &of_grid, folder);
+            met &= judge(&mut results, target, grid, &of_grid, dir);
         }
         // A file that only reports is no target, unless a checker has found a violation.
         let has_goal = target
@@ -135,7 +137,7 @@ fn judge(
     target: &MeasuredTarget,
     grid: &Grid,
     samples: &[Vec<RunSample>],
-    folder: &Path,
+    dir: &Path,
 ) -> bool {
     let line = |wanted: &Requirement, measured: Option<f64>, cell: String, verdict| {
         let Requirement { measure, at_most } = wanted;
@@ -148,7 +150,7 @@ fn judge(
             },
             mode: grid.mode.clone(),
             measure: measure.name(),
-            wanted: at_most.map(|most| format!("≤ {}", measure.show(most))).unwrap_or_default(),
+            wanted: at_most.map(|max| format!("≤ {}", measure.show(max))).unwrap_or_default(),
             shown: measured.map(|value| measure.show(value)).unwrap_or_default(),
             measured: measured.filter(|value| value.is_finite()),
             cell,
@@ -157,9 +159,9 @@ fn judge(
     };
     let cells = match &grid.cells {
         Ok(cells) => cells,
-        Err(refused) => {
+        Err(rejected) => {
             for wanted in &grid.wanted {
-                let verdict = TargetVerdict::Refused { why: refused.clone() };
+                let verdict = TargetVerdict::Rejected { reason: rejected.clone() };
                 results.lines.push(line(wanted, None, String::new(), verdict));
             }
             return false;
@@ -183,7 +185,7 @@ fn judge(
         if violations {
             value = values.fold(0.0, |sum, value| sum + value);
         }
-        let good = at_most.is_none_or(|most| value <= most);
+        let good = at_most.is_none_or(|max| value <= max);
         // "No violations" is implied, and reported only if it fails.
         if violations && silent && good {
             continue;
@@ -208,7 +210,7 @@ fn judge(
                 cell: name.clone(),
                 seed: seed.map_or(1, |sample| sample.seed),
                 messages: failed.flat_map(|checker| checker.messages.clone()).take(3).collect(),
-                scenario: text_of(&cells[cell], folder).unwrap_or_default(),
+                scenario: text_of(&cells[cell], dir).unwrap_or_default(),
             });
         }
         let cell = if violations && good { String::new() } else { name };

@@ -42,12 +42,12 @@ pub(crate) struct MeasuredTarget {
 /// Reads every target of a folder, in the order of the files' names. `only` selects targets by ID; empty: all. `short`
 /// runs fewer seeds and windows.
 pub(crate) fn load(
-    folder: &Path,
+    dir: &Path,
     only: &[String],
     short: bool,
 ) -> Result<Vec<MeasuredTarget>, ScenarioError> {
-    let bad = |message: String| ScenarioError(vec![format!("{}: {message}", folder.display())]);
-    let entries = std::fs::read_dir(folder).map_err(|error| bad(error.to_string()))?;
+    let bad = |message: String| ScenarioError(vec![format!("{}: {message}", dir.display())]);
+    let entries = std::fs::read_dir(dir).map_err(|error| bad(error.to_string()))?;
     let mut paths: Vec<PathBuf> = Vec::new();
     for entry in entries {
         let path = entry.map_err(|error| bad(error.to_string()))?.path();
@@ -56,22 +56,22 @@ pub(crate) fn load(
         }
     }
     paths.sort();
-    let (mut targets, mut mistakes): (Vec<MeasuredTarget>, Vec<String>) = (Vec::new(), Vec::new());
+    let (mut targets, mut errors): (Vec<MeasuredTarget>, Vec<String>) = (Vec::new(), Vec::new());
     for path in paths {
         match file::load(&path, short) {
             Ok(Some(target)) if targets.iter().any(|other| other.id == target.id) => {
-                mistakes.push(format!("{}: another target is `{}`", path.display(), target.id));
+                errors.push(format!("{}: another target is `{}`", path.display(), target.id));
             }
             Ok(target) => targets.extend(target),
-            Err(error) => mistakes.extend(error.0),
+            Err(error) => errors.extend(error.0),
         }
     }
     for id in only.iter().filter(|id| targets.iter().all(|target| target.id != **id)) {
         let known: Vec<_> = targets.iter().map(|target| target.id.as_str()).collect();
-        mistakes.push(format!("no target is called `{id}`; there are {}", known.join(", ")));
+        errors.push(format!("no target is called `{id}`; there are {}", known.join(", ")));
     }
-    if !mistakes.is_empty() {
-        return Err(ScenarioError(mistakes));
+    if !errors.is_empty() {
+        return Err(ScenarioError(errors));
     }
     targets.retain(|target| only.is_empty() || only.contains(&target.id));
     if targets.is_empty() {
@@ -98,9 +98,10 @@ mod tests {
 
     #[test]
     fn the_projects_targets_are_all_there_in_short_too() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/targets");
-        let read = |short| load(&folder, &[], short).unwrap_or_else(|error| panic!("{error}"));
-        let (whole, short) = (read(false), read(true));
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/targets");
+        let read = |short| load(&dir, &[], short).unwrap_or_else(|error| panic!("{error}"));
+        let whole = read(false);
+        let short = read(true);
         let ids: Vec<_> = whole.iter().map(|target| target.id.as_str()).collect();
         let expected = "T1 T2 T3 T4 T6 T6b T7 T8 T9 T10 T11 T12 T13 T16 T18 T19 T21 T22";
         assert_eq!(ids.join(" "), expected);

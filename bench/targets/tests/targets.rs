@@ -19,7 +19,7 @@ key = ["user"]
 on_store_failure = "closed"
 [[policy.limit]]
 name = "second"
-quantity = 100
+quota = 100
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
@@ -37,10 +37,10 @@ const OPTIONS: &str = "[calm]\nload = { multiple = 0.2 }\n[hot]\nload = { multip
 
 /// A folder with a scenario, options, and targets of these names and grids.
 fn targets_in(test: &str, targets: &[(&str, &str)]) -> PathBuf {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("targets-{test}"));
-    fs::create_dir_all(&folder).expect("a writable folder");
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("targets-{test}"));
+    fs::create_dir_all(&dir).expect("a writable folder");
     let write = |name: &str, text: &str| {
-        fs::write(folder.join(name), text).expect("a writable folder");
+        fs::write(dir.join(name), text).expect("a writable folder");
     };
     write("base.toml", BASE);
     write("options.toml", OPTIONS);
@@ -51,12 +51,12 @@ fn targets_in(test: &str, targets: &[(&str, &str)]) -> PathBuf {
         );
         write(&format!("{id}.toml"), &format!("{head}{grids}"));
     }
-    folder
+    dir
 }
 
-fn measure(folder: &Path, more: &[&str]) -> Output {
+fn measure(dir: &Path, more: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate-targets"));
-    command.arg(folder).args(more).output().expect("it can be run")
+    command.arg(dir).args(more).output().expect("it can be run")
 }
 
 fn text(bytes: &[u8]) -> &str {
@@ -76,21 +76,21 @@ const MISSED: &str =
 
 #[test]
 fn all_met_is_exit_zero() {
-    let folder = targets_in("met", &[("A", MET), ("B", MET)]);
-    let output = measure(&folder, &[]);
+    let dir = targets_in("met", &[("A", MET), ("B", MET)]);
+    let output = measure(&dir, &[]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     assert_eq!(last_line(&output), "2 of 2 targets met");
     assert!(text(&output.stderr).contains("4 of 4 runs"), "{}", text(&output.stderr));
-    let short = measure(&folder, &["--short", "--jobs", "1"]);
+    let short = measure(&dir, &["--short", "--jobs", "1"]);
     assert_eq!((short.status.code(), last_line(&short)), (Some(0), "2 of 2 targets met"));
     assert!(text(&short.stderr).contains("2 of 2 runs"), "{}", text(&short.stderr));
 }
 
 #[test]
 fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
-    let folder = targets_in("missed", &[("A", MET), ("B", MISSED)]);
-    let kept = folder.join("kept");
-    let output = measure(&folder, &["--keep", &kept.display().to_string()]);
+    let dir = targets_in("missed", &[("A", MET), ("B", MISSED)]);
+    let kept = dir.join("kept");
+    let output = measure(&dir, &["--keep", &kept.display().to_string()]);
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(last_line(&output), "1 of 2 targets met");
     let line = text(&output.stdout).lines().find(|line| line.contains("| B ")).expect("a row");
@@ -104,8 +104,8 @@ fn a_miss_is_exit_one_names_the_worst_cell_and_can_be_run_again() {
 
 #[test]
 fn a_measure_without_a_target_is_shown_and_misses_nothing() {
-    let folder = targets_in("reported", &[("A", &MISSED.replace("0.5", "\"report\""))]);
-    let output = measure(&folder, &["--json"]);
+    let dir = targets_in("reported", &[("A", &MISSED.replace("0.5", "\"report\""))]);
+    let output = measure(&dir, &["--json"]);
     assert_eq!(output.status.code(), Some(0));
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(json["lines"][0]["verdict"], "reported");
@@ -118,7 +118,7 @@ fn mistakes_are_exit_two_and_all_reported() {
     let unknown = MET.replace("calm", "wild");
     let none = "[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\n";
     let both = "[[grid]]\nmode = \"eventual\"\nover_mean = 1.0\n";
-    let wrong = "set = { gossip = \"0ms\" }\n[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\nover_mean = 1.0\n";
+    let wrong = "set = { gossip_interval = \"0ms\" }\n[[grid]]\nmode = \"eventual\"\ncells = [[[\"calm\"]]]\nover_mean = 1.0\n";
     let all = [
         ("negative", &*negative),
         ("unknown", &*unknown),
@@ -126,10 +126,10 @@ fn mistakes_are_exit_two_and_all_reported() {
         ("both", both),
         ("wrong", wrong),
     ];
-    let folder = targets_in("mistakes", &all);
-    assert_eq!(measure(&folder.join("missing"), &["--short"]).status.code(), Some(2));
-    assert_eq!(measure(&folder, &["--only"]).status.code(), Some(2));
-    let output = measure(&folder, &[]);
+    let dir = targets_in("mistakes", &all);
+    assert_eq!(measure(&dir.join("missing"), &["--short"]).status.code(), Some(2));
+    assert_eq!(measure(&dir, &["--only"]).status.code(), Some(2));
+    let output = measure(&dir, &[]);
     assert_eq!(output.status.code(), Some(2));
     let reported = text(&output.stderr);
     for (id, part) in [
@@ -137,7 +137,7 @@ fn mistakes_are_exit_two_and_all_reported() {
         ("unknown", "no option is called `wild`; there are calm, flash, hot"),
         ("none", "it has no measure"),
         ("both", "give either `cells` or `worlds`"),
-        ("wrong", "gossip"),
+        ("wrong", "gossip_interval"),
     ] {
         let found = reported
             .lines()
@@ -152,18 +152,18 @@ fn mistakes_are_exit_two_and_all_reported() {
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("no target is called `C`; there are A, B"));
     assert_eq!(measure(&good.join("nowhere"), &[]).status.code(), Some(2));
-    assert_eq!(measure(&folder_without_targets(), &[]).status.code(), Some(2));
+    assert_eq!(measure(&dir_without_targets(), &[]).status.code(), Some(2));
 }
 
-fn folder_without_targets() -> PathBuf {
+fn dir_without_targets() -> PathBuf {
     targets_in("empty", &[])
 }
 
 #[test]
 fn a_mode_that_is_refused_is_a_row_and_a_miss() {
     let unknown = MET.replace("\"eventual\"", "\"perfect\"");
-    let folder = targets_in("refused", &[("A", &unknown)]);
-    let output = measure(&folder, &[]);
+    let dir = targets_in("refused", &[("A", &unknown)]);
+    let output = measure(&dir, &[]);
     assert_eq!((output.status.code(), last_line(&output)), (Some(1), "0 of 1 targets met"));
     assert_eq!(text(&output.stdout).matches("NO, refused").count(), 2);
     assert!(text(&output.stdout).contains("The mode \"perfect\" is refused"));
@@ -171,8 +171,8 @@ fn a_mode_that_is_refused_is_a_row_and_a_miss() {
 
 #[test]
 fn json_is_one_line() {
-    let folder = targets_in("json", &[("A", MET), ("B", MISSED)]);
-    let output = measure(&folder, &["--json"]);
+    let dir = targets_in("json", &[("A", MET), ("B", MISSED)]);
+    let output = measure(&dir, &["--json"]);
     assert_eq!(text(&output.stdout).lines().count(), 1);
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!((json["targets"].as_u64(), json["met"].as_u64()), (Some(2), Some(1)));
@@ -183,11 +183,11 @@ fn json_is_one_line() {
 #[test]
 fn random_worlds_are_measured_too() {
     let worlds = "[[grid]]\nmode = \"eventual\"\nviolations = { checkers = [\"gate\", \"durability\"], at_most = 0.0 }\n\
-        [grid.worlds]\nregions = [2, 4]\nnodes_per_region = [1, 2]\nquantity = [7, 100]\n\
-        gossip = [\"10ms\", \"1s\"]\nmultiple = [0.5, 10.0]\nloss = 0.3\nclocks = \"400ms\"\ncuts_within = \"2s\"\n";
-    let folder =
+        [grid.worlds]\nregions = [2, 4]\nnodes_per_region = [1, 2]\nquota = [7, 100]\n\
+        gossip_interval = [\"10ms\", \"1s\"]\nmultiple = [0.5, 10.0]\nloss = 0.3\nclocks = \"400ms\"\npartitions_within = \"2s\"\n";
+    let dir =
         targets_in("worlds", &[("A", &format!("set = {{ converge_within = \"1s\" }}\n{worlds}"))]);
-    let output = measure(&folder, &[]);
+    let output = measure(&dir, &[]);
     assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stdout), text(&output.stderr));
     assert!(text(&output.stderr).contains("2 of 2 runs"));
 }

@@ -22,7 +22,7 @@ const limiters = {
           response.setHeader("X-RateLimit-Reset", Math.ceil((Date.now() + msBeforeNext) / 1000));
           next();
         },
-        (refusal) => response.sendStatus(refusal instanceof Error ? 503 : 429),
+        (denial) => response.sendStatus(denial instanceof Error ? 503 : 429),
       );
     };
     return [middleware];

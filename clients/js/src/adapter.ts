@@ -36,7 +36,7 @@ export class Adapter {
     const decision = await this.client.reportHit(this.request(key, limit));
     // Without its store, a node queues the hit and returns a stale count, which would limit nobody.
     if (decision.degraded) {
-      const code = decision.reason === "overload" ? "store" : "bad_answer";
+      const code = decision.reason === "overload" ? "store" : "bad_response";
       throw this.client.log(new TidegateError(code, `the node has no current count: ${decision.reason}`));
     }
     return this.countIn(decision, limit);

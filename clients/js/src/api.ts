@@ -3,7 +3,7 @@
 import { normalizeAttributes } from "./attributes.js";
 import { TidegateError } from "./error.js";
 import type { Node } from "./node.js";
-import { refuseOptions } from "./options.js";
+import { rejectOptions } from "./options.js";
 
 /** The attributes of a request. Policies match them, and identify the caller by them. `undefined` means absent. */
 export type Attributes = Record<string, string | undefined>;
@@ -18,7 +18,7 @@ export interface Amounts {
 /** A limit that comes with a request. It needs the `token`, and a policy with `request_limits = true`. */
 export interface RequestLimit {
   name: string;
-  quantity?: number;
+  quota?: number;
   window?: string;
   algorithm?: string;
   burst?: number;
@@ -43,10 +43,10 @@ export interface LimitState {
   name: string;
   unit?: string;
   algorithm: string;
-  quantity: number;
+  quota: number;
   window_ms: number;
   /** The window id. */
-  label: number;
+  window_id: number;
   used: number;
   remaining: number;
   reset_after_ms: number;
@@ -57,12 +57,12 @@ export interface Decision {
   allowed: boolean;
   /**
    * Why the request was refused, or decided without the store: `limit`, `quota_elsewhere`, `cost_exceeds_limit`,
-   * `reserve_max`, `too_many_reservations`, `blocked`, `banned`, `store_unavailable`, `store_recovering` or `overload`.
+   * `max_reserve`, `too_many_reservations`, `blocked`, `banned`, `store_unavailable`, `store_recovering` or `overload`.
    */
   reason: string | null;
   policy: string | null;
   limit: string | null;
-  quantity: number | null;
+  quota: number | null;
   remaining: number | null;
   reset_after_ms: number | null;
   retry_after_ms: number | null;
@@ -105,8 +105,8 @@ export interface Call<Body> {
 export const CHECK_PATH = "/v1/check";
 export const LINES_PATH = "/v1/check/lines";
 export const PROBLEM_TYPE = "application/problem+json";
-export const BODY_BYTES_MAX = 16 * 1024;
-const BATCH_BYTES_MAX = 1024 * 1024;
+export const MAX_BODY_BYTES = 16 * 1024;
+const MAX_BATCH_BYTES = 1024 * 1024;
 const MISTAKES = [400, 401, 403, 409, 422];
 
 /** Reads the answer to a call, or throws the error that it stands for. */
@@ -120,7 +120,7 @@ export function read<Body>(call: Call<Body>, answer: Answer, node: string): Answ
   const detail: string = fromNode ? parse(text).detail : text;
   let message = `${node} answered ${status}: ${detail.slice(0, 500).replace(/\s+/g, " ")}`;
   if (fromNode && status === 401) message += " (check `token`, which a storage backend also reads from TIDEGATE_TOKEN)";
-  throw new TidegateError(isMistake ? "rejected" : "bad_answer", message);
+  throw new TidegateError(isMistake ? "rejected" : "bad_response", message);
 }
 
 export function check(request: CheckRequest): Call<Decision> {
@@ -151,7 +151,7 @@ export function settle(reservation: string, { cost, costs }: Amounts, final: boo
   return { path: "/v1/settle", body: json({ reservation, actual: cost, costs, final }), read: okWith("limits") };
 }
 
-export function refund(what: { reservation: string } | (CheckRequest & { label: number })): Call<unknown> {
+export function refund(what: { reservation: string } | (CheckRequest & { window_id: number })): Call<unknown> {
   return { path: "/v1/refund", body: json(what), read: okWith("settled") };
 }
 
@@ -165,8 +165,8 @@ export function report(request: CheckRequest): Call<Decision> {
 }
 
 export function batch(requests: CheckRequest[]): Call<{ results: Decision[] }> {
-  for (const { idempotencyKey } of requests) refuseOptions({ idempotencyKey }, "send that check alone");
-  const body = json({ checks: requests.map(fieldsOf) }, BATCH_BYTES_MAX);
+  for (const { idempotencyKey } of requests) rejectOptions({ idempotencyKey }, "send that check alone");
+  const body = json({ checks: requests.map(fieldsOf) }, MAX_BATCH_BYTES);
   return { path: "/v1/check/batch", body, read: okWith("results") };
 }
 
@@ -184,7 +184,7 @@ export function reset(attributes: Attributes, limit: string | RequestLimit, poli
 }
 
 function fieldsOf({ attributes, cost, costs, limits, idempotencyKey, ...others }: CheckRequest) {
-  refuseOptions(others, "a request has `attributes`, `cost`, `costs`, `limits` and `idempotencyKey`");
+  rejectOptions(others, "a request has `attributes`, `cost`, `costs`, `limits` and `idempotencyKey`");
   return { attributes: normalizeAttributes(attributes), cost, costs, limits };
 }
 
@@ -194,7 +194,7 @@ function keyOf({ idempotencyKey: key }: CheckRequest): string | undefined {
   throw new TidegateError("rejected", "`idempotencyKey` must have 1 to 255 printable ASCII characters");
 }
 
-function json(value: object, bytesMax = BODY_BYTES_MAX): string {
+function json(value: object, bytesMax = MAX_BODY_BYTES): string {
   const text = JSON.stringify(value);
   if (Buffer.byteLength(text) <= bytesMax) return text;
   throw new TidegateError("too_long", `the request is longer than ${bytesMax / 1024} KiB`);

@@ -2,7 +2,7 @@ import * as api from "./api.js";
 import { Coalescer } from "./coalescer.js";
 import { throttledWarning, TidegateError } from "./error.js";
 import { Node } from "./node.js";
-import { refuseOptions, requireOption } from "./options.js";
+import { rejectOptions, requireOption } from "./options.js";
 import { Region } from "./region.js";
 import { Reservation } from "./reservation.js";
 import { resultOfAnswer, resultOfError, type CheckResult, type OnFailure } from "./result.js";
@@ -66,7 +66,7 @@ export class Client {
       tls,
       ...others
     } = options;
-    refuseOptions(others);
+    rejectOptions(others);
     requireOption(url.length > 0, '`url` is missing: name a node, such as "http://127.0.0.1:8080"');
     requireOption(/^[ -~]*$/.test(token?.trim() ?? ""), "`token` must be one line of ASCII characters");
     for (const [name, ms] of Object.entries({ timeoutMs, connectTimeoutMs })) {
@@ -105,9 +105,9 @@ export class Client {
     return untilAllowed(() => this.check(request), timeoutMs, signal);
   }
 
-  /** Holds an estimate while `block` runs, and settles when it ends or throws. A refusal is a `NotAllowedError`. */
+  /** Holds an estimate while `block` runs, and settles when it ends or throws. A denial is a `NotAllowedError`. */
   reserve<T>(request: ReserveOptions, block: (reservation: Reservation) => T | Promise<T>): Promise<T>;
-  /** Holds an estimate until `await using`, `settle` or `cancel` ends it. A refusal is a `NotAllowedError`. */
+  /** Holds an estimate until `await using`, `settle` or `cancel` ends it. A denial is a `NotAllowedError`. */
   reserve(request: ReserveOptions): Promise<Reservation>;
   async reserve(options: ReserveOptions, block?: (reservation: Reservation) => unknown): Promise<unknown> {
     const { ttlMs = 300_000, onExpiry = "charge", onFailure = this.onFailure, ...request } = options;
@@ -175,7 +175,7 @@ export class Client {
 
   /** @internal Refunds one hit of an adapter. */
   async refund(request: api.CheckRequest, windowId: number): Promise<void> {
-    await this.call(() => this.region.call(api.refund({ ...request, cost: 1, label: windowId })));
+    await this.call(() => this.region.call(api.refund({ ...request, cost: 1, window_id: windowId })));
   }
 
   /** @internal Passes an error to `onError`, and returns it. */
@@ -244,6 +244,6 @@ export type ClientSource<Options = ClientOptions> = (Options & { client?: undefi
 
 export function clientFrom({ client, ...options }: Partial<ClientOptions> & { client?: Client }): Client {
   if (!client) return new Client({ url: [], ...options });
-  refuseOptions(options, "`client` has its own options, and the node's policy has the limits");
+  rejectOptions(options, "`client` has its own options, and the node's policy has the limits");
   return client;
 }

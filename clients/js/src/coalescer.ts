@@ -2,7 +2,7 @@ import * as api from "./api.js";
 import type { Region } from "./region.js";
 import { afterPoll } from "./timers.js";
 
-const LINES_MAX = 32;
+const MAX_LINES = 32;
 /** The status of a line that has to wait for units. It was not charged. */
 const TOO_EARLY = 425;
 
@@ -22,14 +22,14 @@ export class Coalescer {
     private readonly region: Region,
     maxChecks: number,
   ) {
-    this.linesMax = Math.min(LINES_MAX, maxChecks);
+    this.linesMax = Math.min(MAX_LINES, maxChecks);
   }
 
   check(call: api.Call<api.Decision>): Promise<api.Answer<api.Decision>> {
     // The key is a header, so it would apply to all lines.
     if (call.idempotencyKey) return this.region.call(call);
     const bytes = Buffer.byteLength(call.body!) + 1;
-    if (this.waiters.length === this.linesMax || this.bytes + bytes > api.BODY_BYTES_MAX) this.flush();
+    if (this.waiters.length === this.linesMax || this.bytes + bytes > api.MAX_BODY_BYTES) this.flush();
     if (this.waiters.length === 0) afterPoll(() => this.flush());
     this.bytes += bytes;
     return new Promise((resolve, reject) => this.waiters.push({ call, resolve, reject }));

@@ -4,7 +4,7 @@ import { now } from "./timers.js";
 export type ErrorCode =
   | "timeout"
   | "connection"
-  | "bad_answer"
+  | "bad_response"
   | "busy"
   | "nodes_down"
   | "store"

@@ -4,7 +4,7 @@ import { AddressResolver, INVALID_ADDRESS, parseAddress } from "./address.js";
 import { PROBLEM_TYPE, type Attributes } from "./api.js";
 import { isPlainObject, normalizeAttributes } from "./attributes.js";
 import { clientFrom, requireOnFailure, type ClientOptions, type ClientSource } from "./client.js";
-import { refuseOptions, requireOption } from "./options.js";
+import { rejectOptions, requireOption } from "./options.js";
 import { problemOf, type Problem } from "./problem.js";
 import { HEADERS, NotAllowedError, type CheckResult, type OnFailure } from "./result.js";
 import { Slot, type Exchange } from "./slot.js";
@@ -34,9 +34,9 @@ export type LimiterOptions<Req, Res> = ClientSource<Omit<ClientOptions, "onFailu
   skip?: RouteCallback<Req, Res, boolean>;
   /** Admits (`open`) or refuses (`closed`) a request while no node answers. Default: as in `client`, or `open`. */
   onFailure?: OnFailure | RouteCallback<Req, Res, OnFailure>;
-  /** The status of a refusal. Default: 429. */
+  /** The status of a denial. Default: 429. */
   statusCode?: number;
-  /** The body of a refusal. An object is sent as JSON. Default: the problem. */
+  /** The body of a denial. An object is sent as JSON. Default: the problem. */
   message?: Message | Callback<Req, Res, Message>;
   /** The body of the 503, if the node's store fails or the client fails closed. An object is sent as JSON. */
   unavailableMessage?: Message | Callback<Req, Res, Message>;
@@ -105,9 +105,9 @@ export function createLimiter<Req extends object, Res>(
     [true, false, "draft-8"].includes(standardHeaders),
     '`standardHeaders` must be true, false or "draft-8"',
   );
-  if (key) refuseOptions({ keyGenerator }, "`key` replaces it");
+  if (key) rejectOptions({ keyGenerator }, "`key` replaces it");
   if (onFailure !== undefined && typeof onFailure !== "function") requireOnFailure(onFailure);
-  if (source.client || onFailure) refuseOptions({ passOnStoreError }, "`onFailure` replaces it");
+  if (source.client || onFailure) rejectOptions({ passOnStoreError }, "`onFailure` replaces it");
   const client = clientFrom(passOnStoreError === false ? { ...source, onFailure: "closed" } : source);
   const addresses = new AddressResolver(trustedProxies, (error) => client.log(error));
 
@@ -156,11 +156,11 @@ export function createLimiter<Req extends object, Res>(
   }
 
   async function refuse(request: Req, response: Res, next: Next, problem: Problem): Promise<void> {
-    const isRefusal = problem.status === 429;
-    const status = isRefusal ? statusCode : problem.status;
-    const custom = isRefusal ? message : status === 503 ? unavailableMessage : undefined;
+    const isDenial = problem.status === 429;
+    const status = isDenial ? statusCode : problem.status;
+    const custom = isDenial ? message : status === 503 ? unavailableMessage : undefined;
     const body = typeof custom === "function" ? await custom(request, response) : (custom ?? { ...problem, status });
-    if (isRefusal && handler) await handler(request, response, next, { statusCode, message: body });
+    if (isDenial && handler) await handler(request, response, next, { statusCode, message: body });
     else framework.send(response, status, body, custom === undefined ? PROBLEM_TYPE : undefined);
   }
 
@@ -178,6 +178,6 @@ function infoOf(result: CheckResult): RateLimitInfo {
   const { decision } = result;
   const state = decision?.limits.find(({ policy, name }) => policy === decision.policy && name === decision.limit);
   if (!state) return result;
-  const { quantity: limit, used, remaining, reset_after_ms } = state;
+  const { quota: limit, used, remaining, reset_after_ms } = state;
   return Object.assign(result, { limit, used, remaining, resetTime: new Date(Date.now() + reset_after_ms) });
 }

@@ -1,4 +1,4 @@
-const IN_POLICY = "set `quantity` and `window` in the node's policy, or use TidegateStore with express-rate-limit";
+const IN_POLICY = "set `quota` and `window` in the node's policy, or use TidegateStore with express-rate-limit";
 const USE_STORE = "use TidegateStore with express-rate-limit";
 
 /** Replacements for the options of express-rate-limit that this package cannot follow. */
@@ -16,7 +16,7 @@ const ADVICE: Record<string, string> = {
 };
 
 /** Throws if any of these options is set. An ignored option could leave a service without its limit. */
-export function refuseOptions(options: Record<string, unknown>, advice?: string): void {
+export function rejectOptions(options: Record<string, unknown>, advice?: string): void {
   for (const name in options) {
     if (options[name] === undefined) continue;
     throw new TypeError(

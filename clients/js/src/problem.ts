@@ -24,7 +24,7 @@ export function failureProblem(status: number): Problem {
   return problemOf(status, status === 503 ? "The rate limiter failed, please try again later." : undefined);
 }
 
-export function refusalProblem(decision: Decision, retryAfter?: string): Problem {
+export function denialProblem(decision: Decision, retryAfter?: string): Problem {
   const { limit } = decision;
   const seconds = Number(retryAfter);
   const advice = seconds ? adviceOf(decision, seconds) : "";
@@ -39,7 +39,7 @@ export function refusalProblem(decision: Decision, retryAfter?: string): Problem
 function sentence({ reason, remaining }: Decision, limit: string): string {
   switch (reason) {
     case "quota_elsewhere":
-    case "reserve_max":
+    case "max_reserve":
     case "too_many_reservations":
       return `The ${limit} has no room at the moment.`;
     case "banned":

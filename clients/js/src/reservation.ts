@@ -1,12 +1,12 @@
 import * as api from "./api.js";
 import { TidegateError } from "./error.js";
 import type { Node } from "./node.js";
-import { refuseOptions, requireOption } from "./options.js";
+import { rejectOptions, requireOption } from "./options.js";
 import type { Region } from "./region.js";
 import type { CheckResult } from "./result.js";
 import { delay, now } from "./timers.js";
 
-const INTERVAL_MAX_MS = 1000;
+const MAX_INTERVAL_MS = 1000;
 const MAX_RENEWAL_AGE_MS = 24 * 3600 * 1000;
 
 /** Units that are held for a request whose real cost is not known yet. None of its calls throws because nodes fail. */
@@ -42,7 +42,7 @@ export class Reservation {
     // A concurrency slot expires after its limit's window, even if the reservation lasts longer.
     const slots = result.decision?.limits.filter(({ algorithm }) => algorithm === "concurrency") ?? [];
     const renewalMs = Math.min(ttlMs, ...slots.map(({ window_ms }) => window_ms)) / 3;
-    this.intervalMs = Math.min(INTERVAL_MAX_MS, renewalMs);
+    this.intervalMs = Math.min(MAX_INTERVAL_MS, renewalMs);
     if (this.text) void Reservation.renew(new WeakRef(this), renewalMs, this.renewal.signal);
   }
 
@@ -64,7 +64,7 @@ export class Reservation {
     const advice = "write `{ cost }` or `{ costs: { tokens } }`";
     requireOption(typeof amounts === "object", `\`use\` takes an object: ${advice}`);
     const { cost, costs = {}, ...others } = amounts;
-    refuseOptions(others, advice);
+    rejectOptions(others, advice);
     // One wrong amount or unit would spoil all later settlements.
     for (const amount of [cost === undefined ? 0 : cost, ...Object.values(costs)]) {
       requireOption(Number.isSafeInteger(amount) && amount >= 0, `use must be a whole number from 0, not ${amount}`);

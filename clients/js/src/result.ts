@@ -1,6 +1,6 @@
 import type { Answer, Decision } from "./api.js";
 import { mayFailOpen, TidegateError } from "./error.js";
-import { failureProblem, refusalProblem, type Problem } from "./problem.js";
+import { failureProblem, denialProblem, type Problem } from "./problem.js";
 
 export const HEADERS = [
   "ratelimit",
@@ -24,7 +24,7 @@ export type CheckResult = {
   release(): Promise<void>;
 } & ({ allowed: true; problem?: undefined } | { allowed: false; problem: Problem }) &
   (
-    | { outcome: "admitted" | "refused"; decision: Decision; error?: undefined }
+    | { outcome: "admitted" | "denied"; decision: Decision; error?: undefined }
     | { outcome: "unavailable" | "invalid"; decision?: undefined; error: TidegateError }
   );
 
@@ -58,12 +58,12 @@ export function resultOfAnswer({ headers: all, body: decision }: Answer<Decision
   const retryAfter = headers["retry-after"];
   if (!STORE_REASONS.includes(decision.reason)) {
     return {
-      outcome: "refused",
+      outcome: "denied",
       allowed: false,
       headers,
       release,
       decision,
-      problem: refusalProblem(decision, retryAfter),
+      problem: denialProblem(decision, retryAfter),
     };
   }
   // The node's policy has refused the request, so it never fails open.

@@ -2,7 +2,7 @@ import { createHash } from "node:crypto";
 import { Adapter, type AdapterOptions } from "./adapter.js";
 import type { LimitState, RequestLimit } from "./api.js";
 import { mayFailOpen, type TidegateError } from "./error.js";
-import { refuseOptions } from "./options.js";
+import { rejectOptions } from "./options.js";
 
 const MAX_UNCHARGED_KEYS = 100_000;
 const LIMIT_NAME = /^[\w.-]{1,32}$/;
@@ -40,7 +40,7 @@ export class TidegateStore {
   private readonly unchargedHits = new Map<string, number>();
 
   constructor({ prefix, ...options }: StoreOptions = {}) {
-    if ("policy" in options) refuseOptions({ policy: options.policy }, "rename it to `prefix`");
+    if ("policy" in options) rejectOptions({ policy: options.policy }, "rename it to `prefix`");
     this.prefix = prefix;
     this.hasOnFailure = !options.client && options.onFailure !== undefined;
     this.adapter = new Adapter("express-rate-limit", options);
@@ -54,7 +54,7 @@ export class TidegateStore {
     this.limit = {
       name: LIMIT_NAME.test(this.prefix) ? this.prefix : digest(this.prefix),
       // Busy nodes do not replicate usage far below the quota, so an unknown quota must be the smallest possible.
-      quantity: this.quota ?? 1,
+      quota: this.quota ?? 1,
       window,
       algorithm: "fixed-window",
     };
@@ -105,9 +105,9 @@ export class TidegateStore {
   }
 
   /** Follows the node's current window, and converts its state for the library. */
-  private track({ label, used, reset_after_ms }: LimitState): Hits {
-    if (label > this.windowId) this.unchargedHits.clear();
-    this.windowId = label;
+  private track({ window_id, used, reset_after_ms }: LimitState): Hits {
+    if (window_id > this.windowId) this.unchargedHits.clear();
+    this.windowId = window_id;
     return { totalHits: used, resetTime: new Date(Date.now() + reset_after_ms) };
   }
 

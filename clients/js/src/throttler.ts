@@ -14,7 +14,7 @@ export class TidegateThrottlerStorage {
     // A throttler's name can be any text, unlike a limit's, so it goes in the key.
     const count = this.adapter.check(`${key}:${throttlerName}`, {
       name: "throttler",
-      quantity: Math.min(limit, Number.MAX_SAFE_INTEGER), // JSON has no Infinity.
+      quota: Math.min(limit, Number.MAX_SAFE_INTEGER), // JSON has no Infinity.
       window: `${Math.ceil(ttl)}ms`,
       ban: blocks ? `${Math.ceil(blockDuration)}ms` : undefined,
     });

@@ -4,18 +4,18 @@ import { NotAllowedError, type CheckResult } from "./result.js";
 import { delay, now } from "./timers.js";
 
 const BACKOFF_FIRST_MS = 10;
-const BACKOFF_MAX_MS = 1000;
-const JITTER_MAX_MS = 250;
+const MAX_BACKOFF_MS = 1000;
+const MAX_JITTER_MS = 250;
 const HOPELESS_REASONS: unknown[] = ["cost_exceeds_limit", "blocked"];
 const TRANSFER_TRIES = 3;
-const TRANSFER_MAX_MS = 1000;
+const MAX_TRANSFER_MS = 1000;
 
 type Check = () => Promise<CheckResult>;
 
 /** Repeats a check until it is allowed, with exponential backoff and jitter. */
 export async function untilAllowed(check: Check, timeoutMs: number, signal?: AbortSignal): Promise<CheckResult> {
   const deadline = now() + timeoutMs;
-  for (let backoffMs = BACKOFF_FIRST_MS; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MAX_MS)) {
+  for (let backoffMs = BACKOFF_FIRST_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
     signal?.throwIfAborted();
     const result = await check();
     if (result.allowed) return shape(result, signal);
@@ -25,7 +25,7 @@ export async function untilAllowed(check: Check, timeoutMs: number, signal?: Abo
     if (spareMs < 0 || result.outcome === "invalid" || HOPELESS_REASONS.includes(result.decision?.reason)) {
       throw new NotAllowedError(result);
     }
-    await sleep(waitMs + Math.random() * Math.min(waitMs / 4, JITTER_MAX_MS, spareMs), signal);
+    await sleep(waitMs + Math.random() * Math.min(waitMs / 4, MAX_JITTER_MS, spareMs), signal);
   }
 }
 
@@ -36,7 +36,7 @@ export async function afterTransfers(check: Check): Promise<CheckResult> {
     if (result.allowed) return result;
 
     const waitMs = result.decision?.reason === "quota_elsewhere" ? result.decision.retry_after_ms : null;
-    if (waitMs === null || waitMs > TRANSFER_MAX_MS || tries === TRANSFER_TRIES) throw new NotAllowedError(result);
+    if (waitMs === null || waitMs > MAX_TRANSFER_MS || tries === TRANSFER_TRIES) throw new NotAllowedError(result);
     await sleep(waitMs);
   }
 }

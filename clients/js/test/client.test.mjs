@@ -265,7 +265,7 @@ test("the token is sent and never shown, and only a node can refuse it", async (
   assert.equal(await check(client), "rejected");
   assert.equal(node.requests[0].headers.authorization, "Bearer secret");
   node.answer = refuse("application/json");
-  assert.equal(await check(client), "bad_answer");
+  assert.equal(await check(client), "bad_response");
   assert.doesNotMatch(inspect(client, { depth: 20 }), /secret/);
 });
 

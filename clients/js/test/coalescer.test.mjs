@@ -43,6 +43,6 @@ test("a wrong number of lines fails all checks, each open or closed", async (t) 
   const results = await Promise.all(["open", "closed"].map((onFailure) => client.check({ attributes: {}, onFailure })));
   assert.deepEqual(
     results.map(({ allowed, error }) => `${allowed} ${error.code}`),
-    ["true bad_answer", "false bad_answer"],
+    ["true bad_response", "false bad_response"],
   );
 });

@@ -48,7 +48,7 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
     return policies[0].limits.find(({ name }) => name === "tokens").used;
   }
 
-  // A refusal before the end is for a moment: other streams hold the rest, or the regions have not met yet.
+  // A denial before the end is for a moment: other streams hold the rest, or the regions have not met yet.
   let streamed = 0;
   async function stream(service) {
     const response = await chat(service, "ada", Math.min(1000, BUDGET - streamed));
@@ -65,9 +65,9 @@ test("the chat example shares one budget among three regions", { timeout: 120_00
 
   for (const node of nodes) await until(async () => (await used(node, "ada")) === BUDGET);
   for (const service of services) {
-    const refusal = await chat(service, "ada", 1);
-    assert.deepEqual([refusal.status, refusal.headers.get("content-type")], [429, "application/problem+json"]);
-    assert.match((await refusal.json()).detail, /^The limit "tokens" is used up/);
+    const denial = await chat(service, "ada", 1);
+    assert.deepEqual([denial.status, denial.headers.get("content-type")], [429, "application/problem+json"]);
+    assert.match((await denial.json()).detail, /^The limit "tokens" is used up/);
   }
 
   // The prompt is charged too, and customers without a key do not share a budget.

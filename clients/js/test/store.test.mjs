@@ -155,7 +155,7 @@ test("TidegateStore", async (t) => {
     const node = await fakeNode(t, (response) => response.writeHead(503).end("{}"));
     const { store } = await start("k", {}, { url: node.url });
     for (let refunds = 0; refunds < 6; refunds += 1) await store.decrement("k");
-    await assert.rejects(store.increment("k"), { code: "bad_answer" });
+    await assert.rejects(store.increment("k"), { code: "bad_response" });
   });
 
   await t.test("a missing policy or a wrong token names the fix, and never fails open", async (t) => {

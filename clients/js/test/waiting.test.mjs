@@ -8,7 +8,7 @@ const refuse = (reason, retry_after_ms) => (response) =>
 
 test("`acquire` is no tight loop, even if the node asks for one", async (t) => {
   const node = await fakeNode(t, refuse("limit", 0));
-  await assert.rejects(connect(node.url).acquire({ attributes, timeoutMs: 500 }), { outcome: "refused", status: 429 });
+  await assert.rejects(connect(node.url).acquire({ attributes, timeoutMs: 500 }), { outcome: "denied", status: 429 });
   // The waits are at least 10, 20, 40, 80 and 160 ms.
   assert.ok(node.checks.length <= 6, `${node.checks.length} checks`);
 });
@@ -40,7 +40,7 @@ test("`reserve` tries three times while units are on their way", async (t) => {
     [refuse("limit", 5), 1],
   ]) {
     const node = await fakeNode(t, answer);
-    await assert.rejects(connect(node.url).reserve({ attributes }), { outcome: "refused" });
+    await assert.rejects(connect(node.url).reserve({ attributes }), { outcome: "denied" });
     assert.equal(node.checks.length, tries);
   }
 });

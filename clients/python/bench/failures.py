@@ -24,7 +24,7 @@ POLICY = """
 [[policy]]
 name = "api"
 key = ["api_key"]
-limit = [{ name = "minute", quantity = 1_000_000, window = "1m" }]
+limit = [{ name = "minute", quota = 1_000_000, window = "1m" }]
 """
 
 

@@ -18,7 +18,7 @@ POLICIES = "".join(
     name = "{name}"
     match = {{ {match} }}
     key = {key}
-    limit = [{{ name = "hourly", quantity = 2, window = "1h", algorithm = "sliding-log" }}]
+    limit = [{{ name = "hourly", quota = 2, window = "1h", algorithm = "sliding-log" }}]
     """
     for name, match, key in [
         ("api", 'route = "/api/**"', ["api_key", "ip"]),

@@ -24,7 +24,7 @@ def main():
         decisions = greenlets.map(client.check, [{"user": "burst"}] * 20)
         block_process(1.1)
         outcomes = sorted(decision.outcome for decision in decisions)
-    assert outcomes == ["admitted"] * 10 + ["refused"] * 10, outcomes
+    assert outcomes == ["admitted"] * 10 + ["denied"] * 10, outcomes
 
     with client.reserve({"user": "idle"}, 9, ttl=1.5) as reservation:
         time.sleep(2)

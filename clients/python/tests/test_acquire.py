@@ -23,7 +23,7 @@ def give_up(node, timeout):
 
 
 def test_it_is_no_tight_loop(fake, pauses):
-    assert give_up(fake(answer(False, retry_after_ms=0)), 6) == "refused"
+    assert give_up(fake(answer(False, retry_after_ms=0)), 6) == "denied"
     assert 5 <= sum(pauses) <= 6
     for count, pause in enumerate(pauses):
         least = min(0.01 * 2**count, 1)
@@ -36,9 +36,9 @@ def test_it_waits_as_long_as_the_node_says_and_then_for_a_shaper(fake, pauses):
     assert 8 <= pauses[0] <= 8.25 and pauses[1:] == [0.3]
 
 
-@pytest.mark.parametrize("refusal", [{"retry_after_ms": 9001}, {"reason": "blocked"}])
-def test_it_gives_up_at_once_if_waiting_does_not_help(fake, pauses, refusal):
-    assert (give_up(fake(answer(False, **refusal)), 9), pauses) == ("refused", [])
+@pytest.mark.parametrize("denial", [{"retry_after_ms": 9001}, {"reason": "blocked"}])
+def test_it_gives_up_at_once_if_waiting_does_not_help(fake, pauses, denial):
+    assert (give_up(fake(answer(False, **denial)), 9), pauses) == ("denied", [])
 
 
 def test_a_client_that_fails_closed_tries_until_the_deadline(fake, pauses):

@@ -91,7 +91,7 @@ async def perform(client, prefix, call, release=0, **request):
         return {"used": {limit["name"]: limit["used"] for limit in result}}
     if call == "reset":
         return {}
-    remaining = {limit["name"]: limit["remaining"] for limit in result.answer.get("limits", ())}
+    remaining = {limit["name"]: limit["remaining"] for limit in result.body.get("limits", ())}
     return {"outcome": result.outcome, "allowed": result.allowed, "remaining": remaining}
 
 

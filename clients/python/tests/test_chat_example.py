@@ -62,7 +62,7 @@ def ask():
 
         @contextmanager
         def ask(chat, key, max_tokens):
-            """Yields the first response that is not a passing refusal."""
+            """Yields the first response that is not a passing denial."""
             body, deadline = {"prompt": "hi", "max_tokens": max_tokens}, time.monotonic() + PATIENCE
             while time.monotonic() < deadline:
                 with http.stream("POST", chat, json=body, headers={"x-api-key": key}) as response:

@@ -188,7 +188,7 @@ def test_cancelled_checks_free_their_connections(url):
                 await asyncio.sleep(0)
             for task in tasks:
                 task.cancel()
-            assert (await client.acheck({})).answer["cost"] == 1
+            assert (await client.acheck({})).body["cost"] == 1
 
     asyncio.run(main())
 

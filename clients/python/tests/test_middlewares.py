@@ -105,9 +105,9 @@ def test_a_handler_writes_the_refusal_in_django(service, url):
         return HttpResponse(decision.outcome, status=decision.status)
 
     options = {"url": url, "timeout": PATIENCE, "handler": handler}
-    *_, refusal = (SERVICES[service](options, f"handler-{service}") for _ in range(3))
-    assert (refusal.status_code, refusal.content) == (429, b"refused")
-    assert "retry-after" in refusal.headers
+    *_, denial = (SERVICES[service](options, f"handler-{service}") for _ in range(3))
+    assert (denial.status_code, denial.content) == (429, b"denied")
+    assert "retry-after" in denial.headers
 
 
 @pytest.mark.parametrize("service", ["django", "django-async"])
@@ -124,7 +124,7 @@ def test_an_exception_handler_writes_the_refusal_of_the_dependency(fake):
     handlers = {NotAllowedError: lambda _, error: Response(error.decision.outcome, 429)}
     app = FastAPI(dependencies=[Depends(limit)], exception_handlers=handlers)
     app.get("/")(lambda: None)
-    assert asgi_get(app, "/").text == "refused"
+    assert asgi_get(app, "/").text == "denied"
 
 
 def test_a_handler_writes_the_refusal_in_asgi(fake):
@@ -132,9 +132,9 @@ def test_a_handler_writes_the_refusal_in_asgi(fake):
         return Response(decision.outcome, decision.status)
 
     client = Client(fake({"failure": "dead"}).url, on_failure="closed")
-    refusal = asgi_get(RateLimitMiddleware(None, client, handler=handler), "/")
-    assert (refusal.status_code, refusal.text) == (503, "unavailable")
-    assert refusal.headers["retry-after"] == "1"
+    denial = asgi_get(RateLimitMiddleware(None, client, handler=handler), "/")
+    assert (denial.status_code, denial.text) == (503, "unavailable")
+    assert denial.headers["retry-after"] == "1"
 
 
 @pytest.mark.parametrize("service", SERVICES)

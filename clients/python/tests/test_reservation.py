@@ -17,7 +17,7 @@ FINAL = {"reservation": "first", "costs": {"tokens": 7}}
 def play(fake, monkeypatch):
     """Returns a client, and a node that gives these answers, and then repeats the last."""
     monkeypatch.setattr(_settlement, "RETRY_DELAYS_SECONDS", (0.01, 0.01, 0.01))
-    monkeypatch.setattr(_reservation, "PARTIAL_SECONDS_MAX", PATIENCE)
+    monkeypatch.setattr(_reservation, "MAX_PARTIAL_SECONDS", PATIENCE)
 
     def start(*answers):
         remaining = iter(answers)
@@ -50,7 +50,7 @@ def test_partial_settlements_have_all_use_and_the_newest_text(play, monkeypatch)
     full = {**answer(False, reservation="second"), "status": 200}
     degraded = {**answer(False, reservation=None, degraded=True), "status": 200}
     client, node = play(RESERVED, full, problem(503), degraded)
-    monkeypatch.setattr(_reservation, "PARTIAL_SECONDS_MAX", 0)
+    monkeypatch.setattr(_reservation, "MAX_PARTIAL_SECONDS", 0)
     with client.reserve({}, 9) as reservation:
         assert [reservation.use(cost=2) for _ in range(3)] == [False, False, True]
     assert [(c["reservation"], c["actual"], c.get("final")) for c in node.checks[1:]] == [
@@ -181,7 +181,7 @@ def test_renewal_stops_at_the_maximum_age(play, monkeypatch, caplog):
 
 def test_an_expired_reservation_has_no_room(play, monkeypatch):
     client, _ = play(RESERVED, problem(404))
-    monkeypatch.setattr(_reservation, "PARTIAL_SECONDS_MAX", 0)
+    monkeypatch.setattr(_reservation, "MAX_PARTIAL_SECONDS", 0)
     with client.reserve({}) as reservation:
         assert not reservation.use(cost=1)
 

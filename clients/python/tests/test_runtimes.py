@@ -23,7 +23,7 @@ POLICY = """
 [[policy]]
 name = "users"
 key = ["user"]
-limit = [{ name = "total", quantity = 10, window = "400d" }]
+limit = [{ name = "total", quota = 10, window = "400d" }]
 """
 
 

@@ -29,7 +29,7 @@ def sizes(node):
 def test_a_request_has_32_checks_at_most_and_no_idempotency_key(fake):
     node = fake(echo)
     checks = [{"cost": n} for n in range(40)] + [{"cost": 40, "idempotency_key": "k"}]
-    assert [one.answer["cost"] for one in together(node.url, checks)] == list(range(41))
+    assert [one.body["cost"] for one in together(node.url, checks)] == list(range(41))
     assert sizes(node) == [("/v1/check", 1), ("/v1/check/lines", 8), ("/v1/check/lines", 32)]
 
 
@@ -90,4 +90,4 @@ def test_a_cancelled_caller_disturbs_no_other(fake):
         go_on.set()
         return await second
 
-    assert asyncio.run(main()).answer["cost"] == 2
+    assert asyncio.run(main()).body["cost"] == 2

@@ -18,9 +18,9 @@ impl LineTally {
     pub fn count(&mut self, number: usize, result: Result<(), impl Display>) {
         match result {
             Ok(()) => self.read += 1,
-            Err(why) => {
+            Err(reason) => {
                 self.skipped += 1;
-                self.first.get_or_insert_with(|| format!("line {number}: {why:#}"));
+                self.first.get_or_insert_with(|| format!("line {number}: {reason:#}"));
             }
         }
     }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The largest integer of a structured field (RFC 9651).
-const INTEGER_MAX: u64 = 999_999_999_999_999;
+const MAX_INTEGER: u64 = 999_999_999_999_999;
 
 /// What happens to a request if no node decides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -54,12 +54,12 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns the label used in metrics and spans: `admitted`, `leased`, `refused`, `unavailable` or `invalid`.
+    /// Returns the label used in metrics and spans: `admitted`, `leased`, `denied`, `unavailable` or `invalid`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Admitted => "admitted",
             Self::Leased => "leased",
-            Self::Denied => "refused",
+            Self::Denied => "denied",
             Self::Unavailable => "unavailable",
             Self::Invalid => "invalid",
         }
@@ -70,11 +70,11 @@ impl Outcome {
 ///
 /// One that is not allowed also serves as an error, and with the feature `axum` as a response.
 #[derive(Debug, Clone)]
-pub struct Admission(pub(crate) Grounds);
+pub struct Admission(pub(crate) DecisionSource);
 
 /// What a decision rests on.
 #[derive(Debug, Clone)]
-pub(crate) enum Grounds {
+pub(crate) enum DecisionSource {
     /// A node's decision, and the concurrency slots that a check took.
     Node(Arc<Response>, Option<Arc<Slot>>),
     /// A line of a shared response that admits the request at once.
@@ -88,7 +88,7 @@ pub(crate) enum Grounds {
     Failure(Arc<Error>, OnFailure),
 }
 
-impl Grounds {
+impl DecisionSource {
     pub(crate) fn slot_guard(&self) -> SlotGuard {
         SlotGuard(if let Self::Node(_, slot) = self { slot.clone() } else { None })
     }
@@ -103,13 +103,15 @@ impl Admission {
     /// How it was decided.
     pub fn outcome(&self) -> Outcome {
         match &self.0 {
-            Grounds::Line(_) => Outcome::Admitted,
-            Grounds::Node(response, _) if response.allowed => Outcome::Admitted,
-            Grounds::Node(response, _) if response.is_store_failure() => Outcome::Unavailable,
-            Grounds::Node(..) => Outcome::Denied,
-            Grounds::Lease { .. } => Outcome::Leased,
-            Grounds::Failure(error, _) if error.is_invalid_request() => Outcome::Invalid,
-            Grounds::Failure(..) => Outcome::Unavailable,
+            DecisionSource::Line(_) => Outcome::Admitted,
+            DecisionSource::Node(response, _) if response.allowed => Outcome::Admitted,
+            DecisionSource::Node(response, _) if response.is_store_failure() => {
+                Outcome::Unavailable
+            }
+            DecisionSource::Node(..) => Outcome::Denied,
+            DecisionSource::Lease { .. } => Outcome::Leased,
+            DecisionSource::Failure(error, _) if error.is_invalid_request() => Outcome::Invalid,
+            DecisionSource::Failure(..) => Outcome::Unavailable,
         }
     }
 
@@ -117,24 +119,24 @@ impl Admission {
     /// invalid check has 400 if it is too long, and otherwise 500.
     pub fn status(&self) -> StatusCode {
         match &self.0 {
-            Grounds::Node(response, _) if response.is_store_failure() => {
+            DecisionSource::Node(response, _) if response.is_store_failure() => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Grounds::Node(response, _) if !response.allowed => StatusCode::TOO_MANY_REQUESTS,
-            Grounds::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {
+            DecisionSource::Node(response, _) if !response.allowed => StatusCode::TOO_MANY_REQUESTS,
+            DecisionSource::Failure(error, _) if matches!(**error, Error::TooLong { .. }) => {
                 StatusCode::BAD_REQUEST
             }
-            Grounds::Failure(error, _) if error.is_invalid_request() => {
+            DecisionSource::Failure(error, _) if error.is_invalid_request() => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            Grounds::Failure(error, _) if matches!(**error, Error::Overloaded { .. }) => {
+            DecisionSource::Failure(error, _) if matches!(**error, Error::Overloaded { .. }) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Grounds::Failure(_, OnFailure::Closed) => StatusCode::SERVICE_UNAVAILABLE,
-            Grounds::Node(..)
-            | Grounds::Line(_)
-            | Grounds::Lease { .. }
-            | Grounds::Failure(_, OnFailure::Open) => StatusCode::OK,
+            DecisionSource::Failure(_, OnFailure::Closed) => StatusCode::SERVICE_UNAVAILABLE,
+            DecisionSource::Node(..)
+            | DecisionSource::Line(_)
+            | DecisionSource::Lease { .. }
+            | DecisionSource::Failure(_, OnFailure::Open) => StatusCode::OK,
         }
     }
 
@@ -154,12 +156,12 @@ impl Admission {
             return;
         }
         match &self.0 {
-            Grounds::Node(response, _) => headers.extend(response.headers.clone()),
-            Grounds::Line(line) => line.write_headers(headers),
-            Grounds::Lease { response, age, left } => {
+            DecisionSource::Node(response, _) => headers.extend(response.headers.clone()),
+            DecisionSource::Line(line) => line.write_headers(headers),
+            DecisionSource::Lease { response, age, left } => {
                 headers.extend(lease_headers(response, *age, *left));
             }
-            Grounds::Failure(..) => {}
+            DecisionSource::Failure(..) => {}
         }
     }
 
@@ -167,14 +169,14 @@ impl Admission {
     /// That of a denial names the limit, and when it has room again.
     pub fn problem(&self) -> Value {
         match self.response().filter(|_| self.outcome() == Outcome::Denied) {
-            Some(response) => problem::of_refusal(response),
+            Some(response) => problem::of_denial(response),
             None => problem::of_status(self.status()),
         }
     }
 
     /// How long the request has to wait, if a limit with `shaper = true` delays it.
     pub fn delay(&self) -> Option<Duration> {
-        let Grounds::Node(response, _) = &self.0 else { return None };
+        let DecisionSource::Node(response, _) = &self.0 else { return None };
         response.decision.delay_ms.filter(|millis| *millis > 0).map(Duration::from_millis)
     }
 
@@ -183,7 +185,7 @@ impl Admission {
     /// Call it when the work has ended; otherwise the slots stay taken until they expire. It does
     /// nothing if there are no slots or they were already released. The layer calls it for you.
     pub async fn release(&self) {
-        if let Grounds::Node(_, Some(slot)) = &self.0
+        if let DecisionSource::Node(_, Some(slot)) = &self.0
             && let Some(task) = slot.release()
         {
             let _ = task.await;
@@ -212,15 +214,15 @@ impl Admission {
     /// The node's response, if a node has decided.
     pub fn response(&self) -> Option<&Response> {
         match &self.0 {
-            Grounds::Node(response, _) => Some(response),
-            Grounds::Line(line) => line.response(),
-            Grounds::Lease { .. } | Grounds::Failure(..) => None,
+            DecisionSource::Node(response, _) => Some(response),
+            DecisionSource::Line(line) => line.response(),
+            DecisionSource::Lease { .. } | DecisionSource::Failure(..) => None,
         }
     }
 
     /// Why neither a node nor a lease has decided.
     pub fn error(&self) -> Option<&Error> {
-        if let Grounds::Failure(error, _) = &self.0 { Some(error) } else { None }
+        if let DecisionSource::Failure(error, _) = &self.0 { Some(error) } else { None }
     }
 }
 
@@ -241,7 +243,9 @@ impl std::error::Error for Admission {}
 impl axum::response::IntoResponse for Admission {
     fn into_response(self) -> axum::response::Response {
         let content_type = [(hyper::header::CONTENT_TYPE, problem::PROBLEM_JSON)];
-        let (status, headers, body) = (self.status(), self.headers(), self.problem().to_string());
+        let status = self.status();
+        let headers = self.headers();
+        let body = self.problem().to_string();
         let mut response = (status, headers, content_type, body).into_response();
         // A layer then leaves these headers as they are.
         response.extensions_mut().insert(self);
@@ -255,7 +259,7 @@ fn lease_headers(response: &Response, age: Duration, left: u64) -> HeaderMap {
     let mut states = String::with_capacity(64);
     for limit in &response.decision.limits {
         let separator = if states.is_empty() { "" } else { ", " };
-        let remaining = limit.remaining.saturating_add(left).min(INTEGER_MAX);
+        let remaining = limit.remaining.saturating_add(left).min(MAX_INTEGER);
         let seconds = limit.reset_after_ms.saturating_sub(age.as_millis() as u64).div_ceil(1_000);
         // Writing to a string does not fail.
         let _ = write!(states, "{separator}{:?};r={remaining};t={seconds}", limit.name);

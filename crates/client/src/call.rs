@@ -11,8 +11,8 @@ use serde_json::json;
 use crate::{charge::Charge, error::Error};
 
 /// The longest body that a node reads, in bytes.
-pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
-const BATCH_BYTES_MAX: usize = 1 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// What becomes of a reservation that is not settled in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -58,7 +58,7 @@ impl Default for ReserveOptions {
 
 /// The usage of a reservation so far. Anything that has not been counted is absent.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct UseSoFar {
+pub(crate) struct CumulativeUsage {
     pub(crate) cost: Option<u64>,
     pub(crate) costs: BTreeMap<String, u64>,
 }
@@ -124,7 +124,7 @@ impl Call {
 
     pub(crate) fn settle(
         reservation: &str,
-        used: &UseSoFar,
+        used: &CumulativeUsage,
         is_final: bool,
     ) -> Result<Self, Error> {
         let mut body =
@@ -140,7 +140,7 @@ impl Call {
     }
 
     pub(crate) fn refund(charge: Charge<'_>, window: u64) -> Result<Self, Error> {
-        let more = json!({ "label": window });
+        let more = json!({ "window_id": window });
         Self::post(Endpoint::Post("refund"), &ChargeWith { charge, more }, charge.idempotency_key)
     }
 
@@ -159,7 +159,7 @@ impl Call {
         let pairs =
             attributes.iter().map(|&(name, value)| format!("{}={}", encoded(name), encoded(value)));
         let query = pairs.collect::<Vec<_>>().join("&");
-        check_length(query.len(), BODY_BYTES_MAX)?;
+        check_length(query.len(), MAX_BODY_BYTES)?;
         Ok(Self::new(Endpoint::Usage(query), Bytes::new()))
     }
 
@@ -170,7 +170,7 @@ impl Call {
     fn post(endpoint: Endpoint, body: &impl Serialize, key: Option<&str>) -> Result<Self, Error> {
         let body = serde_json::to_vec(body).expect("strings and numbers always become JSON");
         let is_batch = endpoint == Endpoint::Post("check/batch");
-        check_length(body.len(), if is_batch { BATCH_BYTES_MAX } else { BODY_BYTES_MAX })?;
+        check_length(body.len(), if is_batch { MAX_BATCH_BYTES } else { MAX_BODY_BYTES })?;
         let value = |key| {
             HeaderValue::from_str(key).map_err(|_| Error::InvalidIdempotencyKey(key.to_owned()))
         };

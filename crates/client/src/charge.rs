@@ -34,7 +34,7 @@ pub struct CustomLimit<'a> {
     /// The name of one of the policy's limits, or a new name.
     pub name: &'a str,
     /// How many units it allows in one window. 0 blocks the caller.
-    pub quantity: u64,
+    pub quota: u64,
     /// Such as `1m` or `month`. A limit with a new name needs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<&'a str>,
@@ -56,7 +56,7 @@ pub struct CustomLimit<'a> {
 }
 
 impl<'a> CustomLimit<'a> {
-    /// Creates a limit of `quantity` units per window, 0 to 2^53 - 1.
+    /// Creates a limit of `quota` units per window, 0 to 2^53 - 1.
     ///
     /// ```
     /// use tidegate_client::{Charge, CustomLimit};
@@ -64,8 +64,8 @@ impl<'a> CustomLimit<'a> {
     /// let limits = [CustomLimit::new("exports", 10).window("1h")];
     /// let charge = Charge::new(&[("api_key", "k")]).limits(&limits);
     /// ```
-    pub fn new(name: &'a str, quantity: u64) -> Self {
-        Self { name, quantity, ..Self::default() }
+    pub fn new(name: &'a str, quota: u64) -> Self {
+        Self { name, quota, ..Self::default() }
     }
 
     /// Sets [`window`](field@Self::window).

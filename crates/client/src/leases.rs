@@ -19,8 +19,8 @@ use tokio::{
 use tracing::debug;
 
 use crate::{
-    admission::{Admission, Grounds},
-    call::{Call, OnExpiry, ReserveOptions, UseSoFar},
+    admission::{Admission, DecisionSource},
+    call::{Call, CumulativeUsage, OnExpiry, ReserveOptions},
     charge::Charge,
     nodes::{Node, Nodes},
     response::{Decision, LimitStatus, Response},
@@ -29,9 +29,9 @@ use crate::{
 };
 
 /// Callers with more bytes of attributes get no lease.
-const KEY_BYTES_MAX: usize = 1_024;
+const MAX_KEY_BYTES: usize = 1_024;
 /// How often a full table drops the callers without a lease.
-const PURGE_EVERY: Duration = Duration::from_secs(2);
+const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Settings of leases: see [`ClientBuilder::lease`](crate::ClientBuilder::lease).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +117,7 @@ impl Leases {
         let is_full = |table: &CallerTable| table.by_attributes.len() >= self.settings.max_callers;
         if is_full(&table) && table.purge_at <= now {
             table.by_attributes.retain(|_, caller| !lock(caller).is_idle(now));
-            table.purge_at = now + PURGE_EVERY;
+            table.purge_at = now + PURGE_INTERVAL;
         }
         if is_full(&table) || self.is_closed.load(Ordering::SeqCst) {
             return None;
@@ -138,8 +138,9 @@ impl Leases {
         // Read under the lock, so that a thread that waited for it spends nothing late.
         let now = self.origin.elapsed();
         let admission = holder.spend(now, cost).map(|(lease, left)| {
-            let (response, age) = (Arc::clone(&lease.response), now.saturating_sub(lease.sent));
-            Admission(Grounds::Lease { response, age, left })
+            let response = Arc::clone(&lease.response);
+            let age = now.saturating_sub(lease.sent);
+            Admission(DecisionSource::Lease { response, age, left })
         });
         self.settle_ended(&mut holder, now);
         if let Some(request) = holder.poll_request(now)
@@ -181,7 +182,7 @@ impl Leases {
         work: OwnedSemaphorePermit,
     ) {
         let (mut response, node) =
-            match self.nodes.send_patiently::<Response>(&call, |_| true).await {
+            match self.nodes.send_with_long_timeout::<Response>(&call, |_| true).await {
                 Ok(answered) => answered,
                 Err(error) => return debug!(%error, "a lease could not be reserved"),
             };
@@ -209,10 +210,10 @@ impl Leases {
         while let Some((lease, spent)) = holder.poll_ended(now) {
             let nodes = Arc::clone(&self.nodes);
             tokio::spawn(async move {
-                let used = UseSoFar { cost: Some(spent), ..UseSoFar::default() };
+                let used = CumulativeUsage { cost: Some(spent), ..CumulativeUsage::default() };
                 let call = Call::settle(&lease.token, &used, true);
                 if let Err(error) = nodes.settle(&lease.node, call).await {
-                    telemetry::note_unsettled(&error);
+                    telemetry::record_unsettled(&error);
                 }
                 drop(lease);
             });
@@ -258,7 +259,7 @@ const fn options_of(request: LeaseRequest) -> ReserveOptions {
 fn key_of(attributes: &[(&str, &str)]) -> Option<Vec<u8>> {
     let texts = attributes.iter().flat_map(|&(name, value)| [name, value]);
     let length = texts.clone().map(|text| text.len() + 1).sum();
-    let mut key = (length <= KEY_BYTES_MAX).then(|| Vec::with_capacity(length))?;
+    let mut key = (length <= MAX_KEY_BYTES).then(|| Vec::with_capacity(length))?;
     for text in texts {
         key.extend_from_slice(text.as_bytes());
         key.push(0xff);

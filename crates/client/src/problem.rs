@@ -21,10 +21,10 @@ pub(crate) fn of_status(status: StatusCode) -> Value {
 }
 
 /// A denial, with the limit and when it has room again.
-pub(crate) fn of_refusal(response: &Response) -> Value {
+pub(crate) fn of_denial(response: &Response) -> Value {
     let limit = response.decision.limit.as_deref().unwrap_or_default();
     let mut detail = match response.decision.reason.as_deref().unwrap_or_default() {
-        "quota_elsewhere" | "reserve_max" | "too_many_reservations" => {
+        "quota_elsewhere" | "max_reserve" | "too_many_reservations" => {
             format!(r#"The limit "{limit}" has no room at the moment."#)
         }
         "banned" => format!(r#"You have exceeded the limit "{limit}", and are locked out."#),
@@ -43,9 +43,9 @@ pub(crate) fn of_refusal(response: &Response) -> Value {
         detail = match later_window_end(&response.decision) {
             Some(end) => format!(
                 "{detail} It starts anew in {}, or has room sooner if open requests use less.",
-                in_words(end)
+                format_wait(end)
             ),
-            None => format!("{detail} Try again in {}.", in_words(seconds)),
+            None => format!("{detail} Try again in {}.", format_wait(seconds)),
         };
         problem["retry_after"] = seconds.into();
     }
@@ -68,7 +68,7 @@ fn later_window_end(check: &Decision) -> Option<u64> {
 }
 
 /// A time in the unit that people would use, rounded up.
-fn in_words(seconds: u64) -> String {
+fn format_wait(seconds: u64) -> String {
     match seconds {
         1 => "1 second".into(),
         0..120 => format!("{seconds} seconds"),

@@ -20,7 +20,7 @@ use tracing::warn;
 
 use crate::{
     admission::Admission,
-    call::{Call, UseSoFar},
+    call::{Call, CumulativeUsage},
     error::Error,
     nodes::{Node, Nodes},
     response::Decision,
@@ -66,9 +66,9 @@ pub(crate) struct NodeHold {
     runtime: Handle,
     /// Locked during a settlement, because each one needs the token from the one before.
     token: AsyncMutex<String>,
-    used: Mutex<UseSoFar>,
+    used: Mutex<CumulativeUsage>,
     /// Whether the limits allowed more at the latest renewal.
-    has_room: AtomicBool,
+    has_capacity: AtomicBool,
 }
 
 impl Reservation {
@@ -152,7 +152,7 @@ impl Reservation {
             }
             self.reported_at = Instant::now();
         }
-        open.hold.has_room.load(Ordering::Relaxed)
+        open.hold.has_capacity.load(Ordering::Relaxed)
     }
 
     fn settle_in_background(&mut self) -> Option<JoinHandle<()>> {
@@ -177,7 +177,7 @@ impl Reservation {
             let token = hold.token.lock().await;
             renewal.abort();
             if let Err(error) = hold.nodes.settle(&hold.node, call(&token)).await {
-                telemetry::note_unsettled(&error);
+                telemetry::record_unsettled(&error);
             }
             drop(work);
         }))
@@ -193,7 +193,7 @@ impl NodeHold {
             runtime,
             token: token.into(),
             used: Mutex::default(),
-            has_room: true.into(),
+            has_capacity: true.into(),
         })
     }
 
@@ -224,17 +224,17 @@ impl NodeHold {
         let call = Call::settle(&token, &used, false)?;
         let result = self
             .nodes
-            .send_patiently::<Decision>(&call, |node| Arc::ptr_eq(node, &self.node))
+            .send_with_long_timeout::<Decision>(&call, |node| Arc::ptr_eq(node, &self.node))
             .await;
         if result.as_ref().is_err_and(Error::is_not_found) {
-            self.has_room.store(false, Ordering::Relaxed);
+            self.has_capacity.store(false, Ordering::Relaxed);
         }
 
         let (check, _) = result?;
         if let Some(newest) = check.reservation {
             *token = newest;
         }
-        self.has_room.store(check.allowed || check.degraded, Ordering::Relaxed);
+        self.has_capacity.store(check.allowed || check.degraded, Ordering::Relaxed);
         Ok(())
     }
 }

@@ -50,9 +50,9 @@ impl Response {
 
 /// The body of a response to a check or a reservation.
 ///
-/// `policy`, `limit`, `quantity`, `remaining`, `reset_after_ms`, `retry_after_ms`, `consistency` and `staleness_ms`
+/// `policy`, `limit`, `quota`, `remaining`, `reset_after_ms`, `retry_after_ms`, `consistency` and `staleness_ms`
 /// describe one limit. For a denied request, that is the limit without room that has the longest wait. For an admitted
-/// one, it is the limit with the smallest part of its quantity left. They are `None` if no policy applies.
+/// one, it is the limit with the smallest part of its quota left. They are `None` if no policy applies.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Decision {
@@ -63,10 +63,10 @@ pub struct Decision {
     /// The name of the limit.
     pub limit: Option<String>,
     /// How many units the limit allows in one window.
-    pub quantity: Option<u64>,
+    pub quota: Option<u64>,
     /// The cost of the request, in units.
     pub cost: u64,
-    /// How many units are left now. In a bucket, this may be more than `quantity`.
+    /// How many units are left now. In a bucket, this may be more than `quota`.
     pub remaining: Option<u64>,
     /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
     pub reset_after_ms: Option<u64>,
@@ -76,7 +76,7 @@ pub struct Decision {
     pub retry_after_ms: Option<u64>,
     /// Why the request was denied, or decided without the store. Otherwise `None`.
     ///
-    /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `reserve_max`, `too_many_reservations`, `blocked`,
+    /// One of `limit`, `quota_elsewhere`, `cost_exceeds_limit`, `max_reserve`, `too_many_reservations`, `blocked`,
     /// `banned`, `store_recovering`, `store_unavailable` and `overload`.
     pub reason: Option<String>,
     /// Whether the request is admitted only because a limit without room is in shadow mode.
@@ -125,11 +125,11 @@ pub struct LimitStatus {
     /// The name of the limit.
     pub name: String,
     /// How many units the limit allows in one window.
-    pub quantity: u64,
+    pub quota: u64,
     /// The length of the current window, in milliseconds. Days, weeks and months differ.
     pub window_ms: u64,
     /// The number of the window, for [`Client::refund`](crate::Client::refund).
-    pub label: u64,
+    pub window_id: u64,
     /// `fixed-window`, `sliding-window`, `sliding-log`, `token-bucket`, `leaky-bucket` or `concurrency`.
     pub algorithm: String,
     /// The unit that it counts, such as `tokens`. `None` if it counts `cost`.
@@ -145,7 +145,7 @@ pub struct LimitStatus {
     ///
     /// For a global limit in all regions, else in this region.
     pub used: u64,
-    /// How many units are left now. In a bucket, this may be more than `quantity`.
+    /// How many units are left now. In a bucket, this may be more than `quota`.
     pub remaining: u64,
     /// The time until the window ends, in milliseconds. Without fixed windows, the time until nothing counts as used.
     pub reset_after_ms: u64,
@@ -196,7 +196,8 @@ impl<T: DeserializeOwned + Send + 'static> FromHttp for T {
 
 impl FromHttp for Response {
     fn read(http: &hyper::Response<Bytes>) -> Option<Self> {
-        let (status, raw) = (http.status().as_u16(), http.body().clone());
+        let status = http.status().as_u16();
+        let raw = http.body().clone();
         let decision: Decision = serde_json::from_str(str::from_utf8(&raw).ok()?).ok()?;
         let header = |name: &HeaderName| Some((name.clone(), http.headers().get(name)?.clone()));
         let headers = RATE_LIMIT_HEADERS.iter().filter_map(header).collect();

@@ -14,8 +14,8 @@ use tokio::{
 };
 
 use crate::{
-    admission::Grounds,
-    call::{BODY_BYTES_MAX, Call, Endpoint},
+    admission::DecisionSource,
+    call::{Call, Endpoint, MAX_BODY_BYTES},
     error::Error,
     lines::{ResponseLine, ResponseLines},
     nodes::{MAX_QUEUED, Node, Nodes},
@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// The most checks in one request. With larger ones, this process and the node would more often wait for each other.
-const LINES_MAX: usize = 16;
+const MAX_LINES: usize = 16;
 /// For how many turns of the runtime a sender collects checks at most.
-const TURNS_MAX: usize = 4;
+const MAX_TURNS: usize = 4;
 
 /// The checks of a client that are not sent yet.
 pub(crate) struct SharedChecks {
@@ -43,7 +43,7 @@ struct QueuedCheck {
 
 enum Reply {
     /// The guard releases the slot if the caller has been cancelled.
-    Decision(Grounds, SlotGuard),
+    Decision(DecisionSource, SlotGuard),
     Failure(Error),
     SendAlone,
 }
@@ -60,20 +60,20 @@ impl SharedChecks {
     }
 
     /// Has a node decide a check.
-    pub(crate) async fn decide(self: &Arc<Self>, call: Call) -> Result<Grounds, Error> {
+    pub(crate) async fn decide(self: &Arc<Self>, call: Call) -> Result<DecisionSource, Error> {
         if call.idempotency_key.is_none() {
             let reply = self.enqueue(call.body.clone())?;
             match reply.await.map_err(|_| Error::runtime_shut_down())? {
-                Reply::Decision(grounds, guard) => {
+                Reply::Decision(source, guard) => {
                     guard.disarm();
-                    return Ok(grounds);
+                    return Ok(source);
                 }
                 Reply::Failure(error) => return Err(error),
                 Reply::SendAlone => {}
             }
         }
         let (response, node) = Box::pin(self.nodes.decide::<Response>(&call)).await?;
-        Ok(grounds_of(response, &self.nodes, &node))
+        Ok(decision_source(response, &self.nodes, &node))
     }
 
     fn enqueue(self: &Arc<Self>, body: Bytes) -> Result<oneshot::Receiver<Reply>, Error> {
@@ -104,22 +104,23 @@ impl QueueSender {
     async fn run(mut self) {
         let mut seen = 1;
         // While more checks arrive, the process is busy, and a fuller request saves it more than an earlier one.
-        for _ in 0..TURNS_MAX {
+        for _ in 0..MAX_TURNS {
             yield_now().await;
             let queued = self.queued();
-            if mem::replace(&mut seen, queued) == queued || queued >= LINES_MAX {
+            if mem::replace(&mut seen, queued) == queued || queued >= MAX_LINES {
                 break;
             }
         }
         let Some(shared) = self.shared.take() else { return };
         let queue = lock(&shared.queues).remove(&self.runtime).unwrap_or_default();
         let mut queue = queue.into_iter().filter(|check| !check.reply.is_closed()).peekable();
-        let lines_max = LINES_MAX.min(shared.nodes.checks_max());
+        let max_lines = MAX_LINES.min(shared.nodes.max_checks());
         while let Some(first) = queue.next() {
-            let (mut bytes, mut group) = (first.body.len(), Vec::with_capacity(lines_max));
+            let mut bytes = first.body.len();
+            let mut group = Vec::with_capacity(max_lines);
             group.push(first);
-            while group.len() < lines_max
-                && let Some(next) = queue.next_if(|next| bytes + next.body.len() < BODY_BYTES_MAX)
+            while group.len() < max_lines
+                && let Some(next) = queue.next_if(|next| bytes + next.body.len() < MAX_BODY_BYTES)
             {
                 bytes += 1 + next.body.len();
                 group.push(next);
@@ -171,7 +172,7 @@ async fn send(nodes: Arc<Nodes>, group: Vec<QueuedCheck>) {
 
 fn reply_to(line: ResponseLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     if line.passes_at_once {
-        return Reply::Decision(Grounds::Line(line.into()), SlotGuard::default());
+        return Reply::Decision(DecisionSource::Line(line.into()), SlotGuard::default());
     }
     // The check has to wait for units from another region, which would hold up the others.
     if line.status == StatusCode::TOO_EARLY {
@@ -179,15 +180,15 @@ fn reply_to(line: ResponseLine, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Reply {
     }
     match Response::read_or_error(&node.name, line.to_response()) {
         Ok(response) => {
-            let grounds = grounds_of(response, nodes, node);
-            let guard = grounds.slot_guard();
-            Reply::Decision(grounds, guard)
+            let source = decision_source(response, nodes, node);
+            let guard = source.slot_guard();
+            Reply::Decision(source, guard)
         }
         Err(error) => Reply::Failure(error),
     }
 }
 
-fn grounds_of(response: Response, nodes: &Arc<Nodes>, node: &Arc<Node>) -> Grounds {
+fn decision_source(response: Response, nodes: &Arc<Nodes>, node: &Arc<Node>) -> DecisionSource {
     let slot = response.decision.reservation.clone().map(|token| Slot::new(nodes, node, token));
-    Grounds::Node(response.into(), slot)
+    DecisionSource::Node(response.into(), slot)
 }

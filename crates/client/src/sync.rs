@@ -5,7 +5,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The most leases and settlements of a client at one time.
-const OPEN_WORK_MAX: u32 = 32_768;
+const MAX_OPEN_WORK: u32 = 32_768;
 
 #[expect(
     clippy::disallowed_types,
@@ -24,7 +24,7 @@ pub(crate) struct OpenWork(Arc<Semaphore>);
 
 impl OpenWork {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(OPEN_WORK_MAX as usize)))
+        Self(Arc::new(Semaphore::new(MAX_OPEN_WORK as usize)))
     }
 
     /// Counts some work until the permit is dropped. `None` if there is too much, or while the client closes.
@@ -33,6 +33,6 @@ impl OpenWork {
     }
 
     pub(crate) async fn finished(&self) {
-        let _all = self.0.acquire_many(OPEN_WORK_MAX).await;
+        let _all = self.0.acquire_many(MAX_OPEN_WORK).await;
     }
 }

@@ -11,11 +11,11 @@ use crate::{
 };
 
 /// The shortest time between two warnings of one kind.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts a decision. `sent` is when it began to wait for a node, if it called one.
 #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "only metrics need it"))]
-pub(crate) fn note_decision(outcome: &'static str, sent: Option<Instant>) {
+pub(crate) fn record_decision(outcome: &'static str, sent: Option<Instant>) {
     #[cfg(feature = "metrics")]
     {
         metrics::counter!("tidegate_client_checks_total", "outcome" => outcome).increment(1);
@@ -45,7 +45,7 @@ pub(crate) fn warn_not_renewed(error: &Error) {
 }
 
 /// Counts a reservation or a lease that expires, since it could not be settled.
-pub(crate) fn note_unsettled(error: &Error) {
+pub(crate) fn record_unsettled(error: &Error) {
     static THROTTLE: LogThrottle = LogThrottle::new();
     #[cfg(feature = "metrics")]
     metrics::counter!("tidegate_client_unsettled_total").increment(1);
@@ -64,7 +64,7 @@ impl LogThrottle {
 
     pub(crate) fn is_due(&self) -> bool {
         let mut logged_at = lock(&self.0);
-        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+        let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
         if is_due {
             *logged_at = Some(Instant::now());
         }

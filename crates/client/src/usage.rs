@@ -31,7 +31,7 @@ pub struct LimitUsage {
     /// The name of the limit.
     pub name: String,
     /// How many units the limit allows in one window.
-    pub quantity: u64,
+    pub quota: u64,
     /// How many units are used, less refunds. Reservations and leases count in full until they are settled.
     pub used: u64,
     /// How many units are left now.

@@ -18,7 +18,7 @@
 use alloc::vec::Vec;
 
 use crate::{
-    amount::COUNT_MAX,
+    amount::MAX_COUNT,
     ids::{RegionNumber, StoreEpoch},
     time::{ClusterTime, WindowId},
 };
@@ -44,7 +44,7 @@ impl Counts {
 
     /// Charges as much of `cost` as can be counted exactly.
     pub(crate) fn charge(&mut self, cost: u64) {
-        self.used = self.used.saturating_add(cost).min(COUNT_MAX);
+        self.used = self.used.saturating_add(cost).min(MAX_COUNT);
     }
 
     /// The CRDT's merge: the maximum of each field.
@@ -52,9 +52,9 @@ impl Counts {
         Self { used: self.used.max(other.used), refunded: self.refunded.max(other.refunded) }
     }
 
-    /// Field by field the sum, at most [`COUNT_MAX`].
+    /// Field by field the sum, at most [`MAX_COUNT`].
     pub fn plus(self, other: Self) -> Self {
-        let sum = |a: u64, b: u64| a.saturating_add(b).min(COUNT_MAX);
+        let sum = |a: u64, b: u64| a.saturating_add(b).min(MAX_COUNT);
         Self { used: sum(self.used, other.used), refunded: sum(self.refunded, other.refunded) }
     }
 }
@@ -76,7 +76,7 @@ impl EpochTag {
 /// One region's usage of a key, or its transfers to one recipient, in one epoch and one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Entry {
-    /// The region. A store and its nodes call their own one [`RegionNumber::OWN`].
+    /// The region. A store and its nodes call their own one [`RegionNumber::LOCAL`].
     pub region: RegionNumber,
     /// The epoch of that region's store.
     pub epoch: EpochTag,
@@ -87,7 +87,7 @@ pub struct Entry {
     /// Units that were charged and refunded.
     pub counts: Counts,
     /// Units that were refused, under `eventual` or while the caller was hot. With `used`, they are the region's demand.
-    pub refused: u64,
+    pub denied: u64,
     /// When the region had these counts; 0 unless the caller is hot.
     pub at: ClusterTime,
     /// Units given to `recipient`. A transfer has no other numbers.
@@ -102,7 +102,7 @@ impl Entry {
 
     /// Whether it has counted nothing, and is not worth keeping.
     pub const fn is_empty(&self) -> bool {
-        self.counts.used == 0 && self.refused == 0 && self.given == 0
+        self.counts.used == 0 && self.denied == 0 && self.given == 0
     }
 
     /// The CRDT's merge of two copies: commutative, associative and idempotent (INV-2).
@@ -110,7 +110,7 @@ impl Entry {
     pub fn merge(self, other: Self) -> Self {
         Self {
             counts: self.counts.max(other.counts),
-            refused: self.refused.max(other.refused),
+            denied: self.denied.max(other.denied),
             given: self.given.max(other.given),
             at: self.at.max(other.at),
             ..self
@@ -143,9 +143,9 @@ impl Entries {
         self.0.iter().filter(move |entry| entry.window_id == window_id)
     }
 
-    /// The net use of all entries in a window, at most [`COUNT_MAX`].
+    /// The net use of all entries in a window, at most [`MAX_COUNT`].
     pub fn net(&self, window_id: WindowId) -> u64 {
-        self.of(window_id).fold(0, |sum, entry| (sum + entry.counts.net()).min(COUNT_MAX))
+        self.of(window_id).fold(0, |sum, entry| (sum + entry.counts.net()).min(MAX_COUNT))
     }
 
     /// The entry with the same [name](Entry::name) as `other`.
@@ -198,10 +198,10 @@ impl Entries {
     }
 
     /// Refunds up to `amount` of the own region's entries in a window, and returns how much.
-    pub(crate) fn refund_own(&mut self, window_id: WindowId, amount: u64) -> u64 {
+    pub(crate) fn refund_local(&mut self, window_id: WindowId, amount: u64) -> u64 {
         let mut left = amount;
         for entry in
-            self.0.iter_mut().filter(|entry| entry.window_id == window_id && entry.is_own())
+            self.0.iter_mut().filter(|entry| entry.window_id == window_id && entry.is_local())
         {
             let part = left.min(entry.counts.net());
             entry.counts.refunded += part;
@@ -230,7 +230,7 @@ enum Origin {
 impl Origin {
     const fn of(entry: &Entry) -> Self {
         match entry.region {
-            RegionNumber::OWN => Self::Local,
+            RegionNumber::LOCAL => Self::Local,
             RegionNumber::NONE => Self::Credit,
             _ => Self::Remote,
         }
@@ -248,12 +248,12 @@ pub(crate) mod tests {
         let name =
             (region(), region(), (1..4_u32).prop_map(EpochTag), (5..7_u64).prop_map(WindowId));
         (name, 1..9_u64, prop::array::uniform3(0..9_u64)).prop_map(
-            |((from, to, epoch, window_id), units, [refunded, refused, at])| {
+            |((from, to, epoch, window_id), units, [refunded, denied, at])| {
                 if from != to {
                     return Entry::transfer(from, epoch, to, window_id, units);
                 }
                 let counts = Counts { used: units, refunded: refunded.min(units) };
-                Entry { refused, at: ClusterTime(at), ..Entry::new(from, epoch, window_id, counts) }
+                Entry { denied, at: ClusterTime(at), ..Entry::new(from, epoch, window_id, counts) }
             },
         )
     }
@@ -291,7 +291,7 @@ pub(crate) mod tests {
                 prop_assert!(after.is_sound());
                 prop_assert!(after.counts.used >= before.counts.used);
                 prop_assert!(after.counts.refunded >= before.counts.refunded);
-                prop_assert!(after.refused >= before.refused);
+                prop_assert!(after.denied >= before.denied);
                 prop_assert!(after.given >= before.given);
             }
         }

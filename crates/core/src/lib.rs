@@ -12,23 +12,23 @@
 //! use tidegate_core::{check::*, engine::*, guard::OneThread, ids::*, policy::PolicySet, store::*, time::*};
 //!
 //! let limits = "[[policy]]\nname = 'api'\nkey = ['user']\n\
-//!     [[policy.limit]]\nname = 'hourly'\nquantity = 100\nwindow = '1h'";
+//!     [[policy.limit]]\nname = 'hourly'\nquota = 100\nwindow = '1h'";
 //! let policies = PolicySet::parse(limits).unwrap();
 //!
 //! // The driver owns clocks and randomness. Here virtual time stands still at some instant of 2023.
 //! let (now, clock) = (MonoTime(0), 1_700_001_000_000_000);
-//! let session = Session { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
+//! let incarnation = Incarnation { id: NodeId::new("eu", "eu-0")?, boot: Boot(1) };
 //! let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
 //! let engine: Engine<OneThread> =
-//!     Engine::new(EngineSettings::new(session), now, ClusterTime(clock), random)?;
+//!     Engine::new(EngineSettings::new(incarnation), now, ClusterTime(clock), random)?;
 //! let mut store = RecordTable::new(1_000, StoreEpoch(1));
 //!
 //! // Ann sends a request that costs 30: plan it, have the store carry it out, complete it.
 //! let ann = CheckSubject { attributes: &[("user", "ann")], cost: 30 };
 //! let plan = engine.plan(&policies, &Secret([7; 16]), now, &[ann], Purpose::Charge)?;
-//! let CheckPlan::Send(command, ticket) = plan else { panic!("a policy applies") };
+//! let CheckPlan::Send(command, pending) = plan else { panic!("a policy applies") };
 //! let reply = store.apply(&command, StoreTime(clock))?;
-//! let Completion::Decided(decision) = engine.complete(now, ticket, Ok(reply)) else { panic!() };
+//! let Completion::Decided(decision) = engine.complete(now, pending, Ok(reply)) else { panic!() };
 //! assert!(decision.allowed);
 //! assert_eq!(decision.limits[0].used, 30);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -86,4 +86,4 @@ pub use replication::{
 };
 pub use tidegate_model::{algorithm, amount, ids, time};
 pub use tidegate_policy as policy;
-pub use wire::{FRAME_BYTES_MAX, FrameError, Hello, HelloError};
+pub use wire::{FrameError, Hello, HelloError, MAX_FRAME_BYTES};

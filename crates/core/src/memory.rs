@@ -7,7 +7,7 @@ use alloc::{
     vec::Vec,
 };
 
-use crate::ids::Session;
+use crate::ids::Incarnation;
 
 /// Memory usage of a node's tables, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,8 +48,8 @@ pub(crate) fn of_set<T>(set: &BTreeSet<T>) -> usize {
 }
 
 /// Bytes of a session's names, which its copies share.
-pub(crate) fn of_names(session: &Session) -> usize {
-    of_shared(session.id.region.as_str()) + of_shared(session.id.node.as_str())
+pub(crate) fn of_names(incarnation: &Incarnation) -> usize {
+    of_shared(incarnation.id.region.as_str()) + of_shared(incarnation.id.node.as_str())
 }
 
 /// Bytes of a shared text, with its two reference counts.

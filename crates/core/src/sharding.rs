@@ -26,14 +26,14 @@ pub(crate) const fn shard_of(caller: Caller, count: usize) -> usize {
     caller_position(caller) as usize & (count - 1)
 }
 
-pub use tidegate_model::BUCKETS;
+pub use tidegate_model::STORE_SHARDS;
 
 /// One of the parts that the callers of a store are divided into; all of them are bucket 0 of a store that is one
 /// server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct CallerBucket(pub u16);
+pub struct StoreShard(pub u16);
 
-impl CallerBucket {
+impl StoreShard {
     /// The only one of a store that is one server.
     pub const ALL: Self = Self(0);
 
@@ -63,19 +63,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_bucket_is_within_its_shards(caller: [u64; 2], buckets in 0_u32..=10, shards in 0_u32..=10) {
-            let (caller, buckets, shards) = (Caller(caller), 1 << buckets, 1 << shards);
-            let bucket = CallerBucket::of(caller, buckets);
-            prop_assert!(bucket.index() < buckets);
-            let within: Vec<_> = bucket.shards(buckets, shards).collect();
+        fn a_bucket_is_within_its_shards(caller: [u64; 2], store_shards in 0_u32..=10, shards in 0_u32..=10) {
+            let caller = Caller(caller);
+            let store_shards = 1 << store_shards;
+            let shards = 1 << shards;
+            let store_shard = StoreShard::of(caller, store_shards);
+            prop_assert!(store_shard.index() < store_shards);
+            let within: Vec<_> = store_shard.shards(store_shards, shards).collect();
             prop_assert!(within.contains(&shard_of(caller, shards)));
-            prop_assert_eq!(within.len(), (shards / buckets).max(1));
+            prop_assert_eq!(within.len(), (shards / store_shards).max(1));
         }
     }
 
     #[test]
     fn one_bucket_is_everywhere_and_one_of_many_in_few_shards() {
-        assert!(CallerBucket::ALL.shards(1, 64).eq(0..64));
-        assert!(CallerBucket(1).shards(BUCKETS, 64).eq([1, 17, 33, 49]));
+        assert!(StoreShard::ALL.shards(1, 64).eq(0..64));
+        assert!(StoreShard(1).shards(STORE_SHARDS, 64).eq([1, 17, 33, 49]));
     }
 }

@@ -14,7 +14,7 @@ use axum::{
 use futures_util::{Stream, StreamExt as _, stream};
 use prost::Message;
 use tidegate_listener::{
-    body::{self, MESSAGE_BYTES_MAX, RequestBody},
+    body::{self, MAX_MESSAGE_BYTES, RequestBody},
     problem::HttpProblem,
 };
 use tonic::{
@@ -27,9 +27,9 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 /// Tonic's default of 8 KiB is more than the listener budgets for each unsent response.
 const INITIAL_BUFFER_BYTES: usize = 512;
 /// Envoy's default timeout for its rate-limit service.
-const USUAL_TIMEOUT: Duration = Duration::from_millis(20);
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(20);
 /// The most of a timeout that is left for the network.
-const MARGIN_MAX: Duration = Duration::from_millis(5);
+const MAX_MARGIN: Duration = Duration::from_millis(5);
 
 /// A call whose request has arrived.
 pub struct GrpcCall {
@@ -44,7 +44,7 @@ impl<S: Sync> FromRequest<S> for GrpcCall {
     async fn from_request(request: Request, _: &S) -> Result<Self, HttpProblem> {
         require_grpc(&request)?;
         let (head, body) = request.into_parts();
-        Ok(Self { metadata: head.headers, body: body::read(body, MESSAGE_BYTES_MAX).await })
+        Ok(Self { metadata: head.headers, body: body::read(body, MAX_MESSAGE_BYTES).await })
     }
 }
 
@@ -99,8 +99,8 @@ fn buffer_settings() -> BufferSettings {
 }
 
 fn deadline_within(timeout: Option<&str>) -> Duration {
-    let timeout = timeout.and_then(parse_timeout).unwrap_or(USUAL_TIMEOUT);
-    timeout - MARGIN_MAX.min(timeout / 4)
+    let timeout = timeout.and_then(parse_timeout).unwrap_or(DEFAULT_TIMEOUT);
+    timeout - MAX_MARGIN.min(timeout / 4)
 }
 
 /// Reads a number and a unit, such as `20m`.
@@ -164,7 +164,7 @@ mod tests {
     }
 
     async fn read(bytes: &[u8]) -> Result<String, Code> {
-        let body = body::read(bytes.to_vec().into(), MESSAGE_BYTES_MAX).await;
+        let body = body::read(bytes.to_vec().into(), MAX_MESSAGE_BYTES).await;
         let call = GrpcCall { metadata: HeaderMap::new(), body };
         call.message().await.map_err(|status| status.code())
     }
@@ -172,7 +172,7 @@ mod tests {
     #[tokio::test]
     async fn a_request_is_one_whole_message_without_compression() {
         let response = respond(Ok("text".to_owned()));
-        let body = body::read(response.into_body(), MESSAGE_BYTES_MAX).await.unwrap();
+        let body = body::read(response.into_body(), MAX_MESSAGE_BYTES).await.unwrap();
         assert_eq!(read(&body).await.as_deref(), Ok("text"));
         for length in 0..body.len() {
             assert_eq!(read(&body[..length]).await, Err(Code::InvalidArgument));

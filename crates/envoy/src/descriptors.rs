@@ -1,11 +1,11 @@
 //! Translates the messages of `ShouldRateLimit` to and from calls to a domain of descriptors.
 
 use tidegate_core::{
-    check::{CallDescriptor, DescriptorAnswer, DescriptorStatus, DescriptorUse},
+    check::{CallDescriptor, DescriptorDecision, DescriptorStatus, DescriptorUsage},
     policy::{Rate, TimeUnit},
     time::Micros,
 };
-use tidegate_limiter::bounds::COST_MAX;
+use tidegate_limiter::bounds::MAX_COST;
 use tonic::Status;
 
 use crate::rate_limit::{
@@ -27,7 +27,7 @@ pub fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Statu
             unit.map(|unit| Rate {
                 unit,
                 multiplier: limit.unit_multiplier.unwrap_or(1),
-                quantity: limit.requests_per_unit,
+                quota: limit.requests_per_unit,
             })
         });
         descriptors.push(CallDescriptor {
@@ -42,39 +42,41 @@ pub fn read(request: &RateLimitRequest) -> Result<Vec<CallDescriptor<'_>>, Statu
 
 /// A descriptor's cost. A huge one is refused like any that exceeds its limit.
 pub fn cost_of(request: &RateLimitRequest, descriptor: &Descriptor) -> u64 {
-    descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(COST_MAX)
+    descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into()).min(MAX_COST)
 }
 
 /// The response. `headers` names those for the limit, the remaining units and the reset, if they are wanted.
-pub fn to_message(answer: DescriptorAnswer, headers: Option<&[String; 3]>) -> RateLimitResponse {
-    let shown = headers.and_then(|_| limit_for_headers(&answer.statuses));
+pub fn to_message(
+    response: DescriptorDecision,
+    headers: Option<&[String; 3]>,
+) -> RateLimitResponse {
+    let shown = headers.and_then(|_| limit_for_headers(&response.statuses));
     let headers = headers.zip(shown).into_iter().flat_map(|(names, state)| {
-        let numbers =
-            [state.rate.quantity.into(), state.remaining, state.reset_after.as_secs_ceil()];
+        let numbers = [state.rate.quota.into(), state.remaining, state.reset_after.as_secs_ceil()];
         names
             .iter()
             .zip(numbers)
             .map(|(name, number)| Entry { key: name.clone(), value: number.to_string().into() })
     });
     RateLimitResponse {
-        overall_code: code(!answer.is_over),
+        overall_code: code(!response.is_over),
         response_headers_to_add: headers.collect(),
-        statuses: answer.statuses.into_iter().map(status_of).collect(),
+        statuses: response.statuses.into_iter().map(status_of).collect(),
     }
 }
 
 /// The limit that the headers show, as in envoyproxy/ratelimit: the last that refuses the call by itself, or else the
 /// first with the fewest units left.
-fn limit_for_headers(statuses: &[DescriptorStatus]) -> Option<&DescriptorUse> {
+fn limit_for_headers(statuses: &[DescriptorStatus]) -> Option<&DescriptorUsage> {
     let limited = statuses.iter().filter_map(|status| match status {
         DescriptorStatus::Limited(state) => Some(state),
         DescriptorStatus::NoLimit | DescriptorStatus::Unlimited => None,
     });
-    let refusing = limited.clone().rfind(|state| refuses(state) && !state.is_quota);
-    refusing.or_else(|| limited.min_by_key(|state| state.remaining))
+    let denying = limited.clone().rfind(|state| denies(state) && !state.is_quota);
+    denying.or_else(|| limited.min_by_key(|state| state.remaining))
 }
 
-const fn refuses(state: &DescriptorUse) -> bool {
+const fn denies(state: &DescriptorUsage) -> bool {
     state.is_over && !state.is_shadow
 }
 
@@ -86,12 +88,12 @@ fn status_of(status: DescriptorStatus) -> messages::DescriptorStatus {
             messages::DescriptorStatus { limit_remaining: u32::MAX, ..passes }
         }
         DescriptorStatus::Limited(state) => messages::DescriptorStatus {
-            code: code(!refuses(&state)),
+            code: code(!denies(&state)),
             limit_remaining: capped(state.remaining),
             duration_until_reset: Some(whole_seconds(state.reset_after)),
             current_limit: Some(RateLimit {
                 name: state.name.into(),
-                requests_per_unit: state.rate.quantity,
+                requests_per_unit: state.rate.quota,
                 unit: to_unit(state.rate.unit).into(),
                 unit_multiplier: Some(state.rate.multiplier).filter(|multiplier| *multiplier > 1),
             }),
@@ -133,11 +135,11 @@ mod tests {
 
     #[test]
     fn headers_show_the_last_refusal_or_the_first_of_the_tightest_limits() {
-        // Each limit has a different quantity.
-        let limit = |quantity, remaining, is_over, is_quota| {
-            DescriptorStatus::Limited(DescriptorUse {
+        // Each limit has a different quota.
+        let limit = |quota, remaining, is_over, is_quota| {
+            DescriptorStatus::Limited(DescriptorUsage {
                 name: "".into(),
-                rate: Rate { unit: TimeUnit::Hour, multiplier: 1, quantity },
+                rate: Rate { unit: TimeUnit::Hour, multiplier: 1, quota },
                 is_over,
                 is_shadow: false,
                 is_quota,
@@ -147,14 +149,14 @@ mod tests {
                 reset_after: Micros::ZERO,
             })
         };
-        let passes = |quantity, remaining| limit(quantity, remaining, false, false);
-        let over = |quantity| limit(quantity, 0, true, false);
+        let passes = |quota, remaining| limit(quota, remaining, false, false);
+        let over = |quota| limit(quota, 0, true, false);
         for (statuses, expected) in [
             ([over(1), over(2), passes(3, 0)], 2),
             ([passes(7, 5), passes(8, 4), passes(9, 4)], 8),
             ([passes(1, 0), over(2), limit(3, 0, true, true)], 2),
         ] {
-            let shown = limit_for_headers(&statuses).map(|state| state.rate.quantity);
+            let shown = limit_for_headers(&statuses).map(|state| state.rate.quota);
             assert_eq!(shown, Some(expected), "{statuses:?}");
         }
     }

@@ -23,7 +23,7 @@ const SERVICES: [&str; 4] = [
     "envoy.service.auth.v3.Authorization",
 ];
 /// How often a watch reads the node's state.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn routes(is_ready: IsReady) -> Router {
     Router::new()
@@ -37,7 +37,7 @@ async fn check(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
         Ok(ServingStatus::ServiceUnknown) => {
             Err(Status::not_found(format!("the services are {SERVICES:?}")))
         }
-        status => status.map(answer),
+        status => status.map(health_response),
     })
 }
 
@@ -46,16 +46,16 @@ async fn check(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
 async fn watch(State(is_ready): State<IsReady>, call: GrpcCall) -> Response {
     let first = match status(&is_ready, &call).await {
         Ok(first @ ServingStatus::Serving) => first,
-        status => return call::respond(status.map(answer)),
+        status => return call::respond(status.map(health_response)),
     };
     let last = async move {
         while is_ready() {
-            sleep(WATCH_EVERY).await;
+            sleep(WATCH_INTERVAL).await;
         }
         ServingStatus::NotServing
     };
     let statuses = stream::iter([first]).chain(stream::once(last));
-    call::respond_with_stream(statuses.map(answer))
+    call::respond_with_stream(statuses.map(health_response))
 }
 
 async fn status(is_ready: &IsReady, call: &GrpcCall) -> Result<ServingStatus, Status> {
@@ -67,6 +67,6 @@ async fn status(is_ready: &IsReady, call: &GrpcCall) -> Result<ServingStatus, St
     })
 }
 
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }

@@ -17,7 +17,7 @@ pub mod ports;
 pub mod xds_client;
 
 /// The longest request for reflection, in bytes. It has the name of a service or a file.
-const REFLECTION_BYTES_MAX: usize = 1 << 10;
+const MAX_REFLECTION_BYTES: usize = 1 << 10;
 
 /// Whether a process takes calls now.
 pub type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -40,6 +40,6 @@ fn reflection() -> Router {
     let path =
         |version| format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
     Router::new()
-        .route_service(&path("v1"), stable.max_decoding_message_size(REFLECTION_BYTES_MAX))
-        .route_service(&path("v1alpha"), alpha.max_decoding_message_size(REFLECTION_BYTES_MAX))
+        .route_service(&path("v1"), stable.max_decoding_message_size(MAX_REFLECTION_BYTES))
+        .route_service(&path("v1alpha"), alpha.max_decoding_message_size(MAX_REFLECTION_BYTES))
 }

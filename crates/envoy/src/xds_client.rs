@@ -30,11 +30,11 @@ use crate::{
 };
 
 /// The largest response, in bytes.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The first pause before a new connection. It doubles after each failure.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
+const MIN_PAUSE: Duration = Duration::from_millis(250);
 /// The longest pause before a new connection.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// The pause before a repeated NACK. Some servers answer each NACK at once with the same resources.
 const NACK_PAUSE: Duration = Duration::from_secs(1);
 
@@ -60,7 +60,7 @@ pub struct XdsClient {
     /// The server.
     pub xds: XdsConfig,
     /// Takes each response.
-    pub put_in_force: LoadDescriptors,
+    pub activate: LoadDescriptors,
     /// Becomes true with the first valid response.
     pub has_loaded: watch::Sender<bool>,
 }
@@ -68,12 +68,12 @@ pub struct XdsClient {
 impl XdsClient {
     /// Subscribes again and again, with exponential back-off. Never returns.
     pub async fn run(self: Arc<Self>) {
-        let mut pause = PAUSE_MIN;
+        let mut pause = MIN_PAUSE;
         loop {
             let began = Instant::now();
             let Err(status) = self.subscribe().await;
-            if began.elapsed() > PAUSE_MAX {
-                pause = PAUSE_MIN;
+            if began.elapsed() > MAX_PAUSE {
+                pause = MIN_PAUSE;
             }
             warn!(
                 "no descriptors arrive from {} (CONFIG_GRPC_XDS_SERVER_URL), those in force stay: {}",
@@ -81,14 +81,14 @@ impl XdsClient {
                 grpc_client::describe(&status)
             );
             time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
-            pause = PAUSE_MAX.min(2 * pause);
+            pause = MAX_PAUSE.min(2 * pause);
         }
     }
 
     /// Answers the responses of one stream, until it fails.
     async fn subscribe(self: &Arc<Self>) -> Result<Infallible, Status> {
         let mut client = grpc_client::lazy(self.xds.server.clone(), self.xds.tls.clone())
-            .max_decoding_message_size(RESPONSE_BYTES_MAX);
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
         client.ready().await.map_err(|error| Status::from_error(error.into()))?;
 
         // Each stream begins without a version: a server that has restarted may reuse one for other resources.
@@ -138,7 +138,7 @@ impl XdsClient {
             let documents: Result<Vec<_>, _> = resources.iter().map(document).collect();
             let documents =
                 documents.inspect_err(|error| error!("descriptors not reloaded: {error}"))?;
-            (client.put_in_force)(&documents)
+            (client.activate)(&documents)
         };
         task::spawn_blocking(load).await?
     }

@@ -7,7 +7,7 @@ const SHARES: u64 = 16;
 /// The number of shares if a dead client's lease stays charged.
 const SHARES_WITH_BOUND: u64 = 64;
 /// One in this many units of a limit is never leased, so that nodes decide the last requests.
-const LAST_PART: u64 = 10;
+const UNLEASED_DIVISOR: u64 = 10;
 /// A lease lasts at most one in this many parts of a window, so that others can spend what it refunds.
 const WINDOW_PARTS: u32 = 4;
 /// Answers round times up by less than this.
@@ -46,7 +46,7 @@ impl Headroom {
         let has_bound = limits.clone().any(|limit| limit.has_bound);
         let shares = if has_bound { SHARES_WITH_BOUND } else { SHARES };
         let units = limits.clone().map(|LimitState { used, remaining, .. }| {
-            let last_units = used.saturating_add(remaining) / LAST_PART;
+            let last_units = used.saturating_add(remaining) / UNLEASED_DIVISOR;
             (remaining / shares).min(remaining.saturating_sub(last_units))
         });
         let duration = limits.clone().map(|limit| limit.window).min()? / WINDOW_PARTS;

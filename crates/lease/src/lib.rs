@@ -29,11 +29,11 @@ pub const DURATION_DEFAULT: Duration = Duration::from_secs(2);
 /// How much longer the reservation lasts, so that the client can settle it.
 pub const SETTLE_WITHIN: Duration = Duration::from_secs(2);
 /// The fewest requests that are worth a lease. It costs two calls, and a record of its settlement in the store.
-const REQUESTS_MIN: u64 = 16;
+const MIN_REQUESTS: u64 = 16;
 /// The largest cost that a node accepts.
-const UNITS_MAX: u64 = 1_000_000;
+const MAX_UNITS: u64 = 1_000_000;
 /// The lease that is being spent, and the next one.
-const LEASES_MAX: usize = 2;
+const MAX_LEASES: usize = 2;
 
 /// A reservation that the client is to make.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct LeaseRequest {
 /// The leases of one client for one caller. `T` is what the client needs to settle a lease.
 #[derive(Debug)]
 pub struct LeaseHolder<T> {
-    duration_max: Duration,
+    max_duration: Duration,
     demand: RecentDemand,
     /// From the newest answer; `None` if that allows no lease.
     headroom: Option<Headroom>,
@@ -71,10 +71,10 @@ struct Lease<T> {
 }
 
 impl<T> LeaseHolder<T> {
-    /// A holder without leases, which spends each one for `duration_max` at most.
-    pub fn new(duration_max: Duration) -> Self {
+    /// A holder without leases, which spends each one for `max_duration` at most.
+    pub fn new(max_duration: Duration) -> Self {
         let (demand, paused_until) = Default::default();
-        Self { duration_max, demand, headroom: None, leases: Vec::new(), paused_until }
+        Self { max_duration, demand, headroom: None, leases: Vec::new(), paused_until }
     }
 
     /// Counts a request as demand, and takes its cost from a lease. Returns the newest reservation, and the units that
@@ -103,14 +103,15 @@ impl<T> LeaseHolder<T> {
     pub fn poll_request(&mut self, now: Duration) -> Option<LeaseRequest> {
         // The next lease is requested early, so that no request waits for it.
         let runs_low = self.leases.last().is_none_or(|lease| lease.left <= lease.units / 4);
-        if !runs_low || now < self.paused_until || self.leases.len() >= LEASES_MAX {
+        if !runs_low || now < self.paused_until || self.leases.len() >= MAX_LEASES {
             return None;
         }
-        let (headroom, duration) = (self.headroom?, self.duration());
+        let headroom = self.headroom?;
+        let duration = self.duration();
         // A lease is sized for half of its duration, so that it is used up even if demand falls.
         let horizon = (duration / 2).min(headroom.ends.saturating_sub(now));
-        let units = self.demand.expected(horizon, duration).min(headroom.units).min(UNITS_MAX);
-        if units < self.demand.mean_cost().saturating_mul(REQUESTS_MIN) {
+        let units = self.demand.expected(horizon, duration).min(headroom.units).min(MAX_UNITS);
+        if units < self.demand.mean_cost().saturating_mul(MIN_REQUESTS) {
             return None;
         }
         self.paused_until = now + duration;
@@ -153,6 +154,6 @@ impl<T> LeaseHolder<T> {
 
     /// How long the next lease is spent.
     fn duration(&self) -> Duration {
-        self.headroom.map_or(self.duration_max, |headroom| headroom.duration.min(self.duration_max))
+        self.headroom.map_or(self.max_duration, |headroom| headroom.duration.min(self.max_duration))
     }
 }

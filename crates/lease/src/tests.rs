@@ -8,7 +8,8 @@ const fn ms(millis: u64) -> Duration {
 
 /// A limit of 100,000 a minute, whose window has just begun.
 fn minute(remaining: u64, has_bound: bool) -> Option<Headroom> {
-    let (used, window) = (100_000 - remaining, ms(60_000));
+    let used = 100_000 - remaining;
+    let window = ms(60_000);
     let limit = LimitState { used, remaining, window, ends_after: Some(window), has_bound };
     Headroom::of(ms(0), [limit].into_iter())
 }
@@ -22,7 +23,7 @@ fn after_requests(requests: u64, cost: u64, headroom: Option<Headroom>) -> Lease
 
 #[test]
 fn a_lease_follows_demand_and_takes_a_small_share() {
-    for (why, requests, cost, headroom, expected) in [
+    for (reason, requests, cost, headroom, expected) in [
         ("half of the demand", 100, 1, minute(64_000, false), Some((50, false))),
         ("a share of the rest", 99_999, 1, minute(64_000, false), Some((4_000, false))),
         ("a smaller one with a bound", 99_999, 1, minute(64_000, true), Some((1_000, true))),
@@ -32,7 +33,11 @@ fn a_lease_follows_demand_and_takes_a_small_share() {
         ("refused", 100, 1, None, None),
     ] {
         let request = after_requests(requests, cost, headroom).poll_request(ms(0));
-        assert_eq!(request.map(|lease| (lease.units, lease.charge_on_expiry)), expected, "{why}");
+        assert_eq!(
+            request.map(|lease| (lease.units, lease.charge_on_expiry)),
+            expected,
+            "{reason}"
+        );
     }
 }
 
@@ -73,7 +78,8 @@ proptest! {
         let ends_after = Some(ms(window_ends));
         let limit = LimitState { used: 0, remaining: 9_000, window: ms(60_000), ends_after, has_bound: true };
         let ends = holder.handle_lease(request, Headroom::of(ms(0), [limit].into_iter()), ());
-        let (mut now, mut spent) = (ms(0), 0);
+        let mut now = ms(0);
+        let mut spent = 0;
         for (pause, cost) in requests {
             now += ms(pause);
             if holder.spend(now, cost).is_some() {

@@ -8,12 +8,12 @@ use std::{
 use rand::{SeedableRng, rngs::StdRng};
 use tidegate_cluster::{
     faults::FaultInjector,
-    membership::{Membership, MembershipConfig, NodeFacts},
+    membership::{Membership, MembershipConfig, NodeMetadata},
     transport::{Inbox, Transport, TransportEvent, TransportSettings},
 };
 use tidegate_core::{
     engine::Engine,
-    ids::{Boot, Secret, Session},
+    ids::{Boot, Incarnation, Secret},
     policy::PolicySet,
 };
 use tidegate_store::{MemoryStore, Store};
@@ -102,7 +102,7 @@ impl LimiterBuilder {
             let address = *advertise.insert(advertise::address(cluster).await?);
             cluster.remove_own_seeds(address);
         }
-        let late_measurement = round_trip::fit_timeouts(&mut self.config).await?;
+        let late_measurement = round_trip::adapt_timeouts(&mut self.config).await?;
         Ok(PreparedLimiter { parts: self, advertise, late_measurement })
     }
 }
@@ -122,16 +122,18 @@ impl PreparedLimiter {
         let LimiterBuilder { config, policies, metrics, faults } = self.parts;
         let clock = SystemClock::start();
         let boot = Boot(SystemClock::boot_number(rand::random()));
-        let session = Session { id: config.id.clone(), boot };
+        let incarnation = Incarnation { id: config.id.clone(), boot };
         let (store, kept_secret, snapshots) = open_store(&config, clock)?;
-        let (settings, random) =
-            (config.engine_settings(&session), StdRng::from_rng(&mut rand::rng()));
+        let settings = config.engine_settings(&incarnation);
+        let random = StdRng::from_rng(&mut rand::rng());
         let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), Box::new(random))
             .expect("its shards and buckets are constants");
 
-        let (mut network, mut events) = (ClusterNetwork(None), None);
+        let mut network = ClusterNetwork(None);
+        let mut events = None;
         if let Some((cluster, advertise)) = config.cluster.as_ref().zip(self.advertise) {
-            let (joined, inbox) = join(cluster, advertise, &session, &policies, faults.clone())?;
+            let (joined, inbox) =
+                join(cluster, advertise, &incarnation, &policies, faults.clone())?;
             (network, events) = (joined, Some(inbox));
         }
 
@@ -140,7 +142,7 @@ impl PreparedLimiter {
         let configured = config.cluster.as_ref().map(|cluster| cluster.secret);
         let settings = LimiterSettings {
             secret: configured.or(kept_secret).unwrap_or_else(|| Secret(rand::random())),
-            remember: clock::span(config.remember),
+            idempotency_ttl: clock::span(config.idempotency_ttl),
             deadline: config.deadline,
         };
         let limiter =
@@ -167,10 +169,10 @@ fn open_store(
         StoreBackend::Memory(memory) => memory,
     };
     let Some(snapshot) = memory.snapshot.clone() else {
-        return Ok((Store::Memory(MemoryStore::new(memory.records_max, clock)), None, None));
+        return Ok((Store::Memory(MemoryStore::new(memory.max_records, clock)), None, None));
     };
     let snapshots = Snapshots::new(snapshot, config.store_claim())?;
-    let (store, secret) = snapshots.load(memory.records_max, clock)?;
+    let (store, secret) = snapshots.load(memory.max_records, clock)?;
     Ok((Store::Memory(store), secret, Some(snapshots)))
 }
 
@@ -178,7 +180,7 @@ fn open_store(
 fn join(
     cluster: &ClusterConfig,
     advertise: SocketAddr,
-    session: &Session,
+    incarnation: &Incarnation,
     policies: &PolicySet,
     faults: Option<Arc<FaultInjector>>,
 ) -> Result<(ClusterNetwork, Inbox<TransportEvent>), LimiterError> {
@@ -187,8 +189,8 @@ fn join(
         UdpSocket::bind(address).map_err(|source| LimiterError::Listen { address, source })?;
     let [ca_pem, cert_pem, key_pem] = cluster.read_credentials();
     let (transport, events) = Transport::start(TransportSettings {
-        identity: session.id.clone(),
-        boot: session.boot,
+        identity: incarnation.id.clone(),
+        boot: incarnation.boot,
         secret: cluster.secret,
         socket,
         advertise,
@@ -198,15 +200,15 @@ fn join(
         faults,
     })?;
     let gossip = MembershipConfig {
-        identity: session.id.clone(),
-        boot: session.boot,
+        identity: incarnation.id.clone(),
+        boot: incarnation.boot,
         advertise,
         seeds: cluster.seeds.iter().map(NodeAddress::to_string).collect(),
         regions: cluster.regions.clone(),
-        facts: NodeFacts {
+        metadata: NodeMetadata {
             policy_hash: policies.hash.to_string(),
             region_address: cluster.region_address.iter().map(NodeAddress::to_string).collect(),
-            ..NodeFacts::default()
+            ..NodeMetadata::default()
         },
     };
     let membership = Membership::start(gossip, &transport)?;

@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode, config};
 
 /// The most memory that decoding may claim. A peer may send any length.
-const DECODED_BYTES_MAX: usize = 512 << 20;
+const MAX_DECODED_BYTES: usize = 512 << 20;
 
 pub(crate) fn encode(value: &impl Encode) -> Vec<u8> {
     bincode::encode_to_vec(value, config::standard()).expect("a vector takes all bytes")
@@ -11,7 +11,7 @@ pub(crate) fn encode(value: &impl Encode) -> Vec<u8> {
 
 /// `None` if these are not the bytes of exactly one value.
 pub(crate) fn decode<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
-    let config = config::standard().with_limit::<DECODED_BYTES_MAX>();
+    let config = config::standard().with_limit::<MAX_DECODED_BYTES>();
     let (value, length) = bincode::decode_from_slice(bytes, config).ok()?;
     (length == bytes.len()).then_some(value)
 }

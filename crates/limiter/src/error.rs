@@ -71,7 +71,7 @@ pub enum LimiterError {
     /// The snapshot has more than the store may hold.
     #[error(
         "the snapshot in {} (`store.snapshot`) has {records} live records, which do not fit into \
-         `store.records_max` = {records_max}, split evenly over 64 shards. Set it back to its value when the \
+         `store.max_records` = {max_records}, split evenly over 64 shards. Set it back to its value when the \
          snapshot was written, or move the file away to start with an empty store",
         path.display()
     )]
@@ -81,7 +81,7 @@ pub enum LimiterError {
         /// Live records in it.
         records: u64,
         /// The setting.
-        records_max: usize,
+        max_records: usize,
     },
     /// The store's URL, or a file that comes with it, is wrong.
     #[error("`store` is wrong: {0}")]

@@ -13,7 +13,7 @@
 //!
 //!     [[policy.limit]]
 //!     name = "hourly"
-//!     quantity = 100
+//!     quota = 100
 //!     window = "1h"
 //!     algorithm = "sliding-window"
 //! "#;
@@ -63,7 +63,7 @@ pub use {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        background::round_trip::{CALL_MAX, connect_and_measure},
+        background::round_trip::{MAX_CALL, connect_and_measure},
         builder::PreparedLimiter,
         callers::{CallerId, EventData, ParseCallerIdError, RankBy, ThresholdEvent, UtcTime},
         network::ClusterNetwork,

@@ -1,7 +1,7 @@
 //! A limiter's connections to other nodes, and what gossip says about them.
 
 use tidegate_cluster::{
-    membership::{Member, Membership, NodeFacts},
+    membership::{Member, Membership, NodeMetadata},
     transport::Transport,
 };
 use tidegate_system::certs::Validity;
@@ -54,7 +54,7 @@ impl ClusterNetwork {
     }
 
     /// Changes what this node announces of its settings.
-    pub fn announce(&self, change: impl FnOnce(&mut NodeFacts)) {
+    pub fn announce(&self, change: impl FnOnce(&mut NodeMetadata)) {
         if let Some((_, membership)) = &self.0 {
             membership.announce(change);
         }

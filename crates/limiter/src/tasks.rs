@@ -77,17 +77,21 @@ impl LimiterTasks {
         let mut store = TaskGroup::new("maintenance of the store");
         let mut replication = TaskGroup::new("replication with peers");
         let queries = ClusterQueries::new(Arc::clone(&control));
-        let (shared, served, stop) = (Arc::clone(&control), queries.clone(), store.stop.clone());
+        let shared = Arc::clone(&control);
+        let served = queries.clone();
+        let stop = store.stop.clone();
         store.tasks.spawn(async move {
             stop.run_until_cancelled(Box::pin(upkeep(&shared, &served, late_measurement))).await;
             Ok(())
         });
-        let (limiter, stop) = (control.limiter().clone(), store.stop.clone());
+        let limiter = control.limiter().clone();
+        let stop = store.stop.clone();
         store.tasks.spawn(async move {
             Box::pin(store_calls::run(&limiter, stop.cancelled())).await;
             Ok(())
         });
-        let (limiter, stop) = (control.limiter().clone(), store.stop.clone());
+        let limiter = control.limiter().clone();
+        let stop = store.stop.clone();
         store.tasks.spawn(async move {
             Box::pin(directory::run(&limiter, &stop)).await;
             Ok(())
@@ -181,7 +185,7 @@ async fn upkeep(
         };
         let siblings = async {
             if cluster.region_address.is_some() {
-                siblings::keep_meeting(limiter, membership, transport.advertised()).await;
+                siblings::run_sibling_discovery(limiter, membership, transport.advertised()).await;
             }
         };
         tokio::join!(

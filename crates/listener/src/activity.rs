@@ -32,11 +32,11 @@ use super::{
 
 /// For how many inspections a request's head, or the first request of a connection, may still be awaited. A TLS
 /// handshake is part of that time.
-const HEAD_LOOKS: u32 = 2;
+const HEAD_TICKS: u32 = 2;
 /// For how many inspections in a row a client may read nothing of the answers that wait for it.
-const UNREAD_LOOKS: u32 = 3;
+const UNREAD_TICKS: u32 = 3;
 /// For how many inspections in a row nothing may happen.
-const IDLE_LOOKS: u32 = 15;
+const IDLE_TICKS: u32 = 15;
 
 /// What has happened on a connection since its beginning.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl Progress {
     }
 
     /// Whether an answer in HTTP/1 has to be the last one of its connection.
-    pub(super) fn is_last_answer(&self) -> bool {
+    pub(super) fn is_last_response(&self) -> bool {
         self.is_ending() || self.draining.load(Relaxed)
     }
 
@@ -138,7 +138,7 @@ pub(super) struct ActivityTracker {
 
 impl ActivityTracker {
     /// How many inspections in a row have found no new request. It is 0 if one has arrived since.
-    pub(super) fn idle_looks(&self, progress: &Progress) -> u32 {
+    pub(super) fn idle_ticks(&self, progress: &Progress) -> u32 {
         if progress.requests.load(Relaxed) == self.requests { self.idle } else { 0 }
     }
 
@@ -153,10 +153,11 @@ impl ActivityTracker {
             self.idle = 0;
         }
         self.writes = writes;
-        if self.unread >= UNREAD_LOOKS {
+        if self.unread >= UNREAD_TICKS {
             return ConnectionHealth::Stalled;
         }
-        let (requests, answered) = (load(&progress.requests), load(&progress.answered));
+        let requests = load(&progress.requests);
+        let answered = load(&progress.answered);
         if (requests, answered) != (self.requests, self.answered) {
             (self.requests, self.answered) = (requests, answered);
             (self.idle, self.stalled) = (0, 0);
@@ -169,9 +170,9 @@ impl ActivityTracker {
         if !waits_for_us && (requests == 0 || begun) {
             self.stalled += 1;
         }
-        if self.stalled >= HEAD_LOOKS {
+        if self.stalled >= HEAD_TICKS {
             ConnectionHealth::Stalled
-        } else if self.idle >= IDLE_LOOKS {
+        } else if self.idle >= IDLE_TICKS {
             self.idle = 0;
             ConnectionHealth::Idle
         } else {
@@ -308,18 +309,18 @@ mod tests {
         let connected = PendingResponses::new(u64::MAX).connect();
         let progress = Progress::new(connected.outbox(), Arc::default(), Waker::noop().clone());
         let mut watched = ActivityTracker::default();
-        let mut answer = ResponseChunk::new(vec![0; 100].into(), &connected.outbox());
+        let mut response = ResponseChunk::new(vec![0; 100].into(), &connected.outbox());
         for _ in 0..50 {
             // It also sends requests all the time.
             progress.requests.fetch_add(1, Relaxed);
             progress.answered.fetch_add(1, Relaxed);
-            answer.advance(1);
-            for _ in 0..UNREAD_LOOKS {
+            response.advance(1);
+            for _ in 0..UNREAD_TICKS {
                 assert_eq!(watched.look(&progress), ConnectionHealth::Alive);
             }
         }
         assert_eq!(watched.look(&progress), ConnectionHealth::Stalled);
-        drop(answer);
+        drop(response);
         assert_eq!(
             ActivityTracker::default().look(&progress),
             ConnectionHealth::Alive,
@@ -338,22 +339,22 @@ mod tests {
         };
         // No request was ever sent.
         assert_eq!(
-            looks(&mut ActivityTracker::default(), HEAD_LOOKS),
+            looks(&mut ActivityTracker::default(), HEAD_TICKS),
             Some(ConnectionHealth::Stalled)
         );
 
         let mut watched = ActivityTracker::default();
         progress.requests.store(1, Relaxed);
-        assert_eq!(looks(&mut watched, IDLE_LOOKS), None, "we owe an answer");
+        assert_eq!(looks(&mut watched, IDLE_TICKS), None, "we owe an answer");
         progress.answered.store(1, Relaxed);
-        assert_eq!(looks(&mut watched, IDLE_LOOKS), None);
+        assert_eq!(looks(&mut watched, IDLE_TICKS), None);
         assert_eq!(looks(&mut watched, 1), Some(ConnectionHealth::Idle));
 
         progress.reads.store(7, Relaxed);
-        assert_eq!(looks(&mut watched, HEAD_LOOKS), Some(ConnectionHealth::Stalled));
+        assert_eq!(looks(&mut watched, HEAD_TICKS), Some(ConnectionHealth::Stalled));
         progress.multiplexed.store(true, Relaxed);
         let mut watched =
             ActivityTracker { requests: 1, answered: 1, ..ActivityTracker::default() };
-        assert_eq!(looks(&mut watched, HEAD_LOOKS), None, "HTTP/2 speaks between requests");
+        assert_eq!(looks(&mut watched, HEAD_TICKS), None, "HTTP/2 speaks between requests");
     }
 }

@@ -20,14 +20,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::problem::HttpProblem;
 
 /// The largest body in JSON of anything but a batch.
-pub const BODY_BYTES_MAX: usize = 16 << 10;
+pub const MAX_BODY_BYTES: usize = 16 << 10;
 /// The largest message in gRPC. It has room for the longest head that Envoy accepts by default, four times.
-pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
+pub const MAX_MESSAGE_BYTES: usize = 256 << 10;
 /// The largest body of a batch.
-pub const BATCH_BYTES_MAX: usize = 1 << 20;
+pub const MAX_BATCH_BYTES: usize = 1 << 20;
 /// How much of a refused body is read and dropped all the same. A client that is cut off while it writes often misses
 /// the answer.
-const DRAINED_BYTES_MAX: usize = 8 << 20;
+const MAX_DRAINED_BYTES: usize = 8 << 20;
 
 /// How long a body may take to arrive. The timer is set only for one that has not arrived with its head.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,52 +35,52 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many requests may wait for their bodies, or batches for their turn, at a time. Each takes about 5 KiB, for a few
 /// bytes from its client. So the timeout shrinks when many wait: to a tenth from half of them on, to a hundredth from
 /// three quarters on. That is enough for a body that follows its head.
-const AWAITED_MAX: usize = 20_000;
+const MAX_AWAITED: usize = 20_000;
 
 /// How many bytes of bodies the process holds at a time, over all connections and listeners. Only received bytes count:
 /// a client that announces a body and does not send it takes no room.
-const HELD_BYTES_MAX: usize = 64 << 20;
+const MAX_HELD_BYTES: usize = 64 << 20;
 /// How many of these may belong to batches. The rest is for checks, which are small and many: a few slow clients with
 /// large bodies must not block all others.
-const HELD_BY_BATCHES_MAX: usize = 48 << 20;
+const MAX_HELD_BY_BATCHES: usize = 48 << 20;
 /// How many of these may belong to unfinished bodies. The rest is for bodies that arrive in one piece, as those of
 /// nearly all checks do: slow clients must not block them.
-const UNFINISHED_BYTES_MAX: usize = 32 << 20;
+const MAX_UNFINISHED_BYTES: usize = 32 << 20;
 
 /// How many batches are decided at a time; those that still arrive do not count. A batch's answers are far larger than
 /// its body. Further batches wait: a gateway may send a hundred at once.
-const BATCHES_MAX: usize = 64;
+const MAX_BATCHES: usize = 64;
 /// How long a batch may wait for its turn.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The budget for all bodies of this process.
 static BODIES: BodyBudget =
-    BodyBudget::new(HELD_BYTES_MAX, HELD_BY_BATCHES_MAX, UNFINISHED_BYTES_MAX, BATCHES_MAX);
+    BodyBudget::new(MAX_HELD_BYTES, MAX_HELD_BY_BATCHES, MAX_UNFINISHED_BYTES, MAX_BATCHES);
 
 /// The budget for the bodies of webhooks. Strangers can send them, so they take no room from checks. None waits for a
 /// turn: their answers are small.
 static WEBHOOK_BODIES: BodyBudget = {
-    const BYTES_MAX: usize = 256 << 20;
-    BodyBudget::new(BYTES_MAX, BYTES_MAX, BYTES_MAX / 2, AWAITED_MAX)
+    const MAX_BYTES: usize = 256 << 20;
+    BodyBudget::new(MAX_BYTES, MAX_BYTES, MAX_BYTES / 2, MAX_AWAITED)
 };
 
 /// How many requests were refused since the start, because there was no room for their bodies.
-pub fn refused() -> u64 {
-    BODIES.refused.load(Relaxed)
+pub fn rejected() -> u64 {
+    BODIES.rejected.load(Relaxed)
 }
 
-/// Reads a whole body of at most `bytes_max`. Fails with 413 if it is larger, 408 if it does not arrive in time, 503 if
+/// Reads a whole body of at most `max_bytes`. Fails with 413 if it is larger, 408 if it does not arrive in time, 503 if
 /// there is no room. It keeps its room until it is dropped, which is to be when the request is answered.
-pub async fn read(body: Body, bytes_max: usize) -> Result<RequestBody<'static>, HttpProblem> {
-    read_within(&BODIES, BODY_TIMEOUT, body, bytes_max).await
+pub async fn read(body: Body, max_bytes: usize) -> Result<RequestBody<'static>, HttpProblem> {
+    read_within(&BODIES, BODY_TIMEOUT, body, max_bytes).await
 }
 
 /// Reads the body of a webhook as [`read`] does, within a budget of its own.
 pub async fn read_webhook(
     body: Body,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<RequestBody<'static>, HttpProblem> {
-    read_within(&WEBHOOK_BODIES, BODY_TIMEOUT, body, bytes_max).await
+    read_within(&WEBHOOK_BODIES, BODY_TIMEOUT, body, max_bytes).await
 }
 
 /// A body, and the room that it takes.
@@ -117,29 +117,29 @@ struct BodyBudget {
     unfinished: Capacity,
     /// Requests that wait for their bodies, and batches that wait for their turn.
     awaited: Capacity,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl BodyBudget {
     const fn new(
-        bytes_max: usize,
-        by_batches_max: usize,
-        unfinished_max: usize,
-        batches_max: usize,
+        max_bytes: usize,
+        max_batch_bytes: usize,
+        max_unfinished: usize,
+        max_batches: usize,
     ) -> Self {
         Self {
-            all: Capacity::new(bytes_max),
-            of_batches: Capacity::new(by_batches_max),
-            batches: Semaphore::const_new(batches_max),
-            unfinished: Capacity::new(unfinished_max),
-            awaited: Capacity::new(AWAITED_MAX),
-            refused: AtomicU64::new(0),
+            all: Capacity::new(max_bytes),
+            of_batches: Capacity::new(max_batch_bytes),
+            batches: Semaphore::const_new(max_batches),
+            unfinished: Capacity::new(max_unfinished),
+            awaited: Capacity::new(MAX_AWAITED),
+            rejected: AtomicU64::new(0),
         }
     }
 
-    /// An empty permit, for a body of which at most `bytes_max` are read.
-    fn permit(&self, bytes_max: usize) -> BodyPermit<'_> {
-        let is_batch = bytes_max > MESSAGE_BYTES_MAX;
+    /// An empty permit, for a body of which at most `max_bytes` are read.
+    fn permit(&self, max_bytes: usize) -> BodyPermit<'_> {
+        let is_batch = max_bytes > MAX_MESSAGE_BYTES;
         BodyPermit {
             of_all: self.all.nothing(),
             of_batches: is_batch.then(|| self.of_batches.nothing()),
@@ -160,8 +160,8 @@ impl BodyBudget {
         tokio::time::timeout(TURN_TIMEOUT, self.batches.acquire()).await.ok()?.ok()
     }
 
-    fn refuse(&self) -> HttpProblem {
-        self.refused.fetch_add(1, Relaxed);
+    fn reject(&self) -> HttpProblem {
+        self.rejected.fetch_add(1, Relaxed);
         let detail = "the memory for request bodies is full; try again in a moment";
         HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
     }
@@ -191,16 +191,16 @@ impl BodyPermit<'_> {
 #[derive(Debug)]
 struct Capacity {
     taken: AtomicUsize,
-    most: usize,
+    max: usize,
 }
 
 impl Capacity {
-    const fn new(most: usize) -> Self {
-        Self { taken: AtomicUsize::new(0), most }
+    const fn new(max: usize) -> Self {
+        Self { taken: AtomicUsize::new(0), max }
     }
 
     fn quarters_taken(&self) -> usize {
-        4 * self.taken.load(Relaxed).saturating_sub(1) / self.most
+        4 * self.taken.load(Relaxed).saturating_sub(1) / self.max
     }
 
     fn nothing(&self) -> CapacityShare<'_> {
@@ -218,11 +218,11 @@ struct CapacityShare<'b> {
 impl CapacityShare<'_> {
     /// Takes this much more, if there is room for it.
     fn grow(&mut self, more: usize) -> bool {
-        let most = self.room.most;
-        let sum = |taken: usize| taken.checked_add(more).filter(|sum| *sum <= most);
-        let has_room = self.room.taken.fetch_update(Relaxed, Relaxed, sum).is_ok();
-        self.amount += if has_room { more } else { 0 };
-        has_room
+        let max = self.room.max;
+        let sum = |taken: usize| taken.checked_add(more).filter(|sum| *sum <= max);
+        let has_capacity = self.room.taken.fetch_update(Relaxed, Relaxed, sum).is_ok();
+        self.amount += if has_capacity { more } else { 0 };
+        has_capacity
     }
 
     fn release(&mut self) {
@@ -243,16 +243,16 @@ async fn read_within(
     bodies: &BodyBudget,
     limit: Duration,
     body: Body,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<RequestBody<'_>, HttpProblem> {
-    let mut reading = pin!(whole(bodies, body, bytes_max));
+    let mut reading = pin!(whole(bodies, body, max_bytes));
     // Nearly every body has arrived with its head.
     let mut held = match poll_fn(|cx| Poll::Ready(reading.as_mut().poll(cx))).await {
         Poll::Ready(read) => read?,
         Poll::Pending => in_time(bodies, limit, reading).await?,
     };
     if held.permit.of_batches.is_some() {
-        held.permit._turn = Some(bodies.turn().await.ok_or_else(|| bodies.refuse())?);
+        held.permit._turn = Some(bodies.turn().await.ok_or_else(|| bodies.reject())?);
     }
     Ok(held)
 }
@@ -265,7 +265,7 @@ async fn in_time<'b>(
 ) -> Result<RequestBody<'b>, HttpProblem> {
     let mut awaited = bodies.awaited.nothing();
     if !awaited.grow(1) {
-        return Err(bodies.refuse());
+        return Err(bodies.reject());
     }
     let limit = match bodies.awaited.quarters_taken() {
         0 | 1 => limit,
@@ -282,13 +282,13 @@ async fn in_time<'b>(
 async fn whole(
     bodies: &BodyBudget,
     mut body: Body,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<RequestBody<'_>, HttpProblem> {
     let announced = body.size_hint().lower();
-    if announced > DRAINED_BYTES_MAX as u64 {
-        return Err(too_large(bytes_max));
+    if announced > MAX_DRAINED_BYTES as u64 {
+        return Err(too_large(max_bytes));
     }
-    let mut permit = (announced <= bytes_max as u64).then(|| bodies.permit(bytes_max));
+    let mut permit = (announced <= max_bytes as u64).then(|| bodies.permit(max_bytes));
     // Nearly every body is one frame, which is passed on without a copy. Others are copied: a frame of one byte may
     // keep the whole buffer that it was read into.
     let mut only = Bytes::new();
@@ -300,11 +300,11 @@ async fn whole(
         })?;
         let Ok(data) = frame.into_data() else { continue };
         seen = seen.saturating_add(data.len());
-        if seen > DRAINED_BYTES_MAX {
+        if seen > MAX_DRAINED_BYTES {
             break;
         }
         let is_end = body.is_end_stream();
-        permit = permit.filter(|_| seen <= bytes_max);
+        permit = permit.filter(|_| seen <= max_bytes);
         if !permit.as_mut().is_some_and(|permit| permit.grow(data.len(), is_end)) {
             permit = None;
             joined = BytesMut::new();
@@ -314,17 +314,17 @@ async fn whole(
             joined.extend_from_slice(&data);
         }
     }
-    if seen > bytes_max {
-        return Err(too_large(bytes_max));
+    if seen > max_bytes {
+        return Err(too_large(max_bytes));
     }
-    let mut permit = permit.ok_or_else(|| bodies.refuse())?;
+    let mut permit = permit.ok_or_else(|| bodies.reject())?;
     permit.of_unfinished.release();
     let bytes = if joined.is_empty() { only } else { joined.freeze() };
     Ok(RequestBody { bytes, permit })
 }
 
-fn too_large(bytes_max: usize) -> HttpProblem {
-    let detail = format!("the body is larger than {bytes_max} bytes");
+fn too_large(max_bytes: usize) -> HttpProblem {
+    let detail = format!("the body is larger than {max_bytes} bytes");
     HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
 }
 
@@ -348,12 +348,12 @@ mod tests {
         Body::from_stream(stream::iter(frames.iter().map(|f| Ok::<_, std::io::Error>(*f))))
     }
 
-    async fn read_frames(given: &'static [&'static str], bytes_max: usize) -> Option<Bytes> {
-        read(frames(given), bytes_max).await.ok().map(|held| held.bytes.clone())
+    async fn read_frames(given: &'static [&'static str], max_bytes: usize) -> Option<Bytes> {
+        read(frames(given), max_bytes).await.ok().map(|held| held.bytes.clone())
     }
 
-    fn status(refused: Result<RequestBody<'_>, HttpProblem>) -> StatusCode {
-        refused.expect_err("refused").into_response().status()
+    fn status(rejected: Result<RequestBody<'_>, HttpProblem>) -> StatusCode {
+        rejected.expect_err("refused").into_response().status()
     }
 
     #[tokio::test]
@@ -377,19 +377,19 @@ mod tests {
     async fn what_there_is_no_room_for_is_refused_and_finds_room_afterwards() {
         let bodies = BodyBudget::new(100, 60, 0, 2);
         let check =
-            |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), BODY_BYTES_MAX);
+            |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), MAX_BODY_BYTES);
         let batch =
-            |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), BATCH_BYTES_MAX);
+            |bytes| read_within(&bodies, TIMEOUT, Body::from(vec![b'x'; bytes]), MAX_BATCH_BYTES);
         let first = batch(60).await.unwrap();
         assert_eq!(first.len(), 60);
         assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
         // The room that batches cannot take is there for checks.
         let second = check(40).await.unwrap();
         assert_eq!(status(check(1).await), StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(bodies.refused.load(Relaxed), 2);
+        assert_eq!(bodies.rejected.load(Relaxed), 2);
         // A check that is too large takes no room, and gets the right error.
         check(0).await.unwrap();
-        assert_eq!(status(check(BODY_BYTES_MAX + 1).await), StatusCode::PAYLOAD_TOO_LARGE);
+        assert_eq!(status(check(MAX_BODY_BYTES + 1).await), StatusCode::PAYLOAD_TOO_LARGE);
         drop(second);
         assert_eq!(status(batch(1).await), StatusCode::SERVICE_UNAVAILABLE);
         drop(first);
@@ -405,7 +405,7 @@ mod tests {
     #[tokio::test]
     async fn batches_wait_for_their_turn() {
         let bodies = BodyBudget::new(100, 100, 0, 2);
-        let batch = || read_within(&bodies, TIMEOUT, Body::from("x"), BATCH_BYTES_MAX);
+        let batch = || read_within(&bodies, TIMEOUT, Body::from("x"), MAX_BATCH_BYTES);
         let mut decided = vec![batch().await.unwrap(), batch().await.unwrap()];
         let mut next = pin!(batch());
         assert!(next.as_mut().now_or_never().is_none());
@@ -436,8 +436,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_bytes_that_have_come_take_room() {
-        let bodies = BodyBudget::new(BODY_BYTES_MAX, 0, 2, 0);
-        let read = |body| read_within(&bodies, TIMEOUT, body, BODY_BYTES_MAX);
+        let bodies = BodyBudget::new(MAX_BODY_BYTES, 0, 2, 0);
+        let read = |body| read_within(&bodies, TIMEOUT, body, MAX_BODY_BYTES);
         let taken = || [&bodies.all, &bodies.unfinished].map(|room| room.taken.load(Relaxed));
         let mut announced =
             Box::pin(read(Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>())));
@@ -449,8 +449,8 @@ mod tests {
 
         // Bodies in several pieces have used up their part. Others are not affected.
         assert_eq!(status(read(frames(&["ab", "cd"])).await), StatusCode::SERVICE_UNAVAILABLE);
-        let whole = read(Body::from(vec![b'x'; BODY_BYTES_MAX - 2])).await.unwrap();
-        assert_eq!(taken(), [BODY_BYTES_MAX, 2]);
+        let whole = read(Body::from(vec![b'x'; MAX_BODY_BYTES - 2])).await.unwrap();
+        assert_eq!(taken(), [MAX_BODY_BYTES, 2]);
         drop((begun, whole));
         let come = read(frames(&["a", "b"])).await.unwrap();
         assert_eq!((&*come, taken()), (&b"ab"[..], [2, 0]));

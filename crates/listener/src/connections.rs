@@ -40,34 +40,34 @@ use super::{
     activity::{ActivityTracker, ConnectionHealth, CountingService, CountingStream, Progress},
     direct::{self, DirectEndpoints},
     front::HttpService,
-    outgoing::{OutboxHandle, PendingResponses, WAITING_BYTES_MAX},
-    refuse::OverflowResponder,
+    outgoing::{MAX_WAITING_BYTES, OutboxHandle, PendingResponses},
+    reject::OverflowResponder,
     socket::{AcceptedStream, ByteStream, Listener},
     tls::ServerTls,
 };
 
 /// How often a connection is inspected.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How many connections are compared to find the idlest one (approximated LRU). The next search begins behind them.
-const COMPARED_MAX: usize = 256;
+const MAX_COMPARED: usize = 256;
 /// How long a new connection waits for the permit of one that was closed for it.
-const PERMIT_WAIT_MAX: Duration = Duration::from_secs(2);
+const MAX_PERMIT_WAIT: Duration = Duration::from_secs(2);
 /// How many bytes a connection in HTTP/1 may buffer, each of unread requests and of unwritten answers. A request's head
 /// that does not fit is answered with 431.
-const BUFFER_BYTES_MAX: usize = 64 << 10;
+const MAX_BUFFER_BYTES: usize = 64 << 10;
 /// How many requests may be under way on a connection in HTTP/2. RFC 9113, 5.1.2, recommends no fewer.
-const STREAMS_MAX: u32 = 100;
+const MAX_STREAMS: u32 = 100;
 /// The longest head of a request in HTTP/2, in bytes, 32 more for each of its fields; beyond it, 431. It is
 /// less than in HTTP/1, since each of a connection's requests has one.
-const HEAD_BYTES_MAX: u32 = 16 << 10;
+const MAX_HEAD_BYTES: u32 = 16 << 10;
 /// The longest accepted frame in HTTP/2, in bytes: the lowest bound that the protocol allows.
-const FRAME_BYTES_MAX: u32 = 16 << 10;
+const MAX_FRAME_BYTES: u32 = 16 << 10;
 /// How many unread bytes of bodies a connection in HTTP/2 may hold; then the client waits (backpressure).
 const CONNECTION_WINDOW: u32 = 256 << 10;
 /// How many of these may belong to one request.
 const STREAM_WINDOW: u32 = 64 << 10;
 /// How many bytes of one answer a connection in HTTP/2 buffers before its client has room for them.
-const SEND_BYTES_MAX: usize = 64 << 10;
+const MAX_SEND_BYTES: usize = 64 << 10;
 /// The pause after the system could not accept a connection, for want of file descriptors mostly.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -78,13 +78,13 @@ pub struct Connections {
     max: usize,
     /// For how many inspections a connection must have been idle before it makes room. A gateway may be about to use
     /// its connection again, and would lose that check.
-    idle_looks_min: u32,
+    min_idle_ticks: u32,
     /// After about this time, a client is asked to use a new connection.
-    age_max: Option<Duration>,
-    look_every: Duration,
+    max_age: Option<Duration>,
+    tick_interval: Duration,
     outgoing: Arc<PendingResponses>,
-    refusals: OverflowResponder,
-    refused: AtomicU64,
+    rejections: OverflowResponder,
+    rejected: AtomicU64,
     stalled: AtomicU64,
     draining: Arc<AtomicBool>,
     /// The connections that are inspected, and some that have ended: twice `max` at most.
@@ -105,7 +105,7 @@ pub struct ConnectionStats {
     /// Open now.
     pub open: u64,
     /// Refused since the start, at the bound on open connections.
-    pub refused: u64,
+    pub rejected: u64,
     /// Closed since the start, since a request's head did not arrive in time, answers were not read, or a new
     /// connection has replaced an idle one.
     pub stalled: u64,
@@ -114,43 +114,43 @@ pub struct ConnectionStats {
 impl Connections {
     /// A bound of `max` connections, 1 or more.
     pub fn new(max: usize) -> Arc<Self> {
-        Self::with(LOOK_EVERY, WAITING_BYTES_MAX, max)
+        Self::with(POLL_INTERVAL, MAX_WAITING_BYTES, max)
     }
 
     /// Like [`new`](Self::new), with another time between inspections and another bound on bytes of waiting answers.
-    pub fn with(look_every: Duration, waiting_max: u64, max: usize) -> Arc<Self> {
-        Arc::new(Self::unshared(look_every, waiting_max, max))
+    pub fn with(tick_interval: Duration, max_waiting: u64, max: usize) -> Arc<Self> {
+        Arc::new(Self::unshared(tick_interval, max_waiting, max))
     }
 
     /// The connections of another listener, which have as many permits of their own and drain at the same time. They
-    /// end after `age_max`, so that load balancers of connections use new nodes too.
-    pub fn beside(&self, age_max: Duration) -> Arc<Self> {
+    /// end after `max_age`, so that load balancers of connections use new nodes too.
+    pub fn beside(&self, max_age: Duration) -> Arc<Self> {
         Arc::new(Self {
-            idle_looks_min: self.idle_looks_min,
-            refusals: self.refusals.clone(),
+            min_idle_ticks: self.min_idle_ticks,
+            rejections: self.rejections.clone(),
             draining: Arc::clone(&self.draining),
-            age_max: Some(age_max),
-            ..Self::unshared(self.look_every, WAITING_BYTES_MAX, self.max)
+            max_age: Some(max_age),
+            ..Self::unshared(self.tick_interval, MAX_WAITING_BYTES, self.max)
         })
     }
 
     /// Lets every connection without a request under way make room. Otherwise a stranger could keep all permits by a
     /// request every few seconds.
-    pub fn open_to_strangers(mut self: Arc<Self>) -> Arc<Self> {
-        Arc::get_mut(&mut self).expect("no listener uses them yet").idle_looks_min = 0;
+    pub fn allow_untrusted(mut self: Arc<Self>) -> Arc<Self> {
+        Arc::get_mut(&mut self).expect("no listener uses them yet").min_idle_ticks = 0;
         self
     }
 
-    fn unshared(look_every: Duration, waiting_max: u64, max: usize) -> Self {
+    fn unshared(tick_interval: Duration, max_waiting: u64, max: usize) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(max)),
             max,
-            idle_looks_min: 1,
-            age_max: None,
-            look_every,
-            outgoing: PendingResponses::new(waiting_max),
-            refusals: OverflowResponder::new(),
-            refused: AtomicU64::new(0),
+            min_idle_ticks: 1,
+            max_age: None,
+            tick_interval,
+            outgoing: PendingResponses::new(max_waiting),
+            rejections: OverflowResponder::new(),
+            rejected: AtomicU64::new(0),
             stalled: AtomicU64::new(0),
             draining: Arc::default(),
             watched: Mutex::default(),
@@ -165,7 +165,7 @@ impl Connections {
         self.idlest()?.outbox.close();
         self.stalled.fetch_add(1, Relaxed);
         // The permit is free once the aborted task is dropped, and its file descriptor with it.
-        time::timeout(PERMIT_WAIT_MAX, self.permits.clone().acquire_owned()).await.ok()?.ok()
+        time::timeout(MAX_PERMIT_WAIT, self.permits.clone().acquire_owned()).await.ok()?.ok()
     }
 
     /// The connection that should make room, if any may. A tie goes to the first, usually the oldest.
@@ -173,14 +173,14 @@ impl Connections {
         let mut watched = self.watched.lock();
         let mut idlest: Option<(u32, Arc<Progress>)> = None;
         let mut compared = Vec::new();
-        while compared.len() < COMPARED_MAX
+        while compared.len() < MAX_COMPARED
             && let Some(connection) = watched.pop_front()
         {
             let Some(progress) = connection.progress.upgrade() else { continue };
-            let looks = connection.last.as_ref().map_or(0, |last| last.idle_looks(&progress));
+            let looks = connection.last.as_ref().map_or(0, |last| last.idle_ticks(&progress));
             if progress.is_between_requests()
-                && looks >= self.idle_looks_min
-                && idlest.as_ref().is_none_or(|(most, _)| looks > *most)
+                && looks >= self.min_idle_ticks
+                && idlest.as_ref().is_none_or(|(max, _)| looks > *max)
             {
                 idlest = Some((looks, progress));
             }
@@ -198,7 +198,7 @@ impl Connections {
             watched.retain(|connection| connection.progress.strong_count() > 0);
         }
         // Connections that began together do not end together.
-        let age = self.age_max.map(|age| age.mul_f64(rand::random_range(0.9..1.0)));
+        let age = self.max_age.map(|age| age.mul_f64(rand::random_range(0.9..1.0)));
         let ends_at = age.map(|age| Instant::now() + age);
         watched.push_back(WatchedConnection {
             progress: Arc::downgrade(progress),
@@ -254,7 +254,7 @@ impl Connections {
     pub fn stats(&self) -> ConnectionStats {
         ConnectionStats {
             open: (self.max - self.permits.available_permits()) as u64,
-            refused: self.refused.load(Relaxed),
+            rejected: self.rejected.load(Relaxed),
             stalled: self.stalled.load(Relaxed) + self.outgoing.closed(),
         }
     }
@@ -273,8 +273,9 @@ pub async fn serve(
     // Every connection holds a receiver: it signals the end, and `serve` waits until all are dropped.
     let (stopping, _) = watch::channel(false);
     let mut shutdown = pin!(shutdown);
-    let (clock, errors) = (SystemClock::start(), LogThrottle::default());
-    let mut inspection = time::interval(connections.look_every);
+    let clock = SystemClock::start();
+    let errors = LogThrottle::default();
+    let mut inspection = time::interval(connections.tick_interval);
     inspection.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let (stream, peer) = tokio::select! {
@@ -287,10 +288,10 @@ pub async fn serve(
             accepted = accept(&listener, clock, &errors) => accepted,
         };
         let Some(permit) = connections.take_permit().await else {
-            connections.refused.fetch_add(1, Relaxed);
+            connections.rejected.fetch_add(1, Relaxed);
             // Over TLS the reason would cost a handshake: the client only sees the end.
             if listener.tls.is_none() {
-                connections.refusals.refuse(stream);
+                connections.rejections.reject(stream);
             }
             continue;
         };
@@ -347,15 +348,15 @@ async fn accept(
 /// fields, which need no allocation.
 fn builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().max_buf_size(BUFFER_BYTES_MAX);
+    builder.http1().max_buf_size(MAX_BUFFER_BYTES);
     builder
         .http2()
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX)
-        .max_frame_size(FRAME_BYTES_MAX)
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(MAX_HEAD_BYTES)
+        .max_frame_size(MAX_FRAME_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .initial_stream_window_size(STREAM_WINDOW)
-        .max_send_buf_size(SEND_BYTES_MAX);
+        .max_send_buf_size(MAX_SEND_BYTES);
     builder
 }
 

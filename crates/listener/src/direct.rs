@@ -34,9 +34,9 @@ use super::{
 };
 
 /// The longest request that is answered here, in bytes.
-const REQUEST_BYTES_MAX: usize = 8 << 10;
+const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// How soon a body has to follow its head. Some clients send it apart.
-const BODY_FOLLOWS: Duration = Duration::from_millis(20);
+const BODY_GRACE: Duration = Duration::from_millis(20);
 /// More bytes than a response has beside its body and the headers of its endpoint.
 const HEAD_BYTES: usize = 384;
 
@@ -46,7 +46,7 @@ pub trait DirectEndpoints: Clone + Send + Sync + 'static {
     fn accepts(&self, request: &RawRequest<'_>) -> bool;
 
     /// Answers a request that was accepted.
-    fn answer(&self, request: &RawRequest<'_>) -> impl Future<Output = RawResponse> + Send;
+    fn respond(&self, request: &RawRequest<'_>) -> impl Future<Output = RawResponse> + Send;
 }
 
 /// No endpoint.
@@ -55,7 +55,7 @@ impl DirectEndpoints for () {
         false
     }
 
-    async fn answer(&self, _: &RawRequest<'_>) -> RawResponse {
+    async fn respond(&self, _: &RawRequest<'_>) -> RawResponse {
         unreachable!("no request is accepted")
     }
 }
@@ -81,11 +81,11 @@ pub(super) async fn serve(
         let request = match RawRequest::parse(&buffer, peer) {
             Some(begun)
                 if begun.missing > 0
-                    && begun.missing <= REQUEST_BYTES_MAX.saturating_sub(buffer.len())
+                    && begun.missing <= MAX_REQUEST_BYTES.saturating_sub(buffer.len())
                     && endpoints.accepts(&begun) =>
             {
                 drop(begun);
-                if let Ok(more) = timeout(BODY_FOLLOWS, read(stream, &mut buffer, || false)).await {
+                if let Ok(more) = timeout(BODY_GRACE, read(stream, &mut buffer, || false)).await {
                     more?;
                 }
                 RawRequest::parse(&buffer, peer)
@@ -97,13 +97,13 @@ pub(super) async fn serve(
         let Some(request) = request.filter(is_accepted) else { return Some(buffer.clone()) };
         progress.begin_request();
         // In memory of its own, so that a connection without a request is small.
-        let answer = Box::pin(endpoints.answer(&request)).await;
+        let reply = Box::pin(endpoints.respond(&request)).await;
         wait_for_group().await;
-        let is_last = progress.is_last_answer();
+        let is_last = progress.is_last_response();
         let id = request.headers.values(REQUEST_ID.as_str()).next().filter(|id| is_plain_id(id));
-        let mut response = compose(&answer, id.unwrap_or(&new_id()), date.now(), is_last);
+        let mut response = compose(&reply, id.unwrap_or(&new_id()), date.now(), is_last);
         if request.method == "HEAD" {
-            response.truncate(response.len() - answer.body.len());
+            response.truncate(response.len() - reply.body.len());
         }
         write(stream, response, &progress.outbox).await.ok()?;
         progress.end_request();
@@ -122,7 +122,7 @@ async fn read(
 ) -> Option<usize> {
     poll_fn(|cx| {
         // On the stack, so that a request takes only as much memory as it is long.
-        let mut room = [MaybeUninit::uninit(); REQUEST_BYTES_MAX];
+        let mut room = [MaybeUninit::uninit(); MAX_REQUEST_BYTES];
         let mut arrived = ReadBuf::uninit(&mut room[buffer.len()..]);
         match Pin::new(&mut *stream).poll_read(cx, &mut arrived) {
             Poll::Ready(Ok(())) if !arrived.filled().is_empty() => {
@@ -138,20 +138,20 @@ async fn read(
 }
 
 /// Puts a response together, as HTTP/1.1 sends it.
-fn compose(answer: &RawResponse, id: &[u8], date: &str, is_last: bool) -> Vec<u8> {
-    let lines = answer.headers.as_bytes();
-    let mut response = Vec::with_capacity(HEAD_BYTES + lines.len() + answer.body.len());
-    if answer.status == StatusCode::OK {
+fn compose(reply: &RawResponse, id: &[u8], date: &str, is_last: bool) -> Vec<u8> {
+    let lines = reply.headers.as_bytes();
+    let mut response = Vec::with_capacity(HEAD_BYTES + lines.len() + reply.body.len());
+    if reply.status == StatusCode::OK {
         response.extend_from_slice(b"HTTP/1.1 200 OK");
     } else {
-        let reason = answer.status.canonical_reason().unwrap_or("<none>");
-        for part in ["HTTP/1.1 ", answer.status.as_str(), " ", reason] {
+        let reason = reply.status.canonical_reason().unwrap_or("<none>");
+        for part in ["HTTP/1.1 ", reply.status.as_str(), " ", reason] {
             response.extend_from_slice(part.as_bytes());
         }
     }
     response.extend_from_slice(lines);
     response.extend_from_slice(b"\r\ncontent-length: ");
-    response.extend_from_slice(itoa::Buffer::new().format(answer.body.len()).as_bytes());
+    response.extend_from_slice(itoa::Buffer::new().format(reply.body.len()).as_bytes());
     response.extend_from_slice(b"\r\nx-request-id: ");
     response.extend_from_slice(id);
     response.extend_from_slice(b"\r\ndate: ");
@@ -160,7 +160,7 @@ fn compose(answer: &RawResponse, id: &[u8], date: &str, is_last: bool) -> Vec<u8
         response.extend_from_slice(b"\r\nconnection: close");
     }
     response.extend_from_slice(b"\r\n\r\n");
-    response.extend_from_slice(&answer.body);
+    response.extend_from_slice(&reply.body);
     response
 }
 

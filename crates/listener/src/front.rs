@@ -22,9 +22,9 @@ use super::problem::HttpProblem;
 
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The longest request id that is accepted from a client, in bytes.
-const REQUEST_ID_BYTES_MAX: usize = 128;
+const MAX_REQUEST_ID_BYTES: usize = 128;
 /// The most fields in the head of a request. HTTP/1 has the same bound before a request comes here.
-pub(super) const FIELDS_MAX: usize = 100;
+pub(super) const MAX_FIELDS: usize = 100;
 
 /// The address at the other end of the connection.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ pub struct HttpService {
     /// Whether all endpoints need the peer's address.
     shows_peer: bool,
     /// Whether a `POST` of a web page is refused.
-    refuses_pages: bool,
+    rejects_pages: bool,
 }
 
 impl HttpService {
@@ -49,7 +49,7 @@ impl HttpService {
             router,
             peer: RemoteIp(Ipv4Addr::UNSPECIFIED.into()),
             shows_peer: false,
-            refuses_pages: false,
+            rejects_pages: false,
         }
     }
 
@@ -60,7 +60,7 @@ impl HttpService {
 
     /// Refuses every `POST` of a web page. A browser inside the network sends it for any page that it shows.
     pub fn without_pages(self) -> Self {
-        Self { refuses_pages: true, ..self }
+        Self { rejects_pages: true, ..self }
     }
 
     /// The service for a connection from `peer`.
@@ -86,7 +86,7 @@ impl Service<Request> for HttpService {
 
     fn call(&mut self, mut request: Request) -> WithRequestId {
         let id = request.headers().get(REQUEST_ID).filter(|id| is_plain_id(id.as_bytes())).cloned();
-        if let Some(problem) = reject_early(&request, self.refuses_pages) {
+        if let Some(problem) = reject_early(&request, self.rejects_pages) {
             return WithRequestId {
                 inner: Either::Right(at_once(Ok(problem.into_response()))),
                 id,
@@ -122,9 +122,9 @@ impl Future for WithRequestId {
 }
 
 /// Why a request is refused before any route, if it is.
-fn reject_early(request: &Request, refuses_pages: bool) -> Option<HttpProblem> {
-    if request.headers().len() > FIELDS_MAX {
-        let detail = format!("the request has more than {FIELDS_MAX} header fields");
+fn reject_early(request: &Request, rejects_pages: bool) -> Option<HttpProblem> {
+    if request.headers().len() > MAX_FIELDS {
+        let detail = format!("the request has more than {MAX_FIELDS} header fields");
         return Some(HttpProblem::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, detail));
     }
     // A route for any method would accept it, and a success has no body then.
@@ -133,7 +133,7 @@ fn reject_early(request: &Request, refuses_pages: bool) -> Option<HttpProblem> {
         return Some(HttpProblem::new(StatusCode::METHOD_NOT_ALLOWED, detail));
     }
     // A browser names the page in each `POST`. But gateways pass that header of their own clients on to `/v1/authorize`.
-    if refuses_pages
+    if rejects_pages
         && request.method() == Method::POST
         && request.headers().contains_key(ORIGIN)
         && !request.uri().path().starts_with("/v1/authorize")
@@ -147,7 +147,7 @@ fn reject_early(request: &Request, refuses_pages: bool) -> Option<HttpProblem> {
 /// Whether an id may be repeated to clients and in logs as it is.
 pub(super) fn is_plain_id(id: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"-_.:/+=@".contains(b);
-    (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(plain)
+    (1..=MAX_REQUEST_ID_BYTES).contains(&id.len()) && id.iter().all(plain)
 }
 
 /// 128 random bits in hexadecimal.

@@ -12,21 +12,21 @@ const UNGROUPED: u32 = 4;
 
 thread_local! {
     /// Answers since this worker was last idle. `None` if its runtime does not report that.
-    static ANSWERS: Cell<Option<u32>> = const { Cell::new(None) };
+    static RESPONSES: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
 /// The builder of a node's runtime, whose workers group their answers. Other runtimes send each answer immediately.
 pub fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
-    builder.enable_all().on_thread_park(|| ANSWERS.set(Some(0)));
+    builder.enable_all().on_thread_park(|| RESPONSES.set(Some(0)));
     builder
 }
 
 /// Lets the tasks that are ready run first, if this worker is busy.
 pub(super) async fn wait_for_group() {
-    let answers = ANSWERS.get().map(|answers| answers.saturating_add(1));
-    ANSWERS.set(answers);
-    let mut has_to_wait = answers.is_some_and(|answers| answers > UNGROUPED);
+    let responses = RESPONSES.get().map(|responses| responses.saturating_add(1));
+    RESPONSES.set(responses);
+    let mut has_to_wait = responses.is_some_and(|responses| responses > UNGROUPED);
     poll_fn(|cx| {
         if !has_to_wait {
             return Poll::Ready(());
@@ -52,12 +52,12 @@ mod tests {
     /// The order in which requests that arrive together are decided (`d`) and sent (`s`).
     async fn order_of(requests: usize) -> String {
         let order = Arc::new(Mutex::new(String::new()));
-        let answer = |order: Arc<Mutex<String>>| async move {
+        let respond = |order: Arc<Mutex<String>>| async move {
             order.lock().push('d');
             wait_for_group().await;
             order.lock().push('s');
         };
-        try_join_all((0..requests).map(|_| tokio::spawn(answer(order.clone())))).await.unwrap();
+        try_join_all((0..requests).map(|_| tokio::spawn(respond(order.clone())))).await.unwrap();
         order.lock().clone()
     }
 
@@ -67,7 +67,7 @@ mod tests {
         for _ in 0..2 {
             let after_a_pause = runtime.spawn(async {
                 // Waits until the worker has been idle.
-                while ANSWERS.get() != Some(0) {
+                while RESPONSES.get() != Some(0) {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
                 order_of(7).await

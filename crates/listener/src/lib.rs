@@ -11,8 +11,8 @@ pub use grouping::runtime_builder;
 pub use socket::{Listener, is_left_behind};
 pub use tls::{ServerTls, ServerTlsError};
 
-pub use body::refused as bodies_refused;
-pub use refuse::TURNED_AWAY_MAX;
+pub use body::rejected as bodies_rejected;
+pub use reject::MAX_TURNED_AWAY;
 
 use problem::HttpProblem;
 
@@ -26,7 +26,7 @@ pub mod front;
 mod grouping;
 mod outgoing;
 pub mod problem;
-mod refuse;
+mod reject;
 pub mod request;
 pub mod response;
 mod socket;

@@ -22,14 +22,14 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 /// How many bytes of answers may wait on one listener.
-pub(super) const WAITING_BYTES_MAX: u64 = 64 << 20;
+pub(super) const MAX_WAITING_BYTES: u64 = 64 << 20;
 /// About what an answer takes beside its body, in bytes: its head, its stream and its task.
 const OVERHEAD_BYTES: u64 = 3 << 10;
 
 /// The unwritten answers of one listener; beyond their bound, connections are closed (load shedding).
 #[derive(Debug, Default)]
 pub(super) struct PendingResponses {
-    waiting_max: u64,
+    max_waiting: u64,
     /// Bytes of all answers since the start. It is also the clock that says how long an answer waits.
     made: AtomicU64,
     /// Bytes of the answers that are written or given up.
@@ -42,8 +42,8 @@ pub(super) struct PendingResponses {
 }
 
 impl PendingResponses {
-    pub(super) fn new(waiting_max: u64) -> Arc<Self> {
-        Arc::new(Self { waiting_max, ..Self::default() })
+    pub(super) fn new(max_waiting: u64) -> Arc<Self> {
+        Arc::new(Self { max_waiting, ..Self::default() })
     }
 
     /// The outbox of a new connection.
@@ -67,14 +67,14 @@ impl PendingResponses {
     /// Closes the connections whose answers wait since before the newest seven eighths of the bound were made.
     /// What still waits then is part of these. So the next time comes after another eighth at the earliest.
     fn close_longest_waiting(&self, made: u64) {
-        let eighth = self.waiting_max / 8;
+        let eighth = self.max_waiting / 8;
         let next = self.next_closing.load(Relaxed);
         let is_ours = made >= next
             && self.next_closing.compare_exchange(next, made + eighth, Relaxed, Relaxed).is_ok();
         if !is_ours {
             return;
         }
-        let oldest_kept = made.saturating_sub(self.waiting_max - eighth);
+        let oldest_kept = made.saturating_sub(self.max_waiting - eighth);
         self.outboxes.lock().retain(|_, outbox| {
             let is_late = outbox.waiting.lock().since().is_some_and(|since| since < oldest_kept);
             let Some(task) = outbox.task.get().filter(|_| is_late) else { return true };
@@ -123,7 +123,7 @@ impl Outbox {
         let outgoing = &*self.outgoing;
         let made = outgoing.made.fetch_add(bytes, Relaxed) + bytes;
         let group = self.waiting.lock().add(bytes, made);
-        if made.saturating_sub(outgoing.gone.load(Relaxed)) > outgoing.waiting_max {
+        if made.saturating_sub(outgoing.gone.load(Relaxed)) > outgoing.max_waiting {
             outgoing.close_longest_waiting(made);
         }
         group
@@ -282,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    const ANSWER: usize = 10_000 - OVERHEAD_BYTES as usize;
+    const RESPONSE: usize = 10_000 - OVERHEAD_BYTES as usize;
 
     fn open(outgoing: &Arc<PendingResponses>) -> (OutboxHandle, JoinHandle<()>) {
         let connected = outgoing.connect();
@@ -291,8 +291,8 @@ mod tests {
         (connected, task)
     }
 
-    fn answer(connected: &OutboxHandle) -> ResponseChunk {
-        ResponseChunk::new(vec![0; ANSWER].into(), &connected.outbox())
+    fn queue_response(connected: &OutboxHandle) -> ResponseChunk {
+        ResponseChunk::new(vec![0; RESPONSE].into(), &connected.outbox())
     }
 
     #[tokio::test]
@@ -300,24 +300,24 @@ mod tests {
         // Room for eight answers.
         let outgoing = PendingResponses::new(80_000);
         let (honest, honest_task) = open(&outgoing);
-        let mut strangers: Vec<_> = (0..7).map(|_| open(&outgoing)).collect();
+        let mut untrusted: Vec<_> = (0..7).map(|_| open(&outgoing)).collect();
         let mut waiting = Vec::new();
-        for (outsider, _) in &strangers {
-            waiting.push(answer(outsider));
+        for (outsider, _) in &untrusted {
+            waiting.push(queue_response(outsider));
             // It reads all of its answers, and has had more than all others.
             for _ in 0..100 {
-                drop(answer(&honest));
+                drop(queue_response(&honest));
             }
         }
         assert_eq!(outgoing.closed(), 0, "all have room");
-        let last = [answer(&honest), answer(&honest)];
+        let last = [queue_response(&honest), queue_response(&honest)];
         assert_eq!(outgoing.closed(), 7);
-        for (_, task) in &mut strangers {
+        for (_, task) in &mut untrusted {
             assert!(task.await.unwrap_err().is_cancelled());
         }
         assert!(!honest_task.is_finished());
 
-        drop((waiting, last, strangers));
+        drop((waiting, last, untrusted));
         assert_eq!(outgoing.made.load(Relaxed), outgoing.gone.load(Relaxed));
         assert_eq!(outgoing.outboxes.lock().len(), 1);
     }
@@ -328,12 +328,13 @@ mod tests {
         let outgoing = PendingResponses::new(80_000);
         let (gateway, gateway_task) = open(&outgoing);
         let (outsider, outsider_task) = open(&outgoing);
-        let (mut on_their_way, mut unread) = (answer(&gateway), Vec::new());
+        let mut on_their_way = queue_response(&gateway);
+        let mut unread = Vec::new();
         while outgoing.closed() == 0 {
-            unread.push(answer(&outsider));
+            unread.push(queue_response(&outsider));
             for _ in 0..20 {
                 // The next one is there before this one is written.
-                on_their_way = answer(&gateway);
+                on_their_way = queue_response(&gateway);
             }
         }
         assert!(outsider_task.await.unwrap_err().is_cancelled());
@@ -344,8 +345,8 @@ mod tests {
     #[tokio::test]
     async fn an_answer_without_a_body_is_counted_in_http_2() {
         let connected = PendingResponses::new(u64::MAX).connect();
-        let answer = |version| ResponseBody::new(Body::empty(), connected.outbox(), version);
-        let mut head = answer(Version::HTTP_2);
+        let response = |version| ResponseBody::new(Body::empty(), connected.outbox(), version);
+        let mut head = response(Version::HTTP_2);
         assert!(!head.is_end_stream());
         let mark = head.frame().await.unwrap().unwrap().into_data().ok().unwrap();
         assert!(head.is_end_stream() && connected.outbox().is_waiting());
@@ -353,6 +354,6 @@ mod tests {
         drop(mark);
         assert!(!connected.outbox().is_waiting());
         // In HTTP/1, only one answer waits at a time.
-        assert!(answer(Version::HTTP_11).is_end_stream());
+        assert!(response(Version::HTTP_11).is_end_stream());
     }
 }

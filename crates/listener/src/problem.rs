@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use super::response::{HeaderLines, RawResponse};
 
 /// The most mistakes that one answer lists; the rest would only repeat them.
-pub const MISTAKES_MAX: usize = 32;
+pub const MAX_ERRORS: usize = 32;
 
 /// One invalid part of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
@@ -30,7 +30,7 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// Everything found wrong in one request, up to [`MISTAKES_MAX`].
+/// Everything found wrong in one request, up to [`MAX_ERRORS`].
 #[derive(Debug, Default)]
 pub struct FieldErrors(Vec<FieldError>);
 
@@ -49,7 +49,7 @@ impl FieldErrors {
 
     /// Whether more would not be listed.
     pub fn is_full(&self) -> bool {
-        self.0.len() >= MISTAKES_MAX
+        self.0.len() >= MAX_ERRORS
     }
 
     /// `value` if nothing was wrong, else a 400 that lists what was.

@@ -5,7 +5,7 @@ use std::{mem::MaybeUninit, net::IpAddr, str};
 use axum::http::{HeaderMap, Method, request::Parts, uri::PathAndQuery};
 use httparse::{Header, Status};
 
-use super::front::{FIELDS_MAX, RemoteIp};
+use super::front::{MAX_FIELDS, RemoteIp};
 
 /// Headers that change how the rest of a connection is read. Requests with them are read by hyper.
 const FRAMING: [&str; 3] = ["transfer-encoding", "expect", "upgrade"];
@@ -70,11 +70,12 @@ impl<'a> RawRequest<'a> {
     /// Reads bytes that are one request in HTTP/1.1 with nothing behind it, by the parsers that hyper uses. Everything
     /// else is `None`, valid or not: hyper reads it. So two readers never disagree about where a request ends.
     pub(super) fn parse(bytes: &'a [u8], peer: IpAddr) -> Option<Self> {
-        let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        let mut fields = [const { MaybeUninit::uninit() }; MAX_FIELDS];
         let mut head = httparse::Request::new(&mut []);
         let parsed = head.parse_with_uninit_headers(bytes, &mut fields);
         let Ok(Status::Complete(head_length)) = parsed else { return None };
-        let (method, target) = (head.method?, head.path?);
+        let method = head.method?;
+        let target = head.path?;
         let uri = PathAndQuery::try_from(target).ok()?;
         let is_usual = head.version == Some(1)
             && Method::from_bytes(method.as_bytes()).is_ok()
@@ -202,7 +203,7 @@ mod tests {
         ] {
             assert!(parse(request).is_none(), "{request:?}");
         }
-        let many = "a: b\r\n".repeat(FIELDS_MAX + 1);
+        let many = "a: b\r\n".repeat(MAX_FIELDS + 1);
         assert!(parse(&format!("GET / HTTP/1.1\r\n{many}\r\n")).is_none());
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 /// How many headers there is room for at first, with those that hyper and axum add.
-const USUAL_HEADERS: usize = 12;
+const TYPICAL_HEADERS: usize = 12;
 
 /// A response that any protocol can send.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl IntoResponse for RawResponse {
         let mut response = Response::new(Body::from(self.body));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
-        headers.reserve(USUAL_HEADERS);
+        headers.reserve(TYPICAL_HEADERS);
         // The values share the memory of the lines.
         let lines = Bytes::from(self.headers.0);
         for (name, value) in fields_in(&lines) {

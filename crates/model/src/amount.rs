@@ -3,17 +3,17 @@
 use bincode::{Decode, Encode};
 
 /// The largest count: 2^53 - 1, the end of what Redis' Lua, which has only doubles, counts exactly.
-pub const COUNT_MAX: u64 = (1 << 53) - 1;
+pub const MAX_COUNT: u64 = (1 << 53) - 1;
 
 /// Holds of one record: each step that changes the record reads and writes them all.
-pub const HOLDS_MAX: usize = 1_000;
+pub const MAX_HOLDS: usize = 1_000;
 
 /// The most units, such as tokens, that the limits of one request may have.
-pub const UNITS_MAX: usize = 4;
+pub const MAX_UNITS: usize = 4;
 
 /// The amounts of one request, by slot. Slot 0 is its cost, and each of its units has one of the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
-pub struct Amounts(pub [u64; 1 + UNITS_MAX]);
+pub struct Amounts(pub [u64; 1 + MAX_UNITS]);
 
 /// The amounts of a request without units.
 impl From<u64> for Amounts {

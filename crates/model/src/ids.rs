@@ -9,7 +9,7 @@ use siphasher::sip128::{Hasher128, SipHasher24};
 use crate::time::StoreTime;
 
 /// The longest region or node name, in bytes.
-pub const NAME_BYTES_MAX: usize = 63;
+pub const MAX_NAME_BYTES: usize = 63;
 
 /// A name that is not fit for a region or a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +21,7 @@ pub struct NameError(pub String);
 /// Checks that `text` may name a region or a node.
 fn checked_name(text: &str) -> Result<Arc<str>, NameError> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let good = text.len() <= NAME_BYTES_MAX
+    let good = text.len() <= MAX_NAME_BYTES
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.chars().all(plain);
     if good { Ok(text.into()) } else { Err(NameError(text.into())) }
@@ -96,14 +96,14 @@ pub struct Boot(pub u64);
 
 /// One run of one node. It numbers its own frames.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Session {
+pub struct Incarnation {
     /// The node.
     pub id: NodeId,
     /// Which run.
     pub boot: Boot,
 }
 
-impl Session {
+impl Incarnation {
     /// A 53-bit hash of the node's name and run.
     pub fn fingerprint(&self) -> u64 {
         let node = u64::from(LimitId::of(&["node", self.id.node.as_str()]).0) >> 11;
@@ -112,7 +112,7 @@ impl Session {
     }
 }
 
-impl fmt::Display for Session {
+impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.id, self.boot.0)
     }
@@ -270,14 +270,14 @@ impl RequestIdHasher {
     }
 }
 
-/// The ID of a hold, 1 to [`COUNT_MAX`](crate::amount::COUNT_MAX), drawn at random by the node that makes it.
+/// The ID of a hold, 1 to [`MAX_COUNT`](crate::amount::MAX_COUNT), drawn at random by the node that makes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HoldId(pub u64);
 
 /// A limit's name and shape (policy, limit, algorithm, window, scope, whether it is `strict`) as a 32-bit
 /// number.
 ///
-/// Not secret and equal on every node: another shape is another number, another quantity is not.
+/// Not secret and equal on every node: another shape is another number, another quota is not.
 /// Two limits of one policy file with the same number are a load error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LimitId(pub u32);
@@ -319,7 +319,7 @@ pub struct RegionNumber(pub u32);
 
 impl RegionNumber {
     /// In a store and its nodes: their own region. Frames have its real number instead.
-    pub const OWN: Self = Self(0);
+    pub const LOCAL: Self = Self(0);
     /// Of entries that no region has counted: credits, and the marks of bans. They are refunded in full, so they add to no
     /// total, and travel like any other entry.
     pub const NONE: Self = Self(u32::MAX);

@@ -17,4 +17,4 @@ pub mod time;
 /// Only checks in the same bucket can share a call, so more buckets make each check more expensive. The price of having
 /// few is that a region can use at most 16 primaries. A caller's bucket and engine shard come from the same bits, so
 /// healing reads few shards.
-pub const BUCKETS: usize = 16;
+pub const STORE_SHARDS: usize = 16;

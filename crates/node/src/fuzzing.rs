@@ -9,9 +9,9 @@ use rand::{SeedableRng, rngs::StdRng};
 use tidegate_cluster::{membership, transport};
 use tidegate_core::{
     Hello,
-    engine::{Engine, EngineSettings, StoreAnswer, StoreCall, StoreRequest},
+    engine::{Engine, EngineSettings, StoreCall, StoreRequest, StoreResponse},
     guard::OneThread,
-    ids::{Boot, NodeId, Secret, Session, StoreEpoch},
+    ids::{Boot, Incarnation, NodeId, Secret, StoreEpoch},
     policy::PolicySet,
     store::RecordTable,
     store_guard::StoreFailure,
@@ -42,8 +42,8 @@ pub const TARGETS: [FuzzTarget; 11] = [
 /// A time at which the windows of the corpus are open.
 const START: ClusterTime = ClusterTime(1_700_001_000_000_000);
 
-fn session(region: &str, node: &str, boot: u64) -> Session {
-    Session { id: NodeId::new(region, node).expect("good names"), boot: Boot(boot) }
+fn incarnation(region: &str, node: &str, boot: u64) -> Incarnation {
+    Incarnation { id: NodeId::new(region, node).expect("good names"), boot: Boot(boot) }
 }
 
 /// A frame from a peer of another region and from a sibling, twice. Its changes are merged into a small store, and the
@@ -56,15 +56,16 @@ pub fn frame(bytes: &[u8]) {
 fn receive_frame(bytes: &[u8]) -> u64 {
     let settings = EngineSettings {
         shards: 2,
-        cached_max: 1_000,
+        max_cached: 1_000,
         strict_invariants: true,
-        ..EngineSettings::new(session("eu", "eu-0", 9))
+        ..EngineSettings::new(incarnation("eu", "eu-0", 9))
     };
     let random = Box::new(StdRng::seed_from_u64(1));
     let engine: Engine<OneThread> =
         Engine::new(settings, MonoTime(0), START, random).expect("valid settings");
-    let peers = [session("us", "us-0", 1), session("eu", "eu-1", 1)];
-    let (policies, mut table) = (PolicySet::default(), RecordTable::new(100, StoreEpoch(START.0)));
+    let peers = [incarnation("us", "us-0", 1), incarnation("eu", "eu-1", 1)];
+    let policies = PolicySet::default();
+    let mut table = RecordTable::new(100, StoreEpoch(START.0));
     let mut now = MonoTime(1);
     for peer in &peers {
         engine.handle_connected(now, peer).expect("a new peer is taken");
@@ -72,23 +73,23 @@ fn receive_frame(bytes: &[u8]) -> u64 {
     for _ in 0..2 {
         for peer in &peers {
             let _ = engine.handle_frame(now, peer, bytes);
-            while let Some(StoreCall { request, ticket }) = engine.poll_store(&policies, now) {
-                let answer = match request {
+            while let Some(StoreCall { request, pending }) = engine.poll_store(&policies, now) {
+                let response = match request {
                     StoreRequest::Command(command) => {
                         let reply = table.apply(&command, StoreTime(START.0 + now.0));
-                        reply.map(StoreAnswer::Command).map_err(|_| StoreFailure::Full)
+                        reply.map(StoreResponse::Command).map_err(|_| StoreFailure::Full)
                     }
                     // Frames reach the store only as commands.
                     StoreRequest::Shard(..) | StoreRequest::Page(_) => {
                         Err(StoreFailure::Unreachable)
                     }
                 };
-                engine.handle_store(&policies, now, ticket, answer);
+                engine.handle_store(&policies, now, pending, response);
             }
             now += Micros::from_millis(60);
             engine.handle_timeout(now);
             while let Some((_, frame)) = engine.poll_frame(now) {
-                assert!(frame.len() <= tidegate_core::FRAME_BYTES_MAX);
+                assert!(frame.len() <= tidegate_core::MAX_FRAME_BYTES);
             }
         }
     }
@@ -149,9 +150,9 @@ pub fn policies(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     let policies = match PolicySet::parse(text) {
         Ok(policies) => policies,
-        Err(mistakes) => {
-            assert!(!mistakes.is_empty());
-            assert!(mistakes.iter().all(|mistake| !mistake.to_string().is_empty()));
+        Err(errors) => {
+            assert!(!errors.is_empty());
+            assert!(errors.iter().all(|error| !error.to_string().is_empty()));
             return;
         }
     };

@@ -15,7 +15,7 @@ pub mod fuzzing;
 pub mod jwt;
 pub mod memory;
 pub mod policies;
-pub mod policy_words;
+pub mod policy_summary;
 pub mod server;
 pub mod telemetry;
 

@@ -202,14 +202,19 @@ fn run(command: Command) -> Result<Exit, CliError> {
 
 fn certs(arguments: &Certs) -> Result<Exit, CliError> {
     match arguments {
-        Certs::Ca { out, valid } => cli::certs::write_ca(out, *valid)?,
-        Certs::Region { ca, region, out, valid } => {
+        Certs::Ca { out, validity } => cli::certs::write_ca(out, *validity)?,
+        Certs::Region { ca, region, out, validity } => {
             let name = RegionName::new(region).map_err(CliError::usage)?;
-            cli::certs::write_node(ca, &name, out.as_deref().unwrap_or(Path::new(region)), *valid)?;
+            cli::certs::write_node(
+                ca,
+                &name,
+                out.as_deref().unwrap_or(Path::new(region)),
+                *validity,
+            )?;
         }
-        Certs::Node { ca, region, node, out, valid } => {
+        Certs::Node { ca, region, node, out, validity } => {
             let id = NodeId::new(region, node).map_err(CliError::usage)?;
-            cli::certs::write_node(ca, &id, out, *valid)?;
+            cli::certs::write_node(ca, &id, out, *validity)?;
         }
     }
     Ok(Exit::Done)

@@ -51,8 +51,8 @@ fn completions_have_commands_and_options_but_nothing_hidden() {
 
 #[test]
 fn policies_are_explained_for_a_request() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("policies.toml");
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("policies.toml");
     let text = r#"
         [[policy]]
         name = "api"
@@ -60,18 +60,18 @@ fn policies_are_explained_for_a_request() {
         key = ["api_key", "ip"]
         [[policy.limit]]
         name = "hourly"
-        quantity = 100
+        quota = 100
         window = "1h"
         scope = "global"
         [policy.tier.premium]
-        quantity.hourly = 5_000
+        quota.hourly = 5_000
         [[policy]]
         name = "writes"
         match = { method = "POST" }
         key = ["api_key"]
         [[policy.limit]]
         name = "daily"
-        quantity = 7
+        quota = 7
         window = "day"
     "#;
     fs::write(&file, text).expect("written");
@@ -122,7 +122,8 @@ fn a_node_that_is_not_there_is_exit_3() {
 fn certificates_are_written_where_they_are_asked_for() {
     let home = tempfile::tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name).display().to_string();
-    let (ca, node) = (path("ca"), path("eu-0"));
+    let ca = path("ca");
+    let node = path("eu-0");
     assert_eq!(code(&run(&["certs", "ca", "--out", &ca])), Some(0));
     let make = |name: &str| {
         run(&["certs", "node", "--ca", &ca, "--region", "eu", "--node", name, "--out", &node])
@@ -133,14 +134,15 @@ fn certificates_are_written_where_they_are_asked_for() {
         assert!(pem.starts_with("-----BEGIN "), "{file}");
     }
     assert_eq!(code(&make("no/name")), Some(2));
-    let (short, out) = (path("short"), path("late"));
-    assert_eq!(code(&run(&["certs", "ca", "--out", &short, "--valid", "90d"])), Some(0));
+    let short = path("short");
+    let out = path("late");
+    assert_eq!(code(&run(&["certs", "ca", "--out", &short, "--validity", "90d"])), Some(0));
     let names =
         ["certs", "node", "--region", "eu", "--node", "eu-0", "--ca", &short, "--out", &out];
     let warned = run(&names);
     assert_eq!(code(&warned), Some(0));
     assert!(stderr(&warned).contains("together with the authority"), "{}", stderr(&warned));
-    let valid = |time: &str| run(&[&names[..], &["--valid", time]].concat());
+    let valid = |time: &str| run(&[&names[..], &["--validity", time]].concat());
     assert_eq!((code(&valid("30d")), &*stderr(&valid("90d"))), (Some(0), ""));
     assert!(stderr(&valid("1s")).contains("1m to 36500d") && code(&valid("90")) == Some(2));
     let again = run(&["certs", "ca", "--out", &ca]);
@@ -174,18 +176,18 @@ fn a_node_and_all_its_files_are_checked_without_a_start() {
     };
     assert_eq!(check(&config), (Some(0), String::new()));
 
-    let (exit, mistakes) = check(&config.replace("CHECKED_NODE", "NO_SUCH_NODE"));
+    let (exit, errors) = check(&config.replace("CHECKED_NODE", "NO_SUCH_NODE"));
     assert_eq!(exit, Some(2));
     let expected =
         "node.toml:2: field \"node\": the environment variable NO_SUCH_NODE is not set\n";
-    assert!(mistakes.ends_with(expected) && mistakes.lines().count() == 1, "{mistakes}");
+    assert!(errors.ends_with(expected) && errors.lines().count() == 1, "{errors}");
 
     write("policies.toml", "[[policy]]\nname = 1\n");
     let wrong = config.replace("\"node.pem\"", "\"none.pem\"").replace("\"counts", "\"none/counts");
-    let (exit, mistakes) = check(&wrong);
+    let (exit, errors) = check(&wrong);
     assert_eq!(exit, Some(2));
     for expected in ["policies.toml:2: ", "none.pem (`cluster.cert`)", "(`store.snapshot`)"] {
-        assert!(mistakes.contains(expected), "{expected}: {mistakes}");
+        assert!(errors.contains(expected), "{expected}: {errors}");
     }
 }
 
@@ -200,7 +202,7 @@ fn a_policy_file_is_checked_line_by_line() {
     let sound = check(include_str!("../../../config/quickstart.toml"));
     assert_eq!((code(&sound), &*sound.stdout), (Some(0), &b""[..]));
     assert!(stderr(&sound).contains("has no mistakes (policies: "), "{}", stderr(&sound));
-    let small = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 60\n\
+    let small = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquota = 60\n\
                  window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"strict\"\n";
     let warned = check(small);
     assert_eq!((code(&warned), &*warned.stdout), (Some(0), &b""[..]));
@@ -237,7 +239,8 @@ fn dev_names_the_port_that_is_in_use() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     // The second region's HTTP port is ten above the base.
     let port = listener.local_addr().expect("bound").port();
-    let (base, policies) = ((port - 10).to_string(), policies.display().to_string());
+    let base = (port - 10).to_string();
+    let policies = policies.display().to_string();
     let dev = ["dev", "--regions", "eu,us", "--base-port", &base, "--policies", &policies];
     let output = run(&dev);
     assert_eq!(code(&output), Some(2));
@@ -310,7 +313,7 @@ fn wait_accepted(log: &mut impl Iterator<Item = io::Result<String>>) -> (String,
 fn fewer_open_files_than_connections_lower_their_number_and_are_reported() {
     let home = tempfile::tempdir().expect("a directory");
     let config = home.path().join("node.toml");
-    let text = "[listen]\nhttp = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\nconnections_max = 100\n";
+    let text = "[listen]\nhttp = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\nmax_connections = 100\n";
     fs::write(&config, text).expect("writes");
     // 64 for the process, 256 for operators, 2 × 64 for connections that are refused.
     let output = serve_with_files(448, &config).output().expect("a shell starts");
@@ -325,7 +328,7 @@ fn fewer_open_files_than_connections_lower_their_number_and_are_reported() {
     let mut node = Killed(node.expect("a shell starts"));
     let mut log = BufReader::new(node.0.stderr.take().expect("it was asked for")).lines();
     let (address, message) = wait_accepted(&mut log);
-    assert!(message.contains("`listen.connections_max` is lowered from 100 to 3"), "{message}");
+    assert!(message.contains("`listen.max_connections` is lowered from 100 to 3"), "{message}");
     let mut open = Vec::new();
     for _ in 0..3 {
         let mut stream = TcpStream::connect(&address).expect("accepted");
@@ -335,10 +338,10 @@ fn fewer_open_files_than_connections_lower_their_number_and_are_reported() {
         assert_eq!(&status, b"HTTP/1.1 200 OK");
         open.push(stream);
     }
-    let mut answer = String::new();
+    let mut response = String::new();
     let mut further = TcpStream::connect(&address).expect("accepted");
-    further.read_to_string(&mut answer).expect("answered");
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    further.read_to_string(&mut response).expect("answered");
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
 }
 
 #[test]
@@ -367,7 +370,8 @@ fn traces_follow_the_variables_that_only_the_sdk_reads() {
     let unsampled = "traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
     write!(caller, "GET /check HTTP/1.1\r\nHost: t\r\n{unsampled}\r\n\r\n").expect("written");
     let (mut exporter, _) = collector.accept().expect("it sends spans");
-    let (mut received, mut buffer) = (String::new(), [0; 4096]);
+    let mut received = String::new();
+    let mut buffer = [0; 4096];
     while !received.contains("rate_limit.check") {
         let length = exporter.read(&mut buffer).expect("reads");
         assert!(length > 0, "{received}");
@@ -421,7 +425,7 @@ fn setup_adds_the_policy_and_token_for_adapters() {
     let home = tempfile::tempdir().expect("a folder");
     let dir = home.path().display();
     let read = |name: &str| fs::read_to_string(home.path().join(name)).expect(name);
-    let given = "[[policy]]\nname = 'all'\nkey = ['ip']\nlimit = [{ name = 'l', quantity = 1, window = '1m' }]";
+    let given = "[[policy]]\nname = 'all'\nkey = ['ip']\nlimit = [{ name = 'l', quota = 1, window = '1m' }]";
     fs::write(home.path().join("given.toml"), given).expect("writes");
 
     for region in ["eu=10.0.0.1", "us=10.0.0.2 --helm"] {
@@ -453,15 +457,15 @@ fn setup_keeps_what_exists_and_refuses_what_would_split_a_cluster() {
     assert_eq!(read("eu/service-token"), read("sa/service-token"));
     assert!(read("sa/node.toml").contains(r#"seeds = ["eu.example:7946", "10.0.0.2:7000"]"#));
 
-    let refuses = |more: &str, error: &str| {
+    let rejects = |more: &str, error: &str| {
         let output = setup(more);
         assert!(code(&output) == Some(2) && stderr(&output).contains(error), "{output:?}");
         assert!(!out.join("ap").exists());
     };
-    refuses("redis://{regoin} ap=10.0.0.4", "only {region}");
-    refuses("redis://r ap=10.0.0.3", "the same address");
-    refuses("redis://r ap=10.0.0.4 EU=10.0.0.5", "differ only in case");
-    refuses("redis://r ap=10.0.0.4 eu=10.0.0.5", "has the address eu.example:7946 already");
+    rejects("redis://{regoin} ap=10.0.0.4", "only {region}");
+    rejects("redis://r ap=10.0.0.3", "the same address");
+    rejects("redis://r ap=10.0.0.4 EU=10.0.0.5", "differ only in case");
+    rejects("redis://r ap=10.0.0.4 eu=10.0.0.5", "has the address eu.example:7946 already");
     fs::remove_file(out.join("regions.txt")).expect("it is there");
-    refuses("redis://r ap=10.0.0.4", "regions.txt is missing");
+    rejects("redis://r ap=10.0.0.4", "regions.txt is missing");
 }

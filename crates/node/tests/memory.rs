@@ -6,13 +6,15 @@ use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
-    check::{CheckSubject, CheckTicket, Purpose},
-    engine::{CheckPlan, Completion, Engine, EngineSettings, StoreAnswer, StoreCall, StoreRequest},
+    check::{CheckSubject, PendingCheck, Purpose},
+    engine::{
+        CheckPlan, Completion, Engine, EngineSettings, StoreCall, StoreRequest, StoreResponse,
+    },
     guard::OneThread,
-    ids::{Boot, NodeId, RegionNumber, Secret, Session, StoreEpoch},
+    ids::{Boot, Incarnation, NodeId, RegionNumber, Secret, StoreEpoch},
     policy::PolicySet,
     region_weights::{RegionWeights, Regions},
-    store::{Counts, EpochTag, OperationReply, RecordTable, StoreCommand, StoreReply, Work},
+    store::{Counts, EpochTag, OpKind, OperationReply, RecordTable, StoreCommand, StoreReply},
     time::{ClusterTime, MonoTime, StoreTime},
 };
 use tidegate_node::memory::ProcessMemory;
@@ -21,9 +23,9 @@ use tidegate_node::memory::ProcessMemory;
 const START: ClusterTime = ClusterTime(1_700_001_000_000_000);
 const POLICIES: &str = include_str!("../../../bench/one-limit.toml");
 
-fn session(region: &str, n: usize) -> Session {
+fn incarnation(region: &str, n: usize) -> Incarnation {
     let id = NodeId::new(region, &format!("{region}-{n}")).expect("names");
-    Session { id, boot: Boot(1) }
+    Incarnation { id, boot: Boot(1) }
 }
 
 /// How many bytes `f` leaves allocated.
@@ -38,21 +40,21 @@ fn plan(
     engine: &Engine<OneThread>,
     policies: &PolicySet,
     key: usize,
-) -> (StoreCommand, CheckTicket) {
+) -> (StoreCommand, PendingCheck) {
     let key = format!("key-{key}");
     let attributes = [("api_key", key.as_str()), ("route", "/api/orders")];
     let subjects = [CheckSubject { attributes: &attributes, cost: 1 }];
     let plan = engine.plan(policies, &Secret([7; 16]), MonoTime(0), &subjects, Purpose::Charge);
     match plan.expect("a good request") {
-        CheckPlan::Send(command, ticket) => (command, ticket),
+        CheckPlan::Send(command, pending) => (command, pending),
         other => panic!("nothing to ask: {other:?}"),
     }
 }
 
 fn admit(engine: &Engine<OneThread>, policies: &PolicySet, key: usize) {
-    let (command, ticket) = plan(engine, policies, key);
+    let (command, pending) = plan(engine, policies, key);
     let operations = command.operations.iter().map(|operation| {
-        let Work::Charge { cost, .. } = operation.work else { panic!("a check charges") };
+        let OpKind::Charge { cost, .. } = operation.op_kind else { panic!("a check charges") };
         let epoch = EpochTag::of(StoreEpoch(START.0));
         OperationReply { epoch, ..OperationReply::new(true, Counts { used: cost, refunded: 0 }) }
     });
@@ -62,15 +64,15 @@ fn admit(engine: &Engine<OneThread>, policies: &PolicySet, key: usize) {
         epoch: StoreEpoch(START.0),
         operations: operations.collect(),
     };
-    let completion = engine.complete(MonoTime(0), ticket, Ok(reply));
+    let completion = engine.complete(MonoTime(0), pending, Ok(reply));
     assert!(matches!(completion, Completion::Decided(_)), "the clocks agree");
 }
 
 fn engine() -> Engine<OneThread> {
     let random = Box::new(StdRng::seed_from_u64(1));
-    let own = RegionNumber::of(&session("eu", 0).id.region);
+    let own = RegionNumber::of(&incarnation("eu", 0).id.region);
     let regions = Regions::first(RegionWeights::even(&[own]).expect("a split"));
-    let settings = EngineSettings { regions, ..EngineSettings::new(session("eu", 0)) };
+    let settings = EngineSettings { regions, ..EngineSettings::new(incarnation("eu", 0)) };
     Engine::new(settings, MonoTime(0), START, random).expect("valid settings")
 }
 
@@ -82,7 +84,8 @@ fn close(what: &str, counted: usize, allocated: f64) {
 
 /// Restarts this program without jemalloc's thread caches. They count as allocated, and jemalloc empties them at any time.
 fn restart_without_caches() {
-    let (variable, setting) = ("_RJEM_MALLOC_CONF", "tcache:false");
+    let variable = "_RJEM_MALLOC_CONF";
+    let setting = "tcache:false";
     if env::var(variable).as_deref() != Ok(setting) {
         let program = env::current_exe().expect("the test has a path");
         let error =
@@ -108,20 +111,20 @@ fn strict_records_and_keys_in_demand_count_what_the_allocator_counts() {
     // Strict checks are denied until the node has read the region weights from its store.
     for round in 0..3 {
         let now = MonoTime(round * 1_000_000);
-        while let Some(StoreCall { request, ticket }) = engine.poll_store(&policies, now) {
+        while let Some(StoreCall { request, pending }) = engine.poll_store(&policies, now) {
             let StoreRequest::Shard(_, call) = request else { panic!("there are no records") };
-            let answer =
-                Ok(StoreAnswer::Shard(table.call_shard(&call, StoreTime(START.0 + now.0))));
-            engine.handle_store(&policies, now, ticket, answer);
+            let response =
+                Ok(StoreResponse::Shard(table.call_shard(&call, StoreTime(START.0 + now.0))));
+            engine.handle_store(&policies, now, pending, response);
         }
     }
     let bare = table.memory_bytes();
     let counts = engine.stats().memory.counts;
     let allocated = allocated(|| {
         for key in 0..10_000 {
-            let (command, ticket) = plan(&engine, &policies, key);
+            let (command, pending) = plan(&engine, &policies, key);
             let reply = table.apply(&command, StoreTime(START.0)).expect("there is room");
-            let _ = engine.complete(MonoTime(0), ticket, Ok(reply));
+            let _ = engine.complete(MonoTime(0), pending, Ok(reply));
         }
     });
     assert_eq!(table.len(), 10_000);
@@ -136,7 +139,9 @@ fn tables_count_what_the_allocator_counts() {
     let of_peers = allocated(|| {
         // Peers connect in any order. Ascending names would leave each node of their tree half empty.
         for n in (1..211).map(|n| n * n * n % 65_537) {
-            engine.handle_connected(MonoTime(0), &session("us", n)).expect("a new peer is taken");
+            engine
+                .handle_connected(MonoTime(0), &incarnation("us", n))
+                .expect("a new peer is taken");
         }
     });
     let with_peers = engine.stats().memory;

@@ -16,9 +16,9 @@
 
 use alloc::{borrow::Cow, sync::Arc};
 
-use super::{Algorithm, Consistency, Limit, Policy, PolicySet, Scope, ban::BAN_MIN};
+use super::{Algorithm, Consistency, Limit, Policy, PolicySet, Scope, ban::MIN_BAN};
 use tidegate_model::{
-    BUCKETS,
+    STORE_SHARDS,
     algorithm::Bucket,
     ids::{Caller, CallerHasher, Key, LimitId, Secret},
     time::{CalendarUnit, Micros, Window, Zone},
@@ -29,14 +29,14 @@ const BURST_SHIFT: u32 = 40;
 const MANTISSA_BITS: u32 = 18;
 const CALENDAR_UNITS: u64 = CalendarUnit::ALL.len() as u64;
 /// The bits of a caller that select its Redis shard. Keeping them lets one call check all of a client's limits.
-const SHARD_MASK: u64 = (BUCKETS as u64 - 1) << 32;
+const SHARD_MASK: u64 = (STORE_SHARDS as u64 - 1) << 32;
 
 impl Limit {
     /// An ad hoc limit with a quota of 1.
     pub(super) fn ad_hoc(name: &str, window: Window, algorithm: Algorithm, scope: Scope) -> Self {
         Self {
             name: name.into(),
-            quantity: 1,
+            quota: 1,
             unit: None,
             window,
             anchor: None,
@@ -61,9 +61,9 @@ impl Limit {
 
         let window = match self.window.unit() {
             Some((unit, _)) => unit as u64,
-            None => CALENDAR_UNITS + self.window.usual_length().as_millis(),
+            None => CALENDAR_UNITS + self.window.nominal_length().as_millis(),
         };
-        let burst = if self.capacity() == self.quantity { 0 } else { self.capacity() };
+        let burst = if self.capacity() == self.quota { 0 } else { self.capacity() };
 
         u64::from(self.scope == Scope::Global)
             | (self.algorithm.kind() as u64) << 1
@@ -81,13 +81,13 @@ impl Limit {
         };
 
         let burst = decode_burst(bits >> BURST_SHIFT);
-        let quantity = quota.unwrap_or(burst).max(1);
-        let bucket = Bucket::new(quantity, window, if burst == 0 { quantity } else { burst });
+        let quota = quota.unwrap_or(burst).max(1);
+        let bucket = Bucket::new(quota, window, if burst == 0 { quota } else { burst });
         let algorithm = Algorithm::named(Algorithm::NAMES.get((bits >> 1) as usize % 8)?, bucket)?;
 
         // The key may come from a faulty peer, and other peers reject frames with such a limit.
         let is_valid = window.length().is_some() || algorithm == Algorithm::FixedWindow;
-        is_valid.then(|| Self { quantity, ..Self::ad_hoc("", window, algorithm, scope) })
+        is_valid.then(|| Self { quota, ..Self::ad_hoc("", window, algorithm, scope) })
     }
 }
 
@@ -132,7 +132,7 @@ impl PolicySet {
             && let Some(limit) = Limit::decode(definition(key), quota)
         {
             // Any request may have added a ban. Its record shows when it ends, so the length does not matter here.
-            let limit = Limit { ban: Window::new(BAN_MIN), ..limit };
+            let limit = Limit { ban: Window::new(MIN_BAN), ..limit };
             let policy = Policy::new("", [limit].into()).with_bans();
             return Cow::Owned(Self::new([Arc::new(policy)].into()));
         }
@@ -143,7 +143,7 @@ impl PolicySet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LimitShape, RequestLimit};
+    use crate::{LimitSpec, RequestLimit};
 
     #[test]
     fn a_key_describes_its_limit() {
@@ -159,7 +159,7 @@ mod tests {
         ] {
             let limit = RequestLimit {
                 name: "l".into(),
-                quantity: 10,
+                quota: 10,
                 window: Some(window.into()),
                 algorithm: Some(algorithm.into()),
                 burst,
@@ -170,7 +170,7 @@ mod tests {
 
             let decoded = Limit::decode(definition(key), Some(10)).unwrap();
             assert_eq!(decoded.scope, scope);
-            assert_eq!(LimitShape::of(&decoded, true), LimitShape::of(policy.limit(0), true));
+            assert_eq!(LimitSpec::of(&decoded, true), LimitSpec::of(policy.limit(0), true));
         }
     }
 }

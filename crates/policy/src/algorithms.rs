@@ -43,18 +43,18 @@ algorithm_kinds! {
 /// The algorithm of a limit; each is explained in its file under [`algorithm`](tidegate_model::algorithm).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Algorithm {
-    /// At most the quantity per aligned window.
+    /// At most the quota per aligned window.
     FixedWindow,
-    /// At most the quantity per aligned window, with the part of the previous one that a window ending now still
+    /// At most the quota per aligned window, with the part of the previous one that a window ending now still
     /// covers.
     SlidingWindow,
-    /// At most the quantity within any period of a window's length.
+    /// At most the quota within any period of a window's length.
     SlidingLog,
     /// Tokens that come back at a steady rate, up to a burst.
     TokenBucket(Bucket),
     /// A bucket that fills by the cost of requests and leaks at a steady rate.
     LeakyBucket(Bucket),
-    /// At most the quantity at a time; each place is held until it is released, for a window's length at most.
+    /// At most the quota at a time; each place is held until it is released, for a window's length at most.
     Concurrency,
 }
 
@@ -89,13 +89,13 @@ impl Algorithm {
 }
 
 /// Why a limit with this algorithm cannot be global, and what to use instead.
-pub(super) fn why_not_global(algorithm: Algorithm) -> Option<&'static str> {
+pub(super) fn regional_only_reason(algorithm: Algorithm) -> Option<&'static str> {
     Some(match algorithm {
         Algorithm::SlidingLog => {
             "a sliding-log cannot be global, since regions would have to exchange every request: write algorithm = \"sliding-window\""
         }
         Algorithm::Concurrency => {
-            "a concurrency limit cannot be global, since requests end before other regions learn of them: divide the quantity among the regions"
+            "a concurrency limit cannot be global, since requests end before other regions learn of them: divide the quota among the regions"
         }
         Algorithm::LeakyBucket(bucket) if bucket.shapes => {
             "a shaper cannot be global, since it needs one queue for all requests: leave it out"

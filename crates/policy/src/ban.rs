@@ -14,7 +14,7 @@ use tidegate_model::{
 };
 
 /// The shortest ban. It may take a second to reach other regions.
-pub(super) const BAN_MIN: Micros = Micros::from_secs(1);
+pub(super) const MIN_BAN: Micros = Micros::from_secs(1);
 
 /// The time in which one token drains. It is the same for all bans, so that a stored level denotes the same end under
 /// every version of the policy.
@@ -54,7 +54,7 @@ impl Policy {
         let limits: Vec<_> = self.limits.iter().filter_map(|one| one.ban_bucket(&self)).collect();
         let is_open = self.on_store_failure == OnStoreFailure::Open;
         let bans = (!limits.is_empty()).then(|| Self {
-            show: self.show.clone(),
+            labels: self.labels.clone(),
             shadow: self.shadow,
             // Under `closed`, the limit itself refuses.
             on_store_failure: if is_open { OnStoreFailure::Open } else { OnStoreFailure::Degrade },
@@ -74,7 +74,7 @@ impl Limit {
         Some(Self {
             name: self.name.clone(),
             explicit_id: self.explicit_id.clone(),
-            quantity: 1,
+            quota: 1,
             unit: None,
             window,
             anchor: None,

@@ -4,12 +4,12 @@
 //! counted and not estimated, since patterns read little of most values. A step takes up to about 5 ns.
 
 /// The steps of one check for enforced policies. Comparing the readings of its path may take as many.
-const STEPS_MAX: u64 = 150_000;
+const MAX_STEPS: u64 = 150_000;
 /// The steps of one check for policies in shadow mode.
-const SHADOW_STEPS_MAX: u64 = 50_000;
+const MAX_SHADOW_STEPS: u64 = 50_000;
 
 const _: () =
-    assert!((2 * STEPS_MAX + SHADOW_STEPS_MAX) * 5 < 2_000_000, "matching fits into 2 ms");
+    assert!((2 * MAX_STEPS + MAX_SHADOW_STEPS) * 5 < 2_000_000, "matching fits into 2 ms");
 
 /// The steps that the matching of a request may still take.
 ///
@@ -19,9 +19,9 @@ pub struct MatchBudget(u64);
 
 impl MatchBudget {
     /// The budget of one request for enforced policies. A request that spends it must be refused.
-    pub const ENFORCED: Self = Self(STEPS_MAX);
+    pub const ENFORCED: Self = Self(MAX_STEPS);
     /// The budget of one request for policies in shadow mode. They are skipped once it is spent.
-    pub(super) const SHADOW: Self = Self(SHADOW_STEPS_MAX);
+    pub(super) const SHADOW: Self = Self(MAX_SHADOW_STEPS);
 
     /// A budget for input that an operator has chosen, or that has passed a budget already.
     pub(super) const fn unlimited() -> Self {
@@ -60,6 +60,6 @@ impl Default for CheckBudget {
 impl CheckBudget {
     /// The steps that matching has taken so far.
     pub const fn steps_taken(&self) -> u64 {
-        (STEPS_MAX - self.enforced.0) + (SHADOW_STEPS_MAX - self.shadow.0)
+        (MAX_STEPS - self.enforced.0) + (MAX_SHADOW_STEPS - self.shadow.0)
     }
 }

@@ -6,8 +6,8 @@
 use alloc::{boxed::Box, string::ToString, sync::Arc, vec::Vec};
 
 use super::{
-    Algorithm, Attributes, Condition, Consistency, Limit, MatchBudget, Policy, PolicySet,
-    QUANTITY_MAX, ValuePattern,
+    Algorithm, Attributes, Condition, Consistency, Limit, MAX_QUOTA, MatchBudget, Policy,
+    PolicySet, ValuePattern,
 };
 use tidegate_model::ids::{CallerHasher, LimitId, Secret};
 
@@ -105,7 +105,7 @@ impl PolicySet {
 
     /// Whether a canary's change names the caller of a request, whom the limit at `index` of `new` refuses.
     ///
-    /// It does by a new override or a new policy for this caller, by an override that blocks it, or by another quantity
+    /// It does by a new override or a new policy for this caller, by an override that blocks it, or by another quota
     /// in its override.
     pub fn canary_names_caller(
         &self,
@@ -123,8 +123,8 @@ impl PolicySet {
             return true;
         }
         // A row that is wrong under the old policies counts like a new override.
-        if new.row_quantities(attributes).is_some()
-            && old.is_none_or(|old| old.row_quantities(attributes).is_none())
+        if new.row_quotas(attributes).is_some()
+            && old.is_none_or(|old| old.row_quotas(attributes).is_none())
         {
             return true;
         }
@@ -138,7 +138,7 @@ impl PolicySet {
                 && old.limits_for(attributes).all(|before| old.limit(before) != limit)
         };
         new.names_callers(&found.matches)
-            && (is_added || limit.quantity == 0 || old.is_some_and(is_changed_alone))
+            && (is_added || limit.quota == 0 || old.is_some_and(is_changed_alone))
     }
 
     /// These policies for the replay of a trace in one region, where every consistency is exact. A trace does not show
@@ -151,8 +151,8 @@ impl PolicySet {
             let adjusted = policy.adjusted.iter_mut().map(|adjusted| &mut adjusted.limit);
             for limit in policy.limits.iter_mut().chain(adjusted) {
                 limit.consistency = Consistency::Eventual;
-                if limit.algorithm == Algorithm::Concurrency && limit.quantity > 0 {
-                    (limit.algorithm, limit.quantity) = (Algorithm::FixedWindow, QUANTITY_MAX);
+                if limit.algorithm == Algorithm::Concurrency && limit.quota > 0 {
+                    (limit.algorithm, limit.quota) = (Algorithm::FixedWindow, MAX_QUOTA);
                 }
             }
             Arc::new(policy)
@@ -175,12 +175,12 @@ impl Policy {
         let terms = |policy: &Self| {
             let found =
                 policy.limits.iter().find(|other| other.stable_id() == limit.stable_id())?;
-            Some((found.id, found.quantity, found.capacity(), found.ban?))
+            Some((found.id, found.quota, found.capacity(), found.ban?))
         };
         terms(&cohort.keyed_by).is_none_or(|stable| Some(stable) == terms(self))
     }
 
-    /// Whether both policies have the same quantities for requests without an override.
+    /// Whether both policies have the same quotas for requests without an override.
     fn has_same_limits_and_tiers(&self, other: &Self) -> bool {
         // The limits of tiers come before those of overrides, of which there may be thousands.
         let [own, others] = [self, other]
@@ -221,18 +221,18 @@ mod tests {
 
     use super::*;
 
-    /// Policies with one limit each, from their name, key and quantity.
+    /// Policies with one limit each, from their name, key and quota.
     fn set(policies: &[(&str, &str, u64)]) -> PolicySet {
-        let text = policies.iter().map(|(name, key, quantity)| {
+        let text = policies.iter().map(|(name, key, quota)| {
             format!(
-                "[[policy]]\nname = '{name}'\nkey = ['{key}']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '1h' }}]\n"
+                "[[policy]]\nname = '{name}'\nkey = ['{key}']\nlimit = [{{ name = 'l', quota = {quota}, window = '1h' }}]\n"
             )
         });
         PolicySet::parse(&text.collect::<Vec<_>>().concat()).expect("a policy file")
     }
 
-    fn quantities(set: &PolicySet, attributes: &Attributes<'_>) -> Vec<u64> {
-        set.matching(attributes).map(|policy| policy.limits[0].quantity).collect()
+    fn quotas(set: &PolicySet, attributes: &Attributes<'_>) -> Vec<u64> {
+        set.matching(attributes).map(|policy| policy.limits[0].quota).collect()
     }
 
     proptest! {
@@ -245,13 +245,13 @@ mod tests {
             let attributes = [("user", &*user), ("ip", &*ip)];
             let both = old.with_canary(&new, share, "a");
             if let Some(replaced) = both.replaced_by_canary(&attributes) {
-                prop_assert_eq!(quantities(&both, &attributes), [1, 20, 40]);
-                let replaced: Vec<_> = replaced.iter().map(|old| old.limits[0].quantity).collect();
+                prop_assert_eq!(quotas(&both, &attributes), [1, 20, 40]);
+                let replaced: Vec<_> = replaced.iter().map(|old| old.limits[0].quota).collect();
                 prop_assert_eq!(replaced, [2, 3]);
                 let larger = old.with_canary(&new, share + more, "a");
-                prop_assert_eq!(quantities(&larger, &attributes), [1, 20, 40]);
+                prop_assert_eq!(quotas(&larger, &attributes), [1, 20, 40]);
             } else {
-                prop_assert_eq!(quantities(&both, &attributes), [1, 2, 3]);
+                prop_assert_eq!(quotas(&both, &attributes), [1, 2, 3]);
             }
             prop_assert_eq!(both.explain(&attributes).len(), 3);
         }
@@ -261,16 +261,17 @@ mod tests {
     fn a_change_names_the_callers_that_it_singles_out() {
         let policy = |name: &str, more: &str| {
             format!(
-                "[[policy]]\nname = '{name}'\nkey = ['user']\nlimit = [{{ name = 'l', quantity = 9, window = '1h' }}]\n{more}\n"
+                "[[policy]]\nname = '{name}'\nkey = ['user']\nlimit = [{{ name = 'l', quota = 9, window = '1h' }}]\n{more}\n"
             )
         };
-        let with_override = |matches: &str, quantity: u64| {
-            let one = format!("{{ match = {{ {matches} }}, quantity = {{ l = {quantity} }} }}");
+        let with_override = |matches: &str, quota: u64| {
+            let one = format!("{{ match = {{ {matches} }}, quota = {{ l = {quota} }} }}");
             policy("api", &format!("override = [{one}]"))
         };
-        let (plain, of_ann) = (policy("api", ""), with_override("user = 'ann'", 5));
+        let plain = policy("api", "");
+        let of_ann = with_override("user = 'ann'", 5);
         let in_tier = |of_tier: u64, own: u64| {
-            format!("{}tier.gold.quantity.l = {of_tier}\n", with_override("user = 'ann'", own))
+            format!("{}tier.gold.quota.l = {of_tier}\n", with_override("user = 'ann'", own))
         };
         let attributes = [("user", "ann"), ("ip", "10.0.0.1"), ("route", "/a")];
         for (old, new, is_named) in [
@@ -304,7 +305,8 @@ mod tests {
             let is_in = |n: &u32| both.replaced_by_canary(&[("user", &n.to_string())]).is_some();
             (0..10_000).filter(is_in).collect::<Vec<_>>()
         };
-        let (one, other) = (in_share("a"), in_share("b"));
+        let one = in_share("a");
+        let other = in_share("b");
         assert!((420..580).contains(&one.len()), "{}", one.len());
         assert!(one.iter().filter(|user| other.contains(user)).count() < 60);
     }

@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, sync::Arc};
 
-use super::{Algorithm, Limit, Policy, QUANTITY_MAX};
+use super::{Algorithm, Limit, MAX_QUOTA, Policy};
 
 /// The limit that a credit has raised.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,10 +13,10 @@ pub(super) struct CreditedLimit {
 }
 
 impl Limit {
-    /// Whether a credit raises its quantity. Other algorithms would count the credit's use against the next window, and
+    /// Whether a credit raises its quota. Other algorithms would count the credit's use against the next window, and
     /// a blocked caller stays blocked.
     pub fn takes_credit(&self) -> bool {
-        self.algorithm == Algorithm::FixedWindow && self.quantity > 0
+        self.algorithm == Algorithm::FixedWindow && self.quota > 0
     }
 }
 
@@ -39,11 +39,11 @@ impl Policy {
         if units == 0 || !limit.takes_credit() || usual.is_hidden() {
             return (Arc::clone(usual), index);
         }
-        let quantity = limit.quantity.saturating_add(units).min(QUANTITY_MAX);
+        let quota = limit.quota.saturating_add(units).min(MAX_QUOTA);
         let raised = Self {
             of_request: usual.of_request.clone(),
             credited: Some(Box::new(CreditedLimit { policy: Arc::clone(usual), index, units })),
-            ..usual.with_limit(Limit { quantity, ..limit.clone() })
+            ..usual.with_limit(Limit { quota, ..limit.clone() })
         };
         (Arc::new(raised), 0)
     }

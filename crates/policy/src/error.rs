@@ -92,8 +92,8 @@ pub(super) struct QuotedText<'a>(pub(super) &'a str);
 
 impl fmt::Display for QuotedText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const CHARS_MAX: usize = 80;
-        match self.0.char_indices().nth(CHARS_MAX) {
+        const MAX_CHARS: usize = 80;
+        match self.0.char_indices().nth(MAX_CHARS) {
             Some((cut, _)) => write!(f, "\"{}…\"", self.0[..cut].escape_debug()),
             None => write!(f, "\"{}\"", self.0.escape_debug()),
         }
@@ -127,8 +127,8 @@ mod tests {
         for _ in 0..MAX_ERRORS + 7 {
             list.push(PolicyError::at(1, "wrong".into()));
         }
-        let mistakes = list.finish(|error| error);
-        assert_eq!(mistakes.len(), MAX_ERRORS + 1);
-        assert_eq!(mistakes[MAX_ERRORS].to_string(), "1: and 7 more errors");
+        let errors = list.finish(|error| error);
+        assert_eq!(errors.len(), MAX_ERRORS + 1);
+        assert_eq!(errors[MAX_ERRORS].to_string(), "1: and 7 more errors");
     }
 }

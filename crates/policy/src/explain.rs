@@ -18,20 +18,20 @@ pub struct PolicyExplanation<'a> {
     pub limits: Vec<ExplainedLimit<'a>>,
 }
 
-/// A limit, with the quantity that a request has.
+/// A limit, with the quota that a request has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExplainedLimit<'a> {
     /// The limit as the policy has it.
     pub limit: &'a Limit,
     /// The limit as it applies; `None` if the request is unlimited.
     pub applied: Option<&'a Limit>,
-    /// Where the quantity comes from.
-    pub source: QuantitySource<'a>,
+    /// Where the quota comes from.
+    pub source: QuotaSource<'a>,
 }
 
-/// Where a quantity comes from.
+/// Where a quota comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuantitySource<'a> {
+pub enum QuotaSource<'a> {
     /// The limit itself.
     Limit,
     /// A tier, by its name.
@@ -55,18 +55,17 @@ impl Policy {
         let failed = self.matches.iter().filter(|condition| !condition.applies_to(attributes));
         let special = self.overrides.find(attributes);
         let sources = [
-            special.map(|(at, found)| (&found.quantities, QuantitySource::Override(at + 1))),
-            self.row_quantities(attributes).map(|row| (row, QuantitySource::Row)),
-            self.tier(attributes).map(|tier| (&tier.quantities, QuantitySource::Tier(&tier.name))),
+            special.map(|(at, found)| (&found.quotas, QuotaSource::Override(at + 1))),
+            self.row_quotas(attributes).map(|row| (row, QuotaSource::Row)),
+            self.tier(attributes).map(|tier| (&tier.quotas, QuotaSource::Tier(&tier.name))),
         ];
         let limits = self.limits.iter().enumerate().map(|(index, limit)| {
             let mut sources = sources.into_iter().flatten();
-            let first =
-                sources.find_map(|(quantities, source)| Some((quantities.of(index)?, source)));
+            let first = sources.find_map(|(quotas, source)| Some((quotas.of(index)?, source)));
             let (applied, source) = match first {
-                None => (Some(limit), QuantitySource::Limit),
+                None => (Some(limit), QuotaSource::Limit),
                 Some((Adjustment::Unlimited, source)) => (None, source),
-                Some((Adjustment::Quantity(adjusted), source)) => {
+                Some((Adjustment::Quota(adjusted), source)) => {
                     (Some(self.limit(adjusted as usize)), source)
                 }
             };

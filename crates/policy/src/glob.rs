@@ -12,7 +12,7 @@ use core::fmt;
 use super::{MatchBudget, canonical_value};
 
 /// The longest pattern, in bytes. Values may be longer.
-pub const GLOB_BYTES_MAX: usize = 512;
+pub const MAX_GLOB_BYTES: usize = 512;
 
 /// A search for one character passes this many bytes in the time of one step.
 const SEARCHED_BYTES_PER_STEP: usize = 32;
@@ -22,8 +22,8 @@ const SEARCH_STEPS: usize = 2;
 /// A pattern that is not a glob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GlobError {
-    /// Longer than [`GLOB_BYTES_MAX`].
-    #[error("the pattern has {0} bytes, at most {GLOB_BYTES_MAX} are allowed")]
+    /// Longer than [`MAX_GLOB_BYTES`].
+    #[error("the pattern has {0} bytes, at most {MAX_GLOB_BYTES} are allowed")]
     TooLong(usize),
     /// A `\` with nothing after it.
     #[error("the pattern ends in `\\`, which escapes the next character: write `\\\\`")]
@@ -62,7 +62,7 @@ enum Token {
 impl Glob {
     /// Compiles a pattern.
     pub fn parse(source: &str) -> Result<Self, GlobError> {
-        if source.len() > GLOB_BYTES_MAX {
+        if source.len() > MAX_GLOB_BYTES {
             return Err(GlobError::TooLong(source.len()));
         }
         let tokens = tokens(source)?;
@@ -228,7 +228,7 @@ fn tokens(source: &str) -> Result<Vec<Token>, GlobError> {
 }
 
 /// A pattern of the longest kind has one position before each of its tokens, and one at its end.
-const WORDS: usize = GLOB_BYTES_MAX / 64 + 1;
+const WORDS: usize = MAX_GLOB_BYTES / 64 + 1;
 
 /// A set of positions in a pattern, as bits of `N` words.
 struct TokenSet<const N: usize>([u64; N]);
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn patterns_are_bounded_and_complete() {
-        assert!(Glob::parse(&"x".repeat(GLOB_BYTES_MAX)).is_ok());
+        assert!(Glob::parse(&"x".repeat(MAX_GLOB_BYTES)).is_ok());
         assert_eq!(Glob::parse(&"x".repeat(513)), Err(GlobError::TooLong(513)));
         assert_eq!(Glob::parse("a\\"), Err(GlobError::OpenEscape));
     }
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn hostile_pairs_take_no_time() {
         for unit in ["*a", "**a", "?**", "**a*a", "*a*?"] {
-            let pattern = unit.repeat(GLOB_BYTES_MAX / unit.len() - 1) + "b";
+            let pattern = unit.repeat(MAX_GLOB_BYTES / unit.len() - 1) + "b";
             assert!(!matches(&pattern, &"a".repeat(512)), "{unit}");
             assert!(!matches(&pattern, &"a/".repeat(256)), "{unit}");
         }

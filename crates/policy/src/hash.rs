@@ -24,10 +24,10 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
         id,
         matches,
         key,
-        show,
+        labels,
         on_store_failure,
         shadow,
-        reserve_max,
+        max_reserve,
         request_limits,
         of_request: _,
         limits,
@@ -49,14 +49,14 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     let mut hash = hash.part(name).part(on_store_failure.as_str());
     hash = hash.part(if *shadow { "shadow" } else { "enforced" }).number(u64::from(*ipv6_prefix));
     // Without these settings, the fingerprint is that of earlier versions.
-    if *request_limits || reserve_max.is_some() {
-        let max = reserve_max.map_or(0, u64::from);
+    if *request_limits || max_reserve.is_some() {
+        let max = max_reserve.map_or(0, u64::from);
         hash = hash.part("budget").number((*request_limits).into()).number(max);
     }
     if id != name {
         hash = hash.part("id").part(id);
     }
-    hash = show.iter().fold(hash, |hash, name| hash.part("show").part(name));
+    hash = labels.iter().fold(hash, |hash, name| hash.part("show").part(name));
     if let Some(cohort) = cohort {
         hash = hash.part(if cohort.is_new { "new" } else { "old" }).number(cohort.share.into());
     }
@@ -66,11 +66,11 @@ fn policy(hash: CallerHasher, policy: &Arc<Policy>) -> CallerHasher {
     }
     hash = limits.iter().fold(hash.count(limits.len()), limit).count(tiers.len());
     for tier in tiers {
-        hash = quantities(hash.part(&tier.name), policy, &tier.quantities);
+        hash = quotas(hash.part(&tier.name), policy, &tier.quotas);
     }
     hash = hash.count(overrides.iter().len());
     for one in overrides.iter() {
-        hash = quantities(conditions(hash, &one.matches), policy, &one.quantities);
+        hash = quotas(conditions(hash, &one.matches), policy, &one.quotas);
         if one.until != Until::NEVER {
             hash = hash.part("until").number(one.until.0.into());
         }
@@ -90,13 +90,11 @@ fn conditions(hash: CallerHasher, conditions: &[Condition]) -> CallerHasher {
 }
 
 /// What a tier or an override makes of each limit.
-fn quantities(hash: CallerHasher, policy: &Policy, quantities: &Adjustments) -> CallerHasher {
-    (0..policy.limits.len()).fold(hash, |hash, index| match quantities.of(index) {
+fn quotas(hash: CallerHasher, policy: &Policy, quotas: &Adjustments) -> CallerHasher {
+    (0..policy.limits.len()).fold(hash, |hash, index| match quotas.of(index) {
         None => hash.part(""),
         Some(Adjustment::Unlimited) => hash.part("unlimited"),
-        Some(Adjustment::Quantity(adjusted)) => {
-            hash.number(policy.limit(adjusted as usize).quantity)
-        }
+        Some(Adjustment::Quota(adjusted)) => hash.number(policy.limit(adjusted as usize).quota),
     })
 }
 
@@ -105,7 +103,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
     let Limit {
         name,
         explicit_id,
-        quantity,
+        quota,
         unit,
         window,
         anchor,
@@ -117,7 +115,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
         notify,
         id: _,
     } = limit;
-    let mut hash = hash.part(name).number(*quantity).part(&window.shape());
+    let mut hash = hash.part(name).number(*quota).part(&window.spec());
     hash = explicit_id.iter().fold(hash, |hash, id| hash.part("id").part(id));
     hash = unit.iter().fold(hash, |hash, unit| hash.part("unit").part(unit));
     if let Some((_, zone)) = window.unit() {
@@ -130,7 +128,7 @@ fn limit(hash: CallerHasher, limit: &Limit) -> CallerHasher {
     if wait.0 > 0 {
         hash = hash.part("wait").number(wait.0);
     }
-    hash = ban.iter().fold(hash, |hash, ban| hash.part("ban").part(&ban.shape()));
+    hash = ban.iter().fold(hash, |hash, ban| hash.part("ban").part(&ban.spec()));
     hash = notify.iter().fold(hash, |hash, part| hash.part("notify").number((*part).into()));
     hash.part(algorithm.as_str())
         .number(limit.capacity())

@@ -8,8 +8,8 @@ use tidegate_model::{ids::LimitId, time::Window};
 /// The number of a limit, from its policy's `id`, its own `id`, its algorithm, its window and its scope.
 pub(super) fn limit_id(names: [&str; 5], is_strict: bool) -> LimitId {
     // Usage admitted under `eventual` may exceed a region's share, so a limit that becomes strict starts from zero.
-    let shape: Vec<_> = names.into_iter().chain(is_strict.then_some("strict")).collect();
-    LimitId::of(&shape)
+    let spec: Vec<_> = names.into_iter().chain(is_strict.then_some("strict")).collect();
+    LimitId::of(&spec)
 }
 
 impl Limit {
@@ -184,7 +184,7 @@ mod tests {
     use tidegate_model::ids::Secret;
 
     const ORIGINAL: &str = "[[policy]]\nname = 'api'\nkey = ['user']\nrequest_limits = true\n\
-        [[policy.limit]]\nname = 'quota'\nquantity = 5\nwindow = 'month'\nban = '1h'\n";
+        [[policy.limit]]\nname = 'quota'\nquota = 5\nwindow = 'month'\nban = '1h'\n";
     const CALLER: [(&str, &str); 1] = [("user", "ann")];
 
     fn parse(text: &str) -> PolicySet {
@@ -220,7 +220,7 @@ mod tests {
             let limit = RequestLimit {
                 policy: Some(policy.into()),
                 name: name.into(),
-                quantity: 9,
+                quota: 9,
                 window: Some("month".into()),
                 ..RequestLimit::default()
             };
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn duplicate_ids_are_rejected() {
-        let limit = "[[policy.limit]]\nname = 'quota'\nquantity = 1\nwindow = '1s'";
+        let limit = "[[policy.limit]]\nname = 'quota'\nquota = 1\nwindow = '1s'";
         for text in [renamed() + ORIGINAL, format!("{ORIGINAL}{}", renamed()), renamed() + limit] {
             let errors = format!("{:?}", PolicySet::parse(&text).unwrap_err());
             assert!(errors.contains("unique") && !errors.contains("by chance"), "{errors}");

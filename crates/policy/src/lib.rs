@@ -9,11 +9,11 @@ extern crate alloc;
 #[cfg(feature = "parse")]
 extern crate std;
 
-use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeSet, string::String, sync::Arc, vec::Vec};
 
 use tidegate_model::{
     algorithm::{Bucket, Rule, WindowBounds},
-    amount::COUNT_MAX,
+    amount::MAX_COUNT,
     ids::LimitId,
     time::{Micros, StoreTime, Window},
 };
@@ -29,21 +29,23 @@ pub use descriptors::{
     DomainSettings, Rate, TimeUnit,
 };
 pub use error::PolicyError;
-pub use explain::{ExplainedLimit, PolicyExplanation, QuantitySource};
-pub use glob::{GLOB_BYTES_MAX, Glob, GlobError};
+pub use explain::{ExplainedLimit, PolicyExplanation, QuotaSource};
+pub use glob::{Glob, GlobError, MAX_GLOB_BYTES};
+pub use labels::{MAX_LABEL_BYTES, MAX_LABELS};
 #[cfg(feature = "parse")]
-pub use load::{DomainTable, PolicyFile, json_schema, too_deep, unknown_field_hint};
+pub use load::{
+    DeprecatedKey, DomainTable, PolicyFile, json_schema, too_deep, unknown_field_hint, upgrade_keys,
+};
 pub use network::{IpNetwork, IpNetworkError, counted_address, parse_address};
 pub use overrides::{Override, Overrides};
-pub use quantities::{Adjustment, Adjustments, QuantityError, Tier};
+pub use quotas::{Adjustment, Adjustments, QuotaError, Tier};
 pub use request::{RequestLimit, RequestLimitError};
 pub use row_table::{ClientRow, RowChange, RowTable};
-pub use rows::{QuantityReader, RowError, WrongRows};
-pub use shape::{Counting, LimitShape};
-pub use show::{SHOW_MAX, SHOWN_BYTES_MAX};
+pub use rows::{QuotaReader, RowError, WrongRows};
+pub use spec::{Counting, LimitSpec};
 pub use syntax::{
-    ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, FILE_BYTES_MAX, LIMITS_MAX, NAME_CHARS_MAX, POLICIES_MAX,
-    SyntaxError, WAIT_MAX, parse_percent, percent_text,
+    MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_FILE_BYTES, MAX_LIMITS, MAX_NAME_CHARS, MAX_POLICIES,
+    MAX_WAIT, SyntaxError, parse_percent, percent_text,
 };
 pub use units::{Costs, UnknownUnit, cost_in};
 pub use until::Until;
@@ -52,7 +54,7 @@ use canary::Cohort;
 use credit::CreditedLimit;
 use fingerprint::CommonStarts;
 use match_index::MatchIndex;
-use quantities::AdjustedLimit;
+use quotas::AdjustedLimit;
 use rows::PolicyRows;
 
 mod ad_hoc;
@@ -70,18 +72,18 @@ mod fingerprint;
 mod glob;
 mod hash;
 mod identity;
+mod labels;
 #[cfg(feature = "parse")]
 mod load;
 mod match_index;
 mod memo;
 mod network;
 mod overrides;
-mod quantities;
+mod quotas;
 mod request;
 mod row_table;
 mod rows;
-mod shape;
-mod show;
+mod spec;
 mod suggest;
 mod syntax;
 mod units;
@@ -90,10 +92,10 @@ mod until;
 mod warnings;
 
 /// Trying this many policies one by one is faster than a search of their index.
-const UNINDEXED_POLICIES_MAX: usize = 8;
+const MAX_UNINDEXED_POLICIES: usize = 8;
 
-/// The largest quantity of a limit: what every store counts exactly.
-pub const QUANTITY_MAX: u64 = COUNT_MAX;
+/// The largest quota of a limit: what every store counts exactly.
+pub const MAX_QUOTA: u64 = MAX_COUNT;
 
 /// How many leading bits of an IPv6 address identify a caller, unless a node sets it otherwise. One customer usually has
 /// a whole network of this size.
@@ -164,16 +166,16 @@ impl OnStoreFailure {
     }
 }
 
-/// A quantity per window.
+/// A quota per window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limit {
     /// Unique within its policy.
     pub name: Box<str>,
     /// Its `id` setting, if that differs from the name. See [`stable_id`](Self::stable_id).
     pub explicit_id: Option<Box<str>>,
-    /// How much may be used in one window, up to [`QUANTITY_MAX`]. Only tiers and overrides have 0, which refuses every
+    /// How much may be used in one window, up to [`MAX_QUOTA`]. Only tiers and overrides have 0, which refuses every
     /// request.
-    pub quantity: u64,
+    pub quota: u64,
     /// Which of a request's [`Costs`] it is charged. Without a unit, it is charged the request's cost.
     pub unit: Option<Box<str>>,
     /// What a window is: a length, or a unit of the calendar.
@@ -186,7 +188,7 @@ pub struct Limit {
     pub scope: Scope,
     /// The guarantee of a global limit. Regional limits are exact, and leave this at `Eventual`.
     pub consistency: Consistency,
-    /// How long a check may wait for units that another region holds, up to [`WAIT_MAX`].
+    /// How long a check may wait for units that another region holds, up to [`MAX_WAIT`].
     pub wait: Micros,
     /// For how long a caller who exceeds it is refused: a window with a length.
     pub ban: Option<Window>,
@@ -213,11 +215,11 @@ impl Limit {
         self.bucket().is_some_and(|bucket| bucket.shapes)
     }
 
-    /// The most that can be used at a time: the burst of a bucket, else the quantity.
+    /// The most that can be used at a time: the burst of a bucket, else the quota.
     pub const fn capacity(&self) -> u64 {
         match self.bucket() {
             Some(bucket) => bucket.capacity,
-            None => self.quantity,
+            None => self.quota,
         }
     }
 
@@ -225,19 +227,19 @@ impl Limit {
     pub const fn max_per_window(&self) -> u64 {
         match self.algorithm {
             Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket) => {
-                self.quantity.saturating_add(bucket.capacity)
+                self.quota.saturating_add(bucket.capacity)
             }
             Algorithm::FixedWindow
             | Algorithm::SlidingWindow
             | Algorithm::SlidingLog
-            | Algorithm::Concurrency => self.quantity,
+            | Algorithm::Concurrency => self.quota,
         }
     }
 
     /// The store's rule for a window that starts at `starts` by the store's clock. `None` for fixed windows and
     /// concurrency limits, which need no more than counts and holds.
     pub const fn rule(&self, starts: StoreTime) -> Option<Rule> {
-        let window = WindowBounds { starts, length: self.window.usual_length() };
+        let window = WindowBounds { starts, length: self.window.nominal_length() };
         match self.algorithm {
             Algorithm::FixedWindow | Algorithm::Concurrency => None,
             Algorithm::SlidingWindow => Some(Rule::SlidingWindow(window)),
@@ -251,12 +253,12 @@ impl Limit {
     /// The time it takes for the whole capacity to become available again, rounded up: a bucket's drain time, or else
     /// the window length.
     pub fn refill_time(&self) -> Micros {
-        let length = self.window.usual_length();
+        let length = self.window.nominal_length();
         match self.bucket() {
             // A blocked caller has no rate to divide by.
-            Some(bucket) if self.quantity > 0 => {
+            Some(bucket) if self.quota > 0 => {
                 let time = u128::from(length.0) * u128::from(bucket.capacity);
-                Micros(time.div_ceil(u128::from(self.quantity)) as u64)
+                Micros(time.div_ceil(u128::from(self.quota)) as u64)
             }
             _ => length,
         }
@@ -287,28 +289,28 @@ pub struct Policy {
     /// Alternatives; the first whose attributes are all present names the caller.
     pub key: Vec<Vec<Box<str>>>,
     /// The attributes by which lists, exports and events name a caller. If there are none, no name is stored.
-    pub show: Vec<Box<str>>,
+    pub labels: Vec<Box<str>>,
     /// How checks are decided while the store is unavailable.
     pub on_store_failure: OnStoreFailure,
     /// Decide, count and log, but admit.
     pub shadow: bool,
     /// The most that a caller's reservations may hold in one region, in millionths of each limit's capacity.
-    pub reserve_max: Option<u32>,
+    pub max_reserve: Option<u32>,
     /// Whether requests may bring limits.
     pub request_limits: bool,
     /// Set if this is the form of a policy for one limit of one request.
     pub of_request: Option<Box<RequestLimit>>,
     /// In file order; at least one, unless requests bring limits.
     pub limits: Vec<Limit>,
-    /// Other quantities by the attribute `tier`, sorted by name.
+    /// Other quotas by the attribute `tier`, sorted by name.
     pub tiers: Vec<Tier>,
-    /// Other quantities for some requests. An override counts before a tier, and a tier before the limit itself.
+    /// Other quotas for some requests. An override counts before a tier, and a tier before the limit itself.
     pub overrides: Overrides,
     /// The rows of a table. A row counts after an override, and before a tier.
     rows: Option<Box<PolicyRows>>,
-    /// The limits with the quantities of tiers, overrides and rows.
+    /// The limits with the quotas of tiers, overrides and rows.
     adjusted: Vec<AdjustedLimit>,
-    /// The policy that counts its unlimited callers, if it has `show`.
+    /// The policy that counts its unlimited callers, if it has `labels`.
     unlimited: Option<Arc<Self>>,
     counts_unlimited: bool,
     /// The policy that has the bans of its limits.
@@ -352,10 +354,10 @@ impl Policy {
             id: name.into(),
             matches: Vec::new(),
             key: Vec::new(),
-            show: Vec::new(),
+            labels: Vec::new(),
             on_store_failure: OnStoreFailure::Degrade,
             shadow: false,
-            reserve_max: None,
+            max_reserve: None,
             request_limits: false,
             of_request: None,
             limits,
@@ -399,7 +401,7 @@ impl Policy {
     }
 
     /// The indices of the limits that apply to a request, for [`limit`](Self::limit): each of [`limits`](Self::limits),
-    /// or the same one with the quantity of an override or a tier, unless that is unlimited.
+    /// or the same one with the quota of an override or a tier, unless that is unlimited.
     pub fn limits_for<'p>(
         &'p self,
         attributes: &Attributes<'_>,
@@ -414,14 +416,14 @@ impl Policy {
         budget: &mut MatchBudget,
     ) -> impl Iterator<Item = usize> + use<'p> {
         let special =
-            self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quantities);
-        let row = self.row_quantities(attributes);
-        let tier = self.tier(attributes).map(|tier| &tier.quantities);
+            self.overrides.find_within(attributes, budget).map(|(_, found)| &found.quotas);
+        let row = self.row_quotas(attributes);
+        let tier = self.tier(attributes).map(|tier| &tier.quotas);
         (0..self.limits.len()).filter_map(move |index| {
-            let by = |quantities: Option<&Adjustments>| quantities?.of(index);
+            let by = |quotas: Option<&Adjustments>| quotas?.of(index);
             match by(special).or_else(|| by(row)).or_else(|| by(tier)) {
                 None => Some(index),
-                Some(Adjustment::Quantity(adjusted)) => Some(adjusted as usize),
+                Some(Adjustment::Quota(adjusted)) => Some(adjusted as usize),
                 Some(Adjustment::Unlimited) => None,
             }
         })
@@ -435,13 +437,13 @@ impl Policy {
         }
     }
 
-    /// The tier whose quantity the limit at an index has; empty if it has that of no tier.
+    /// The tier whose quota the limit at an index has; empty if it has that of no tier.
     pub fn tier_of(&self, index: usize) -> &str {
         let adjusted = index.checked_sub(self.limits.len()).and_then(|at| self.adjusted.get(at));
         adjusted.map_or("", |adjusted| &adjusted.tier)
     }
 
-    /// The tier of a request, if the policy has other quantities for it.
+    /// The tier of a request, if the policy has other quotas for it.
     pub fn tier(&self, attributes: &Attributes<'_>) -> Option<&Tier> {
         if self.tiers.is_empty() {
             return None;
@@ -456,7 +458,7 @@ impl Policy {
         [self].into_iter().chain(&self.unlimited).chain(&self.bans)
     }
 
-    /// All limits, with every quantity that some request may have.
+    /// All limits, with every quota that some request may have.
     fn all_limits(&self) -> impl Iterator<Item = &Limit> {
         self.limits.iter().chain(self.adjusted.iter().map(|adjusted| &adjusted.limit))
     }
@@ -496,7 +498,7 @@ pub struct PolicySet {
     pub descriptors: Arc<Descriptors>,
     /// Fingerprint of everything that decides but rows, equal on nodes that decide alike: 16 hex digits.
     pub hash: Box<str>,
-    /// Where each limit is, sorted by its number and quantity.
+    /// Where each limit is, sorted by its number and quota.
     positions: Box<[LimitPosition]>,
     /// The index of the policies' conditions.
     index: MatchIndex,
@@ -504,13 +506,15 @@ pub struct PolicySet {
     units: BTreeSet<Box<str>>,
     /// The tiers that any policy names.
     known_tiers: BTreeSet<Box<str>>,
+    /// Warnings about deprecated keys in the source files.
+    deprecations: Vec<String>,
 }
 
-/// Where one limit is in a [`PolicySet`], with the quantity of the policy, a tier or an override.
+/// Where one limit is in a [`PolicySet`], with the quota of the policy, a tier or an override.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct LimitPosition {
     id: LimitId,
-    quantity: u64,
+    quota: u64,
     /// As in [`PolicySet::with_domains`].
     policy: usize,
     /// Which of that policy's [parts](Policy::parts).
@@ -536,6 +540,7 @@ impl PolicySet {
     #[must_use]
     pub fn with_descriptors(&self, descriptors: Arc<Descriptors>) -> Self {
         Self::with_parts(self.policies.clone(), descriptors)
+            .with_deprecations(self.deprecations.clone())
     }
 
     /// The policies, and then one for each domain of descriptors. Together they have every limit that is in force.
@@ -548,15 +553,25 @@ impl PolicySet {
         let mut positions = Vec::new();
         for (at, policy) in policies.iter().chain(descriptors.policies()).enumerate() {
             for (part, own) in policy.parts().enumerate() {
-                for (limit, &Limit { id, quantity, .. }) in own.all_limits().enumerate() {
-                    positions.push(LimitPosition { id, quantity, policy: at, part, limit });
+                for (limit, &Limit { id, quota, .. }) in own.all_limits().enumerate() {
+                    positions.push(LimitPosition { id, quota, policy: at, part, limit });
                 }
             }
         }
         positions.sort_unstable();
         let index = MatchIndex::new(policies.iter().map(|policy| &policy.matches[..]));
-        let (units, known_tiers) = (units::of(&policies), unknown_tier::known_tiers(&policies));
-        Self { policies, descriptors, hash, positions: positions.into(), index, units, known_tiers }
+        let units = units::of(&policies);
+        let known_tiers = unknown_tier::known_tiers(&policies);
+        Self {
+            policies,
+            descriptors,
+            hash,
+            positions: positions.into(),
+            index,
+            units,
+            known_tiers,
+            deprecations: Vec::new(),
+        }
     }
 
     /// These policies, with callers counted by this many leading bits of their IPv6 address, 1 to 128.
@@ -569,9 +584,10 @@ impl PolicySet {
             Arc::new(Policy { ipv6_prefix: prefix, ..Arc::unwrap_or_clone(policy) })
         };
         Self::with_parts(self.policies.into_iter().map(with_prefix).collect(), self.descriptors)
+            .with_deprecations(self.deprecations)
     }
 
-    /// The limit with this number, and its policy. Tiers and overrides may have the same limit with other quantities.
+    /// The limit with this number, and its policy. Tiers and overrides may have the same limit with other quotas.
     ///
     /// This and the next two take a time that grows with the logarithm of the number of limits: callers hold a lock on a
     /// shard.
@@ -580,26 +596,26 @@ impl PolicySet {
         Some((policy, policy.limits.iter().find(|limit| limit.id == id)?))
     }
 
-    /// The limit with this number and the largest quantity that any request may have.
+    /// The limit with this number and the largest quota that any request may have.
     pub fn largest_limit(&self, id: LimitId) -> Option<(&Policy, &Limit)> {
         let after = self.positions.partition_point(|at| at.id <= id);
         self.at(self.positions[..after].last().filter(|at| at.id == id)?)
     }
 
-    /// The limit with this number and quantity, if requests may have it.
-    pub fn limit_with_quantity(&self, id: LimitId, quantity: u64) -> Option<(&Policy, &Limit)> {
-        self.at(self.position_of(id, quantity)?)
+    /// The limit with this number and quota, if requests may have it.
+    pub fn limit_with_quota(&self, id: LimitId, quota: u64) -> Option<(&Policy, &Limit)> {
+        self.at(self.position_of(id, quota)?)
     }
 
-    /// The policy and the index of the limit with this number: with this quantity, or else with its usual one.
-    pub fn find(&self, id: LimitId, quantity: u64) -> Option<(&Arc<Policy>, usize)> {
-        let usual = || self.position_of(id, self.limit(id)?.1.quantity);
-        let position = self.position_of(id, quantity).or_else(usual)?;
+    /// The policy and the index of the limit with this number: with this quota, or else with its usual one.
+    pub fn find(&self, id: LimitId, quota: u64) -> Option<(&Arc<Policy>, usize)> {
+        let usual = || self.position_of(id, self.limit(id)?.1.quota);
+        let position = self.position_of(id, quota).or_else(usual)?;
         Some((self.policy_at(position)?, position.limit))
     }
 
-    fn position_of(&self, id: LimitId, quantity: u64) -> Option<&LimitPosition> {
-        let found = self.positions.binary_search_by_key(&(id, quantity), |at| (at.id, at.quantity));
+    fn position_of(&self, id: LimitId, quota: u64) -> Option<&LimitPosition> {
+        let found = self.positions.binary_search_by_key(&(id, quota), |at| (at.id, at.quota));
         self.positions.get(found.ok()?)
     }
 
@@ -639,7 +655,7 @@ impl PolicySet {
     #[inline]
     pub fn candidates(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = usize> + use<> {
         let (few, indexed) = match self.policies.len() {
-            few @ ..=UNINDEXED_POLICIES_MAX => (few, Vec::new()),
+            few @ ..=MAX_UNINDEXED_POLICIES => (few, Vec::new()),
             _ => (0, self.index.candidates(attributes)),
         };
         (0..few).chain(indexed.into_iter().map(|index| index as usize))

@@ -145,7 +145,7 @@ mod tests {
     }
 
     fn policy(number: usize, match_table: &str) -> String {
-        let limit = "limit = [{ name = 'l', quantity = 1, window = '1s' }]";
+        let limit = "limit = [{ name = 'l', quota = 1, window = '1s' }]";
         format!("[[policy]]\nname = 'p{number}'\nkey = []\n{match_table}\n{limit}\n")
     }
 
@@ -157,7 +157,7 @@ mod tests {
         ) {
             let mut text: String = tables.iter().enumerate().map(|(at, one)| policy(at, one)).collect();
             for table in &tables {
-                text += &format!("[[policy.override]]\n{table}\nquantity = {{ l = 5 }}\n");
+                text += &format!("[[policy.override]]\n{table}\nquota = {{ l = 5 }}\n");
             }
             text += &policy(tables.len(), "");
             let set = PolicySet::parse(&text).expect("a policy file");

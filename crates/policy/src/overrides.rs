@@ -1,19 +1,19 @@
-//! Overrides: other quantities for requests that match, such as those of one tenant.
+//! Overrides: other quotas for requests that match, such as those of one tenant.
 
 use alloc::vec::Vec;
 
 use super::{
     Attributes, MatchBudget, Until, condition::Condition, match_index::MatchIndex,
-    quantities::Adjustments, until::PolicyTime,
+    quotas::Adjustments, until::PolicyTime,
 };
 
-/// An override: whom it applies to, and the quantities that it changes.
+/// An override: whom it applies to, and the quotas that it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Override {
     /// All of them must apply.
     pub matches: Vec<Condition>,
-    /// The quantities that it changes.
-    pub quantities: Adjustments,
+    /// The quotas that it changes.
+    pub quotas: Adjustments,
     /// When it ends.
     pub until: Until,
 }

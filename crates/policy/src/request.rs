@@ -1,6 +1,6 @@
 //! Limits that come with a request: what a gateway's own database says about this caller.
 //!
-//! Such a limit either sets the quantity of a policy's limit of the same name, or is an
+//! Such a limit either sets the quota of a policy's limit of the same name, or is an
 //! [ad hoc limit](super::ad_hoc).
 
 use alloc::{
@@ -14,8 +14,8 @@ use alloc::{
 use bincode::{Decode, Encode};
 
 use super::{
-    Algorithm, Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, Scope,
-    algorithms::why_not_global, error::QuotedText, suggest::choices, syntax::check_name,
+    Algorithm, Attributes, Limit, MAX_QUOTA, Policy, PolicySet, Scope,
+    algorithms::regional_only_reason, error::QuotedText, suggest::choices, syntax::check_name,
 };
 use tidegate_model::{
     algorithm::Bucket,
@@ -23,7 +23,7 @@ use tidegate_model::{
 };
 
 /// The longest text of a window, in bytes. Tokens of reservations contain it.
-const WINDOW_BYTES_MAX: usize = 32;
+const MAX_WINDOW_BYTES: usize = 32;
 
 /// A limit as a request describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
@@ -33,8 +33,8 @@ pub struct RequestLimit {
     pub policy: Option<String>,
     /// The name of one of the policy's limits, or a new name.
     pub name: String,
-    /// Units per window, up to [`QUANTITY_MAX`]; 0 blocks the caller.
-    pub quantity: u64,
+    /// Units per window, up to [`MAX_QUOTA`]; 0 blocks the caller.
+    pub quota: u64,
     /// As in a policy file; calendar windows of a new limit are in UTC. A new limit needs it.
     pub window: Option<String>,
     /// As in a policy file.
@@ -60,10 +60,10 @@ pub struct RequestLimitError {
 }
 
 /// A field of a limit, and what is wrong with it.
-type FieldMistake = (&'static str, String);
+type InvalidField = (&'static str, String);
 
 impl PolicySet {
-    /// Each limit of a request as a policy with this one limit. A quantity that an override sets is left out.
+    /// Each limit of a request as a policy with this one limit. A quota that an override sets is left out.
     ///
     /// # Errors
     ///
@@ -85,11 +85,11 @@ impl PolicySet {
                 return Err(error(("name", "given twice".into())));
             }
             let own = policy.with_only(limit).map_err(error)?;
-            let special = policy.overrides.find(attributes).map(|(_, found)| &found.quantities);
-            let mut changes = special.into_iter().chain(policy.row_quantities(attributes));
+            let special = policy.overrides.find(attributes).map(|(_, found)| &found.quotas);
+            let mut changes = special.into_iter().chain(policy.row_quotas(attributes));
             let is_overridden = policy
                 .index_of(&limit.name)
-                .is_some_and(|index| changes.any(|quantities| quantities.of(index).is_some()));
+                .is_some_and(|index| changes.any(|quotas| quotas.of(index).is_some()));
             resolved.extend((!is_overridden).then_some(own));
         }
         Ok(resolved)
@@ -103,7 +103,7 @@ impl PolicySet {
     fn policy_for<'a>(
         applying: &[&'a Arc<Policy>],
         limit: &RequestLimit,
-    ) -> Result<&'a Policy, FieldMistake> {
+    ) -> Result<&'a Policy, InvalidField> {
         let is_meant = |policy: &&Arc<Policy>| {
             policy.request_limits
                 && limit.policy.as_deref().is_none_or(|name| policy.is_known_as(name))
@@ -124,7 +124,8 @@ impl PolicySet {
                 QuotedText(name)
             ),
             ([one, other, ..], _) => {
-                let (one, other) = (&one.name, &other.name);
+                let one = &one.name;
+                let other = &other.name;
                 format!("missing; policies \"{one}\" and \"{other}\" could both be meant")
             }
         };
@@ -138,17 +139,15 @@ impl Policy {
     }
 
     /// This policy with a request's limit in place of its own. It identifies the same callers.
-    fn with_only(&self, wanted: &RequestLimit) -> Result<Arc<Self>, FieldMistake> {
-        if wanted.quantity > QUANTITY_MAX {
-            return Err(("quantity", format!("must be a whole number from 0 to {QUANTITY_MAX}")));
+    fn with_only(&self, wanted: &RequestLimit) -> Result<Arc<Self>, InvalidField> {
+        if wanted.quota > MAX_QUOTA {
+            return Err(("quota", format!("must be a whole number from 0 to {MAX_QUOTA}")));
         }
-        let shape = match self.index_of(&wanted.name) {
-            Some(position) => wanted.same_shape(&self.limits[position])?,
-            None => wanted.new_shape()?,
+        let spec = match self.index_of(&wanted.name) {
+            Some(position) => wanted.same_spec(&self.limits[position])?,
+            None => wanted.new_spec()?,
         };
-        let limit = shape
-            .with_quantity(wanted.quantity)
-            .map_err(|error| ("quantity", error.to_string()))?;
+        let limit = spec.with_quota(wanted.quota).map_err(|error| ("quota", error.to_string()))?;
         // Reservation tokens carry this, and may be settled after a rename.
         let source = RequestLimit {
             policy: Some(self.id.to_string()),
@@ -157,22 +156,22 @@ impl Policy {
         };
         let policy =
             Self { of_request: Some(source.into()), ..self.with_limit(wanted.with_burst(limit)?) };
-        if !shape.id.is_ad_hoc() {
+        if !spec.id.is_ad_hoc() {
             // The ban of a configured limit is planned with its own policy.
             return Ok(Arc::new(policy));
         }
         // Rankings and exports cover only configured limits.
-        Ok(Arc::new(Self { show: Vec::new(), ..policy }.with_bans()))
+        Ok(Arc::new(Self { labels: Vec::new(), ..policy }.with_bans()))
     }
 
     /// A policy with this one's settings and callers, and one limit.
     pub(super) fn with_limit(&self, limit: Limit) -> Self {
         Self {
             key: self.key.clone(),
-            show: self.show.clone(),
+            labels: self.labels.clone(),
             on_store_failure: self.on_store_failure,
             shadow: self.shadow,
-            reserve_max: self.reserve_max,
+            max_reserve: self.max_reserve,
             ipv6_prefix: self.ipv6_prefix,
             ..self.derive([limit].into())
         }
@@ -180,13 +179,13 @@ impl Policy {
 }
 
 impl RequestLimit {
-    /// Creates a limit of `quantity` units per window, 0 to 2^53 - 1. Assign the other fields as needed.
-    pub fn new(name: impl Into<String>, quantity: u64) -> Self {
-        Self { name: name.into(), quantity, ..Self::default() }
+    /// Creates a limit of `quota` units per window, 0 to 2^53 - 1. Assign the other fields as needed.
+    pub fn new(name: impl Into<String>, quota: u64) -> Self {
+        Self { name: name.into(), quota, ..Self::default() }
     }
 
     /// A policy's limit, unless this one has another window or algorithm.
-    fn same_shape(&self, limit: &Limit) -> Result<Limit, FieldMistake> {
+    fn same_spec(&self, limit: &Limit) -> Result<Limit, InvalidField> {
         let differs = || {
             "differs from the policy's limit of this name: leave it out, or choose another name"
                 .to_owned()
@@ -207,8 +206,8 @@ impl RequestLimit {
         Ok(limit.clone())
     }
 
-    /// An ad hoc limit with this name, window and algorithm, and a quantity of 1.
-    fn new_shape(&self) -> Result<Limit, FieldMistake> {
+    /// An ad hoc limit with this name, window and algorithm, and a quota of 1.
+    fn new_spec(&self) -> Result<Limit, InvalidField> {
         check_name(&self.name).map_err(|error| ("name", error.to_string()))?;
         let window = self.window()?;
         let bucket = Bucket::new(1, window, 1);
@@ -224,8 +223,8 @@ impl RequestLimit {
         Ok(Limit { ban: self.ban(algorithm)?, ..limit })
     }
 
-    fn scope(&self, algorithm: Algorithm) -> Result<Scope, FieldMistake> {
-        match (self.scope.as_deref(), why_not_global(algorithm)) {
+    fn scope(&self, algorithm: Algorithm) -> Result<Scope, InvalidField> {
+        match (self.scope.as_deref(), regional_only_reason(algorithm)) {
             (None | Some("global"), None) => Ok(Scope::Global),
             (None | Some("region"), _) => Ok(Scope::Region),
             (Some("global"), Some(reason)) => Err(("scope", reason.into())),
@@ -233,7 +232,7 @@ impl RequestLimit {
         }
     }
 
-    fn window(&self) -> Result<Window, FieldMistake> {
+    fn window(&self) -> Result<Window, InvalidField> {
         let missing = "missing; the policy has no limit of this name, and a new one needs a window";
         let text = self.window.as_deref().ok_or_else(|| ("window", missing.to_owned()))?;
         let window = match CalendarUnit::of(text) {
@@ -242,23 +241,23 @@ impl RequestLimit {
         };
         let expected =
             "expected \"day\", \"week\", \"month\", \"year\", or a length from \"1ms\" to \"400d\"";
-        window.filter(|_| text.len() <= WINDOW_BYTES_MAX).ok_or_else(|| ("window", expected.into()))
+        window.filter(|_| text.len() <= MAX_WINDOW_BYTES).ok_or_else(|| ("window", expected.into()))
     }
 
-    fn ban(&self, algorithm: Algorithm) -> Result<Option<Window>, FieldMistake> {
+    fn ban(&self, algorithm: Algorithm) -> Result<Option<Window>, InvalidField> {
         let Some(text) = &self.ban else { return Ok(None) };
         if algorithm == Algorithm::Concurrency {
             return Err(("ban", "does not apply to a concurrency limit: leave it out".into()));
         }
         // Unlike in a policy file, it may be under a second: by default, NestJS bans for one window.
         match text.parse::<Micros>().ok().and_then(Window::new) {
-            Some(length) if text.len() <= WINDOW_BYTES_MAX => Ok(Some(length)),
+            Some(length) if text.len() <= MAX_WINDOW_BYTES => Ok(Some(length)),
             _ => Err(("ban", "expected a length from \"1ms\" to \"400d\"".into())),
         }
     }
 
-    fn with_burst(&self, mut limit: Limit) -> Result<Limit, FieldMistake> {
-        let Some(burst) = self.burst.filter(|_| self.quantity > 0) else { return Ok(limit) };
+    fn with_burst(&self, mut limit: Limit) -> Result<Limit, InvalidField> {
+        let Some(burst) = self.burst.filter(|_| self.quota > 0) else { return Ok(limit) };
         let wrong = |message: &str| ("burst", message.to_owned());
         let (Algorithm::TokenBucket(bucket) | Algorithm::LeakyBucket(bucket)) =
             &mut limit.algorithm
@@ -267,7 +266,7 @@ impl RequestLimit {
                 "is for buckets: leave it out, or use the algorithm \"token-bucket\"",
             ));
         };
-        let sized = Bucket::new(self.quantity, limit.window, burst).filter(|_| burst > 0);
+        let sized = Bucket::new(self.quota, limit.window, burst).filter(|_| burst > 0);
         let sized = sized
             .ok_or_else(|| wrong("must be 1 or more, and small enough to be counted exactly"))?;
         *bucket = Bucket { shapes: bucket.shapes, ..sized };
@@ -276,11 +275,10 @@ impl RequestLimit {
 }
 
 impl Limit {
-    /// This limit with about the largest quantity that a request may give it. Peers are believed up to that.
+    /// This limit with about the largest quota that a request may give it. Peers are believed up to that.
     pub(super) fn largest(&self) -> Self {
-        let doubled = |times: u32| self.quantity.saturating_mul(1 << times).min(QUANTITY_MAX);
-        let largest =
-            (1..u64::BITS).rev().find_map(|times| self.with_quantity(doubled(times)).ok());
+        let doubled = |times: u32| self.quota.saturating_mul(1 << times).min(MAX_QUOTA);
+        let largest = (1..u64::BITS).rev().find_map(|times| self.with_quota(doubled(times)).ok());
         largest.unwrap_or_else(|| self.clone())
     }
 }

@@ -15,9 +15,9 @@ const SHARDS: usize = 4_096;
 pub struct ClientRow<'a> {
     /// One of the policy's tiers.
     pub tier: Option<&'a str>,
-    /// Limits and their quantities, as the table has them. They count before those of the tier.
-    pub quantities: Option<&'a str>,
-    /// When the tier and the quantities end.
+    /// Limits and their quotas, as the table has them. They count before those of the tier.
+    pub quotas: Option<&'a str>,
+    /// When the tier and the quotas end.
     pub until: Until,
     /// The month, 1 to 12, and the day on which the client's periods begin.
     pub anchor: Option<(u8, u8)>,
@@ -30,7 +30,7 @@ pub type RowChange<'a> = (&'a str, &'a str, Option<ClientRow<'a>>);
 pub(super) struct RowTerms {
     pub(super) policy: Box<str>,
     pub(super) tier: Option<Box<str>>,
-    pub(super) quantities: Option<Box<str>>,
+    pub(super) quotas: Option<Box<str>>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -112,16 +112,16 @@ impl RowTable {
 
     /// Counts one more row with these terms, and returns their hash.
     fn add_terms(&mut self, policy: &str, row: ClientRow<'_>) -> u64 {
-        let ClientRow { tier, quantities, .. } = row;
+        let ClientRow { tier, quotas, .. } = row;
         let add = |hasher: CallerHasher, text: Option<&str>| match text {
             Some(text) => hasher.part("text").part(text),
             None => hasher.part("null"),
         };
-        let hash = add(add(hasher().part(policy), tier), quantities).finish().0[0];
+        let hash = add(add(hasher().part(policy), tier), quotas).finish().0[0];
         let terms = || RowTerms {
             policy: policy.into(),
             tier: tier.map(Into::into),
-            quantities: quantities.map(Into::into),
+            quotas: quotas.map(Into::into),
         };
         self.terms.entry(hash).or_insert_with(|| (Arc::new(terms()), 0)).1 += 1;
         hash
@@ -135,9 +135,10 @@ impl RowTable {
             let gone = gone.map(move |row| (&*old.terms_of(row).policy, &*row.client, None));
             let set = now.iter().filter(move |row| find(before, row.key, &row.client) != Some(row));
             gone.chain(set.map(move |row| {
-                let RowTerms { policy, tier, quantities } = self.terms_of(row);
-                let (tier, quantities) = (tier.as_deref(), quantities.as_deref());
-                let whole = ClientRow { tier, quantities, until: row.until, anchor: row.anchor };
+                let RowTerms { policy, tier, quotas } = self.terms_of(row);
+                let tier = tier.as_deref();
+                let quotas = quotas.as_deref();
+                let whole = ClientRow { tier, quotas, until: row.until, anchor: row.anchor };
                 (&**policy, &*row.client, Some(whole))
             }))
         })
@@ -202,7 +203,7 @@ mod tests {
     use super::*;
 
     fn row(tier: &str) -> Option<ClientRow<'_>> {
-        Some(ClientRow { tier: Some(tier), quantities: None, until: Until::NEVER, anchor: None })
+        Some(ClientRow { tier: Some(tier), quotas: None, until: Until::NEVER, anchor: None })
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Gives policies the rows of a table. A row counts for the limits that no override in the file names.
 //!
-//! Rows with the same tier and quantities are validated once, so the work does not grow with the number of rows.
+//! Rows with the same tier and quotas are validated once, so the work does not grow with the number of rows.
 //! A wrong row is ignored and reported. Customers may cause one, so it must not hold back the rows of others.
 
 use alloc::{
@@ -14,19 +14,19 @@ use alloc::{
 use hashbrown::HashMap;
 
 use super::{
-    Adjustment, Adjustments, Attributes, Policy, PolicySet, QUANTITY_MAX, QuantityError, RowTable,
-    Until, ValuePattern, attribute,
+    Adjustment, Adjustments, Attributes, MAX_QUOTA, Policy, PolicySet, QuotaError, RowTable, Until,
+    ValuePattern, attribute,
     error::QuotedText,
-    quantities::AdjustedLimit,
+    quotas::AdjustedLimit,
     row_table::{RowTerms, StoredRow},
     suggest::choices,
 };
 
 /// The most wrong rows that are listed.
-const LISTED_MAX: usize = 10;
+const MAX_LISTED: usize = 10;
 
-/// Reads the quantities of a row: names of limits, each with a number or `None` for unlimited. Core knows no JSON.
-pub type QuantityReader = fn(&str) -> Result<Vec<(String, Option<u64>)>, RowError>;
+/// Reads the quotas of a row: names of limits, each with a number or `None` for unlimited. Core knows no JSON.
+pub type QuotaReader = fn(&str) -> Result<Vec<(String, Option<u64>)>, RowError>;
 
 /// Why a row is ignored.
 #[derive(Debug, thiserror::Error)]
@@ -37,19 +37,19 @@ pub enum RowError {
     #[error("the policy has `key = []`, so it has no clients")]
     NoClients,
     #[error(
-        "the policy has no [policy.tier.{0}]: add it, or write NULL for the policy's own quantities"
+        "the policy has no [policy.tier.{0}]: add it, or write NULL for the policy's own quotas"
     )]
     UnknownTier(Box<str>),
-    #[error("`quantities` must be an object such as {{\"hourly\": 5000}}, or NULL")]
+    #[error("`quotas` must be an object such as {{\"hourly\": 5000}}, or NULL")]
     NotAnObject,
     #[error("{}: is no limit of this policy; {hint}", QuotedText(.limit))]
     UnknownLimit { limit: String, hint: String },
     #[error("{}: must be a whole number from 0 on, or \"unlimited\"", QuotedText(.limit))]
-    NotAQuantity { limit: String },
-    #[error("{}: must be a whole number from 0 to {QUANTITY_MAX}", QuotedText(.limit))]
+    NotAQuota { limit: String },
+    #[error("{}: must be a whole number from 0 to {MAX_QUOTA}", QuotedText(.limit))]
     TooLarge { limit: String },
     #[error("{}: {reason}", QuotedText(.limit))]
-    Uncountable { limit: String, reason: QuantityError },
+    Uncountable { limit: String, reason: QuotaError },
 }
 
 /// The rows that a policy has.
@@ -57,10 +57,10 @@ pub enum RowError {
 pub(super) struct PolicyRows {
     table: Arc<RowTable>,
     /// What the valid terms mean, by their hash.
-    pub(super) quantities: HashMap<u64, Adjustments>,
+    pub(super) quotas: HashMap<u64, Adjustments>,
 }
 
-/// The wrong rows of a table. Their clients have the quantities that they would have without a row.
+/// The wrong rows of a table. Their clients have the quotas that they would have without a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WrongRows {
     /// How many there are.
@@ -70,9 +70,9 @@ pub struct WrongRows {
 }
 
 impl WrongRows {
-    fn list(&mut self, table: &RowTable, row: &StoredRow, mistake: &str) {
-        if self.listed.len() < LISTED_MAX {
-            self.listed.push([&*table.terms_of(row).policy, &*row.client, mistake].map(Into::into));
+    fn list(&mut self, table: &RowTable, row: &StoredRow, error: &str) {
+        if self.listed.len() < MAX_LISTED {
+            self.listed.push([&*table.terms_of(row).policy, &*row.client, error].map(Into::into));
         }
     }
 }
@@ -80,12 +80,13 @@ impl WrongRows {
 impl PolicySet {
     /// These policies, which have no rows yet, with those of `table`. The hash stays: rows change too often for nodes
     /// to compare them.
-    pub fn with_rows(&self, table: &Arc<RowTable>, read: QuantityReader) -> (Self, WrongRows) {
+    pub fn with_rows(&self, table: &Arc<RowTable>, read: QuotaReader) -> (Self, WrongRows) {
         let mut by_policy = HashMap::<&str, Vec<(u64, &RowTerms)>>::new();
         for (hash, (terms, _)) in &table.terms {
             by_policy.entry(&terms.policy).or_default().push((*hash, terms));
         }
-        let (mut wrong, mut mistakes) = (WrongRows::default(), HashMap::new());
+        let mut wrong = WrongRows::default();
+        let mut errors = HashMap::new();
         let mut policies = self.policies.clone();
         for policy in &mut policies {
             let terms: Vec<_> =
@@ -94,19 +95,20 @@ impl PolicySet {
                 continue;
             }
             let mut own = Policy::clone(policy);
-            let (mut quantities, mut known) = (HashMap::new(), HashMap::new());
+            let mut quotas = HashMap::new();
+            let mut known = HashMap::new();
             for (hash, terms) in terms {
                 match own.adjust_to(terms, read, &mut known) {
-                    Ok(valid) => drop(quantities.insert(*hash, valid)),
-                    Err(mistake) => drop(mistakes.insert(*hash, mistake)),
+                    Ok(valid) => drop(quotas.insert(*hash, valid)),
+                    Err(error) => drop(errors.insert(*hash, error)),
                 }
             }
-            own.rows = Some(Box::new(PolicyRows { table: Arc::clone(table), quantities }));
+            own.rows = Some(Box::new(PolicyRows { table: Arc::clone(table), quotas }));
             for (number, row) in own.hidden_rows() {
                 wrong.count += 1;
-                let mistake =
+                let error =
                     format!("override {number} has this client already: remove one of them");
-                wrong.list(table, row, &mistake);
+                wrong.list(table, row, &error);
             }
             *policy = Arc::new(own.with_unlimited_counts());
         }
@@ -114,31 +116,32 @@ impl PolicySet {
             by_policy.remove(name);
         }
         let without_policy = by_policy.values().flatten();
-        mistakes.extend(without_policy.map(|(hash, _)| (*hash, RowError::UnknownPolicy)));
-        let count: u64 = mistakes.keys().map(|hash| table.terms[hash].1).sum();
+        errors.extend(without_policy.map(|(hash, _)| (*hash, RowError::UnknownPolicy)));
+        let count: u64 = errors.keys().map(|hash| table.terms[hash].1).sum();
         wrong.count += count;
         // Without a mistake, this reads no row.
-        let named = table.iter().filter_map(|row| Some((row, mistakes.get(&row.terms)?)));
-        for (row, mistake) in named.take(LISTED_MAX.min(count as usize)) {
-            wrong.list(table, row, &mistake.to_string());
+        let named = table.iter().filter_map(|row| Some((row, errors.get(&row.terms)?)));
+        for (row, error) in named.take(MAX_LISTED.min(count as usize)) {
+            wrong.list(table, row, &error.to_string());
         }
-        (Self::with_parts(policies, Arc::clone(&self.descriptors)), wrong)
+        let set = Self::with_parts(policies, Arc::clone(&self.descriptors));
+        (set.with_deprecations(self.deprecations.clone()), wrong)
     }
 }
 
 impl Policy {
     /// The month, 1 to 12, and the day on which the periods of a request's client begin, if its row has an anchor.
-    /// It holds after the row's `until`, and beside a wrong tier or quantity: another date would open a new period.
+    /// It holds after the row's `until`, and beside a wrong tier or quota: another date would open a new period.
     pub fn row_anchor(&self, attributes: &Attributes<'_>) -> Option<(u8, u8)> {
         self.row(self.rows.as_deref()?, attributes)?.anchor
     }
 
     /// What the row of a request's client changes, unless it is wrong or has ended.
     #[inline]
-    pub(super) fn row_quantities(&self, attributes: &Attributes<'_>) -> Option<&Adjustments> {
+    pub(super) fn row_quotas(&self, attributes: &Attributes<'_>) -> Option<&Adjustments> {
         let rows = self.rows.as_deref()?;
         let row = self.row(rows, attributes)?;
-        rows.quantities.get(&row.terms).filter(|_| self.overrides.time.is_before(row.until))
+        rows.quotas.get(&row.terms).filter(|_| self.overrides.time.is_before(row.until))
     }
 
     fn row<'a>(&self, rows: &'a PolicyRows, attributes: &Attributes<'_>) -> Option<&'a StoredRow> {
@@ -155,31 +158,32 @@ impl Policy {
         Some(self.key.first()?.first()?)
     }
 
-    /// Validates the terms of rows, and adds their limits. `known` has those added so far, by limit and quantity.
+    /// Validates the terms of rows, and adds their limits. `known` has those added so far, by limit and quota.
     fn adjust_to(
         &mut self,
         terms: &RowTerms,
-        read: QuantityReader,
+        read: QuotaReader,
         known: &mut HashMap<(usize, u64), u32>,
     ) -> Result<Adjustments, RowError> {
         self.client_attribute().ok_or(RowError::NoClients)?;
-        let (first_added, mut changes) = (self.adjusted.len(), Vec::new());
+        let first_added = self.adjusted.len();
+        let mut changes = Vec::new();
         let mut added = Vec::new();
-        for (name, quantity) in terms.quantities.as_deref().map_or(Ok(Vec::new()), read)? {
+        for (name, quota) in terms.quotas.as_deref().map_or(Ok(Vec::new()), read)? {
             let Some(index) = self.limits.iter().position(|limit| limit.is_known_as(&name)) else {
                 let names: Vec<&str> = self.limits.iter().map(|limit| &*limit.name).collect();
                 return Err(RowError::UnknownLimit { hint: choices(&name, &names), limit: name });
             };
-            let change = match quantity {
+            let change = match quota {
                 None => Adjustment::Unlimited,
-                Some(quantity) if quantity > QUANTITY_MAX => {
+                Some(quota) if quota > MAX_QUOTA => {
                     return Err(RowError::TooLarge { limit: name });
                 }
-                Some(quantity) => Adjustment::Quantity(match known.get(&(index, quantity)) {
+                Some(quota) => Adjustment::Quota(match known.get(&(index, quota)) {
                     Some(position) => *position,
                     None => {
                         let limit = self.limits[index]
-                            .with_quantity(quantity)
+                            .with_quota(quota)
                             .map_err(|reason| RowError::Uncountable { limit: name, reason })?;
                         let position = (self.limits.len() + first_added + added.len()) as u32;
                         added.push((index, position, limit));
@@ -194,21 +198,18 @@ impl Policy {
                 self.tier(&[("tier", name)]).ok_or_else(|| RowError::UnknownTier(name.clone()))?;
             // All limits are named, so that the request's own `tier` changes none. The first change of a limit counts.
             changes.extend((0..self.limits.len()).map(|index| {
-                (
-                    index as u8,
-                    tier.quantities.of(index).unwrap_or(Adjustment::Quantity(index as u32)),
-                )
+                (index as u8, tier.quotas.of(index).unwrap_or(Adjustment::Quota(index as u32)))
             }));
         }
-        // Only now: the quantity of a wrong row must not become the largest of its limit.
+        // Only now: the quota of a wrong row must not become the largest of its limit.
         for (index, position, limit) in added {
-            known.insert((index, limit.quantity), position);
+            known.insert((index, limit.quota), position);
             self.adjusted.push(AdjustedLimit { limit, tier: "".into() });
         }
         Ok(Adjustments::new(changes))
     }
 
-    /// The rows whose quantities never count, because an override without an end replaces all of them. Each comes
+    /// The rows whose quotas never count, because an override without an end replaces all of them. Each comes
     /// with the number of that override.
     fn hidden_rows(&self) -> Vec<(usize, &StoredRow)> {
         let Some(rows) = &self.rows else { return Vec::new() };
@@ -224,8 +225,8 @@ impl Policy {
                 ValuePattern::Network(_) => None,
             });
             let is_hidden = |row: &&StoredRow| {
-                let Some(own) = rows.quantities.get(&row.terms) else { return false };
-                let counts = |at| own.of(at).is_some() && one.quantities.of(at).is_none();
+                let Some(own) = rows.quotas.get(&row.terms) else { return false };
+                let counts = |at| own.of(at).is_some() && one.quotas.of(at).is_none();
                 // A row may have nothing but an anchor.
                 *own != Adjustments::default() && !(0..self.limits.len()).any(counts)
             };

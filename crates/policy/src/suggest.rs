@@ -36,13 +36,13 @@ pub(super) fn any_of(names: &[&str]) -> String {
 }
 
 /// The most names that `similar` suggests.
-const SIMILAR_MAX: usize = 3;
+const MAX_SIMILAR: usize = 3;
 
 /// The names that `given` was most likely meant to be, the nearest first, out of many with several parts each. They are
 /// compared without case and separators, as a whole and by their last part.
 #[cfg(feature = "parse")]
 pub(super) fn similar<'n>(given: &str, known: &[&'n str]) -> Vec<&'n str> {
-    if given.len() > BYTES_MAX {
+    if given.len() > MAX_BYTES {
         return Vec::new();
     }
     let plain = |name: &str| {
@@ -66,16 +66,16 @@ pub(super) fn similar<'n>(given: &str, known: &[&'n str]) -> Vec<&'n str> {
     // Names much further away than the nearest are not worth suggesting.
     let nearest = near.first().map_or(0, |(distance, _)| *distance);
     let near = near.into_iter().take_while(|(distance, _)| *distance <= nearest + 1);
-    near.take(SIMILAR_MAX).map(|(_, name)| name).collect()
+    near.take(MAX_SIMILAR).map(|(_, name)| name).collect()
 }
 
 /// Longer names get no suggestions.
-const BYTES_MAX: usize = 64;
+const MAX_BYTES: usize = 64;
 
 /// The name that `given` was most likely meant to be: at most every third character mistyped.
 #[cfg(feature = "parse")]
 pub(super) fn nearest<'n>(given: &str, known: &[&'n str]) -> Option<&'n str> {
-    if given.len() > BYTES_MAX {
+    if given.len() > MAX_BYTES {
         return None;
     }
     let with_distance = known.iter().map(|name| (strsim::levenshtein(given, name), *name));
@@ -95,9 +95,9 @@ mod tests {
 
     #[test]
     fn only_what_is_near_is_suggested() {
-        let known = ["window", "quantity", "scope"];
+        let known = ["window", "quota", "scope"];
         assert_eq!(nearest("windows", &known), Some("window"));
-        assert_eq!(nearest("quantaty", &known), Some("quantity"));
+        assert_eq!(nearest("quata", &known), Some("quota"));
         assert_eq!(nearest("colour", &known), None);
         assert_eq!(nearest(&"w".repeat(10_000), &known), None);
     }

@@ -7,25 +7,25 @@ use tidegate_model::time::Micros;
 use crate::error::QuotedText;
 
 /// The longest policy file, in bytes.
-pub const FILE_BYTES_MAX: usize = 4 << 20;
+pub const MAX_FILE_BYTES: usize = 4 << 20;
 /// The most policies of one file.
-pub const POLICIES_MAX: usize = 1_000;
+pub const MAX_POLICIES: usize = 1_000;
 /// The most limits of one policy: as many as one check may have.
-pub const LIMITS_MAX: usize = 16;
+pub const MAX_LIMITS: usize = 16;
 /// The most attributes that `match` or `key` name: as many as a request may have.
-pub const ATTRIBUTES_MAX: usize = 32;
+pub const MAX_ATTRIBUTES: usize = 32;
 /// The longest name of an attribute, in bytes.
-pub const ATTRIBUTE_BYTES_MAX: usize = 64;
+pub const MAX_ATTRIBUTE_BYTES: usize = 64;
 /// The longest `wait` of a limit.
-pub const WAIT_MAX: Micros = Micros::from_secs(5);
+pub const MAX_WAIT: Micros = Micros::from_secs(5);
 /// The longest name of a policy or a limit.
-pub const NAME_CHARS_MAX: usize = 64;
+pub const MAX_NAME_CHARS: usize = 64;
 
 /// Text that is not a valid name or percentage.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SyntaxError {
     /// An invalid name of a policy, limit or unit.
-    #[error("{} is not a name: use 1 to {NAME_CHARS_MAX} letters, digits, \"-\", \"_\" or \".\"", QuotedText(.0))]
+    #[error("{} is not a name: use 1 to {MAX_NAME_CHARS} letters, digits, \"-\", \"_\" or \".\"", QuotedText(.0))]
     Name(String),
     /// An invalid percentage.
     #[error("{} is not a percentage such as \"2%\": write \"0.0001%\" to \"100%\"", QuotedText(.0))]
@@ -34,7 +34,7 @@ pub enum SyntaxError {
 
 pub(super) fn check_name(name: &str) -> Result<(), SyntaxError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if (1..=NAME_CHARS_MAX).contains(&name.len()) && name.chars().all(is_plain) {
+    if (1..=MAX_NAME_CHARS).contains(&name.len()) && name.chars().all(is_plain) {
         return Ok(());
     }
     Err(SyntaxError::Name(name.into()))

@@ -5,7 +5,7 @@ use alloc::{boxed::Box, collections::BTreeSet, format, string::String, sync::Arc
 use super::{Limit, Policy, PolicySet, error::QuotedText, suggest::choices};
 
 /// The most units that an error lists.
-const LISTED_MAX: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// What a request costs in each unit: names and amounts; each name occurs once.
 pub type Costs<'a> = [(&'a str, u64)];
@@ -42,7 +42,7 @@ impl PolicySet {
         if self.units.contains(unit) {
             return Ok(());
         }
-        let known: Vec<&str> = self.units.iter().take(LISTED_MAX).map(|known| &**known).collect();
+        let known: Vec<&str> = self.units.iter().take(MAX_LISTED).map(|known| &**known).collect();
         let shown = QuotedText(unit);
         let remedy = if known.is_empty() {
             format!("leave it out, or write unit = {shown} in a limit")

@@ -1,4 +1,4 @@
-//! Tiers that requests name by mistake, such as `Pro` for `pro`. Such requests get the quantities of no tier.
+//! Tiers that requests name by mistake, such as `Pro` for `pro`. Such requests get the quotas of no tier.
 
 use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
@@ -52,20 +52,21 @@ mod tests {
             [[policy]]
             name = 'plan'
             key = []
-            limit = [{ name = 'l', quantity = 1, window = '1h' }]
-            tier = { free = {}, pro = { quantity = { l = 9 } } }
+            limit = [{ name = 'l', quota = 1, window = '1h' }]
+            tier = { free = {}, pro = { quota = { l = 9 } } }
             [[policy]]
             name = 'other'
             match = { tier = 'trial' }
             key = []
-            limit = [{ name = 'l', quantity = 1, window = '1h' }]
+            limit = [{ name = 'l', quota = 1, window = '1h' }]
             tier = { gold = {}, PRO = {} }
             [[policy]]
             name = 'without'
             key = []
-            limit = [{ name = 'l', quantity = 1, window = '1h' }]";
+            limit = [{ name = 'l', quota = 1, window = '1h' }]";
         let set = PolicySet::parse(text).expect("a policy file");
-        let (plan, without) = (&set.policies[0], &set.policies[2]);
+        let plan = &set.policies[0];
+        let without = &set.policies[2];
         for name in ["pro", "free", "gold", "trial", ""] {
             assert_eq!(set.unknown_tier(plan, &[("tier", name)]), None, "{name}");
         }

@@ -91,22 +91,22 @@ mod tests {
 
     fn policies(until: &str) -> Result<PolicySet, alloc::string::String> {
         let text = format!(
-            "[[policy]]\nname = 'p'\nkey = ['user']\ntier.gold.quantity.l = 2\n\
-             limit = [{{ name = 'l', quantity = 1, window = '1h' }}]\n\
-             override = [{{ match.user = 'a', quantity.l = 4, until = {until} }},\
-                         {{ match.user = 'a', quantity.l = 3, until = '1970-01-01T00:00:20Z' }}]"
+            "[[policy]]\nname = 'p'\nkey = ['user']\ntier.gold.quota.l = 2\n\
+             limit = [{{ name = 'l', quota = 1, window = '1h' }}]\n\
+             override = [{{ match.user = 'a', quota.l = 4, until = {until} }},\
+                         {{ match.user = 'a', quota.l = 3, until = '1970-01-01T00:00:20Z' }}]"
         );
-        PolicySet::parse(&text).map_err(|mistakes| mistakes[0].message.to_string())
+        PolicySet::parse(&text).map_err(|errors| errors[0].message.to_string())
     }
 
     #[test]
     fn after_its_end_the_next_override_or_the_tier_applies() {
         let set = policies("'1970-01-01T01:00:10+01:00'").unwrap();
         let policy = &set.policies[0];
-        for (micros, quantity) in [(9_999_999, 4), (10_000_000, 3), (20_000_000, 2)] {
+        for (micros, quota) in [(9_999_999, 4), (10_000_000, 3), (20_000_000, 2)] {
             set.set_time(ClusterTime(micros));
             let index = policy.limits_for(&[("user", "a"), ("tier", "gold")]).next().unwrap();
-            assert_eq!(policy.limit(index).quantity, quantity);
+            assert_eq!(policy.limit(index).quota, quota);
         }
         assert_eq!(set, policies("'1970-01-01T00:00:10Z'").unwrap());
         assert_ne!(set.hash, policies("'9999-12-31T23:59:59Z'").unwrap().hash);

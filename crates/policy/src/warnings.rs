@@ -13,7 +13,7 @@ use super::{
 use tidegate_model::time::Micros;
 
 /// Number of warnings that are reported; a generated file may repeat one for each of its overrides.
-const WARNINGS_MAX: usize = 100;
+const MAX_WARNINGS: usize = 100;
 /// A limit of at most this many units in at least this time probably guards something, such as logins.
 const GUARD: (u64, Micros) = (10, Micros::from_secs(60));
 
@@ -23,7 +23,7 @@ const CLIENT_TIMEOUT_MS: u64 = 1_000;
 const TIMEOUT_MARGIN_MS: u64 = 500;
 
 /// The attributes that gateways send. Other names are allowed, since services may send any.
-const USUAL_ATTRIBUTES: [&str; 7] = ["api_key", "ip", "method", "route", "tenant", "tier", "user"];
+const COMMON_ATTRIBUTES: [&str; 7] = ["api_key", "ip", "method", "route", "tenant", "tier", "user"];
 /// Names of other products, and what Tidegate calls them.
 const OTHER_NAMES: [(&str, &str); 8] = [
     ("path", "route"),
@@ -37,10 +37,16 @@ const OTHER_NAMES: [(&str, &str); 8] = [
 ];
 
 impl PolicySet {
+    /// Attaches warnings about deprecated keys, which [`warnings`](Self::warnings) then includes.
+    #[must_use]
+    pub fn with_deprecations(self, deprecations: Vec<String>) -> Self {
+        Self { deprecations, ..self }
+    }
+
     /// Warnings, one line each: conditions that probably never fit, and with `has_regions` also limits that serve a
     /// usual caller badly.
     pub fn warnings(&self, has_regions: bool) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = self.deprecations.clone();
         for policy in &self.policies {
             let location = format!("policy \"{}\"", policy.name);
             warnings.extend(
@@ -54,8 +60,8 @@ impl PolicySet {
                 warnings.extend(texts.map(|text| format!("{location}: {text}")));
             }
         }
-        let more = warnings.len().saturating_sub(WARNINGS_MAX);
-        warnings.truncate(WARNINGS_MAX);
+        let more = warnings.len().saturating_sub(MAX_WARNINGS);
+        warnings.truncate(MAX_WARNINGS);
         warnings.extend((more > 0).then(|| format!("and {more} more warnings")));
         warnings
     }
@@ -82,12 +88,12 @@ fn timeout_warning(limit: &Limit) -> Option<String> {
 fn notify_warning(policy: &Policy, limit: &Limit) -> Option<&'static str> {
     if limit.notify.is_empty() {
         None
-    } else if policy.show.is_empty() && !policy.key.is_empty() {
+    } else if policy.labels.is_empty() && !policy.key.is_empty() {
         Some(
-            "its events name no caller: add show = [\"customer\"], or other attributes, to the policy",
+            "its events name no caller: add labels = [\"customer\"], or other attributes, to the policy",
         )
     } else {
-        (limit.window.usual_length() < Micros::from_secs(60)).then_some(
+        (limit.window.nominal_length() < Micros::from_secs(60)).then_some(
             "a busy caller raises events in every window, and they delay all others: put `notify` on a longer limit",
         )
     }
@@ -132,11 +138,11 @@ fn attribute_warnings(policy: &Policy) -> Vec<String> {
 
 /// What is odd about an attribute's name, if it looks like another one.
 fn unusual(name: &str) -> Option<String> {
-    if USUAL_ATTRIBUTES.contains(&name) {
+    if COMMON_ATTRIBUTES.contains(&name) {
         return None;
     }
     let other = OTHER_NAMES.iter().find(|(other, _)| *other == name).map(|(_, ours)| *ours);
-    let meant = other.or_else(|| nearest(name, &USUAL_ATTRIBUTES))?;
+    let meant = other.or_else(|| nearest(name, &COMMON_ATTRIBUTES))?;
     Some(format!("gateways send no attribute {}: did you mean \"{meant}\"?", QuotedText(name)))
 }
 

@@ -28,8 +28,8 @@ struct CentralUse {
 }
 
 impl CentralUse {
-    fn has_room(&mut self, facts: &CountedKey, now: ClusterTime, cost: u64) -> bool {
-        let window_id = facts.window.id_at(now);
+    fn has_capacity(&mut self, metadata: &CountedKey, now: ClusterTime, cost: u64) -> bool {
+        let window_id = metadata.window.id_at(now);
         if self.window_id != window_id {
             (self.window_id, self.used) = (window_id, 0);
         }
@@ -38,18 +38,18 @@ impl CentralUse {
         }
         // A request that costs nothing still needs one unit of headroom.
         let cost = cost.max(1);
-        let has_room = match facts.meter(now) {
-            Some(spec) => self.meter.has_room(spec, now, cost),
+        let has_capacity = match metadata.meter(now) {
+            Some(spec) => self.meter.has_capacity(spec, now, cost),
             None => {
-                self.used + cost <= facts.min_quantity(window_id) + facts.credit(window_id, now)
+                self.used + cost <= metadata.min_quota(window_id) + metadata.credit(window_id, now)
             }
         };
-        let capacity = || facts.meter(now).map_or(facts.quantity, |meter| meter.capacity);
-        if let Some(lasts) = facts.ban.filter(|_| !has_room && cost <= capacity()) {
-            self.banned_until = now + lasts;
+        let capacity = || metadata.meter(now).map_or(metadata.quota, |meter| meter.capacity);
+        if let Some(duration) = metadata.ban.filter(|_| !has_capacity && cost <= capacity()) {
+            self.banned_until = now + duration;
         }
-        self.reached_quota |= !has_room && capacity() > 0;
-        has_room
+        self.reached_quota |= !has_capacity && capacity() > 0;
+        has_capacity
     }
 }
 
@@ -78,7 +78,7 @@ impl CentralLimiter {
         for (key, cost) in subjects.costs_of(request) {
             let limit = &subjects.keys[key];
             self.0[key].demand = self.0[key].demand.saturating_add(cost);
-            is_allowed &= self.0[key].has_room(limit, now, cost) || !limit.enforced;
+            is_allowed &= self.0[key].has_capacity(limit, now, cost) || !limit.enforced;
         }
         if !is_allowed {
             for (key, _) in subjects.costs_of(request) {
@@ -88,10 +88,11 @@ impl CentralLimiter {
         }
 
         for (key, cost) in subjects.costs_of(request) {
-            let (facts, count) = (&subjects.keys[key], &mut self.0[key]);
-            if count.has_room(facts, now, cost) {
+            let metadata = &subjects.keys[key];
+            let count = &mut self.0[key];
+            if count.has_capacity(metadata, now, cost) {
                 count.used += cost;
-                if let Some(spec) = facts.meter(now) {
+                if let Some(spec) = metadata.meter(now) {
                     count.meter.charge(spec, now, cost, held);
                 }
                 charged(key, count.window_id, cost);
@@ -133,7 +134,7 @@ mod tests {
     const START: ClusterTime = ClusterTime(100_000_000);
 
     #[test]
-    fn admits_a_quantity_per_window_whatever_the_region() {
+    fn admits_a_quota_per_window_whatever_the_region() {
         let subjects = subjects();
         let mut central = CentralLimiter::new(&subjects);
         let mut offer = |region, now| {

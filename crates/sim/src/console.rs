@@ -24,8 +24,8 @@ pub fn exit_code(program: &str, result: CommandResult) -> ExitCode {
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
-        Err(mistake) => {
-            print_error(&format!("{program}: {mistake}\n"));
+        Err(error) => {
+            print_error(&format!("{program}: {error}\n"));
             ExitCode::from(2)
         }
     }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Failed seeds that are described one by one; all are counted.
-const FAILURES_SHOWN_MAX: usize = 10;
+const MAX_FAILURES_SHOWN: usize = 10;
 
 /// A seed whose run violated something.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -179,9 +179,9 @@ impl Exploration {
                 }
                 (Some(report.trace_hash.clone()), messages)
             }
-            Err(why) => {
+            Err(reason) => {
                 *self.violations.entry("panic".to_owned()).or_default() += 1;
-                (None, vec![why.to_string()])
+                (None, vec![reason.to_string()])
             }
         };
         self.failed += 1;
@@ -195,7 +195,7 @@ impl Exploration {
         });
         // Threads finish in any order, so keep the lowest seeds.
         self.failures.sort_by_key(|failure| failure.seed);
-        self.failures.truncate(FAILURES_SHOWN_MAX);
+        self.failures.truncate(MAX_FAILURES_SHOWN);
     }
 
     fn count(&mut self, report: &RunReport) {

@@ -5,7 +5,7 @@
 use bincode::{BorrowDecode, config};
 use tidegate_core::{
     ids::RegionNumber,
-    store::{COUNT_MAX, EpochTag},
+    store::{EpochTag, MAX_COUNT},
     time::{CalendarUnit, WindowId},
 };
 
@@ -60,13 +60,18 @@ pub(crate) struct Forgery<'a> {
 impl Forgery<'_> {
     /// A frame which claims that the sender's region has used all of a global limit, or has given far too much to each
     /// other region.
-    pub(crate) fn frame(&self, claims: Claims, facts: &CountedKey, window_id: WindowId) -> Vec<u8> {
+    pub(crate) fn frame(
+        &self,
+        claims: Claims,
+        metadata: &CountedKey,
+        window_id: WindowId,
+    ) -> Vec<u8> {
         let mut section = Vec::new();
         numbers(&mut section, &[self.to.0.into(), 0]);
         section.push(ITEM_CALLER);
-        section.extend(facts.key.caller.to_bytes());
+        section.extend(metadata.key.caller.to_bytes());
         section.push(ITEM_LIMIT);
-        limit(&mut section, facts, window_id);
+        limit(&mut section, metadata, window_id);
         section.push(ITEM_ENTRIES);
         self.change(&mut section, claims);
 
@@ -81,32 +86,32 @@ impl Forgery<'_> {
         let from = self.from.0.into();
         let epoch = self.epoch.0.into();
         // The first limit, fresh, its weight, and no level.
-        numbers(section, &[0, 1, COUNT_MAX, 0]);
+        numbers(section, &[0, 1, MAX_COUNT, 0]);
 
         match claims {
-            Claims::Used => numbers(section, &[1, from, epoch, COUNT_MAX, 0, 0, 0, 0]),
+            Claims::Used => numbers(section, &[1, from, epoch, MAX_COUNT, 0, 0, 0, 0]),
             Claims::Granted => {
                 let recipients = self.regions.len() as u64 - 1;
                 number(section, recipients);
                 for to in self.regions.iter().filter(|region| **region != self.from) {
                     numbers(section, &[from, epoch, 0, 0, 0, 0]);
-                    numbers(section, &[1, to.0.into(), COUNT_MAX / recipients]);
+                    numbers(section, &[1, to.0.into(), MAX_COUNT / recipients]);
                 }
             }
         }
     }
 }
 
-fn limit(section: &mut Vec<u8>, facts: &CountedKey, window_id: WindowId) {
-    number(section, facts.key.limit.0.into());
-    match facts.window.unit() {
-        None => numbers(section, &[0, facts.window.usual_length().0]),
+fn limit(section: &mut Vec<u8>, metadata: &CountedKey, window_id: WindowId) {
+    number(section, metadata.key.limit.0.into());
+    match metadata.window.unit() {
+        None => numbers(section, &[0, metadata.window.nominal_length().0]),
         Some((unit, zone)) => {
             let unit = match unit {
                 CalendarUnit::Day => 1,
                 CalendarUnit::Week => 2,
-                CalendarUnit::Month if facts.window.is_anchored() => 5,
-                CalendarUnit::Year if facts.window.is_anchored() => 6,
+                CalendarUnit::Month if metadata.window.is_anchored() => 5,
+                CalendarUnit::Year if metadata.window.is_anchored() => 6,
                 CalendarUnit::Month => 3,
                 CalendarUnit::Year => 4,
             };
@@ -114,13 +119,13 @@ fn limit(section: &mut Vec<u8>, facts: &CountedKey, window_id: WindowId) {
             section.extend(zone.name().bytes());
         }
     }
-    let (counting, burst) = match facts.meters.first() {
-        _ if facts.is_strict() => (3, 0),
+    let (counting, burst) = match metadata.meters.first() {
+        _ if metadata.is_strict() => (3, 0),
         None => (0, 0),
         Some(meter) if meter.kind == MeterKind::Bucket => (2, meter.capacity),
         Some(_) => (1, 0),
     };
-    numbers(section, &[window_id.0, facts.quantity, counting, burst]);
+    numbers(section, &[window_id.0, metadata.quota, counting, burst]);
 }
 
 fn numbers(to: &mut Vec<u8>, all: &[u64]) {

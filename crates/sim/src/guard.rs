@@ -27,18 +27,18 @@ pub(crate) struct SimCallPermit {
 
 impl SimCallPermit {
     /// Records an answer, and how long it took. If a call was repeated, the second answer counts.
-    pub(crate) fn note(&mut self, took: Micros, answer: &StoreResult) {
-        self.call.note(took, answer.as_ref().map(drop).map_err(|failure| *failure));
+    pub(crate) fn record(&mut self, took: Micros, response: &StoreResult) {
+        self.call.record(took, response.as_ref().map(drop).map_err(|failure| *failure));
     }
 }
 
 impl SimStoreGuard {
     /// A guard of a store that has not been reached yet.
     pub(crate) fn new(settings: &StoreSettings, random: RandomStream) -> Self {
-        let StoreSettings { breaker, calls_max, timeout, .. } = *settings;
+        let StoreSettings { breaker, max_calls, timeout, .. } = *settings;
         // A simulated store carries out one command in a call, so it takes fewer at first.
         let calls = CallAdmission::new(
-            CallAdmissionSettings { breaker, calls_initial: 64, calls_max, timeout },
+            CallAdmissionSettings { breaker, calls_initial: 64, max_calls, timeout },
             Box::new(random.into_rng()),
         );
         Self { calls, through: 0 }
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn only_calls_that_are_let_through_are_numbered() {
-        let settings = StoreSettings { calls_max: 1, ..StoreSettings::default() };
+        let settings = StoreSettings { max_calls: 1, ..StoreSettings::default() };
         let mut guard = SimStoreGuard::new(&settings, RandomStream::new(1, "breaker", 0));
         let number = |admitted: Result<SimCallPermit, _>| admitted.map(|permit| permit.number);
         assert_eq!(number(guard.admit(MonoTime(0))), Err(StoreFailure::Unreachable));

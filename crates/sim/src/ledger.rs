@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Windows of keys that are measured, at most, so that a run's memory is bounded.
-pub const CELLS_MAX: u64 = 8_000_000;
+pub const MAX_CELLS: u64 = 8_000_000;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct WindowAdmissions {
@@ -40,7 +40,7 @@ pub struct Deviation {
 /// Deviation from the limit, and from the central limiter.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Accuracy {
-    /// Admitted beyond the quantity, of the quantity.
+    /// Admitted beyond the quota, of the quota.
     pub over: Deviation,
     /// Refused although the central limiter admitted it, in percent of what that admitted.
     pub under: Deviation,
@@ -54,7 +54,7 @@ pub struct Accuracy {
 
 /// The time from the arrival of a request to its last answer, with the store's call and all retries.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
-pub struct AnswerLatency {
+pub struct ResponseLatency {
     /// The median.
     pub p50_ms: f64,
     /// The 99th percentile.
@@ -66,7 +66,7 @@ pub struct AnswerLatency {
 /// Too many windows to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0} windows of keys to measure; at most {CELLS_MAX} are possible: use fewer callers, or fewer or longer windows"
+    "{0} windows of keys to measure; at most {MAX_CELLS} are possible: use fewer callers, or fewer or longer windows"
 )]
 pub struct TooManyWindowsError(u64);
 
@@ -120,7 +120,7 @@ impl MeasuredWindows {
 }
 
 /// The windows that lie wholly in the measured time. If there is none, as with a month in a run of a minute, those that
-/// overlap it: what is over the quantity in a part is over it in the whole.
+/// overlap it: what is over the quota in a part is over it in the whole.
 pub(crate) fn measured_windows(window: Window, schedule: &RunSchedule) -> MeasuredWindows {
     let from = schedule.cluster_time(schedule.measured_from);
     let to = schedule.cluster_time(schedule.measured_to);
@@ -143,7 +143,8 @@ impl AdmissionLedger {
         regions: usize,
         schedule: &RunSchedule,
     ) -> Result<Self, TooManyWindowsError> {
-        let (mut rows, mut total) = (Vec::new(), 0_u64);
+        let mut rows = Vec::new();
+        let mut total = 0_u64;
         for key in &subjects.keys {
             let measured = measured_windows(key.window, schedule);
             let first = key.window.id_at(schedule.cluster_time(schedule.measured_from));
@@ -155,7 +156,7 @@ impl AdmissionLedger {
             });
             total = total.saturating_add(last.next().0 - first.0);
         }
-        if total > CELLS_MAX {
+        if total > MAX_CELLS {
             return Err(TooManyWindowsError(total));
         }
         Ok(Self {
@@ -187,23 +188,23 @@ impl AdmissionLedger {
     }
 
     /// How long measured requests took.
-    pub(crate) fn latency(&self) -> AnswerLatency {
+    pub(crate) fn latency(&self) -> ResponseLatency {
         let [p50_ms, p99_ms, max_ms] =
             [0.5, 0.99, 1.0].map(|quantile| self.latency.value_at_quantile(quantile) as f64 / 1e3);
-        AnswerLatency { p50_ms, p99_ms, max_ms }
+        ResponseLatency { p50_ms, p99_ms, max_ms }
     }
 
     /// Records an admission under any algorithm, at true time. `held` is how long its reservation lasts.
     pub(crate) fn record_charge(
         &mut self,
-        facts: &CountedKey,
+        metadata: &CountedKey,
         now: ClusterTime,
         charge: &Charge,
         held: Option<Micros>,
     ) {
         let window_id = charge.window_id;
         self.record_admission(charge.key, window_id, charge.cost);
-        let Some(spec) = facts.meter(now) else { return };
+        let Some(spec) = metadata.meter(now) else { return };
         let over = self.meters[charge.key].charge(spec, now, charge.cost, held);
         if let Some(cell) = self.cell(charge.key, window_id) {
             cell.peak = cell.peak.max((over + ROUNDING) as u64);
@@ -211,12 +212,12 @@ impl AdmissionLedger {
     }
 
     /// Records a refund under any algorithm, at true time.
-    pub(crate) fn take_back(&mut self, facts: &CountedKey, now: ClusterTime, refund: &Charge) {
+    pub(crate) fn take_back(&mut self, metadata: &CountedKey, now: ClusterTime, refund: &Charge) {
         let window_id = refund.window_id;
         if let Some(cell) = self.cell(refund.key, window_id) {
             cell.admitted = cell.admitted.saturating_sub(refund.cost);
         }
-        if let Some(spec) = facts.meter(now) {
+        if let Some(spec) = metadata.meter(now) {
             self.meters[refund.key].refund(spec, now, window_id, refund.cost as f64);
         }
     }
@@ -225,14 +226,14 @@ impl AdmissionLedger {
     pub(crate) fn room(
         &mut self,
         key: usize,
-        facts: &CountedKey,
+        metadata: &CountedKey,
         now: ClusterTime,
         window_id: WindowId,
     ) -> Option<u64> {
-        match facts.meter(now) {
+        match metadata.meter(now) {
             Some(spec) => Some((spec.capacity as f64 - self.meters[key].level(spec, now)) as u64),
             None => Some(
-                facts.min_quantity(window_id).saturating_sub(self.admitted_so_far(key, window_id)?),
+                metadata.min_quota(window_id).saturating_sub(self.admitted_so_far(key, window_id)?),
             ),
         }
     }
@@ -294,9 +295,9 @@ impl AdmissionLedger {
     pub(crate) fn spread(&self) -> f64 {
         let offered = self.served.iter().filter(|served| served.offered > 0);
         let shares = offered.map(|served| percent(served.admitted, served.offered));
-        let (least, most) =
+        let (min, max) =
             shares.fold((f64::INFINITY, 0.0), |(a, b): (f64, f64), x| (a.min(x), b.max(x)));
-        (most - least).max(0.0)
+        (max - min).max(0.0)
     }
 
     /// Every measured window of the keys that `wanted` selects, in the order of keys and time.
@@ -318,9 +319,9 @@ impl AdmissionLedger {
         subjects: &Subjects,
         select: impl Fn(&CountedKey) -> bool,
     ) -> Option<usize> {
-        let selected = subjects.keys.iter().enumerate().filter(|(_, facts)| select(facts));
-        let windows = selected.flat_map(|(key, facts)| {
-            self.deviations(key, facts, self.rows[key].tracked.clone())
+        let selected = subjects.keys.iter().enumerate().filter(|(_, metadata)| select(metadata));
+        let windows = selected.flat_map(|(key, metadata)| {
+            self.deviations(key, metadata, self.rows[key].tracked.clone())
                 .map(move |window| (key, window))
         });
         let (key, _) = windows.max_by(|(_, a), (_, b)| a.over_pct.total_cmp(&b.over_pct))?;
@@ -331,7 +332,7 @@ impl AdmissionLedger {
     fn deviations(
         &self,
         key: usize,
-        facts: &CountedKey,
+        metadata: &CountedKey,
         windows: Range<u64>,
     ) -> impl Iterator<Item = WindowDeviation> {
         let cells = self.cells_of(key, &windows);
@@ -339,17 +340,17 @@ impl AdmissionLedger {
         let central: u64 = cells.iter().map(|cell| cell.central).sum();
         let peak = cells.iter().map(|cell| cell.peak).max().unwrap_or(0);
         cells.iter().zip(windows).map(move |(cell, window_id)| {
-            let begins = facts.window.start(WindowId(window_id));
-            let meter = facts.meter(begins);
-            let quantity = meter
-                .map_or_else(|| facts.max_quantity(WindowId(window_id)), |meter| meter.quantity);
+            let begins = metadata.window.start(WindowId(window_id));
+            let meter = metadata.meter(begins);
+            let quota =
+                meter.map_or_else(|| metadata.max_quota(WindowId(window_id)), |meter| meter.quota);
             let over =
-                if meter.is_some() { cell.peak } else { cell.admitted.saturating_sub(quantity) };
-            let over_pct = percent(over, meter.map_or(quantity, |meter| meter.capacity));
+                if meter.is_some() { cell.peak } else { cell.admitted.saturating_sub(quota) };
+            let over_pct = percent(over, meter.map_or(quota, |meter| meter.capacity));
             let under_pct = percent(cell.central.saturating_sub(cell.admitted), cell.central);
             let is_bucket = meter.is_some_and(|meter| meter.kind == MeterKind::Bucket);
             let too_fast =
-                percent(admitted.saturating_sub(central).min(peak), quantity) / cells.len() as f64;
+                percent(admitted.saturating_sub(central).min(peak), quota) / cells.len() as f64;
             WindowDeviation {
                 begins,
                 over_pct,
@@ -390,7 +391,7 @@ impl AdmissionLedger {
 pub struct WindowDeviation {
     /// When it begins, by true cluster time.
     pub begins: ClusterTime,
-    /// Admitted beyond the quantity, or a bucket's burst, in percent of it.
+    /// Admitted beyond the quota, or a bucket's burst, in percent of it.
     pub over_pct: f64,
     /// Not admitted although the central limiter admitted it, in percent of that.
     pub under_pct: f64,
@@ -427,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn over_and_under_are_shares_of_quantity_and_of_the_central_limiter() {
+    fn over_and_under_are_shares_of_quota_and_of_the_central_limiter() {
         let (subjects, mut ledger) = ledger();
         for (window_id, admitted, central) in [(101, 12, 10), (102, 6, 8)] {
             ledger.record_admission(0, WindowId(window_id), admitted);

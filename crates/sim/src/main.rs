@@ -61,7 +61,7 @@ struct Run {
     out: Out,
     /// Also write the scenario that the seed draws to this file, for a swarm.
     #[arg(long, value_name = "PATH")]
-    drawn: Option<PathBuf>,
+    save_scenario: Option<PathBuf>,
 }
 
 /// Where a result goes.
@@ -169,8 +169,8 @@ fn warn_of_skipped_lines(scenario: &Scenario) {
 fn simulate(arguments: &Run) -> CommandResult {
     let source = ScenarioSource::load(&arguments.scenario)?;
     let seed = arguments.seed.unwrap_or(source.seed());
-    if let Some(path) = &arguments.drawn {
-        let nothing = "`--drawn` is for swarms only: a scenario is not drawn from a seed";
+    if let Some(path) = &arguments.save_scenario {
+        let nothing = "`--save-scenario` is for swarms only: a scenario is not drawn from a seed";
         write(path, &source.drawn(seed).ok_or(nothing)?)?;
     }
     let scenario = source.scenario(seed)?;

@@ -33,7 +33,7 @@ pub struct MeterSpec {
     /// Its window.
     pub window: Window,
     /// Units per window.
-    pub quantity: u64,
+    pub quota: u64,
     /// Units at a time.
     pub capacity: u64,
 }
@@ -48,17 +48,12 @@ impl MeterSpec {
             Algorithm::SlidingLog => MeterKind::SlidingLog,
             Algorithm::Concurrency => MeterKind::Places,
         };
-        Some(Self {
-            kind,
-            window: limit.window,
-            quantity: limit.quantity,
-            capacity: limit.capacity(),
-        })
+        Some(Self { kind, window: limit.window, quota: limit.quota, capacity: limit.capacity() })
     }
 
     /// Units that its rate allows in a time.
     pub fn units_in(&self, time: Micros) -> f64 {
-        self.quantity as f64 * time.0 as f64 / self.window.usual_length().0 as f64
+        self.quota as f64 * time.0 as f64 / self.window.nominal_length().0 as f64
     }
 }
 
@@ -78,7 +73,8 @@ pub struct IdealMeter {
 impl IdealMeter {
     /// What counts as used at a time, or at the latest time so far.
     pub fn level(&mut self, spec: &MeterSpec, now: ClusterTime) -> f64 {
-        let (before, now) = (self.at, now.max(self.at));
+        let before = self.at;
+        let now = now.max(self.at);
         self.at = now;
         match spec.kind {
             MeterKind::Bucket => {
@@ -92,7 +88,7 @@ impl IdealMeter {
                     _ => (0.0, 0.0),
                 };
                 let left = spec.window.end(window_id).since(now).0 as f64;
-                return self.current + self.previous * left / spec.window.usual_length().0 as f64;
+                return self.current + self.previous * left / spec.window.nominal_length().0 as f64;
             }
             MeterKind::SlidingLog | MeterKind::Places => {
                 while let Some((_, cost)) =
@@ -107,7 +103,7 @@ impl IdealMeter {
     }
 
     /// Whether a cost fits at a time.
-    pub fn has_room(&mut self, spec: &MeterSpec, now: ClusterTime, cost: u64) -> bool {
+    pub fn has_capacity(&mut self, spec: &MeterSpec, now: ClusterTime, cost: u64) -> bool {
         self.level(spec, now) + cost as f64 <= spec.capacity as f64 + ROUNDING
     }
 
@@ -121,7 +117,8 @@ impl IdealMeter {
         held: Option<Micros>,
     ) -> f64 {
         self.level(spec, at);
-        let (cost, length) = (cost as f64, spec.window.usual_length());
+        let cost = cost as f64;
+        let length = spec.window.nominal_length();
         if let Some(count) = self.count_of(spec, spec.window.id_at(at)) {
             *count += cost;
         }
@@ -182,8 +179,8 @@ mod tests {
     fn use_stops_counting_by_its_algorithm() {
         let levels = |kind| {
             let window = Window::new(Micros::from_secs(1)).unwrap();
-            let (spec, mut meter) =
-                (MeterSpec { kind, window, quantity: 8, capacity: 10 }, IdealMeter::default());
+            let spec = MeterSpec { kind, window, quota: 8, capacity: 10 };
+            let mut meter = IdealMeter::default();
             let over =
                 meter.charge(&spec, ClusterTime(500_000), 12, Some(Micros::from_millis(300)));
             assert_eq!(over, 2.0);

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// After this time without a frame an end closes the link.
-pub(crate) const SILENCE_MAX: Micros = Micros::from_secs(3);
+pub(crate) const MAX_SILENCE: Micros = Micros::from_secs(3);
 /// What QUIC adds to the bytes of a frame, as UDP payload. Measured between two nodes' transports: quinn 0.11 with a
 /// node's settings, 35 to 41 ms one way, frames of 40 to 1,100 bytes both ways every 50 ms. It is all UDP payload of
 /// both ends divided by frames, less the frame. That is 39 bytes where each acknowledgement rides on a frame of the
@@ -119,7 +119,7 @@ impl SimNetwork {
     /// Whether a link's path is whole in both directions.
     pub(crate) fn is_whole(&self, at: usize, now: SimTime) -> bool {
         let [x, y] = self.ends(at);
-        !self.topology.is_cut(x, y, now) && !self.topology.is_cut(y, x, now)
+        !self.topology.is_partitioned(x, y, now) && !self.topology.is_partitioned(y, x, now)
     }
 
     /// Both ends of a link, with their regions.
@@ -151,7 +151,8 @@ impl SimNetwork {
         let at = self.between(from, to);
         let side = usize::from(from > to);
         let [random, faulty] = &mut self.links[at].random;
-        let (random, faulty) = (&mut random[side], &mut faulty[side]);
+        let random = &mut random[side];
+        let faulty = &mut faulty[side];
         // Every frame draws the same number of random values, so that one more loss changes nothing after it.
         let mut lost = random.fraction() < weather.loss;
         let mut twice = random.fraction() < weather.duplication;
@@ -170,7 +171,7 @@ impl SimNetwork {
             first = first + fault.delay + if overtaken { by } else { Micros::ZERO };
             second = second + fault.delay;
         }
-        if lost || self.topology.is_cut((from, x), (to, y), now) {
+        if lost || self.topology.is_partitioned((from, x), (to, y), now) {
             return FrameDelivery { arrivals: [None, None], corrupt };
         }
         FrameDelivery { arrivals: [Some(first), twice.then_some(second)], corrupt }
@@ -203,7 +204,7 @@ mod tests {
     use tidegate_core::ids::RegionName;
 
     use super::*;
-    use crate::topology::{LinkCut, LinkFault, LinkQuality, NodeSelector, RegionSpec};
+    use crate::topology::{LinkFault, LinkPartition, LinkQuality, NodeSelector, RegionSpec};
 
     fn network(loss: f64, duplication: f64) -> SimNetwork {
         let region = |name: &str| RegionSpec {
@@ -216,7 +217,12 @@ mod tests {
         let mut topology =
             Topology::usual(vec![region("us-east"), region("us-west"), region("eu-west")], weather);
         let (from, to) = (NodeSelector::Region(0), NodeSelector::Region(1));
-        topology.cuts.push(LinkCut { from, to, start: SimTime(1_000), end: SimTime(2_000) });
+        topology.partitions.push(LinkPartition {
+            from,
+            to,
+            start: SimTime(1_000),
+            end: SimTime(2_000),
+        });
         topology.link_faults.push(LinkFault {
             from: NodeSelector::Node(0),
             to: NodeSelector::Region(2),
@@ -294,10 +300,11 @@ mod tests {
 
     #[test]
     fn loss_does_not_shift_the_delays_of_what_arrives() {
-        let (mut calm, mut stormy) = (network(0.0, 0.0), network(0.5, 0.0));
+        let mut calm = network(0.0, 0.0);
+        let mut stormy = network(0.5, 0.0);
         for _ in 0..100 {
-            let (sure, perhaps) =
-                (calm.send(0, 2, 1, SimTime(0)), stormy.send(0, 2, 1, SimTime(0)));
+            let sure = calm.send(0, 2, 1, SimTime(0));
+            let perhaps = stormy.send(0, 2, 1, SimTime(0));
             assert!(perhaps.arrivals[0].is_none() || perhaps == sure);
         }
     }

@@ -1,10 +1,10 @@
 //! A node: an engine with a clock of its own, for each of its runs.
 
 use tidegate_core::{
-    check::{CheckOptions, CheckSubject, Purpose, WaitingRoom},
+    check::{CheckOptions, CheckSubject, Purpose, WaitQueue},
     engine::{CheckPlan, Engine, EngineSettings},
-    ids::{Boot, NodeId, Session},
-    policy::{ATTRIBUTES_MAX, PolicySet},
+    ids::{Boot, Incarnation, NodeId},
+    policy::{MAX_ATTRIBUTES, PolicySet},
     region_weights::Regions,
     time::{ClusterTime, Micros, MonoTime},
 };
@@ -19,29 +19,29 @@ use crate::{
 };
 
 /// The number of attributes that most requests do not exceed.
-const FEW: usize = 4;
+const INLINE_ATTRIBUTES: usize = 4;
 /// Each frame looks at every shard. So their number follows the callers,
 /// up to that of a server.
 const CALLERS_PER_SHARD: u64 = 625;
-const SHARDS_MAX: u64 = 64;
+const MAX_SHARDS: u64 = 64;
 /// How often a node checks whether an unreachable store is back.
-const LOOK_EVERY: Micros = Micros::from_millis(100);
+const POLL_INTERVAL: Micros = Micros::from_millis(100);
 /// The least time between two wake-ups of a node, as of a real one's timer.
 const TIMER_GRAIN: Micros = Micros::from_millis(1);
 /// The distance between the monotonic clocks of two lives: mixing them up cannot go unnoticed.
-const MONO_APART: u64 = 1_000_000_000_000;
+const MONO_CLOCK_SPACING: u64 = 1_000_000_000_000;
 
 /// One run of one node.
-pub(crate) struct NodeLife {
+pub(crate) struct NodeIncarnation {
     /// Its number among all lives.
     pub number: usize,
-    pub session: Session,
+    pub identity: Incarnation,
     /// The engine, which decides and replicates.
     pub engine: Engine<OrderChecked>,
     /// The guard of its calls to the store.
     pub guard: SimStoreGuard,
     /// Its checks that wait for units.
-    pub waiting: WaitingRoom,
+    pub waiting: WaitQueue,
     started: SimTime,
     /// By how many millionths its monotonic clock runs too fast.
     drift_ppm: i64,
@@ -71,7 +71,7 @@ pub(crate) struct SimNode {
     pub id: NodeId,
     pub region: usize,
     /// The current run.
-    pub life: Option<NodeLife>,
+    pub incarnation: Option<NodeIncarnation>,
 }
 
 /// A node's clocks when it starts.
@@ -86,17 +86,17 @@ pub(crate) struct StartClocks {
 impl SimNode {
     /// A node that has never run.
     pub(crate) const fn new(id: NodeId, region: usize) -> Self {
-        Self { id, region, life: None }
+        Self { id, region, incarnation: None }
     }
 
     /// Its current life, if that has this number.
-    pub(crate) fn living(&self, number: usize) -> Option<&NodeLife> {
-        self.life.as_ref().filter(|life| life.number == number)
+    pub(crate) fn living(&self, number: usize) -> Option<&NodeIncarnation> {
+        self.incarnation.as_ref().filter(|incarnation| incarnation.number == number)
     }
 
     /// Its current life, if that has this number and still takes requests.
-    pub(crate) fn serving(&self, number: usize) -> Option<&NodeLife> {
-        self.living(number).filter(|life| life.stop.is_none())
+    pub(crate) fn serving(&self, number: usize) -> Option<&NodeIncarnation> {
+        self.living(number).filter(|incarnation| incarnation.stop.is_none())
     }
 
     /// Starts another run. Its boot number is its wall clock in milliseconds, as a server's.
@@ -107,29 +107,29 @@ impl SimNode {
         now: SimTime,
         clocks: StartClocks,
         seed: u64,
-    ) -> Session {
-        let session = Session { id: self.id.clone(), boot: Boot(clocks.wall.0 / 1_000) };
-        let Scenario { gossip, reclaim_after, store, topology, .. } = scenario;
+    ) -> Incarnation {
+        let identity = Incarnation { id: self.id.clone(), boot: Boot(clocks.wall.0 / 1_000) };
+        let Scenario { gossip_interval, reclaim_after, store, topology, .. } = scenario;
         let callers: u64 = scenario.loads.iter().map(|load| load.callers.count()).sum();
         let settings = EngineSettings {
-            gossip: *gossip,
+            gossip_interval: *gossip_interval,
             reclaim_after: *reclaim_after,
-            call_max: Some(store.timeout),
-            shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(SHARDS_MAX) as usize,
+            max_call_time: Some(store.timeout),
+            shards: (callers / CALLERS_PER_SHARD).next_power_of_two().min(MAX_SHARDS) as usize,
             regions: Regions::first(topology.split()),
-            cached_max: scenario.node.cached_max,
-            outbox_max: scenario.node.outbox_max,
-            ..EngineSettings::new(session.clone())
+            max_cached: scenario.node.max_cached,
+            max_outbox: scenario.node.max_outbox,
+            ..EngineSettings::new(identity.clone())
         };
         let random = Box::new(RandomStream::new(seed, "engine", number as u64).into_rng());
         let engine = Engine::new(settings, mono_at(number, Micros::ZERO), clocks.wall, random)
             .expect("shards and buckets are powers of two");
-        let life = NodeLife {
+        let incarnation = NodeIncarnation {
             number,
-            session: session.clone(),
+            identity: identity.clone(),
             engine,
             guard: SimStoreGuard::new(store, RandomStream::new(seed, "breaker", number as u64)),
-            waiting: WaitingRoom::default(),
+            waiting: WaitQueue::default(),
             started: now,
             drift_ppm: clocks.drift_ppm,
             wake_at: SimTime(u64::MAX),
@@ -137,17 +137,17 @@ impl SimNode {
             read_clock_at: now,
             stop: None,
         };
-        self.life = Some(life);
-        session
+        self.incarnation = Some(incarnation);
+        identity
     }
 }
 
 /// The monotonic clock of a life at this age.
 const fn mono_at(number: usize, age: Micros) -> MonoTime {
-    MonoTime((number as u64 + 1) * MONO_APART + age.0)
+    MonoTime((number as u64 + 1) * MONO_CLOCK_SPACING + age.0)
 }
 
-impl NodeLife {
+impl NodeIncarnation {
     /// Its monotonic clock.
     pub(crate) fn mono(&self, now: SimTime) -> MonoTime {
         let age = now.since(self.started);
@@ -159,7 +159,7 @@ impl NodeLife {
     pub(crate) fn next_wake(&self, now: SimTime, reachable: bool) -> SimTime {
         let mono = self.mono(now);
         let deadline = self.engine.next_deadline(mono);
-        let look = if reachable { mono } else { mono + LOOK_EVERY };
+        let look = if reachable { mono } else { mono + POLL_INTERVAL };
         let deadline = self.engine.next_store(mono).max(look).min(deadline);
         let age = deadline.since(mono_at(self.number, Micros::ZERO));
         // A clock that drifts shows this age earlier or later. Early by a little is harmless.
@@ -181,11 +181,11 @@ impl NodeLife {
         // Most requests have few attributes, and an array for the maximum is long.
         let (mut few, mut many);
         let count = subject.attributes.len();
-        let attributes = if count <= FEW {
-            few = [("", ""); FEW];
+        let attributes = if count <= INLINE_ATTRIBUTES {
+            few = [("", ""); INLINE_ATTRIBUTES];
             &mut few[..count]
         } else {
-            many = [("", ""); ATTRIBUTES_MAX];
+            many = [("", ""); MAX_ATTRIBUTES];
             &mut many[..count]
         };
         for (slot, (name, value)) in attributes.iter_mut().zip(&subject.attributes) {

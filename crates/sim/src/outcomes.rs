@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The central limiter refuses at most this many of an honest caller's 100 requests.
-const HONEST_REFUSALS_MAX: u64 = 1;
+const MAX_HONEST_DENIALS: u64 = 1;
 
 /// One caller's requests. A request that is retried counts once.
 #[derive(Debug, Clone, Copy, Default)]
@@ -33,7 +33,7 @@ pub struct RequestTally {
     /// Requests that were admitted in the end.
     pub admitted: u64,
     /// How many more the central limiter admitted, summed up caller by caller.
-    pub falsely_refused: u64,
+    pub falsely_denied: u64,
 }
 
 impl RequestTally {
@@ -41,7 +41,7 @@ impl RequestTally {
         Self {
             offered: requests.offered.into(),
             admitted: requests.admitted.into(),
-            falsely_refused: requests.central.saturating_sub(requests.admitted).into(),
+            falsely_denied: requests.central.saturating_sub(requests.admitted).into(),
         }
     }
 
@@ -49,13 +49,13 @@ impl RequestTally {
         Self {
             offered: self.offered + more.offered,
             admitted: self.admitted + more.admitted,
-            falsely_refused: self.falsely_refused + more.falsely_refused,
+            falsely_denied: self.falsely_denied + more.falsely_denied,
         }
     }
 
     /// The false refusals in percent of all requests; `None` without requests.
-    pub fn falsely_refused_pct(self) -> Option<f64> {
-        (self.offered > 0).then(|| 100.0 * self.falsely_refused as f64 / self.offered as f64)
+    pub fn falsely_denied_pct(self) -> Option<f64> {
+        (self.offered > 0).then(|| 100.0 * self.falsely_denied as f64 / self.offered as f64)
     }
 }
 
@@ -155,9 +155,9 @@ impl CallerOutcomes {
                 let mut tally = RequestTally::of(requests);
                 let by_others = self.denied_by_others.get(&(subject, limit)).unwrap_or(&0);
                 let denied = tally.offered.saturating_sub(tally.admitted + by_others);
-                tally.falsely_refused = tally.falsely_refused.min(denied);
-                if tally.falsely_refused > worst.0 {
-                    worst = (tally.falsely_refused, Some(subject));
+                tally.falsely_denied = tally.falsely_denied.min(denied);
+                if tally.falsely_denied > worst.0 {
+                    worst = (tally.falsely_denied, Some(subject));
                 }
                 total = total.plus(tally);
             }
@@ -196,7 +196,7 @@ impl CallerOutcomes {
     pub(crate) fn most_denied(&self) -> Option<usize> {
         let worst = self.callers().max_by_key(|&(_, requests)| {
             let tally = RequestTally::of(requests);
-            let wrongful = if is_honest(requests) { tally.falsely_refused } else { 0 };
+            let wrongful = if is_honest(requests) { tally.falsely_denied } else { 0 };
             let wrongful_ppm = (wrongful * 1_000_000).div_ceil(tally.offered);
             (wrongful_ppm, tally.offered.saturating_sub(tally.admitted))
         });
@@ -206,5 +206,5 @@ impl CallerOutcomes {
 
 fn is_honest(requests: CallerRequests) -> bool {
     100 * u64::from(requests.offered - requests.central)
-        <= HONEST_REFUSALS_MAX * u64::from(requests.offered)
+        <= MAX_HONEST_DENIALS * u64::from(requests.offered)
 }

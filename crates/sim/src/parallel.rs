@@ -11,24 +11,26 @@ use std::{
 };
 
 /// Results that may wait for the calling thread.
-const RESULTS_MAX: usize = 64;
+const MAX_RESULTS: usize = 64;
 
-/// Calls `work` with every number on several threads, and passes the results to `collect` as they come.
+/// Calls `op_kind` with every number on several threads, and passes the results to `collect` as they come.
 pub fn for_each<T: Send>(
     numbers: Range<u64>,
     threads: usize,
-    work: impl Fn(u64) -> T + Sync,
+    op_kind: impl Fn(u64) -> T + Sync,
     mut collect: impl FnMut(u64, T),
 ) {
     let next = AtomicU64::new(numbers.start);
     let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|n| *n < numbers.end);
-    let (sender, results) = mpsc::sync_channel(RESULTS_MAX);
+    let (sender, results) = mpsc::sync_channel(MAX_RESULTS);
     thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            let (sender, take, work) = (sender.clone(), &take, &work);
+            let sender = sender.clone();
+            let take = &take;
+            let op_kind = &op_kind;
             scope.spawn(move || {
                 while let Some(number) = take() {
-                    if sender.send((number, work(number))).is_err() {
+                    if sender.send((number, op_kind(number))).is_err() {
                         return;
                     }
                 }

@@ -7,7 +7,7 @@ use tidegate_core::time::Micros;
 
 use crate::{
     cost::CheckCost,
-    ledger::{Accuracy, AnswerLatency, Deviation},
+    ledger::{Accuracy, Deviation, ResponseLatency},
     outcomes::CallerGroup,
     rare::RareState,
     scenario::Expectations,
@@ -21,7 +21,7 @@ pub struct RegionReport {
     /// Requests admitted.
     pub admitted: u64,
     /// Requests refused.
-    pub refused: u64,
+    pub denied: u64,
     /// Of these two: answered without the store.
     pub without_store: u64,
     /// Of these: because too many calls were waiting for it.
@@ -32,7 +32,7 @@ pub struct RegionReport {
 
 /// The answer to one request of a script, or to its retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct ScriptResponse {
     /// The request's time in its script.
     pub sent: Micros,
     /// Its cost.
@@ -122,7 +122,7 @@ pub struct RunReport {
     pub offered: u64,
     /// Requests admitted.
     pub admitted: u64,
-    /// Admitted beyond the quantity, per measured window and key.
+    /// Admitted beyond the quota, per measured window and key.
     pub over: Deviation,
     /// Refused although the central limiter admitted it.
     pub under: Deviation,
@@ -134,7 +134,7 @@ pub struct RunReport {
     /// The difference between regions in the share of requests that they admitted, in percentage points.
     pub fairness_points: f64,
     /// How long requests took until their last answer.
-    pub latency: AnswerLatency,
+    pub latency: ResponseLatency,
     /// By name.
     pub regions: BTreeMap<String, RegionReport>,
     /// How often circuit breakers of stores opened, by cause.
@@ -183,7 +183,7 @@ pub struct RunReport {
     pub order: Vec<String>,
     /// Every answer, if the scenario records them.
     #[serde(skip)]
-    pub answers: Vec<Answer>,
+    pub responses: Vec<ScriptResponse>,
 }
 
 impl RunReport {
@@ -193,7 +193,7 @@ impl RunReport {
         RegionReport {
             offered: self.offered,
             admitted: self.admitted,
-            refused: sum(|region| region.refused),
+            denied: sum(|region| region.denied),
             without_store: sum(|region| region.without_store),
             shed: sum(|region| region.shed),
             unanswered: sum(|region| region.unanswered),

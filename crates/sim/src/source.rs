@@ -25,9 +25,9 @@ impl ScenarioSource {
         if !is_swarm {
             return Ok(Self::One(Box::new(Scenario::load(path)?)));
         }
-        let named = |mistake: String| format!("{}: {mistake}", path.display());
+        let named = |error: String| format!("{}: {error}", path.display());
         let swarm = Swarm::parse(&text)
-            .map_err(|mistakes| ScenarioError(mistakes.into_iter().map(named).collect()))?;
+            .map_err(|errors| ScenarioError(errors.into_iter().map(named).collect()))?;
         Ok(Self::Swarm(swarm))
     }
 
@@ -53,7 +53,8 @@ impl ScenarioSource {
         match self {
             Self::One(scenario) => Ok(Cow::Borrowed(scenario)),
             Self::Swarm(swarm) => {
-                let (text, name) = (swarm.draw_with(seed, kinds), format!("world {seed}"));
+                let text = swarm.draw_with(seed, kinds);
+                let name = format!("world {seed}");
                 Scenario::parse(&text, &name, Path::new(".")).map(Cow::Owned)
             }
         }

@@ -20,9 +20,9 @@ pub(crate) struct CallTiming {
     /// When the step is carried out; `None`: never.
     pub step: Option<Micros>,
     /// When answers arrive. A call that is not carried out has none.
-    pub answers: [Option<Micros>; 2],
+    pub responses: [Option<Micros>; 2],
     /// When the node receives a refusal instead: the step will not be carried out.
-    pub refused: Option<Micros>,
+    pub rejected: Option<Micros>,
 }
 
 /// Which of a region's servers a node uses.
@@ -63,7 +63,8 @@ impl SimStore {
         let mut table = RecordTable::new(settings.records, epoch);
         // A new store cannot be told from a wiped one, so it starts by recovering.
         table.begin_epoch(epoch, now);
-        let (saved, busy_until) = (BTreeMap::new(), SimTime(0));
+        let saved = BTreeMap::new();
+        let busy_until = SimTime(0);
         Self { table, replaced: None, settings, faults, saved, busy_until, random }
     }
 
@@ -86,18 +87,19 @@ impl SimStore {
         self.busy_until =
             self.busy_until.max(now + step) + Micros(1_000_000 / u64::from(per_second));
         let longer = self.busy_until.since(now + step);
-        let answers = fate.answers.map(|after| Some(after? + longer));
-        CallTiming { step: Some(step + longer), answers, ..fate }
+        let responses = fate.responses.map(|after| Some(after? + longer));
+        CallTiming { step: Some(step + longer), responses, ..fate }
     }
 
     fn draw(&mut self, now: SimTime) -> CallTiming {
         let StoreSettings { delay, .. } = self.settings;
         let half = delay.divided_by(2);
-        let good = CallTiming { step: Some(half), answers: [Some(delay), None], refused: None };
-        let none = CallTiming { step: None, answers: [None, None], refused: None };
+        let good = CallTiming { step: Some(half), responses: [Some(delay), None], rejected: None };
+        let none = CallTiming { step: None, responses: [None, None], rejected: None };
         let Some(fault) = self.fault(now).copied() else { return good };
         // The number of draws is always the same, so that another share changes nothing after it.
-        let (mut drawn, stepped) = (self.random.fraction(), self.random.fraction() < 0.5);
+        let mut drawn = self.random.fraction();
+        let stepped = self.random.fraction() < 0.5;
         let longer = Micros(self.random.exponential(fault.slow_by.0 as f64) as u64);
         let mut is = |share: f64| {
             drawn -= share;
@@ -106,19 +108,19 @@ impl SimStore {
         if is(fault.never) {
             CallTiming { step: stepped.then_some(half), ..none }
         } else if is(fault.late) {
-            CallTiming { answers: [Some(delay + fault.late_by), None], ..good }
+            CallTiming { responses: [Some(delay + fault.late_by), None], ..good }
         } else if is(fault.twice) {
             CallTiming {
-                answers: [Some(delay), Some(delay + delay + Micros::from_millis(1))],
+                responses: [Some(delay), Some(delay + delay + Micros::from_millis(1))],
                 ..good
             }
         } else if is(fault.slow) {
             let step = half + longer.divided_by(2);
-            CallTiming { step: Some(step), answers: [Some(delay + longer), None], ..none }
+            CallTiming { step: Some(step), responses: [Some(delay + longer), None], ..none }
         } else if is(fault.gone) {
-            CallTiming { refused: Some(Micros::ZERO), ..none }
-        } else if is(fault.refuse) {
-            CallTiming { refused: Some(delay), ..none }
+            CallTiming { rejected: Some(Micros::ZERO), ..none }
+        } else if is(fault.reject) {
+            CallTiming { rejected: Some(delay), ..none }
         } else {
             good
         }
@@ -190,7 +192,7 @@ mod tests {
         slow: 0.0,
         slow_by: Micros::from_millis(20),
         gone: 0.0,
-        refuse: 0.0,
+        reject: 0.0,
     };
 
     fn store(fault: StoreFault) -> SimStore {
@@ -201,8 +203,8 @@ mod tests {
 
     const GOOD: CallTiming = CallTiming {
         step: Some(Micros::from_millis(1)),
-        answers: [Some(Micros::from_millis(2)), None],
-        refused: None,
+        responses: [Some(Micros::from_millis(2)), None],
+        rejected: None,
     };
 
     #[test]
@@ -216,26 +218,26 @@ mod tests {
     fn each_fault_does_what_it_states() {
         let fate = |fault| store(fault).draw_timing(SimTime(100));
         let late = fate(StoreFault { late: 1.0, ..FAULT });
-        assert_eq!(late, CallTiming { answers: [Some(Micros::from_millis(52)), None], ..GOOD });
+        assert_eq!(late, CallTiming { responses: [Some(Micros::from_millis(52)), None], ..GOOD });
         let twice = fate(StoreFault { twice: 1.0, ..FAULT });
-        assert_eq!(twice.answers, [Some(Micros::from_millis(2)), Some(Micros::from_millis(5))]);
-        let none = CallTiming { step: None, answers: [None, None], refused: None };
+        assert_eq!(twice.responses, [Some(Micros::from_millis(2)), Some(Micros::from_millis(5))]);
+        let none = CallTiming { step: None, responses: [None, None], rejected: None };
         let gone = fate(StoreFault { gone: 1.0, ..FAULT });
-        assert_eq!(gone, CallTiming { refused: Some(Micros::ZERO), ..none });
-        let refuse = fate(StoreFault { refuse: 1.0, ..FAULT });
-        assert_eq!(refuse, CallTiming { refused: Some(Micros::from_millis(2)), ..none });
+        assert_eq!(gone, CallTiming { rejected: Some(Micros::ZERO), ..none });
+        let refuse = fate(StoreFault { reject: 1.0, ..FAULT });
+        assert_eq!(refuse, CallTiming { rejected: Some(Micros::from_millis(2)), ..none });
 
         let mut never = store(StoreFault { never: 1.0, ..FAULT });
         let fates: Vec<_> = (0..1_000).map(|_| never.draw_timing(SimTime(100))).collect();
-        assert!(fates.iter().all(|fate| fate.answers == [None, None]));
+        assert!(fates.iter().all(|fate| fate.responses == [None, None]));
         let stepped = fates.iter().filter(|fate| fate.step.is_some()).count();
         assert!((430..570).contains(&stepped), "{stepped}");
 
         let mut slow = store(StoreFault { slow: 1.0, ..FAULT });
         let fates: Vec<_> = (0..1_000).map(|_| slow.draw_timing(SimTime(100))).collect();
-        assert!(fates.iter().all(|fate| fate.step < fate.answers[0]));
+        assert!(fates.iter().all(|fate| fate.step < fate.responses[0]));
         let too_slow =
-            fates.iter().filter(|f| f.answers[0] > Some(Micros::from_millis(30))).count();
+            fates.iter().filter(|f| f.responses[0] > Some(Micros::from_millis(30))).count();
         assert!((180..320).contains(&too_slow), "a quarter is beyond the deadline: {too_slow}");
     }
 
@@ -244,7 +246,7 @@ mod tests {
         let mut store = store(StoreFault { never: 1.0, ..FAULT });
         store.settings.per_second = Some(1_000);
         let waits = |store: &mut SimStore, now| {
-            store.draw_timing(SimTime(now)).answers[0].map(|after| after.as_millis())
+            store.draw_timing(SimTime(now)).responses[0].map(|after| after.as_millis())
         };
         let first: Vec<_> = (0..3).map(|_| waits(&mut store, 300)).collect();
         assert_eq!(first, [Some(3), Some(4), Some(5)]);
@@ -285,8 +287,10 @@ mod tests {
         let mut store = store(StoreFault { late: 0.2, twice: 0.3, never: 0.1, ..FAULT });
         let fates: Vec<_> = (0..10_000).map(|_| store.draw_timing(SimTime(150))).collect();
         let share = |test: fn(&CallTiming) -> bool| fates.iter().filter(|f| test(f)).count();
-        assert!((1_850..2_150).contains(&share(|f| f.answers[0] == Some(Micros::from_millis(52)))));
-        assert!((2_850..3_150).contains(&share(|f| f.answers[1].is_some())));
-        assert!((900..1_100).contains(&share(|f| f.answers == [None, None])));
+        assert!(
+            (1_850..2_150).contains(&share(|f| f.responses[0] == Some(Micros::from_millis(52))))
+        );
+        assert!((2_850..3_150).contains(&share(|f| f.responses[1].is_some())));
+        assert!((900..1_100).contains(&share(|f| f.responses == [None, None])));
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// How long nodes whose clocks agree may be in different windows.
-const CLOCKS_APART: Micros = Micros::from_secs(1);
+const CLOCK_SKEW: Micros = Micros::from_secs(1);
 
 /// A key that is counted, and its limit's properties for the checkers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,9 +29,9 @@ pub(crate) struct CountedKey {
     pub limit: String,
     /// The caller, for people.
     pub caller: String,
-    /// The quantity of one window, by the first policies.
-    pub quantity: u64,
-    /// Later quantities: when the first node has it, when all have, and how much.
+    /// The quota of one window, by the first policies.
+    pub quota: u64,
+    /// Later quotas: when the first node has it, when all have, and how much.
     pub later: Vec<(ClusterTime, ClusterTime, u64)>,
     /// Its credits: when each is granted, and how much.
     pub credits: Vec<(ClusterTime, u64)>,
@@ -79,26 +79,22 @@ impl CountedKey {
         self.meters.first().copied().filter(|first| self.meters.iter().all(|meter| meter == first))
     }
 
-    /// The quantities that some node may apply in a window, with clocks that may be off.
+    /// The quotas that some node may apply in a window, with clocks that may be off.
     fn in_force(&self, window_id: WindowId) -> impl Iterator<Item = u64> {
-        let (start, end) =
-            (self.window.start(window_id), self.window.end(window_id) + CLOCKS_APART);
-        let ended = move |n: usize| {
-            self.later.get(n).is_some_and(|(_, all, _)| *all + CLOCKS_APART <= start)
-        };
+        let start = self.window.start(window_id);
+        let end = self.window.end(window_id) + CLOCK_SKEW;
+        let ended =
+            move |n: usize| self.later.get(n).is_some_and(|(_, all, _)| *all + CLOCK_SKEW <= start);
         let later = self.later.iter().enumerate();
         let later = later.filter(move |(n, (first, ..))| *first < end && !ended(n + 1));
-        let before = (!ended(0)).then_some(self.quantity);
-        before.into_iter().chain(later.map(|(_, (.., quantity))| *quantity))
+        let before = (!ended(0)).then_some(self.quota);
+        before.into_iter().chain(later.map(|(_, (.., quota))| *quota))
     }
 
-    /// The quantity of a window: the largest, if it was changed in the window, with all its credits.
-    pub(crate) fn max_quantity(&self, window_id: WindowId) -> u64 {
-        let largest = if self.later.is_empty() {
-            Some(self.quantity)
-        } else {
-            self.in_force(window_id).max()
-        };
+    /// The quota of a window: the largest, if it was changed in the window, with all its credits.
+    pub(crate) fn max_quota(&self, window_id: WindowId) -> u64 {
+        let largest =
+            if self.later.is_empty() { Some(self.quota) } else { self.in_force(window_id).max() };
         largest.unwrap_or(0) + self.credit(window_id, ClusterTime(u64::MAX))
     }
 
@@ -109,13 +105,9 @@ impl CountedKey {
         added.map(|(_, amount)| amount).sum()
     }
 
-    /// The quantity of a window: the smallest, if it was changed in the window.
-    pub(crate) fn min_quantity(&self, window_id: WindowId) -> u64 {
-        if self.later.is_empty() {
-            self.quantity
-        } else {
-            self.in_force(window_id).min().unwrap_or(0)
-        }
+    /// The quota of a window: the smallest, if it was changed in the window.
+    pub(crate) fn min_quota(&self, window_id: WindowId) -> u64 {
+        if self.later.is_empty() { self.quota } else { self.in_force(window_id).min().unwrap_or(0) }
     }
 
     /// Names a window of this key, for people.
@@ -163,7 +155,7 @@ fn isolate(policies: &PolicySet, attributes: &Attributes<'_>, name: &str) -> Box
 
         let mut isolated = policy.derive(vec![limit.clone()]);
         isolated.key.clone_from(&policy.key);
-        isolated.show.clone_from(&policy.show);
+        isolated.labels.clone_from(&policy.labels);
         isolated.shadow = policy.shadow;
         isolated.on_store_failure = policy.on_store_failure;
         Some(isolated.into())
@@ -240,16 +232,17 @@ impl Subjects {
         subjects
     }
 
-    /// Records changes of quantities.
+    /// Records changes of quotas.
     pub(crate) fn change(&mut self, reloads: &[Reload], schedule: &RunSchedule) {
         for reload in reloads {
-            let (first, all) = (reload.at, reload.at + reload.over);
+            let first = reload.at;
+            let all = reload.at + reload.over;
             let [first, all] = [first, all].map(|at| schedule.cluster_time(at));
             let limits = self.limits(&reload.policies);
-            for facts in &mut self.keys {
-                let Some(limit) = limits.get(&facts.key) else { continue };
-                facts.later.push((first, all, limit.quantity));
-                facts.meters.extend(MeterSpec::of(limit));
+            for metadata in &mut self.keys {
+                let Some(limit) = limits.get(&metadata.key) else { continue };
+                metadata.later.push((first, all, limit.quota));
+                metadata.meters.extend(MeterSpec::of(limit));
             }
         }
     }
@@ -303,26 +296,26 @@ impl Subjects {
             let index = if regional { &mut self.regional } else { &mut self.global };
             let first = *index.entry(key).or_insert_with(|| {
                 let first = self.keys.len();
-                let facts = |region| CountedKey {
+                let metadata = |region| CountedKey {
                     key,
                     limit: format!("{}/{}", policy.name, limit.name),
                     caller: shown.clone(),
-                    quantity: limit.quantity,
+                    quota: limit.quota,
                     later: Vec::new(),
                     credits: Vec::new(),
-                    ban: limit.ban.map(Window::usual_length),
+                    ban: limit.ban.map(Window::nominal_length),
                     window: limit.window.at_anchor(policy.anchor_of(limit, &attributes)),
                     meters: MeterSpec::of(limit).into_iter().collect(),
                     region,
                     consistency: limit.consistency,
                     enforced: !policy.shadow,
-                    is_reported: !policy.show.is_empty() || !limit.notify.is_empty(),
+                    is_reported: !policy.labels.is_empty() || !limit.notify.is_empty(),
                     on_store_failure: policy.on_store_failure,
                 };
                 if regional {
-                    self.keys.extend((0..self.regions).map(|region| facts(Some(region))));
+                    self.keys.extend((0..self.regions).map(|region| metadata(Some(region))));
                 } else {
-                    self.keys.push(facts(None));
+                    self.keys.push(metadata(None));
                 }
                 first
             });
@@ -360,7 +353,7 @@ pub(crate) mod testing {
             key = ["user"]
             [[policy.limit]]
             name = "all"
-            quantity = 10
+            quota = 10
             window = "1s"
             algorithm = "fixed-window"
             scope = "global"
@@ -372,7 +365,7 @@ pub(crate) mod testing {
             key = ["user"]
             [[policy.limit]]
             name = "here"
-            quantity = 4
+            quota = 4
             window = "1s"
             algorithm = "fixed-window"
             scope = "region"
@@ -427,8 +420,8 @@ mod tests {
     #[test]
     fn a_key_on_the_wire_is_found_again() {
         let subjects = subjects();
-        for (at, facts) in subjects.keys.iter().enumerate() {
-            assert_eq!(subjects.key_index(&facts.key, facts.region.unwrap_or(1)), Some(at));
+        for (at, metadata) in subjects.keys.iter().enumerate() {
+            assert_eq!(subjects.key_index(&metadata.key, metadata.region.unwrap_or(1)), Some(at));
         }
     }
 }

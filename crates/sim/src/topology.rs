@@ -10,12 +10,12 @@ use tidegate_model::latency::typical_round_trip;
 use crate::queue::SimTime;
 
 /// The round trip between two nodes of one region.
-const ROUND_TRIP_WITHIN: Micros = Micros::new(500);
+const INTRA_REGION_ROUND_TRIP: Micros = Micros::new(500);
 
 /// The usual round trip between two regions.
-pub fn usual_round_trip(a: &str, b: &str) -> Micros {
+pub fn default_round_trip(a: &str, b: &str) -> Micros {
     if a == b {
-        return ROUND_TRIP_WITHIN;
+        return INTRA_REGION_ROUND_TRIP;
     }
     typical_round_trip(a, b)
 }
@@ -68,7 +68,7 @@ impl NodeSelector {
 
 /// Frames from some nodes to others are lost for a while. One way: cut both for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LinkCut {
+pub struct LinkPartition {
     /// The sender.
     pub from: NodeSelector,
     /// The receiver.
@@ -79,7 +79,7 @@ pub struct LinkCut {
     pub end: SimTime,
 }
 
-impl LinkCut {
+impl LinkPartition {
     /// Whether it affects frames from one node to another.
     pub const fn concerns(&self, from: LinkEnd, to: LinkEnd) -> bool {
         self.from.holds(from) && self.to.holds(to)
@@ -128,7 +128,7 @@ pub struct Topology {
     /// The usual quality of every link.
     pub weather: LinkQuality,
     /// One-way cuts.
-    pub cuts: Vec<LinkCut>,
+    pub partitions: Vec<LinkPartition>,
     /// Links with faults.
     pub link_faults: Vec<LinkFault>,
 }
@@ -137,11 +137,13 @@ impl Topology {
     /// Cuts a region off from all others, in both directions.
     pub fn cut_off(&mut self, region: usize, start: SimTime, end: SimTime) {
         for other in (0..self.regions.len()).filter(|other| *other != region) {
-            self.cuts.extend([(region, other), (other, region)].map(|(from, to)| LinkCut {
-                from: NodeSelector::Region(from),
-                to: NodeSelector::Region(to),
-                start,
-                end,
+            self.partitions.extend([(region, other), (other, region)].map(|(from, to)| {
+                LinkPartition {
+                    from: NodeSelector::Region(from),
+                    to: NodeSelector::Region(to),
+                    start,
+                    end,
+                }
             }));
         }
     }
@@ -163,11 +165,12 @@ impl Topology {
     /// Regions at their usual distances.
     pub fn usual(regions: Vec<RegionSpec>, weather: LinkQuality) -> Self {
         let row = |a: &RegionSpec| {
-            regions.iter().map(|b| usual_round_trip(a.name.as_str(), b.name.as_str())).collect()
+            regions.iter().map(|b| default_round_trip(a.name.as_str(), b.name.as_str())).collect()
         };
         let round_trips = regions.iter().map(row).collect();
-        let (cuts, link_faults) = (Vec::new(), Vec::new());
-        Self { regions, round_trips, weather, cuts, link_faults }
+        let partitions = Vec::new();
+        let link_faults = Vec::new();
+        Self { regions, round_trips, weather, partitions, link_faults }
     }
 
     /// The names of the regions, in order.
@@ -195,8 +198,10 @@ impl Topology {
     }
 
     /// Whether anything sent now from one node to another is dropped.
-    pub fn is_cut(&self, from: LinkEnd, to: LinkEnd, now: SimTime) -> bool {
-        self.cuts.iter().any(|cut| cut.start <= now && now < cut.end && cut.concerns(from, to))
+    pub fn is_partitioned(&self, from: LinkEnd, to: LinkEnd, now: SimTime) -> bool {
+        self.partitions.iter().any(|partition| {
+            partition.start <= now && now < partition.end && partition.concerns(from, to)
+        })
     }
 
     /// The fault of a frame sent now from one node to another: of several the first.
@@ -239,8 +244,8 @@ mod tests {
         assert_eq!(topology.round_trips[1][0], Micros::from_millis(65));
         assert_eq!(topology.round_trips[2][1], Micros::from_millis(130));
         assert_eq!(topology.longest_round_trip(), Micros::from_millis(130));
-        assert_eq!(usual_round_trip("ap", "eu"), Micros::from_millis(180));
-        assert_eq!(usual_round_trip("mars", "eu"), Micros::from_millis(100));
+        assert_eq!(default_round_trip("ap", "eu"), Micros::from_millis(180));
+        assert_eq!(default_round_trip("mars", "eu"), Micros::from_millis(100));
     }
 
     #[test]
@@ -254,12 +259,14 @@ mod tests {
     fn a_cut_has_a_direction_a_start_and_an_end() {
         let mut topology = three();
         let (from, to) = (NodeSelector::Region(0), NodeSelector::Node(3));
-        topology.cuts.push(LinkCut { from, to, start: SimTime(10), end: SimTime(20) });
-        let (east, west, sibling) = ((1, 0), (3, 1), (2, 1));
-        assert!(!topology.is_cut(east, west, SimTime(9)));
-        assert!(topology.is_cut(east, west, SimTime(10)));
-        assert!(!topology.is_cut(east, west, SimTime(20)));
-        assert!(!topology.is_cut(west, east, SimTime(15)));
-        assert!(!topology.is_cut(east, sibling, SimTime(15)));
+        topology.partitions.push(LinkPartition { from, to, start: SimTime(10), end: SimTime(20) });
+        let east = (1, 0);
+        let west = (3, 1);
+        let sibling = (2, 1);
+        assert!(!topology.is_partitioned(east, west, SimTime(9)));
+        assert!(topology.is_partitioned(east, west, SimTime(10)));
+        assert!(!topology.is_partitioned(east, west, SimTime(20)));
+        assert!(!topology.is_partitioned(west, east, SimTime(15)));
+        assert!(!topology.is_partitioned(east, sibling, SimTime(15)));
     }
 }

@@ -10,7 +10,7 @@ use tidegate_core::{
 
 use crate::{
     MemoryStore, RedisStore, Store, StoreError,
-    directory::{CallerSlice, LeasedEvent, MARKS, NewEvent, Note, Scoring},
+    directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Scoring},
 };
 
 /// The directory of a store. Every method fails if the store does not answer; a write may then be repeated.
@@ -45,36 +45,41 @@ impl Directory<'_> {
         }
     }
 
-    /// Lists a node's address for as long as it `lasts`. Returns the addresses of the nodes that use this store.
+    /// Lists a node's address for as long as it `ttl`. Returns the addresses of the nodes that use this store.
     pub async fn announce_node(
         self,
         address: SocketAddr,
-        lasts: Micros,
+        ttl: Micros,
     ) -> Result<Vec<SocketAddr>, StoreError> {
         match self {
             Self::Memory(_) => Ok(vec![address]),
-            Self::Redis(redis) => redis.announce_node(address, lasts).await,
+            Self::Redis(redis) => redis.announce_node(address, ttl).await,
         }
     }
 
     /// Stores notes by compare-and-swap. For each, returns `None` if it was written, and otherwise the stored bytes.
-    pub async fn write_notes(self, notes: &[Note]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
+    pub async fn write_annotations(
+        self,
+        annotations: &[Annotation],
+    ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         match self {
-            Self::Memory(memory) => memory.directory.write_notes(notes),
-            Self::Redis(redis) => redis.write_notes(notes).await,
+            Self::Memory(memory) => memory.directory.write_annotations(annotations),
+            Self::Redis(redis) => redis.write_annotations(annotations).await,
         }
     }
 
     /// The note under each key.
-    pub async fn notes(self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
+    pub async fn annotations(self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(keys.iter().map(|key| memory.directory.note(key)).collect()),
-            Self::Redis(redis) => redis.read_notes(keys).await,
+            Self::Memory(memory) => {
+                Ok(keys.iter().map(|key| memory.directory.annotation(key)).collect())
+            }
+            Self::Redis(redis) => redis.read_annotations(keys).await,
         }
     }
 
     /// The notes in a slice whose bytes contain `text`, in any ASCII case. An empty text is in all of them.
-    pub async fn find_notes(
+    pub async fn find_annotations(
         self,
         limit: LimitId,
         slice: CallerSlice,
@@ -84,24 +89,24 @@ impl Directory<'_> {
             Self::Memory(memory) => {
                 // Otherwise a search of all slices would keep this thread from checks.
                 tokio::task::yield_now().await;
-                Ok(memory.directory.find_notes(limit, slice, text))
+                Ok(memory.directory.find_annotations(limit, slice, text))
             }
-            Self::Redis(redis) => redis.find_notes(limit, slice, text).await,
+            Self::Redis(redis) => redis.find_annotations(limit, slice, text).await,
         }
     }
 
-    /// Enters 1 to [`RANKED_MAX`](crate::directory::RANKED_MAX) scores below 2^53 into a ranking, which then `lasts` this long. Returns the lowest
+    /// Enters 1 to [`MAX_RANKED`](crate::directory::MAX_RANKED) scores below 2^53 into a ranking, which then `ttl` this long. Returns the lowest
     /// score if the ranking is full, and else 0.
     pub async fn rank(
         self,
         ranking: &str,
         scoring: Scoring,
         scores: &[(Caller, u64)],
-        lasts: Micros,
+        ttl: Micros,
     ) -> Result<u64, StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.rank(ranking, scoring, scores, lasts)),
-            Self::Redis(redis) => redis.rank(ranking, scoring, scores, lasts).await,
+            Self::Memory(memory) => Ok(memory.directory.rank(ranking, scoring, scores, ttl)),
+            Self::Redis(redis) => redis.rank(ranking, scoring, scores, ttl).await,
         }
     }
 
@@ -123,7 +128,7 @@ impl Directory<'_> {
             Self::Memory(_) => Key { caller: *id, limit: MARKS },
             Self::Redis(_) => RedisStore::mark_of(*id),
         };
-        let marks = self.notes(&ids.iter().map(key).collect::<Vec<_>>()).await?;
+        let marks = self.annotations(&ids.iter().map(key).collect::<Vec<_>>()).await?;
         Ok(marks.iter().map(Option::is_some).collect())
     }
 
@@ -140,11 +145,11 @@ impl Directory<'_> {
     pub async fn lease_events(
         self,
         count: usize,
-        lasts: Micros,
+        ttl: Micros,
     ) -> Result<(Vec<LeasedEvent>, usize), StoreError> {
         match self {
-            Self::Memory(memory) => Ok(memory.directory.lease_events(count, lasts)),
-            Self::Redis(redis) => redis.lease_events(count, lasts).await,
+            Self::Memory(memory) => Ok(memory.directory.lease_events(count, ttl)),
+            Self::Redis(redis) => redis.lease_events(count, ttl).await,
         }
     }
 

@@ -20,15 +20,15 @@ impl StoreError {
     }
 
     /// The store refuses the calls of this node, and says why.
-    pub const fn refused(detail: String) -> Self {
-        Self::new(StoreFailure::Refused, detail)
+    pub const fn rejected(detail: String) -> Self {
+        Self::new(StoreFailure::Rejected, detail)
     }
 
     /// The error of a call to a store without a connection, given why the last attempts failed. A refusal explains
     /// more than that the store cannot be reached.
     pub(super) fn without_connection(errors: impl IntoIterator<Item = Self>) -> Self {
-        let refused = errors.into_iter().find(|error| error.kind == StoreFailure::Refused);
-        refused.unwrap_or_else(|| StoreFailure::Unreachable.into())
+        let rejected = errors.into_iter().find(|error| error.kind == StoreFailure::Rejected);
+        rejected.unwrap_or_else(|| StoreFailure::Unreachable.into())
     }
 
     /// Reclassifies an ambiguous failure as `kind`, for a command that is known not to have taken effect.
@@ -56,11 +56,11 @@ impl fmt::Display for StoreError {
                 "the store failed or was too slow, so its circuit breaker is open"
             }
             StoreFailure::Overload => "too many calls are waiting for the store",
-            StoreFailure::Refused => "the store refused",
+            StoreFailure::Rejected => "the store refused",
             StoreFailure::Unserved => "the cluster does not serve this caller at the moment",
             StoreFailure::Record => "a record in the store was not written by Tidegate, remove it",
             StoreFailure::Full => {
-                "the store is full: it has as many live keys as `store.records_max` allows"
+                "the store is full: it has as many live keys as `store.max_records` allows"
             }
             StoreFailure::Timeout => "the store did not answer in time",
             StoreFailure::Broken => "the connection to the store broke",

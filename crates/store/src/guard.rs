@@ -30,7 +30,7 @@ use tracing::{field, info, warn};
 use super::StoreError;
 
 /// The most checks of batches that wait for room at one server: 64 of each of 64 batches.
-const WAITING_MAX: usize = 4_096;
+const MAX_WAITING: usize = 4_096;
 
 /// Decides which calls are made: a circuit breaker with a concurrency limit. Each method holds a lock for a few
 /// arithmetic operations.
@@ -60,7 +60,7 @@ pub struct StoreAccess {
 }
 
 /// A call that may be made. It ends when this is dropped, and counts as not sent if no outcome was
-/// [`note`](Self::note)d.
+/// [`annotation`](Self::note)d.
 #[must_use = "a call that is let through is made"]
 pub struct Permit {
     guard: Arc<StoreGuard>,
@@ -77,7 +77,9 @@ impl StoreAccess {
         priority: CallPriority,
         before: Option<Permit>,
     ) -> Result<Permit, StoreError> {
-        self.guard.admit_after(before, priority, self.reachable).map_err(|why| self.explain(why))
+        self.guard
+            .admit_after(before, priority, self.reachable)
+            .map_err(|reason| self.explain(reason))
     }
 
     /// Admits a check of a batch as soon as there is room for it, after those that wait already.
@@ -85,8 +87,8 @@ impl StoreAccess {
         let (sender, mut turn) = oneshot::channel();
         self.guard.update(Some(self.reachable), |state, _| {
             // A check that cannot wait would only leave a dead entry behind those that do.
-            let most = if within.is_zero() { 1 } else { WAITING_MAX };
-            if state.waiting.len() < most {
+            let max = if within.is_zero() { 1 } else { MAX_WAITING };
+            if state.waiting.len() < max {
                 state.waiting.push_back(sender);
             }
         });
@@ -97,13 +99,13 @@ impl StoreAccess {
             }
             Err(_) => None,
         };
-        admitted.unwrap_or(Err(StoreFailure::Overload)).map_err(|why| self.explain(why))
+        admitted.unwrap_or(Err(StoreFailure::Overload)).map_err(|reason| self.explain(reason))
     }
 
-    fn explain(self, why: StoreFailure) -> StoreError {
-        match why {
+    fn explain(self, reason: StoreFailure) -> StoreError {
+        match reason {
             StoreFailure::Unreachable => StoreError::without_connection(self.last_error),
-            _ => why.into(),
+            _ => reason.into(),
         }
     }
 }
@@ -170,7 +172,8 @@ impl StoreGuard {
         reachable: Option<bool>,
         change: impl FnOnce(&mut GuardState, MonoTime) -> T,
     ) -> T {
-        let (now, mut answers) = (self.clock.now(), Vec::new());
+        let now = self.clock.now();
+        let mut responses = Vec::new();
         let mut state = self.state.lock();
         let transition = reachable.and_then(|reachable| state.calls.set_reachable(now, reachable));
         let result = change(&mut state, now);
@@ -183,12 +186,12 @@ impl StoreGuard {
                     state.waiting.push_front(first);
                     break;
                 }
-                admitted => answers.push((first, admitted)),
+                admitted => responses.push((first, admitted)),
             }
         }
         // A permit that its check no longer takes is dropped here, and needs the lock.
         drop(state);
-        for (waiting, admitted) in answers {
+        for (waiting, admitted) in responses {
             let _ = waiting.send(admitted.map(|call| self.permit(call)));
         }
         self.log_change(transition, None);
@@ -254,9 +257,9 @@ pub(super) fn combined(
 impl Permit {
     /// Records how long the call took, and its error. If a call was repeated because its window did not fit, the
     /// second answer counts.
-    pub fn note(&mut self, took: Micros, error: Option<&StoreError>) {
+    pub fn record(&mut self, took: Micros, error: Option<&StoreError>) {
         if let Some(call) = &mut self.call {
-            call.note(took, error.map_or(Ok(()), |error| Err(error.kind)));
+            call.record(took, error.map_or(Ok(()), |error| Err(error.kind)));
         }
         self.failure = error.map(ToString::to_string);
     }
@@ -278,25 +281,28 @@ mod tests {
 
     use super::*;
 
-    fn guard(calls_max: u32) -> Arc<StoreGuard> {
-        let settings = CallAdmissionSettings { calls_max, ..CallAdmissionSettings::default() };
+    fn guard(max_calls: u32) -> Arc<StoreGuard> {
+        let settings = CallAdmissionSettings { max_calls, ..CallAdmissionSettings::default() };
         let random = Box::new(StdRng::seed_from_u64(1));
         Arc::new(StoreGuard::new(settings, SystemClock::start(), random))
     }
 
-    fn why_not(admitted: Result<Permit, StoreFailure>) -> StoreFailure {
+    fn failure_of(admitted: Result<Permit, StoreFailure>) -> StoreFailure {
         admitted.err().expect("it is not let through")
     }
 
     #[test]
     fn a_permit_is_given_back_when_it_is_dropped() {
         let guard = guard(2);
-        assert_eq!(why_not(guard.admit_after(None, FailsClosed, false)), StoreFailure::Unreachable);
+        assert_eq!(
+            failure_of(guard.admit_after(None, FailsClosed, false)),
+            StoreFailure::Unreachable
+        );
         let held = [
             guard.admit_after(None, FailsClosed, true),
             guard.admit_after(None, FailsClosed, true),
         ];
-        assert_eq!(why_not(guard.admit_after(None, FailsClosed, true)), StoreFailure::Overload);
+        assert_eq!(failure_of(guard.admit_after(None, FailsClosed, true)), StoreFailure::Overload);
         assert_eq!(guard.state(true).calls, 2);
         drop(held);
         let state = guard.state(true);
@@ -305,15 +311,16 @@ mod tests {
 
     #[test]
     fn a_call_after_another_has_its_place() {
-        let (one, other) = (guard(1), guard(1));
+        let one = guard(1);
+        let other = guard(1);
         let mut first = one.admit_after(None, FailsClosed, true).expect("let through");
-        first.note(Micros::ZERO, Some(&StoreFailure::Full.into()));
-        assert_eq!(why_not(one.admit_after(None, FailsClosed, true)), StoreFailure::Overload);
+        first.record(Micros::ZERO, Some(&StoreFailure::Full.into()));
+        assert_eq!(failure_of(one.admit_after(None, FailsClosed, true)), StoreFailure::Overload);
         let mut second = one.admit_after(Some(first), FailsClosed, true).expect("in its place");
-        second.note(Micros::ZERO, Some(&StoreFailure::Full.into()));
+        second.record(Micros::ZERO, Some(&StoreFailure::Full.into()));
         assert_eq!(one.state(true).calls, 1);
         assert_eq!(
-            why_not(one.admit_after(Some(second), FailsClosed, false)),
+            failure_of(one.admit_after(Some(second), FailsClosed, false)),
             StoreFailure::Unreachable
         );
         assert_eq!(one.state(false).calls, 0);
@@ -345,9 +352,9 @@ mod tests {
     fn what_was_noted_of_a_permit_is_what_the_breaker_gets() {
         let guard = guard(2);
         let mut permit = guard.admit_after(None, FailsClosed, true).expect("it is closed");
-        permit.note(Micros::from_millis(1), Some(&StoreFailure::Timeout.into()));
+        permit.record(Micros::from_millis(1), Some(&StoreFailure::Timeout.into()));
         assert_eq!(permit.call.expect("not over").outcome(), breaker::CallOutcome::TimedOut);
-        permit.note(Micros::from_millis(2), Some(&StoreFailure::Full.into()));
+        permit.record(Micros::from_millis(2), Some(&StoreFailure::Full.into()));
         assert_eq!(
             permit.call.expect("not over").outcome(),
             breaker::CallOutcome::Answered(Micros::from_millis(2))

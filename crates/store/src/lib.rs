@@ -6,10 +6,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use tidegate_core::{
-    ids::{Caller, CallerHasher, Secret, Session, StoreEpoch},
-    store::{
-        CallerBucket, PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply,
-    },
+    ids::{Caller, CallerHasher, Incarnation, Secret, StoreEpoch},
+    store::{PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
     store_guard::{CallAdmissionStatus, CallPriority},
     time::StoreTime,
 };
@@ -109,7 +107,7 @@ impl Store {
     }
 
     /// Why a command cannot be sent, where there is no connection yet.
-    pub fn why_unreachable(&self, command: &StoreCommand) -> StoreError {
+    pub fn unreachable_error(&self, command: &StoreCommand) -> StoreError {
         let last_error = match self.access(command) {
             Ok(access) => access.and_then(|access| access.last_error),
             Err(error) => Some(error),
@@ -143,12 +141,12 @@ impl Store {
     /// If its server does not respond. The change may have been applied, and is safe to retry.
     pub async fn call_shard(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         call: &ShardCall,
     ) -> Result<ShardReply, StoreError> {
         match self {
             Self::Memory(memory) => Ok(memory.call_shard(call)),
-            Self::Redis(redis) => Box::pin(redis.call_shard(bucket, call)).await,
+            Self::Redis(redis) => Box::pin(redis.call_shard(shard, call)).await,
         }
     }
 
@@ -202,19 +200,19 @@ impl Store {
     }
 
     /// The newest epoch seen of each bucket of callers; empty if the store was never reached.
-    pub fn epochs(&self) -> Vec<(CallerBucket, StoreEpoch)> {
+    pub fn epochs(&self) -> Vec<(StoreShard, StoreEpoch)> {
         match self {
-            Self::Memory(memory) => vec![(CallerBucket::ALL, memory.epoch())],
+            Self::Memory(memory) => vec![(StoreShard::ALL, memory.epoch())],
             Self::Redis(redis) => redis.epochs().collect(),
         }
     }
 
     /// Identifies the store: the same on all nodes that use it now, and different for every other store. It changes
     /// after a failover or a loss of memory. `None` while the store cannot be reached.
-    pub fn identity(&self, session: &Session) -> Option<String> {
+    pub fn identity(&self, incarnation: &Incarnation) -> Option<String> {
         match self {
             // No other node uses it.
-            Self::Memory(_) => Some(identity_of(&[&session.to_string()])),
+            Self::Memory(_) => Some(identity_of(&[&incarnation.to_string()])),
             Self::Redis(redis) => redis.identity(),
         }
     }

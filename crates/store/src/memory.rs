@@ -7,8 +7,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tidegate_core::{
     ids::{Caller, Key, LimitId, StoreEpoch},
     store::{
-        IdempotencyRecord, Operation, PageRequest, Record, RecordPage, RecordTable, Records,
-        RequestId, ShardCall, ShardReply, ShardState, StoreCommand, StoreReply, TableFull, Work,
+        IdempotencyRecord, OpKind, Operation, PageRequest, Record, RecordPage, RecordTable,
+        Records, RequestId, ShardCall, ShardReply, ShardState, StoreCommand, StoreReply, TableFull,
         step,
     },
     store_guard::StoreFailure,
@@ -25,7 +25,7 @@ use super::{
 /// Locks, one for each slice of the callers.
 const SHARDS: usize = CallerSlice::COUNT;
 /// How often expired records are removed, while records come or go.
-const SWEEP_EVERY: Micros = Micros::from_millis(100);
+const SWEEP_INTERVAL: Micros = Micros::from_millis(100);
 /// The most table entries that one sweep visits, per shard.
 const SWEEP_SLOTS: usize = 2_048;
 /// Table entries that are copied for a snapshot under one lock.
@@ -39,11 +39,11 @@ const KEPT_FROM_MERGES: usize = 8;
 #[derive(Debug)]
 pub struct MemoryStore {
     shards: Box<[Mutex<RecordTable>]>,
-    records_max: usize,
+    max_records: usize,
     clock: SystemClock,
     epoch: StoreEpoch,
     /// The records in a shard from which merges add none.
-    merged_max: usize,
+    max_merged: usize,
     pub(crate) directory: Box<MemoryDirectory>,
 }
 
@@ -70,34 +70,34 @@ fn next_cursor(shard: usize, slot: Option<u64>) -> Option<u64> {
 }
 
 impl MemoryStore {
-    /// An empty store for at most `records_max` records. Its epoch is the time of its creation.
+    /// An empty store for at most `max_records` records. Its epoch is the time of its creation.
     ///
     /// It starts out recovering, like a wiped store. That only affects `strict` limits in a cluster.
-    pub fn new(records_max: usize, clock: SystemClock) -> Self {
+    pub fn new(max_records: usize, clock: SystemClock) -> Self {
         let now = clock.store_time();
         let mut state = ShardState::default();
         state.begin_epoch(now, None);
-        Self::in_epoch(StoreEpoch(now.0), &state, records_max, clock)
+        Self::in_epoch(StoreEpoch(now.0), &state, max_records, clock)
     }
 
     /// An empty store in an epoch.
     pub(super) fn in_epoch(
         epoch: StoreEpoch,
         state: &ShardState,
-        records_max: usize,
+        max_records: usize,
         clock: SystemClock,
     ) -> Self {
-        let per_shard = records_max.div_ceil(SHARDS);
+        let per_shard = max_records.div_ceil(SHARDS);
         let mut table = RecordTable::new(per_shard, epoch);
         table.set_shard_state(state.clone());
         let shards = (0..SHARDS).map(|_| Mutex::new(table.clone())).collect();
         Self {
             shards,
-            records_max,
+            max_records,
             clock,
             epoch,
-            merged_max: per_shard - per_shard / KEPT_FROM_MERGES,
-            directory: MemoryDirectory::new(records_max, clock).into(),
+            max_merged: per_shard - per_shard / KEPT_FROM_MERGES,
+            directory: MemoryDirectory::new(max_records, clock).into(),
         }
     }
 
@@ -110,10 +110,10 @@ impl MemoryStore {
     pub fn apply(&self, command: &StoreCommand) -> Result<StoreReply, StoreError> {
         if command.operations.iter().any(|operation| self.exceeds_ad_hoc_share(operation)) {
             let reason =
-                "request limits have filled their half of the store: raise `store.records_max`";
+                "request limits have filled their half of the store: raise `store.max_records`";
             return Err(StoreError::new(StoreFailure::Full, reason.to_owned()));
         }
-        if command.operations.first().is_some_and(|first| first.work == Work::Merge) {
+        if command.operations.first().is_some_and(|first| first.op_kind == OpKind::Merge) {
             return self.merge(&command.operations);
         }
         let mut shards = command.operations.iter().map(|operation| shard_of(&operation.key));
@@ -130,9 +130,10 @@ impl MemoryStore {
         self.apply_in(&mut LockedShards { tables, epoch: self.epoch }, command)
     }
 
-    fn exceeds_ad_hoc_share(&self, Operation { key, work, .. }: &Operation) -> bool {
-        let only_reads = matches!(work, Work::Charge { cost: 0, hold: None });
-        let may_insert = matches!(work, Work::Charge { .. } | Work::Report { .. } | Work::Merge);
+    fn exceeds_ad_hoc_share(&self, Operation { key, op_kind, .. }: &Operation) -> bool {
+        let only_reads = matches!(op_kind, OpKind::Charge { cost: 0, hold: None });
+        let may_insert =
+            matches!(op_kind, OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Merge);
         key.limit.is_ad_hoc()
             && may_insert
             && !only_reads
@@ -142,12 +143,13 @@ impl MemoryStore {
     /// Carries out merges one by one, so that checks wait for one shard only. After an error, the earlier ones stay
     /// merged. That does no harm, since a merge is idempotent.
     fn merge(&self, merges: &[Operation]) -> Result<StoreReply, StoreError> {
-        let (mut operations, mut one) = (Vec::with_capacity(merges.len()), StoreCommand::default());
+        let mut operations = Vec::with_capacity(merges.len());
+        let mut one = StoreCommand::default();
         for merge in merges {
             one.operations.clear();
             one.operations.push(merge.clone());
             let mut table = self.shards[shard_of(&merge.key)].lock();
-            let is_crowded = table.len() >= self.merged_max;
+            let is_crowded = table.len() >= self.max_merged;
             if is_crowded && table.get(&merge.key, self.clock.store_time()).is_none() {
                 return Err(StoreFailure::Full.into());
             }
@@ -215,7 +217,9 @@ impl MemoryStore {
         limit: LimitId,
         slice: CallerSlice,
     ) -> Vec<(Caller, Record)> {
-        let (mut from, mut copied, mut records) = (Some(0), Vec::new(), Vec::new());
+        let mut from = Some(0);
+        let mut copied = Vec::new();
+        let mut records = Vec::new();
         while let Some(slot) = from {
             from = self.shards[slice.index()].lock().copy_from(slot, RecordPage::KEYS, &mut copied);
             let now = self.clock.store_time();
@@ -256,11 +260,11 @@ impl MemoryStore {
         if record.expires <= now || here.as_ref().is_some_and(newer) {
             return true;
         }
-        let has_room = here.is_some() || table.make_room(1, now);
-        if has_room {
+        let has_capacity = here.is_some() || table.ensure_capacity(1, now);
+        if has_capacity {
             table.put(key, record);
         }
-        has_room
+        has_capacity
     }
 
     /// Removes expired records, for as long as it is polled.
@@ -268,7 +272,8 @@ impl MemoryStore {
         let mut kept_before = 0;
         for round in 0.. {
             self.directory.sweep(CallerSlice::new(round));
-            let (mut kept, mut dropped) = (0, 0);
+            let mut kept = 0;
+            let mut dropped = 0;
             for shard in &self.shards {
                 let records = {
                     let mut table = shard.lock();
@@ -281,7 +286,8 @@ impl MemoryStore {
                     task::yield_now().await;
                 }
             }
-            let period = if dropped == 0 && kept == kept_before { IDLE_TICK } else { SWEEP_EVERY };
+            let period =
+                if dropped == 0 && kept == kept_before { IDLE_TICK } else { SWEEP_INTERVAL };
             kept_before = kept;
             time::sleep_until(self.clock.timer_at(self.clock.now().next_tick(period))).await;
         }
@@ -294,7 +300,7 @@ impl MemoryStore {
 
     /// How full it is.
     pub(super) fn fill(&self) -> super::StoreFill {
-        super::StoreFill::Records { used: self.records() as u64, max: self.records_max as u64 }
+        super::StoreFill::Records { used: self.records() as u64, max: self.max_records as u64 }
     }
 
     /// Memory of all tables, in bytes.
@@ -324,8 +330,8 @@ impl Records for LockedShards<'_> {
     }
 
     /// Whether every shard concerned has room for all new records. Almost full, this is stricter than necessary.
-    fn make_room(&mut self, more: usize, now: StoreTime) -> bool {
-        self.tables.iter_mut().all(|(_, table)| table.make_room(more, now))
+    fn ensure_capacity(&mut self, more: usize, now: StoreTime) -> bool {
+        self.tables.iter_mut().all(|(_, table)| table.ensure_capacity(more, now))
     }
 
     fn put(&mut self, key: &Key, record: Record) {
@@ -375,7 +381,7 @@ mod tests {
     use tidegate_core::{
         check::{CheckSubject, Purpose},
         engine::{CheckPlan, Completion, Engine, EngineSettings},
-        ids::{Boot, NodeId, Secret, Session},
+        ids::{Boot, Incarnation, NodeId, Secret},
         policy::PolicySet,
         time::{Micros, WindowId},
     };
@@ -386,7 +392,7 @@ mod tests {
     const HOUR: u64 = 3_600;
     const DAY: u64 = 24 * HOUR;
     const POLICY: &str = "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n\
-        [[policy.limit]]\nname = \"daily\"\nquantity = 9\nwindow = \"day\"\n";
+        [[policy.limit]]\nname = \"daily\"\nquota = 9\nwindow = \"day\"\n";
 
     /// What the machine's clock shows, in seconds since 1970.
     static WALL: AtomicU64 = AtomicU64::new(100 * DAY + 20 * HOUR);
@@ -395,25 +401,26 @@ mod tests {
     fn a_day_ends_when_the_corrected_clock_shows() {
         let clock = SystemClock::start_with(|| Duration::from_secs(WALL.load(Relaxed)));
         let store = MemoryStore::new(64, clock);
-        let session = Session { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };
+        let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };
         let random = Box::new(StdRng::seed_from_u64(1));
-        let (now, guess) = (clock.now(), clock.cluster_guess());
+        let now = clock.now();
+        let guess = clock.cluster_guess();
         let engine =
-            Engine::<Mutexes>::new(EngineSettings::new(session), now, guess, random).unwrap();
+            Engine::<Mutexes>::new(EngineSettings::new(incarnation), now, guess, random).unwrap();
         let policies = PolicySet::parse(POLICY).unwrap();
         let check = || {
             let subject = CheckSubject { attributes: &[("api_key", "k")], cost: 1 };
             let now = clock.now();
             let planned =
                 engine.plan(&policies, &Secret([7; 16]), now, &[subject], Purpose::Charge);
-            let Ok(CheckPlan::Send(mut command, mut ticket)) = planned else {
+            let Ok(CheckPlan::Send(mut command, mut pending)) = planned else {
                 panic!("{planned:?}")
             };
             loop {
                 let reply = store.apply(&command).unwrap();
-                match engine.complete(clock.now(), ticket, Ok(reply)) {
+                match engine.complete(clock.now(), pending, Ok(reply)) {
                     Completion::Decided(decision) => break decision.limits[0].clone(),
-                    Completion::Retry(again, with) => (command, ticket) = (again, with),
+                    Completion::Retry(again, with) => (command, pending) = (again, with),
                     Completion::IdempotencyMismatch => unreachable!("the request has no name"),
                 }
             }

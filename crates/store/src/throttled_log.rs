@@ -11,7 +11,7 @@ use tracing::warn;
 use super::StoreError;
 
 /// How long a refusal explains an open circuit breaker, which lets only a few calls reach the store.
-const REFUSAL_KEPT: Micros = Micros::from_secs(60);
+const REJECTION_KEPT: Micros = Micros::from_secs(60);
 
 /// Rate limits of the log, one for each kind of failure.
 #[derive(Debug, Default)]
@@ -20,20 +20,20 @@ pub struct ThrottledLog {
     record: LogThrottle,
     overload: LogThrottle,
     usage: LogThrottle,
-    refused: LogThrottle,
+    rejected: LogThrottle,
     /// A recent refusal by the store, such as for lack of memory, and its time.
-    refusal: Mutex<Option<(MonoTime, StoreError)>>,
+    rejection: Mutex<Option<(MonoTime, StoreError)>>,
 }
 
 impl ThrottledLog {
     /// Logs a failure, unless another part logs its kind, or it was logged just before.
-    pub fn note(&self, now: MonoTime, failure: &StoreError) {
+    pub fn record(&self, now: MonoTime, failure: &StoreError) {
         let throttle = match failure.kind {
             StoreFailure::Full => &self.full,
             StoreFailure::Record => &self.record,
             StoreFailure::Overload => &self.overload,
-            StoreFailure::Refused if self.refused.take_count(now).is_some() => {
-                *self.refusal.lock() = Some((now, failure.clone()));
+            StoreFailure::Rejected if self.rejected.take_count(now).is_some() => {
+                *self.rejection.lock() = Some((now, failure.clone()));
                 return;
             }
             // The circuit breaker and the connection's supervisor log the others.
@@ -48,13 +48,13 @@ impl ThrottledLog {
     }
 
     /// Why the store has refused a call lately, if it has.
-    pub fn recent_refusal(&self, now: MonoTime) -> Option<StoreError> {
-        let (at, refusal) = self.refusal.lock().clone()?;
-        (now.since(at) < REFUSAL_KEPT).then_some(refusal)
+    pub fn recent_rejection(&self, now: MonoTime) -> Option<StoreError> {
+        let (at, rejection) = self.rejection.lock().clone()?;
+        (now.since(at) < REJECTION_KEPT).then_some(rejection)
     }
 
     /// Logs why usage could not be reported, whatever the kind of failure: the client does not receive the reason.
-    pub fn note_usage_failure(&self, now: MonoTime, failure: &StoreError) {
+    pub fn track_usage_failure(&self, now: MonoTime, failure: &StoreError) {
         if let Some(times) = self.usage.take_count(now) {
             warn!(kind = failure.kind.name(), times, "usage could not be reported: {failure}");
         }

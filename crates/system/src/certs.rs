@@ -115,7 +115,7 @@ impl From<rcgen::Error> for CertsError {
 }
 
 /// A certificate authority: signs the certificates of nodes.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     cert_pem: String,
 }
@@ -128,7 +128,7 @@ pub struct NodeCert {
     pub key_pem: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a new authority, valid for ten years.
     pub fn generate() -> Result<Self, CertsError> {
         Self::generate_for(CA_LIFETIME)
@@ -147,7 +147,8 @@ impl Authority {
 
     /// Reads `ca.pem` and `ca.key` from `dir`.
     pub fn read(dir: &Path) -> Result<Self, CertsError> {
-        let (cert_path, key_path) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
+        let cert_path = dir.join(CA_CERT_FILE);
+        let key_path = dir.join(CA_KEY_FILE);
         let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
         let key = KeyPair::from_pem(&read(&key_path)?);
         let key = key.map_err(|error| unusable(dir, CA_KEY_FILE, error))?;
@@ -179,7 +180,8 @@ impl Authority {
         subject: impl Into<Subject>,
         lifetime: SignedDuration,
     ) -> Result<NodeCert, CertsError> {
-        let (subject, key) = (subject.into(), KeyPair::generate()?);
+        let subject = subject.into();
+        let key = KeyPair::generate()?;
         let mut params = CertificateParams::new([SERVER_NAME.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, subject.to_string());
         params.subject_alt_names.push(SanType::URI(format!("{SCHEME}{subject}").try_into()?));
@@ -194,12 +196,13 @@ impl Authority {
 }
 
 /// `tidegate certs ca`: writes a new authority to `ca.pem` and `ca.key` in `dir`. It is valid for ten years, or for
-/// `valid`.
+/// `validity`.
 ///
 /// Refuses to overwrite either file.
-pub fn make_ca(dir: &Path, valid: Option<Duration>) -> Result<(), CertsError> {
-    let lifetime = lifetime(valid, CA_LIFETIME)?;
-    let (cert_path, key_path) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
+pub fn make_ca(dir: &Path, validity: Option<Duration>) -> Result<(), CertsError> {
+    let lifetime = lifetime(validity, CA_LIFETIME)?;
+    let cert_path = dir.join(CA_CERT_FILE);
+    let key_path = dir.join(CA_KEY_FILE);
     if let Some(path) = [&cert_path, &key_path].into_iter().find(|path| path.exists()) {
         return Err(CertsError(format!(
             "{} exists already: a new authority would cut off every node of the old one; name another directory \
@@ -207,14 +210,14 @@ pub fn make_ca(dir: &Path, valid: Option<Duration>) -> Result<(), CertsError> {
             path.display()
         )));
     }
-    let authority = Authority::generate_for(lifetime)?;
+    let ca = CertificateAuthority::generate_for(lifetime)?;
     create_dir(dir)?;
-    replace(&key_path, &authority.issuer.key().serialize_pem(), PRIVATE)?;
-    replace(&cert_path, authority.cert_pem(), PUBLIC)
+    replace(&key_path, &ca.issuer.key().serialize_pem(), PRIVATE)?;
+    replace(&cert_path, ca.cert_pem(), PUBLIC)
 }
 
 /// `tidegate certs node` and `region`: writes `node.pem` and `node.key` to `out`, signed by the
-/// authority in `ca_dir`. The certificate is valid for a year, or for `valid`, but never longer than its authority.
+/// authority in `ca_dir`. The certificate is valid for a year, or for `validity`, but never longer than its authority.
 /// Returns how long it is valid.
 ///
 /// Replaces an older certificate, since that is how one is renewed. Each file is replaced in one step, the key first. A
@@ -223,11 +226,11 @@ pub fn make_node(
     ca_dir: &Path,
     subject: impl Into<Subject>,
     out: &Path,
-    valid: Option<Duration>,
+    validity: Option<Duration>,
 ) -> Result<Duration, CertsError> {
-    let lifetime = lifetime(valid, NODE_LIFETIME)?;
-    let authority = Authority::read(ca_dir)?;
-    let left = authority.time_left().map_err(|error| unusable(ca_dir, CA_CERT_FILE, error))?;
+    let lifetime = lifetime(validity, NODE_LIFETIME)?;
+    let ca = CertificateAuthority::read(ca_dir)?;
+    let left = ca.time_left().map_err(|error| unusable(ca_dir, CA_CERT_FILE, error))?;
     if left.is_zero() {
         return Err(CertsError(format!(
             "the authority in {} has expired: make another one with `tidegate certs ca`, and add it to \
@@ -236,7 +239,7 @@ pub fn make_node(
         )));
     }
     let lifetime = lifetime.min(left);
-    let made = authority.sign_for(subject, signed(lifetime))?;
+    let made = ca.sign_for(subject, signed(lifetime))?;
     create_dir(out)?;
     replace(&out.join(NODE_KEY_FILE), &made.key_pem, PRIVATE)?;
     replace(&out.join(NODE_CERT_FILE), &made.cert_pem, PUBLIC)?;
@@ -247,7 +250,7 @@ pub fn make_node(
 fn lifetime(requested: Option<Duration>, default: Duration) -> Result<Duration, CertsError> {
     let lifetime = Some(requested.unwrap_or(default)).filter(|time| LIFETIMES.contains(time));
     lifetime.ok_or_else(|| {
-        CertsError("a certificate is valid for 1m to 36500d: write --valid 90d".into())
+        CertsError("a certificate is valid for 1m to 36500d: write --validity 90d".into())
     })
 }
 
@@ -316,9 +319,9 @@ fn parse_uri(uri: &str) -> Result<Subject, CertsError> {
         Some((region, node)) => NodeId::new(region, node).map(|id| Subject::from(&id)),
         None => RegionName::new(names).map(|region| Subject::from(&region)),
     };
-    subject.map_err(|why| {
+    subject.map_err(|reason| {
         CertsError(format!(
-            "the certificate's name `{uri}` is not `{SCHEME}region` or `{SCHEME}region/node`: {why}"
+            "the certificate's name `{uri}` is not `{SCHEME}region` or `{SCHEME}region/node`: {reason}"
         ))
     })
 }
@@ -387,7 +390,8 @@ mod tests {
     #[test]
     fn files_are_made_and_name_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let (ca, out) = (dir.path().join("ca"), dir.path().join("eu-0"));
+        let ca = dir.path().join("ca");
+        let out = dir.path().join("eu-0");
         let id = NodeId::new("eu", "eu-0").unwrap();
         make_ca(&ca, None).unwrap();
         make_node(&ca, &id, &out, None).unwrap();
@@ -416,8 +420,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let id = NodeId::new("eu", "eu-0").unwrap();
         make_ca(dir.path(), Some(days(90))).unwrap();
-        let made = |valid| {
-            let lifetime = make_node(dir.path(), &id, dir.path(), valid).unwrap();
+        let made = |requested| {
+            let lifetime = make_node(dir.path(), &id, dir.path(), requested).unwrap();
             let pem = fs::read_to_string(dir.path().join(NODE_CERT_FILE)).unwrap();
             let Validity { not_before, not_after } = validity(&der(&pem)).unwrap();
             // A certificate has whole seconds.
@@ -452,7 +456,7 @@ mod tests {
     fn a_certificate_for_a_region_covers_its_nodes_only() {
         let [a, b, far] =
             [("eu", "a"), ("eu", "b"), ("us", "a")].map(|(r, node)| NodeId::new(r, node).unwrap());
-        let made = Authority::generate().unwrap().sign(&a.region).unwrap();
+        let made = CertificateAuthority::generate().unwrap().sign(&a.region).unwrap();
         let region = identity(&der(&made.cert_pem)).unwrap();
         assert_eq!([&a, &b, &far].map(|id| region.covers(id)), [true, true, false]);
         assert_eq!([&a, &b, &far].map(|id| Subject::from(&a).covers(id)), [true, false, false]);

@@ -99,7 +99,7 @@ fn certificates(
 /// subject alternative names, but never under the system's CAs.
 #[derive(Debug, Clone)]
 pub struct ServerVerifier {
-    authorities: RootCertStore,
+    roots: RootCertStore,
     pinned: Vec<CertificateDer<'static>>,
     /// Further names that the certificate may have if the server is known by its IP address.
     names_for_addresses: Vec<ServerName<'static>>,
@@ -110,19 +110,18 @@ impl ServerVerifier {
     /// Reads the authorities.
     pub fn read(tls: &ClientTls) -> Result<Self, ClientTlsError> {
         let [setting, ..] = tls.variables;
-        let (mut authorities, mut pinned) = (RootCertStore::empty(), Vec::new());
+        let mut roots = RootCertStore::empty();
+        let mut pinned = Vec::new();
         if let Some(path) = &tls.ca {
             pinned = certificates(setting, path)?;
-            for authority in &pinned {
-                authorities
-                    .add(authority.clone())
-                    .map_err(|error| unusable(setting, path, error))?;
+            for ca in &pinned {
+                roots.add(ca.clone()).map_err(|error| unusable(setting, path, error))?;
             }
         } else {
-            authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let algorithms = certs::crypto_provider().signature_verification_algorithms;
-        Ok(Self { authorities, pinned, names_for_addresses: Vec::new(), algorithms })
+        Ok(Self { roots, pinned, names_for_addresses: Vec::new(), algorithms })
     }
 
     /// A verifier that also accepts these names from a server that is known by its IP address.
@@ -149,7 +148,8 @@ fn is_unconstrained(ca: &[u8]) -> bool {
 fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|_| CertificateError::BadEncoding)?;
-    let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
+    let validity = certificate.validity();
+    let now = now.as_secs().cast_signed();
     if now < validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet);
     }
@@ -181,7 +181,8 @@ impl ServerCertVerifier for ServerVerifier {
             check_pinned(certificate, now)?;
             fallback_name(certificate)
         } else {
-            let (roots, all) = (&self.authorities, self.algorithms.all);
+            let roots = &self.roots;
+            let all = self.algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
             fallback_name(certificate).filter(|_| self.trusts_common_name(intermediates))
         };
@@ -295,7 +296,9 @@ mod tests {
 
     #[test]
     fn a_pinned_certificate_needs_its_dates_and_the_name() {
-        let (named, plain, other) = (self_signed(&["a"]), self_signed(&[]), self_signed(&["a"]));
+        let named = self_signed(&["a"]);
+        let plain = self_signed(&[]);
+        let other = self_signed(&["a"]);
         let home = tempfile::tempdir().unwrap();
         let ca = home.path().join("ca.pem");
         fs::write(&ca, named.pem() + &plain.pem()).unwrap();

@@ -11,9 +11,9 @@ use std::{
 use tokio::{task, time};
 
 /// How often the files are polled.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A file that is missing at this many polls in a row is gone, and not about to be replaced.
-const LOOKS_UNTIL_GONE: u32 = 6;
+const POLLS_UNTIL_MISSING: u32 = 6;
 
 /// Identifies one state of a file, behind all symbolic links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl FileWatch {
     /// half-done replacement of several files is seldom reported. A missing file is waited for; if it stays away, that
     /// is a change too.
     pub async fn changed(&mut self) {
-        let mut ticks = crate::clock::ticks(LOOK_EVERY);
+        let mut ticks = crate::clock::ticks(POLL_INTERVAL);
         let mut before = None;
         let mut looks_alike = 0;
         loop {
@@ -78,11 +78,11 @@ impl FileWatch {
                 ticks.tick().await;
             } else {
                 // The next tick may be near, and a change has to last for a whole period.
-                time::sleep(LOOK_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
             }
             let now = stamps(Arc::clone(&self.list)).await;
             looks_alike = if before.as_ref() == Some(&now) { looks_alike + 1 } else { 1 };
-            let needed = if now.is_some() { 2 } else { LOOKS_UNTIL_GONE };
+            let needed = if now.is_some() { 2 } else { POLLS_UNTIL_MISSING };
             if looks_alike >= needed && self.reported.as_ref() != Some(&now) {
                 self.reported = Some(now);
                 return;
@@ -123,7 +123,7 @@ mod tests {
         watch.changed().await;
         fs::remove_file(&path).await.unwrap();
         watch.changed().await;
-        let again = time::timeout(LOOK_EVERY * (LOOKS_UNTIL_GONE + 2), watch.changed()).await;
+        let again = time::timeout(POLL_INTERVAL * (POLLS_UNTIL_MISSING + 2), watch.changed()).await;
         assert!(again.is_err(), "it is reported once");
         fs::write(&path, "policy = []").await.unwrap();
         watch.changed().await;

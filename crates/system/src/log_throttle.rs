@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidegate_core::time::{Micros, MonoTime};
 
 /// The least time between two log lines of one kind.
-const EVERY: Micros = Micros::from_secs(10);
+const INTERVAL: Micros = Micros::from_secs(10);
 
 /// When one kind of event was logged last, and how often it has happened since.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl LogThrottle {
         let may = now.0 >= next
             && self
                 .next
-                .compare_exchange(next, (now + EVERY).0, Ordering::Relaxed, Ordering::Relaxed)
+                .compare_exchange(next, (now + INTERVAL).0, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok();
         may.then(|| self.unlogged.swap(0, Ordering::Relaxed))
     }

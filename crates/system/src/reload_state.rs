@@ -56,9 +56,9 @@ impl ReloadState {
     }
 
     fn reason_of(&self, error: &str) -> String {
-        let mut mistakes = error.lines();
-        let first = mistakes.next().unwrap_or_default();
-        let more = match mistakes.count() {
+        let mut errors = error.lines();
+        let first = errors.next().unwrap_or_default();
+        let more = match errors.count() {
             0 => String::new(),
             more => format!(" (and {more} more, see the log)"),
         };

@@ -1,14 +1,14 @@
 //! Sanitizes text from outside for logs and for operators' answers.
 
 /// Characters that are kept of one text; the rest is cut off.
-pub const SANITIZED_CHARS_MAX: usize = 200;
+pub const MAX_SANITIZED_CHARS: usize = 200;
 
-/// Escapes control characters and cuts the text off after [`SANITIZED_CHARS_MAX`] characters, so that a store, a peer or
+/// Escapes control characters and cuts the text off after [`MAX_SANITIZED_CHARS`] characters, so that a store, a peer or
 /// a client can neither forge a line of the log nor fill it.
 pub fn sanitize(text: &str) -> String {
-    let mut clean = String::with_capacity(text.len().min(2 * SANITIZED_CHARS_MAX));
+    let mut clean = String::with_capacity(text.len().min(2 * MAX_SANITIZED_CHARS));
     for (at, character) in text.chars().enumerate() {
-        if at == SANITIZED_CHARS_MAX {
+        if at == MAX_SANITIZED_CHARS {
             clean.push('…');
             break;
         }
@@ -42,8 +42,8 @@ mod tests {
     #[test]
     fn long_text_is_cut_off() {
         let clean = sanitize(&"ä\n".repeat(1 << 20));
-        assert_eq!(clean.chars().filter(|c| *c == 'ä').count(), SANITIZED_CHARS_MAX / 2);
+        assert_eq!(clean.chars().filter(|c| *c == 'ä').count(), MAX_SANITIZED_CHARS / 2);
         assert!(clean.ends_with("\\n…"), "{clean}");
-        assert_eq!(sanitize(&"x".repeat(SANITIZED_CHARS_MAX)).len(), SANITIZED_CHARS_MAX);
+        assert_eq!(sanitize(&"x".repeat(MAX_SANITIZED_CHARS)).len(), MAX_SANITIZED_CHARS);
     }
 }

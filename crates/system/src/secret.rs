@@ -13,11 +13,11 @@ use parking_lot::RwLock;
 use tidegate_core::ids::{CallerHasher, Secret};
 
 /// The longest secret file, in bytes.
-const BYTES_MAX: usize = 4_096;
+const MAX_BYTES: usize = 4_096;
 /// The fewest bytes of a secret.
-const BYTES_MIN: usize = 16;
+const MIN_BYTES: usize = 16;
 /// The most hexadecimal digits of a secret.
-const DIGITS_MAX: usize = 128;
+const MAX_DIGITS: usize = 128;
 
 /// The content of a secret file or token file is invalid. The message never includes that content.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,11 +25,11 @@ const DIGITS_MAX: usize = 128;
 pub enum InvalidSecret {
     #[error("is empty")]
     Empty,
-    #[error("has {0} bytes, at least {BYTES_MIN} are needed")]
+    #[error("has {0} bytes, at least {MIN_BYTES} are needed")]
     TooShort(usize),
-    #[error("has more than {BYTES_MAX} bytes")]
+    #[error("has more than {MAX_BYTES} bytes")]
     TooLong,
-    #[error("has {0} hexadecimal digits, not 32 to {DIGITS_MAX}")]
+    #[error("has {0} hexadecimal digits, not 32 to {MAX_DIGITS}")]
     HexLength(usize),
     #[error("has a comment, but every line must be a token")]
     Comment,
@@ -102,7 +102,7 @@ impl BearerToken {
 
 fn parse_tokens(bytes: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSecret> {
     // Reading stops here, so the last token may be truncated.
-    if bytes.len() > BYTES_MAX {
+    if bytes.len() > MAX_BYTES {
         return Err(InvalidSecret::TooLong);
     }
     let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
@@ -151,7 +151,7 @@ fn read_file<T>(
     let mut bytes = Vec::new();
     // One byte more shows that the file is too long.
     File::open(file)
-        .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| SecretFileError::Read { path: file.into(), error })?;
     parse(&bytes).map_err(|error| SecretFileError::Invalid { path: file.into(), error })
 }
@@ -163,11 +163,11 @@ fn strong_secret(bytes: &[u8]) -> Result<&[u8], InvalidSecret> {
     let is_hex = bytes.iter().all(u8::is_ascii_hexdigit);
     match bytes.len() {
         0 => Err(InvalidSecret::Empty),
-        length if length > BYTES_MAX => Err(InvalidSecret::TooLong),
-        length if is_hex && !(2 * BYTES_MIN..=DIGITS_MAX).contains(&length) => {
+        length if length > MAX_BYTES => Err(InvalidSecret::TooLong),
+        length if is_hex && !(2 * MIN_BYTES..=MAX_DIGITS).contains(&length) => {
             Err(InvalidSecret::HexLength(length))
         }
-        length if length < BYTES_MIN => Err(InvalidSecret::TooShort(length)),
+        length if length < MIN_BYTES => Err(InvalidSecret::TooShort(length)),
         _ => Ok(bytes),
     }
 }

@@ -4,8 +4,8 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::http::Uri;
 
-/// The largest value of `webhook.body_bytes_max`.
-pub const WEBHOOK_BYTES_MAX: usize = 8 << 20;
+/// The largest value of `webhook.max_body_bytes`.
+pub const MAX_WEBHOOK_BYTES: usize = 8 << 20;
 
 /// The settings in `[webhook]`. All bounds hold for each sender by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,23 +15,23 @@ pub struct WebhookConfig {
     /// 1 to 100, sorted by name.
     pub senders: Vec<SenderConfig>,
     /// The largest body of a delivery.
-    pub body_bytes_max: usize,
+    pub max_body_bytes: usize,
     /// The most deliveries that are kept, the failed ones included.
-    pub queue_max: u64,
+    pub max_queue_length: u64,
     /// The most bytes of these.
-    pub queue_bytes_max: u64,
+    pub max_queue_bytes: u64,
     /// Whether a full queue drops its oldest delivery. Otherwise it refuses the new one.
     pub drops_oldest: bool,
     /// How long a delivery may wait before it fails.
-    pub age_max: Duration,
+    pub max_age: Duration,
     /// How long the receiver may take to answer.
     pub timeout: Duration,
     /// How often the receiver may reject a delivery before it fails.
-    pub attempts_max: u64,
+    pub max_attempts: u64,
     /// The first pause after an attempt has failed. It doubles with each further one.
     pub backoff: Duration,
     /// The longest such pause.
-    pub backoff_max: Duration,
+    pub max_backoff: Duration,
 }
 
 /// One sender of webhooks, with a queue of its own.

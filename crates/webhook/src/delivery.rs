@@ -25,19 +25,20 @@ const POLL: Duration = Duration::from_millis(500);
 /// How much longer a lease lasts than its attempt may take.
 const LEASE_MARGIN: Duration = Duration::from_secs(2);
 /// The longest wait for a policy. It may be changed meanwhile.
-const LIMITED_MAX: Duration = Duration::from_secs(5);
+const MAX_LIMITED: Duration = Duration::from_secs(5);
 /// The most attempts of one sender that a node makes at the same time.
-const WORKERS_MAX: usize = 16;
+const MAX_WORKERS: usize = 16;
 /// The longest rest of a worker after an attempt without success.
-const REST_MAX: Duration = Duration::from_secs(1);
+const MAX_REST: Duration = Duration::from_secs(1);
 /// How much of an answer is read, so that its connection can be used again.
-pub(super) const ANSWER_BYTES_MAX: usize = 64 << 10;
+pub(super) const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 impl Webhooks {
     /// Delivers until `stopping` is true. An attempt that has begun is finished.
     pub(super) async fn deliver_all(&self, sender: &Sender, stopping: watch::Receiver<bool>) {
-        let count = if sender.config.ordered { 1 } else { WORKERS_MAX };
-        let (turn, mut workers) = (Mutex::new(()), Vec::new());
+        let count = if sender.config.ordered { 1 } else { MAX_WORKERS };
+        let turn = Mutex::new(());
+        let mut workers = Vec::new();
         for _ in 0..count {
             workers.push(self.work(sender, &turn, stopping.clone()));
         }
@@ -58,7 +59,7 @@ impl Webhooks {
                 sender.arrived.notify_one();
                 // Without a rest, a long queue would flood a receiver that is down. One that rejects is not down.
                 if end.result != AttemptResult::Rejected {
-                    time::sleep(self.config.backoff.min(REST_MAX)).await;
+                    time::sleep(self.config.backoff.min(MAX_REST)).await;
                 }
             }
         }
@@ -75,7 +76,7 @@ impl Webhooks {
                 Ok(QueueHead { leased: Some(leased), .. }) => return Some(leased),
                 Ok(QueueHead { wait, .. }) => wait,
                 Err(error) => {
-                    self.note_store_error(sender, &error);
+                    self.record_store_error(sender, &error);
                     POLL
                 }
             };
@@ -97,16 +98,16 @@ impl Webhooks {
         stopping: &watch::Receiver<bool>,
     ) -> Result<QueueHead, StoreError> {
         let name = &sender.config.name;
-        let lease = self.check_max + self.config.timeout + LEASE_MARGIN;
+        let lease = self.max_check_time + self.config.timeout + LEASE_MARGIN;
         // Redis may answer late, and the attempt must end within the lease all the same.
         let last_moment = Instant::now() + lease - LEASE_MARGIN / 2;
-        let head = self.queues.claim(&sender.config, lease, self.config.age_max).await?;
+        let head = self.queues.claim(&sender.config, lease, self.config.max_age).await?;
         let expired = head.expired;
         if expired > 0 {
             sender.count("expired", expired);
             warn!(
                 sender = name,
-                expired, "deliveries have waited longer than `webhook.age_max`, and have failed"
+                expired, "deliveries have waited longer than `webhook.max_age`, and have failed"
             );
         }
         let Some(leased) = &head.leased else { return Ok(head) };
@@ -115,7 +116,7 @@ impl Webhooks {
             return Ok(head);
         }
         let wait = decision.binding.and_then(|index| decision.limits[index].retry_after);
-        let wait = wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), LIMITED_MAX);
+        let wait = wait.map_or(POLL, clock::duration).clamp(Duration::from_millis(1), MAX_LIMITED);
         let end = AttemptEnd {
             result: AttemptResult::Limited,
             reason: String::new(),
@@ -131,7 +132,7 @@ impl Webhooks {
         let (result, reason, retry_after) = self.send(sender, leased).await;
         let config = &self.config;
         let backoff = config.backoff.saturating_mul(2_u32.saturating_pow(leased.attempts));
-        let pause = backoff.max(retry_after).min(config.backoff_max);
+        let pause = backoff.max(retry_after).min(config.max_backoff);
         // Only a receiver that is unavailable speaks for all deliveries.
         let is_for_all = result == AttemptResult::Unavailable;
         let queue_pause = if is_for_all { retry_after.min(pause) } else { Duration::ZERO };
@@ -146,12 +147,12 @@ impl Webhooks {
         end: &AttemptEnd,
         stopping: &watch::Receiver<bool>,
     ) {
-        let attempts_max = self.config.attempts_max;
+        let max_attempts = self.config.max_attempts;
         // Without its result in Redis, the delivery would be made again.
         let has_failed = loop {
-            match self.queues.finish(&sender.config, &leased.position, end, attempts_max).await {
+            match self.queues.finish(&sender.config, &leased.position, end, max_attempts).await {
                 Ok(has_failed) => break has_failed,
-                Err(error) => self.note_store_error(sender, &error),
+                Err(error) => self.record_store_error(sender, &error),
             }
             if *stopping.borrow() {
                 break false;
@@ -160,7 +161,9 @@ impl Webhooks {
         };
         let result = if has_failed { AttemptResult::Failed } else { end.result };
         sender.count(result.as_str(), 1);
-        let (name, id, reason) = (&sender.config.name, &leased.delivery.id, &end.reason);
+        let name = &sender.config.name;
+        let id = &leased.delivery.id;
+        let reason = &end.reason;
         if has_failed {
             warn!(sender = name, id, "a delivery has failed, and is kept: {reason}");
         } else if !matches!(result, AttemptResult::Delivered | AttemptResult::Limited)
@@ -176,7 +179,8 @@ impl Webhooks {
         sender: &Sender,
         leased: &LeasedDelivery,
     ) -> (AttemptResult, String, Duration) {
-        let (timeout, no_pause) = (self.config.timeout, Duration::ZERO);
+        let timeout = self.config.timeout;
+        let no_pause = Duration::ZERO;
         let end = Instant::now() + timeout;
         let mut request = request(sender, leased);
         let connection = capture_connection(&mut request);
@@ -199,7 +203,7 @@ impl Webhooks {
             }
         };
         let (head, body) = response.into_parts();
-        let _read = time::timeout_at(end, Limited::new(body, ANSWER_BYTES_MAX).collect()).await;
+        let _read = time::timeout_at(end, Limited::new(body, MAX_RESPONSE_BYTES).collect()).await;
         let retry_after =
             head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         (

@@ -35,7 +35,7 @@ use tracing::{error, info, warn};
 use queue::{Delivery, WebhookQueues};
 use signature::SenderKeys;
 
-pub use config::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
+pub use config::{MAX_WEBHOOK_BYTES, SenderConfig, SignatureScheme, WebhookConfig};
 pub use notifier::{Notifier, NotifyConfig};
 pub use queue::{Admission, FailedDelivery, QueueStatus};
 pub use signature::{SecretsError, SignatureError};
@@ -67,7 +67,7 @@ pub struct Webhooks {
     queues: WebhookQueues,
     limiter: Limiter,
     /// How long a check may take.
-    check_max: Duration,
+    max_check_time: Duration,
     clock: SystemClock,
     store_errors: LogThrottle,
 }
@@ -155,7 +155,8 @@ impl Sender {
         let mut watch = FileWatch::new(&[secrets_file]);
         loop {
             watch.changed().await;
-            let (scheme, path) = (*scheme, secrets_file.clone());
+            let scheme = *scheme;
+            let path = secrets_file.clone();
             let read =
                 task::spawn_blocking(move || SenderKeys::read(scheme, &path, "secrets_file")).await;
             let stored = read.unwrap_or_else(|panic| Err(panic.into())).map(|keys| {
@@ -165,10 +166,10 @@ impl Sender {
             });
             match &stored {
                 Ok(count) => info!(sender = name, count, "the secrets of a sender are loaded"),
-                Err(why) => {
+                Err(reason) => {
                     error!(
                         sender = name,
-                        "secrets not reloaded, the old ones stay in force: {why}"
+                        "secrets not reloaded, the old ones stay in force: {reason}"
                     );
                 }
             }
@@ -215,7 +216,7 @@ impl Webhooks {
             store: Arc::clone(store),
             queues: WebhookQueues::new(Arc::clone(store), &redis.namespace),
             limiter: limiter.clone(),
-            check_max: node.deadline,
+            max_check_time: node.deadline,
             clock,
             store_errors: LogThrottle::default(),
         })
@@ -227,8 +228,8 @@ impl Webhooks {
     }
 
     /// The largest body of a delivery.
-    pub const fn body_bytes_max(&self) -> usize {
-        self.config.body_bytes_max
+    pub const fn max_body_bytes(&self) -> usize {
+        self.config.max_body_bytes
     }
 
     /// Verifies a delivery, and puts it into its queue.
@@ -240,12 +241,12 @@ impl Webhooks {
     ) -> Result<Admission, WebhookError> {
         let name = &sender.config.name;
         let id = sender.keys.load().verify(headers, body, clock::unix_time().as_secs()).map_err(
-            |why| {
+            |reason| {
                 sender.count("invalid", 1);
                 if let Some(times) = sender.invalid.take_count(self.clock.now()) {
-                    warn!(sender = name, times, "a delivery was refused: {why}");
+                    warn!(sender = name, times, "a delivery was refused: {reason}");
                 }
-                WebhookError::Invalid(why)
+                WebhookError::Invalid(reason)
             },
         )?;
         let delivery = Delivery {
@@ -257,7 +258,7 @@ impl Webhooks {
         let (admission, dropped) =
             self.queues.add(name, &delivery, &self.config).await.map_err(|error| {
                 sender.count("store_unavailable", 1);
-                self.note_store_error(sender, &error);
+                self.record_store_error(sender, &error);
                 WebhookError::StoreUnavailable
             })?;
         sender.count("dropped", dropped);
@@ -291,7 +292,7 @@ impl Webhooks {
         }
     }
 
-    fn note_store_error(&self, sender: &Sender, error: &StoreError) {
+    fn record_store_error(&self, sender: &Sender, error: &StoreError) {
         *sender.store_error.lock() = Some((self.clock.now(), error.to_string()));
         if let Some(times) = self.store_errors.take_count(self.clock.now()) {
             warn!(times, "the queues of webhooks cannot be used: {error}");

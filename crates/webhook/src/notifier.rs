@@ -26,12 +26,12 @@ use tracing::{error, warn};
 
 use crate::{
     SignatureScheme, WebhookSetupError,
-    delivery::{ANSWER_BYTES_MAX, root_cause},
+    delivery::{MAX_RESPONSE_BYTES, root_cause},
     signature::SenderKeys,
 };
 
 /// The most deliveries of one node at a time.
-const DELIVERIES_MAX: usize = 32;
+const MAX_DELIVERIES: usize = 32;
 /// How long the receiver may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time, another node delivers an event of a node that was killed.
@@ -41,7 +41,7 @@ const POLL: Duration = Duration::from_millis(500);
 /// An event that has failed waits a quarter of its age, within these bounds (exponential backoff).
 const RETRY: (Micros, Micros) = (Micros::from_secs(1), Micros::from_secs(60));
 /// An older event is dropped.
-const AGE_MAX: Micros = Micros::from_secs(3 * 86_400);
+const MAX_AGE: Micros = Micros::from_secs(3 * 86_400);
 
 /// The settings in `[notify]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,36 +118,37 @@ impl Notifier {
     }
 
     async fn deliver_all(&self, limiter: &Limiter) {
-        let (mut under_way, mut next_look) = (FuturesUnordered::new(), Instant::now());
+        let mut in_flight = FuturesUnordered::new();
+        let mut next_look = Instant::now();
         let mut is_failing = false;
         loop {
-            let has_room = under_way.len() < DELIVERIES_MAX;
+            let has_capacity = in_flight.len() < MAX_DELIVERIES;
             tokio::select! {
                 // Results come first, so that one lease replaces many deliveries.
                 biased;
-                Some(is_delivered) = under_way.next() => {
+                Some(is_delivered) = in_flight.next() => {
                     let is_delivered: bool = is_delivered;
                     // While the receiver fails, only the poll leases. So a long queue does not flood it.
                     is_failing = !is_delivered;
-                    if is_delivered && self.waiting.load(Relaxed) > DELIVERIES_MAX as u64 {
+                    if is_delivered && self.waiting.load(Relaxed) > MAX_DELIVERIES as u64 {
                         next_look = Instant::now();
                     }
                     continue;
                 }
-                () = limiter.events_queued(), if has_room && !is_failing => {}
-                () = time::sleep_until(next_look), if has_room => {}
+                () = limiter.events_queued(), if has_capacity && !is_failing => {}
+                () = time::sleep_until(next_look), if has_capacity => {}
             }
             next_look = Instant::now() + POLL;
-            let room = DELIVERIES_MAX - under_way.len();
+            let room = MAX_DELIVERIES - in_flight.len();
             match limiter.store().directory().lease_events(room, LEASE).await {
                 Ok((events, waiting)) => {
                     self.waiting.store(waiting as u64, Relaxed);
-                    under_way.extend(events.into_iter().map(|event| self.deliver(limiter, event)));
+                    in_flight.extend(events.into_iter().map(|event| self.deliver(limiter, event)));
                 }
                 // Other tasks report a store that is down.
                 Err(_) if !limiter.store().is_reachable() => {}
                 Err(error) => {
-                    self.note_failure(limiter, format!("their queue cannot be read: {error}"));
+                    self.record_failure(limiter, format!("their queue cannot be read: {error}"));
                 }
             }
         }
@@ -157,7 +158,7 @@ impl Notifier {
     async fn deliver(&self, limiter: &Limiter, leased: LeasedEvent) -> bool {
         let age =
             |event: &ThresholdEvent| limiter.cluster_time().since(ClusterTime(event.timestamp.0));
-        let retry = match ThresholdEvent::read(&leased.bytes).filter(|event| age(event) < AGE_MAX) {
+        let retry = match ThresholdEvent::read(&leased.bytes).filter(|event| age(event) < MAX_AGE) {
             None => {
                 self.dropped.fetch_add(1, Relaxed);
                 None
@@ -169,9 +170,9 @@ impl Notifier {
                     None
                 }
                 failure => {
-                    let why = failure.ok().and_then(Result::err);
+                    let reason = failure.ok().and_then(Result::err);
                     self.failed.fetch_add(1, Relaxed);
-                    self.note_failure(limiter, why.unwrap_or(SendError::Timeout).to_string());
+                    self.record_failure(limiter, reason.unwrap_or(SendError::Timeout).to_string());
                     Some(age(&event).divided_by(4).clamp(RETRY.0, RETRY.1))
                 }
             },
@@ -194,15 +195,18 @@ impl Notifier {
         );
         let response = self.client.request(request).await?;
         let status = response.status();
-        let _read = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+        let _read = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         if status.is_success() { Ok(()) } else { Err(SendError::Status(status)) }
     }
 
-    fn note_failure(&self, limiter: &Limiter, why: String) {
+    fn record_failure(&self, limiter: &Limiter, reason: String) {
         if let Some(times) = self.failures.take_count(limiter.clock().now()) {
-            warn!(times, "events were not delivered to `notify.url`, and are tried again: {why}");
+            warn!(
+                times,
+                "events were not delivered to `notify.url`, and are tried again: {reason}"
+            );
         }
-        *self.failure.lock() = Some(why);
+        *self.failure.lock() = Some(reason);
     }
 
     /// Reloads the secrets whenever their file changes. Never returns.
@@ -213,13 +217,14 @@ impl Notifier {
             let config = self.config.clone();
             let read = task::spawn_blocking(move || config.keys()).await;
             let stored = read.unwrap_or_else(|panic| Err(panic.into()));
-            let why = stored
+            let reason = stored
                 .map(|keys| self.keys.store(keys.into()))
                 .err()
                 .map(|error| error.to_string());
-            why.iter()
-                .for_each(|why| error!("secrets not reloaded, the old ones stay in force: {why}"));
-            *self.keys_error.lock() = why;
+            reason.iter().for_each(|reason| {
+                error!("secrets not reloaded, the old ones stay in force: {reason}")
+            });
+            *self.keys_error.lock() = reason;
         }
     }
 
@@ -227,7 +232,8 @@ impl Notifier {
     pub fn problems(&self) -> Vec<String> {
         let waiting = self.waiting.load(Relaxed);
         let failure = self.failure.lock().clone().filter(|_| waiting > 0);
-        let failure = failure.map(|why| format!("{waiting} events wait for `notify.url`: {why}"));
+        let failure =
+            failure.map(|reason| format!("{waiting} events wait for `notify.url`: {reason}"));
         failure.into_iter().chain(self.keys_error.lock().clone()).collect()
     }
 

@@ -12,10 +12,10 @@
 --   suspect  in an ordered queue, the position of a first delivery that keeps failing. The next attempt is a probe with another
 local waiting, failed, ids, state, reasons, due, progress = unpack(KEYS)
 
-local REASONS_MAX = 10
+local MAX_REASONS = 10
 -- One call moves this many entries at most, and ends after this many bytes, so that no check waits long.
 local BATCH, BATCH_BYTES = 20, 1048576
-local DROPS_MAX = 2000
+local MAX_DROPS = 2000
 local removed_bytes = 0
 
 -- clock.lua has read the time in microseconds.
@@ -94,18 +94,18 @@ local function fail(entry, reason)
   remove(waiting, entry)
   append(failed, entry[2])
   redis.call('LPUSH', reasons, cjson.encode({ id = entry[2][2], reason = reason, at_ms = now }))
-  redis.call('LTRIM', reasons, 0, REASONS_MAX - 1)
+  redis.call('LTRIM', reasons, 0, MAX_REASONS - 1)
 end
 
 local operations = {}
 
 -- Takes a delivery once. Returns the result, and how many older deliveries were dropped for it.
-function operations.add(id, headers, body, fingerprint, remember, ids_max, queue_max, bytes_max, drops_oldest)
+function operations.add(id, headers, body, fingerprint, remember, max_ids, max_queue_length, max_bytes, drops_oldest)
   local taken_at = redis.call('ZSCORE', ids, fingerprint)
   if taken_at and now - taken_at < tonumber(remember) then
     return { 'repeated', 0 }
   end
-  if #headers + #body > tonumber(bytes_max) then
+  if #headers + #body > tonumber(max_bytes) then
     return { 'full', 0 }
   end
   -- An operator may have deleted entries by hand.
@@ -113,10 +113,10 @@ function operations.add(id, headers, body, fingerprint, remember, ids_max, queue
     redis.call('HSET', state, 'bytes', 0)
   end
   local dropped = 0
-  while redis.call('XLEN', waiting) + redis.call('XLEN', failed) >= tonumber(queue_max)
-    or number('bytes') + #headers + #body > tonumber(bytes_max) do
+  while redis.call('XLEN', waiting) + redis.call('XLEN', failed) >= tonumber(max_queue_length)
+    or number('bytes') + #headers + #body > tonumber(max_bytes) do
     local stream = redis.call('XLEN', failed) > 0 and failed or waiting
-    local oldest = drops_oldest == '1' and dropped < DROPS_MAX and first(stream)
+    local oldest = drops_oldest == '1' and dropped < MAX_DROPS and first(stream)
     if not oldest then
       return { 'full', dropped }
     end
@@ -127,7 +127,7 @@ function operations.add(id, headers, body, fingerprint, remember, ids_max, queue
   append(waiting, { 'id', id, 'headers', headers, 'body', body, 'fingerprint', fingerprint })
   redis.call('ZADD', ids, now, fingerprint)
   local expired = redis.call('ZCOUNT', ids, '-inf', now - remember)
-  local excess = math.min(BATCH, math.max(expired, redis.call('ZCARD', ids) - ids_max))
+  local excess = math.min(BATCH, math.max(expired, redis.call('ZCARD', ids) - max_ids))
   if excess > 0 then
     redis.call('ZREMRANGEBYRANK', ids, 0, excess - 1)
   end
@@ -148,7 +148,7 @@ local function choose(is_ordered)
 end
 
 -- Leases a delivery to a node. Returns how long to wait, how many deliveries were too old, and the delivery.
-function operations.claim(node, lease, age_max, ordered)
+function operations.claim(node, lease, max_age, ordered)
   local owner, left = redis.call('HGET', state, 'owner'), number('until') - now
   if left > 0 and owner ~= node then
     return { left, 0, false }
@@ -169,8 +169,8 @@ function operations.claim(node, lease, age_max, ordered)
     if not entry then
       -- An operator has deleted it by hand.
       forget(position)
-    elseif age(entry[1]) > tonumber(age_max) then
-      fail(entry, 'it has waited longer than webhook.age_max')
+    elseif age(entry[1]) > tonumber(max_age) then
+      fail(entry, 'it has waited longer than webhook.max_age')
       expired = expired + 1
     else
       if ordered == '1' then
@@ -200,7 +200,7 @@ local function note_success(entry)
 end
 
 -- Counts an attempt without success. Returns whether the delivery has failed for good.
-local function note_failure(entry, record, result, reason, attempts_max, is_ordered)
+local function note_failure(entry, record, result, reason, max_attempts, is_ordered)
   -- An outage and a bad delivery cause the same errors. The delivery is at fault only if it has failed before, and the
   -- receiver has taken another one just now. Even that may be a partial outage, so it counts only if others wait.
   local is_at_fault = result == 'rejected'
@@ -209,7 +209,7 @@ local function note_failure(entry, record, result, reason, attempts_max, is_orde
   record.owner, record.attempts = nil, record.attempts + 1
   if is_at_fault then
     record.rejections = record.rejections + 1
-    if record.overtaken or record.rejections >= attempts_max then
+    if record.overtaken or record.rejections >= max_attempts then
       fail(entry, reason)
       return true
     end
@@ -220,7 +220,7 @@ end
 
 -- Ends a node's lease with the result of its attempt. The next attempt of this delivery is after `pause`, and that of
 -- any other after `queue_pause`. Returns 1 if the delivery has failed for good. It may be repeated.
-function operations.finish(node, position, result, reason, pause, queue_pause, attempts_max, ordered)
+function operations.finish(node, position, result, reason, pause, queue_pause, max_attempts, ordered)
   allow_writes()
   local record, resume, has_failed = read_record(position), now + queue_pause, false
   local is_owner, entry = record.owner == node, result ~= 'limited' and find(position)
@@ -235,11 +235,11 @@ function operations.finish(node, position, result, reason, pause, queue_pause, a
     redis.call('HDEL', state, 'suspect')
     -- The next probe takes another delivery, since this one may be bad too.
     redis.call('ZADD', due, is_probe and now or now + pause, position)
-    has_failed = note_failure(entry, record, result, reason, tonumber(attempts_max), ordered == '1')
+    has_failed = note_failure(entry, record, result, reason, tonumber(max_attempts), ordered == '1')
     if is_probe then
       resume = math.max(resume, tonumber(redis.call('ZSCORE', due, suspect) or 0))
     elseif ordered == '1' and not has_failed then
-      if result == 'error' and record.attempts >= tonumber(attempts_max) and redis.call('XLEN', waiting) > 1 then
+      if result == 'error' and record.attempts >= tonumber(max_attempts) and redis.call('XLEN', waiting) > 1 then
         -- The probe follows without a pause. So an outage rarely ends between the two, which would break the order.
         redis.call('HSET', state, 'suspect', position)
       else

@@ -9,10 +9,10 @@ use tidegate_core::store_guard::StoreFailure;
 use tidegate_store::{SideConnection, StaticScript, Store, StoreError};
 use utoipa::ToSchema;
 
-use crate::{SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig};
+use crate::{MAX_WEBHOOK_BYTES, SenderConfig, SignatureScheme, WebhookConfig};
 
 /// The most deliveries of one sender that are remembered. Each takes about 150 bytes in Redis.
-const IDS_MAX: u64 = 1_000_000;
+const MAX_IDS: u64 = 1_000_000;
 /// How long repeats of a delivery are dropped. The supported senders retry for about three days.
 const DEDUPLICATION_TTL: Duration = Duration::from_secs(5 * 86_400);
 /// The script's keys, after the prefix of the sender.
@@ -168,8 +168,9 @@ fn millis(time: Duration) -> u64 {
 
 impl WebhookQueues {
     pub(super) fn new(store: Arc<Store>, namespace: &str) -> Self {
-        let (namespace, node) = (namespace.into(), format!("{:x}", rand::random::<u64>()));
-        Self { store, namespace, connection: SideConnection::new(2 * WEBHOOK_BYTES_MAX), node }
+        let namespace = namespace.into();
+        let node = format!("{:x}", rand::random::<u64>());
+        Self { store, namespace, connection: SideConnection::new(2 * MAX_WEBHOOK_BYTES), node }
     }
 
     async fn run<T: FromRedisValue>(
@@ -193,7 +194,8 @@ impl WebhookQueues {
         config: &WebhookConfig,
     ) -> Result<(Admission, u64), StoreError> {
         let Delivery { id, headers, body, .. } = delivery;
-        let bounds = [millis(DEDUPLICATION_TTL), IDS_MAX, config.queue_max, config.queue_bytes_max];
+        let bounds =
+            [millis(DEDUPLICATION_TTL), MAX_IDS, config.max_queue_length, config.max_queue_bytes];
         let fingerprint = delivery.fingerprint();
         let arguments = ("add", id, headers, body, &fingerprint, &bounds, config.drops_oldest);
         let (result, dropped): (String, _) = self.run(sender, arguments).await?;
@@ -210,9 +212,9 @@ impl WebhookQueues {
         &self,
         sender: &SenderConfig,
         lease: Duration,
-        age_max: Duration,
+        max_age: Duration,
     ) -> Result<QueueHead, StoreError> {
-        let arguments = ("claim", &self.node, millis(lease), millis(age_max), sender.ordered);
+        let arguments = ("claim", &self.node, millis(lease), millis(max_age), sender.ordered);
         let (wait, expired, entry): (_, _, Option<_>) = self.run(&sender.name, arguments).await?;
         let leased = entry.map(|(position, id, headers, body, attempts)| LeasedDelivery {
             position,
@@ -228,10 +230,10 @@ impl WebhookQueues {
         sender: &SenderConfig,
         position: &str,
         end: &AttemptEnd,
-        attempts_max: u64,
+        max_attempts: u64,
     ) -> Result<bool, StoreError> {
-        let (result, numbers) =
-            (end.result.as_str(), [millis(end.pause), millis(end.queue_pause), attempts_max]);
+        let result = end.result.as_str();
+        let numbers = [millis(end.pause), millis(end.queue_pause), max_attempts];
         let arguments =
             ("finish", &self.node, position, result, &end.reason, &numbers, sender.ordered);
         self.run(&sender.name, arguments).await
@@ -244,7 +246,8 @@ impl WebhookQueues {
         retries: bool,
     ) -> Result<u64, StoreError> {
         // Those that fail meanwhile stay.
-        let (all, mut released) = (self.status(sender).await?.failed, 0);
+        let all = self.status(sender).await?.failed;
+        let mut released = 0;
         while released < all {
             match self.run(sender, ("release_failed", all - released, retries)).await? {
                 0_u64 => break,

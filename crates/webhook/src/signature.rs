@@ -14,11 +14,11 @@ use sha2::Sha256;
 use crate::{SignatureScheme, WebhookSetupError};
 
 /// By how many seconds the time of a signature may differ from the node's clock.
-const CLOCK_DIFFERENCE_MAX: u64 = 300;
+const MAX_CLOCK_DIFFERENCE: u64 = 300;
 /// The most secrets of one sender.
-const SECRETS_MAX: usize = 8;
+const MAX_SECRETS: usize = 8;
 /// The longest id of a delivery, in bytes.
-const ID_BYTES_MAX: usize = 255;
+const MAX_ID_BYTES: usize = 255;
 /// The headers of Standard Webhooks with the id, the time and the signatures.
 const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];
 /// The names that Svix and its customers use for `STANDARD_HEADERS`.
@@ -35,7 +35,7 @@ pub enum SecretsError {
     Read(io::Error),
     #[error("has a line that is not whsec_ and base64")]
     Encoding,
-    #[error("must have 1 to {SECRETS_MAX} secrets, one a line")]
+    #[error("must have 1 to {MAX_SECRETS} secrets, one a line")]
     Count,
 }
 
@@ -53,7 +53,7 @@ pub enum SignatureError {
     Expired,
     #[error("the body is no JSON object with an `id`")]
     MissingId,
-    #[error("an id has 1 to {ID_BYTES_MAX} printable characters of ASCII")]
+    #[error("an id has 1 to {MAX_ID_BYTES} printable characters of ASCII")]
     InvalidId,
     #[error("the header {0} must not contain a dot")]
     DotInId(&'static str),
@@ -100,7 +100,7 @@ impl SenderKeys {
         };
         let secrets = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let keys = secrets.map(key).collect::<Result<Vec<_>, SecretsError>>()?;
-        if !(1..=SECRETS_MAX).contains(&keys.len()) {
+        if !(1..=MAX_SECRETS).contains(&keys.len()) {
             return Err(SecretsError::Count);
         }
         Ok(Self { scheme, keys })
@@ -127,7 +127,7 @@ impl SenderKeys {
         if !self.macs(&prefix, body).any(is_valid) {
             return Err(SignatureError::Mismatch);
         }
-        if time.is_some_and(|time| time.abs_diff(now) > CLOCK_DIFFERENCE_MAX) {
+        if time.is_some_and(|time| time.abs_diff(now) > MAX_CLOCK_DIFFERENCE) {
             return Err(SignatureError::Expired);
         }
         let id = match self.scheme {
@@ -135,7 +135,7 @@ impl SenderKeys {
             SignatureScheme::GitHub => header(headers, "x-github-delivery")?.to_owned(),
             SignatureScheme::Stripe => stripe_id(body).ok_or(SignatureError::MissingId)?,
         };
-        if !(1..=ID_BYTES_MAX).contains(&id.len())
+        if !(1..=MAX_ID_BYTES).contains(&id.len())
             || !id.bytes().all(|byte| byte.is_ascii_graphic())
         {
             return Err(SignatureError::InvalidId);
@@ -148,7 +148,8 @@ impl SenderKeys {
         Ok(match self.scheme {
             SignatureScheme::Standard => {
                 let [id_name, time_name, signature_name] = standard_names(headers);
-                let (id, time) = (header(headers, id_name)?, header(headers, time_name)?);
+                let id = header(headers, id_name)?;
+                let time = header(headers, time_name)?;
                 // The signed text is `id.time.body`. With dots in the id, a part of an old body could pass as the time.
                 if id.contains('.') {
                     return Err(SignatureError::DotInId(id_name));
@@ -312,8 +313,9 @@ mod tests {
     fn a_signature_holds_for_its_body_its_secret_and_five_minutes() {
         for Example { scheme, secret, headers, body, id } in EXAMPLES {
             let parse = |text: &str| SenderKeys::parse(scheme, text).unwrap();
-            let (own, other, both) =
-                (parse(secret), parse("b3RoZXI="), parse(&format!("b3RoZXI=\n\n{secret}\r\n")));
+            let own = parse(secret);
+            let other = parse("b3RoZXI=");
+            let both = parse(&format!("b3RoZXI=\n\n{secret}\r\n"));
             let pairs =
                 headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             let (mut headers, body): (HeaderMap, _) = (pairs.collect(), body.as_bytes());
@@ -348,7 +350,8 @@ mod tests {
     #[test]
     fn the_headers_of_svix_are_verified_and_signed_anew() {
         let Example { scheme, secret, headers, body, id } = EXAMPLES[0];
-        let (keys, body) = (SenderKeys::parse(scheme, secret).unwrap(), body.as_bytes());
+        let keys = SenderKeys::parse(scheme, secret).unwrap();
+        let body = body.as_bytes();
         let mut headers = standard_headers(SVIX_HEADERS, [id, headers[1].1, headers[2].1]);
         headers.insert("webhook-id", HeaderValue::from_static("unsigned"));
         assert_eq!(keys.verify(&headers, body, TIME).as_deref(), Ok(id));

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// How often the status of a queue is read.
-const READ_EVERY: Duration = Duration::from_secs(1);
+const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an error of Redis is reported.
 const ERROR_SHOWN: Micros = Micros::from_secs(5);
 /// What can become of a delivery that a sender posts.
@@ -37,20 +37,21 @@ pub struct SenderStatus {
 impl Webhooks {
     /// Reads the status of a queue again and again. Never returns.
     pub(super) async fn follow_queue(&self, sender: &Sender) {
-        let mut ticks = clock::ticks(READ_EVERY);
+        let mut ticks = clock::ticks(READ_INTERVAL);
         loop {
             ticks.tick().await;
             let status = self.queues.status(&sender.config.name).await;
             *sender.queue.lock() =
-                status.inspect_err(|error| self.note_store_error(sender, error)).ok();
+                status.inspect_err(|error| self.record_store_error(sender, error)).ok();
         }
     }
 
     /// All senders, as of the last second.
     pub fn status(&self) -> Vec<SenderStatus> {
         let fullness = |queue: &QueueStatus| {
-            let by_number = (queue.waiting + queue.failed) as f64 / self.config.queue_max as f64;
-            by_number.max(queue.bytes as f64 / self.config.queue_bytes_max as f64).min(1.0)
+            let by_number =
+                (queue.waiting + queue.failed) as f64 / self.config.max_queue_length as f64;
+            by_number.max(queue.bytes as f64 / self.config.max_queue_bytes as f64).min(1.0)
         };
         let status = |sender: &Sender| {
             let queue = sender.queue.lock().clone();
@@ -105,10 +106,9 @@ impl Webhooks {
             format!("the queues of webhooks do not work ({error}): check Redis")
         }));
         let rejected = self.senders.iter().filter_map(|sender| sender.keys_error.lock().clone());
-        problems
-            .extend(rejected.map(|why| {
-                format!("the old secrets stay in force, since {why}: correct the file")
-            }));
+        problems.extend(rejected.map(|reason| {
+            format!("the old secrets stay in force, since {reason}: correct the file")
+        }));
         problems
     }
 

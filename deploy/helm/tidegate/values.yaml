@@ -118,11 +118,11 @@ grpc:
 # Secrets with tokens, as docs/reference/security.md describes them.
 tokens:
   # For resets, credits and lists of callers. Without it, these work only by `kubectl exec` and `kubectl port-forward`.
-  operators:
+  admin:
     existingSecret: ""
     existingSecretKey: token
   # For reports, and limits that come with a request. Without it, these are refused.
-  gateways:
+  service:
     existingSecret: ""
     existingSecretKey: token
 

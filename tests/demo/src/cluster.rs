@@ -74,7 +74,7 @@ pub(crate) struct Cluster {
 }
 
 /// What a start can end in, short of a cluster.
-enum NoStart {
+enum StartError {
     PortInUse,
     Failed(String),
 }
@@ -91,21 +91,21 @@ impl Cluster {
                         return Err(error);
                     }
                 },
-                Err(NoStart::PortInUse) => {
+                Err(StartError::PortInUse) => {
                     say::line(&format!("Ports from {base} on are in use; trying others."));
                 }
-                Err(NoStart::Failed(error)) => return Err(error),
+                Err(StartError::Failed(error)) => return Err(error),
             }
         }
         Err(format!("all port ranges that were tried are in use: {BASE_PORTS:?}"))
     }
 
-    async fn start_at(arguments: &Arguments, base: u16) -> Result<Self, NoStart> {
-        let failed = |error: &dyn std::fmt::Display| NoStart::Failed(format!("start: {error}"));
+    async fn start_at(arguments: &Arguments, base: u16) -> Result<Self, StartError> {
+        let failed = |error: &dyn std::fmt::Display| StartError::Failed(format!("start: {error}"));
         let directory = TempDir::with_prefix("tidegate-demo-").map_err(|error| failed(&error))?;
         let stderr =
             File::create(directory.path().join(LOG_FILE)).map_err(|error| failed(&error))?;
-        let policy_file = write_policies(directory.path(), &[]).map_err(NoStart::Failed)?;
+        let policy_file = write_policies(directory.path(), &[]).map_err(StartError::Failed)?;
 
         let mut command = Command::new(&arguments.tidegate);
         if !arguments.keep {
@@ -134,10 +134,12 @@ impl Cluster {
         while cluster.nodes.len() < REGIONS.len() {
             match cluster.next_ready().await {
                 Ok(_) => {}
-                Err(_) if cluster.logged().contains("is in use") => return Err(NoStart::PortInUse),
+                Err(_) if cluster.logged().contains("is in use") => {
+                    return Err(StartError::PortInUse);
+                }
                 Err(error) => {
                     let logged = cluster.logged();
-                    return Err(NoStart::Failed(format!(
+                    return Err(StartError::Failed(format!(
                         "{error}; the log of the cluster:\n{logged}"
                     )));
                 }
@@ -235,7 +237,7 @@ impl Cluster {
         let limit = &response["limits"][0];
         Ok(Decision {
             allowed,
-            window_id: limit["label"].as_u64().ok_or_else(unexpected)?,
+            window_id: limit["window_id"].as_u64().ok_or_else(unexpected)?,
             staleness: limit["staleness_ms"].as_u64().map(Duration::from_millis),
         })
     }
@@ -256,7 +258,7 @@ impl Cluster {
         for node in self.nodes.values() {
             let to = if node.region == region { "*" } else { region };
             let url = format!("http://{}/v1/faults", node.admin);
-            let fault = json!({ "to": to, "cut": true });
+            let fault = json!({ "to": to, "partition": true });
             self.http.request_ok(Method::PUT, &url, Some(&fault)).await?;
         }
         Ok(())
@@ -328,7 +330,9 @@ impl Cluster {
         let pid = self.dev.id().ok_or("the cluster has ended by itself")?;
         say::line("\nThe cluster keeps running:");
         for node in self.nodes.values() {
-            let (region, url, admin) = (&node.region, node.url(), &node.admin);
+            let region = &node.region;
+            let url = node.url();
+            let admin = &node.admin;
             say::line(&format!("  {region}  {url}  (admin http://{admin})"));
         }
         let directory = self.directory.keep();
@@ -355,10 +359,10 @@ fn write_policies(directory: &Path, policies: &[Policy]) -> Result<PathBuf, Stri
 async fn flush_all(address: &str) -> std::io::Result<()> {
     let mut redis = TcpStream::connect(address).await?;
     redis.write_all(b"*1\r\n$8\r\nFLUSHALL\r\n").await?;
-    let mut answer = [0; 5];
-    redis.read_exact(&mut answer).await?;
-    if &answer == b"+OK\r\n" {
+    let mut response = [0; 5];
+    redis.read_exact(&mut response).await?;
+    if &response == b"+OK\r\n" {
         return Ok(());
     }
-    Err(std::io::Error::other(String::from_utf8_lossy(&answer).into_owned()))
+    Err(std::io::Error::other(String::from_utf8_lossy(&response).into_owned()))
 }

@@ -75,7 +75,7 @@ key = ["api_key"]
 
 [[policy.limit]]
 name = "requests"
-quantity = {quota}
+quota = {quota}
 window = "{window_secs}s"
 {sharing}
 

@@ -7,7 +7,7 @@
 //! The model tracks lost writes by sequence number, independently of the entries that the store merges.
 
 use stateright::{Model, Property};
-use tidegate_core::store::{Entries, Entry, Record, ShardChange, Work};
+use tidegate_core::store::{Entries, Entry, OpKind, Record, ShardChange};
 
 use crate::{
     refute,
@@ -177,7 +177,7 @@ impl Model for EscrowModel {
                 region.record_spending();
             }
             Event::Refund => {
-                region.store.apply(Work::Refund { amount: 1 });
+                region.store.apply(OpKind::Refund { amount: 1 });
                 region.usage -= 1;
                 region.publish();
             }

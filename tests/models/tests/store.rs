@@ -3,16 +3,16 @@
 use tidegate_core::{
     ids::{Caller, ConfigEpoch, Key, LimitId, RegionNumber, StoreEpoch},
     store::{
-        Access, AllocationRequest, Basis, Entries, Entry, IdempotencyRecord, Merge, Operation,
-        OperationReply, Record, Records, RequestId, ShardState, StoreCommand, StoreReply, Work,
-        step,
+        Access, AllocationRequest, Entries, Entry, IdempotencyRecord, LimitKind, Merge, OpKind,
+        Operation, OperationReply, Record, Records, RequestId, ShardState, StoreCommand,
+        StoreReply, step,
     },
     time::{ClusterTime, Micros, StoreTime, WindowId},
 };
 
 pub(crate) const WINDOW: WindowId = WindowId(1);
 pub(crate) const NOW: StoreTime = StoreTime(1);
-pub(crate) const CHARGE: Work = Work::Charge { cost: 1, hold: None };
+pub(crate) const CHARGE: OpKind = OpKind::Charge { cost: 1, hold: None };
 const KEY: Key = Key { caller: Caller([1, 0]), limit: LimitId(1) };
 
 pub(crate) fn region_number(index: usize) -> RegionNumber {
@@ -52,7 +52,7 @@ impl Store {
     }
 
     /// Applies an operation on the `strict` limit.
-    pub(crate) fn apply(&mut self, work: Work) -> OperationReply {
+    pub(crate) fn apply(&mut self, work: OpKind) -> OperationReply {
         self.run(self.operation(work), NOW)
     }
 
@@ -60,8 +60,8 @@ impl Store {
     pub(crate) fn give(&mut self, to: usize) -> bool {
         let to = region_number(to);
         let total = self.entries().given(self.region, to, WINDOW) + 1;
-        let reply = self.apply(Work::Transfer { to, total });
-        reply.entries.given(RegionNumber::OWN, to, WINDOW) == total
+        let reply = self.apply(OpKind::Transfer { to, total });
+        reply.entries.given(RegionNumber::LOCAL, to, WINDOW) == total
     }
 
     /// Whether a check would be served after `delay`, if nothing else happened until then.
@@ -73,22 +73,22 @@ impl Store {
     /// All entries of the record, with regions named as on the wire.
     pub(crate) fn entries(&self) -> Entries {
         let Some(record) = &self.record else { return Entries::new() };
-        let entries = record.entries.all().iter().copied().chain(record.own_entries());
-        entries.map(|entry| rename(entry, RegionNumber::OWN, self.region)).collect()
+        let entries = record.entries.all().iter().copied().chain(record.local_entries());
+        entries.map(|entry| rename(entry, RegionNumber::LOCAL, self.region)).collect()
     }
 
     /// Merges entries whose regions are named as on the wire.
     pub(crate) fn merge<'a>(&mut self, entries: impl IntoIterator<Item = &'a Entry>) {
-        let localize = |entry: &Entry| rename(*entry, self.region, RegionNumber::OWN);
+        let localize = |entry: &Entry| rename(*entry, self.region, RegionNumber::LOCAL);
         let entries: Vec<_> = entries.into_iter().map(localize).collect();
         if !entries.is_empty() {
-            let operation = Operation::new(KEY, WINDOW, Basis::Count, Work::Merge);
+            let operation = Operation::new(KEY, WINDOW, LimitKind::Count, OpKind::Merge);
             self.run(operation.merging(Merge { entries, ..Merge::default() }), NOW);
         }
     }
 
-    fn operation(&self, work: Work) -> Operation {
-        Operation::new(KEY, WINDOW, Basis::Strict(self.allocation), work)
+    fn operation(&self, work: OpKind) -> Operation {
+        Operation::new(KEY, WINDOW, LimitKind::Strict(self.allocation), work)
     }
 
     fn run(&mut self, operation: Operation, now: StoreTime) -> OperationReply {
@@ -118,7 +118,7 @@ impl Records for Store {
         &self.shard
     }
 
-    fn make_room(&mut self, _: usize, _: StoreTime) -> bool {
+    fn ensure_capacity(&mut self, _: usize, _: StoreTime) -> bool {
         true
     }
 

@@ -19,7 +19,7 @@ client.region.call = async (call) => {
 };
 
 const undecided = (outcome, reason) => ({ outcome, degraded: false, reason });
-const refused = (reason) => ({ outcome: "refused", degraded: /store_unavailable|overload/.test(reason), reason });
+const refused = (reason) => ({ outcome: "denied", degraded: /store_unavailable|overload/.test(reason), reason });
 
 function answerOf({ outcome, decision, error }) {
   if (decision) return { outcome, degraded: decision.degraded, reason: decision.reason };

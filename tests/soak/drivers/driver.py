@@ -5,7 +5,7 @@ The arguments of a driver are the URLs of one region. It answers each line of JS
     {"call": "check", "attributes": {…}, "cost": 3, "key": "an idempotency key, or null"}
     {"call": "reserve", "attributes": {…}, "cost": 3, "actual": 1}
 
-An answer has `outcome`, `degraded` and `reason`. The outcome is `admitted`, `refused` (any 429), `invalid`, or
+An answer has `outcome`, `degraded` and `reason`. The outcome is `admitted`, `denied` (any 429), `invalid`, or
 `unknown` if no node has decided. `settled` is true only if the driver has seen that the store took the settlement.
 """
 
@@ -30,8 +30,8 @@ client._region.call = call_and_record
 
 
 def answer_of(decision):
-    if answer := decision.answer:
-        outcome = "admitted" if answer["allowed"] else "refused"
+    if answer := decision.body:
+        outcome = "admitted" if answer["allowed"] else "denied"
         return {"outcome": outcome, "degraded": answer["degraded"], "reason": answer["reason"]}
     outcome = "invalid" if decision.outcome == "invalid" else "unknown"
     return {"outcome": outcome, "degraded": False, "reason": decision.error}

@@ -34,22 +34,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let nodes = std::env::args().skip(1).fold(Client::builder(), ClientBuilder::node);
         nodes.timeout(Duration::from_secs(2)).on_failure(OnFailure::Closed)
     };
-    let (client, leasing) =
-        (builder().build()?, builder().lease(LeaseSettings::default()).build()?);
+    let client = builder().build()?;
+    let leasing = builder().lease(LeaseSettings::default()).build()?;
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await? {
         let Request { attributes, call } = serde_json::from_str(&line)?;
         let pairs: Vec<_> = attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
         let charge = Charge::new(&pairs);
-        let answer = match call {
+        let response = match call {
             Call::Check { cost, key } => {
                 let charge = key.as_deref().map_or(charge, |key| charge.idempotency_key(key));
-                answer_of(&client.check(charge.cost(cost)).await)
+                response_json(&client.check(charge.cost(cost)).await)
             }
             Call::Reserve { cost, actual } => reserve(&client, charge.cost(cost), actual).await,
             Call::Leased { count } => check_often(&leasing, charge, count).await,
         };
-        println!("{answer}");
+        println!("{response}");
     }
     tokio::join!(client.close(), leasing.close());
     Ok(())
@@ -57,22 +57,24 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 async fn reserve(client: &Client, charge: Charge<'_>, actual: u64) -> Value {
     let options = ReserveOptions::default().ttl(Duration::from_secs(3));
-    let mut answer = match client.reserve(charge, options).await {
+    let mut response = match client.reserve(charge, options).await {
         Ok(mut reservation) => {
-            let answer = answer_of(reservation.admission());
+            let response = response_json(reservation.admission());
             reservation.use_cost(actual).await;
             reservation.settle().await;
-            answer
+            response
         }
-        Err(admission) => answer_of(&admission),
+        Err(admission) => response_json(&admission),
     };
     // The client does not show the answers to settlements.
-    answer["settled"] = false.into();
-    answer
+    response["settled"] = false.into();
+    response
 }
 
 async fn check_often(client: &Client, charge: Charge<'_>, count: u64) -> Value {
-    let (mut admitted, mut unknown, mut calls) = (0, 0, 0);
+    let mut admitted = 0;
+    let mut unknown = 0;
+    let mut calls = 0;
     for _ in 0..count {
         let admission = client.check(charge).await;
         admitted += u64::from(admission.is_allowed());
@@ -83,11 +85,11 @@ async fn check_often(client: &Client, charge: Charge<'_>, count: u64) -> Value {
     json!({ "admitted": admitted, "unknown": unknown, "calls": calls })
 }
 
-fn answer_of(admission: &Admission) -> Value {
-    let Some(check) = admission.response().map(|answer| &answer.decision) else {
+fn response_json(admission: &Admission) -> Value {
+    let Some(check) = admission.response().map(|response| &response.decision) else {
         let outcome = if admission.outcome() == Outcome::Invalid { "invalid" } else { "unknown" };
         return json!({ "outcome": outcome, "degraded": false, "reason": admission.to_string() });
     };
-    let outcome = if check.allowed { "admitted" } else { "refused" };
+    let outcome = if check.allowed { "admitted" } else { "denied" };
     json!({ "outcome": outcome, "degraded": check.degraded, "reason": check.reason })
 }

@@ -6,7 +6,7 @@ use tidegate_core::{
     policy::{Limit, PolicySet},
     time::{ClusterTime, Micros},
 };
-use tidegate_sim::{report::Answer, scenario::Scenario, workload::RecordedRequest};
+use tidegate_sim::{report::ScriptResponse, scenario::Scenario, workload::RecordedRequest};
 use tidegate_system::clock::{self, unix_time};
 use tokio::{
     task::JoinSet,
@@ -24,7 +24,7 @@ mod scripts;
 /// The regions of the cluster.
 pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 /// The longest wait after which a customer retries.
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const MAX_RETRY: Duration = Duration::from_secs(2);
 
 /// A customer under a limit of its own.
 #[derive(Debug, Clone)]
@@ -72,14 +72,15 @@ impl CustomerTrial {
         let report = tidegate_sim::run(&script.scenario(&base, limit, &base.loads[0]), 1);
         let report = report.expect("few windows");
         assert!(report.holds(), "{report}");
-        script.outcome(&report.answers)
+        script.outcome(&report.responses)
     }
 
     /// When its script can begin: at the start of a short window, and anywhere in a long one that has time left.
     fn origin(&self) -> Instant {
-        let (window, now) = (self.limit.window, ClusterTime(clock::span(unix_time()).0));
+        let window = self.limit.window;
+        let now = ClusterTime(clock::span(unix_time()).0);
         let left = window.end(window.id_at(now)).since(now);
-        let is_long = window.usual_length() > Micros::from_secs(60);
+        let is_long = window.nominal_length() > Micros::from_secs(60);
         let fits = is_long && left > self.script.length() + Micros::from_secs(10);
         Instant::now() + if fits { Duration::ZERO } else { clock::duration(left) }
     }
@@ -91,15 +92,18 @@ impl CustomerTrial {
 ///
 /// If a node answers with an error, or a store cannot be frozen.
 pub async fn play(cluster: &Cluster, trials: &[CustomerTrial], api_key: &str) -> Vec<Outcome> {
-    let (mut requests, mut fault) = (JoinSet::new(), None);
+    let mut requests = JoinSet::new();
+    let mut fault = None;
     for (number, trial) in trials.iter().enumerate() {
-        let (script, origin) = (&trial.script, trial.origin());
+        let script = &trial.script;
+        let origin = trial.origin();
         let home = REGIONS[script.home as usize];
         fault = fault.or(script.fault.map(|(kind, at)| (kind, home, origin + clock::duration(at))));
         for (turn, request) in script.requests.iter().copied().enumerate() {
             let nodes = cluster.nodes_in(REGIONS[request.region as usize]);
             let node = nodes[turn % nodes.len()].clone();
-            let (caller, retries) = ([trial.route.clone(), api_key.into()], script.retries);
+            let caller = [trial.route.clone(), api_key.into()];
+            let retries = script.retries;
             requests.spawn(async move {
                 sleep_until(origin + clock::duration(Micros(request.at))).await;
                 (number, send(&node, &caller, request, retries).await)
@@ -109,22 +113,26 @@ pub async fn play(cluster: &Cluster, trials: &[CustomerTrial], api_key: &str) ->
     if let Some((kind, region, at)) = fault {
         sleep_until(at).await;
         match kind {
-            HomeFault::Cut => cluster.cut_off(region).await,
+            HomeFault::Partition => cluster.cut_off(region).await,
             HomeFault::FrozenStore => cluster.redis(region).pause().expect("a signal"),
         }
     }
-    let mut answers = vec![Vec::new(); trials.len()];
+    let mut responses = vec![Vec::new(); trials.len()];
     for (number, of_request) in requests.join_all().await {
-        answers[number].extend(of_request);
+        responses[number].extend(of_request);
     }
     match fault {
-        Some((HomeFault::Cut, ..)) => cluster.heal().await,
+        Some((HomeFault::Partition, ..)) => cluster.heal().await,
         Some((HomeFault::FrozenStore, region, _)) => {
             cluster.redis(region).resume().expect("a signal");
         }
         None => {}
     }
-    trials.iter().zip(answers).map(|(trial, answers)| trial.script.outcome(&answers)).collect()
+    trials
+        .iter()
+        .zip(responses)
+        .map(|(trial, responses)| trial.script.outcome(&responses))
+        .collect()
 }
 
 /// Sends a request, and perhaps its retry.
@@ -133,21 +141,24 @@ async fn send(
     [route, api_key]: &[String; 2],
     request: RecordedRequest,
     retries: bool,
-) -> Vec<Answer> {
-    let (sent, cost, mut answers) = (Micros(request.at), request.cost, Vec::new());
+) -> Vec<ScriptResponse> {
+    let sent = Micros(request.at);
+    let cost = request.cost;
+    let mut responses = Vec::new();
     for is_retry in [false, true] {
         let check = node.check(&[("route", route), ("api_key", api_key)], cost).await;
-        let (allowed, reason) = (check.allowed, check.reason.as_deref());
+        let allowed = check.allowed;
+        let reason = check.reason.as_deref();
         let is_explained =
             allowed || check.remaining < Some(cost) || reason == Some("quota_elsewhere");
         assert!(is_explained, "{check:?}");
         let blames_store = check.degraded || reason == Some("store_recovering");
-        answers.push(Answer { sent, cost, is_retry, allowed, blames_store });
+        responses.push(ScriptResponse { sent, cost, is_retry, allowed, blames_store });
         let wait = check.retry_after_ms.map(Duration::from_millis);
-        match wait.filter(|wait| retries && !is_retry && *wait <= RETRY_MAX) {
+        match wait.filter(|wait| retries && !is_retry && *wait <= MAX_RETRY) {
             Some(wait) => sleep(wait).await,
             None => break,
         }
     }
-    answers
+    responses
 }

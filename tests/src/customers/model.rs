@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tidegate_core::{policy::Limit, time::Micros};
 use tidegate_sim::{
     queue::SimTime,
-    report::Answer,
+    report::ScriptResponse,
     scenario::{
         Expectations, RequestSource, RetryTiming, RunSchedule, Scenario, ScenarioLoad, StoreFault,
     },
@@ -34,12 +34,12 @@ pub struct Outcome {
     /// The admitted requests that needed a retry.
     pub retried: u64,
     /// The refusals that name the store as their reason.
-    pub store_refusals: u64,
+    pub store_denials: u64,
 }
 
 impl Outcome {
     /// The most that was admitted in one window, without the first `skipped` ones.
-    pub fn most_after(&self, skipped: usize) -> Option<u64> {
+    pub fn max_after(&self, skipped: usize) -> Option<u64> {
         self.admitted.iter().skip(skipped).copied().max()
     }
 
@@ -52,21 +52,22 @@ impl Outcome {
 
 impl Script {
     /// Sums up the answers to its requests.
-    pub fn outcome(&self, answers: &[Answer]) -> Outcome {
-        let judged = || answers.iter().filter(|answer| answer.sent >= self.judged_from);
-        let requests = |is_wanted: &dyn Fn(&Answer) -> bool| {
-            let admitted = judged().filter(|answer| answer.allowed && is_wanted(answer));
-            admitted.map(|answer| answer.cost).sum::<u64>() / self.cost
+    pub fn outcome(&self, responses: &[ScriptResponse]) -> Outcome {
+        let judged = || responses.iter().filter(|response| response.sent >= self.measured_from);
+        let requests = |is_wanted: &dyn Fn(&ScriptResponse) -> bool| {
+            let admitted = judged().filter(|response| response.allowed && is_wanted(response));
+            admitted.map(|response| response.cost).sum::<u64>() / self.cost
         };
-        let window_of = |answer: &Answer| (answer.sent.0 / self.window.0).min(self.windows - 1);
+        let window_of =
+            |response: &ScriptResponse| (response.sent.0 / self.window.0).min(self.windows - 1);
         Outcome {
             customer: self.customer,
             due: self.due,
             admitted: (0..self.windows)
-                .map(|n| requests(&|answer| window_of(answer) == n))
+                .map(|n| requests(&|response| window_of(response) == n))
                 .collect(),
-            retried: requests(&|answer| answer.is_retry),
-            store_refusals: judged().filter(|one| !one.allowed && one.blames_store).count() as u64,
+            retried: requests(&|response| response.is_retry),
+            store_denials: judged().filter(|one| !one.allowed && one.blames_store).count() as u64,
         }
     }
 
@@ -94,12 +95,12 @@ impl Script {
             retries: self.retries.into(),
             retry: RetryTiming::IfSoon,
             expect: Expectations::default(),
-            has_answers: true,
+            records_responses: true,
             ..base.clone()
         };
         let region = self.home as usize;
         match self.fault {
-            Some((HomeFault::Cut, at)) => {
+            Some((HomeFault::Partition, at)) => {
                 scenario.topology.cut_off(region, load_start + at, healed);
             }
             Some((HomeFault::FrozenStore, at)) => {

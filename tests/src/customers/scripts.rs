@@ -34,7 +34,7 @@ impl Customer {
 /// Where a customer is, and under which limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting<'a> {
-    /// The limit, with the customer's quantity.
+    /// The limit, with the customer's quota.
     pub limit: &'a Limit,
     /// The cost of its usual request, 1 or more.
     pub cost: u64,
@@ -48,28 +48,28 @@ pub struct Setting<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeFault {
     /// It reaches no other region.
-    Cut,
+    Partition,
     /// Its store does not answer.
     FrozenStore,
 }
 
 /// The most requests that a customer sends to a region at once, and the time between them.
-const BURST_MAX: u64 = 1_000;
+const MAX_BURST: u64 = 1_000;
 const IN_BURST: Micros = Micros::new(50);
 /// The most attempts of a login, and the time between them.
-const ATTEMPTS_MAX: u64 = 20;
+const MAX_ATTEMPTS: u64 = 20;
 const BETWEEN_ATTEMPTS: Micros = Micros::from_secs(2);
 /// A spray has this multiple of the limit.
 const SPRAY_MULTIPLE: u64 = 3;
 /// It is repeated in this many windows, unless they are longer than a minute.
 const SPRAYS: u64 = 10;
-const SPRAYED_WINDOW_MAX: Micros = Micros::from_secs(60);
+const MAX_SPRAYED_WINDOW: Micros = Micros::from_secs(60);
 /// The time between the requests of a steady customer: five a second.
 const STEADY: Micros = Micros::from_millis(200);
 /// The time in which a customer's traffic moves to another region.
 const FAILOVER: Micros = Micros::from_secs(3);
 /// The most requests by which it then uses the rest. They are larger than usual if that takes more.
-const REST_REQUESTS_MAX: u64 = 200;
+const MAX_REST_REQUESTS: u64 = 200;
 /// The time after which regions have forgotten the rate of a customer's earlier use.
 const FORGOTTEN_AFTER: Micros = Micros::from_secs(40);
 /// The most requests during an outage.
@@ -89,7 +89,7 @@ pub struct Script {
     /// The index of the customer's own region.
     pub home: u32,
     /// Earlier requests only prepare the customer's situation.
-    pub(super) judged_from: Micros,
+    pub(super) measured_from: Micros,
     pub(super) due: u64,
     pub(super) cost: u64,
     pub(super) window: Micros,
@@ -100,14 +100,15 @@ impl Script {
     /// The script of a customer. `None` if the limit has no room for its usual request, or more than can be simulated.
     pub fn new(customer: Customer, setting: Setting<'_>) -> Option<Self> {
         let Setting { limit, cost, regions, home } = setting;
-        let (window, fitting) = (limit.window.usual_length(), limit.capacity() / cost);
+        let window = limit.window.nominal_length();
+        let fitting = limit.capacity() / cost;
         let mut script = Self {
             customer,
             requests: Vec::new(),
             retries: matches!(customer, Customer::Bursts | Customer::FailsOver),
             fault: None,
             home,
-            judged_from: Micros::ZERO,
+            measured_from: Micros::ZERO,
             due: fitting,
             cost,
             window,
@@ -118,17 +119,17 @@ impl Script {
         match customer {
             _ if fitting == 0 => return None,
             Customer::Bursts => {
-                script.due = fitting.min(BURST_MAX);
+                script.due = fitting.min(MAX_BURST);
                 script.send(home, start, IN_BURST, (0..script.due).map(|_| cost));
             }
             Customer::LogsIn => {
-                script.due = fitting.min(ATTEMPTS_MAX);
+                script.due = fitting.min(MAX_ATTEMPTS);
                 script.send(home, start, BETWEEN_ATTEMPTS, (0..script.due).map(|_| cost));
             }
             Customer::Sprays => {
-                let each = (SPRAY_MULTIPLE * fitting).div_ceil(regions.into()).min(BURST_MAX);
+                let each = (SPRAY_MULTIPLE * fitting).div_ceil(regions.into()).min(MAX_BURST);
                 script.due = fitting.min(each * u64::from(regions));
-                script.windows = if window <= SPRAYED_WINDOW_MAX { SPRAYS } else { 1 };
+                script.windows = if window <= MAX_SPRAYED_WINDOW { SPRAYS } else { 1 };
                 for n in 0..script.windows {
                     for region in 0..regions {
                         script.send(
@@ -173,7 +174,9 @@ impl Script {
     }
 
     fn fail_over(&mut self, start: Micros, capacity: u64, other: u32) {
-        let (cost, window, used) = (self.cost, self.window, capacity.div_ceil(3));
+        let cost = self.cost;
+        let window = self.window;
+        let used = capacity.div_ceil(3);
         // A third of a month's quota takes many hours. So only the last requests come at the customer's own pace.
         let paced = (used / cost).min(window.divided_by(5).min(Micros::from_secs(30)).0 / STEADY.0);
         let earlier = shrinking(used - paced * cost, cost);
@@ -182,25 +185,26 @@ impl Script {
             at = at + FORGOTTEN_AFTER;
         }
         at = self.send(self.home, at, STEADY, (0..paced).map(|_| cost));
-        self.fault = Some((HomeFault::Cut, at));
+        self.fault = Some((HomeFault::Partition, at));
         at = at + FAILOVER;
         let mut rest = capacity - used;
         if at.times(2) > window {
             // A short window is over by then, so the customer requests the whole of a later one.
             (at, rest) = (window.times(at.0 / window.0 + 2) + start, capacity);
         }
-        (self.judged_from, self.due) = (at, (rest / cost).max(1));
-        let (due, size) = (self.due, self.due.div_ceil(REST_REQUESTS_MAX));
+        (self.measured_from, self.due) = (at, (rest / cost).max(1));
+        let due = self.due;
+        let size = self.due.div_ceil(MAX_REST_REQUESTS);
         let costs = (0..due).step_by(size as usize).map(|sent| size.min(due - sent) * cost);
-        let lasts = window.divided_by(3).min(Micros::from_secs(20));
-        self.send(other, at, lasts.divided_by(due.div_ceil(size)), costs);
+        let ttl = window.divided_by(3).min(Micros::from_secs(20));
+        self.send(other, at, ttl.divided_by(due.div_ceil(size)), costs);
     }
 }
 
 /// Costs that add up to `units`, each a third of the rest. Like small requests, they leave enough for the next one.
-fn shrinking(mut units: u64, least: u64) -> impl Iterator<Item = u64> {
+fn shrinking(mut units: u64, min: u64) -> impl Iterator<Item = u64> {
     std::iter::from_fn(move || {
-        let cost = (units / 3).max(least).min(units);
+        let cost = (units / 3).max(min).min(units);
         units -= cost;
         (cost > 0).then_some(cost)
     })

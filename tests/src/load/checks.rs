@@ -56,15 +56,15 @@ pub struct Sum {
     pub offered: u64,
     /// Admitted requests.
     pub admitted: u64,
-    /// The quantity of the limit, from the answers.
-    pub quantity: u64,
+    /// The quota of the limit, from the answers.
+    pub quota: u64,
     /// Requests that were decided without the store. It may have charged them all the same.
     pub degraded: u64,
 }
 
 /// An answered request, with its times by the clock of this machine.
 #[derive(Debug, Clone, Copy)]
-pub struct TimedAnswer {
+pub struct TimedResponse {
     /// The index of its node among those of the load.
     pub node: usize,
     /// When it was sent.
@@ -89,7 +89,7 @@ pub struct ClientStats {
     /// The `api_key` of its caller.
     pub api_key: String,
     /// Checks that were admitted or refused.
-    pub answers: u64,
+    pub responses: u64,
     /// Admitted checks.
     pub admitted: u64,
     /// Checks that the node decided without the store.
@@ -103,17 +103,17 @@ pub struct ClientStats {
 }
 
 impl ClientStats {
-    fn note(&mut self, answer: &Result<Response, Error>) {
-        match answer {
-            Ok(answer) => {
-                self.answers += 1;
-                self.admitted += u64::from(answer.allowed);
-                self.degraded += u64::from(answer.decision.degraded);
+    fn note(&mut self, response: &Result<Response, Error>) {
+        match response {
+            Ok(response) => {
+                self.responses += 1;
+                self.admitted += u64::from(response.allowed);
+                self.degraded += u64::from(response.decision.degraded);
             }
             Err(Error::Unreachable { .. }) => {}
             Err(_) => self.ambiguous += 1,
         }
-        if answer.as_ref().is_ok_and(|answer| !answer.decision.degraded) {
+        if response.as_ref().is_ok_and(|response| !response.decision.degraded) {
             self.streak += 1;
             self.streak_began.get_or_insert_with(Instant::now);
         } else {
@@ -128,7 +128,7 @@ pub struct LoadResults {
     /// The sums of each client.
     pub clients: Vec<ClientStats>,
     /// All answers, by route.
-    pub answers: BTreeMap<String, Vec<TimedAnswer>>,
+    pub responses: BTreeMap<String, Vec<TimedResponse>>,
     /// The results of each fixed window.
     pub windows: BTreeMap<CallerWindow, Sum>,
     /// How many requests were decided without the store, and how many of those were admitted.
@@ -152,42 +152,46 @@ pub struct LoadResults {
 pub struct WindowAccuracy {
     /// The number of measured windows.
     pub windows: usize,
-    /// Over-admission in percent of the quantity: the mean, and the worst window.
+    /// Over-admission in percent of the quota: the mean, and the worst window.
     pub over: (f64, f64),
     /// Requests that only a central limiter admits, in percent of those that it admits: the mean, and the worst window.
     pub under: (f64, f64),
 }
 
 impl LoadResults {
-    fn note(&mut self, request: SentCheck, answer: Result<Response, Error>) {
+    fn note(&mut self, request: SentCheck, response: Result<Response, Error>) {
         let SentCheck { client, node, sent, late } = request;
         let stats = &mut self.clients[client];
-        stats.note(&answer);
-        match answer {
-            Ok(answer) => {
+        stats.note(&response);
+        match response {
+            Ok(response) => {
                 let answered = wall_time();
-                self.answers.entry(stats.route.clone()).or_default().push(TimedAnswer {
+                self.responses.entry(stats.route.clone()).or_default().push(TimedResponse {
                     node,
                     sent,
                     answered,
-                    allowed: answer.allowed,
-                    degraded: answer.decision.degraded,
-                    window_id: answer.decision.limits.first().map_or(0, |limit| limit.label),
-                    delay: Micros::from_millis(answer.decision.delay_ms.unwrap_or(0)),
+                    allowed: response.allowed,
+                    degraded: response.decision.degraded,
+                    window_id: response.decision.limits.first().map_or(0, |limit| limit.window_id),
+                    delay: Micros::from_millis(response.decision.delay_ms.unwrap_or(0)),
                 });
                 self.late.push((late, Duration::from_micros(answered.since(sent).0)));
-                self.degraded.0 += u64::from(answer.decision.degraded);
-                self.degraded.1 += u64::from(answer.decision.degraded && answer.allowed);
-                for verdict in
-                    answer.decision.limits.iter().filter(|limit| limit.algorithm == "fixed-window")
+                self.degraded.0 += u64::from(response.decision.degraded);
+                self.degraded.1 += u64::from(response.decision.degraded && response.allowed);
+                for verdict in response
+                    .decision
+                    .limits
+                    .iter()
+                    .filter(|limit| limit.algorithm == "fixed-window")
                 {
-                    let (route, api_key) = (stats.route.clone(), stats.api_key.clone());
-                    let window = CallerWindow { route, api_key, window_id: verdict.label };
+                    let route = stats.route.clone();
+                    let api_key = stats.api_key.clone();
+                    let window = CallerWindow { route, api_key, window_id: verdict.window_id };
                     let sum = self.windows.entry(window).or_default();
                     sum.offered += 1;
-                    sum.admitted += u64::from(answer.allowed);
-                    sum.degraded += u64::from(answer.decision.degraded);
-                    sum.quantity = verdict.quantity;
+                    sum.admitted += u64::from(response.allowed);
+                    sum.degraded += u64::from(response.decision.degraded);
+                    sum.quota = verdict.quota;
                 }
             }
             Err(Error::Unreachable { .. }) => self.unreachable += 1,
@@ -210,9 +214,9 @@ impl LoadResults {
         own.map(|client| client.admitted).sum()
     }
 
-    /// The windows that admitted more than their quantity plus `beyond`.
+    /// The windows that admitted more than their quota plus `beyond`.
     pub fn over(&self, beyond: u64) -> Vec<(CallerWindow, Sum)> {
-        let over = |sum: &Sum| sum.admitted > sum.quantity + beyond;
+        let over = |sum: &Sum| sum.admitted > sum.quota + beyond;
         self.windows.iter().filter(|(_, s)| over(s)).map(|(w, s)| (w.clone(), *s)).collect()
     }
 
@@ -223,11 +227,12 @@ impl LoadResults {
         let sums: Vec<_> = self.windows.values().collect();
         let end = sums.len().saturating_sub(1);
         let whole = sums.get(1 + warm_up..end).unwrap_or_default();
-        let (mut over, mut under) = (Vec::new(), Vec::new());
+        let mut over = Vec::new();
+        let mut under = Vec::new();
         for sum in whole {
-            let central = sum.offered.min(sum.quantity).max(1) as f64;
-            let above = sum.admitted.saturating_sub(sum.quantity) as f64;
-            over.push(100.0 * above / sum.quantity.max(1) as f64);
+            let central = sum.offered.min(sum.quota).max(1) as f64;
+            let above = sum.admitted.saturating_sub(sum.quota) as f64;
+            over.push(100.0 * above / sum.quota.max(1) as f64);
             under.push(100.0 * (central - sum.admitted as f64).max(0.0) / central);
         }
         let of = |all: &[f64]| {
@@ -329,13 +334,15 @@ impl CheckLoad {
         let caller: Arc<[String; 2]> = Arc::new([route.into(), api_key.into()]);
         let http = direct_client(&node.http, TIMEOUT);
         self.driver.add(arrivals, move |tick| {
-            let (http, caller, results) = (http.clone(), Arc::clone(&caller), Arc::clone(&results));
+            let http = http.clone();
+            let caller = Arc::clone(&caller);
+            let results = Arc::clone(&results);
             async move {
                 let request =
                     SentCheck { client, node: index, sent: wall_time(), late: tick.due.elapsed() };
-                let answer =
+                let response =
                     http.send_check(&[("route", &*caller[0]), ("api_key", &*caller[1])]).await;
-                results.lock().note(request, answer);
+                results.lock().note(request, response);
             }
         });
     }
@@ -368,7 +375,7 @@ impl CheckLoad {
     }
 
     /// Waits until this many more requests are answered.
-    pub async fn wait_for_answers(&self, more: u64) {
+    pub async fn wait_for_responses(&self, more: u64) {
         self.wait_for_more("requests are answered", more, |results| results.late.len() as u64)
             .await;
     }
@@ -416,7 +423,7 @@ mod tests {
         let sums = [(9, 9), (200, 100), (200, 110), (80, 76), (200, 100), (1, 1)];
         for (window_id, (offered, admitted)) in (0..).zip(sums) {
             let window = CallerWindow { route: "/r".into(), api_key: "k".into(), window_id };
-            results.windows.insert(window, Sum { offered, admitted, quantity: 100, degraded: 0 });
+            results.windows.insert(window, Sum { offered, admitted, quota: 100, degraded: 0 });
         }
         let found = results.accuracy(1);
         assert_eq!((found.windows, found.over.1), (3, 10.0));

@@ -35,16 +35,20 @@ impl IdempotentLoad {
         let nodes: Arc<[NodeClient]> = nodes.into_iter().cloned().collect();
         let mut load = Self { driver: Driver::default(), keys: Arc::default() };
         for client in 0..CLIENTS {
-            let (nodes, body, keys) = (Arc::clone(&nodes), body.clone(), Arc::clone(&load.keys));
+            let nodes = Arc::clone(&nodes);
+            let body = body.clone();
+            let keys = Arc::clone(&load.keys);
             load.driver.add(Arrivals::Every(Duration::from_millis(20)), move |tick| {
-                let (nodes, body, keys) = (Arc::clone(&nodes), body.clone(), Arc::clone(&keys));
+                let nodes = Arc::clone(&nodes);
+                let body = body.clone();
+                let keys = Arc::clone(&keys);
                 async move {
                     let key = format!("{client}-{}", tick.number);
                     for repeat in 0..=tick.number % 2 {
                         let first = client + tick.number + repeat;
-                        let answer =
+                        let response =
                             post_until_decided(&nodes, first, "/v1/check", &key, &body).await;
-                        assert_eq!(answer.status, 200, "{key}: {}", answer.text());
+                        assert_eq!(response.status, 200, "{key}: {}", response.text());
                     }
                     keys.fetch_add(1, SeqCst);
                 }

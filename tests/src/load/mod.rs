@@ -18,7 +18,7 @@ use tokio::{
 
 pub use self::{
     checks::{
-        CallerWindow, CheckLoad, ClientStats, Flow, LoadResults, Sum, TimedAnswer, WindowAccuracy,
+        CallerWindow, CheckLoad, ClientStats, Flow, LoadResults, Sum, TimedResponse, WindowAccuracy,
     },
     idempotency::IdempotentLoad,
 };
@@ -28,7 +28,7 @@ mod idempotency;
 
 /// An open-loop client has the requests of this many seconds under way at most. Further ones are counted, and not sent.
 /// Otherwise a busy machine would never catch up.
-const UNDER_WAY_SECONDS: f64 = 0.5;
+const IN_FLIGHT_SECONDS: f64 = 0.5;
 
 /// When a client sends its requests.
 #[derive(Debug, Clone, Copy)]
@@ -107,22 +107,24 @@ async fn open_loop<F: Future<Output = ()> + Send + 'static>(
     mut request: impl FnMut(Tick) -> F,
     stop: Arc<AtomicBool>,
 ) -> u64 {
-    let (mut random, mut under_way) = (StdRng::seed_from_u64(seed), JoinSet::new());
-    let (mut due, mut unsent) = (Instant::now(), 0);
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut in_flight = JoinSet::new();
+    let mut due = Instant::now();
+    let mut unsent = 0;
     for number in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         // Exponentially distributed. The random number is below 1, so the logarithm is finite.
         let pause = -(1.0 - random.random_range(0.0..1.0_f64)).ln() / per_second;
         due += Duration::from_secs_f64(pause);
         time::sleep_until(due).await;
-        while let Some(ended) = under_way.try_join_next() {
+        while let Some(ended) = in_flight.try_join_next() {
             ended.expect("no request panics");
         }
-        if under_way.len() < 4 + (per_second * UNDER_WAY_SECONDS) as usize {
-            under_way.spawn(request(Tick { number, due }));
+        if in_flight.len() < 4 + (per_second * IN_FLIGHT_SECONDS) as usize {
+            in_flight.spawn(request(Tick { number, due }));
         } else {
             unsent += 1;
         }
     }
-    under_way.join_all().await;
+    in_flight.join_all().await;
     unsent
 }

@@ -36,7 +36,7 @@ impl<'a> StepRequest<'a> {
         let limit = |limit: &'a Value| {
             CustomLimit::new(
                 limit["name"].as_str().expect("a name"),
-                limit["quantity"].as_u64().expect("a quantity"),
+                limit["quota"].as_u64().expect("a quota"),
             )
         };
         Self {
@@ -56,7 +56,7 @@ impl<'a> StepRequest<'a> {
 }
 
 fn describe(admission: &Admission) -> Value {
-    let limits = admission.response().into_iter().flat_map(|answer| &answer.decision.limits);
+    let limits = admission.response().into_iter().flat_map(|response| &response.decision.limits);
     let remaining: Map<_, _> =
         limits.map(|limit| (limit.name.clone(), limit.remaining.into())).collect();
     json!({ "outcome": admission.outcome().as_str(), "remaining": remaining })
@@ -66,7 +66,7 @@ async fn reserve(client: &Client, charge: Charge<'_>, step: &Value) -> Value {
     let options = ReserveOptions::default().ttl(millis(&step["ttl_ms"]).unwrap_or(SOON));
     let mut reservation = match client.reserve(charge, options).await {
         Ok(reservation) => reservation,
-        Err(refusal) => return describe(&refusal),
+        Err(denial) => return describe(&denial),
     };
     let mut found = describe(reservation.admission());
     for used in list(&step["use"]) {

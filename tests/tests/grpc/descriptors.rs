@@ -29,10 +29,10 @@ fn site_with(descriptors: &str) -> Site {
 impl Channel {
     /// The overall code of a call, and the remaining units of each descriptor.
     async fn remaining(&self, descriptors: &[Descriptor]) -> (StatusCode, Vec<u32>) {
-        let answer = self.check(descriptors).await.expect("the call is answered");
+        let response = self.check(descriptors).await.expect("the call is answered");
         (
-            answer.overall_code(),
-            answer.statuses.iter().map(|status| status.limit_remaining).collect(),
+            response.overall_code(),
+            response.statuses.iter().map(|status| status.limit_remaining).collect(),
         )
     }
 }
@@ -60,7 +60,8 @@ async fn negative_hits_need_the_token_and_are_audited() {
 
 #[tokio::test]
 async fn every_store_counts_refused_costs_refunds_and_256_limits() {
-    let (redis, cluster) = (RedisServer::start().await.unwrap(), RedisCluster::start(3, 0).await);
+    let redis = RedisServer::start().await.unwrap();
+    let cluster = RedisCluster::start(3, 0).await;
     let long_key = "k".repeat(500);
     for store in [
         MEMORY.into(),
@@ -73,8 +74,8 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
         let (node, port) = serve(&site, "deadline = '10s'", &format!("{store}\n{ENVOY}")).await;
         node.node.ready(SOON).await;
         let channel = Channel::to(port).await;
-        let (ann, tokens) =
-            (descriptor("user", "ann", Some(1)), |cost| descriptor("tokens", "ann", Some(cost)));
+        let ann = descriptor("user", "ann", Some(1));
+        let tokens = |cost| descriptor("tokens", "ann", Some(cost));
 
         // As an AI gateway calls: without a cost before the model answers, and with the true one afterwards.
         assert_eq!(channel.remaining(&[tokens(0)]).await, (Passes, vec![100]));
@@ -93,14 +94,14 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
             unit: Unit::Day.into(),
             unit_multiplier: Some(400),
         };
-        let answer =
+        let response =
             channel.check(&[Descriptor { limit: Some(limit), ..ann.clone() }, ann]).await.unwrap();
-        let [own, usual] = [0, 1].map(|at| answer.statuses[at].current_limit.clone().unwrap());
+        let [own, usual] = [0, 1].map(|at| response.statuses[at].current_limit.clone().unwrap());
         assert_eq!(
             (own.requests_per_unit, own.unit_multiplier, &*usual.name),
             (50, Some(400), "usual")
         );
-        assert_eq!([0, 1].map(|at| answer.statuses[at].limit_remaining), [49, 6]);
+        assert_eq!([0, 1].map(|at| response.statuses[at].limit_remaining), [49, 6]);
 
         let many: Vec<_> = (0..256).map(|n| descriptor(&long_key, n.to_string(), None)).collect();
         assert_eq!(channel.remaining(&many).await, (Passes, vec![1; 256]));
@@ -136,15 +137,15 @@ async fn every_store_counts_refused_costs_refunds_and_256_limits() {
 #[tokio::test]
 async fn settings_choose_what_is_counted_refused_and_shown() {
     let site = site_with(SHOP);
-    let settings = "count_refused = false\nshadow = true\nheaders = { limit = 'L', remaining = 'R', reset = 'T' }";
+    let settings = "count_denied = false\nshadow = true\nheaders = { limit = 'L', remaining = 'R', reset = 'T' }";
     let (node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}{settings}")).await;
     let channel = Channel::to(port).await;
     let call = |cost| [descriptor("tokens", "ann", Some(cost)), descriptor("user", "ann", None)];
-    let answer = channel.check(&call(101)).await.unwrap();
-    assert_eq!((answer.overall_code(), answer.statuses[0].code()), (Passes, OverLimit));
-    let answer = channel.check(&call(0)).await.unwrap();
+    let response = channel.check(&call(101)).await.unwrap();
+    assert_eq!((response.overall_code(), response.statuses[0].code()), (Passes, OverLimit));
+    let response = channel.check(&call(0)).await.unwrap();
     assert_eq!(
-        answer.statuses[0].code(),
+        response.statuses[0].code(),
         OverLimit,
         "the cost counts on the limit that it exceeds"
     );
@@ -156,18 +157,19 @@ async fn settings_choose_what_is_counted_refused_and_shown() {
 
     let mut unknown = request(&call(1_000), None);
     unknown.get_mut().domain = "other".into();
-    let answer = channel.call(SHOULD_RATE_LIMIT, unknown).await.unwrap();
-    assert_eq!((answer.statuses[0].code(), &answer.statuses[0].current_limit), (Passes, &None));
+    let response = channel.call(SHOULD_RATE_LIMIT, unknown).await.unwrap();
+    assert_eq!((response.statuses[0].code(), &response.statuses[0].current_limit), (Passes, &None));
 }
 
 #[tokio::test]
 async fn a_cost_during_an_outage_is_counted_afterwards() {
-    let (site, redis) = (site_with(SHOP), RedisServer::start().await.unwrap());
+    let site = site_with(SHOP);
+    let redis = RedisServer::start().await.unwrap();
     let (node, port) =
         serve(&site, "", &format!("kind = 'redis'\nurl = '{}'\n{ENVOY}", redis.url())).await;
     node.node.ready(SOON).await;
-    let (channel, tokens) =
-        (Channel::to(port).await, |cost| [descriptor("tokens", "ann", Some(cost))]);
+    let channel = Channel::to(port).await;
+    let tokens = |cost| [descriptor("tokens", "ann", Some(cost))];
     redis.pause().unwrap();
     assert_eq!(channel.remaining(&tokens(500)).await.0, OverLimit);
     assert_eq!(channel.remaining(&tokens(0)).await.0, OverLimit);
@@ -181,16 +183,17 @@ async fn a_cost_during_an_outage_is_counted_afterwards() {
 
 #[tokio::test]
 async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
-    let (site, redis) = (site_with(SHOP), RedisServer::start().await.unwrap());
+    let site = site_with(SHOP);
+    let redis = RedisServer::start().await.unwrap();
     let store = format!("{}\n{ENVOY}", store_with_long_timeout(&redis.url()));
     let (node, port) = serve(&site, "deadline = '10s'", &store).await;
     node.node.ready(SOON).await;
-    let (channel, tokens) =
-        (Channel::to(port).await, |cost| [descriptor("tokens", "ann", Some(cost))]);
+    let channel = Channel::to(port).await;
+    let tokens = |cost| [descriptor("tokens", "ann", Some(cost))];
     assert_eq!(channel.remaining(&tokens(90)).await, (Passes, vec![10]));
     redis.pause().unwrap();
-    let wait_max = Duration::from_millis(500);
-    assert!(timeout(wait_max, channel.remaining(&tokens(50))).await.is_err());
+    let max_wait = Duration::from_millis(500);
+    assert!(timeout(max_wait, channel.remaining(&tokens(50))).await.is_err());
     // The node has seen the reset once it has answered a later call of the same connection.
     assert_eq!(channel.remaining(&[descriptor("unknown", "x", None)]).await.0, Passes);
     redis.resume().unwrap();
@@ -203,23 +206,24 @@ async fn a_cost_that_does_not_fit_is_counted_although_its_call_is_cancelled() {
 #[tokio::test]
 async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
     let site = Site::new(POLICIES);
-    let folder = site.home().join("descriptors");
+    let dir = site.home().join("descriptors");
     // As Kubernetes does: each version is a folder, and one link is swapped.
     let publish = |version: &str, files: &[(&str, &str)]| {
-        fs::create_dir_all(folder.join(version)).unwrap();
+        fs::create_dir_all(dir.join(version)).unwrap();
         for (name, text) in files {
-            fs::write(folder.join(version).join(name), text).unwrap();
+            fs::write(dir.join(version).join(name), text).unwrap();
         }
-        symlink(version, folder.join("..next")).unwrap();
-        fs::rename(folder.join("..next"), folder.join("..data")).unwrap();
-        for (name, _) in files.iter().filter(|(name, _)| !folder.join(name).exists()) {
-            symlink(format!("..data/{name}"), folder.join(name)).unwrap();
+        symlink(version, dir.join("..next")).unwrap();
+        fs::rename(dir.join("..next"), dir.join("..data")).unwrap();
+        for (name, _) in files.iter().filter(|(name, _)| !dir.join(name).exists()) {
+            symlink(format!("..data/{name}"), dir.join(name)).unwrap();
         }
     };
     publish("..1", &[("shop.yaml", SHOP)]);
-    symlink("gone", folder.join("README")).unwrap();
+    symlink("gone", dir.join("README")).unwrap();
     let (node, port) = serve(&site, "", &format!("{MEMORY}\n{ENVOY}")).await;
-    let (channel, ann) = (Channel::to(port).await, |cost| [descriptor("user", "ann", Some(cost))]);
+    let channel = Channel::to(port).await;
+    let ann = |cost| [descriptor("user", "ann", Some(cost))];
     assert_eq!(channel.remaining(&ann(4)).await, (Passes, vec![6]));
 
     let raised = SHOP.replace("requests_per_unit: 10 ", "requests_per_unit: 20 ");
@@ -230,7 +234,7 @@ async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
     })
     .await;
     // Other policies do not take the descriptors away.
-    site.write("policies.toml", &POLICIES.replace("quantity = 5", "quantity = 6"));
+    site.write("policies.toml", &POLICIES.replace("quota = 5", "quota = 6"));
     eventually(SOON, "policies are reloaded", async || {
         ensure(node.process.log().contains("policies reloaded"), String::new)
     })
@@ -238,11 +242,11 @@ async fn a_config_map_is_reloaded_whole_or_not_at_all_and_counts_stay() {
     assert_eq!(channel.remaining(&ann(0)).await, (Passes, vec![6]));
 
     publish("..3", &[("shop.yaml", &raised), ("new.yaml", "domain: new")]);
-    eventually(SOON, "the new quantity holds", async || {
+    eventually(SOON, "the new quota holds", async || {
         ensure(channel.remaining(&ann(0)).await.1 == [16], String::new)
     })
     .await;
-    assert_eq!(node.node.usage(&[("team", "red")]).await.unwrap()["quantity"], 6);
+    assert_eq!(node.node.usage(&[("team", "red")]).await.unwrap()["quota"], 6);
 }
 
 #[tokio::test]
@@ -250,7 +254,8 @@ async fn regions_share_the_limits_of_a_global_domain() {
     for consistency in ["eventual", "strict"] {
         let site = site_with(SHOP);
         let specs = [site.spec("eu", "eu-0"), site.spec("us", "us-0")];
-        let (mut nodes, mut channels) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut channels = Vec::new();
         for spec in &specs {
             let port = site.port();
             let config = site
@@ -278,16 +283,16 @@ async fn regions_share_the_limits_of_a_global_domain() {
         };
         let overridden =
             Descriptor { limit: Some(limit), ..descriptor("partner", "acme", Some(1)) };
-        // One region uses the whole quantity, which needs the other's share too.
-        for (hit, quantity) in [(descriptor("tokens", "ann", Some(1)), 100), (overridden, 300)] {
+        // One region uses the whole quota, which needs the other's share too.
+        for (hit, quota) in [(descriptor("tokens", "ann", Some(1)), 100), (overridden, 300)] {
             let mut admitted = 0;
-            eventually(SOON, "the quantity is admitted", async || {
-                while admitted < quantity
+            eventually(SOON, "the quota is admitted", async || {
+                while admitted < quota
                     && channels[0].remaining(slice::from_ref(&hit)).await.0 == Passes
                 {
                     admitted += 1;
                 }
-                ensure(admitted == quantity, || format!("{consistency}: {admitted} of {quantity}"))
+                ensure(admitted == quota, || format!("{consistency}: {admitted} of {quota}"))
             })
             .await;
             let look = [Descriptor { hits_addend: Some(0), ..hit.clone() }];
@@ -319,13 +324,12 @@ async fn mistakes_stop_the_start_and_the_command_line_finds_them() {
         ("scope = 'global'\nconsistency = 'strict'", "strict needs a list of all regions"),
         ("scop = 'global'", r#"did you mean "scope"?"#),
     ] {
-        let (code, log) = site.refused(&spec, &format!("{config}{settings}")).await;
+        let (code, log) = site.rejected(&spec, &format!("{config}{settings}")).await;
         assert!(code == Some(2) && log.contains(expected), "{log}");
     }
 
-    let folder = site.home().join("descriptors");
-    let run =
-        |command: &str| binary::run(["policy".as_ref(), command.as_ref(), folder.as_os_str()]);
+    let dir = site.home().join("descriptors");
+    let run = |command: &str| binary::run(["policy".as_ref(), command.as_ref(), dir.as_os_str()]);
     let imported = run("import");
     assert!(imported.status.success() && run("check").status.success());
     assert!(String::from_utf8_lossy(&imported.stderr).contains("cannot replace each other"));

@@ -4,7 +4,7 @@ use std::fs;
 
 use tidegate_tests::redis_server::RedisServer;
 
-use super::{World, dice::Dice};
+use super::{Fixture, rng::FuzzRng};
 
 const PREFIX: &str = "tidegate:{0}";
 /// The end of the marker's key. While the marker is damaged, the store decides nothing.
@@ -16,17 +16,17 @@ async fn run(redis: &RedisServer, words: &[&[u8]]) -> Vec<Vec<u8>> {
 }
 
 /// Damages a value. In a text, it replaces a number.
-fn damage(dice: &mut Dice, value: Vec<u8>) -> Vec<u8> {
+fn damage(rng: &mut FuzzRng, value: Vec<u8>) -> Vec<u8> {
     let Some(text) = str::from_utf8(&value).ok().filter(|text| text.contains(" |")) else {
-        return dice.damage(value);
+        return rng.damage(value);
     };
     let mut words: Vec<_> = text.split(' ').map(String::from).collect();
-    let at = dice.below(words.len());
-    words[at] = dice.wide().to_string();
+    let at = rng.below(words.len());
+    words[at] = rng.wide().to_string();
     words.join(" ").into()
 }
 
-impl World {
+impl Fixture {
     /// Damages a part of all keys, and each key with a fixed name but the marker.
     pub(super) async fn damage_keys(&mut self) {
         let mut keys: Vec<String> =
@@ -40,14 +40,15 @@ impl World {
 
     /// Gives a key another type, or damages its content.
     pub(super) async fn damage_key(&mut self, end: &str) {
-        let (redis, dice) = (self.cluster.redis("eu"), &mut self.dice);
+        let redis = self.cluster.redis("eu");
+        let rng = &mut self.rng;
         let key = format!("{PREFIX}{end}").into_bytes();
         let text =
-            dice.pick(&["", "-1", "1e400", "nan", "18446744073709551616", "sixteen bytes..."]);
-        let score = dice.pick(&["-inf", "-1e300", "-1", "0.5", "1e19", "inf"]).as_bytes();
-        if dice.one_in(4) {
+            rng.pick(&["", "-1", "1e400", "nan", "18446744073709551616", "sixteen bytes..."]);
+        let score = rng.pick(&["-inf", "-1e300", "-1", "0.5", "1e19", "inf"]).as_bytes();
+        if rng.one_in(4) {
             run(redis, &[b"DEL", &key]).await;
-            let command = dice.pick(&["SET", "LPUSH", "HSET"]);
+            let command = rng.pick(&["SET", "LPUSH", "HSET"]);
             let words = [command.as_bytes(), &key, text.as_bytes(), text.as_bytes()];
             run(redis, &words[..if command == "SET" { 3 } else { 4 }]).await;
             return self.count("wrong types", 1);
@@ -55,13 +56,13 @@ impl World {
         // Only the commands for the key's type have an effect.
         let fields = run(redis, &[b"HGETALL", &key]).await;
         for pair in fields.chunks_exact(2) {
-            run(redis, &[b"HSET", &key, &pair[0], &damage(dice, pair[1].clone())]).await;
+            run(redis, &[b"HSET", &key, &pair[0], &damage(rng, pair[1].clone())]).await;
         }
         if let Ok(Some(value)) = redis.command::<Option<Vec<u8>>>(&["GET".as_bytes(), &key]).await {
-            run(redis, &[b"SET", &key, &dice.damage(value)]).await;
+            run(redis, &[b"SET", &key, &rng.damage(value)]).await;
         }
         for member in run(redis, &[b"ZRANGE", &key, b"0", b"0"]).await {
-            run(redis, &[b"ZADD", &key, score, &member, score, &dice.damage(member.clone())]).await;
+            run(redis, &[b"ZADD", &key, score, &member, score, &rng.damage(member.clone())]).await;
         }
         run(redis, &[b"ZADD", &key, score, text.as_bytes()]).await;
         self.count("damaged fields", fields.len() as u64 / 2);
@@ -75,7 +76,7 @@ impl World {
     /// Damages a file of the cluster.
     pub(super) fn damage_file(&mut self, name: &str) {
         let path = self.cluster.site().home().join(name);
-        let bytes = self.dice.damage(fs::read(&path).expect("the file is there"));
+        let bytes = self.rng.damage(fs::read(&path).expect("the file is there"));
         fs::write(path, bytes).expect("a file can be written");
     }
 }

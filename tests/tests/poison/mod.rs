@@ -21,16 +21,16 @@ use tidegate_tests::{
 use tokio::time::timeout;
 
 use self::{
-    dice::Dice,
     garbage::MARKER,
-    sources::{DOMAINS, PROBE_QUANTITY},
+    rng::FuzzRng,
+    sources::{DOMAINS, PROBE_QUOTA},
 };
 use crate::grpc::Channel;
 
-mod dice;
 mod garbage;
 mod peer;
 mod requests;
+mod rng;
 mod sources;
 
 const NODES: [&str; 2] = ["eu-0", "us-0"];
@@ -57,8 +57,8 @@ fn seeds() -> Range<u64> {
 type Tally = BTreeMap<String, u64>;
 
 /// A cluster, and the input that it has got.
-struct World {
-    dice: Dice,
+struct Fixture {
+    rng: FuzzRng,
     cluster: Cluster,
     grpc_ports: [u16; 2],
     /// The newest policies, the domain of the newest descriptors, and their number.
@@ -68,7 +68,7 @@ struct World {
     accepted: Tally,
 }
 
-impl World {
+impl Fixture {
     /// Writes the files of the nodes, and does not start them.
     async fn prepare(seed: u64) -> Self {
         println!("POISON_SEED={seed}");
@@ -83,26 +83,28 @@ impl World {
             let listen = format!("[listen]\ntoken_file = 'token'\ngrpc = '127.0.0.1:{port}'\n");
             config.replace("[listen]\n", &listen).replace("\"policies.toml\"", SOURCE) + SETTINGS
         });
-        let (dice, set, accepted) = (Dice::new(seed), PolicySet::new(Vec::new()), BTreeMap::new());
-        let mut world = Self { dice, cluster, grpc_ports, set, domain: "", version: 0, accepted };
-        world.write_sources();
-        world
+        let rng = FuzzRng::new(seed);
+        let set = PolicySet::new(Vec::new());
+        let accepted = BTreeMap::new();
+        let mut fixture = Self { rng, cluster, grpc_ports, set, domain: "", version: 0, accepted };
+        fixture.write_sources();
+        fixture
     }
 
     async fn start(seed: u64) -> Self {
-        let mut world = Self::prepare(seed).await;
-        world.cluster.start_all().await;
-        world
+        let mut fixture = Self::prepare(seed).await;
+        fixture.cluster.start_all().await;
+        fixture
     }
 
     fn write_sources(&mut self) {
         self.version += 1;
-        self.domain = self.dice.pick(&DOMAINS);
-        let policies = sources::policies(&mut self.dice, self.version);
+        self.domain = self.rng.pick(&DOMAINS);
+        let policies = sources::policies(&mut self.rng, self.version);
         println!("--- version {}:\n{policies}", self.version);
         self.set = PolicySet::parse(&policies).expect("they are valid");
         self.cluster.write_policies(&policies);
-        let descriptors = sources::descriptors(&mut self.dice, self.domain, self.version);
+        let descriptors = sources::descriptors(&mut self.rng, self.domain, self.version);
         let next = self.cluster.site().write("descriptors.next", &descriptors);
         fs::rename(&next, next.with_extension("yaml")).expect("a file can be renamed");
     }
@@ -122,9 +124,9 @@ impl World {
         request: RateLimitRequest,
     ) -> Result<RateLimitResponse, String> {
         let channel = Channel::to(self.grpc_ports[node]).await;
-        let answer =
+        let response =
             timeout(SOON, channel.call(SHOULD_RATE_LIMIT, tonic::Request::new(request))).await;
-        answer.expect("the node does not hang").map_err(|status| status.to_string())
+        response.expect("the node does not hang").map_err(|status| status.to_string())
     }
 
     /// Waits until the stores of both nodes decide checks, by the newest policies and descriptors.
@@ -138,14 +140,14 @@ impl World {
                 let node = self.cluster.node(name);
                 let check = node.try_check(&[("probe", &caller)]).await?;
                 ensure(check.allowed && !check.degraded, || format!("{check:?}"))?;
-                let of_policy = node.usage(&[("probe", &caller)]).await?["quantity"].as_u64();
+                let of_policy = node.usage(&[("probe", &caller)]).await?["quota"].as_u64();
                 let entries = vec![Entry { key: "probe".into(), value: caller.into() }];
                 let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
                 let request =
                     RateLimitRequest { domain: self.domain.into(), descriptors, hits_addend: 1 };
                 let limit = self.call_grpc(index, request).await?.statuses.remove(0).current_limit;
                 let found = [of_policy, limit.map(|limit| limit.requests_per_unit.into())];
-                ensure(found == [Some(PROBE_QUANTITY + self.version); 2], || format!("{found:?}"))
+                ensure(found == [Some(PROBE_QUOTA + self.version); 2], || format!("{found:?}"))
             })
             .await;
         }
@@ -195,11 +197,11 @@ impl World {
     }
 }
 
-/// Fails if the nodes have accepted less than `least` of one of these kinds of input.
-fn assert_accepted(all: &Tally, least: u64, kinds: &[&str]) {
+/// Fails if the nodes have accepted less than `min` of one of these kinds of input.
+fn assert_accepted(all: &Tally, min: u64, kinds: &[&str]) {
     println!("accepted: {all:?}");
     for kind in kinds {
-        assert!(all.get(*kind).is_some_and(|times| *times >= least), "too few of {kind}");
+        assert!(all.get(*kind).is_some_and(|times| *times >= min), "too few of {kind}");
     }
 }
 
@@ -207,24 +209,24 @@ fn assert_accepted(all: &Tally, least: u64, kinds: &[&str]) {
 async fn policies_and_descriptors_end_no_node() {
     let mut all = Tally::new();
     for seed in seeds() {
-        let mut world = World::start(seed).await;
+        let mut fixture = Fixture::start(seed).await;
         for _ in 0..7 {
-            world.reload().await;
-            world.round(70).await;
+            fixture.reload().await;
+            fixture.round(70).await;
         }
-        world.export().await;
-        world.assert_replicates().await;
+        fixture.export().await;
+        fixture.assert_replicates().await;
         // The nodes find the records of other policies with the same names.
-        world.cluster.kill("eu-0").await;
-        world.cluster.stop_node("us-0").await;
-        world.write_sources();
-        world.cluster.start_all().await;
-        world.round(70).await;
-        world.assert_replicates().await;
+        fixture.cluster.kill("eu-0").await;
+        fixture.cluster.stop_node("us-0").await;
+        fixture.write_sources();
+        fixture.cluster.start_all().await;
+        fixture.round(70).await;
+        fixture.assert_replicates().await;
         // Valid input never makes the script fail.
-        let logs = world.cluster.logs();
+        let logs = fixture.cluster.logs();
         assert_eq!(logs.lines().find(|line| line.contains("user_script")), None);
-        world.finish(&mut all);
+        fixture.finish(&mut all);
     }
     assert_accepted(&all, 2, &Algorithm::NAMES);
     assert_accepted(&all, 5, &["region", "eventual", "strict", "grpc"]);
@@ -236,37 +238,35 @@ async fn policies_and_descriptors_end_no_node() {
 async fn rows_end_no_node() {
     let mut all = Tally::new();
     for seed in seeds() {
-        let mut world = World::prepare(seed).await;
-        let postgres = PostgresServer::start(world.cluster.site().port()).await;
+        let mut fixture = Fixture::prepare(seed).await;
+        let postgres = PostgresServer::start(fixture.cluster.site().port()).await;
         let source = format!("{{ {} }}", postgres.settings());
-        world.cluster.configure(|_, config| config.replace(SOURCE, &source));
-        world.cluster.start_all().await;
+        fixture.cluster.configure(|_, config| config.replace(SOURCE, &source));
+        fixture.cluster.start_all().await;
         for _ in 0..2 {
             // The new policies meet the rows that were made for the old ones.
-            world.reload().await;
-            let sql = sources::rows(&mut world.dice, &world.set, world.version);
+            fixture.reload().await;
+            let sql = sources::rows(&mut fixture.rng, &fixture.set, fixture.version);
             println!("{sql}");
             postgres.execute(&sql).await;
-            for node in world.cluster.nodes() {
+            for node in fixture.cluster.nodes() {
                 eventually(SOON, "the rows are in force", async || {
-                    let quantity = node.usage(&[("probe", "row")]).await?["quantity"].take();
-                    ensure(quantity == json!(PROBE_QUANTITY - world.version), || {
-                        quantity.to_string()
-                    })
+                    let quota = node.usage(&[("probe", "row")]).await?["quota"].take();
+                    ensure(quota == json!(PROBE_QUOTA - fixture.version), || quota.to_string())
                 })
                 .await;
             }
-            world.round(40).await;
-            let ignored = world.cluster.node("eu-0").metric("tidegate_policy_rows_ignored").await;
-            world.count("rows", sql.matches("), (").count() as u64 - ignored.unwrap() as u64);
+            fixture.round(40).await;
+            let ignored = fixture.cluster.node("eu-0").metric("tidegate_policy_rows_ignored").await;
+            fixture.count("rows", sql.matches("), (").count() as u64 - ignored.unwrap() as u64);
         }
         // One node starts from the table, and the other one from its cache.
-        world.cluster.kill_and_restart("eu-0").await;
+        fixture.cluster.kill_and_restart("eu-0").await;
         drop(postgres);
-        world.cluster.kill_and_restart("us-0").await;
-        world.round(40).await;
-        world.assert_replicates().await;
-        world.finish(&mut all);
+        fixture.cluster.kill_and_restart("us-0").await;
+        fixture.round(40).await;
+        fixture.assert_replicates().await;
+        fixture.finish(&mut all);
     }
     assert_accepted(&all, 12, &["rows"]);
 }
@@ -275,20 +275,20 @@ async fn rows_end_no_node() {
 async fn messages_of_peers_end_no_node() {
     let mut all = Tally::new();
     for seed in seeds() {
-        let mut world = World::start(seed).await;
+        let mut fixture = Fixture::start(seed).await;
         let visits =
             [("eu-0", "us"), ("us-0", "eu"), ("eu-0", "eu"), ("us-0", "ap"), ("eu-0", "us")];
         for (index, (node, region)) in visits.into_iter().enumerate() {
-            world.reload().await;
-            world.exercise(20).await;
-            world.visit(node, region, index >= 2).await;
-            world.round(30).await;
+            fixture.reload().await;
+            fixture.exercise(20).await;
+            fixture.visit(node, region, index >= 2).await;
+            fixture.round(30).await;
         }
         // The stores keep what the peers have sent.
-        world.cluster.stop_all().await;
-        world.cluster.start_all().await;
-        world.round(40).await;
-        world.finish(&mut all);
+        fixture.cluster.stop_all().await;
+        fixture.cluster.start_all().await;
+        fixture.round(40).await;
+        fixture.finish(&mut all);
     }
     assert_accepted(&all, 30, &["queries"]);
     assert_accepted(&all, 1, &["merged probes"]);
@@ -298,33 +298,33 @@ async fn messages_of_peers_end_no_node() {
 async fn a_node_starts_with_garbage_in_its_store_and_its_files() {
     let mut all = Tally::new();
     for seed in seeds() {
-        let mut world = World::start(seed).await;
+        let mut fixture = Fixture::start(seed).await;
         for _ in 0..2 {
-            world.reload().await;
-            world.round(50).await;
-            world.damage_keys().await;
-            world.round(50).await;
+            fixture.reload().await;
+            fixture.round(50).await;
+            fixture.damage_keys().await;
+            fixture.round(50).await;
         }
         // Without their source, the nodes start from their caches.
-        world.cluster.kill("eu-0").await;
-        world.cluster.stop_node("us-0").await;
-        world.cluster.write_policies("[[policy\0");
-        world.damage_file("snapshot");
-        world.cluster.start_all().await;
-        world.round(40).await;
+        fixture.cluster.kill("eu-0").await;
+        fixture.cluster.stop_node("us-0").await;
+        fixture.cluster.write_policies("[[policy\0");
+        fixture.damage_file("snapshot");
+        fixture.cluster.start_all().await;
+        fixture.round(40).await;
 
         // Without its marker, a node decides by `on_store_failure`.
-        world.cluster.kill("eu-0").await;
-        world.write_sources();
-        world.damage_file("eu-0.policies.json");
-        world.damage_key(MARKER).await;
-        world.cluster.spawn("eu-0");
-        world.cluster.node("eu-0").accepts(SOON).await;
-        assert!(world.cluster.node("eu-0").check(&[("probe", "marker")], 1).await.allowed);
-        world.remove_key(MARKER).await;
-        world.assert_decides().await;
-        world.round(40).await;
-        world.finish(&mut all);
+        fixture.cluster.kill("eu-0").await;
+        fixture.write_sources();
+        fixture.damage_file("eu-0.policies.json");
+        fixture.damage_key(MARKER).await;
+        fixture.cluster.spawn("eu-0");
+        fixture.cluster.node("eu-0").accepts(SOON).await;
+        assert!(fixture.cluster.node("eu-0").check(&[("probe", "marker")], 1).await.allowed);
+        fixture.remove_key(MARKER).await;
+        fixture.assert_decides().await;
+        fixture.round(40).await;
+        fixture.finish(&mut all);
     }
     assert_accepted(&all, 5, &["wrong types", "damaged fields"]);
 }

@@ -7,8 +7,8 @@ use quinn::Connection;
 use tidegate_core::{
     ids::{RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
-    region_weights::WEIGHT_MAX,
-    store::COUNT_MAX,
+    region_weights::MAX_WEIGHT,
+    store::MAX_COUNT,
     time::{CalendarUnit, ClusterTime},
 };
 use tidegate_tests::{
@@ -17,7 +17,7 @@ use tidegate_tests::{
 };
 use tokio::time::timeout;
 
-use super::{World, dice::Dice, requests::attributes, sources};
+use super::{Fixture, requests::attributes, rng::FuzzRng, sources};
 
 /// The regions of the cluster, and one that is not in it.
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
@@ -35,7 +35,7 @@ fn number_of(region: &str) -> u32 {
 
 /// Makes up the messages of a peer.
 struct Forger<'a> {
-    dice: &'a mut Dice,
+    rng: &'a mut FuzzRng,
     /// The policies in force, and others with the same names.
     sets: [&'a PolicySet; 2],
     /// The receiver's cluster time, in µs.
@@ -50,56 +50,59 @@ struct Forger<'a> {
 
 impl Forger<'_> {
     fn time(&mut self) -> u64 {
-        let (any, distance) = (self.dice.wide(), self.dice.pick(&[0, 1_000, 3_000_000_000]));
-        self.dice.pick(&[self.now - distance, self.now + distance, any])
+        let any = self.rng.wide();
+        let distance = self.rng.pick(&[0, 1_000, 3_000_000_000]);
+        self.rng.pick(&[self.now - distance, self.now + distance, any])
     }
 
     fn epoch(&mut self) -> u64 {
-        let any = self.dice.wide();
-        self.dice.pick(&[0, self.epoch, self.epoch + 1, any])
+        let any = self.rng.wide();
+        self.rng.pick(&[0, self.epoch, self.epoch + 1, any])
     }
 
     fn epoch_tag(&mut self) -> u32 {
-        self.dice.pick(&[0, 0, 1, u32::MAX, (self.epoch % u64::from(u32::MAX)) as u32 + 1])
+        self.rng.pick(&[0, 0, 1, u32::MAX, (self.epoch % u64::from(u32::MAX)) as u32 + 1])
     }
 
     fn region(&mut self) -> u32 {
-        number_of(self.dice.pick(&REGIONS))
+        number_of(self.rng.pick(&REGIONS))
     }
 
     /// A caller that requests use too, with its policy and one of its limits.
     fn subject(&mut self) -> ([u8; 16], Policy, Limit) {
-        let set = self.sets[usize::from(self.dice.one_in(5))];
-        let policy = self.dice.pick(&set.policies[1..]);
-        let owned = attributes(self.dice, &policy);
+        let set = self.sets[usize::from(self.rng.one_in(5))];
+        let policy = self.rng.pick(&set.policies[1..]);
+        let owned = attributes(self.rng, &policy);
         let borrowed = owned.each_ref().map(|(name, value)| (*name, &**value));
         let caller = policy.caller(&raw_client::secret(), &borrowed).to_bytes();
-        (caller, (*policy).clone(), self.dice.pick(&policy.limits))
+        (caller, (*policy).clone(), self.rng.pick(&policy.limits))
     }
 
     /// A limit with its own or another size, in a window that is mostly the current one.
     fn limit(&mut self, limit: &Limit) -> Vec<u8> {
-        let (current, any) = (limit.window.id_at(ClusterTime(self.now)).0, self.dice.count());
-        let window_id = self.dice.pick(&[current, current, current, current - 1, current + 1, any]);
-        let sizes = [limit.quantity, limit.capacity()];
+        let current = limit.window.id_at(ClusterTime(self.now)).0;
+        let any = self.rng.count();
+        let window_id = self.rng.pick(&[current, current, current, current - 1, current + 1, any]);
+        let sizes = [limit.quota, limit.capacity()];
         wire_limit(
             limit,
             window_id,
-            sizes.map(|own| if self.dice.one_in(4) { self.dice.count() } else { own }),
+            sizes.map(|own| if self.rng.one_in(4) { self.rng.count() } else { own }),
         )
     }
 
     fn changes(&mut self) -> Vec<u8> {
         let (caller, _, limit) = self.subject();
         let head = bytes((number_of(self.to), self.time(), 0_u8, caller, 1_u8));
-        let used = self.dice.around(limit.capacity());
-        let (weight, drains) = (self.dice.wide(), self.dice.wide());
-        let change = match self.dice.below(4) {
+        let used = self.rng.around(limit.capacity());
+        let weight = self.rng.wide();
+        let drains = self.rng.wide();
+        let change = match self.rng.below(4) {
             0 => bytes(([2, self.epoch_tag(), 3, 0, 0], used, weight)),
             1 => bytes(([2, self.epoch_tag(), 4, 0, 0], used, weight, drains)),
             _ => {
-                let entries: Vec<_> = (0..self.dice.below(5)).map(|_| self.entry(&limit)).collect();
-                bytes(([5_u8, 0], self.dice.one_in(2), weight, drains, entries))
+                let entries: Vec<_> = (0..self.rng.below(5)).map(|_| self.entry(&limit)).collect();
+                bytes(([5_u8, 0], self.rng.one_in(2), weight, drains, entries))
             }
         };
         [head, self.limit(&limit), change].concat()
@@ -107,51 +110,52 @@ impl Forger<'_> {
 
     fn entry(&mut self, limit: &Limit) -> (u32, u32, [u64; 4], Option<(u32, u64)>) {
         let [used, refunded, denied, given] = [(); 4]
-            .map(|()| if self.dice.one_in(3) { 0 } else { self.dice.around(limit.capacity()) });
+            .map(|()| if self.rng.one_in(3) { 0 } else { self.rng.around(limit.capacity()) });
         let region = self.region();
         let recipient = self.region();
 
         if given > 0 && recipient != region {
             return (region, self.epoch_tag(), [0; 4], Some((recipient, given)));
         }
-        let at = self.time().min(COUNT_MAX);
+        let at = self.time().min(MAX_COUNT);
         (region, self.epoch_tag(), [used, refunded.min(used), denied, at], None)
     }
 
     fn node_report(&mut self) -> Vec<u8> {
-        let links = self.dice.list(3, |dice| {
-            let (name, delay) = (dice.pick(&REGIONS), dice.one_in(2).then(|| dice.wide()));
-            (number_of(name), name, delay, dice.narrow(), dice.one_in(2))
+        let links = self.rng.list(3, |rng| {
+            let name = rng.pick(&REGIONS);
+            let delay = rng.one_in(2).then(|| rng.wide());
+            (number_of(name), name, delay, rng.narrow(), rng.one_in(2))
         });
         let epoch = self.epoch();
-        let has_left = self.dice.one_in(8);
+        let has_left = self.rng.one_in(8);
         let is_busy = !has_left;
-        bytes((epoch, has_left, is_busy, self.dice.narrow(), self.dice.wide(), links))
+        bytes((epoch, has_left, is_busy, self.rng.narrow(), self.rng.wide(), links))
     }
 
     fn announcement(&mut self) -> Vec<u8> {
-        let config = (self.dice.wide(), self.dice.one_in(2), self.dice.wide(), self.dice.wide());
+        let config = (self.rng.wide(), self.rng.one_in(2), self.rng.wide(), self.rng.wide());
         let [stored, requested, confirmed] =
-            [(); 3].map(|()| self.dice.one_in(2).then(|| self.dice.wide()));
-        let unused_from = self.dice.one_in(2).then(|| self.time());
-        let write_back = (self.dice.narrow() as u16, self.epoch(), self.dice.one_in(2));
+            [(); 3].map(|()| self.rng.one_in(2).then(|| self.rng.wide()));
+        let unused_from = self.rng.one_in(2).then(|| self.time());
+        let write_back = (self.rng.narrow() as u16, self.epoch(), self.rng.one_in(2));
 
-        let [is_ready, awaits_resync] = [(); 2].map(|()| self.dice.one_in(2));
+        let [is_ready, awaits_resync] = [(); 2].map(|()| self.rng.one_in(2));
         let store = (is_ready, awaits_resync, stored, unused_from, vec![write_back]);
         bytes((config, store, requested, confirmed))
     }
 
     fn regions(&mut self) -> Vec<u8> {
-        let names = &REGIONS[..=self.dice.below(3)];
-        let gone = if self.dice.one_in(3) { self.region().to_string() } else { String::new() };
-        let oldest_share = format!("{}={}", self.region(), self.dice.pick(&[0, 1, 1_000_000]));
-        let mut fields = vec![self.dice.wide().to_string(), names.join(","), gone, oldest_share];
+        let names = &REGIONS[..=self.rng.below(3)];
+        let gone = if self.rng.one_in(3) { self.region().to_string() } else { String::new() };
+        let oldest_share = format!("{}={}", self.region(), self.rng.pick(&[0, 1, 1_000_000]));
+        let mut fields = vec![self.rng.wide().to_string(), names.join(","), gone, oldest_share];
 
-        for _ in 0..=self.dice.below(3) {
+        for _ in 0..=self.rng.below(3) {
             let weight =
-                |name: &&str| format!("{}={}", number_of(name), self.dice.pick(&[1, WEIGHT_MAX]));
+                |name: &&str| format!("{}={}", number_of(name), self.rng.pick(&[1, MAX_WEIGHT]));
             let weights: Vec<_> = names.iter().map(weight).collect();
-            let agreed = if self.dice.one_in(2) { self.time().to_string() } else { String::new() };
+            let agreed = if self.rng.one_in(2) { self.time().to_string() } else { String::new() };
             fields.push(format!("{}:{agreed}:{}", self.time(), weights.join(",")));
         }
         bytes(fields.join(";"))
@@ -159,47 +163,45 @@ impl Forger<'_> {
 
     /// A frame with a section of any kind.
     fn frame(&mut self) -> Vec<u8> {
-        let (kind, payload) = match self.dice.below(if self.is_drastic { 16 } else { 12 }) {
-            0 => (2, bytes(self.dice.list(4, Dice::wide))),
+        let (kind, payload) = match self.rng.below(if self.is_drastic { 16 } else { 12 }) {
+            0 => (2, bytes(self.rng.list(4, FuzzRng::wide))),
             1 => (4, self.node_report()),
             2 | 3 => {
                 let (caller, _, limit) = self.subject();
-                let [total, unit] = [(); 2].map(|()| self.dice.around(limit.capacity()));
-                let request = bytes((total, unit, self.dice.one_in(2)));
+                let [total, unit] = [(); 2].map(|()| self.rng.around(limit.capacity()));
+                let request = bytes((total, unit, self.rng.one_in(2)));
                 (6, [caller.to_vec(), self.limit(&limit), request].concat())
             }
             12 | 13 => {
-                let store = self.dice.one_in(2).then(|| (self.time(), self.dice.wide() >> 40));
-                (3, bytes((self.time(), self.dice.one_in(2), store)))
+                let store = self.rng.one_in(2).then(|| (self.time(), self.rng.wide() >> 40));
+                (3, bytes((self.time(), self.rng.one_in(2), store)))
             }
             14 => (5, self.announcement()),
             15 => (7, self.regions()),
             _ => (1, self.changes()),
         };
-        let echo = self.dice.one_in(2).then(|| [self.dice.narrow() >> 20, self.dice.narrow()]);
-        frame((self.dice.wide(), self.dice.narrow(), echo), kind, &payload)
+        let echo = self.rng.one_in(2).then(|| [self.rng.narrow() >> 20, self.rng.narrow()]);
+        frame((self.rng.wide(), self.rng.narrow(), echo), kind, &payload)
     }
 
     /// A query of any kind.
     fn query(&mut self) -> Vec<u8> {
         let (caller, policy, limit) = self.subject();
-        let (dice, id) = (&mut *self.dice, limit.id.0);
-        let query = match dice.below(if self.is_drastic { 9 } else { 8 }) {
-            0 => bytes((0_u8, id, dice.below(4), dice.narrow())),
-            1 => bytes((1_u8, dice.list(20, |_| id), dice.list(20, |_| caller))),
-            2 if dice.one_in(8) => bytes((2_u8, dice.pick(&sources::USERS), dice.one_in(2))),
-            2 | 3 => {
-                bytes((3_u8, &*policy.name, id, dice.wide(), dice.wide(), dice.narrow() as u8))
+        let rng = &mut *self.rng;
+        let id = limit.id.0;
+        let query = match rng.below(if self.is_drastic { 9 } else { 8 }) {
+            0 => bytes((0_u8, id, rng.below(4), rng.narrow())),
+            1 => bytes((1_u8, rng.list(20, |_| id), rng.list(20, |_| caller))),
+            2 if rng.one_in(8) => bytes((2_u8, rng.pick(&sources::USERS), rng.one_in(2))),
+            2 | 3 => bytes((3_u8, &*policy.name, id, rng.wide(), rng.wide(), rng.narrow() as u8)),
+            4 => vec![rng.pick(&[4, 5])],
+            5 | 6 => {
+                bytes((6_u8, rng.list(3, |rng| (caller, rng.wide() >> 53 << 53 | u64::from(id)))))
             }
-            4 => vec![dice.pick(&[4, 5])],
-            5 | 6 => bytes((
-                6_u8,
-                dice.list(3, |dice| (caller, dice.wide() >> 53 << 53 | u64::from(id))),
-            )),
             7 => vec![7],
             _ => {
-                let weights = dice.list(3, |dice| (dice.pick(&REGIONS), dice.narrow() >> 20));
-                bytes((8_u8, dice.wide(), weights))
+                let weights = rng.list(3, |rng| (rng.pick(&REGIONS), rng.narrow() >> 20));
+                bytes((8_u8, rng.wide(), weights))
             }
         };
         [bytes(self.to), query].concat()
@@ -213,9 +215,9 @@ fn frame(header: (u64, u32, Option<[u32; 2]>), kind: u8, payload: &[u8]) -> Vec<
     bytes((FRAME, VERSION, header, kind, payload))
 }
 
-fn wire_limit(limit: &Limit, window_id: u64, [quantity, burst]: [u64; 2]) -> Vec<u8> {
+fn wire_limit(limit: &Limit, window_id: u64, [quota, burst]: [u64; 2]) -> Vec<u8> {
     let window = match limit.window.unit() {
-        None => bytes((0_u8, limit.window.usual_length().0)),
+        None => bytes((0_u8, limit.window.nominal_length().0)),
         Some((unit, zone)) => {
             let index =
                 CalendarUnit::ALL.iter().position(|one| *one == unit).expect("it is a unit");
@@ -228,7 +230,7 @@ fn wire_limit(limit: &Limit, window_id: u64, [quantity, burst]: [u64; 2]) -> Vec
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => 2,
         _ => 0,
     };
-    [bytes(limit.id.0), window, bytes((window_id, quantity, counting, burst))].concat()
+    [bytes(limit.id.0), window, bytes((window_id, quota, counting, burst))].concat()
 }
 
 async fn send(connection: &Connection, message: &[u8]) {
@@ -237,10 +239,11 @@ async fn send(connection: &Connection, message: &[u8]) {
     stream.finish().expect("the stream is open");
 }
 
-impl World {
+impl Fixture {
     /// Connects to a node as a new peer in `region`, and sends random messages. The node must accept every frame.
     pub(super) async fn visit(&mut self, name: &str, region: &str, is_drastic: bool) {
-        let (node, site) = (self.cluster.node(name).clone(), self.cluster.site());
+        let node = self.cluster.node(name).clone();
+        let site = self.cluster.site();
         let peer = site.spec(region, &format!("peer-{}", self.version));
         let client = RawClient::with_certificate(&site.home().join("ca/ca.pem"), &peer.certificate);
         let port = node.cluster.rsplit(':').next().and_then(|port| port.parse().ok());
@@ -248,22 +251,24 @@ impl World {
         let _hello = introduce(&connection, region, &peer.node).await;
 
         let clock = &node.usages(&[("probe", "clock")]).await.expect("the store answers")[0];
-        let now = 1_000 * clock["label"].as_u64().expect("a number");
+        let now = 1_000 * clock["window_id"].as_u64().expect("a number");
         let epoch = self.cluster.redis("eu").epochs().await.into_values().next().expect("a marker");
         let others =
-            PolicySet::parse(&sources::policies(&mut self.dice, 0)).expect("they are valid");
+            PolicySet::parse(&sources::policies(&mut self.rng, 0)).expect("they are valid");
         // A sibling passes on changes for another region.
         let to = REGIONS[usize::from((node.region == "us") != (node.region == region))];
         let mut forger =
-            Forger { dice: &mut self.dice, sets: [&self.set, &others], now, epoch, to, is_drastic };
+            Forger { rng: &mut self.rng, sets: [&self.set, &others], now, epoch, to, is_drastic };
         let mut frames: Vec<_> = (1..FRAMES).map(|_| forger.frame()).collect();
         let queries: Vec<_> = (0..QUERIES).map(|_| forger.query()).collect();
 
         // An ordinary change shows that the forged names of callers and limits are the real ones.
-        let (probe, attributes) = (&self.set.policies[0], [("probe", &*peer.node)]);
-        let (caller, limit) = (probe.caller(&raw_client::secret(), &attributes), &probe.limits[1]);
+        let probe = &self.set.policies[0];
+        let attributes = [("probe", &*peer.node)];
+        let caller = probe.caller(&raw_client::secret(), &attributes);
+        let limit = &probe.limits[1];
         let head = bytes((number_of(to), now, 0_u8, caller.to_bytes(), 1_u8));
-        let limit = wire_limit(limit, limit.window.id_at(ClusterTime(now)).0, [limit.quantity, 0]);
+        let limit = wire_limit(limit, limit.window.id_at(ClusterTime(now)).0, [limit.quota, 0]);
         frames
             .insert(0, frame((1, 0, None), 1, &[head, limit, vec![2, 1, 3, 0, 0, 7, 0]].concat()));
 

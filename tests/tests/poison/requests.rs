@@ -9,52 +9,51 @@ use tidegate_tests::{
     node::NodeClient,
 };
 
-use super::{NODES, TOKEN, World, dice::Dice, sources::USERS};
+use super::{Fixture, NODES, TOKEN, rng::FuzzRng, sources::USERS};
 
 /// The attributes of a request to which a policy applies.
-pub(super) fn attributes(dice: &mut Dice, policy: &Policy) -> [(&'static str, String); 6] {
+pub(super) fn attributes(rng: &mut FuzzRng, policy: &Policy) -> [(&'static str, String); 6] {
     let long = format!("/a/{}", "é".repeat(300));
     let dates = ["2024-02-29", "0000-01-31", "9999-12-31", "2026-01-01T00:00:00Z", "never"];
     [
-        ("app", if dice.one_in(10) { "all" } else { &policy.name }),
-        ("user", dice.pick(&USERS)),
-        ("tier", dice.pick(&["", "", "gold", "free"])),
-        ("route", dice.pick(&["/a/b", "/a/b", &long])),
-        ("ip", dice.pick(&["0.0.0.0", "ffff::ffff", "none"])),
-        ("date", dice.pick(&dates)),
+        ("app", if rng.one_in(10) { "all" } else { &policy.name }),
+        ("user", rng.pick(&USERS)),
+        ("tier", rng.pick(&["", "", "gold", "free"])),
+        ("route", rng.pick(&["/a/b", "/a/b", &long])),
+        ("ip", rng.pick(&["0.0.0.0", "ffff::ffff", "none"])),
+        ("date", rng.pick(&dates)),
     ]
     .map(|(name, value)| (name, value.to_owned()))
 }
 
 /// The body of a check that matters to a limit.
-fn check(dice: &mut Dice, policy: &Policy, limit: &Limit) -> Value {
-    let attributes: Value = attributes(dice, policy).into_iter().collect();
-    let mut body = json!({ "attributes": attributes, "cost": dice.around(limit.capacity()) });
+fn check(rng: &mut FuzzRng, policy: &Policy, limit: &Limit) -> Value {
+    let attributes: Value = attributes(rng, policy).into_iter().collect();
+    let mut body = json!({ "attributes": attributes, "cost": rng.around(limit.capacity()) });
     if limit.unit.is_some() {
-        body["costs"] = json!({ "tokens": dice.around(limit.capacity()) });
+        body["costs"] = json!({ "tokens": rng.around(limit.capacity()) });
     }
-    if policy.request_limits && dice.one_in(2) {
-        let mut own =
-            json!({ "policy": policy.name, "name": limit.name, "quantity": dice.count() });
-        if dice.one_in(2) {
+    if policy.request_limits && rng.one_in(2) {
+        let mut own = json!({ "policy": policy.name, "name": limit.name, "quota": rng.count() });
+        if rng.one_in(2) {
             own["name"] = "own".into();
-            own["window"] = dice.pick(&["1ms", "1s", "400d", "year"]).into();
-            own["algorithm"] = dice.pick(&Algorithm::NAMES).into();
+            own["window"] = rng.pick(&["1ms", "1s", "400d", "year"]).into();
+            own["algorithm"] = rng.pick(&Algorithm::NAMES).into();
         }
         body["limits"] = json!([own]);
     }
     body
 }
 
-impl World {
+impl Fixture {
     /// Sends random requests to both nodes.
     pub(super) async fn exercise(&mut self, requests: usize) {
         for _ in 0..requests {
-            let index = self.dice.below(NODES.len());
+            let index = self.rng.below(NODES.len());
             let node = self.cluster.node(NODES[index]).clone();
-            let policy = self.dice.pick(&self.set.policies[1..]);
-            let limit = self.dice.pick(&policy.limits);
-            match self.dice.below(12) {
+            let policy = self.rng.pick(&self.set.policies[1..]);
+            let limit = self.rng.pick(&policy.limits);
+            match self.rng.below(12) {
                 0 | 1 => self.call_as_envoy(index).await,
                 2 | 3 => self.call_as_operator(&node, &policy, &limit).await,
                 _ => self.call_as_client(&node, &policy, &limit).await,
@@ -63,11 +62,11 @@ impl World {
     }
 
     async fn call_as_client(&mut self, node: &NodeClient, policy: &Policy, limit: &Limit) {
-        let mut body = check(&mut self.dice, policy, limit);
-        match self.dice.below(10) {
+        let mut body = check(&mut self.rng, policy, limit);
+        match self.rng.below(10) {
             0 => drop(self.post(node, "/v1/report", &body).await),
             1 => {
-                let batch = batch(&mut self.dice, policy, limit);
+                let batch = batch(&mut self.rng, policy, limit);
                 self.post(node, "/v1/check/batch", &batch).await;
             }
             2 => {
@@ -77,20 +76,19 @@ impl World {
                 self.post(node, "/v1/reset", &reset).await;
             }
             3..=5 => {
-                body["ttl_ms"] = self.dice.pick(&[1, 50, 86_400_000, 86_400_000]).into();
-                body["on_expiry"] = self.dice.pick(&["refund", "charge"]).into();
-                let mut answer = self.post(node, "/v1/reserve", &body).await;
-                for _ in 0..self.dice.below(3) {
-                    answer = self.settle(node, limit, &answer["reservation"]).await;
+                body["ttl_ms"] = self.rng.pick(&[1, 50, 86_400_000, 86_400_000]).into();
+                body["on_expiry"] = self.rng.pick(&["refund", "charge"]).into();
+                let mut response = self.post(node, "/v1/reserve", &body).await;
+                for _ in 0..self.rng.below(3) {
+                    response = self.settle(node, limit, &response["reservation"]).await;
                 }
             }
             _ => {
-                let answer = self.post(node, "/v1/check", &body).await;
-                if self.dice.one_in(3) {
-                    let cost = self.dice.around(body["cost"].as_u64().expect("a number"));
-                    let label = &answer["limits"][0]["label"];
-                    let refund =
-                        json!({ "attributes": body["attributes"], "cost": cost, "label": label });
+                let response = self.post(node, "/v1/check", &body).await;
+                if self.rng.one_in(3) {
+                    let cost = self.rng.around(body["cost"].as_u64().expect("a number"));
+                    let label = &response["limits"][0]["window_id"];
+                    let refund = json!({ "attributes": body["attributes"], "cost": cost, "window_id": label });
                     self.post(node, "/v1/refund", &refund).await;
                 }
             }
@@ -99,47 +97,48 @@ impl World {
 
     async fn settle(&mut self, node: &NodeClient, limit: &Limit, reservation: &Value) -> Value {
         let mut body = json!({ "reservation": reservation });
-        if self.dice.one_in(4) {
+        if self.rng.one_in(4) {
             return self.post(node, "/v1/refund", &body).await;
         }
-        body["actual"] = self.dice.around(limit.capacity()).into();
-        body["final"] = self.dice.one_in(2).into();
+        body["actual"] = self.rng.around(limit.capacity()).into();
+        body["final"] = self.rng.one_in(2).into();
         if limit.unit.is_some() {
-            body["costs"] = json!({ "tokens": self.dice.around(limit.capacity()) });
+            body["costs"] = json!({ "tokens": self.rng.around(limit.capacity()) });
         }
         self.post(node, "/v1/settle", &body).await
     }
 
     /// Posts to the address for checks, and counts the kinds of limits that admit the request.
     async fn post(&mut self, node: &NodeClient, path: &str, body: &Value) -> Value {
-        let (bearer, key) = (format!("Bearer {TOKEN}"), self.dice.below(50).to_string());
+        let bearer = format!("Bearer {TOKEN}");
+        let key = self.rng.below(50).to_string();
         let headers = [("Authorization", &*bearer), ("Idempotency-Key", &*key)];
-        let headers = &headers[..=usize::from(self.dice.one_in(4))];
-        let answer = node.request(Method::POST, path, headers, body.to_string()).await;
-        self.count_answer(path, &answer);
-        let answer = answer.json();
-        if answer["allowed"] == true && answer["degraded"] == false {
-            let limits = answer["limits"].as_array().into_iter().flatten();
+        let headers = &headers[..=usize::from(self.rng.one_in(4))];
+        let response = node.request(Method::POST, path, headers, body.to_string()).await;
+        self.count_response(path, &response);
+        let response = response.json();
+        if response["allowed"] == true && response["degraded"] == false {
+            let limits = response["limits"].as_array().into_iter().flatten();
             for kind in limits.flat_map(|limit| [&limit["algorithm"], &limit["consistency"]]) {
                 self.count(kind.as_str().unwrap_or("region"), 1);
             }
         }
-        answer
+        response
     }
 
     async fn call_as_operator(&mut self, node: &NodeClient, policy: &Policy, limit: &Limit) {
-        let attributes = check(&mut self.dice, policy, limit)["attributes"].take();
+        let attributes = check(&mut self.rng, policy, limit)["attributes"].take();
         let mut body =
             json!({ "attributes": attributes, "policy": policy.name, "limit": limit.name });
-        let (path, body) = match self.dice.below(7) {
+        let (path, body) = match self.rng.below(7) {
             0 => ("/v1/reset".into(), body),
             1 | 2 => {
-                body["amount"] = self.dice.count().into();
+                body["amount"] = self.rng.count().into();
                 ("/v1/credit".into(), body)
             }
             3 | 4 => ("/v1/caller".into(), json!({ "attributes": attributes })),
             _ => {
-                let by = self.dice.pick(&["used", "share", "refused", "banned"]);
+                let by = self.rng.pick(&["used", "share", "denied", "banned"]);
                 (
                     format!("/v1/top?policy={}&limit={}&by={by}", policy.name, limit.name),
                     Value::Null,
@@ -158,63 +157,66 @@ impl World {
         };
         let url = format!("http://{}{path}", node.admin);
         let bearer = format!("Bearer {TOKEN}");
-        let answer =
+        let response =
             HttpClient::default().request(method, &url, &[("Authorization", &bearer)], text).await;
-        self.count_answer(path, &answer.unwrap_or_else(|error| panic!("{path} {body}: {error}")));
+        self.count_response(
+            path,
+            &response.unwrap_or_else(|error| panic!("{path} {body}: {error}")),
+        );
     }
 
     /// Exports the first limit that can be exported.
     pub(super) async fn export(&mut self) {
-        let node = self.cluster.node(self.dice.pick(&NODES)).clone();
+        let node = self.cluster.node(self.rng.pick(&NODES)).clone();
         for policy in self.set.policies.clone() {
             for limit in &policy.limits {
                 let path = format!("/v1/export?policy={}&limit={}", policy.name, limit.name);
                 // An export breaks its connection when its window has expired.
-                let Ok(answer) = node.request_admin(Method::GET, &path, "").await else { return };
-                if answer.status == 200 {
-                    return self.count_answer(&path, &answer);
+                let Ok(response) = node.request_admin(Method::GET, &path, "").await else { return };
+                if response.status == 200 {
+                    return self.count_response(&path, &response);
                 }
             }
         }
     }
 
-    fn count_answer(&mut self, path: &str, answer: &HttpResponse) {
-        assert!(answer.status < 500 || answer.status == 503, "{path}: {}", answer.text());
+    fn count_response(&mut self, path: &str, response: &HttpResponse) {
+        assert!(response.status < 500 || response.status == 503, "{path}: {}", response.text());
         let endpoint = path.split('?').next().expect("a split has a first part");
-        self.count(endpoint, u64::from(answer.status == 200));
+        self.count(endpoint, u64::from(response.status == 200));
     }
 
     async fn call_as_envoy(&mut self, node: usize) {
-        let domain = self.dice.pick(&[self.domain, self.domain, "of policies"]).into();
-        let descriptors = (0..=self.dice.below(3)).map(|_| descriptor(&mut self.dice)).collect();
-        let request = RateLimitRequest { domain, descriptors, hits_addend: self.dice.narrow() };
-        let answer = self.call_grpc(node, request).await;
-        self.count("grpc", answer.is_ok().into());
+        let domain = self.rng.pick(&[self.domain, self.domain, "of policies"]).into();
+        let descriptors = (0..=self.rng.below(3)).map(|_| descriptor(&mut self.rng)).collect();
+        let request = RateLimitRequest { domain, descriptors, hits_addend: self.rng.narrow() };
+        let response = self.call_grpc(node, request).await;
+        self.count("grpc", response.is_ok().into());
     }
 }
 
-fn batch(dice: &mut Dice, policy: &Policy, limit: &Limit) -> Value {
-    let checks = dice.list(8, |dice| {
-        let one = check(dice, policy, limit);
+fn batch(rng: &mut FuzzRng, policy: &Policy, limit: &Limit) -> Value {
+    let checks = rng.list(8, |rng| {
+        let one = check(rng, policy, limit);
         json!({ "attributes": one["attributes"], "cost": one["cost"] })
     });
     json!({ "checks": checks })
 }
 
-fn descriptor(dice: &mut Dice) -> Descriptor {
-    let entry = |dice: &mut Dice| Entry {
-        key: dice.pick(&["user", "app"]).into(),
-        value: dice.pick::<&[u8]>(&[b"ann", b"bob", b"a", b"all", b"", b"\xc3\xa9\xff"]).into(),
+fn descriptor(rng: &mut FuzzRng) -> Descriptor {
+    let entry = |rng: &mut FuzzRng| Entry {
+        key: rng.pick(&["user", "app"]).into(),
+        value: rng.pick::<&[u8]>(&[b"ann", b"bob", b"a", b"all", b"", b"\xc3\xa9\xff"]).into(),
     };
     let limit = RateLimitOverride {
-        requests_per_unit: dice.narrow(),
-        unit: dice.pick(&[1, 2, 3, 4, 5, 6]),
-        unit_multiplier: dice.one_in(2).then(|| dice.narrow()),
+        requests_per_unit: rng.narrow(),
+        unit: rng.pick(&[1, 2, 3, 4, 5, 6]),
+        unit_multiplier: rng.one_in(2).then(|| rng.narrow()),
     };
     Descriptor {
-        entries: (0..=dice.below(2)).map(|_| entry(dice)).collect(),
-        limit: dice.one_in(10).then_some(limit),
-        hits_addend: dice.one_in(2).then(|| if dice.one_in(4) { dice.wide() } else { 1 }),
-        is_negative_hits: dice.one_in(8),
+        entries: (0..=rng.below(2)).map(|_| entry(rng)).collect(),
+        limit: rng.one_in(10).then_some(limit),
+        hits_addend: rng.one_in(2).then(|| if rng.one_in(4) { rng.wide() } else { 1 }),
+        is_negative_hits: rng.one_in(8),
     }
 }

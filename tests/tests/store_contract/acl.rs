@@ -28,11 +28,11 @@ async fn set_user(connection: &mut redis::aio::MultiplexedConnection, rules: &st
 }
 
 /// The error with which Redis refuses the store.
-async fn refusal(s: &StoreFixture) -> String {
+async fn rejection(s: &StoreFixture) -> String {
     eventually(SEEN, "the store refuses", async || {
         let charge = s.charge(1, 5, 1, 10);
         match s.store.apply(&StoreCommand::new(vec![charge])).await {
-            Err(error) if error.kind == StoreFailure::Refused => Ok(error.to_string()),
+            Err(error) if error.kind == StoreFailure::Rejected => Ok(error.to_string()),
             other => Err(format!("{other:?}")),
         }
     })
@@ -43,7 +43,7 @@ async fn refusal(s: &StoreFixture) -> String {
 async fn the_documented_permissions_are_enough() {
     let s = as_user(PERMISSIONS).await;
     s.until_reachable().await;
-    assert!(admitted(&s.outcome(vec![Operation { quantity: 10, ..s.charge(1, 5, 7, 10) }]).await));
+    assert!(admitted(&s.outcome(vec![Operation { quota: 10, ..s.charge(1, 5, 7, 10) }]).await));
     assert!(admitted(&s.outcome(vec![s.used_elsewhere(1, 3)]).await));
     assert_eq!((s.used(1, 5).await, s.swept().await.0.len()), (10, 1));
     let secret = tidegate_core::ids::Secret([1; 16]);
@@ -60,7 +60,7 @@ async fn another_database_must_exist_and_needs_the_permission_to_select_it() {
     let here: i64 = redis.command(&["DBSIZE"]).await.expect("answered");
     assert_eq!(here, 0, "nothing of it is in database 0");
     let s = as_user_with_database(4_711, &format!("{PERMISSIONS} +select")).await;
-    let error = refusal(&s).await;
+    let error = rejection(&s).await;
     assert!(error.contains("database 4711 of `store.url` cannot be selected"), "{error}");
 }
 
@@ -68,7 +68,7 @@ async fn another_database_must_exist_and_needs_the_permission_to_select_it() {
 async fn every_missing_permission_is_named_when_connecting() {
     for permission in PERMISSIONS.split(' ').skip(1) {
         let s = as_user(&format!("{PERMISSIONS} {}", permission.replace('+', "-"))).await;
-        let error = refusal(&s).await;
+        let error = rejection(&s).await;
         let named: Vec<_> = error.split([' ', ':']).filter(|word| word.starts_with('+')).collect();
         let is_script = permission.starts_with("+eval");
         let expected = if is_script { vec!["+eval", "+evalsha"] } else { vec![permission] };
@@ -76,12 +76,12 @@ async fn every_missing_permission_is_named_when_connecting() {
         assert!(!s.store.is_reachable());
     }
     let s = as_user_with_database(1, PERMISSIONS).await;
-    let error = refusal(&s).await;
+    let error = rejection(&s).await;
     assert!(error.contains("lacks the permissions +select: grant them"), "{error}");
-    let error = refusal(&as_user(&format!("{PERMISSIONS} -get -zadd")).await).await;
+    let error = rejection(&as_user(&format!("{PERMISSIONS} -get -zadd")).await).await;
     assert!(error.contains("lacks the permissions +get, +zadd: grant them"), "{error}");
     let s = as_user(&PERMISSIONS.replace("~test:*", "~other:*")).await;
-    let error = refusal(&s).await;
+    let error = rejection(&s).await;
     assert!(error.contains("on keys ~test:*"), "{error}");
 }
 
@@ -92,11 +92,11 @@ async fn a_permission_that_is_revoked_while_connected_is_named() {
     assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     let mut connection = s.connection().await;
     set_user(&mut connection, "-hset").await;
-    let error = refusal(&s).await;
+    let error = rejection(&s).await;
     assert!(error.contains("lacks a permission") || error.contains("+hset"), "{error}");
     set_user(&mut connection, "-hget").await;
     eventually(SEEN, "the missing permissions are named", async || {
-        let error = refusal(&s).await;
+        let error = rejection(&s).await;
         ensure(error.contains("+hget, +hset"), || error)
     })
     .await;
@@ -112,7 +112,7 @@ async fn a_wrong_password_is_reported() {
     set_user(&mut connection, "reset on >other").await;
     let port = redis.port();
     let s = StoreFixture::redis_as("gate:word@", redis, port);
-    let error = refusal(&s).await;
+    let error = rejection(&s).await;
     assert!(error.to_lowercase().contains("password"), "{error}");
     assert!(!error.contains("word@"), "{error}");
 }
@@ -153,7 +153,7 @@ async fn a_full_server_refuses_writes_and_keeps_its_records() {
         command
     };
     set("1").query_async::<()>(&mut connection).await.expect("set");
-    let error = refusal(&s).await;
+    let error = rejection(&s).await;
     assert!(error.contains("OOM"), "{error}");
     set("0").query_async::<()>(&mut connection).await.expect("set");
     s.until_reachable().await;

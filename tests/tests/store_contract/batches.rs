@@ -12,10 +12,10 @@ use super::*;
 const CALLERS: u64 = 24;
 /// A bucket drains a token in a few rounds.
 const WINDOW: Micros = Micros::from_millis(200);
-const QUANTITY: u64 = 10;
+const QUOTA: u64 = 10;
 
 fn bucket() -> Bucket {
-    Bucket::new(QUANTITY, Window::new(WINDOW).expect("in range"), QUANTITY).expect("it fits")
+    Bucket::new(QUOTA, Window::new(WINDOW).expect("in range"), QUOTA).expect("it fits")
 }
 
 /// A charge under the limit with this number: a fixed window, a sliding window, a bucket, or `strict`.
@@ -30,12 +30,12 @@ fn charge(
         starts: s.clock.store_time() - Micros(random.random_range(0..WINDOW.0)),
         length: WINDOW,
     };
-    let basis = match limit {
-        0 => Basis::Count,
-        1 => Basis::Meter(Rule::SlidingWindow(bounds)),
-        2 => Basis::Meter(Rule::Bucket(bounds, bucket())),
-        _ => Basis::Strict(AllocationRequest {
-            quota: QUANTITY,
+    let limit_kind = match limit {
+        0 => LimitKind::Count,
+        1 => LimitKind::Meter(Rule::SlidingWindow(bounds)),
+        2 => LimitKind::Meter(Rule::Bucket(bounds, bucket())),
+        _ => LimitKind::Strict(AllocationRequest {
+            quota: QUOTA,
             base: random.random_range(5..15),
             ..escrow::request(window_id)
         }),
@@ -44,13 +44,13 @@ fn charge(
     let (cost, max_used) = if limit == 0 && random.random_bool(0.02) {
         (10_000_000, 1 << 30)
     } else {
-        (random.random_range(0..4), QUANTITY - random.random_range(0..3))
+        (random.random_range(0..4), QUOTA - random.random_range(0..3))
     };
     let charge = s.charge(caller, window_id, cost, max_used);
     Operation {
         key: Key { limit: LimitId(limit), ..charge.key },
-        basis,
-        quantity: QUANTITY,
+        limit_kind,
+        quota: QUOTA,
         enforce: random.random_bool(0.9),
         ..charge
     }
@@ -81,13 +81,16 @@ async fn script_calls(redis: &RedisServer) -> u64 {
 async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
     const ROUNDS: u64 = 300;
     let s = StoreFixture::redis().await;
-    let (epoch, seed) = (s.epoch().await, rand::random());
-    let (mut table, mut random) =
-        (RecordTable::new(1_000, epoch), Xoshiro256PlusPlus::seed_from_u64(seed));
+    let epoch = s.epoch().await;
+    let seed = rand::random();
+    let mut table = RecordTable::new(1_000, epoch);
+    let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
     s.change(ShardChange::FinishRecovery).await;
-    let (mut admitted, mut refused) = (0, 0);
+    let mut admitted = 0;
+    let mut denied = 0;
     for round in 0..ROUNDS {
-        let (window_id, has_merges) = (100 + round / 12 + round / 100, random.random_bool(0.15));
+        let window_id = 100 + round / 12 + round / 100;
+        let has_merges = random.random_bool(0.15);
         let mut command_of = |caller| {
             let limits = (0..4).filter(|_| random.random_bool(0.5)).collect::<Vec<_>>();
             let operation = |limit| {
@@ -105,11 +108,11 @@ async fn concurrent_usual_commands_share_calls_and_are_answered_as_in_memory() {
                 table.apply(command, reply.now()).as_ref(),
                 "seed {seed}: {command:?}"
             );
-            let is_refused = matches!(reply, StoreReply::Done { admitted: false, .. });
-            *if is_refused { &mut refused } else { &mut admitted } += 1;
+            let is_denied = matches!(reply, StoreReply::Done { admitted: false, .. });
+            *if is_denied { &mut denied } else { &mut admitted } += 1;
         }
     }
-    assert!(admitted.min(refused) > ROUNDS, "{admitted} admitted, {refused} refused");
+    assert!(admitted.min(denied) > ROUNDS, "{admitted} admitted, {denied} refused");
     let redis = s.redis.as_ref().expect("a server");
     let calls = script_calls(redis).await;
     assert!(calls < ROUNDS * CALLERS / 2, "{calls} calls");

@@ -42,7 +42,7 @@ async fn every_script_rejects_data_swapped_in_under_an_open_connection() {
 
     let charge = eu.charge(1, 5, 1, 10);
     let errors = [
-        eu.store.directory().notes(&[charge.key]).await.unwrap_err(),
+        eu.store.directory().annotations(&[charge.key]).await.unwrap_err(),
         eu.store.read_page(PageRequest { cursor: 0, limit: None }).await.unwrap_err(),
         eu.store.agree_on_secret(Secret([1; 16])).await.unwrap_err(),
         eu.store.apply(&StoreCommand::new(vec![charge])).await.unwrap_err(),
@@ -55,9 +55,9 @@ async fn every_script_rejects_data_swapped_in_under_an_open_connection() {
 
 #[tokio::test]
 async fn one_foreign_shard_in_a_redis_cluster_is_rejected_until_it_is_replaced() {
-    let eu = StoreFixture::cluster().await.in_bucket(8);
+    let eu = StoreFixture::cluster().await.in_shard(8);
     let servers = eu.servers();
-    let server = servers.server(servers.owner(servers.slot_of_bucket(8).await).await);
+    let server = servers.server(servers.owner(servers.slot_of_shard(8).await).await);
 
     restore(server, &eu.marker(), &foreign_marker().await).await;
     wait_for_rejection(&eu, "region `us`").await;

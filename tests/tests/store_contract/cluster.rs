@@ -25,7 +25,7 @@ impl StoreFixture {
 
     /// The bucket's slot, and the index of its server.
     pub(super) async fn index(&self) -> (u16, usize) {
-        let slot = self.servers().slot_of_bucket(self.bucket).await;
+        let slot = self.servers().slot_of_shard(self.bucket).await;
         (slot, self.servers().owner(slot).await)
     }
 
@@ -63,7 +63,7 @@ async fn spread() -> (StoreFixture, impl Fn(&StoreFixture, u64) -> Vec<Operation
 
 /// Net use of each.
 async fn used_of(s: &StoreFixture, operations: &[Operation]) -> Vec<u64> {
-    let peek = |o: &Operation| Operation { work: Work::Peek, ..o.clone() };
+    let peek = |o: &Operation| Operation { op_kind: OpKind::Peek, ..o.clone() };
     match s.outcome(operations.iter().map(peek).collect()).await {
         CommandOutcome::Done { operations, .. } => {
             operations.iter().map(|(_, counts)| counts.net()).collect()
@@ -89,19 +89,20 @@ async fn a_command_over_several_servers_is_all_or_nothing() {
     assert_eq!(results, [(true, 30), (true, 30), (false, 35)]);
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 35]);
     // A reservation is settled on each server.
-    let hold =
-        HoldTerms { id: HoldId(7), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
-    let with =
-        |work| charges(&s, 1).into_iter().map(|o| Operation { work, ..o }).collect::<Vec<_>>();
-    let reserve = Work::Charge { cost: 5, hold: Some(hold) };
+    let hold = HoldTerms { id: HoldId(7), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+    let with = |op_kind| {
+        charges(&s, 1).into_iter().map(|o| Operation { op_kind, ..o }).collect::<Vec<_>>()
+    };
+    let reserve = OpKind::Charge { cost: 5, hold: Some(hold) };
     assert!(admitted(&s.outcome(with(reserve)).await));
     let idempotency = |nonce| {
-        let (id, kept) = (RequestId([7, 7]), Micros::from_secs(60));
-        Some(Idempotency { id, fingerprint: 0, nonce, ttl: kept, refusals: false })
+        let id = RequestId([7, 7]);
+        let kept = Micros::from_secs(60);
+        Some(Idempotency { id, fingerprint: 0, nonce, ttl: kept, denials: false })
     };
     let settle = |keep| StoreCommand {
         idempotency: idempotency(keep),
-        ..StoreCommand::new(with(Work::Settle { hold, keep }))
+        ..StoreCommand::new(with(OpKind::Settle { hold, keep }))
     };
     let settled = s.store.apply(&settle(2)).await.expect("answered");
     assert!(matches!(settled, StoreReply::Done { admitted: true, .. }), "{settled:?}");
@@ -121,28 +122,28 @@ async fn a_denied_command_creates_no_record_under_its_other_limits() {
     assert!(admitted(&s.outcome(vec![exhausted.clone()]).await));
 
     let terms =
-        HoldTerms { id: HoldId(7), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+        HoldTerms { id: HoldId(7), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     let keyed = Idempotency {
         id: RequestId([9, 9]),
         fingerprint: 0,
         nonce: 7,
         ttl: Micros::from_secs(60),
-        refusals: false,
+        denials: false,
     };
     let neighbor =
         Operation { key: Key { limit: LimitId(2), ..exhausted.key }, ..exhausted.clone() };
 
     // Across three servers, and then within one.
     for operations in [charges(&s, 1), vec![neighbor, exhausted]] {
-        for (basis, hold, idempotency) in [
-            (Basis::Count, None, None),
-            (Basis::Count, None, Some(keyed)),
-            (Basis::Count, Some(terms), None),
-            (Basis::Places, Some(terms), Some(keyed)),
+        for (limit_kind, hold, idempotency) in [
+            (LimitKind::Count, None, None),
+            (LimitKind::Count, None, Some(keyed)),
+            (LimitKind::Count, Some(terms), None),
+            (LimitKind::Concurrency, Some(terms), Some(keyed)),
         ] {
             let mut command = StoreCommand { idempotency, ..StoreCommand::new(operations.clone()) };
-            command.operations[0].basis = basis;
-            command.operations[0].work = Work::Charge { cost: 1, hold };
+            command.operations[0].limit_kind = limit_kind;
+            command.operations[0].op_kind = OpKind::Charge { cost: 1, hold };
             let reply = s.store.apply(&command).await.expect("a reply");
             assert!(matches!(reply, StoreReply::Done { admitted: false, .. }), "{reply:?}");
 
@@ -159,13 +160,14 @@ async fn a_denied_command_creates_no_record_under_its_other_limits() {
 async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
     let (s, charges) = spread().await;
     let named = |key, fingerprint, nonce, operations| {
-        let (id, kept) = (RequestId([8, key]), Micros::from_secs(60));
-        let idempotency = Some(Idempotency { id, fingerprint, nonce, ttl: kept, refusals: true });
+        let id = RequestId([8, key]);
+        let kept = Micros::from_secs(60);
+        let idempotency = Some(Idempotency { id, fingerprint, nonce, ttl: kept, denials: true });
         StoreCommand { idempotency, ..StoreCommand::new(operations) }
     };
     let apply = async |command| s.store.apply(&command).await.expect("answered");
     let repeats = |reply: StoreReply| match reply {
-        StoreReply::Repeated { first, .. } => (first.answer.admitted, first.nonce),
+        StoreReply::Repeated { first, .. } => (first.response.admitted, first.nonce),
         other => panic!("{other:?}"),
     };
     let first = apply(named(1, 0, 11, charges(&s, 30))).await;
@@ -179,13 +181,13 @@ async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
     // A refusal is recorded as well, with counts that exclude what was not charged.
     let last = charges(&s, 5).remove(2);
     assert!(admitted(&s.outcome(vec![last]).await));
-    let refused = apply(named(2, 0, 21, charges(&s, 8))).await;
-    assert!(matches!(refused, StoreReply::Done { admitted: false, .. }), "{refused:?}");
-    let back = |o| Operation { work: Work::Refund { amount: 5 }, ..o };
+    let denied = apply(named(2, 0, 21, charges(&s, 8))).await;
+    assert!(matches!(denied, StoreReply::Done { admitted: false, .. }), "{denied:?}");
+    let back = |o| Operation { op_kind: OpKind::Refund { amount: 5 }, ..o };
     s.outcome(vec![back(charges(&s, 5).remove(2))]).await;
     let again = apply(named(2, 0, 22, charges(&s, 8))).await;
     let StoreReply::Repeated { first, .. } = &again else { panic!("{again:?}") };
-    let results = first.answer.operations.iter().map(|(_, o)| (o.passes, o.counts.net()));
+    let results = first.response.operations.iter().map(|(_, o)| (o.passes, o.counts.net()));
     assert_eq!(results.collect::<Vec<_>>(), [(true, 30), (true, 30), (false, 35)]);
     assert_eq!(repeats(again), (false, 21));
     assert_eq!(used_of(&s, &charges(&s, 1)).await, [30, 30, 30]);
@@ -195,7 +197,8 @@ async fn a_repeated_command_over_several_servers_gets_the_first_answer() {
 async fn commands_over_several_servers_meet_and_none_is_over() {
     let (s, charges) = spread().await;
     let calls = (0..64).map(|_| {
-        let (store, command) = (Arc::clone(&s.store), StoreCommand::new(charges(&s, 1)));
+        let store = Arc::clone(&s.store);
+        let command = StoreCommand::new(charges(&s, 1));
         tokio::spawn(async move { store.apply(&command).await })
     });
     let mut passed = 0;
@@ -217,7 +220,7 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
     let (mut s, charges) = spread().await;
     assert!(admitted(&s.outcome(charges(&s, 1)).await));
     // The last server of the command.
-    let owner = s.servers().owner(s.servers().slot_of_bucket(ON_THREE_SERVERS[2]).await).await;
+    let owner = s.servers().owner(s.servers().slot_of_shard(ON_THREE_SERVERS[2]).await).await;
 
     // A full server serves the read and rejects the hold.
     s.servers().command::<()>(owner, &["CONFIG", "SET", "maxmemory", "1"]).await;
@@ -245,18 +248,19 @@ async fn holds_of_an_incomplete_command_are_rolled_back() {
 #[tokio::test]
 async fn records_are_on_all_servers_and_each_bucket_has_a_marker_of_its_own() {
     let mut s = StoreFixture::cluster().await;
-    for bucket in 0..BUCKETS as u16 {
-        s = s.in_bucket(bucket);
+    for bucket in 0..STORE_SHARDS as u16 {
+        s = s.in_shard(bucket);
         assert!(admitted(&s.outcome(vec![s.charge(1, 5, 7, 10)]).await));
     }
     let mut records = 0;
     for at in 0..3 {
         let server = s.servers().server(at);
-        let (here, markers) = (server.records().await.len(), server.epochs().await.len());
+        let here = server.records().await.len();
+        let markers = server.epochs().await.len();
         assert!((5..=6).contains(&here) && here == markers, "{here}, {markers} on {at}");
         records += here;
     }
-    assert_eq!(records, BUCKETS);
+    assert_eq!(records, STORE_SHARDS);
 }
 
 #[tokio::test]
@@ -266,8 +270,8 @@ async fn a_wiped_server_begins_new_epochs_of_its_own_buckets_without_any_check()
     let before = s.store.epochs();
     s.servers().command::<()>(at, &["FLUSHALL"]).await;
     let mut lost = 0;
-    for bucket in 0..BUCKETS as u16 {
-        let owner = s.servers().slot_of_bucket(bucket).await / 5_462;
+    for bucket in 0..STORE_SHARDS as u16 {
+        let owner = s.servers().slot_of_shard(bucket).await / 5_462;
         lost += usize::from(usize::from(owner) == at);
     }
     let newer = || {
@@ -320,7 +324,8 @@ async fn while_a_slot_moves_a_command_sees_all_its_keys_or_is_not_carried_out() 
         assert!(admitted(&s.outcome(vec![s.charge(caller, 5, 7, 10)]).await));
     }
     let before = s.epoch().await;
-    let (one, marker) = (s.hash_of(1), s.marker());
+    let one = s.hash_of(1);
+    let marker = s.marker();
     let servers = s.servers();
 
     servers.begin_to_move(slot, from, to).await;
@@ -379,8 +384,8 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     cluster.server_mut(at).kill().expect("killed");
     s.cluster = Some(cluster);
     eventually(SEEN, "its calls fail", async || {
-        let answer = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
-        ensure(answer == Err(StoreFailure::Unreachable.into()), || format!("{answer:?}"))
+        let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
+        ensure(response == Err(StoreFailure::Unreachable.into()), || format!("{response:?}"))
     })
     .await;
     assert!(s.access().is_ok_and(|access| !access.reachable));
@@ -389,10 +394,10 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     let unavailable = s.store.unavailable();
     assert!(unavailable.len() == 1 && unavailable[0].contains(&port), "{unavailable:?}");
     for bucket in ON_THREE_SERVERS {
-        s = s.in_bucket(bucket);
-        let answer = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
-        let is_there = s.servers().slot_of_bucket(bucket).await / 5_462 != at as u16;
-        assert_eq!(answer.is_ok(), is_there, "{bucket}: {answer:?}");
+        s = s.in_shard(bucket);
+        let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
+        let is_there = s.servers().slot_of_shard(bucket).await / 5_462 != at as u16;
+        assert_eq!(response.is_ok(), is_there, "{bucket}: {response:?}");
     }
     // The server comes back empty, in other epochs.
     let before = s.store.epochs();
@@ -400,9 +405,10 @@ async fn a_dead_server_holds_up_no_other_and_is_named() {
     cluster.server_mut(at).restart().await.expect("restarted");
     s.cluster = Some(cluster);
     eventually(SEEN, "it is found again, in other epochs", async || {
-        let (unavailable, epochs) = (s.store.unavailable(), s.store.epochs());
+        let unavailable = s.store.unavailable();
+        let epochs = s.store.epochs();
         let newer = before.iter().zip(epochs).filter(|((_, old), (_, new))| new > old).count();
-        ensure(unavailable.is_empty() && newer >= BUCKETS / 3, || {
+        ensure(unavailable.is_empty() && newer >= STORE_SHARDS / 3, || {
             format!("{unavailable:?}, {newer} newer")
         })
     })
@@ -420,8 +426,8 @@ async fn a_url_of_the_wrong_kind_of_server_is_reported() {
     {
         let s = StoreFixture::at(&url);
         eventually(SEEN, reason, async || {
-            let answer = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
-            let error = answer.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
+            let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
+            let error = response.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
             ensure(error.contains(reason) && !s.store.is_reachable(), || error.clone())
         })
         .await;
@@ -440,8 +446,8 @@ async fn a_cluster_names_the_permissions_that_a_user_lacks() {
     set(&sufficient.replace(" +cluster|info", "").replace(" +get", "")).await;
     let s = StoreFixture::at(&cluster.url().replace("://", "://gate:word@"));
     eventually(SEEN, "the missing permissions are named", async || {
-        let answer = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
-        let error = answer.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
+        let response = s.try_outcome(vec![s.charge(1, 5, 1, 10)]).await;
+        let error = response.map(|_| String::new()).unwrap_or_else(|error| error.to_string());
         ensure(error.contains("+cluster|info, +get:"), || error.clone())
     })
     .await;
@@ -470,7 +476,8 @@ impl ConnectionBreaker {
         let server = TcpStream::connect(server).await?;
         let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
             (client.into_split(), server.into_split());
-        let (mut commands, mut answers) = ([0; 65_536], [0; 65_536]);
+        let mut commands = [0; 65_536];
+        let mut responses = [0; 65_536];
         let mut last = false;
         loop {
             tokio::select! {
@@ -484,8 +491,8 @@ impl ConnectionBreaker {
                         return Ok(());
                     }
                 }
-                read = from_server.read(&mut answers) => {
-                    let bytes = &answers[..read?];
+                read = from_server.read(&mut responses) => {
+                    let bytes = &responses[..read?];
                     // The command was carried out, and its answer is lost.
                     if last || bytes.is_empty() {
                         return Ok(());
@@ -526,8 +533,8 @@ async fn a_command_that_may_have_been_carried_out_is_not_sent_again() {
     *breaker.word.lock() = s.hash_of(1).into_bytes();
     for broken in 1..=5 {
         breaker.armed.store(true, Ordering::SeqCst);
-        let answer = s.try_outcome(vec![s.charge(1, 5, 1, 100)]).await;
-        let error = answer.expect_err("its answer is lost");
+        let response = s.try_outcome(vec![s.charge(1, 5, 1, 100)]).await;
+        let error = response.expect_err("its answer is lost");
         assert!(error.kind == StoreFailure::Broken, "{error:?}");
         s.until_whole().await;
         assert_eq!(s.used(1, 5).await, 1 + broken, "it was carried out once");

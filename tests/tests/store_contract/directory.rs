@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidegate_store::{
     Directory,
-    directory::{CallerSlice, NewEvent, Note, RANKED_MAX, Scoring},
+    directory::{Annotation, CallerSlice, MAX_RANKED, NewEvent, Scoring},
 };
 
 use super::*;
@@ -17,9 +17,9 @@ fn caller(number: u64) -> Caller {
     Caller([number.wrapping_mul(0x9e37_79b9_7f4a_7c15), number])
 }
 
-fn note(number: u64, lasts: Micros, text: &str) -> Note {
+fn note(number: u64, ttl: Micros, text: &str) -> Annotation {
     let key = Key { caller: caller(number), limit: NAMES };
-    Note { key, lasts, bytes: text.as_bytes().into(), replaces: Vec::new() }
+    Annotation { key, ttl, bytes: text.as_bytes().into(), replaces: Vec::new() }
 }
 
 #[tokio::test]
@@ -76,28 +76,29 @@ async fn nodes_are_listed_until_they_expire(directory: Directory<'_>) {
 
 async fn notes_are_found_and_expire(directory: Directory<'_>) {
     let notes: Vec<_> = (0..300).map(|n| note(n, HOUR, &format!("Customer-{n}"))).collect();
-    directory.write_notes(&notes).await.expect("the store answers");
+    directory.write_annotations(&notes).await.expect("the store answers");
     // A note that is replaced keeps its longer life.
     let writes = [
-        Note { replaces: b"Customer-7".into(), ..note(7, Micros(1), "renamed") },
+        Annotation { replaces: b"Customer-7".into(), ..note(7, Micros(1), "renamed") },
         note(300, Micros(1), "brief"),
-        Note { replaces: b"missing".into(), ..note(301, HOUR, "conflict") },
+        Annotation { replaces: b"missing".into(), ..note(301, HOUR, "conflict") },
         note(8, HOUR, "conflict"),
     ];
-    let conflicts = directory.write_notes(&writes).await.expect("the store responds");
+    let conflicts = directory.write_annotations(&writes).await.expect("the store responds");
     assert_eq!(conflicts, [None, None, Some(Vec::new()), Some(b"Customer-8".into())]);
     let keys = [7, 300, 301, 8].map(|n| note(n, HOUR, "").key);
     eventually(Duration::from_secs(10), "the brief note expires", async || {
-        let found = directory.notes(&keys).await.expect("the store answers");
+        let found = directory.annotations(&keys).await.expect("the store answers");
         let expected = [Some(b"renamed".to_vec()), None, None, Some(b"Customer-8".to_vec())];
         ensure(found == expected, || format!("{found:?}"))
     })
     .await;
     let slice = CallerSlice::of(caller(8));
-    let all = directory.find_notes(NAMES, slice, b"").await.expect("the store answers");
+    let all = directory.find_annotations(NAMES, slice, b"").await.expect("the store answers");
     let expected = (0..300).map(caller).filter(|one| CallerSlice::of(*one) == slice);
     assert_eq!(all.iter().map(|(one, _)| *one).collect::<BTreeSet<_>>(), expected.collect());
-    let found = directory.find_notes(NAMES, slice, b"cUSTOMER-8").await.expect("the store answers");
+    let found =
+        directory.find_annotations(NAMES, slice, b"cUSTOMER-8").await.expect("the store answers");
     assert!(found.contains(&(caller(8), b"Customer-8".to_vec())) && found.len() < all.len());
 }
 
@@ -109,7 +110,7 @@ async fn rankings_keep_the_highest(directory: Directory<'_>) {
     );
     let lowest =
         directory.rank("r", Scoring::Replace, &scores(400), HOUR).await.expect("the store answers");
-    assert_eq!(lowest, 801 - RANKED_MAX as u64);
+    assert_eq!(lowest, 801 - MAX_RANKED as u64);
     directory
         .rank("r", Scoring::Replace, &[(caller(799), 0)], HOUR)
         .await
@@ -120,7 +121,7 @@ async fn rankings_keep_the_highest(directory: Directory<'_>) {
         .expect("the store answers");
     let first = [(caller(499), (1 << 52) + 500), (caller(798), 799)];
     assert_eq!(directory.ranking("r", 2).await.expect("the store answers"), first);
-    assert_eq!(directory.ranking("r", 1_000).await.expect("the store answers").len(), RANKED_MAX);
+    assert_eq!(directory.ranking("r", 1_000).await.expect("the store answers").len(), MAX_RANKED);
     assert_eq!(directory.ranking("other", 2).await.expect("the store answers"), []);
 }
 
@@ -132,10 +133,10 @@ async fn events_are_queued_once_and_leased(directory: Directory<'_>) {
         directory.were_raised(&[caller(1), caller(3)]).await.expect("the store answers"),
         [true, false]
     );
-    let lease = async |lasts| {
+    let lease = async |ttl| {
         eventually(Duration::from_secs(10), "an event is due", async || {
             let (mut events, waiting) =
-                directory.lease_events(1, lasts).await.expect("the store answers");
+                directory.lease_events(1, ttl).await.expect("the store answers");
             Ok((events.pop().ok_or("none is")?, waiting))
         })
         .await
@@ -158,9 +159,13 @@ async fn slices_have_each_record(subject: &StoreFixture) {
     let of_slice = (0..).map(caller).filter(|one| CallerSlice::of(*one) == CallerSlice::new(37));
     let callers: BTreeSet<_> = of_slice.take(600).collect();
     for one in callers.iter().copied().chain([caller(0)]) {
-        let work = Work::Charge { cost: 2, hold: None };
-        let charge =
-            Operation::new(Key { caller: one, limit: LimitId(5) }, WindowId(1), Basis::Count, work);
+        let op_kind = OpKind::Charge { cost: 2, hold: None };
+        let charge = Operation::new(
+            Key { caller: one, limit: LimitId(5) },
+            WindowId(1),
+            LimitKind::Count,
+            op_kind,
+        );
         let charge =
             Operation { max_used: 9, expires: subject.clock.store_time() + HOUR, ..charge };
         subject.store.apply(&StoreCommand::new(vec![charge])).await.expect("the store answers");

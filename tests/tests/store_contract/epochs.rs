@@ -1,6 +1,6 @@
 //! When a store begins a new epoch, and when it does not.
 
-use tidegate_core::ids::{Boot, NodeId, Secret, Session};
+use tidegate_core::ids::{Boot, Incarnation, NodeId, Secret};
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
@@ -10,8 +10,8 @@ const SEEN: Duration = Duration::from_secs(10);
 
 pub(super) async fn run<T: redis::FromRedisValue>(s: &StoreFixture, words: &[&str]) -> T {
     let mut connection = s.connection().await;
-    let answer = redis::cmd(words[0]).arg(&words[1..]).query_async(&mut connection).await;
-    answer.unwrap_or_else(|error| panic!("{words:?}: {error}"))
+    let response = redis::cmd(words[0]).arg(&words[1..]).query_async(&mut connection).await;
+    response.unwrap_or_else(|error| panic!("{words:?}: {error}"))
 }
 
 /// Kills and restarts the server, with its last saved data.
@@ -21,8 +21,8 @@ pub(super) async fn restart(s: &mut StoreFixture) {
     redis.restart().await.expect("restarted");
     s.redis = Some(redis);
     eventually(SEEN, "the store answers", async || {
-        let answer = s.store.apply(&StoreCommand::default()).await;
-        answer.map(drop).map_err(|error| error.to_string())
+        let response = s.store.apply(&StoreCommand::default()).await;
+        response.map(drop).map_err(|error| error.to_string())
     })
     .await;
 }
@@ -126,7 +126,7 @@ async fn an_old_dump_starts_one_epoch_even_if_all_nodes_are_new() {
         assert_eq!(sibling.epoch_of_a_peek().await, after);
 
         new.reply(new.charge(1, 5, 2, 99)).await;
-        let recovered = Entry::new(RegionNumber::OWN, lost.epoch, WindowId(5), lost.counts);
+        let recovered = Entry::new(RegionNumber::LOCAL, lost.epoch, WindowId(5), lost.counts);
         assert_eq!(new.reply(new.merge(1, &[recovered])).await.total(), 3 + 4 + 2);
     }
 }
@@ -260,12 +260,13 @@ async fn two_stores_that_see_a_promotion_one_after_the_other_agree_on_one_epoch(
     })
     .await;
     run::<()>(&other, &["REPLICAOF", "NO", "ONE"]).await;
-    let (port, mut epochs) = (other.redis.as_ref().expect("a server").port(), Vec::new());
+    let port = other.redis.as_ref().expect("a server").port();
+    let mut epochs = Vec::new();
     for _ in 0..3 {
         let node = StoreFixture::at(&format!("redis://127.0.0.1:{port}/0"));
         let epoch = eventually(SEEN, "a node is connected", async || {
-            let answer = node.store.apply(&StoreCommand::default()).await;
-            answer.map(|reply| reply.epoch()).map_err(|error| error.to_string())
+            let response = node.store.apply(&StoreCommand::default()).await;
+            response.map(|reply| reply.epoch()).map_err(|error| error.to_string())
         })
         .await;
         epochs.push(epoch);
@@ -291,7 +292,7 @@ async fn a_marker_that_is_not_one_is_refused_by_its_name_and_nothing_is_done() {
         eventually(SEEN, "it is found by a probe", async || {
             let charge = StoreCommand::new(vec![s.charge(1, 5, 1, 10)]);
             let error = s.store.apply(&charge).await.expect_err("the marker is not one");
-            assert_eq!(error.kind, StoreFailure::Refused, "{error}");
+            assert_eq!(error.kind, StoreFailure::Rejected, "{error}");
             assert!(
                 error.to_string().contains("marker test:{0}epoch was not written by Tidegate"),
                 "{error}"
@@ -323,10 +324,10 @@ async fn a_memory_store_is_of_one_epoch_and_a_later_one_of_a_later() {
 impl StoreFixture {
     /// The epoch of an answer to a peek, which writes no record.
     pub(super) async fn epoch_of_a_peek(&self) -> StoreEpoch {
-        let peek = Operation { work: Work::Peek, ..self.charge(1, 5, 1, 0) };
+        let peek = Operation { op_kind: OpKind::Peek, ..self.charge(1, 5, 1, 0) };
         eventually(SEEN, "the store answers a peek", async || {
-            let answer = self.store.apply(&StoreCommand::new(vec![peek.clone()])).await;
-            answer.map(|reply| reply.epoch()).map_err(|error| error.to_string())
+            let response = self.store.apply(&StoreCommand::new(vec![peek.clone()])).await;
+            response.map(|reply| reply.epoch()).map_err(|error| error.to_string())
         })
         .await
     }
@@ -334,9 +335,9 @@ impl StoreFixture {
 
 /// The store's identity on two nodes, once it is the same for both, and another one than `before`.
 async fn identity(nodes: [&StoreFixture; 2], before: Option<&str>) -> String {
-    let session = Session { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(1) };
+    let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(1) };
     eventually(SEEN, "both nodes recognise their store", async || {
-        let found = nodes.map(|node| node.store.identity(&session));
+        let found = nodes.map(|node| node.store.identity(&incarnation));
         match &found {
             [Some(one), Some(other)] if one == other && before != Some(one) => Ok(one.clone()),
             _ => Err(format!("{found:?}, before {before:?}")),
@@ -363,8 +364,8 @@ async fn all_nodes_recognise_their_cluster_also_after_a_failover() {
     let mut cluster = redis_cluster::RedisCluster::start(3, 1).await;
     let nodes = [StoreFixture::at(&cluster.url()), StoreFixture::at(&cluster.url())];
     let before = identity([&nodes[0], &nodes[1]], None).await;
-    let first_bucket = cluster.slot_of_bucket(0).await;
-    let owner = cluster.owner(first_bucket).await;
+    let first_shard = cluster.slot_of_shard(0).await;
+    let owner = cluster.owner(first_shard).await;
     cluster.server_mut(owner).kill().expect("killed");
     identity([&nodes[0], &nodes[1]], Some(&before)).await;
 }
@@ -375,7 +376,7 @@ async fn the_secret_outlives_the_server_of_the_first_bucket() {
     let (ours, theirs) = (Secret([1; 16]), Secret([2; 16]));
     assert_eq!(first.store.agree_on_secret(ours).await, Ok(ours));
     let servers = first.servers();
-    let owner = servers.owner(servers.slot_of_bucket(0).await).await;
+    let owner = servers.owner(servers.slot_of_shard(0).await).await;
     servers.server(owner).wipe().await;
 
     let second = StoreFixture::at(&servers.url());

@@ -8,9 +8,9 @@ use tidegate_core::{
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
 
-use super::{model::Twins, *};
+use super::{model::StorePair, *};
 
-const LOCAL: RegionNumber = RegionNumber::OWN;
+const LOCAL: RegionNumber = RegionNumber::LOCAL;
 const US: RegionNumber = RegionNumber(7);
 const AP: RegionNumber = RegionNumber(8);
 const WINDOW: WindowId = WindowId(5);
@@ -40,7 +40,7 @@ pub(super) fn random_request(random: &mut Xoshiro256PlusPlus, window_id: u64) ->
 impl StoreFixture {
     pub(super) async fn change_in(&self, epoch: StoreEpoch, change: ShardChange) -> ShardReply {
         let call = ShardCall { epoch, change };
-        self.store.call_shard(self.stored_bucket(), &call).await.expect("a response")
+        self.store.call_shard(self.stored_shard(), &call).await.expect("a response")
     }
 
     /// Applies a change in the current epoch.
@@ -48,9 +48,9 @@ impl StoreFixture {
         self.change_in(self.epoch_of_a_peek().await, change).await
     }
 
-    fn strict(&self, caller: u64, request: AllocationRequest, work: Work) -> Operation {
+    fn strict(&self, caller: u64, request: AllocationRequest, op_kind: OpKind) -> Operation {
         let charge = self.charge(caller, request.window_start.0, 0, 0);
-        Operation { basis: Basis::Strict(request), work, ..charge }
+        Operation { limit_kind: LimitKind::Strict(request), op_kind, ..charge }
     }
 
     async fn access_for(&self, request: AllocationRequest) -> Access {
@@ -70,20 +70,20 @@ impl StoreFixture {
 
     /// Requests a transfer, and returns the total given so far.
     async fn give(&self, caller: u64, total: u64) -> u64 {
-        let transfer = self.strict(caller, request(5), Work::Transfer { to: US, total });
+        let transfer = self.strict(caller, request(5), OpKind::Transfer { to: US, total });
         self.reply(transfer).await.entries.given(LOCAL, US, WINDOW)
     }
 }
 
-const fn charge(cost: u64) -> Work {
-    Work::Charge { cost, hold: None }
+const fn charge(cost: u64) -> OpKind {
+    OpKind::Charge { cost, hold: None }
 }
 
 async fn recovery_blocks_only_charges_and_transfers(s: &StoreFixture) {
     assert_eq!(s.access_for(request(5)).await, Access::Recovering);
     assert_eq!(s.give(20, 3).await, 0);
-    for work in [Work::Report { cost: 5 }, Work::Refund { amount: 1 }] {
-        assert!(s.reply(s.strict(20, request(5), work)).await.passes);
+    for op_kind in [OpKind::Report { cost: 5 }, OpKind::Refund { amount: 1 }] {
+        assert!(s.reply(s.strict(20, request(5), op_kind)).await.passes);
     }
 
     let late = s.change_in(StoreEpoch(1), ShardChange::FinishRecovery).await;
@@ -97,7 +97,7 @@ async fn a_region_spends_its_share(s: &StoreFixture) {
     s.spend_all(21, request(6), 10).await;
     s.spend_all(21, request(5), 10).await;
 
-    s.reply(s.strict(21, request(6), Work::Refund { amount: 4 })).await;
+    s.reply(s.strict(21, request(6), OpKind::Refund { amount: 4 })).await;
     s.spend_all(21, AllocationRequest { quota: 7, ..request(6) }, 1).await;
 }
 
@@ -175,7 +175,7 @@ async fn recovery_times_out_without_any_node_finishing_it() {
 #[tokio::test]
 async fn a_full_record_keeps_its_local_entries_and_credits() {
     let s = StoreFixture::redis().await;
-    let (mut twins, _) = Twins::new(&s).await;
+    let (mut twins, _) = StorePair::new(&s).await;
     twins.change(ShardChange::FinishRecovery).await;
 
     // Two full windows have more entries than fit on Lua's stack.
@@ -191,7 +191,7 @@ async fn a_full_record_keeps_its_local_entries_and_credits() {
         twins.apply(&StoreCommand::new(vec![s.merge(1, &entries)])).await;
     }
 
-    assert_eq!(s.reply(s.strict(1, request(5), Work::Peek)).await.entries.credit(WINDOW), 50);
+    assert_eq!(s.reply(s.strict(1, request(5), OpKind::Peek)).await.entries.credit(WINDOW), 50);
     assert_eq!(s.give(1, 3).await, 3);
     s.spend_all(1, request(5), 7).await;
     s.spend_all(1, request(6), 10).await;
@@ -201,15 +201,15 @@ async fn a_full_record_keeps_its_local_entries_and_credits() {
 #[tokio::test]
 async fn a_settlement_repeated_after_a_restore_refunds_once() {
     let s = StoreFixture::redis().await;
-    let (mut twins, mut random) = Twins::new(&s).await;
-    let lasts = Micros::from_secs(3_600);
-    let terms = |id| HoldTerms { id: HoldId(id), lasts, on_expiry: OnExpiry::Refund };
+    let (mut twins, mut random) = StorePair::new(&s).await;
+    let ttl = Micros::from_secs(3_600);
+    let terms = |id| HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund };
     let callers = 0..40;
 
     twins.change(ShardChange::FinishRecovery).await;
     for caller in callers.clone() {
         let reserve =
-            |cost| s.strict(caller, request(5), Work::Charge { cost, hold: Some(terms(cost)) });
+            |cost| s.strict(caller, request(5), OpKind::Charge { cost, hold: Some(terms(cost)) });
         twins.apply(&StoreCommand::new(vec![reserve(6), reserve(2)])).await;
     }
 
@@ -220,13 +220,13 @@ async fn a_settlement_repeated_after_a_restore_refunds_once() {
     twins.change(ShardChange::FinishRecovery).await;
 
     for caller in callers.clone() {
-        let settle = |id| s.strict(caller, request(5), Work::Settle { hold: terms(id), keep: 1 });
+        let settle = |id| s.strict(caller, request(5), OpKind::Settle { hold: terms(id), keep: 1 });
         let next_window = s.strict(caller, request(6), charge(1));
         let merge = || s.merge(caller, &[lost]);
         let mut steps = vec![merge(), merge(), settle(6), settle(2), next_window];
         while !steps.is_empty() {
             let step = steps.swap_remove(random.random_range(0..steps.len()));
-            twins.apply(&StoreCommand::new(vec![Operation { quantity: 1_000, ..step }])).await;
+            twins.apply(&StoreCommand::new(vec![Operation { quota: 1_000, ..step }])).await;
             twins.compare_pages().await;
         }
     }

@@ -1,6 +1,6 @@
 //! Holds, concurrency limits and idempotency keys, on every store.
 
-use tidegate_core::store::{COUNT_MAX, HOLDS_MAX, Idempotency, IdempotencyRecord, RequestId};
+use tidegate_core::store::{Idempotency, IdempotencyRecord, MAX_COUNT, MAX_HOLDS, RequestId};
 
 use super::*;
 
@@ -8,36 +8,30 @@ const LONG: Micros = Micros::from_secs(3_600);
 
 impl StoreFixture {
     /// A charge with a hold.
-    fn hold(
-        &self,
-        caller: u64,
-        cost: u64,
-        id: u64,
-        lasts: Micros,
-        on_expiry: OnExpiry,
-    ) -> Operation {
-        let hold = Some(HoldTerms { id: HoldId(id), lasts, on_expiry });
-        Operation { work: Work::Charge { cost, hold }, ..self.charge(caller, 5, cost, 10) }
+    fn hold(&self, caller: u64, cost: u64, id: u64, ttl: Micros, on_expiry: OnExpiry) -> Operation {
+        let hold = Some(HoldTerms { id: HoldId(id), ttl, on_expiry });
+        Operation { op_kind: OpKind::Charge { cost, hold }, ..self.charge(caller, 5, cost, 10) }
     }
 
     fn settle(&self, caller: u64, id: u64, keep: u64) -> Operation {
-        let (id, lasts) = (HoldId(id), Micros::ZERO);
-        let hold = HoldTerms { id, lasts, on_expiry: OnExpiry::Refund };
-        let work = Work::Settle { hold, keep };
+        let id = HoldId(id);
+        let ttl = Micros::ZERO;
+        let hold = HoldTerms { id, ttl, on_expiry: OnExpiry::Refund };
+        let op_kind = OpKind::Settle { hold, keep };
         Operation {
             not_after: StoreTime(0),
-            ..Operation::new(self.key(caller), WindowId(5), Basis::Count, work)
+            ..Operation::new(self.key(caller), WindowId(5), LimitKind::Count, op_kind)
         }
     }
 
     /// A place of a concurrency limit of 4.
-    fn a_place(&self, caller: u64, id: u64, lasts: Micros) -> Operation {
-        let hold = self.hold(caller, 1, id, lasts, OnExpiry::Refund);
-        Operation { basis: Basis::Places, max_used: 4, ..hold }
+    fn slot_operation(&self, caller: u64, id: u64, ttl: Micros) -> Operation {
+        let hold = self.hold(caller, 1, id, ttl, OnExpiry::Refund);
+        Operation { limit_kind: LimitKind::Concurrency, max_used: 4, ..hold }
     }
 
     async fn counts(&self, caller: u64) -> Counts {
-        let peek = Operation { work: Work::Peek, ..self.charge(caller, 5, 1, 0) };
+        let peek = Operation { op_kind: OpKind::Peek, ..self.charge(caller, 5, 1, 0) };
         self.outcome(vec![peek]).await.only().1
     }
 
@@ -54,7 +48,7 @@ impl StoreFixture {
         &self,
         id: u64,
         of: u64,
-        refusals: bool,
+        denials: bool,
         operations: Vec<Operation>,
     ) -> StoreReply {
         let idempotency = Idempotency {
@@ -62,7 +56,7 @@ impl StoreFixture {
             fingerprint: of,
             nonce: id + 1,
             ttl: LONG,
-            refusals,
+            denials,
         };
         let command =
             StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(operations) };
@@ -119,7 +113,8 @@ async fn reservations(s: &StoreFixture) {
 }
 
 async fn resets(s: &StoreFixture) {
-    let reset = |operation| Operation { work: Work::Refund { amount: COUNT_MAX }, ..operation };
+    let reset =
+        |operation| Operation { op_kind: OpKind::Refund { amount: MAX_COUNT }, ..operation };
     assert!(admitted(&s.outcome(vec![s.hold(60, 8, 1, LONG, OnExpiry::Refund)]).await));
     assert!(admitted(&s.outcome(vec![reset(s.charge(60, 5, 1, 10))]).await));
     assert!(admitted(&s.outcome(vec![s.charge(60, 5, 10, 10)]).await));
@@ -127,20 +122,20 @@ async fn resets(s: &StoreFixture) {
     assert_eq!(s.counts(60).await.net(), 10, "the old reservation refunds no later use");
 
     for id in 1..=8 {
-        assert!(admitted(&s.outcome(vec![s.a_place(61, id, LONG)]).await), "place {id}");
+        assert!(admitted(&s.outcome(vec![s.slot_operation(61, id, LONG)]).await), "place {id}");
         if id == 4 {
-            assert!(admitted(&s.outcome(vec![reset(s.a_place(61, id, LONG))]).await));
+            assert!(admitted(&s.outcome(vec![reset(s.slot_operation(61, id, LONG))]).await));
         }
     }
-    assert!(!admitted(&s.outcome(vec![s.a_place(61, 9, LONG)]).await));
+    assert!(!admitted(&s.outcome(vec![s.slot_operation(61, 9, LONG)]).await));
 }
 
 async fn places(s: &StoreFixture) {
     for id in 1..=4 {
-        assert!(admitted(&s.outcome(vec![s.a_place(80, id, LONG)]).await));
+        assert!(admitted(&s.outcome(vec![s.slot_operation(80, id, LONG)]).await));
     }
     let StoreReply::Done { admitted: false, operations, .. } =
-        s.apply(vec![s.a_place(80, 5, LONG)]).await
+        s.apply(vec![s.slot_operation(80, 5, LONG)]).await
     else {
         panic!("a fifth of four")
     };
@@ -148,33 +143,33 @@ async fn places(s: &StoreFixture) {
     assert_eq!((status.used, operations[0].counts), (4, Counts::default()));
     assert!((LONG.0 - 5_000_000..=LONG.0).contains(&status.wait.0), "{status:?}");
     // A released place can be taken again.
-    let release = Operation { basis: Basis::Places, ..s.settle(80, 2, 0) };
+    let release = Operation { limit_kind: LimitKind::Concurrency, ..s.settle(80, 2, 0) };
     assert!(admitted(&s.outcome(vec![release]).await));
-    assert!(admitted(&s.outcome(vec![s.a_place(80, 5, Micros::from_millis(150))]).await));
-    assert!(!admitted(&s.outcome(vec![s.a_place(80, 6, LONG)]).await));
+    assert!(admitted(&s.outcome(vec![s.slot_operation(80, 5, Micros::from_millis(150))]).await));
+    assert!(!admitted(&s.outcome(vec![s.slot_operation(80, 6, LONG)]).await));
     // So can one whose hold has expired.
     eventually(Duration::from_secs(10), "a place ends", async || {
-        let taken = admitted(&s.outcome(vec![s.a_place(80, 6, LONG)]).await);
+        let taken = admitted(&s.outcome(vec![s.slot_operation(80, 6, LONG)]).await);
         ensure(taken, || "there is none".into())
     })
     .await;
     // Nodes restore the holds of a store that has lost them: more than there are places if necessary, and each once.
     let restore = |id: u64| {
-        let hold = HoldTerms { id: HoldId(id), lasts: LONG, on_expiry: OnExpiry::Refund };
-        let work = Work::Restore { hold, amount: 2 };
-        Operation { work, enforce: false, ..s.a_place(81, id, LONG) }
+        let hold = HoldTerms { id: HoldId(id), ttl: LONG, on_expiry: OnExpiry::Refund };
+        let op_kind = OpKind::Restore { hold, amount: 2 };
+        Operation { op_kind, enforce: false, ..s.slot_operation(81, id, LONG) }
     };
     assert!(admitted(&s.outcome(vec![restore(1), restore(2), restore(3), restore(3)]).await));
-    let peek = Operation { work: Work::Peek, ..s.a_place(81, 9, LONG) };
+    let peek = Operation { op_kind: OpKind::Peek, ..s.slot_operation(81, 9, LONG) };
     let StoreReply::Done { operations, .. } = s.apply(vec![peek]).await else { panic!("relabel") };
     assert_eq!(operations[0].status.map(|status| status.used), Some(6));
-    assert!(!admitted(&s.outcome(vec![s.a_place(81, 9, LONG)]).await));
+    assert!(!admitted(&s.outcome(vec![s.slot_operation(81, 9, LONG)]).await));
 }
 
-/// A record has at most `HOLDS_MAX` holds. Beyond that, a new hold must evict an empty reservation.
+/// A record has at most `MAX_HOLDS` holds. Beyond that, a new hold must evict an empty reservation.
 async fn many_holds(s: &StoreFixture) {
     let hold = |id| Operation { max_used: 9_999, ..s.hold(90, 1, id, LONG, OnExpiry::Refund) };
-    for from in (1..=HOLDS_MAX as u64).step_by(10) {
+    for from in (1..=MAX_HOLDS as u64).step_by(10) {
         assert!(admitted(&s.outcome((from..from + 10).map(hold).collect()).await));
     }
     let StoreReply::Done { admitted: false, operations, .. } = s.apply(vec![hold(2_000)]).await
@@ -183,14 +178,14 @@ async fn many_holds(s: &StoreFixture) {
     };
     let status = operations[0].status.expect("it has the time until a place is free");
     assert!(status.wait > Micros::from_secs(3_540) && status.wait <= LONG, "{status:?}");
-    assert_eq!((status.used, s.counts(90).await.used), (HOLDS_MAX as u64, HOLDS_MAX as u64));
+    assert_eq!((status.used, s.counts(90).await.used), (MAX_HOLDS as u64, MAX_HOLDS as u64));
     assert!(operations[0].holds.as_ref().is_some_and(|holds| holds.too_many));
     assert!(admitted(&s.outcome(vec![s.settle(90, 500, 0)]).await));
     assert!(admitted(&s.outcome(vec![hold(2_000)]).await));
     assert!(admitted(&s.outcome(vec![s.charge(90, 5, 1, 9_999)]).await));
 
-    let terms = HoldTerms { id: HoldId(700), lasts: LONG, on_expiry: OnExpiry::Refund };
-    let use_up = Operation { work: Work::Extend { hold: terms, keep: 1 }, ..hold(700) };
+    let terms = HoldTerms { id: HoldId(700), ttl: LONG, on_expiry: OnExpiry::Refund };
+    let use_up = Operation { op_kind: OpKind::Extend { hold: terms, keep: 1 }, ..hold(700) };
     assert!(admitted(&s.outcome(vec![use_up, hold(2_001)]).await));
     assert!(!admitted(&s.outcome(vec![s.settle(90, 700, 0)]).await), "evicted");
     assert!(!admitted(&s.outcome(vec![hold(2_002)]).await));
@@ -216,15 +211,15 @@ async fn idempotency_keys(s: &StoreFixture) {
     };
     for _ in 0..3 {
         let again = repeated(1, 4, charge(6)).await;
-        assert!(again.answer.admitted && again.at == now && again.nonce == 2);
-        assert_eq!(again.answer.operations, [stored(0), stored(1)]);
+        assert!(again.response.admitted && again.at == now && again.nonce == 2);
+        assert_eq!(again.response.operations, [stored(0), stored(1)]);
     }
     assert!(done(&s.idempotency(2, 4, true, charge(6)).await, false));
-    assert!(!repeated(2, 4, charge(6)).await.answer.admitted);
+    assert!(!repeated(2, 4, charge(6)).await.response.admitted);
     assert_eq!((s.counts(100).await.used, s.counts(101).await.used), (6, 6));
     // In another window the reply is still that of the first one.
     let later = vec![s.charge(100, 6, 6, 10), s.charge(101, 6, 6, 10)];
-    assert_eq!(repeated(1, 4, later).await.answer.operations[0].0, WindowId(5));
+    assert_eq!(repeated(1, 4, later).await.response.operations[0].0, WindowId(5));
     assert_eq!(s.used(100, 6).await, 0);
     // An idempotency key is for one request only.
     assert!(matches!(
@@ -247,8 +242,9 @@ async fn idempotency_keys(s: &StoreFixture) {
     assert!(matches!(early, StoreReply::WrongWindow { .. }), "{early:?}");
     assert!(done(&s.idempotency(4, 4, true, vec![s.charge(102, 5, 1, 9)]).await, true));
     // The record expires in time.
-    let (id, kept) = (RequestId([7, 9]), Micros::from_millis(150));
-    let idempotency = Some(Idempotency { id, fingerprint: 1, nonce: 0, ttl: kept, refusals: true });
+    let id = RequestId([7, 9]);
+    let kept = Micros::from_millis(150);
+    let idempotency = Some(Idempotency { id, fingerprint: 1, nonce: 0, ttl: kept, denials: true });
     eventually(Duration::from_secs(10), "it is charged again", async || {
         let operations = vec![s.charge(103, 5, 1, 10)];
         let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
@@ -273,7 +269,7 @@ async fn every_store_holds() {
     for (kind, mut subject) in StoreFixture::all().await {
         let buckets: &[u16] = if kind == "cluster" { &ON_THREE_SERVERS } else { &[0] };
         for bucket in buckets {
-            subject = subject.in_bucket(*bucket);
+            subject = subject.in_shard(*bucket);
             contract(&subject).await;
         }
     }
@@ -294,10 +290,10 @@ async fn an_invalid_idempotency_record_is_an_error() {
         fingerprint: 1,
         nonce: 2,
         ttl: LONG,
-        refusals: true,
+        denials: true,
     });
     let command = StoreCommand { idempotency, ..StoreCommand::new(charge()) };
-    let refused = s.store.apply(&command).await;
-    assert!(refused.as_ref().is_err_and(|error| error.kind == StoreFailure::Record), "{refused:?}");
+    let denied = s.store.apply(&command).await;
+    assert!(denied.as_ref().is_err_and(|error| error.kind == StoreFailure::Record), "{denied:?}");
     assert_eq!(s.counts(1).await.used, 1);
 }

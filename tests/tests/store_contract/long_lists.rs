@@ -1,13 +1,13 @@
 //! Many holds and long logs, which Redis keeps in pages.
 
 use tidegate_core::{
-    algorithm::{LOG_QUANTITY_MAX, Rule, WindowBounds},
-    store::{AllocationRequest, COUNT_MAX, ENDED_HOLDS_MAX, HOLDS_MAX},
+    algorithm::{MAX_LOG_QUOTA, Rule, WindowBounds},
+    store::{AllocationRequest, MAX_COUNT, MAX_ENDED_HOLDS, MAX_HOLDS},
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::{
-    model::{Twins, random_rounds},
+    model::{StorePair, random_rounds},
     *,
 };
 
@@ -30,54 +30,57 @@ impl Traffic {
         };
     }
 
-    fn basis(kind: u32, starts: StoreTime) -> Basis {
+    fn limit_kind(kind: u32, starts: StoreTime) -> LimitKind {
         match kind {
-            0 => Basis::Count,
-            1 => Basis::Places,
-            2 => Basis::Meter(Rule::SlidingLog(WindowBounds { starts, length: WINDOW })),
-            _ => {
-                Basis::Strict(AllocationRequest { quota: 9_000, base: 4_000, ..escrow::request(0) })
-            }
+            0 => LimitKind::Count,
+            1 => LimitKind::Concurrency,
+            2 => LimitKind::Meter(Rule::SlidingLog(WindowBounds { starts, length: WINDOW })),
+            _ => LimitKind::Strict(AllocationRequest {
+                quota: 9_000,
+                base: 4_000,
+                ..escrow::request(0)
+            }),
         }
     }
 
-    fn work(&mut self) -> Work {
+    fn op_kind(&mut self) -> OpKind {
         let random = &mut self.random;
         // Some holds have the same ID and the same end, so that their amounts decide their order.
         let id = random.random_range(0..1_500_u64).saturating_sub(300) + 1;
         let hold = HoldTerms {
             id: HoldId(id),
-            lasts: Micros::from_secs(20 * if id == 1 { 3 } else { random.random_range(1..9) }),
+            ttl: Micros::from_secs(20 * if id == 1 { 3 } else { random.random_range(1..9) }),
             on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
                 [random.random_range(0..3)],
         };
         let amount = random.random_range(0..8);
         match random.random_range(0..if self.is_filling { 30 } else { 9 }) {
-            0 if random.random_bool(0.005) => Work::Refund { amount: COUNT_MAX },
-            0 if random.random_bool(0.02) => Work::Refund { amount: 40 * amount + 1 },
-            0 if random.random_bool(0.3) => Work::Refresh,
-            0 => Work::Confirm { hold },
-            1 => Work::Extend { hold, keep: amount },
-            2 => Work::Charge { cost: 600 * amount, hold: Some(hold) },
-            3 => Work::Report { cost: amount },
-            4..9 => Work::Settle { hold, keep: amount },
-            _ => Work::Charge { cost: amount, hold: Some(hold) },
+            0 if random.random_bool(0.005) => OpKind::Refund { amount: MAX_COUNT },
+            0 if random.random_bool(0.02) => OpKind::Refund { amount: 40 * amount + 1 },
+            0 if random.random_bool(0.3) => OpKind::Refresh,
+            0 => OpKind::Confirm { hold },
+            1 => OpKind::Extend { hold, keep: amount },
+            2 => OpKind::Charge { cost: 600 * amount, hold: Some(hold) },
+            3 => OpKind::Report { cost: amount },
+            4..9 => OpKind::Settle { hold, keep: amount },
+            _ => OpKind::Charge { cost: amount, hold: Some(hold) },
         }
     }
 
     fn operation(&mut self, kind: u32) -> Operation {
         let window_id = self.now.0 / WINDOW.0;
         let key = Key { caller: Caller([1, 0]), limit: LimitId(kind) };
-        let (basis, work) = (Self::basis(kind, StoreTime(window_id * WINDOW.0)), self.work());
-        let is_large = matches!(work, Work::Charge { cost: 100.., .. });
+        let limit_kind = Self::limit_kind(kind, StoreTime(window_id * WINDOW.0));
+        let op_kind = self.op_kind();
+        let is_large = matches!(op_kind, OpKind::Charge { cost: 100.., .. });
         Operation {
             // A large charge is refused, and waits for some hold in the middle.
             max_used: if is_large { 599 } else { 9_000 },
             max_held: if is_large { 599 } else { 9_000 },
-            quantity: 1,
+            quota: 1,
             enforce: self.random.random_bool(0.005),
             expires: self.now + Micros::from_secs(100_000_000),
-            ..Operation::new(key, WindowId(window_id), basis, work)
+            ..Operation::new(key, WindowId(window_id), limit_kind, op_kind)
         }
     }
 }
@@ -92,9 +95,9 @@ async fn long_lists_are_as_in_memory() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
-    let (mut twins, random) = Twins::new(&redis).await;
+    let (mut twins, random) = StorePair::new(&redis).await;
     twins.change(ShardChange::FinishRecovery).await;
-    let (epoch, mut clock, mut most_pages) = (twins.epoch(), server.clock().await, [0; 2]);
+    let (epoch, mut clock, mut max_pages) = (twins.epoch(), server.clock().await, [0; 2]);
     let mut traffic = Traffic { random, now: StoreTime(epoch.0), is_filling: true };
     for round in 0..random_rounds(1_000) {
         traffic.is_filling = round % 1_000 < 600;
@@ -104,8 +107,8 @@ async fn long_lists_are_as_in_memory() {
         let mut operations: Vec<_> = (0..count).map(|n| traffic.operation(n % 4)).collect();
         if traffic.random.random_bool(0.05) {
             let operation = traffic.operation(2);
-            let (window_id, merge) =
-                (operation.window_id, twins.merging(&mut traffic.random, operation));
+            let window_id = operation.window_id;
+            let merge = twins.merging(&mut traffic.random, operation);
             // A later window would turn away all other operations for long.
             operations = vec![Operation { window_id: merge.window_id.min(window_id), ..merge }];
         }
@@ -113,20 +116,21 @@ async fn long_lists_are_as_in_memory() {
         if round % 100 == 99 {
             twins.compare_pages().await;
             let pages = pages(server.server()).await;
-            for (most, letter) in most_pages.iter_mut().zip(*b"hl") {
-                *most = pages.iter().filter(|page| page.field[16] == letter).count().max(*most);
+            for (max, letter) in max_pages.iter_mut().zip(*b"hl") {
+                *max = pages.iter().filter(|page| page.field[16] == letter).count().max(*max);
             }
         }
     }
-    assert!(most_pages[0] > 20 && most_pages[1] > 2, "{most_pages:?}");
+    assert!(max_pages[0] > 20 && max_pages[1] > 2, "{max_pages:?}");
 
     // Pages go with their last entry.
     traffic.now += Micros::from_secs(1_000);
     clock.set_at(traffic.now.0).await;
-    let report = |kind| Operation { work: Work::Report { cost: 1 }, ..traffic.operation(kind) };
+    let report =
+        |kind| Operation { op_kind: OpKind::Report { cost: 1 }, ..traffic.operation(kind) };
     let reports = (0..4).map(report).map(|operation| Operation { enforce: false, ..operation });
     let reports = StoreCommand::new(reports.collect());
-    for _ in 0..HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX) {
+    for _ in 0..MAX_HOLDS.div_ceil(MAX_ENDED_HOLDS) {
         twins.apply(&reports).await;
     }
     assert_eq!(pages(server.server()).await, []);
@@ -138,18 +142,18 @@ async fn a_call_touches_little_of_full_lists() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let s = StoreFixture::at(&server.url());
     s.until_reachable().await;
-    let (mut twins, _) = Twins::new(&s).await;
+    let (mut twins, _) = StorePair::new(&s).await;
     let (mut clock, start) = (server.clock().await, StoreTime(twins.epoch().0));
-    let log = Basis::Meter(Rule::SlidingLog(WindowBounds { starts: start, length: WINDOW }));
-    let hold = |id| HoldTerms { id: HoldId(id), lasts: WINDOW, on_expiry: OnExpiry::Refund };
-    let with = |work| Operation {
-        work,
-        basis: log.clone(),
+    let log = LimitKind::Meter(Rule::SlidingLog(WindowBounds { starts: start, length: WINDOW }));
+    let hold = |id| HoldTerms { id: HoldId(id), ttl: WINDOW, on_expiry: OnExpiry::Refund };
+    let with = |op_kind| Operation {
+        op_kind,
+        limit_kind: log.clone(),
         expires: start + WINDOW,
-        ..s.charge(1, 5, 0, LOG_QUANTITY_MAX)
+        ..s.charge(1, 5, 0, MAX_LOG_QUOTA)
     };
-    let reserve = |id, cost| with(Work::Charge { cost, hold: Some(hold(id)) });
-    for id in 1..=HOLDS_MAX as u64 {
+    let reserve = |id, cost| with(OpKind::Charge { cost, hold: Some(hold(id)) });
+    for id in 1..=MAX_HOLDS as u64 {
         clock.set_at(start.0 + id).await;
         twins.apply(&StoreCommand::new(vec![reserve(id, 1)])).await;
     }
@@ -166,24 +170,26 @@ async fn a_call_touches_little_of_full_lists() {
     // pages, and the marker, which a probe may read meanwhile.
     let cases = [
         (reserve(2_000, 500), false, 16),
-        (with(Work::Extend { hold: hold(1), keep: 0 }), true, 16),
-        (with(Work::Settle { hold: hold(990), keep: 0 }), true, 2 * 16),
+        (with(OpKind::Extend { hold: hold(1), keep: 0 }), true, 16),
+        (with(OpKind::Settle { hold: hold(990), keep: 0 }), true, 2 * 16),
         (reserve(2_000, 1), true, 16),
-        (with(Work::Report { cost: 1 }), true, 16),
-        (with(Work::Refund { amount: 1 }), true, 16),
+        (with(OpKind::Report { cost: 1 }), true, 16),
+        (with(OpKind::Refund { amount: 1 }), true, 16),
     ];
-    for (micros, (operation, passes, most_reads)) in (2_000..).zip(cases) {
+    for (micros, (operation, passes, max_reads)) in (2_000..).zip(cases) {
         clock.set_at(start.0 + micros).await;
-        let (work, before) = (operation.work, (calls("hget").await, calls("hset").await));
+        let op_kind = operation.op_kind;
+        let before = (calls("hget").await, calls("hset").await);
         let reply = twins.apply(&StoreCommand::new(vec![operation])).await;
-        assert_eq!(admitted(&CommandOutcome::of(reply)), passes, "{work:?}");
-        let (reads, writes) = (calls("hget").await - before.0, calls("hset").await - before.1);
-        assert!(reads <= most_reads && writes <= 6, "{work:?}: {reads} reads, {writes} writes");
+        assert_eq!(admitted(&CommandOutcome::of(reply)), passes, "{op_kind:?}");
+        let reads = calls("hget").await - before.0;
+        let writes = calls("hset").await - before.1;
+        assert!(reads <= max_reads && writes <= 6, "{op_kind:?}: {reads} reads, {writes} writes");
     }
 
     // Another caller of the hash deletes the pages with their record, and not before.
-    let lives_long = HoldTerms { lasts: Micros::from_secs(500), ..hold(2_000) };
-    s.apply(vec![with(Work::Extend { hold: lives_long, keep: 0 })]).await;
+    let lives_long = HoldTerms { ttl: Micros::from_secs(500), ..hold(2_000) };
+    s.apply(vec![with(OpKind::Extend { hold: lives_long, keep: 0 })]).await;
     let before = pages(server.server()).await.len();
     for (seconds, are_kept) in [(200, true), (1_000, false)] {
         // In a hash of this size, its write purges in one second of about nine, if it moves the record's expiry.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::{
     algorithm::{Bucket, Level, Rule, WindowBounds},
-    store::{HOLDS_MAX, Record},
+    store::{MAX_HOLDS, Record},
     time::Window,
 };
 
@@ -34,7 +34,9 @@ impl StoreFixture {
     }
 
     async fn scan(&self, limit: Option<LimitId>) -> (BTreeMap<Key, Record>, usize) {
-        let (mut all, mut repeated, mut next) = (BTreeMap::new(), 0, Some(0));
+        let mut all = BTreeMap::new();
+        let mut repeated = 0;
+        let mut next = Some(0);
         while let Some(cursor) = next {
             let page = self.store.read_page(PageRequest { cursor, limit }).await.expect("a page");
             for (key, record) in page.records {
@@ -59,24 +61,24 @@ async fn checks_decide_by_the_total(s: &StoreFixture) {
     assert_eq!(s.used(1, 5).await, 10);
 
     // A reset in another region arrives as refunds of all entries, this store's own included.
-    let own = entry(RegionNumber::OWN, reply.epoch.0, 3, 3);
+    let own = entry(RegionNumber::LOCAL, reply.epoch.0, 3, 3);
     let reset = s.merge(1, &[own, entry(US, 1, 5, 5), entry(US, 2, 3, 3)]);
     assert_eq!(s.reply(reset).await.total(), 0);
 
     // An eviction begins no epoch. The present entry returns by maximum.
     s.reply(s.charge(2, 5, 1, 10)).await;
-    let returned = s.reply(s.merge(2, &[entry(RegionNumber::OWN, reply.epoch.0, 6, 0)])).await;
+    let returned = s.reply(s.merge(2, &[entry(RegionNumber::LOCAL, reply.epoch.0, 6, 0)])).await;
     assert_eq!((returned.counts.used, returned.others), (6, 0));
 
     // A refund frees this region's use only.
     s.reply(s.merge(2, &[entry(US, 1, 4, 0)])).await;
-    let refund = Operation { work: Work::Refund { amount: 9 }, ..s.charge(2, 5, 0, 0) };
+    let refund = Operation { op_kind: OpKind::Refund { amount: 9 }, ..s.charge(2, 5, 0, 0) };
     let refunded = s.reply(refund).await;
     assert_eq!((refunded.refund, refunded.total()), (6, 4));
 }
 
 async fn merges_commute_and_are_idempotent(s: &StoreFixture) {
-    let own = entry(RegionNumber::OWN, 1, 1, 0);
+    let own = entry(RegionNumber::LOCAL, 1, 1, 0);
     let changes =
         [entry(US, 1, 5, 0), entry(US, 1, 4, 2), entry(US, 2, 1, 0), entry(AP, 1, 9, 9), own];
     let expected = [own, changes[3], entry(US, 1, 5, 2), changes[2]];
@@ -98,7 +100,7 @@ async fn meters_follow_merges(s: &StoreFixture) {
     let window = WindowBounds { starts: s.clock.store_time(), length: HOUR };
     let bucket = Bucket::new(10, Window::new(HOUR).expect("in range"), 10).expect("it fits");
     let used = async |rule, operation| {
-        let reply = s.reply(Operation { basis: Basis::Meter(rule), ..operation }).await;
+        let reply = s.reply(Operation { limit_kind: LimitKind::Meter(rule), ..operation }).await;
         reply.status.expect("a meter").used
     };
 
@@ -130,18 +132,19 @@ async fn meters_follow_merges(s: &StoreFixture) {
 
 /// A sibling may have sent the charge of a hold already, so its rollback must survive a merge of that charge.
 async fn a_rollback_is_a_refund(s: &StoreFixture) {
-    let lasts = Micros::from_millis(50);
-    let hold = Some(HoldTerms { id: HoldId(1), lasts, on_expiry: OnExpiry::Rollback });
+    let ttl = Micros::from_millis(50);
+    let hold = Some(HoldTerms { id: HoldId(1), ttl, on_expiry: OnExpiry::Rollback });
     let charge = s.charge(30, 5, 0, 10);
-    let held = s.reply(Operation { work: Work::Charge { cost: 6, hold }, ..charge.clone() }).await;
+    let held =
+        s.reply(Operation { op_kind: OpKind::Charge { cost: 6, hold }, ..charge.clone() }).await;
     // The caller is quiet, and only a refresh ends its hold.
-    let refresh = Operation { work: Work::Refresh, not_after: StoreTime(0), ..charge };
+    let refresh = Operation { op_kind: OpKind::Refresh, not_after: StoreTime(0), ..charge };
     eventually(Duration::from_secs(10), "the hold ends", async || {
         let counts = s.reply(refresh.clone()).await.counts;
         ensure(counts == Counts { used: 6, refunded: 6 }, || format!("{counts:?}"))
     })
     .await;
-    let sent = entry(RegionNumber::OWN, held.epoch.0, 6, 0);
+    let sent = entry(RegionNumber::LOCAL, held.epoch.0, 6, 0);
     assert_eq!(s.reply(s.merge(30, &[sent])).await.total(), 0);
 }
 
@@ -156,7 +159,7 @@ pub(super) async fn contract(s: &StoreFixture) {
 #[tokio::test]
 async fn every_store_merges() {
     for (_, subject) in StoreFixture::all().await {
-        let subject = subject.in_bucket(8);
+        let subject = subject.in_shard(8);
         contract(&subject).await;
     }
 }
@@ -164,26 +167,26 @@ async fn every_store_merges() {
 /// The contract of pages, on an empty store.
 pub(super) async fn contract_of_pages(mut s: StoreFixture) -> StoreFixture {
     let mut expected = BTreeMap::new();
-    for bucket in ON_THREE_SERVERS.into_iter().chain([BUCKETS as u16 - 1]) {
-        s = s.in_bucket(bucket);
+    for bucket in ON_THREE_SERVERS.into_iter().chain([STORE_SHARDS as u16 - 1]) {
+        s = s.in_shard(bucket);
         // Each bucket gets one hash that takes several pages, and more small hashes than one page lists.
         let merge = |number: u64| {
             let mut operation = s.merge(3 * number, &[entry(US, 1, number, 0)]);
-            operation.key.caller.0[0] |= (number.saturating_sub(600) * BUCKETS as u64) << 32;
-            Operation { quantity: 9, ..operation }
+            operation.key.caller.0[0] |= (number.saturating_sub(600) * STORE_SHARDS as u64) << 32;
+            Operation { quota: 9, ..operation }
         };
         let merges: Vec<_> = (1..=750).map(merge).collect();
         for command in merges.chunks(128) {
             s.apply(command.to_vec()).await;
         }
         expected.extend(merges.iter().zip(1..).map(|(merge, used)| (merge.key, (9, used))));
-        let global = Operation { quantity: 20, ..s.charge(500, 5, 3, 20) };
+        let global = Operation { quota: 20, ..s.charge(500, 5, 3, 20) };
         expected.insert(global.key, (20, 3));
         s.apply(vec![global, s.charge(502, 5, 3, 20)]).await;
     }
     let (records, repeated) = s.swept().await;
     let found =
-        records.iter().map(|(key, record)| (*key, (record.quantity, record.total(WindowId(5)))));
+        records.iter().map(|(key, record)| (*key, (record.quota, record.total(WindowId(5)))));
     assert!(found.eq(expected), "{} records", records.len());
     assert_eq!(repeated, 0);
 
@@ -214,22 +217,19 @@ async fn pages_have_every_record_of_a_global_limit() {
 async fn neither_long_records_nor_other_keys_stop_a_scan() {
     let s = StoreFixture::redis().await;
     let hold = |id| {
-        let hold = Some(HoldTerms {
-            id: HoldId(id),
-            lasts: HOUR + Micros(id),
-            on_expiry: OnExpiry::Refund,
-        });
+        let hold =
+            Some(HoldTerms { id: HoldId(id), ttl: HOUR + Micros(id), on_expiry: OnExpiry::Refund });
         Operation {
-            work: Work::Charge { cost: 1, hold },
-            quantity: 9_999,
+            op_kind: OpKind::Charge { cost: 1, hold },
+            quota: 9_999,
             ..s.charge(1, 5, 1, 9_999)
         }
     };
-    s.apply((1..=HOLDS_MAX as u64).map(hold).collect()).await;
+    s.apply((1..=MAX_HOLDS as u64).map(hold).collect()).await;
     // One hash is replaced by a list, and another gets fields that are no records.
     let redis = s.redis.as_ref().expect("a server");
     let hash = redis.records().await.remove(0).hash;
-    s.apply(vec![Operation { quantity: 9, ..s.charge(3, 5, 1, 9) }]).await;
+    s.apply(vec![Operation { quota: 9, ..s.charge(3, 5, 1, 9) }]).await;
     let other = redis.records().await.remove(0).hash;
     assert_ne!(other, hash);
     let mut connection = s.connection().await;
@@ -268,16 +268,17 @@ async fn a_record_lives_as_long_as_its_newest_window_needs() {
 #[tokio::test]
 async fn after_an_old_dump_the_sum_is_exact_and_no_refund_frees_new_use() {
     let mut s = StoreFixture::redis().await;
-    let hold = HoldTerms { id: HoldId(1), lasts: HOUR, on_expiry: OnExpiry::Refund };
-    let with = |s: &StoreFixture, caller, work| Operation { work, ..s.charge(caller, 5, 0, 99) };
-    let settle = Work::Settle { hold, keep: 3 };
+    let hold = HoldTerms { id: HoldId(1), ttl: HOUR, on_expiry: OnExpiry::Refund };
+    let with =
+        |s: &StoreFixture, caller, op_kind| Operation { op_kind, ..s.charge(caller, 5, 0, 99) };
+    let settle = OpKind::Settle { hold, keep: 3 };
     for caller in [1, 2] {
-        s.reply(with(&s, caller, Work::Charge { cost: 8, hold: Some(hold) })).await;
+        s.reply(with(&s, caller, OpKind::Charge { cost: 8, hold: Some(hold) })).await;
     }
     epochs::run::<()>(&s, &["SAVE"]).await;
     s.reply(with(&s, 1, settle)).await;
     let last = s.reply(s.charge(1, 5, 4, 99)).await;
-    let sent = Entry { counts: last.counts, ..entry(RegionNumber::OWN, last.epoch.0, 0, 0) };
+    let sent = Entry { counts: last.counts, ..entry(RegionNumber::LOCAL, last.epoch.0, 0, 0) };
     epochs::restart(&mut s).await;
 
     // The store counts on from zero, has the hold again, and gets its old entry back last.
@@ -306,7 +307,8 @@ async fn callers_of_other_regions_leave_room_in_a_memory_store() {
         Err(error) if error.kind == StoreFailure::Full => false,
         Err(error) => panic!("{error}"),
     };
-    let (mut merged, mut charged) = (0, 0);
+    let mut merged = 0;
+    let mut charged = 0;
     for caller in 0..1_024 {
         merged += usize::from(fits(s.merge(caller, &[entry(US, 1, 1, 0)])).await);
     }
@@ -331,9 +333,9 @@ async fn the_sweep_of_another_region_restores_an_evicted_list() {
     for (refunded, level) in [(0, None), (1, None), (0, level), (1, level)] {
         let merge = Merge { entries: vec![entry(US, 1, 5, refunded)], level, is_recent: false };
         let caller = 1 + refunded + 2 * u64::from(level.is_some());
-        let mut copy = Operation { quantity: 10, ..s.charge(caller, 5, 0, 0).merging(merge) };
+        let mut copy = Operation { quota: 10, ..s.charge(caller, 5, 0, 0).merging(merge) };
         if level.is_some() {
-            copy.basis = Basis::Meter(Rule::Bucket(window, bucket));
+            copy.limit_kind = LimitKind::Meter(Rule::Bucket(window, bucket));
         }
         s.apply(vec![copy.clone()]).await;
         redis.command::<()>(&["DEL", "test:{0}parts"]).await.expect("deleted");

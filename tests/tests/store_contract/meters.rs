@@ -3,14 +3,14 @@
 use tidegate_core::{
     algorithm::{Bucket, LimitStatus, Rule, WindowBounds},
     policy::AlgorithmKind,
-    store::COUNT_MAX,
-    store::{Amounts, CommandAnswer, Idempotency, Progress, ProgressChange, RequestId},
+    store::MAX_COUNT,
+    store::{Amounts, Idempotency, Progress, ProgressChange, RequestId, SavedOutcome},
     time::Window,
 };
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::{
-    model::{Twins, random_rounds},
+    model::{StorePair, random_rounds},
     *,
 };
 
@@ -18,8 +18,8 @@ const HOUR: Micros = Micros::from_secs(3_600);
 /// One operation's part of an answer.
 type MeterResult = (bool, Counts, Option<LimitStatus>);
 
-fn bucket(quantity: u64, capacity: u64) -> Bucket {
-    Bucket::new(quantity, Window::new(HOUR).expect("in range"), capacity).expect("it fits")
+fn bucket(quota: u64, capacity: u64) -> Bucket {
+    Bucket::new(quota, Window::new(HOUR).expect("in range"), capacity).expect("it fits")
 }
 
 impl StoreFixture {
@@ -27,7 +27,7 @@ impl StoreFixture {
     fn metered(&self, rule: fn(WindowBounds) -> Rule, cost: u64) -> Operation {
         let starts = self.clock.store_time() - Micros::from_secs(60);
         let window_id = WindowBounds { starts, length: HOUR };
-        Operation { basis: Basis::Meter(rule(window_id)), ..self.charge(1, 5, cost, 10) }
+        Operation { limit_kind: LimitKind::Meter(rule(window_id)), ..self.charge(1, 5, cost, 10) }
     }
 
     async fn parts(&self, operations: Vec<Operation>) -> (bool, Vec<MeterResult>) {
@@ -52,7 +52,7 @@ const CASES: [Case; 3] = [
 ];
 
 async fn of_every_rule(s: &StoreFixture) {
-    for (n, (name, rule, least, most)) in CASES.into_iter().enumerate() {
+    for (n, (name, rule, min, max)) in CASES.into_iter().enumerate() {
         let caller = 40 + n as u64;
         let key = s.charge(caller, 5, 1, 10).key;
         let with = |cost| Operation { key, ..s.metered(rule, cost) };
@@ -72,13 +72,13 @@ async fn of_every_rule(s: &StoreFixture) {
         let (passes, _, status) = apply(with(1)).await;
         assert!(!passes, "{name}");
         let waits = status.wait.as_secs_ceil();
-        assert!((least..=most).contains(&waits), "{name}: {status:?}");
+        assert!((min..=max).contains(&waits), "{name}: {status:?}");
 
         // A peek changes nothing, and refunded units may be used again.
-        let peek = Operation { work: Work::Peek, ..with(1) };
+        let peek = Operation { op_kind: OpKind::Peek, ..with(1) };
         let (_, net, status) = apply(peek).await;
         assert_eq!((net, status.used), (10, 10), "{name}");
-        let refund = Operation { work: Work::Refund { amount: 3 }, ..with(1) };
+        let refund = Operation { op_kind: OpKind::Refund { amount: 3 }, ..with(1) };
         assert_eq!(apply(refund).await.1, 7, "{name}");
         assert!(apply(with(2)).await.0, "{name}");
         assert!(apply(with(1)).await.0, "{name}");
@@ -182,7 +182,7 @@ impl RandomCommands {
             fingerprint: random.random_range(0..2),
             nonce: random.random_range(0..9),
             ttl: Micros::from_secs(100_000_000),
-            refusals: random.random_bool(0.5),
+            denials: random.random_bool(0.5),
         })
     }
 
@@ -197,7 +197,7 @@ impl RandomCommands {
             used: amounts(random.random_range(0..2), random.random_range(0..12)),
             kept: amounts(random.random_range(0..2), random.random_range(0..24)),
             is_final: random.random_bool(0.1),
-            writer: random.random_range(0..COUNT_MAX),
+            writer: random.random_range(0..MAX_COUNT),
         });
         random
             .random_bool(0.5)
@@ -205,7 +205,7 @@ impl RandomCommands {
     }
 
     /// An answer to record, for one in five commands.
-    fn answer(&mut self) -> Option<Box<CommandAnswer>> {
+    fn stored_response(&mut self) -> Option<Box<SavedOutcome>> {
         let random = &mut self.random;
         random.random_bool(0.2).then(|| {
             let each = (0..random.random_range(1..4)).map(|_| {
@@ -226,70 +226,76 @@ impl RandomCommands {
                 (WindowId(random.random_range(0..9)), OperationReply { status, ..reply })
             });
             let operations = each.collect();
-            Box::new(CommandAnswer { admitted: random.random_bool(0.5), operations })
+            Box::new(SavedOutcome { admitted: random.random_bool(0.5), operations })
         })
     }
 
     fn operation(&mut self) -> Operation {
-        let (now, random) = (self.now, &mut self.random);
+        let now = self.now;
+        let random = &mut self.random;
         let mut window_id = now.0 / WINDOW.0;
         window_id -= random.random_range(0..20) / 19;
         let at = WindowBounds { starts: StoreTime(window_id * WINDOW.0), length: WINDOW };
         // Drawing from every algorithm makes the comparison fail until the Lua script implements a new one.
         let kind = AlgorithmKind::ALL[random.random_range(0..AlgorithmKind::ALL.len())];
-        let (quantity, burst) = if random.random_bool(0.9) { (20, 20) } else { (7, 30) };
+        let (quota, burst) = if random.random_bool(0.9) { (20, 20) } else { (7, 30) };
         let window = Window::new(WINDOW).expect("in range");
-        let basis = match kind {
-            AlgorithmKind::FixedWindow => Basis::Count,
-            AlgorithmKind::SlidingWindow => Basis::Meter(Rule::SlidingWindow(at)),
-            AlgorithmKind::SlidingLog => Basis::Meter(Rule::SlidingLog(at)),
+        let limit_kind = match kind {
+            AlgorithmKind::FixedWindow => LimitKind::Count,
+            AlgorithmKind::SlidingWindow => LimitKind::Meter(Rule::SlidingWindow(at)),
+            AlgorithmKind::SlidingLog => LimitKind::Meter(Rule::SlidingLog(at)),
             AlgorithmKind::TokenBucket => {
-                let bucket = Bucket::new(quantity, window, burst).expect("it fits");
-                Basis::Meter(Rule::Bucket(at, bucket))
+                let bucket = Bucket::new(quota, window, burst).expect("it fits");
+                LimitKind::Meter(Rule::Bucket(at, bucket))
             }
-            AlgorithmKind::Concurrency => Basis::Places,
+            AlgorithmKind::Concurrency => LimitKind::Concurrency,
             // Two tokens a second, in ticks of a millisecond.
             AlgorithmKind::LeakyBucket => {
-                let (capacity, shapes) = (burst, random.random_bool(0.5));
+                let capacity = burst;
+                let shapes = random.random_bool(0.5);
                 let bucket = Bucket { capacity, unit: 1_000, drain: 2, tick: 1_000, shapes };
-                Basis::Meter(Rule::Bucket(at, bucket))
+                LimitKind::Meter(Rule::Bucket(at, bucket))
             }
         };
         let amount = random.random_range(1..8);
         let hold = HoldTerms {
             id: HoldId(random.random_range(1..30)),
-            lasts: Micros(random.random_range(0..20_000_000)),
+            ttl: Micros(random.random_range(0..20_000_000)),
             on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
                 [random.random_range(0..3)],
         };
-        let work = match random.random_range(0..15) {
-            0 => Work::Peek,
-            1 => Work::Refresh,
-            2 if random.random_bool(0.1) => Work::Refund { amount: COUNT_MAX },
-            2 => Work::Refund { amount },
-            3 if random.random_bool(0.7) => Work::Settle { hold, keep: random.random_range(0..8) },
-            3 => Work::Confirm { hold },
-            4 if kind == AlgorithmKind::Concurrency => Work::Restore { hold, amount },
-            5 => Work::Extend { hold, keep: random.random_range(0..8) },
-            6 if random.random_bool(0.01) => Work::Report { cost: random.random_range(0..1 << 48) },
-            6 => Work::Report { cost: random.random_range(0..60) },
-            _ => Work::Charge { cost: amount - 1, hold: random.random_bool(0.5).then_some(hold) },
+        let op_kind = match random.random_range(0..15) {
+            0 => OpKind::Peek,
+            1 => OpKind::Refresh,
+            2 if random.random_bool(0.1) => OpKind::Refund { amount: MAX_COUNT },
+            2 => OpKind::Refund { amount },
+            3 if random.random_bool(0.7) => {
+                OpKind::Settle { hold, keep: random.random_range(0..8) }
+            }
+            3 => OpKind::Confirm { hold },
+            4 if kind == AlgorithmKind::Concurrency => OpKind::Restore { hold, amount },
+            5 => OpKind::Extend { hold, keep: random.random_range(0..8) },
+            6 if random.random_bool(0.01) => {
+                OpKind::Report { cost: random.random_range(0..1 << 48) }
+            }
+            6 => OpKind::Report { cost: random.random_range(0..60) },
+            _ => OpKind::Charge { cost: amount - 1, hold: random.random_bool(0.5).then_some(hold) },
         };
         // The script has a short path for records that never have a hold.
         let caller = random.random_range(0..4);
-        let is_plain = caller == 3 && work.hold().is_some();
-        let work = if is_plain { Work::Charge { cost: amount, hold: None } } else { work };
+        let is_plain = caller == 3 && op_kind.hold().is_some();
+        let op_kind = if is_plain { OpKind::Charge { cost: amount, hold: None } } else { op_kind };
         let key = Key { caller: Caller([caller, 0]), limit: LimitId(kind as u32) };
         Operation {
             max_used: random.random_range(10..25),
             max_held: random.random_range(0..60),
-            quantity: random.random_range(0..3),
-            refused: random.random_range(0..9_u64).saturating_sub(6),
+            quota: random.random_range(0..3),
+            denied: random.random_range(0..9_u64).saturating_sub(6),
             shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
             enforce: random.random_bool(0.9),
             // Longer than the test: the server forgets by its own clock.
             expires: now + Micros::from_secs(100_000_000 + kind as u64),
-            ..Operation::new(key, WindowId(window_id), basis, work)
+            ..Operation::new(key, WindowId(window_id), limit_kind, op_kind)
         }
     }
 }
@@ -299,12 +305,15 @@ async fn redis_measures_as_memory_does() {
     let server = SkewedRedis::start().await.expect("redis-server");
     let redis = StoreFixture::at(&server.url());
     redis.until_reachable().await;
-    let (mut twins, random) = Twins::new(&redis).await;
+    let (mut twins, random) = StorePair::new(&redis).await;
     // A hold from before the epoch is not refunded by itself.
     let mut traffic =
         RandomCommands { random, now: StoreTime(twins.epoch().0) - Micros::from_secs(100) };
     let mut clock = server.clock().await;
-    let (mut admitted, mut refused, mut repeated, mut others) = (0, 0, 0, 0);
+    let mut admitted = 0;
+    let mut denied = 0;
+    let mut repeated = 0;
+    let mut others = 0;
     for _ in 0..random_rounds(10_000) {
         traffic.pass();
         clock.set_at(traffic.now.0).await;
@@ -320,15 +329,15 @@ async fn redis_measures_as_memory_does() {
                 operations.into_iter().map(|o| twins.merging(&mut traffic.random, o)).collect();
         }
         let idempotency = traffic.idempotency();
-        let answer = traffic.answer();
-        let progress = traffic.progress().filter(|_| idempotency.is_some() && answer.is_none());
-        match twins.apply(&StoreCommand { idempotency, answer, progress, operations }).await {
+        let response = traffic.stored_response();
+        let progress = traffic.progress().filter(|_| idempotency.is_some() && response.is_none());
+        match twins.apply(&StoreCommand { idempotency, response, progress, operations }).await {
             StoreReply::Done { admitted: true, .. } => admitted += 1,
-            StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => refused += 1,
+            StoreReply::Done { .. } | StoreReply::WrongWindow { .. } => denied += 1,
             StoreReply::Repeated { .. } => repeated += 1,
             StoreReply::IdempotencyMismatch { .. } => others += 1,
         }
     }
-    assert!(admitted > 1_000 && refused > 1_000, "{admitted} and {refused}");
+    assert!(admitted > 1_000 && denied > 1_000, "{admitted} and {denied}");
     assert!(repeated > 100 && others > 100, "{repeated} and {others}");
 }

@@ -9,7 +9,7 @@ use tidegate_core::{
 use super::*;
 
 /// A Redis, and a table that gets the same commands at the same times.
-pub(super) struct Twins<'a> {
+pub(super) struct StorePair<'a> {
     redis: &'a StoreFixture,
     table: RecordTable,
     /// The epochs so far, the present one last.
@@ -17,7 +17,7 @@ pub(super) struct Twins<'a> {
     seed: u64,
 }
 
-impl<'a> Twins<'a> {
+impl<'a> StorePair<'a> {
     /// The twins, and the random numbers for them. The environment variable `RANDOM_SEED` repeats a run.
     pub(super) async fn new(redis: &'a StoreFixture) -> (Self, Xoshiro256PlusPlus) {
         let ShardReply { epoch, state, .. } = redis.change(ShardChange::Read).await;
@@ -94,7 +94,8 @@ impl<'a> Twins<'a> {
             let comparable = |record: &Record| {
                 let first_hold =
                     record.holds.as_ref().map(|holds| (holds.all()[0], holds.recovered_refunds));
-                let (mut meter, mut last_use) = (record.meter.clone(), None);
+                let mut meter = record.meter.clone();
+                let mut last_use = None;
                 if let Some(MeterState::Log(log)) = record.meter.as_ref().map(|meter| &meter.held) {
                     (meter, last_use) = (None, log.entries().last().copied());
                 }
@@ -137,7 +138,7 @@ impl<'a> Twins<'a> {
             };
             let mut seldom = || random.random_range(0..20_u64).saturating_sub(16);
             Entry {
-                refused: seldom(),
+                denied: seldom(),
                 at: ClusterTime(if seldom() > 0 { window_id.0 * 10 + 3 * seldom() } else { 0 }),
                 ..Entry::new(
                     RegionNumber(region),
@@ -148,8 +149,8 @@ impl<'a> Twins<'a> {
             }
         });
         let entries = entries.collect();
-        let level = match &operation.basis {
-            Basis::Meter(Rule::Bucket(_, bucket)) if random.random_bool(0.9) => {
+        let level = match &operation.limit_kind {
+            LimitKind::Meter(Rule::Bucket(_, bucket)) if random.random_bool(0.9) => {
                 let full = bucket.capacity * bucket.unit;
                 let debt = random.random_range(0..30_u64).saturating_sub(26);
                 let units = if debt > 0 { full } else { random.random_range(0..=full) };
@@ -184,37 +185,37 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
             let charge = s.charge(caller, window_id, 1, 20);
             let hold = HoldTerms {
                 id: HoldId(random.random_range(1..20)),
-                lasts: Micros::from_secs(3_600),
+                ttl: Micros::from_secs(3_600),
                 on_expiry: [OnExpiry::Refund, OnExpiry::Rollback, OnExpiry::Charge]
                     [random.random_range(0..3)],
             };
             Operation {
-                work: match random.random_range(0..19) {
-                    0 => Work::Peek,
-                    1..5 => Work::Transfer {
+                op_kind: match random.random_range(0..19) {
+                    0 => OpKind::Peek,
+                    1..5 => OpKind::Transfer {
                         to: RegionNumber(random.random_range(0..4)),
                         total: random.random_range(0..12),
                     },
-                    5 => Work::Refund { amount: random.random_range(1..8) },
-                    6 => Work::Settle { hold, keep: random.random_range(0..8) },
-                    7 => Work::Confirm { hold },
-                    8 => Work::Extend { hold, keep: random.random_range(0..8) },
-                    9 | 10 => Work::Report { cost: random.random_range(0..20) },
-                    11 => Work::Refresh,
-                    _ => Work::Charge {
+                    5 => OpKind::Refund { amount: random.random_range(1..8) },
+                    6 => OpKind::Settle { hold, keep: random.random_range(0..8) },
+                    7 => OpKind::Confirm { hold },
+                    8 => OpKind::Extend { hold, keep: random.random_range(0..8) },
+                    9 | 10 => OpKind::Report { cost: random.random_range(0..20) },
+                    11 => OpKind::Refresh,
+                    _ => OpKind::Charge {
                         cost: random.random_range(0..8),
                         hold: random.random_bool(0.3).then_some(hold),
                     },
                 },
-                basis: if caller < 4 || random.random_bool(0.5) {
-                    Basis::Strict(escrow::random_request(random, window_id))
+                limit_kind: if caller < 4 || random.random_bool(0.5) {
+                    LimitKind::Strict(escrow::random_request(random, window_id))
                 } else {
-                    Basis::Count
+                    LimitKind::Count
                 },
                 max_used: random.random_range(0..40)
                     * if random.random_bool(0.1) { 1_000 } else { 1 },
-                quantity: random.random_range(0..3),
-                refused: random.random_range(0..9_u64).saturating_sub(6),
+                quota: random.random_range(0..3),
+                denied: random.random_range(0..9_u64).saturating_sub(6),
                 shares_last: Micros([0, 0, 2_000, 1_000_000][random.random_range(0..4)]),
                 max_held: random.random_range(0..100),
                 enforce: random.random_bool(0.8),
@@ -232,22 +233,18 @@ fn random_command(s: &StoreFixture, random: &mut Xoshiro256PlusPlus, base: u64) 
 #[tokio::test]
 async fn redis_answers_as_memory_does() {
     let s = StoreFixture::redis().await;
-    answers_as_memory_does(&s, s.redis.as_ref().expect("a server"), 5_000).await;
+    matches_memory_store(&s, s.redis.as_ref().expect("a server"), 5_000).await;
 }
 
 #[tokio::test]
 async fn a_cluster_answers_as_memory_does() {
-    let s = StoreFixture::cluster().await.in_bucket(10);
-    answers_as_memory_does(&s, s.servers().server(s.index().await.1), 5_000).await;
+    let s = StoreFixture::cluster().await.in_shard(10);
+    matches_memory_store(&s, s.servers().server(s.index().await.1), 5_000).await;
 }
 
 /// Compares the answers to this number of random commands. `server` has the records.
-pub(super) async fn answers_as_memory_does(
-    redis: &StoreFixture,
-    server: &RedisServer,
-    rounds: u64,
-) {
-    let (mut twins, mut random) = Twins::new(redis).await;
+pub(super) async fn matches_memory_store(redis: &StoreFixture, server: &RedisServer, rounds: u64) {
+    let (mut twins, mut random) = StorePair::new(redis).await;
     for round in 0..random_rounds(rounds) {
         let base = 100 + round / 40;
         match round % 1_000 {
@@ -262,7 +259,7 @@ pub(super) async fn answers_as_memory_does(
         }
         let mut operations = random_command(redis, &mut random, base);
         if random.random_bool(0.35) {
-            as_usual_charges(&mut operations, &mut random);
+            as_fast_path_charges(&mut operations, &mut random);
         }
         if random.random_bool(0.2) {
             operations = operations.into_iter().map(|o| twins.merging(&mut random, o)).collect();
@@ -272,7 +269,7 @@ pub(super) async fn answers_as_memory_does(
             fingerprint: 1,
             nonce: round,
             ttl: Micros::from_secs(3_600),
-            refusals: true,
+            denials: true,
         });
         twins.apply(&StoreCommand { idempotency, ..StoreCommand::new(operations) }).await;
     }
@@ -280,9 +277,9 @@ pub(super) async fn answers_as_memory_does(
 
 /// Makes all operations charges of fixed windows, for which the script has a path of its own. Most get records that
 /// never have more than counts.
-fn as_usual_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
+fn as_fast_path_charges(operations: &mut [Operation], random: &mut Xoshiro256PlusPlus) {
     for operation in operations {
-        operation.work = Work::Charge { cost: random.random_range(0..8), hold: None };
+        operation.op_kind = OpKind::Charge { cost: random.random_range(0..8), hold: None };
         if random.random_bool(0.8) {
             operation.key.limit = LimitId(u32::MAX);
         }

@@ -1,6 +1,6 @@
 //! The hashes that hold the records: their life, the deletion of expired records, and their list.
 
-use tidegate_store::directory::{CallerSlice, Note};
+use tidegate_store::directory::{Annotation, CallerSlice};
 use tidegate_tests::skewed_redis::SkewedRedis;
 
 use super::*;
@@ -8,13 +8,14 @@ use super::*;
 /// Callers whose numbers are multiples of three are in one hash.
 fn charge_for(s: &StoreFixture, caller: u64, seconds: u64) -> Vec<Operation> {
     let expires = s.clock.store_time() + Micros::from_secs(seconds);
-    vec![Operation { expires, quantity: 10, ..s.charge(3 * caller, 5, 1, 10) }]
+    vec![Operation { expires, quota: 10, ..s.charge(3 * caller, 5, 1, 10) }]
 }
 
 #[tokio::test]
 async fn writes_delete_expired_records_although_one_record_lives_long() {
     let server = SkewedRedis::start().await.expect("redis-server");
-    let (s, redis) = (StoreFixture::at(&server.url()), server.server());
+    let s = StoreFixture::at(&server.url());
+    let redis = server.server();
     s.until_reachable().await;
     // More than Redis stores compactly, so that the deletion takes several steps.
     for caller in 1..=600 {
@@ -47,20 +48,22 @@ async fn writes_delete_expired_records_although_one_record_lives_long() {
 #[tokio::test]
 async fn an_export_deletes_expired_names() {
     let server = SkewedRedis::start().await.expect("redis-server");
-    let (s, redis) = (StoreFixture::at(&server.url()), server.server());
+    let s = StoreFixture::at(&server.url());
+    let redis = server.server();
     s.until_reachable().await;
     let (directory, Key { caller, limit }) = (s.store.directory(), s.key(0));
-    let note = |(caller, seconds)| Note {
+    let note = |(caller, seconds)| Annotation {
         key: s.key(caller),
-        lasts: Micros::from_secs(seconds),
+        ttl: Micros::from_secs(seconds),
         bytes: [b'n'].into(),
         replaces: Vec::new(),
     };
-    directory.write_notes(&[(0, 3_000), (3, 60)].map(note)).await.expect("written");
+    directory.write_annotations(&[(0, 3_000), (3, 60)].map(note)).await.expect("written");
     let fields = async || redis.command::<u64>(&["HLEN", "test:{0}000000000000"]).await;
     assert_eq!(fields().await.expect("a hash"), 3, "two notes and the header");
     server.set_ahead(100).await;
-    let found = directory.find_notes(limit, CallerSlice::of(caller), b"").await.expect("read");
+    let found =
+        directory.find_annotations(limit, CallerSlice::of(caller), b"").await.expect("read");
     assert_eq!((found.len(), fields().await.expect("a hash")), (1, 2));
 }
 

@@ -18,13 +18,13 @@ pub(super) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 pub(super) const QUOTA: u64 = 9_000;
 
 const UNRELATED_POLICY: &str = "[[policy]]\nname = 'other'\nmatch.route = '/other'\nkey = []\n\
-                                limit = [{ name = 'rate', quantity = 10, window = '1m' }]\n";
+                                limit = [{ name = 'rate', quota = 10, window = '1m' }]\n";
 const CLUSTER_PRIMARIES: usize = 3;
 
 pub(super) fn strict_policies() -> String {
     format!(
         "{UNRELATED_POLICY}[[policy]]\nname = 'plan'\nkey = ['api_key']\n\
-         limit = [{{ name = 'monthly', quantity = {QUOTA}, window = 'month', consistency = 'strict' }}]"
+         limit = [{{ name = 'monthly', quota = {QUOTA}, window = 'month', consistency = 'strict' }}]"
     )
 }
 

@@ -121,7 +121,7 @@ impl Event {
                 return start;
             }
             Self::Partition => cluster.cut_off("eu").await,
-            Self::OneWayPartition => impair_egress(cluster, json!({ "cut": true })).await,
+            Self::OneWayPartition => impair_egress(cluster, json!({ "partition": true })).await,
             Self::LossAndDelay => {
                 impair_egress(cluster, json!({ "loss": 0.3, "delay_ms": 300 })).await;
             }

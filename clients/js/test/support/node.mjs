@@ -13,12 +13,12 @@ const program = process.env.TIDEGATE ?? fileURLToPath(new URL("../../../../targe
 /** The longest window, so that no window ends during a test. */
 export const WINDOW_MS = 400 * 86_400_000;
 
-export const policy = (name, match, key, quantity) => `
+export const policy = (name, match, key, quota) => `
 [[policy]]
 name = "${name}"
 match = { ${match} }
 key = ${JSON.stringify(key)}
-limit = [{ name = "all", quantity = ${quantity}, window = "400d" }]
+limit = [{ name = "all", quota = ${quota}, window = "400d" }]
 `;
 
 export function temporaryDirectory(t) {

@@ -8,7 +8,7 @@ from ._steps import monotonic
 
 FIRST_SECONDS = 0.01
 LAST_SECONDS = 1.0
-JITTER_SECONDS_MAX = 0.25
+MAX_JITTER_SECONDS = 0.25
 FINAL_REASONS = ("cost_exceeds_limit", "blocked")
 
 
@@ -25,12 +25,12 @@ class Backoff:
         """Returns the seconds until the next check, or raises `NotAllowedError`."""
         left = self._deadline - monotonic()
         pause, self._seconds = self._seconds, min(2 * self._seconds, LAST_SECONDS)
-        if decision.outcome == "refused":
-            pause = max(pause, (decision.answer.get("retry_after_ms") or 0) / 1000)
-            hopeless = pause > left or decision.answer.get("reason") in FINAL_REASONS
+        if decision.outcome == "denied":
+            pause = max(pause, (decision.body.get("retry_after_ms") or 0) / 1000)
+            hopeless = pause > left or decision.body.get("reason") in FINAL_REASONS
         else:
             hopeless = decision.outcome == "invalid" or left <= 0
         if hopeless:
             raise NotAllowedError(decision)
         # Without jitter, all callers of one limit would return at the same moment.
-        return min(left, pause + random.uniform(0, min(pause / 4, JITTER_SECONDS_MAX)))
+        return min(left, pause + random.uniform(0, min(pause / 4, MAX_JITTER_SECONDS)))

@@ -57,9 +57,9 @@ def report(attributes: Attributes, cost: int, **fields: Any) -> Call[Decision]:
     def read(response: Response) -> Decision:
         match answer := _answer(response):
             case {"allowed": True, "limits": list()}:
-                return Decision("admitted", 200, headers_of(response), answer=answer)
+                return Decision("admitted", 200, headers_of(response), body=answer)
             case {"allowed": False, "limits": list()}:
-                return Decision("refused", 429, headers_of(response), answer=answer)
+                return Decision("denied", 429, headers_of(response), body=answer)
         raise ValueError("the answer has no decision")
 
     return _charge("/v1/report", {"attributes": attributes, "cost": cost}, **fields), read

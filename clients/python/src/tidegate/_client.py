@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 RESERVE_TRIES = 3
-TRANSFER_WAIT_MS_MAX = 1000
+MAX_TRANSFER_WAIT_MS = 1000
 
 OnFailure = Literal["open", "closed"]
 OnExpiry = Literal["refund", "charge"]
@@ -250,8 +250,8 @@ class Client:
     def _reserve(self, request: Request) -> Steps[Decision]:
         decision = yield from self._region.decide(request)
         for _ in range(RESERVE_TRIES - 1):
-            wait_ms = decision.answer.get("retry_after_ms") or 0
-            if decision.answer.get("reason") != "quota_elsewhere" or wait_ms > TRANSFER_WAIT_MS_MAX:
+            wait_ms = decision.body.get("retry_after_ms") or 0
+            if decision.body.get("reason") != "quota_elsewhere" or wait_ms > MAX_TRANSFER_WAIT_MS:
                 break
             # The missing units are on their way from another region.
             yield from sleep(wait_ms / 1000)
@@ -267,7 +267,7 @@ class Client:
         return mode == "open"
 
     def _with_slot(self, decision: Decision) -> Decision:
-        token = decision.answer.get("reservation")
+        token = decision.body.get("reservation")
         if not token:
             return decision
         return replace(decision, _slot=Slot(self._region, token, decision._node))

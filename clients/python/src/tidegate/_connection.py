@@ -13,9 +13,9 @@ from ._deadline import Deadline
 from ._steps import Steps, monotonic
 
 # A node closes an idle connection after 75 s. A check must not cross that on its way.
-IDLE_SECONDS_MAX = 60.0
+MAX_IDLE_SECONDS = 60.0
 # The answer to a full batch has several MiB.
-RESPONSE_BYTES_MAX = 16 << 20
+MAX_RESPONSE_BYTES = 16 << 20
 
 
 class Request(NamedTuple):
@@ -78,7 +78,7 @@ class Connection:
         try:
             self._socket.recv(1)
         except (BlockingIOError, ssl.SSLWantReadError):
-            return monotonic() - self._last_use > IDLE_SECONDS_MAX
+            return monotonic() - self._last_use > MAX_IDLE_SECONDS
         except OSError:
             pass
         return True
@@ -107,7 +107,7 @@ class Connection:
             size += len(data)
             if not data:
                 raise ConnectionError("the connection was closed before the end of the answer")
-            if size > RESPONSE_BYTES_MAX:
+            if size > MAX_RESPONSE_BYTES:
                 raise ConnectionError("the answer is too long")
             try:
                 parser.feed_data(data)

@@ -27,14 +27,14 @@ PROBLEM_TYPE = "application/problem+json"
 class Decision:
     """The result of a check."""
 
-    outcome: Literal["admitted", "refused", "unavailable", "invalid"]
+    outcome: Literal["admitted", "denied", "unavailable", "invalid"]
     status: int
     """The HTTP status for the customer. It is 200 if the request may go on."""
     headers: Mapping[str, str] = field(default_factory=dict)
     """The headers for the customer, with names in lower case."""
     delay: float = 0.0
     """The seconds that a shaper makes the request wait."""
-    answer: Mapping[str, Any] = field(default_factory=dict)
+    body: Mapping[str, Any] = field(default_factory=dict)
     """The node's JSON answer, if it has decided the check."""
     error: str | None = None
     """Why the check is unavailable or invalid. It is not meant for the customer."""
@@ -60,7 +60,7 @@ class Decision:
     @property
     def problem(self) -> dict[str, Any]:
         """The customer's body of the type `application/problem+json`, if it is not allowed."""
-        return problem_of(self.status, self.answer, self.retry_after)
+        return problem_of(self.status, self.body, self.retry_after)
 
     @property
     def message(self) -> str:
@@ -96,13 +96,13 @@ def decision_of(answer: Any, headers: Mapping[str, str], node: int) -> Decision:
         case {"allowed": True, "limits": list(), "delay_ms": int(delay) | float(delay)}:
             return Decision("admitted", 200, headers, max(0, delay) / 1000, answer, _node=node)
         case {"allowed": True, "limits": list()}:
-            return Decision("admitted", 200, headers, answer=answer, _node=node)
+            return Decision("admitted", 200, headers, body=answer, _node=node)
         case {"allowed": False, "limits": list(), "reason": reason} if reason in STORE_REASONS:
             headers = {"retry-after": headers.get("retry-after", "1")}
             error = f"the node refused because of its store: {reason}"
-            return Decision("unavailable", 503, headers, answer=answer, error=error)
+            return Decision("unavailable", 503, headers, body=answer, error=error)
         case {"allowed": False, "limits": list()}:
-            return Decision("refused", 429, headers, answer=answer)
+            return Decision("denied", 429, headers, body=answer)
     raise ValueError("the answer has no decision")
 
 
@@ -112,7 +112,7 @@ def headers_of(response: Response) -> dict[str, str]:
 
 
 def mistake_in(response: Response, statuses: Sequence[int] = MISTAKES) -> str | None:
-    """Returns the mistake that a node has found. The refusal of a proxy is none."""
+    """Returns the mistake that a node has found. The rejection by a proxy is none."""
     if response.status in statuses and PROBLEM_TYPE in response.headers.get("content-type", ""):
         match problem := response.json():
             case {"status": response.status, "errors": [{"field": name, "message": message}]}:

@@ -1,4 +1,4 @@
-"""The body of a refusal, as problem details (RFC 9457)."""
+"""The body of a denial, as problem details (RFC 9457)."""
 
 import math
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ QUOTA_EXCEEDED = "https://iana.org/assignments/http-problem-types#quota-exceeded
 SENTENCES = {
     "quota_elsewhere": "The {} has no room at the moment.",
     "too_many_reservations": "The {} has no room at the moment.",
-    "reserve_max": "The {} has no room at the moment.",
+    "max_reserve": "The {} has no room at the moment.",
     "banned": "You have exceeded the {}, and are locked out.",
     "blocked": "The {} allows you no requests.",
     "cost_exceeds_limit": "This request needs more than the {} allows.",
@@ -54,7 +54,7 @@ def _advice(answer: Mapping[str, Any], retry_after: int) -> str:
 
 
 def _in_words(seconds: int) -> str:
-    for unit, length, count_max in (("second", 1, 120), ("minute", 60, 120), ("hour", 3600, 48)):
-        if seconds < count_max * length:
+    for unit, length, max_count in (("second", 1, 120), ("minute", 60, 120), ("hour", 3600, 48)):
+        if seconds < max_count * length:
             return "1 second" if seconds == 1 else f"{math.ceil(seconds / length)} {unit}s"
     return f"{math.ceil(seconds / 86400)} days"

@@ -16,19 +16,19 @@ MAX_KEY_LENGTH = 512
 class Rate:
     """A quota per window of `seconds`."""
 
-    quantity: int
+    quota: int
     seconds: int
 
     def __post_init__(self) -> None:
-        if self.quantity < 0 or self.seconds < 1:
+        if self.quota < 0 or self.seconds < 1:
             raise ValueError(f"a rate needs a quota of 0 or more and a window above 0, not {self}")
 
     def __str__(self) -> str:
-        return f"{self.quantity}/{self.seconds}s"
+        return f"{self.quota}/{self.seconds}s"
 
     def limits(self, algorithm: str = "fixed-window") -> list[dict[str, Any]]:
         """Returns the `limits` field of a request."""
-        limit = {"name": LIMIT_NAME, "quantity": self.quantity, "window": f"{self.seconds}s"}
+        limit = {"name": LIMIT_NAME, "quota": self.quota, "window": f"{self.seconds}s"}
         return [{**limit, "algorithm": algorithm}]
 
 

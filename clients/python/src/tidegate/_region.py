@@ -14,7 +14,7 @@ from ._log import ThrottledLog
 from ._node import Node
 from ._steps import Steps, T
 
-CHECK_BYTES_MAX = 16 * 1024
+MAX_CHECK_BYTES = 16 * 1024
 # A short `timeout` is meant for checks. Giving up on these calls would lose usage.
 MIN_TIMEOUT_SECONDS = {
     "/v1/check/batch": 1.0,
@@ -48,7 +48,7 @@ class Region:
 
     def decide(self, request: Request) -> Steps[Decision]:
         """Sends one check or reservation. It fails closed, and raises nothing."""
-        if len(request.body) > CHECK_BYTES_MAX:
+        if len(request.body) > MAX_CHECK_BYTES:
             return Decision("invalid", 400, error="it is longer than 16 KiB")
         try:
             return (yield from self.call(request, read_decision))

@@ -15,8 +15,8 @@ from ._renewal import renewer
 from ._settlement import EXPIRED, deliver, read_settlement, rejection_of, spawn_to_completion
 from ._steps import Steps, Wait, monotonic, run, run_async
 
-AMOUNT_MAX = 2**53 - 1
-PARTIAL_SECONDS_MAX = 1.0
+MAX_AMOUNT = 2**53 - 1
+MAX_PARTIAL_SECONDS = 1.0
 MAX_RENEWAL_SECONDS = 24 * 3600
 IN_FLIGHT_WAIT_SECONDS = 2.0
 
@@ -31,7 +31,7 @@ class _Ledger:
         """The decision that admitted the request, with the headers for the customer."""
         self._region = region
         self._lock = Lock()
-        self._token: str | None = decision.answer.get("reservation")
+        self._token: str | None = decision.body.get("reservation")
         self._open = self._token is not None
         self._room = True
 
@@ -45,11 +45,11 @@ class _Ledger:
         # A concurrency slot expires after its limit's window, even if the ttl is longer.
         slot_windows = [
             limit["window_ms"] / 1000
-            for limit in decision.answer.get("limits", ())
+            for limit in decision.body.get("limits", ())
             if limit.get("algorithm") == "concurrency"
         ]
         self._renewal_interval = min([ttl, *slot_windows]) / 3
-        self._interval = min(PARTIAL_SECONDS_MAX, self._renewal_interval)
+        self._interval = min(MAX_PARTIAL_SECONDS, self._renewal_interval)
         self._due = now + self._interval
         self._renew_at = now + self._renewal_interval
         self._renew_until = now + MAX_RENEWAL_SECONDS
@@ -60,15 +60,15 @@ class _Ledger:
         costs = costs or {}
         for amount in (*costs.values(), 0 if cost is None else cost):
             # It would spoil all later settlements.
-            if type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
+            if type(amount) is not int or not 0 <= amount <= MAX_AMOUNT:
                 raise ValueError(f"an amount must be an int from 0 to 2^53 - 1, not {amount!r}")
         if unknown := costs.keys() - self._estimates.keys():
             raise ValueError(f"name {min(unknown)!r} in the `costs` of the reservation")
         with self._lock:
             if cost is not None:
-                self._cost = min((self._cost or 0) + cost, AMOUNT_MAX)
+                self._cost = min((self._cost or 0) + cost, MAX_AMOUNT)
             for unit, amount in costs.items():
-                self._costs[unit] = min(self._costs.get(unit, 0) + amount, AMOUNT_MAX)
+                self._costs[unit] = min(self._costs.get(unit, 0) + amount, MAX_AMOUNT)
         if monotonic() >= self._due:
             yield from self._settle_partially()
         return self._room

@@ -8,11 +8,11 @@ from typing import NamedTuple
 from ._connection import Request, Response
 from ._decision import PROBLEM_TYPE, Decision, mistake_in, read_decision
 from ._errors import UnavailableError
-from ._region import CHECK_BYTES_MAX, Region, unanswered
+from ._region import MAX_CHECK_BYTES, Region, unanswered
 from ._settlement import Slot
 from ._steps import run_async, spawn
 
-LINES_MAX = 32
+MAX_LINES = 32
 SEND_ALONE = 425
 
 
@@ -26,9 +26,9 @@ class Line(NamedTuple):
 class SharedRequests:
     """Collects checks, and sends them from tasks that no caller can cancel."""
 
-    def __init__(self, region: Region, checks_max: int) -> None:
+    def __init__(self, region: Region, max_checks: int) -> None:
         self._region = region
-        self._lines_max = min(LINES_MAX, checks_max)
+        self._max_lines = min(MAX_LINES, max_checks)
         self._queues: dict[asyncio.AbstractEventLoop, list[Line]] = {}
 
     async def decide(self, request: Request) -> Decision:
@@ -52,12 +52,12 @@ class SharedRequests:
 
     def _abandon(self, decision: Decision | None) -> None:
         """Frees the concurrency slot of a check whose caller is gone."""
-        if decision is not None and (token := decision.answer.get("reservation")):
+        if decision is not None and (token := decision.body.get("reservation")):
             spawn(Slot(self._region, token, decision._node).arelease())
 
     def _flush(self, loop: asyncio.AbstractEventLoop) -> None:
         lines = [line for line in self._queues.pop(loop) if not line.future.cancelled()]
-        for group in _split(lines, self._lines_max):
+        for group in _split(lines, self._max_lines):
             spawn(self._send(group))
 
     async def _send(self, lines: list[Line]) -> None:
@@ -88,12 +88,12 @@ class SharedRequests:
             return [unanswered(error) for _ in checks]
 
 
-def _split(lines: list[Line], lines_max: int) -> Iterator[list[Line]]:
+def _split(lines: list[Line], max_lines: int) -> Iterator[list[Line]]:
     group: list[Line] = []
     size = 0
     for line in lines:
         length = len(line.request.body) + 1
-        if group and (len(group) == lines_max or size + length > CHECK_BYTES_MAX):
+        if group and (len(group) == max_lines or size + length > MAX_CHECK_BYTES):
             yield group
             group, size = [], 0
         group.append(line)

@@ -15,7 +15,7 @@ from ._decision import PROBLEM_TYPE, Decision
 from ._errors import NotAllowedError
 from ._proxies import AddressError, TrustedProxies, asgi_peer
 
-__all__ = ["RateLimit", "RateLimitMiddleware", "refusal_handler"]
+__all__ = ["RateLimit", "RateLimitMiddleware", "denial_handler"]
 
 _KeyOption = Callable[[HTTPConnection], Key | Awaitable[Key]] | None
 _CostOption = int | Callable[[HTTPConnection], int | Awaitable[int]]
@@ -23,7 +23,7 @@ _OnFailureOption = OnFailure | Callable[[HTTPConnection], OnFailure | Awaitable[
 _Handler = Callable[[HTTPConnection, Decision], Response | Awaitable[Response]]
 
 
-async def refusal_handler(request: HTTPConnection, error: Exception) -> Response:
+async def denial_handler(request: HTTPConnection, error: Exception) -> Response:
     """The exception handler for `NotAllowedError`. It answers with the problem and its headers."""
     if not isinstance(error, NotAllowedError):
         raise error
@@ -59,7 +59,7 @@ class RateLimit:
         if not decision.allowed:
             # A dependency cannot return a response. A handler of the application has precedence.
             handlers, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
-            handlers.setdefault(NotAllowedError, refusal_handler)
+            handlers.setdefault(NotAllowedError, denial_handler)
             raise NotAllowedError(decision)
         response.headers.update(decision.headers)
         try:
@@ -139,9 +139,9 @@ class RateLimitMiddleware:
         elif scope["type"] == "websocket" and "websocket.http.response" not in extensions:
             await send({"type": "websocket.close"})
         else:
-            refusal = await _evaluate(self._handler, request, decision)
+            denial = await _evaluate(self._handler, request, decision)
             # Only newer versions of Starlette can send a response in the scope of a WebSocket.
-            await refusal({**scope, "type": "http"}, receive, send_with_headers)
+            await denial({**scope, "type": "http"}, receive, send_with_headers)
 
 
 def _problem_response(request: HTTPConnection, decision: Decision) -> Response:

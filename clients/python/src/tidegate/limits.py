@@ -36,7 +36,7 @@ class _Window(NamedTuple):
 
     def as_count(self) -> int:
         # `limits` compares this with the quota, and must reach the node's decision.
-        return self.used if self.allowed else self.rate.quantity + 1
+        return self.used if self.allowed else self.rate.quota + 1
 
     def as_moving(self) -> tuple[float, int]:
         return (self.reset_at - self.rate.seconds if self.used else time.time()), self.used
@@ -72,20 +72,20 @@ class _Adapter:
 
         # The node denies a cost of 0 once the quota is used up, but `limits` allows it.
         allowed = decision.allowed or cost == 0
-        for limit in decision.answer["limits"]:
+        for limit in decision.body["limits"]:
             if (limit["name"], limit["window_ms"]) == (LIMIT_NAME, rate.seconds * 1000):
-                used = max(0, rate.quantity - (limit["remaining"] or 0))
+                used = max(0, rate.quota - (limit["remaining"] or 0))
                 reset_ms = limit["reset_after_ms"]
                 if limit["algorithm"] == _SLIDING and reset_ms > limit["window_ms"]:
                     reset_ms -= limit["window_ms"]  # Report the end of the current window.
-                reset_ms = decision.answer["retry_after_ms"] or reset_ms
+                reset_ms = decision.body["retry_after_ms"] or reset_ms
                 return _Window(rate, allowed, used, time.time() + reset_ms / 1000)
 
         # The caller is exempt or blocked.
-        return _Window(rate, allowed, 0 if decision.allowed else rate.quantity, time.time())
+        return _Window(rate, allowed, 0 if decision.allowed else rate.quota, time.time())
 
     def _require_fail_open(self, decision: Decision, cost: int) -> None:
-        query_without_store = cost == 0 and decision.answer
+        query_without_store = cost == 0 and decision.body
         if decision.allowed or (query_without_store and self._client.on_failure == "open"):
             return
 
@@ -223,14 +223,14 @@ def _uri_options(uri: str) -> dict[str, Any]:
 
 def _request(key: str, algorithm: str) -> dict[str, Any]:
     rate = _rate_in(key)
-    if algorithm == _MOVING and rate.quantity > _MAX_LOG_QUOTA:
+    if algorithm == _MOVING and rate.quota > _MAX_LOG_QUOTA:
         algorithm = _SLIDING
     return {"attributes": adapter_attributes("limits", key), "limits": rate.limits(algorithm)}
 
 
 def _rate_in(key: str) -> Rate:
-    """Reads the rate from the end of a key, since `limits` passes no quantity to a storage."""
+    """Reads the rate from the end of a key, since `limits` passes no quota to a storage."""
     match key.split("/"):
-        case [*_, quantity, multiple, unit] if unit in TIME_TYPES:
-            return Rate(int(quantity), int(multiple) * TIME_TYPES[unit].seconds)
+        case [*_, quota, multiple, unit] if unit in TIME_TYPES:
+            return Rate(int(quota), int(multiple) * TIME_TYPES[unit].seconds)
     raise ValueError("the key must end with its rate, such as /5/1/minute")

@@ -31,7 +31,7 @@ class TidegateThrottle(BaseThrottle):  # type: ignore[misc]
         decision = request.tidegate = self._decide(request, view)
         view.headers.update(decision.headers)
         self._retry_after = decision.retry_after
-        if decision.outcome == "refused":
+        if decision.outcome == "denied":
             return False
         if not decision.allowed:
             # Returning `False` would report the failure as a 429.

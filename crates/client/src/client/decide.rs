@@ -12,7 +12,7 @@ use tracing::{Instrument as _, field::Empty, info_span};
 
 use super::Client;
 use crate::{
-    admission::{Admission, Grounds, OnFailure, Outcome},
+    admission::{Admission, DecisionSource, OnFailure, Outcome},
     call::{Call, ReserveOptions},
     charge::Charge,
     error::Error,
@@ -22,12 +22,12 @@ use crate::{
 };
 
 /// The shortest pause of `acquire`. It doubles after each denial (exponential backoff).
-const BACKOFF_FIRST: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// How often a reservation is tried while its units are on their way from another region.
-const RESERVE_TRIES: usize = 3;
+const RESERVE_ATTEMPTS: usize = 3;
 /// Units that are on their way arrive within this time.
-const TRANSFER_MAX: Duration = Duration::from_secs(1);
+const MAX_TRANSFER: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Decides whether a request may go on, and charges it if so. It never fails.
@@ -50,7 +50,9 @@ impl Client {
         charge: impl Into<Charge<'_>>,
         timeout: Duration,
     ) -> Result<Admission, Admission> {
-        let (charge, began, mut backoff) = (charge.into(), Instant::now(), BACKOFF_FIRST);
+        let charge = charge.into();
+        let began = Instant::now();
+        let mut backoff = INITIAL_BACKOFF;
         loop {
             let admission = self.check(charge).await;
             if admission.is_allowed() {
@@ -58,16 +60,16 @@ impl Client {
                 return Ok(admission);
             }
             let pause = admission.retry_after().unwrap_or_default().max(backoff);
-            let is_hopeless = admission.outcome() == Outcome::Invalid
+            let is_permanent = admission.outcome() == Outcome::Invalid
                 || matches!(admission.reason(), Some("cost_exceeds_limit" | "blocked"));
             let left = timeout.saturating_sub(began.elapsed());
-            if is_hopeless || pause > left {
+            if is_permanent || pause > left {
                 return Err(admission);
             }
             // Callers that were refused together do not return together (jitter).
             let share = f64::from(RandomState::new().hash_one(()) as u8) / 1_024.0;
-            sleep((pause + pause.min(BACKOFF_MAX).mul_f64(share)).min(left)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep((pause + pause.min(MAX_BACKOFF).mul_f64(share)).min(left)).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -106,7 +108,7 @@ impl Client {
         if let Some((leases, caller)) = &caller
             && let Some(admission) = leases.spend(caller, charge.attributes, charge.cost)
         {
-            telemetry::note_decision(admission.outcome().as_str(), None);
+            telemetry::record_decision(admission.outcome().as_str(), None);
             return admission;
         }
         let sent = Instant::now();
@@ -136,15 +138,15 @@ impl Client {
                 // Each region begins with its part of a budget, so the first large reservation has to fetch units.
                 let is_elsewhere = response.decision.reason.as_deref() == Some("quota_elsewhere");
                 let wait = response.decision.retry_after_ms.map(Duration::from_millis);
-                match wait
-                    .filter(|wait| is_elsewhere && *wait <= TRANSFER_MAX && tries < RESERVE_TRIES)
-                {
+                match wait.filter(|wait| {
+                    is_elsewhere && *wait <= MAX_TRANSFER && tries < RESERVE_ATTEMPTS
+                }) {
                     Some(wait) => sleep(wait).await,
                     None => {
                         let token = response.decision.reservation.clone();
                         hold = token
                             .map(|token| NodeHold::new(Arc::clone(&self.0.nodes), node, token));
-                        return Ok(Grounds::Node(response.into(), None));
+                        return Ok(DecisionSource::Node(response.into(), None));
                     }
                 }
             }
@@ -161,16 +163,16 @@ impl Client {
 
 /// Runs a decision of a node in a span, and counts it.
 async fn observed(
-    decide: impl Future<Output = Result<Grounds, Error>>,
+    decide: impl Future<Output = Result<DecisionSource, Error>>,
     began: Instant,
     on_failure: OnFailure,
 ) -> Admission {
     let span = info_span!("rate_limit.check", otel.kind = "client", rate_limit.status = Empty);
-    let grounds = decide.instrument(span.clone()).await;
+    let source = decide.instrument(span.clone()).await;
     let admission =
-        Admission(grounds.unwrap_or_else(|error| Grounds::Failure(error.into(), on_failure)));
+        Admission(source.unwrap_or_else(|error| DecisionSource::Failure(error.into(), on_failure)));
     span.record("rate_limit.status", admission.outcome().as_str());
-    telemetry::note_decision(admission.outcome().as_str(), Some(began));
+    telemetry::record_decision(admission.outcome().as_str(), Some(began));
     if let Some(error) = admission.error() {
         telemetry::warn_undecided(error, admission.is_allowed());
     }

@@ -93,7 +93,7 @@ impl Client {
         self.send(&Call::report(charge.into())?).await
     }
 
-    /// Refunds the `cost` of a check. `window` is the [label](crate::LimitStatus::label) of a limit in its response.
+    /// Refunds the `cost` of a check. `window` is the [window_id](crate::LimitStatus::window_id) of a limit in its response.
     ///
     /// It needs the [token](ClientBuilder::token) if the nodes have any token configured.
     ///
@@ -139,7 +139,7 @@ impl Client {
     }
 
     async fn send<T: FromHttp>(&self, call: &Call) -> Result<T, Error> {
-        self.0.nodes.send_patiently(call, |_| true).await.map(|(response, _)| response)
+        self.0.nodes.send_with_long_timeout(call, |_| true).await.map(|(response, _)| response)
     }
 }
 

@@ -153,7 +153,7 @@ impl RateLimitLayer {
                 let reservation = Some(Box::new(reservation));
                 (admission, RequestGuard { _slot: SlotGuard::default(), reservation })
             }
-            Err(refusal) => (refusal, RequestGuard::default()),
+            Err(denial) => (denial, RequestGuard::default()),
         })
     }
 }
@@ -189,7 +189,7 @@ where
             let (admission, guard) = match layer.admit(&head).await {
                 Ok(decided) => decided,
                 Err((status, problem)) => {
-                    let response = refusal(&head, status, &problem);
+                    let response = denial(&head, status, &problem);
                     return Ok(
                         response.map(|body| ResponseBody::new(body, RequestGuard::default()))
                     );
@@ -198,7 +198,7 @@ where
             let mut response = if admission.is_allowed() {
                 inner.call(Request::from_parts(head, body)).await?
             } else {
-                refusal(&head, admission.status(), &admission.problem())
+                denial(&head, admission.status(), &admission.problem())
             };
             if let Some(reservation) = &guard.reservation
                 && let Some(ActualCost(actual)) = response.extensions().get()
@@ -237,7 +237,7 @@ fn ambiguous_path() -> (StatusCode, Value) {
 }
 
 /// The response to a request that does not pass. gRPC has its status in headers ("Trailers-Only").
-fn refusal<Out: Default + 'static>(
+fn denial<Out: Default + 'static>(
     request: &Parts,
     status: StatusCode,
     problem: &Value,

@@ -29,13 +29,13 @@ mod url;
 /// The most calls that wait in one queue.
 pub(crate) const MAX_QUEUED: usize = 10_000;
 /// The minimum timeout of calls other than checks.
-const PATIENT_TIMEOUT: Duration = Duration::from_secs(1);
+const MIN_NON_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// That of a reset, which takes a second to lift a ban.
 const RESET_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often names are looked up, while there are calls.
-const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
+const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pauses before a settlement is sent again.
-const SETTLE_PAUSES: [Duration; 3] =
+const SETTLE_BACKOFFS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(300), Duration::from_secs(1)];
 
 /// The state of one node, as this client sees it.
@@ -101,7 +101,7 @@ impl Nodes {
     }
 
     /// How many checks may be in flight to one node.
-    pub(crate) const fn checks_max(&self) -> usize {
+    pub(crate) const fn max_checks(&self) -> usize {
         self.settings.max_connections
     }
 
@@ -114,7 +114,7 @@ impl Nodes {
     }
 
     /// Sends any other call. Available nodes come first, and among them those that `prefers` selects.
-    pub(crate) async fn send_patiently<T: FromHttp>(
+    pub(crate) async fn send_with_long_timeout<T: FromHttp>(
         self: &Arc<Self>,
         call: &Call,
         prefers: impl Fn(&Arc<Node>) -> bool,
@@ -168,11 +168,13 @@ impl Nodes {
     ) -> Result<(), Error> {
         let call = call?;
         let send = async |at_maker| {
-            self.send_patiently::<IgnoredAny>(&call, |node| Arc::ptr_eq(node, made_by) == at_maker)
-                .await
+            self.send_with_long_timeout::<IgnoredAny>(&call, |node| {
+                Arc::ptr_eq(node, made_by) == at_maker
+            })
+            .await
         };
         let mut result = send(true).await;
-        for pause in SETTLE_PAUSES {
+        for pause in SETTLE_BACKOFFS {
             match &result {
                 Ok(_) => break,
                 Err(Error::Rejected(problem)) if problem.status < 500 => break,
@@ -198,7 +200,7 @@ impl Nodes {
         call: Result<Call, Error>,
     ) -> Option<JoinHandle<()>> {
         let Ok(runtime) = Handle::try_current() else {
-            telemetry::note_unsettled(&Error::runtime_shut_down());
+            telemetry::record_unsettled(&Error::runtime_shut_down());
             return None;
         };
         let nodes = Arc::clone(self);
@@ -208,7 +210,7 @@ impl Nodes {
             if let Err(error) = nodes.settle(&made_by, call).await
                 && !error.is_not_found()
             {
-                telemetry::note_unsettled(&error);
+                telemetry::record_unsettled(&error);
             }
             drop(work);
         }))
@@ -219,7 +221,7 @@ impl Nodes {
             Endpoint::Check | Endpoint::Lines(_) => Duration::ZERO,
             Endpoint::Post("reset") => RESET_TIMEOUT,
             // Also a reservation: failing open would leave a whole answer uncounted.
-            _ => PATIENT_TIMEOUT,
+            _ => MIN_NON_CHECK_TIMEOUT,
         };
         self.settings.timeout.max(least)
     }
@@ -231,7 +233,8 @@ impl Nodes {
             tokio::spawn(Arc::clone(self).look_up());
         }
         rotation.turn = (rotation.turn + 1) % rotation.nodes.len();
-        let (nodes, first) = (Arc::clone(&rotation.nodes), rotation.turn);
+        let nodes = Arc::clone(&rotation.nodes);
+        let first = rotation.turn;
         (first..first + nodes.len()).map(move |at| Arc::clone(&nodes[at % nodes.len()]))
     }
 
@@ -242,7 +245,7 @@ impl Nodes {
                 self.set_addresses(url, &addresses);
             }
         }
-        lock(&self.rotation).look_up_at = Some(Instant::now() + LOOK_UP_EVERY);
+        lock(&self.rotation).look_up_at = Some(Instant::now() + DNS_REFRESH_INTERVAL);
     }
 
     /// Replaces the nodes of a URL. Those that stay keep their connections and breakers.

@@ -14,7 +14,7 @@ use super::{
     pool::{ConnectionPool, HttpResult},
 };
 use crate::{
-    call::{Call, Endpoint, UseSoFar},
+    call::{Call, CumulativeUsage, Endpoint},
     connector::Destination,
     error::Error,
     lines::ResponseLines,
@@ -200,7 +200,7 @@ impl Drop for Delivery {
         if !self.is_taken && self.call.idempotency_key.is_none() {
             for token in self.tokens() {
                 let call = if self.failed_open {
-                    Call::settle(&token, &UseSoFar::default(), true)
+                    Call::settle(&token, &CumulativeUsage::default(), true)
                 } else {
                     Call::cancel(&token)
                 };

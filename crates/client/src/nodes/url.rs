@@ -17,9 +17,9 @@ use crate::{
 };
 
 /// The most nodes behind one name.
-const ADDRESSES_MAX: usize = 64;
+const MAX_ADDRESSES: usize = 64;
 /// Leaves room for the longest query within the 64 KiB of a [`Uri`].
-const URL_BYTES_MAX: usize = 2_048;
+const MAX_URL_BYTES: usize = 2_048;
 
 /// A valid URL, and how to connect to it.
 #[derive(Debug)]
@@ -50,10 +50,11 @@ impl NodeUrl {
         let base = format!("{root}/v1/");
         let uri = |path| {
             let uri =
-                format!("{base}{path}").parse::<Uri>().ok().filter(|_| base.len() <= URL_BYTES_MAX);
+                format!("{base}{path}").parse::<Uri>().ok().filter(|_| base.len() <= MAX_URL_BYTES);
             uri.ok_or_else(|| bad("it cannot be read as a URL"))
         };
-        let (check, lines) = (uri("check")?, uri("check/lines")?);
+        let check = uri("check")?;
+        let lines = uri("check/lines")?;
         let default_port = match check.scheme_str() {
             Some("http") => 80,
             Some("https") => 443,
@@ -84,7 +85,7 @@ impl NodeUrl {
         }
         found.sort_unstable();
         found.dedup();
-        found.truncate(ADDRESSES_MAX);
+        found.truncate(MAX_ADDRESSES);
         Some(if found.len() > 1 { found.into_iter().map(Some).collect() } else { vec![None] })
     }
 

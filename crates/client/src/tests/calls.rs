@@ -13,17 +13,17 @@ use tokio::{
 use super::patient;
 use crate::{Charge, Client, Error, OnExpiry, ReserveOptions};
 
-const REFUSAL: &str = concat!(
-    r#"{"allowed":false,"policy":"public-api","limit":"hourly","quantity":5000,"cost":2,"#,
+const DENIAL: &str = concat!(
+    r#"{"allowed":false,"policy":"public-api","limit":"hourly","quota":5000,"cost":2,"#,
     r#""remaining":0,"reset_after_ms":123000,"retry_after_ms":122300,"reason":"limit","#,
     r#""shadow":false,"degraded":false,"consistency":"eventual","staleness_ms":140,"limits":["#,
-    r#"{"policy":"public-api","name":"hourly","quantity":5000,"window_ms":3600000,"#,
-    r#""label":480211,"algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
+    r#"{"policy":"public-api","name":"hourly","quota":5000,"window_ms":3600000,"#,
+    r#""window_id":480211,"algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
     r#""allowed":false,"used":5000,"remaining":0,"reset_after_ms":123000,"#,
     r#""retry_after_ms":122300,"staleness_ms":140}]}"#
 );
 const UNMATCHED: &str = concat!(
-    r#"{"allowed":true,"policy":null,"limit":null,"quantity":null,"cost":1,"remaining":null,"#,
+    r#"{"allowed":true,"policy":null,"limit":null,"quota":null,"cost":1,"remaining":null,"#,
     r#""reset_after_ms":null,"retry_after_ms":null,"reason":null,"shadow":false,"#,
     r#""degraded":false,"consistency":null,"staleness_ms":null,"limits":[],"later":1}"#
 );
@@ -32,7 +32,7 @@ const UNMATCHED: &str = concat!(
 /// requests.
 async fn server(status: u16, body: &'static str) -> (Client, mpsc::Receiver<String>) {
     let (sender, bodies) = mpsc::channel(8);
-    let answer = move |request: Request| async move {
+    let respond = move |request: Request| async move {
         let received = request.into_body().collect().await.unwrap().to_bytes();
         sender.send(String::from_utf8(received.to_vec()).unwrap()).await.unwrap();
         Response::builder().status(status).body(Body::from(body)).unwrap()
@@ -40,29 +40,29 @@ async fn server(status: u16, body: &'static str) -> (Client, mpsc::Receiver<Stri
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     tokio::spawn(async move {
-        axum::serve(listener, Router::new().route("/v1/check", post(answer))).await
+        axum::serve(listener, Router::new().route("/v1/check", post(respond))).await
     });
     (patient(&url).build().unwrap(), bodies)
 }
 
 #[tokio::test]
 async fn an_admission_and_a_refusal_are_both_answers() {
-    let (client, mut bodies) = server(429, REFUSAL).await;
-    let answer = client
+    let (client, mut bodies) = server(429, DENIAL).await;
+    let response = client
         .send_check(Charge::new(&[("api_key", "a \"b\""), ("route", "/x")]).cost(2))
         .await
         .unwrap();
     let expected = r#"{"attributes":{"api_key":"a \"b\"","route":"/x"},"cost":2}"#;
     assert_eq!(bodies.recv().await.unwrap(), expected);
-    assert_eq!((answer.status, answer.allowed), (429, false));
-    assert_eq!(answer.raw, REFUSAL);
-    assert_eq!(answer.decision.retry_after_ms, Some(122_300));
-    assert_eq!(answer.decision.limits[0].name, "hourly");
+    assert_eq!((response.status, response.allowed), (429, false));
+    assert_eq!(response.raw, DENIAL);
+    assert_eq!(response.decision.retry_after_ms, Some(122_300));
+    assert_eq!(response.decision.limits[0].name, "hourly");
 
     let (client, _bodies) = server(200, UNMATCHED).await;
-    let answer = client.send_check(&[]).await.unwrap();
-    assert_eq!((answer.status, answer.allowed), (200, true));
-    assert_eq!(answer.decision.policy, None, "an unknown field is ignored");
+    let response = client.send_check(&[]).await.unwrap();
+    assert_eq!((response.status, response.allowed), (200, true));
+    assert_eq!(response.decision.policy, None, "an unknown field is ignored");
 }
 
 #[tokio::test]
@@ -148,12 +148,12 @@ async fn connections_are_kept() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, mut peers) = mpsc::channel(8);
-    let answer = move |request: Request| async move {
+    let respond = move |request: Request| async move {
         let peer = request.extensions().get::<axum::extract::ConnectInfo<std::net::SocketAddr>>();
         sender.send(peer.unwrap().0).await.unwrap();
         UNMATCHED
     };
-    let router = Router::new().route("/v1/check", post(answer));
+    let router = Router::new().route("/v1/check", post(respond));
     let router = router.into_make_service_with_connect_info::<std::net::SocketAddr>();
     tokio::spawn(async move { axum::serve(listener, router).await });
     let client = patient(&url).build().unwrap();
@@ -179,7 +179,7 @@ fn urls_are_checked() {
 
 /// Starts a server whose answers contain the path, the idempotency key and the body of the request.
 async fn echo(status: u16) -> Client {
-    let answer = move |request: Request| async move {
+    let respond = move |request: Request| async move {
         let key = request.headers().get("idempotency-key").cloned();
         let path = request.uri().path().to_owned();
         let body = request.into_body().collect().await.unwrap().to_bytes();
@@ -191,7 +191,7 @@ async fn echo(status: u16) -> Client {
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
-    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(respond)).await });
     patient(&url).build().unwrap()
 }
 
@@ -203,7 +203,8 @@ async fn each_method_sends_its_request_to_its_endpoint() {
         other => panic!("{other:?}"),
     };
     let k = [("k", "v")];
-    let (charge, ttl) = (Charge::new(&k).cost(3), Duration::from_millis(1_500));
+    let charge = Charge::new(&k).cost(3);
+    let ttl = Duration::from_millis(1_500);
     let terms = ReserveOptions { ttl, on_expiry: OnExpiry::Charge };
     let reserved = client.reserve(charge.idempotency_key("a"), terms).await.unwrap();
     assert_eq!(
@@ -214,7 +215,7 @@ async fn each_method_sends_its_request_to_its_endpoint() {
         crate::CustomLimit { name: "l", scope: Some("region"), ..crate::CustomLimit::default() };
     assert_eq!(
         echoed(client.refund(charge.limits(&[limit]), 7).await.unwrap_err()),
-        r#"/v1/refund None {"attributes":{"k":"v"},"cost":3,"limits":[{"name":"l","quantity":0,"scope":"region"}],"label":7}"#
+        r#"/v1/refund None {"attributes":{"k":"v"},"cost":3,"limits":[{"name":"l","quota":0,"scope":"region"}],"window_id":7}"#
     );
     let bad = client.send_check(charge.idempotency_key("a\nb")).await;
     assert!(matches!(bad, Err(Error::InvalidIdempotencyKey(_))), "{bad:?}");

@@ -28,12 +28,12 @@ fn new_runtime() -> Runtime {
 
 #[tokio::test]
 async fn one_timeout_marks_a_node_down_and_a_probe_brings_it_back() {
-    let node = PlayedNode::start("the node hangs");
+    let node = MockNode::start("the node hangs");
     let client = patient(&node.url).timeout(SHORT).build().unwrap();
     assert!(matches!(client.send_check(&[]).await, Err(Error::TimedOut { .. })));
     assert!(matches!(client.send_check(&[]).await, Err(Error::CircuitOpen)));
 
-    *lock(&node.behaviour) = behaviour("refused");
+    *lock(&node.behaviour) = behaviour("denied");
     until(async || available(&client) == [true]).await;
     assert_eq!(node.received().len(), 1, "no check served as a probe");
     assert_eq!(client.check(&[]).await.status(), 429);
@@ -41,7 +41,7 @@ async fn one_timeout_marks_a_node_down_and_a_probe_brings_it_back() {
 
 #[tokio::test]
 async fn queued_checks_move_to_another_node() {
-    let [frozen, healthy] = ["the node hangs", "refused"].map(PlayedNode::start);
+    let [frozen, healthy] = ["the node hangs", "denied"].map(MockNode::start);
     let builder = patient(&frozen.url).node(&healthy.url);
     let client = builder.timeout(SHORT).max_connections(1).build().unwrap();
     burst(&client, 20).join_all().await;
@@ -53,7 +53,7 @@ async fn queued_checks_move_to_another_node() {
 #[tokio::test]
 async fn a_stalled_handshake_fails_over_without_using_the_response_timeout() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let healthy = PlayedNode::start("refused");
+    let healthy = MockNode::start("denied");
     let builder = patient(&healthy.url).node(format!("https://{}", silent.local_addr().unwrap()));
     let client = builder.timeout(SHORT).connect_timeout(SHORT * 2).build().unwrap();
     for _ in 0..2 {
@@ -64,11 +64,11 @@ async fn a_stalled_handshake_fails_over_without_using_the_response_timeout() {
 
 #[tokio::test]
 async fn a_timeout_does_not_mark_down_a_node_that_responds_to_others() {
-    let node = PlayedNode::start("the node hangs");
+    let node = MockNode::start("the node hangs");
     let client = Client::new(&node.url).unwrap();
     let unanswered = burst(&client, 1);
     until(async || node.received().len() == 1).await;
-    *lock(&node.behaviour) = behaviour("refused");
+    *lock(&node.behaviour) = behaviour("denied");
     client.send_check(&[]).await.unwrap();
     unanswered.join_all().await;
     assert_eq!(available(&client), [true]);
@@ -77,7 +77,7 @@ async fn a_timeout_does_not_mark_down_a_node_that_responds_to_others() {
 #[tokio::test]
 async fn errors_mark_a_node_down_only_if_its_probe_fails_too() {
     for failure in [behaviour("the node is overloaded"), json!({ "failure": "closes" })] {
-        let node = PlayedNode::start("admitted");
+        let node = MockNode::start("admitted");
         *lock(&node.behaviour) = failure;
         let client = patient(&node.url).build().unwrap();
         for _ in 0..10 {
@@ -93,7 +93,7 @@ async fn errors_mark_a_node_down_only_if_its_probe_fails_too() {
 
 #[tokio::test]
 async fn a_blocked_runtime_does_not_fail_open() {
-    let node = PlayedNode::start("refused");
+    let node = MockNode::start("denied");
     let client = patient(&node.url).timeout(SHORT).connect_timeout(SHORT).build().unwrap();
     let checks = burst(&client, 8);
     // Every phase of the call is stalled for longer than its timeout.
@@ -108,7 +108,7 @@ async fn a_blocked_runtime_does_not_fail_open() {
 
 #[tokio::test]
 async fn a_long_queue_does_not_fail_open() {
-    let node = PlayedNode::start("refused");
+    let node = MockNode::start("denied");
     lock(&node.behaviour)["after_ms"] = 40.into();
     let client = patient(&node.url).timeout(SHORT).max_connections(1).build().unwrap();
     assert_eq!(burst(&client, 40).join_all().await, [429; 40]);
@@ -116,7 +116,7 @@ async fn a_long_queue_does_not_fail_open() {
 
 #[tokio::test]
 async fn a_full_queue_rejects_checks_without_blaming_the_node() {
-    let node = PlayedNode::start("the node hangs");
+    let node = MockNode::start("the node hangs");
     let client = patient(&node.url).build().unwrap();
     let mut checks = burst(&client, MAX_QUEUED + 100);
     assert_eq!(checks.join_next().await.unwrap().unwrap(), 503);
@@ -132,7 +132,7 @@ fn running_out_of_file_descriptors_is_a_local_error() {
 #[test]
 fn a_busy_blocking_pool_does_not_time_out_the_lookup() {
     new_runtime().block_on(async {
-        let url = format!("http://localhost:{}", PlayedNode::start("refused").address.port());
+        let url = format!("http://localhost:{}", MockNode::start("denied").address.port());
         let client = patient(&url).connect_timeout(SHORT * 2).build().unwrap();
         spawn_blocking(|| block(SHORT * 4));
         assert_eq!(client.check(&[]).await.status(), 429);
@@ -141,7 +141,7 @@ fn a_busy_blocking_pool_does_not_time_out_the_lookup() {
 
 #[tokio::test]
 async fn an_idle_or_finished_runtime_does_not_affect_the_others() {
-    let node = PlayedNode::start("refused");
+    let node = MockNode::start("denied");
     let client = Client::new(&node.url).unwrap();
     let scenario = move || {
         let first = new_runtime();
@@ -154,7 +154,7 @@ async fn an_idle_or_finished_runtime_does_not_affect_the_others() {
         first.block_on(client.check(&[]));
         assert_eq!(available(&client), [false]);
         drop(first);
-        *lock(&node.behaviour) = behaviour("refused");
+        *lock(&node.behaviour) = behaviour("denied");
         assert_eq!(second.block_on(client.check(&[])).status(), 429);
     };
     spawn_blocking(scenario).await.unwrap();
@@ -162,7 +162,7 @@ async fn an_idle_or_finished_runtime_does_not_affect_the_others() {
 
 #[tokio::test]
 async fn a_slow_call_that_is_not_a_check_only_starts_a_probe() {
-    let node = PlayedNode::start("the node hangs");
+    let node = MockNode::start("the node hangs");
     let client = patient(&node.url).timeout(SHORT).build().unwrap();
     assert!(matches!(client.report(&[]).await, Err(Error::TimedOut { .. })));
     assert_eq!(available(&client), [true]);
@@ -172,7 +172,7 @@ async fn a_slow_call_that_is_not_a_check_only_starts_a_probe() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_connect_timeout_is_retried_while_the_node_responds_to_others() {
-    let node = PlayedNode::start("refused");
+    let node = MockNode::start("denied");
     // Otherwise the waiting check would take over the first connection.
     lock(&node.behaviour)["headers"]["connection"] = "close".into();
     let socket = TcpSocket::new_v4().unwrap();

@@ -21,7 +21,8 @@ fn service(layer: RateLimitLayer) -> Router {
 #[cfg(feature = "axum")]
 async fn run_case(case: &Value, on_failure: OnFailure, expected: &Value) {
     let name = case["name"].as_str().unwrap();
-    let (node, request) = (PlayedNode::start(name), &case["request"]);
+    let node = MockNode::start(name);
+    let request = &case["request"];
     let mut client = Client::builder().node(&node.url).on_failure(on_failure);
     let failure = case["node"]["failure"].as_str();
     if matches!(failure, Some("hangs" | "stalls")) {
@@ -74,7 +75,7 @@ async fn every_shared_case_has_its_answer() {
 #[cfg(feature = "axum")]
 #[tokio::test]
 async fn a_check_has_the_peer_and_the_whole_decoded_route() {
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     let router = Router::new()
         .nest("/api", service(RateLimitLayer::new(patient(&node.url).build().unwrap())));
     let request = || Request::put("/api/%61%2fb?x=1");
@@ -88,7 +89,7 @@ async fn a_check_has_the_peer_and_the_whole_decoded_route() {
 
 #[tokio::test]
 async fn a_layer_chooses_by_request_how_it_fails() {
-    let client = patient(&PlayedNode::start("the node is dead").url).build().unwrap();
+    let client = patient(&MockNode::start("the node is dead").url).build().unwrap();
     let layer = RateLimitLayer::new(client).key(GlobalKeyExtractor).on_failure(|request| {
         if request.uri.path() == "/login" { OnFailure::Closed } else { OnFailure::Open }
     });
@@ -100,7 +101,7 @@ async fn a_layer_chooses_by_request_how_it_fails() {
 
 #[tokio::test]
 async fn shared_route_cases() {
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     let layer = RateLimitLayer::new(patient(&node.url).build().unwrap()).key(GlobalKeyExtractor);
     for case in cases("routes") {
         let request = Request::get(case["path"].as_str().unwrap()).body(Body::empty()).unwrap();
@@ -147,7 +148,7 @@ async fn axum_can_trust_a_proxy_on_a_unix_socket() {
     use axum::serve::ListenerExt as _;
     use tokio::net::{UnixListener, UnixStream, unix};
 
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     let extractor = SmartIpKeyExtractor::new(["unix"]).unwrap();
     let app = service(RateLimitLayer::new(patient(&node.url).build().unwrap()).key(extractor));
     let app = app.into_make_service_with_connect_info::<unix::SocketAddr>();
@@ -181,7 +182,7 @@ fn an_ambiguous_key_header_gets_400() {
 
 #[tokio::test]
 async fn an_empty_key_value_is_omitted() {
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     let layer = RateLimitLayer::new(patient(&node.url).build().unwrap())
         .key(|_: &Parts| Ok(vec![("user", String::new())]))
         .without_route();
@@ -192,16 +193,16 @@ async fn an_empty_key_value_is_omitted() {
 #[tokio::test]
 async fn a_grpc_client_receives_a_status_and_when_to_retry() {
     let call = async |case| {
-        let client = patient(&PlayedNode::start(case).url).on_failure(OnFailure::Closed).build();
+        let client = patient(&MockNode::start(case).url).on_failure(OnFailure::Closed).build();
         let layer = RateLimitLayer::new(client.unwrap()).key(GlobalKeyExtractor);
         let (_reporter, service) = tonic_health::server::health_reporter();
         HealthClient::new(layer.layer(service)).check(HealthCheckRequest::default()).await
     };
     assert!(call("admitted").await.unwrap().metadata().contains_key("ratelimit"));
-    let refusal = call("refused").await.unwrap_err();
-    assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
-    assert!(refusal.message().starts_with(r#"The limit "minute" is used up."#));
-    assert_eq!(refusal.metadata().get("retry-after").unwrap(), "42");
+    let denial = call("denied").await.unwrap_err();
+    assert_eq!(denial.code(), tonic::Code::ResourceExhausted);
+    assert!(denial.message().starts_with(r#"The limit "minute" is used up."#));
+    assert_eq!(denial.metadata().get("retry-after").unwrap(), "42");
     assert_eq!(call("the node is dead").await.unwrap_err().code(), tonic::Code::Unavailable);
     let failure = call("the store may have lost counts").await.unwrap_err();
     assert_eq!(failure.code(), tonic::Code::Unavailable);

@@ -34,7 +34,7 @@ impl Recorder for SeriesLog {
 async fn failing_open_is_counted() {
     let log = SeriesLog::default();
     let _recording = ::metrics::set_default_local_recorder(&log);
-    let client = patient(&PlayedNode::start("the node is dead").url).build().unwrap();
+    let client = patient(&MockNode::start("the node is dead").url).build().unwrap();
     assert!(client.check(&[]).await.is_allowed());
     assert_eq!(
         *lock(&log.0),

@@ -58,18 +58,19 @@ fn behaviour(name: &str) -> Value {
 }
 
 /// A server that does what the `node` of a case describes.
-struct PlayedNode {
+struct MockNode {
     address: SocketAddr,
     url: String,
     behaviour: Mutex<Value>,
     received: Mutex<Vec<Value>>,
 }
 
-impl PlayedNode {
+impl MockNode {
     fn start(case: &str) -> Arc<Self> {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let (address, behaviour) = (socket.local_addr().unwrap(), behaviour(case));
+        let address = socket.local_addr().unwrap();
+        let behaviour = behaviour(case);
         // A dead node keeps its port, so that no other test gets it.
         let listener = if behaviour["failure"] == "dead" {
             Err(socket)
@@ -137,10 +138,12 @@ impl PlayedNode {
     }
 }
 
-fn response_of(answer: &Value) -> String {
-    let body = answer["body"].as_str().map_or_else(|| answer["body"].to_string(), str::to_owned);
-    let mut head = format!("HTTP/1.1 {} \r\ncontent-length: {}\r\n", answer["status"], body.len());
-    for (name, value) in answer["headers"].as_object().unwrap() {
+fn response_of(response: &Value) -> String {
+    let body =
+        response["body"].as_str().map_or_else(|| response["body"].to_string(), str::to_owned);
+    let mut head =
+        format!("HTTP/1.1 {} \r\ncontent-length: {}\r\n", response["status"], body.len());
+    for (name, value) in response["headers"].as_object().unwrap() {
         head += &format!("{name}: {}\r\n", value.as_str().unwrap());
     }
     format!("{head}\r\n{body}")

@@ -9,7 +9,7 @@ use crate::{
 
 #[tokio::test]
 async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
-    let nodes = ["admitted", "the node is dead", "admitted"].map(PlayedNode::start);
+    let nodes = ["admitted", "the node is dead", "admitted"].map(MockNode::start);
     let client = patient(&nodes[0].url).node(&nodes[1].url).node(&nodes[2].url).build().unwrap();
     for _ in 0..30 {
         client.send_check(&[]).await.unwrap();
@@ -20,7 +20,7 @@ async fn nodes_take_turns_and_a_dead_one_costs_no_check() {
 
 #[tokio::test]
 async fn a_reservation_that_comes_too_late_is_cancelled() {
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     lock(&node.behaviour)["after_ms"] = 200.into();
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).build().unwrap();
@@ -35,7 +35,7 @@ async fn a_reservation_that_comes_too_late_is_cancelled() {
 
 #[tokio::test]
 async fn a_dropped_reservation_repeats_its_settlement() {
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).build().unwrap();
     let reservation = client.reserve(&[], crate::ReserveOptions::default()).await.unwrap();
@@ -48,7 +48,7 @@ async fn a_dropped_reservation_repeats_its_settlement() {
 
 #[tokio::test]
 async fn an_abandoned_partial_settlement_leaves_its_reservation_open() {
-    let node = PlayedNode::start("admitted");
+    let node = MockNode::start("admitted");
     lock(&node.behaviour)["after_ms"] = 200.into();
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).max_connections(1).build().unwrap();
@@ -67,17 +67,17 @@ async fn an_abandoned_partial_settlement_leaves_its_reservation_open() {
 
 #[tokio::test]
 async fn acquire_pauses_longer_after_each_refusal() {
-    let node = PlayedNode::start("refused");
+    let node = MockNode::start("denied");
     lock(&node.behaviour)["body"]["retry_after_ms"] = 0.into();
     let client = patient(&node.url).build().unwrap();
-    let refusal = client.acquire(&[], Duration::from_secs(1)).await.unwrap_err();
-    assert!(refusal.to_string().contains("used up"), "{refusal}");
+    let denial = client.acquire(&[], Duration::from_secs(1)).await.unwrap_err();
+    assert!(denial.to_string().contains("used up"), "{denial}");
     assert!(node.received().len() <= 7, "pauses of 10 to 320 ms");
 }
 
 #[tokio::test]
 async fn mistakes_open_no_breaker() {
-    let client = patient(&PlayedNode::start("the check has a mistake").url).build().unwrap();
+    let client = patient(&MockNode::start("the check has a mistake").url).build().unwrap();
     for _ in 0..10 {
         assert!(matches!(
             client.send_check(crate::Charge::new(&[]).cost(0)).await,
@@ -88,7 +88,7 @@ async fn mistakes_open_no_breaker() {
 
 #[tokio::test]
 async fn calls_under_way_are_bounded() {
-    let node = PlayedNode::start("the node hangs");
+    let node = MockNode::start("the node hangs");
     let client = patient(&node.url).timeout(SHORT).max_connections(2).build().unwrap();
     let check = async || assert!(client.send_check(&[]).await.is_err());
     tokio::join!(check(), check(), check(), check(), check(), check());
@@ -97,7 +97,7 @@ async fn calls_under_way_are_bounded() {
 
 #[tokio::test]
 async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
-    let [dead, first, second] = ["the node is dead", "admitted", "admitted"].map(PlayedNode::start);
+    let [dead, first, second] = ["the node is dead", "admitted", "admitted"].map(MockNode::start);
     // No lookup replaces the addresses of this URL.
     let url = Arc::new(NodeUrl::parse(&dead.url, &Certificates::default(), false, None).unwrap());
     let settings = NodeSettings {
@@ -123,7 +123,8 @@ async fn each_address_of_a_name_is_a_node_and_keeps_its_breaker() {
 
 #[tokio::test]
 async fn a_node_may_have_a_name_or_a_unix_socket() {
-    let (node, home) = (PlayedNode::start("admitted"), tempfile::tempdir().unwrap());
+    let node = MockNode::start("admitted");
+    let home = tempfile::tempdir().unwrap();
     let path = home.path().join("node.sock");
     let listener = tokio::net::UnixListener::bind(&path).unwrap();
     let urls =

@@ -11,14 +11,14 @@ use super::*;
 use crate::{Charge, GlobalKeyExtractor, OnFailure, RateLimitLayer, ReserveOptions};
 
 /// A node whose responses all carry a token, and a client of it.
-fn node_with_tokens() -> (Arc<PlayedNode>, Client) {
-    let node = PlayedNode::start("admitted");
+fn node_with_tokens() -> (Arc<MockNode>, Client) {
+    let node = MockNode::start("admitted");
     lock(&node.behaviour)["body"]["reservation"] = "token".into();
     let client = patient(&node.url).build().unwrap();
     (node, client)
 }
 
-fn releases(node: &PlayedNode) -> usize {
+fn releases(node: &MockNode) -> usize {
     node.received().iter().filter(|body| body["reservation"] == "token").count()
 }
 
@@ -140,7 +140,7 @@ async fn a_reservation_renews_within_its_slots_window_and_has_no_room_once_expir
     let (node, client) = node_with_tokens();
     lock(&node.behaviour)["body"]["limits"] = json!([{
         "policy": "jobs", "name": "slots", "algorithm": "concurrency", "window_ms": 90,
-        "quantity": 1, "label": 0, "scope": "region", "allowed": true,
+        "quota": 1, "window_id": 0, "scope": "region", "allowed": true,
         "used": 1, "remaining": 0, "reset_after_ms": 90,
     }]);
     let mut reservation = client.reserve(&[], ReserveOptions::default()).await.unwrap();

@@ -11,7 +11,7 @@ use crate::{Admission, Outcome};
 async fn check_together(keys: Vec<String>, line: String) -> (Vec<Admission>, Vec<usize>) {
     let sizes = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&sizes);
-    let answer = async move |request: Request| {
+    let response = async move |request: Request| {
         let is_alone = request.uri() == "/v1/check";
         let body = axum::body::to_bytes(request.into_body(), 16 << 10).await.unwrap();
         let checks = body.split(|byte| *byte == b'\n').count();
@@ -20,7 +20,7 @@ async fn check_together(keys: Vec<String>, line: String) -> (Vec<Admission>, Vec
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = patient(&format!("http://{}", listener.local_addr().unwrap())).build().unwrap();
-    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(response)).await });
     let mut checks = JoinSet::new();
     for key in keys {
         let client = client.clone();

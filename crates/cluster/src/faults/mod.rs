@@ -28,7 +28,7 @@ use rules::{EVERYONE, FaultRule};
 pub(crate) use socket::FaultySocket;
 
 /// Addresses whose region is stored; further ones count as addresses of an unknown region.
-const ADDRESSES_MAX: usize = 4096;
+const MAX_ADDRESSES: usize = 4096;
 
 /// The faults that this node injects into what it sends, by the receiver's region.
 pub struct FaultInjector {
@@ -51,7 +51,7 @@ struct FaultState {
 /// Datagrams that were not sent, by cause.
 #[derive(Default)]
 struct DropCounts {
-    cut: u64,
+    partition: u64,
     loss: u64,
     full: u64,
 }
@@ -88,7 +88,7 @@ impl FaultInjector {
     pub fn learn(&self, address: SocketAddr, region: &RegionName) {
         let mut table = self.table.lock();
         let address = canonical(address);
-        if table.addresses.len() < ADDRESSES_MAX || table.addresses.contains_key(&address) {
+        if table.addresses.len() < MAX_ADDRESSES || table.addresses.contains_key(&address) {
             table.addresses.insert(address, region.clone());
         }
     }
@@ -131,8 +131,8 @@ impl FaultInjector {
     fn action_for(&self, to: SocketAddr) -> DatagramAction {
         let mut table = self.table.lock();
         let Some((rule, baseline)) = self.holding(&table, to) else { return DatagramAction::Send };
-        if rule.cut {
-            table.dropped.cut += 1;
+        if rule.partition {
+            table.dropped.partition += 1;
             return DatagramAction::Drop;
         }
         if rule.loss > 0.0 && table.rng.random_bool(rule.loss) {
@@ -151,9 +151,9 @@ impl FaultInjector {
     /// Whether a delayed datagram may still be sent; counts it if not.
     fn may_leave(&self, to: SocketAddr) -> bool {
         let mut table = self.table.lock();
-        let cut = self.holding(&table, to).is_some_and(|(rule, _)| rule.cut);
-        table.dropped.cut += u64::from(cut);
-        !cut
+        let partition = self.holding(&table, to).is_some_and(|(rule, _)| rule.partition);
+        table.dropped.partition += u64::from(partition);
+        !partition
     }
 
     fn count_full(&self) {
@@ -183,7 +183,7 @@ impl FaultInjector {
         FaultsTable {
             region: self.own.to_string(),
             to: self.others(table).into_iter().map(view).collect(),
-            dropped_cut: table.dropped.cut,
+            dropped_partition: table.dropped.partition,
             dropped_loss: table.dropped.loss,
             dropped_full: table.dropped.full,
         }

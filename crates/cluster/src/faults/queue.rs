@@ -10,9 +10,9 @@ use quinn::udp::EcnCodepoint;
 use tokio::time::Instant;
 
 /// Datagrams in the queue, at most.
-const DATAGRAMS_MAX: usize = 16 * 1024;
+const MAX_DATAGRAMS: usize = 16 * 1024;
 /// Bytes in the queue, at most.
-const BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// From this number of destinations on, those without delayed datagrams are removed.
 const DESTINATIONS_SWEEP: usize = 1024;
 
@@ -42,7 +42,7 @@ impl DelayQueue {
     /// Delays `datagram` by `delay`. If the queue is full, drops it and returns false.
     pub(super) fn push(&mut self, now: Instant, delay: Duration, datagram: Datagram) -> bool {
         let bytes = self.bytes + datagram.contents.len();
-        if self.waiting.len() >= DATAGRAMS_MAX || bytes > BYTES_MAX {
+        if self.waiting.len() >= MAX_DATAGRAMS || bytes > MAX_BYTES {
             return false;
         }
         if self.last.len() >= DESTINATIONS_SWEEP {
@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn jitter_does_not_reorder_a_destination() {
-        let (mut queue, start) = (DelayQueue::default(), Instant::now());
+        let mut queue = DelayQueue::default();
+        let start = Instant::now();
         let ms = Duration::from_millis;
         for (delay, port, byte) in [(30, 1, 0), (10, 1, 1), (20, 1, 2), (5, 2, 3)] {
             assert!(queue.push(start, ms(delay), datagram(port, &[byte])));
@@ -99,14 +100,15 @@ mod tests {
 
     #[test]
     fn it_is_bounded_in_datagrams_and_bytes() {
-        let (mut queue, now) = (DelayQueue::default(), Instant::now());
-        let taken = (0..DATAGRAMS_MAX + 1)
+        let mut queue = DelayQueue::default();
+        let now = Instant::now();
+        let taken = (0..MAX_DATAGRAMS + 1)
             .filter(|_| queue.push(now, Duration::ZERO, datagram(1, &[0])))
             .count();
-        assert_eq!(taken, DATAGRAMS_MAX);
+        assert_eq!(taken, MAX_DATAGRAMS);
 
         let mut queue = DelayQueue::default();
-        let large = vec![0; BYTES_MAX / 4];
+        let large = vec![0; MAX_BYTES / 4];
         let taken = (0..5).filter(|_| queue.push(now, Duration::ZERO, datagram(1, &large))).count();
         assert_eq!(taken, 4);
         assert!(queue.pop_due(now).is_some());

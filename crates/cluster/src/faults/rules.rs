@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Stands for all other regions.
 pub(super) const EVERYONE: &str = "*";
 /// The longest delay and jitter that can be set, in milliseconds.
-const DELAY_MS_MAX: f64 = 60_000.0;
+const MAX_DELAY_MS: f64 = 60_000.0;
 /// Jitter of a baseline, as a share of its delay.
 const BASELINE_JITTER: f64 = 0.2;
 
@@ -18,8 +18,8 @@ pub struct FaultsRequest {
     /// A region, or `"*"` for all others.
     pub to: String,
     /// Drop every datagram.
-    #[serde(default)]
-    pub cut: bool,
+    #[serde(default, alias = "cut")]
+    pub partition: bool,
     /// One-way delay in milliseconds, 0 to 60,000; absent: the baseline's.
     pub delay_ms: Option<f64>,
     /// The most that is added to the delay, in milliseconds, 0 to 60,000; absent: the baseline's.
@@ -54,7 +54,7 @@ pub struct FaultsTable {
     /// The faults of sent datagrams, by the receiver's region.
     pub to: BTreeMap<String, RuleView>,
     /// Datagrams dropped by cuts since the start.
-    pub dropped_cut: u64,
+    pub dropped_partition: u64,
     /// Datagrams dropped by loss since the start.
     pub dropped_loss: u64,
     /// Datagrams dropped because too many were being delayed.
@@ -65,7 +65,7 @@ pub struct FaultsTable {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct RuleView {
     /// Every datagram is dropped.
-    pub cut: bool,
+    pub partition: bool,
     /// One-way delay in milliseconds.
     pub delay_ms: f64,
     /// The most that is added to the delay, in milliseconds.
@@ -94,7 +94,7 @@ impl Baseline {
 /// A stored rule: validated; what returns to the baseline is left open.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct FaultRule {
-    pub(super) cut: bool,
+    pub(super) partition: bool,
     pub(super) loss: f64,
     delay: Option<Duration>,
     jitter: Option<Duration>,
@@ -103,11 +103,11 @@ pub(super) struct FaultRule {
 impl FaultRule {
     pub(super) fn from_request(request: &FaultsRequest) -> Result<Self, FaultsError> {
         let millis = |field, value: Option<f64>| {
-            let millis = value.map(|value| in_range(field, value, DELAY_MS_MAX)).transpose()?;
+            let millis = value.map(|value| in_range(field, value, MAX_DELAY_MS)).transpose()?;
             Ok(millis.map(|millis| Duration::from_secs_f64(millis / 1000.0)))
         };
         Ok(Self {
-            cut: request.cut,
+            partition: request.partition,
             delay: millis("delay_ms", request.delay_ms)?,
             jitter: millis("jitter_ms", request.jitter_ms)?,
             loss: in_range("loss", request.loss.unwrap_or(0.0), 1.0)?,
@@ -127,7 +127,7 @@ impl RuleView {
     pub(super) fn new(rule: FaultRule, baseline: Baseline) -> Self {
         let millis = |d: Duration| d.as_secs_f64() * 1000.0;
         Self {
-            cut: rule.cut,
+            partition: rule.partition,
             delay_ms: millis(rule.delay(baseline)),
             jitter_ms: millis(rule.jitter(baseline)),
             loss: rule.loss,

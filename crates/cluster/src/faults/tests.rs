@@ -51,7 +51,7 @@ fn what_a_request_leaves_out_returns_to_the_baseline() {
     let faults = faults();
     faults.set(&request(r#"{"to":"us","delay_ms":7.5,"jitter_ms":0,"loss":0.25}"#)).unwrap();
     let table = faults.set(&request(r#"{"to":"us","jitter_ms":0}"#)).unwrap();
-    let expected = RuleView { cut: false, delay_ms: 50.0, jitter_ms: 0.0, loss: 0.0 };
+    let expected = RuleView { partition: false, delay_ms: 50.0, jitter_ms: 0.0, loss: 0.0 };
     assert_eq!(table.to["us"], expected);
     assert_eq!(faults.action_for(address(US)), DatagramAction::Delay(Duration::from_millis(50)));
     assert_eq!(faults.clear().to["us"].jitter_ms, 10.0);
@@ -60,11 +60,11 @@ fn what_a_request_leaves_out_returns_to_the_baseline() {
 #[test]
 fn a_cut_drops_and_counts_every_datagram() {
     let faults = faults();
-    faults.set(&request(r#"{"to":"ap","cut":true}"#)).unwrap();
+    faults.set(&request(r#"{"to":"ap","partition":true}"#)).unwrap();
     assert_eq!(faults.action_for(address(AP)), DatagramAction::Drop);
     assert!(!faults.may_leave(address(AP)), "also what had been waiting");
     assert!(faults.may_leave(address(US)));
-    assert_eq!(faults.snapshot().dropped_cut, 2);
+    assert_eq!(faults.snapshot().dropped_partition, 2);
     faults.clear();
     assert_eq!(faults.action_for(address(AP)), DatagramAction::Send);
 }
@@ -73,7 +73,7 @@ fn a_cut_drops_and_counts_every_datagram() {
 fn a_cut_from_everyone_spares_the_own_region_only() {
     let faults = faults();
     faults.set(&request(r#"{"to":"us","delay_ms":1}"#)).unwrap();
-    faults.set(&request(r#"{"to":"*","cut":true}"#)).unwrap();
+    faults.set(&request(r#"{"to":"*","partition":true}"#)).unwrap();
     for port in [US, AP, OUTSIDER] {
         assert_eq!(faults.action_for(address(port)), DatagramAction::Drop);
     }
@@ -89,7 +89,7 @@ fn a_cut_from_everyone_spares_the_own_region_only() {
 #[test]
 fn mapped_addresses_are_the_same_addresses() {
     let faults = faults();
-    faults.set(&request(r#"{"to":"ap","cut":true}"#)).unwrap();
+    faults.set(&request(r#"{"to":"ap","partition":true}"#)).unwrap();
     let mapped: SocketAddr = format!("[::ffff:127.0.0.1]:{AP}").parse().unwrap();
     assert_eq!(faults.action_for(mapped), DatagramAction::Drop);
 }
@@ -109,8 +109,8 @@ fn bad_requests_change_nothing() {
     let faults = faults();
     let before = faults.snapshot();
     for bad in [
-        r#"{"to":"mars","cut":true}"#,
-        r#"{"to":"eu","cut":true}"#,
+        r#"{"to":"mars","partition":true}"#,
+        r#"{"to":"eu","partition":true}"#,
         r#"{"to":"us","delay_ms":-1}"#,
         r#"{"to":"us","jitter_ms":60001}"#,
         r#"{"to":"*","loss":1.5}"#,

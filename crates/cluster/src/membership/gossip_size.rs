@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 
 use chitchat::{Chitchat, ChitchatId, NodeState, VersionedValue};
 
-use super::{GAPS, RUNS_MAX};
+use super::{DETECTOR_WINDOW_SIZE, MAX_RUNS};
 
 /// How many keys a run may have; this release has six.
-const KEYS_MAX: usize = 32;
+const MAX_KEYS: usize = 32;
 /// How many bytes a run's name, keys and values may have together. This release has some 1,000 at most.
-const TEXT_MAX: usize = 4 * 1024;
+const MAX_TEXT: usize = 4 * 1024;
 /// How many bytes all runs may take. The greatest number of live runs of this release takes less than four fifths of
 /// it.
-const BYTES_MAX: usize = 40 * 1024 * 1024;
+const MAX_BYTES: usize = 40 * 1024 * 1024;
 /// How many characters of a name are shown: a peer may have made it up.
-const SHOWN: usize = 64;
+const MAX_NAME_CHARS: usize = 64;
 /// Entries per node of a B-tree map. How many are in use is not visible: on average two thirds.
 const NODE: usize = 11;
 
@@ -33,14 +33,14 @@ pub(super) struct GossipSize {
 /// What chitchat holds too much of.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum GossipOverflow {
-    #[error("it received {0} runs of nodes, more than {RUNS_MAX}")]
+    #[error("it received {0} runs of nodes, more than {MAX_RUNS}")]
     Runs(usize),
     #[error(
-        "it received {keys} keys with {text} bytes for a run of {name:?}, more than {KEYS_MAX} keys or \
-         {TEXT_MAX} bytes"
+        "it received {keys} keys with {text} bytes for a run of {name:?}, more than {MAX_KEYS} keys or \
+         {MAX_TEXT} bytes"
     )]
     Run { name: String, keys: usize, text: usize },
-    #[error("the state that it received takes {0} bytes, more than {BYTES_MAX}")]
+    #[error("the state that it received takes {0} bytes, more than {MAX_BYTES}")]
     Bytes(usize),
 }
 
@@ -55,7 +55,8 @@ impl GossipSize {
     }
 
     fn add(&mut self, id: &ChitchatId, state: &NodeState, live: bool) {
-        let (mut keys, mut text) = (0, 0);
+        let mut keys = 0;
+        let mut text = 0;
         for (key, value) in state.key_values_including_deleted() {
             keys += 1;
             text += key.len() + value.value.len();
@@ -65,10 +66,11 @@ impl GossipSize {
         let copies = if live { 2 } else { 1 };
         let entry = size_of::<(ChitchatId, NodeState)>() * 3 / 2;
         self.runs += 1;
-        self.bytes += copies * (message + entry) + id.node_id.len() + GAPS * size_of::<f64>();
+        self.bytes +=
+            copies * (message + entry) + id.node_id.len() + DETECTOR_WINDOW_SIZE * size_of::<f64>();
         text += id.node_id.len();
-        if keys > KEYS_MAX || text > TEXT_MAX {
-            let name = id.node_id.chars().take(SHOWN).collect();
+        if keys > MAX_KEYS || text > MAX_TEXT {
+            let name = id.node_id.chars().take(MAX_NAME_CHARS).collect();
             self.swollen = Some(GossipOverflow::Run { name, keys, text });
         }
     }
@@ -80,9 +82,9 @@ impl GossipSize {
 
     /// What is too much, if anything is.
     pub(super) fn too_much(self) -> Option<GossipOverflow> {
-        if self.runs > RUNS_MAX {
+        if self.runs > MAX_RUNS {
             Some(GossipOverflow::Runs(self.runs))
-        } else if self.bytes > BYTES_MAX {
+        } else if self.bytes > MAX_BYTES {
             Some(GossipOverflow::Bytes(self.bytes))
         } else {
             self.swollen
@@ -92,12 +94,12 @@ impl GossipSize {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::ids::NAME_BYTES_MAX;
+    use tidegate_core::ids::MAX_NAME_BYTES;
 
     use super::*;
     use crate::membership::{
         KEY_ADDRESS, KEY_CANARY, KEY_POLICY_HASH, KEY_REGION_ADDRESS, KEY_STORE, KEY_VERSION,
-        MEMBERS_MAX,
+        MAX_MEMBERS,
     };
 
     fn id(name: &str) -> ChitchatId {
@@ -118,8 +120,8 @@ mod tests {
 
     #[test]
     fn as_many_runs_of_ours_as_there_may_be_are_kept() {
-        let name = "n".repeat(NAME_BYTES_MAX);
-        let facts = [
+        let name = "n".repeat(MAX_NAME_BYTES);
+        let metadata = [
             (KEY_REGION_ADDRESS, name.repeat(4)),
             (KEY_ADDRESS, "[1111:2222:3333:4444:5555:6666:7777:8888]:65535".into()),
             (KEY_VERSION, "1000.1000.1000-rc.1000".into()),
@@ -127,30 +129,31 @@ mod tests {
             (KEY_STORE, "0123456789abcdef".into()),
             (KEY_CANARY, "0".repeat(350)),
         ];
-        let facts = facts.map(|(key, value)| (key.to_owned(), value));
+        let metadata = metadata.map(|(key, value)| (key.to_owned(), value));
         let name = format!("{name}/{name}");
-        let all = held(&name, &facts, RUNS_MAX);
-        assert!(all.bytes() * 5 / 4 < BYTES_MAX as u64, "{all:?}");
+        let all = held(&name, &metadata, MAX_RUNS);
+        assert!(all.bytes() * 5 / 4 < MAX_BYTES as u64, "{all:?}");
         assert_eq!(all.too_much(), None);
-        let more = held(&name, &facts, RUNS_MAX + 1);
-        assert_eq!(more.too_much(), Some(GossipOverflow::Runs(RUNS_MAX + 1)));
+        let more = held(&name, &metadata, MAX_RUNS + 1);
+        assert_eq!(more.too_much(), Some(GossipOverflow::Runs(MAX_RUNS + 1)));
         // A message with all members takes at most three quarters of the bound: a key adds 14 bytes, a run 50.
-        let of_run = facts.iter().map(|(key, value)| key.len() + value.len() + 14).sum::<usize>();
+        let of_run =
+            metadata.iter().map(|(key, value)| key.len() + value.len() + 14).sum::<usize>();
         let of_run = of_run + name.len() + 50;
-        assert!(of_run * MEMBERS_MAX <= super::super::message::UNPACKED_MAX * 3 / 4, "{of_run}");
+        assert!(of_run * MAX_MEMBERS <= super::super::message::MAX_UNPACKED * 3 / 4, "{of_run}");
     }
 
     #[test]
     fn a_run_that_reports_too_much_is_found() {
-        assert_eq!(held("eu/eu-0", &contains(KEYS_MAX, 100), 1).too_much(), None);
+        assert_eq!(held("eu/eu-0", &contains(MAX_KEYS, 100), 1).too_much(), None);
         let found = |name: &str, contains: &[(String, String)]| held(name, contains, 1).too_much();
-        let keys = found("eu/eu-0", &contains(KEYS_MAX + 1, 0)).unwrap();
+        let keys = found("eu/eu-0", &contains(MAX_KEYS + 1, 0)).unwrap();
         assert!(
             keys.to_string().contains("33 keys with 139 bytes for a run of \"eu/eu-0\""),
             "{keys}"
         );
-        assert!(found("eu/eu-0", &contains(1, TEXT_MAX)).is_some());
-        let name = "\n".repeat(TEXT_MAX + 1);
+        assert!(found("eu/eu-0", &contains(1, MAX_TEXT)).is_some());
+        let name = "\n".repeat(MAX_TEXT + 1);
         let by_name = found(&name, &[]).unwrap();
         assert!(
             by_name.to_string().len() < 256 && !by_name.to_string().contains('\n'),
@@ -160,11 +163,11 @@ mod tests {
 
     #[test]
     fn runs_that_say_too_much_together_are_found() {
-        let contains = contains(KEYS_MAX, 100);
+        let contains = contains(MAX_KEYS, 100);
         let one = held("eu/eu-0", &contains, 1).bytes;
-        assert!(one > 2 * KEYS_MAX * 100, "{one}");
-        let fit = BYTES_MAX / one;
-        assert!(fit < RUNS_MAX);
+        assert!(one > 2 * MAX_KEYS * 100, "{one}");
+        let fit = MAX_BYTES / one;
+        assert!(fit < MAX_RUNS);
         assert_eq!(held("eu/eu-0", &contains, fit).too_much(), None);
         let bytes = one * (fit + 1);
         assert_eq!(

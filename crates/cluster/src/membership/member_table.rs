@@ -11,14 +11,14 @@ use tidegate_core::{
 };
 use tokio::time::Instant;
 
-use super::{FORGOTTEN_AFTER, MEMBERS_MAX, Member, cut};
+use super::{FORGOTTEN_AFTER, MAX_MEMBERS, Member, cut};
 
 /// How long a silent region is kept that does not share limits. A rolling restart of its nodes takes less.
 const REMOVED_AFTER: Duration = Duration::from_secs(20);
 /// How long a silent region is kept without `cluster.regions`.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many members are remembered that gossip has forgotten.
-const REMEMBERED_MAX: usize = MEMBERS_MAX;
+const MAX_REMEMBERED: usize = MAX_MEMBERS;
 
 /// All nodes that gossip knows, and those of silent regions that it has forgotten.
 pub(super) struct MemberTable {
@@ -79,22 +79,22 @@ impl MemberTable {
             // A node that fell silent long before the rest of its region has left it.
             let left_before = region_alive_at - known.alive_at >= FORGOTTEN_AFTER;
             let is_remembered = known.in_gossip || (known.was_connected && !left_before);
-            let kept_for = silence_max(regions, region);
-            is_remembered && kept_for.is_none_or(|most| now - region_alive_at < most)
+            let kept_for = max_silence(regions, region);
+            is_remembered && kept_for.is_none_or(|max| now - region_alive_at < max)
         };
         // Members in gossip must stay: they would count as new at the next update.
         self.known.retain(|_, known| known.in_gossip || is_member(known));
         let members = self.known.values().filter(|known| is_member(known));
         let members = members.map(|known| known.member.clone()).collect();
         self.forget_surplus();
-        cut(members, MEMBERS_MAX)
+        cut(members, MAX_MEMBERS)
     }
 
     fn forget_surplus(&mut self) {
         let remembered = self.known.iter().filter(|(_, known)| !known.in_gossip);
         let mut remembered: Vec<_> =
             remembered.map(|(id, known)| (known.alive_at, id.clone())).collect();
-        let surplus = remembered.len().saturating_sub(REMEMBERED_MAX);
+        let surplus = remembered.len().saturating_sub(MAX_REMEMBERED);
         remembered.sort_unstable();
         for (_, id) in remembered.iter().take(surplus) {
             self.known.remove(id);
@@ -103,7 +103,7 @@ impl MemberTable {
 }
 
 /// How long a silent region still counts as one; `None`: for ever.
-fn silence_max(regions: Option<&Regions>, region: &RegionName) -> Option<Duration> {
+fn max_silence(regions: Option<&Regions>, region: &RegionName) -> Option<Duration> {
     match regions {
         None => Some(ABANDONED_AFTER),
         Some(regions) if regions.has_now(RegionNumber::of(region)) => None,
@@ -127,7 +127,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             live,
             version: String::new(),
-            facts: Default::default(),
+            metadata: Default::default(),
         }
     }
 
@@ -138,7 +138,8 @@ mod tests {
 
     /// A roster whose node `eu/a` was connected with `us/a` and `us/b`, and `us/b` left 10 minutes before now.
     fn with_us(regions: Option<Regions>) -> (MemberTable, Instant) {
-        let (mut roster, began) = (MemberTable::new(regions), Instant::now());
+        let mut roster = MemberTable::new(regions);
+        let began = Instant::now();
         let (eu, us) = (member("eu", "a", true), member("us", "a", true));
         let both = vec![eu.clone(), us.clone(), member("us", "b", true)];
         assert_eq!(roster.update(began, both, |_| true).len(), 3);
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn nodes_that_were_never_met_are_forgotten_with_gossip() {
-        let (mut roster, now) = (MemberTable::new(None), Instant::now());
+        let mut roster = MemberTable::new(None);
+        let now = Instant::now();
         let invented = vec![member("eu", "a", true), member("xx", "a", true)];
         assert_eq!(roster.update(now, invented, |_| false).len(), 2);
         assert_eq!(roster.update(now, vec![member("eu", "a", true)], |_| false).len(), 1);
@@ -214,12 +216,13 @@ mod tests {
 
     #[test]
     fn no_more_members_are_remembered_than_may_be() {
-        let (mut roster, now) = (MemberTable::new(None), Instant::now());
+        let mut roster = MemberTable::new(None);
+        let now = Instant::now();
         for round in 0..3 {
             let node = |n| member("us", &format!("{round}-{n}"), true);
-            let members: Vec<_> = (0..MEMBERS_MAX).map(node).collect();
-            assert_eq!(roster.update(now, members, |_| true).len(), MEMBERS_MAX);
+            let members: Vec<_> = (0..MAX_MEMBERS).map(node).collect();
+            assert_eq!(roster.update(now, members, |_| true).len(), MAX_MEMBERS);
         }
-        assert_eq!(roster.known.len(), MEMBERS_MAX + REMEMBERED_MAX);
+        assert_eq!(roster.known.len(), MAX_MEMBERS + MAX_REMEMBERED);
     }
 }

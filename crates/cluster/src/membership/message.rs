@@ -11,9 +11,9 @@ use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
 /// How many bytes the blocks of a message may unpack to. The data of the greatest number of members, all with the
 /// longest names, takes less than three quarters of it.
-pub(super) const UNPACKED_MAX: usize = 3 * 1024 * 1024;
+pub(super) const MAX_UNPACKED: usize = 3 * 1024 * 1024;
 /// The most bytes that chitchat lets one block unpack to.
-const BLOCK_MAX: usize = u16::MAX as usize;
+const MAX_BLOCK: usize = u16::MAX as usize;
 /// The bytes of a run in a digest, beside its name: its heartbeat and two versions.
 const DIGEST_BYTES: usize = 24;
 
@@ -23,14 +23,14 @@ const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
 
 /// The kinds of blocks.
-const NO_MORE: u8 = 0;
+const END_OF_BLOCKS: u8 = 0;
 const PACKED: u8 = 1;
 const PLAIN: u8 = 2;
 
 /// Why a message is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GossipMessageError {
-    #[error("it unpacks to more than {UNPACKED_MAX} bytes")]
+    #[error("it unpacks to more than {MAX_UNPACKED} bytes")]
     Large,
     #[error("{0:#}")]
     Unreadable(#[from] anyhow::Error),
@@ -105,11 +105,11 @@ pub(super) fn edit_digest(
 
 fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
     let mut unpacker = zstd::bulk::Decompressor::new().map_err(anyhow::Error::from)?;
-    let mut buffer = vec![0; BLOCK_MAX];
+    let mut buffer = vec![0; MAX_BLOCK];
     let mut sum = 0;
     loop {
         let kind = u8::deserialize(rest)?;
-        if kind == NO_MORE {
+        if kind == END_OF_BLOCKS {
             return Ok(sum);
         }
         let length = u16::deserialize(rest)?.into();
@@ -124,7 +124,7 @@ fn of_blocks(rest: &mut &[u8]) -> Result<usize, GossipMessageError> {
             PLAIN => length,
             _ => return Err(anyhow::anyhow!("{kind} is not a known kind of block").into()),
         };
-        if sum > UNPACKED_MAX {
+        if sum > MAX_UNPACKED {
             return Err(GossipMessageError::Large);
         }
     }
@@ -138,12 +138,12 @@ pub fn fuzz(bytes: &[u8]) {
     }
     match unpacked(bytes) {
         Ok(unpacked) => {
-            assert!(unpacked <= UNPACKED_MAX);
+            assert!(unpacked <= MAX_UNPACKED);
             let _ = read(bytes);
         }
-        Err(GossipMessageError::Unreadable(why)) => {
+        Err(GossipMessageError::Unreadable(reason)) => {
             let read = ChitchatMessage::deserialize(&mut &*bytes);
-            assert!(read.is_err(), "chitchat reads what was refused: {why}");
+            assert!(read.is_err(), "chitchat reads what was refused: {reason}");
         }
         Err(GossipMessageError::Large) => {}
     }
@@ -161,7 +161,7 @@ pub(super) mod tests {
             u16::try_from(block.len()).unwrap().serialize(&mut message);
             message.extend(block);
         }
-        message.push(NO_MORE);
+        message.push(END_OF_BLOCKS);
         message
     }
 
@@ -215,19 +215,19 @@ pub(super) mod tests {
 
     #[test]
     fn what_unpacks_to_too_much_is_not_read() {
-        let full = UNPACKED_MAX / BLOCK_MAX;
-        let mut blocks = vec![zeros(BLOCK_MAX); full];
-        blocks.push(zeros(UNPACKED_MAX - full * BLOCK_MAX));
+        let full = MAX_UNPACKED / MAX_BLOCK;
+        let mut blocks = vec![zeros(MAX_BLOCK); full];
+        blocks.push(zeros(MAX_UNPACKED - full * MAX_BLOCK));
         let message = ack(&blocks);
         assert!(message.len() < 2_000, "{}", message.len());
-        assert_eq!(unpacked(&message).unwrap(), UNPACKED_MAX);
+        assert_eq!(unpacked(&message).unwrap(), MAX_UNPACKED);
         blocks.push((PLAIN, vec![0]));
         assert!(is_large(&ack(&blocks)));
         // Nor may many compressed pieces in one block, of which only the first has its length.
-        let piece = zeros(BLOCK_MAX / 4).1;
+        let piece = zeros(MAX_BLOCK / 4).1;
         assert!(is_large(&ack(&vec![(PACKED, piece.repeat(4)); full + 2])));
         // The message is too large before its missing end is noticed.
-        let message = ack(&vec![zeros(BLOCK_MAX); full + 1]);
+        let message = ack(&vec![zeros(MAX_BLOCK); full + 1]);
         assert!(is_large(&message[..message.len() - 1]));
     }
 
@@ -235,7 +235,7 @@ pub(super) mod tests {
     fn what_cannot_be_read_is_found_here_as_chitchat_finds_it() {
         let reported = reported();
         let packed = zstd::bulk::compress(&reported, 0).unwrap();
-        let message = ack(&[(PLAIN, reported), (PACKED, packed), zeros(BLOCK_MAX)]);
+        let message = ack(&[(PLAIN, reported), (PACKED, packed), zeros(MAX_BLOCK)]);
         for length in 0..message.len() {
             assert!(
                 matches!(unpacked(&message[..length]), Err(GossipMessageError::Unreadable(_))),
@@ -252,7 +252,7 @@ pub(super) mod tests {
         }
         // A block that unpacks to more than chitchat has room for.
         assert!(matches!(
-            read(&ack(&[zeros(BLOCK_MAX + 1)])),
+            read(&ack(&[zeros(MAX_BLOCK + 1)])),
             Err(GossipMessageError::Unreadable(_))
         ));
     }

@@ -49,7 +49,7 @@ use gossip_size::{GossipOverflow, GossipSize};
 use member_table::MemberTable;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use message::fuzz as fuzz_message;
-use seeds::{GossipSeeds, LOOK_UP};
+use seeds::{DNS_REFRESH_INTERVAL, GossipSeeds};
 use socket::GossipTransport;
 
 /// Gossip with peers of another cluster is ignored; certificates already keep them out.
@@ -59,34 +59,34 @@ const GOSSIP: Duration = Duration::from_secs(1);
 /// With how many peers a node gossips at once after a change (rumor mongering).
 const FANOUT: usize = 3;
 /// How often the results of gossip are read.
-const REVIEW: Duration = clock::IDLE_TICK;
+const POLL_INTERVAL: Duration = clock::IDLE_TICK;
 /// The expected gap between heartbeats of a new member. With the threshold, a member counts as dead 3 to 9 s after its
 /// last heartbeat.
 const EXPECTED_GAP: Duration = GOSSIP;
 /// For how many usual gaps a member may be silent.
 const SILENT_GAPS: f64 = 8.0;
 /// The failure detector ignores gaps longer than this.
-const GAP_MAX: Duration = Duration::from_secs(5);
+const MAX_GAP: Duration = Duration::from_secs(5);
 /// How many gaps the failure detector remembers.
-const GAPS: usize = 200;
+const DETECTOR_WINDOW_SIZE: usize = 200;
 /// A member that has been dead for this time is forgotten; after half of it, it is not gossiped any more. Ended runs
 /// count as members here, so a node that restarts every second must not fill the messages.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(1200);
 /// How long a deleted key is remembered; nodes delete none.
-const TOMBSTONES: Duration = Duration::from_secs(3600);
+const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 /// How often a node gossips with nodes that chitchat does not gossip with by itself.
-const GOSSIP_MORE: Duration = Duration::from_secs(1);
+const EXTRA_GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a dead gossip task is restarted; it doubles while the task dies again soon.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// The longest such pause. A task that lived this long did not die soon. With such pauses, a boot uses up its
 /// generations long after an ended run is forgotten, and may reuse the first.
-const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
+const MAX_RESTART_PAUSE: Duration = Duration::from_secs(60);
 /// How many members are kept; an authority that signs more nodes has made a mistake.
-const MEMBERS_MAX: usize = 1024;
+const MAX_MEMBERS: usize = 1024;
 
 /// How many runs of nodes chitchat may know. Ended runs count for [`FORGOTTEN_AFTER`]. chitchat has no bound of its
 /// own, so with more runs it is restarted empty. The same happens with too many bytes, see `membership/gossip_size.rs`.
-const RUNS_MAX: usize = 4 * MEMBERS_MAX;
+const MAX_RUNS: usize = 4 * MAX_MEMBERS;
 
 const KEY_ADDRESS: &str = "address";
 const KEY_REGION_ADDRESS: &str = "region_address";
@@ -112,13 +112,13 @@ pub struct MembershipConfig {
     /// `cluster.regions`: other regions are soon forgotten when they are silent.
     pub regions: Option<Regions>,
     /// What this node announces at first.
-    pub facts: NodeFacts,
+    pub metadata: NodeMetadata,
 }
 
 /// What a node announces of its settings, so that others can see whether they fit theirs. Each is empty until it is
 /// known, and for a release that does not announce it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct NodeFacts {
+pub struct NodeMetadata {
     /// The hash of the policies in force.
     pub policy_hash: String,
     /// The identity of the store that it uses, equal on all nodes that use the same.
@@ -129,7 +129,7 @@ pub struct NodeFacts {
     pub region_address: String,
 }
 
-impl NodeFacts {
+impl NodeMetadata {
     fn keys(&self) -> [(&'static str, &str); 4] {
         let Self { policy_hash, store, canary, region_address } = self;
         [
@@ -166,13 +166,13 @@ pub struct Member {
     /// The release that it runs; empty until it is known.
     pub version: String,
     /// What it announces of its settings.
-    pub facts: NodeFacts,
+    pub metadata: NodeMetadata,
 }
 
 /// The members of the cluster, this node included. Dropping it ends the gossip.
 pub struct Membership {
     members: watch::Receiver<Vec<Member>>,
-    facts: watch::Sender<NodeFacts>,
+    metadata: watch::Sender<NodeMetadata>,
     hints: Arc<Mutex<Hints>>,
     bytes: Arc<AtomicU64>,
     task: AbortOnDropHandle<()>,
@@ -196,8 +196,9 @@ impl Membership {
         }
         let seeds = GossipSeeds::new(&config.seeds)?;
         let (members_sender, members) = watch::channel(Vec::new());
-        let (facts_sender, facts) = watch::channel(config.facts.clone());
-        let (bytes, hints) = (Arc::<AtomicU64>::default(), Arc::<Mutex<Hints>>::default());
+        let (facts_sender, metadata) = watch::channel(config.metadata.clone());
+        let bytes = Arc::<AtomicU64>::default();
+        let hints = Arc::<Mutex<Hints>>::default();
         let gossip = Gossip {
             seeds,
             roster: MemberTable::new(config.regions.clone()),
@@ -205,12 +206,12 @@ impl Membership {
             hints: Arc::clone(&hints),
             config,
             network: GossipTransport::new(transport.clone()),
-            facts,
+            metadata,
             members: members_sender,
             bytes: Arc::clone(&bytes),
         };
         let task = AbortOnDropHandle::new(tokio::spawn(gossip.supervise()));
-        Ok(Self { members, facts: facts_sender, hints, bytes, task })
+        Ok(Self { members, metadata: facts_sender, hints, bytes, task })
     }
 
     /// The current members, this node included, by name. Empty in the first moments.
@@ -229,11 +230,11 @@ impl Membership {
     }
 
     /// Changes what this node announces.
-    pub fn announce(&self, change: impl FnOnce(&mut NodeFacts)) {
-        self.facts.send_if_modified(|facts| {
-            let before = facts.clone();
-            change(facts);
-            *facts != before
+    pub fn announce(&self, change: impl FnOnce(&mut NodeMetadata)) {
+        self.metadata.send_if_modified(|metadata| {
+            let before = metadata.clone();
+            change(metadata);
+            *metadata != before
         });
     }
 
@@ -262,7 +263,7 @@ struct Gossip {
     /// The nodes that were connected at the last review.
     connected: Vec<NodeId>,
     hints: Arc<Mutex<Hints>>,
-    facts: watch::Receiver<NodeFacts>,
+    metadata: watch::Receiver<NodeMetadata>,
     members: watch::Sender<Vec<Member>>,
     /// The memory that chitchat uses, in bytes.
     bytes: Arc<AtomicU64>,
@@ -293,8 +294,8 @@ impl Gossip {
                     let ended = followed.unwrap_or_else(|_| GossipEnd::Died("it panicked".into()));
                     drop(handle);
                     self.bytes.store(0, Ordering::Relaxed);
-                    let why = sanitize(&ended.to_string());
-                    tracing::warn!("gossip has stopped and is restarted: {why}");
+                    let reason = sanitize(&ended.to_string());
+                    tracing::warn!("gossip has stopped and is restarted: {reason}");
                     let whose = self.network.in_hand.take();
                     if let (GossipEnd::Died(_), Some(peer)) = (ended, whose) {
                         tracing::warn!(%peer, "gossip crashed on a message from this peer");
@@ -318,34 +319,34 @@ impl Gossip {
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig::new(
                 SILENT_GAPS,
-                GAPS,
-                GAP_MAX,
+                DETECTOR_WINDOW_SIZE,
+                MAX_GAP,
                 EXPECTED_GAP,
                 FORGOTTEN_AFTER,
             ),
-            marked_for_deletion_grace_period: TOMBSTONES,
+            marked_for_deletion_grace_period: TOMBSTONE_TTL,
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
-        let announced = self.facts.borrow().clone();
+        let announced = self.metadata.borrow().clone();
         let identity = [
             (KEY_ADDRESS, advertise.to_string()),
             (KEY_VERSION, env!("CARGO_PKG_VERSION").to_owned()),
         ];
         let announced = announced.keys().map(|(key, value)| (key, value.to_owned()));
-        let facts = identity.into_iter().chain(announced);
-        let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
-        spawn_chitchat(config, facts, &self.network).await
+        let metadata = identity.into_iter().chain(announced);
+        let metadata = metadata.map(|(key, value)| (key.to_owned(), value)).collect();
+        spawn_chitchat(config, metadata, &self.network).await
     }
 
     /// Passes changes on, in both directions, until chitchat ends; returns why it did.
     async fn follow(&mut self, handle: &ChitchatTask) -> GossipEnd {
         let ended = handle.0.termination_watcher();
         tokio::pin!(ended);
-        let mut review = clock::ticks(REVIEW);
-        let mut look_up = clock::ticks(LOOK_UP);
-        let mut gossip_more = clock::ticks(GOSSIP_MORE);
-        let mut facts = self.facts.clone();
+        let mut review = clock::ticks(POLL_INTERVAL);
+        let mut look_up = clock::ticks(DNS_REFRESH_INTERVAL);
+        let mut gossip_more = clock::ticks(EXTRA_GOSSIP_INTERVAL);
+        let mut metadata = self.metadata.clone();
         loop {
             tokio::select! {
                 result = &mut ended => {
@@ -377,10 +378,10 @@ impl Gossip {
                     let unknown = self.connected.iter().filter(|id| !is_live(id));
                     self.gossip_with_some(handle, &unknown.cloned().collect::<Vec<_>>());
                 }
-                Ok(()) = facts.changed() => {
-                    let facts = facts.borrow_and_update().clone();
+                Ok(()) = metadata.changed() => {
+                    let metadata = metadata.borrow_and_update().clone();
                     let announce = |chitchat: &mut Chitchat| {
-                        for (key, value) in facts.keys() {
+                        for (key, value) in metadata.keys() {
                             chitchat.self_node_state().set(key, value);
                         }
                     };
@@ -400,14 +401,14 @@ impl Gossip {
 
     /// Keeps the seeds and the members dialled.
     fn dial(&mut self, members: &[Member]) {
-        let MembershipConfig { identity, facts, .. } = &self.config;
+        let MembershipConfig { identity, metadata, .. } = &self.config;
         let others = members.iter().filter(|member| member.id != *identity);
         let (siblings, far): (Vec<_>, Vec<_>) =
             others.partition(|member| member.id.region == identity.region);
-        self.seeds.learn(far.iter().map(|member| &member.facts.region_address));
-        let far = far.into_iter().filter(|member| member.facts.region_address.is_empty());
+        self.seeds.learn(far.iter().map(|member| &member.metadata.region_address));
+        let far = far.into_iter().filter(|member| member.metadata.region_address.is_empty());
         // Behind one address, nodes come and go with each deployment. The store lists those that still run.
-        let is_listed = !facts.region_address.is_empty();
+        let is_listed = !metadata.region_address.is_empty();
         let siblings = siblings.into_iter().filter(|member| member.live || !is_listed);
         let dialled: Vec<_> = siblings.chain(far).collect();
 
@@ -422,7 +423,7 @@ impl Gossip {
     /// Publishes the members, and keeps them dialled. Returns whether they or their connections have changed.
     fn publish(&mut self, in_gossip: Vec<Member>) -> bool {
         let connections = self.network.transport.connections();
-        let connected: Vec<_> = connections.into_iter().map(|one| one.session.id).collect();
+        let connected: Vec<_> = connections.into_iter().map(|one| one.incarnation.id).collect();
         self.roster.regions = self.hints.lock().regions.take().or(self.roster.regions.take());
         let is_connected = |member: &Member| connected.contains(&member.id);
         let members = self.roster.update(Instant::now(), in_gossip, is_connected);
@@ -451,8 +452,8 @@ impl Restarts {
     /// The pause before the next start, after a task that lived this long.
     fn pause_after(&mut self, lived: Duration) -> Duration {
         self.number = (self.number + 1) % (1 << RESTART_BITS);
-        let soon = lived < RESTART_PAUSE_MAX && !self.pause.is_zero();
-        self.pause = if soon { (self.pause * 2).min(RESTART_PAUSE_MAX) } else { RESTART_PAUSE };
+        let soon = lived < MAX_RESTART_PAUSE && !self.pause.is_zero();
+        self.pause = if soon { (self.pause * 2).min(MAX_RESTART_PAUSE) } else { RESTART_PAUSE };
         self.pause
     }
 }
@@ -484,7 +485,7 @@ fn read_members(chitchat: &Chitchat) -> Vec<Member> {
             latest.insert(member.id.clone(), (rank, member));
         }
     }
-    cut(latest.into_values().map(|(_, member)| member).collect(), MEMBERS_MAX)
+    cut(latest.into_values().map(|(_, member)| member).collect(), MAX_MEMBERS)
 }
 
 /// Keeps at most `max` of these members, which are sorted by name. Live members come first, so that names that a peer
@@ -508,7 +509,7 @@ fn read_member(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Member>
         address: state.get(KEY_ADDRESS)?.parse().ok()?,
         live,
         version: text(KEY_VERSION),
-        facts: NodeFacts {
+        metadata: NodeMetadata {
             policy_hash: text(KEY_POLICY_HASH),
             store: text(KEY_STORE),
             canary: text(KEY_CANARY),

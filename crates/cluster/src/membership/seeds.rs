@@ -8,17 +8,17 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tidegate_core::region_weights::REGIONS_MAX;
+use tidegate_core::region_weights::MAX_REGIONS;
 
 use super::MembershipError;
 
 /// How often names are looked up, and how long that may take.
-pub(super) const LOOK_UP: Duration = Duration::from_secs(10);
+pub(super) const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How many addresses one name may have.
-const ADDRESSES_PER_NAME_MAX: usize = 64;
+const MAX_ADDRESSES_PER_NAME: usize = 64;
 
 /// How many addresses of regions are taken from gossip. A region has two while its address changes.
-const LEARNED_MAX: usize = 2 * REGIONS_MAX;
+const MAX_LEARNED: usize = 2 * MAX_REGIONS;
 
 /// The seeds of the configuration, and the addresses that other regions announce. Each is `host:port`.
 pub(super) struct GossipSeeds {
@@ -44,7 +44,7 @@ impl GossipSeeds {
     pub(super) fn learn<'a>(&mut self, announced: impl Iterator<Item = &'a String>) {
         let new: BTreeSet<_> = announced.filter(|seed| has_port(seed)).collect();
         let new = new.into_iter().filter(|seed| !self.configured.contains(*seed));
-        let new: BTreeSet<_> = new.take(LEARNED_MAX).cloned().collect();
+        let new: BTreeSet<_> = new.take(MAX_LEARNED).cloned().collect();
         self.look_up_names(new.difference(&self.learned));
         self.learned = new;
         self.found
@@ -71,8 +71,10 @@ impl GossipSeeds {
 }
 
 async fn look_up(name: String, found: Arc<Mutex<ResolvedSeeds>>) {
-    let addresses = match tokio::time::timeout(LOOK_UP, tokio::net::lookup_host(&name)).await {
-        Ok(Ok(addresses)) => addresses.take(ADDRESSES_PER_NAME_MAX).collect(),
+    let addresses = match tokio::time::timeout(DNS_REFRESH_INTERVAL, tokio::net::lookup_host(&name))
+        .await
+    {
+        Ok(Ok(addresses)) => addresses.take(MAX_ADDRESSES_PER_NAME).collect(),
         Ok(Err(error)) => return tracing::warn!(seed = %name, %error, "a seed cannot be looked up"),
         Err(_) => return tracing::warn!(seed = %name, "looking a seed up takes too long"),
     };

@@ -11,33 +11,33 @@ use std::{
 use async_trait::async_trait;
 use chitchat::{ChitchatMessage, Serializable};
 use parking_lot::Mutex;
-use tidegate_core::ids::Session;
+use tidegate_core::ids::Incarnation;
 use tidegate_system::sanitize::sanitize;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
     aliases::Aliases,
-    message::{self, GossipMessageError, UNPACKED_MAX},
+    message::{self, GossipMessageError, MAX_UNPACKED},
     witness::Witness,
 };
 use crate::transport::{GossipMessage, Inbox, Transport};
 
 /// How many bytes of messages, unpacked, are accepted before chitchat's memory is measured again. That is four
 /// times the data of a thousand members; further messages wait in their queue.
-pub(super) const TAKEN_MAX: usize = 2 * UNPACKED_MAX;
+pub(super) const MAX_TAKEN: usize = 2 * MAX_UNPACKED;
 
 /// The sender of the message that chitchat handles now. chitchat handles one at a time: if it dies, that message has
 /// killed it.
 #[derive(Clone, Default)]
-pub(super) struct CurrentSender(Arc<Mutex<Option<Session>>>);
+pub(super) struct CurrentSender(Arc<Mutex<Option<Incarnation>>>);
 
 impl CurrentSender {
-    fn set(&self, whose: Option<Session>) {
+    fn set(&self, whose: Option<Incarnation>) {
         *self.0.lock() = whose;
     }
 
     /// The sender of the message that killed chitchat, if one did.
-    pub(super) fn take(&self) -> Option<Session> {
+    pub(super) fn take(&self) -> Option<Incarnation> {
         self.0.lock().take()
     }
 }
@@ -59,9 +59,9 @@ impl UnpackedBudget {
         room.notify_one();
     }
 
-    async fn until_there_is_room(&self) {
+    async fn wait_for_capacity(&self) {
         let (bytes, room) = &*self.0;
-        while bytes.load(Ordering::Relaxed) >= TAKEN_MAX {
+        while bytes.load(Ordering::Relaxed) >= MAX_TAKEN {
             room.notified().await;
         }
     }
@@ -112,7 +112,7 @@ impl chitchat::transport::Socket for Socket {
         let bytes = self.network.witness.mark(Instant::now(), &bytes).unwrap_or(bytes);
         // A node that received too much must not be accused for passing it on.
         if let Err(GossipMessageError::Large) = message::unpacked(&bytes) {
-            tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {UNPACKED_MAX} bytes");
+            tracing::warn!(%to, "a gossip message is not sent: it unpacks to more than {MAX_UNPACKED} bytes");
             return Ok(());
         }
         let _ = self.network.transport.send_membership(&to, bytes.into());
@@ -124,7 +124,7 @@ impl chitchat::transport::Socket for Socket {
         // chitchat has survived the last message.
         self.network.in_hand.set(None);
         loop {
-            self.network.taken.until_there_is_room().await;
+            self.network.taken.wait_for_capacity().await;
             let Some(GossipMessage { from, bytes }) = self.messages.recv().await else {
                 // Another socket was opened instead of this one.
                 anyhow::bail!("the socket was replaced");

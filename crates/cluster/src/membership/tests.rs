@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use tidegate_system::certs::Authority;
+use tidegate_system::certs::CertificateAuthority;
 
 use super::{socket::CurrentSender, *};
 use crate::{
@@ -29,7 +29,7 @@ fn gossip_config(
         advertise: transport_config.advertise,
         seeds: seeds.iter().map(ToString::to_string).collect(),
         regions: None,
-        facts: NodeFacts { policy_hash: "old".into(), ..NodeFacts::default() },
+        metadata: NodeMetadata { policy_hash: "old".into(), ..NodeMetadata::default() },
     }
 }
 
@@ -56,11 +56,11 @@ fn live(members: &[Member]) -> Vec<(&str, u64)> {
 
 #[tokio::test]
 async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
-    let authority = Authority::generate().unwrap();
-    let seed = config(&authority, "eu", 1);
+    let ca = CertificateAuthority::generate().unwrap();
+    let seed = config(&ca, "eu", 1);
     let seeds = [seed.advertise];
-    let mut us = Gossiper::start(config(&authority, "us", 1), &seeds);
-    let mut ap = Gossiper::start(config(&authority, "ap", 1), &seeds);
+    let mut us = Gossiper::start(config(&ca, "us", 1), &seeds);
+    let mut ap = Gossiper::start(config(&ca, "ap", 1), &seeds);
     us.until(|members| live(members) == [("us", 1)]).await;
     let mut eu = Gossiper::start(seed, &seeds);
     for gossiper in [&eu, &us, &ap] {
@@ -70,8 +70,8 @@ async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
     for gossiper in [&mut eu, &mut us, &mut ap] {
         let mut connected = BTreeSet::new();
         while connected.len() < 2 {
-            if let TransportEvent::Connected(session) = gossiper.node.next().await {
-                connected.insert(session);
+            if let TransportEvent::Connected(incarnation) = gossiper.node.next().await {
+                connected.insert(incarnation);
             }
         }
     }
@@ -79,22 +79,23 @@ async fn three_regions_find_each_other_from_a_seed_that_starts_last() {
     let of_ap = members.iter().find(|member| member.id.region.as_str() == "ap").unwrap();
     assert_eq!(of_ap.address, ap.node.address());
     assert_eq!(of_ap.version, env!("CARGO_PKG_VERSION"));
-    assert_eq!(of_ap.facts.policy_hash, "old");
+    assert_eq!(of_ap.metadata.policy_hash, "old");
 
-    ap.membership.announce(|facts| facts.policy_hash = "new".into());
-    us.until(|members| members.iter().any(|member| member.facts.policy_hash == "new")).await;
+    ap.membership.announce(|metadata| metadata.policy_hash = "new".into());
+    us.until(|members| members.iter().any(|member| member.metadata.policy_hash == "new")).await;
 }
 
 #[tokio::test]
 async fn regions_with_the_same_private_addresses_meet_at_their_announced_ones() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     let private = UdpSocket::bind("127.0.0.1:0").unwrap();
     let start = |region, seeds: &[SocketAddr]| {
-        let settings = config(&authority, region, 1);
-        let (public, advertise) = (settings.advertise, private.local_addr().unwrap());
+        let settings = config(&ca, region, 1);
+        let public = settings.advertise;
+        let advertise = private.local_addr().unwrap();
         let settings = crate::transport::TransportSettings { advertise, ..settings };
         let mut gossip = gossip_config(&settings, seeds);
-        gossip.facts.region_address = format!("localhost:{}", public.port());
+        gossip.metadata.region_address = format!("localhost:{}", public.port());
         let node = TransportNode::start(settings);
         (Gossiper { membership: Membership::start(gossip, &node.transport).unwrap(), node }, public)
     };
@@ -103,7 +104,7 @@ async fn regions_with_the_same_private_addresses_meet_at_their_announced_ones() 
     for gossiper in [&eu, &us, &ap] {
         gossiper.until(|members| live(members).len() == 3).await;
     }
-    while us.node.next().await != TransportEvent::Connected(ap.node.session()) {}
+    while us.node.next().await != TransportEvent::Connected(ap.node.incarnation()) {}
 }
 
 #[tokio::test]
@@ -117,11 +118,12 @@ async fn a_next_run_is_seen_also_if_a_clock_that_was_set_back_numbered_it() {
 }
 
 async fn leave_and_return(first_boot: u64, second_boot: u64) {
-    let authority = Authority::generate().unwrap();
-    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     let seeds = [eu.node.address()];
-    let first = config(&authority, "us", first_boot);
-    let (address, socket) = (first.advertise, first.socket.try_clone().unwrap());
+    let first = config(&ca, "us", first_boot);
+    let address = first.advertise;
+    let socket = first.socket.try_clone().unwrap();
     let us = Gossiper::start(first, &seeds);
     eu.until(|members| live(members) == [("eu", 1), ("us", first_boot)]).await;
 
@@ -132,7 +134,7 @@ async fn leave_and_return(first_boot: u64, second_boot: u64) {
     let second = crate::transport::TransportSettings {
         advertise: address,
         socket,
-        ..config(&authority, "us", second_boot)
+        ..config(&ca, "us", second_boot)
     };
     let us = Gossiper::start(second, &seeds);
     let both = [("eu", 1), ("us", second_boot)];
@@ -142,16 +144,15 @@ async fn leave_and_return(first_boot: u64, second_boot: u64) {
 
 #[tokio::test]
 async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
-    let authority = Authority::generate().unwrap();
-    let join = |region, seed: &Gossiper| {
-        Gossiper::start(config(&authority, region, 1), &[seed.node.address()])
-    };
+    let ca = CertificateAuthority::generate().unwrap();
+    let join =
+        |region, seed: &Gossiper| Gossiper::start(config(&ca, region, 1), &[seed.node.address()]);
     let leave = async |gossiper: Gossiper| {
         drop(gossiper.membership);
         gossiper.node.transport.close().await;
     };
     let has = |members: &[Member], region| members.iter().any(|m| m.id.region.as_str() == region);
-    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     let us = join("us", &eu);
     eu.until(|members| live(members).len() == 2).await;
     leave(us).await;
@@ -168,17 +169,17 @@ async fn a_node_passes_on_only_the_ended_sessions_that_it_has_seen_alive() {
 
 #[tokio::test]
 async fn gossip_that_dies_is_started_again() {
-    let authority = Authority::generate().unwrap();
-    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
-    let us = Gossiper::start(config(&authority, "us", 1), &[eu.node.address()]);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
+    let us = Gossiper::start(config(&ca, "us", 1), &[eu.node.address()]);
     eu.until(|members| live(members).len() == 2).await;
 
     // Opening the messages again takes them from the gossip task, which ends it.
     drop(us.node.transport.membership_messages());
-    us.membership.announce(|facts| facts.policy_hash = "after".into());
+    us.membership.announce(|metadata| metadata.policy_hash = "after".into());
     let after = |members: &[Member]| {
         live(members) == [("eu", 1), ("us", 1)]
-            && members.iter().any(|member| member.facts.policy_hash == "after")
+            && members.iter().any(|member| member.metadata.policy_hash == "after")
     };
     eu.until(after).await;
     us.until(after).await;
@@ -186,8 +187,8 @@ async fn gossip_that_dies_is_started_again() {
 
 #[tokio::test]
 async fn bad_settings_are_named() {
-    let authority = Authority::generate().unwrap();
-    let transport_config = config(&authority, "eu", 1);
+    let ca = CertificateAuthority::generate().unwrap();
+    let transport_config = config(&ca, "eu", 1);
     let good = gossip_config(&transport_config, &[]);
     let node = TransportNode::start(transport_config);
     let error = |config| Membership::start(config, &node.transport).err();
@@ -202,9 +203,9 @@ async fn bad_settings_are_named() {
 
 #[tokio::test]
 async fn seeds_may_be_names() {
-    let authority = Authority::generate().unwrap();
-    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
-    let transport_config = config(&authority, "us", 1);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
+    let transport_config = config(&ca, "us", 1);
     let mut gossip = gossip_config(&transport_config, &[]);
     gossip.seeds = vec![format!("localhost:{}", eu.node.address().port())];
     let node = TransportNode::start(transport_config);
@@ -214,20 +215,20 @@ async fn seeds_may_be_names() {
 
 #[tokio::test]
 async fn a_region_that_was_cut_off_until_it_counted_as_dead_is_back_at_once() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     let regions = ["ap", "eu", "us"];
     let faults = regions.map(no_faults);
-    let cut = |cut| {
+    let partition = |partition| {
         for (from, faults) in regions.iter().zip(&faults) {
             let to = if *from == "ap" { "*" } else { "ap" };
-            let request = FaultsRequest { to: to.into(), cut, ..FaultsRequest::default() };
+            let request = FaultsRequest { to: to.into(), partition, ..FaultsRequest::default() };
             faults.set(&request).unwrap();
         }
     };
     let mut seeds = Vec::new();
     let mut gossipers = Vec::new();
     for (region, faults) in regions.iter().zip(&faults) {
-        let config = config(&authority, region, 1);
+        let config = config(&ca, region, 1);
         // Only `ap` is a seed: the others must find it again by themselves.
         if seeds.is_empty() {
             seeds.push(config.advertise);
@@ -245,13 +246,13 @@ async fn a_region_that_was_cut_off_until_it_counted_as_dead_is_back_at_once() {
     }
 
     assert_fastest_below(Duration::from_secs(1), async || {
-    cut(true);
+    partition(true);
     for gossiper in &mut gossipers[1..] {
         gossiper.until(|members| live(members) == [("eu", 1), ("us", 1)]).await;
         let of_ap = |event: &TransportEvent| matches!(event, TransportEvent::Disconnected(s) if s.id == id("ap"));
         while !of_ap(&gossiper.node.next().await) {}
     }
-    cut(false);
+    partition(false);
     let healed = Instant::now();
     for gossiper in &mut gossipers[1..] {
         let event = gossiper.node.next().await;
@@ -274,9 +275,9 @@ fn gossip_that_dies_again_and_again_is_started_ever_more_seldom_but_never_given_
         assert_eq!(restarts.number, number);
     }
     assert!(waited > FORGOTTEN_AFTER * 10, "{waited:?}");
-    assert_eq!((restarts.pause_after(Duration::ZERO), restarts.number), (RESTART_PAUSE_MAX, 0));
+    assert_eq!((restarts.pause_after(Duration::ZERO), restarts.number), (MAX_RESTART_PAUSE, 0));
     assert!(generation(Boot(1), restarts.number).is_some());
-    assert_eq!(restarts.pause_after(RESTART_PAUSE_MAX), RESTART_PAUSE);
+    assert_eq!(restarts.pause_after(MAX_RESTART_PAUSE), RESTART_PAUSE);
     assert_eq!(restarts.pause_after(Duration::ZERO), RESTART_PAUSE * 2);
 }
 
@@ -288,7 +289,7 @@ fn names_without_a_sign_of_life_push_no_living_member_out() {
         address: ([127, 0, 0, 1], 1).into(),
         live,
         version: String::new(),
-        facts: NodeFacts::default(),
+        metadata: NodeMetadata::default(),
     };
     let known = [("a", false), ("b", true), ("c", false), ("d", true)];
     let known: Vec<_> = known.map(|(region, live)| member(region, live)).into();
@@ -312,18 +313,19 @@ async fn a_node_that_sends_what_cannot_be_parsed_or_kills_gossip_is_known() {
 
 #[tokio::test]
 async fn a_node_that_sends_what_unpacks_to_too_much_is_known() {
-    let (block, blocks) = (message::tests::zeros(65_535), message::UNPACKED_MAX / 65_535 + 1);
+    let block = message::tests::zeros(65_535);
+    let blocks = message::MAX_UNPACKED / 65_535 + 1;
     a_node_that_sends_this_is_known(message::tests::ack(&vec![block; blocks])).await;
 }
 
 /// Two nodes that have met.
 async fn two_connected() -> (TransportNode, TransportNode) {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     us.transport.keep_dialled([eu.address()]);
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
     (eu, us)
 }
 
@@ -351,8 +353,8 @@ async fn a_node_that_sends_this_is_known(bad: Vec<u8>) {
     let (from, _) = tokio::time::timeout(TIMEOUT, taken).await.unwrap();
     assert_eq!(from, alias_of(&id("us")));
     // If chitchat had died of it, this would be the sender: it has requested no other message.
-    assert_eq!(in_hand.take(), Some(us.session()));
-    assert_eq!(eu.next().await, TransportEvent::Unreadable(us.session()));
+    assert_eq!(in_hand.take(), Some(us.incarnation()));
+    assert_eq!(eu.next().await, TransportEvent::Unreadable(us.incarnation()));
     // A request for the next message shows that chitchat has survived the one before.
     us.transport.send_membership(&id("eu"), message.into()).unwrap();
     let taken = tokio::time::timeout(TIMEOUT, socket.recv()).await;
@@ -373,7 +375,7 @@ fn gossip_of(
         roster,
         connected: Vec::new(),
         hints: Arc::default(),
-        facts: watch::channel(config.facts.clone()).1,
+        metadata: watch::channel(config.metadata.clone()).1,
         config,
         network: GossipTransport::new(node.transport.clone()),
         members,
@@ -384,10 +386,10 @@ fn gossip_of(
 
 #[tokio::test]
 async fn regions_that_gossip_has_forgotten_gossip_again_after_a_long_cut() {
-    let authority = Authority::generate().unwrap();
-    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     eu.until(|members| live(members) == [("eu", 1)]).await;
-    let us_config = config(&authority, "us", 1);
+    let us_config = config(&ca, "us", 1);
     let config = gossip_config(&us_config, &[]);
     let us = TransportNode::start(us_config);
     // Neither has a seed. Only `us` remembers the other, as after `FORGOTTEN_AFTER`.
@@ -403,12 +405,12 @@ async fn regions_that_gossip_has_forgotten_gossip_again_after_a_long_cut() {
 
 #[tokio::test]
 async fn what_a_run_reports_too_much_is_not_kept() {
-    let authority = Authority::generate().unwrap();
-    let eu = Gossiper::start(config(&authority, "eu", 1), &[]);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = Gossiper::start(config(&ca, "eu", 1), &[]);
     eu.until(|members| live(members) == [("eu", 1)]).await;
     assert!(eu.membership.memory_bytes() > 0);
 
-    let us_config = config(&authority, "us", 1);
+    let us_config = config(&ca, "us", 1);
     let gossip = gossip_config(&us_config, &[eu.node.address()]);
     let us = TransportNode::start(us_config);
     us.transport.keep_dialled([eu.node.address()]);
@@ -425,7 +427,7 @@ async fn what_a_run_reports_too_much_is_not_kept() {
     // It may never count as live: each generation ends with the next answer of `us`.
     let restarted = async {
         while !us.0.with_chitchat(|chitchat| chitchat.node_states().keys().any(of_eu)).await {
-            tokio::time::sleep(REVIEW).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     assert!(tokio::time::timeout(TIMEOUT, restarted).await.is_ok());
@@ -436,7 +438,7 @@ async fn what_a_run_reports_too_much_is_not_kept() {
 }
 
 fn id_of(gossiper: &Gossiper) -> String {
-    gossiper.node.session().id.to_string()
+    gossiper.node.incarnation().id.to_string()
 }
 
 #[tokio::test]
@@ -445,7 +447,7 @@ async fn no_more_is_taken_than_is_looked_at() {
     let (eu, us) = two_connected().await;
     let network = over(&eu, &CurrentSender::default());
     let mut socket = network.open(eu.address()).await.unwrap();
-    network.taken.add(socket::TAKEN_MAX);
+    network.taken.add(socket::MAX_TAKEN);
     let message = ChitchatMessage::BadCluster.serialize_to_vec();
     let send = || us.transport.send_membership(&id("eu"), message.clone().into()).unwrap();
     let waits = async {

@@ -12,12 +12,12 @@ use std::{
 use parking_lot::Mutex;
 
 /// How many handshakes may be under way at a time.
-pub(super) const MEETINGS_MAX: usize = 256;
+pub(super) const MAX_MEETINGS: usize = 256;
 /// From how many on a peer must first prove that it owns its address.
-const MEETINGS_UNPROVEN_MAX: usize = 64;
+const MAX_MEETINGS_UNPROVEN: usize = 64;
 /// How many may come from one address. Nodes behind one NAT share it, and each may try several times at once after a
 /// cut.
-const MEETINGS_PER_ADDRESS_MAX: usize = 64;
+const MAX_MEETINGS_PER_ADDRESS: usize = 64;
 
 /// Limits concurrent handshakes, and ignores those beyond the limit (load shedding).
 #[derive(Clone, Default)]
@@ -54,15 +54,15 @@ impl HandshakeLimiter {
         let source = proven.then(|| source(address));
         let mut permits = self.0.lock();
         let taken = permits.taken;
-        if taken >= MEETINGS_MAX {
+        if taken >= MAX_MEETINGS {
             return HandshakeVerdict::Ignore;
         }
         match source {
-            None if taken >= MEETINGS_UNPROVEN_MAX => return HandshakeVerdict::Prove,
+            None if taken >= MAX_MEETINGS_UNPROVEN => return HandshakeVerdict::Prove,
             None => {}
             Some(source) => {
                 let from_there = permits.by_source.entry(source).or_default();
-                if *from_there >= MEETINGS_PER_ADDRESS_MAX {
+                if *from_there >= MAX_MEETINGS_PER_ADDRESS {
                     return HandshakeVerdict::Ignore;
                 }
                 *from_there += 1;
@@ -112,21 +112,21 @@ mod tests {
     fn the_gate_asks_for_proof_when_it_is_busy_and_closes_when_it_is_full() {
         let gate = HandshakeLimiter::default();
         let mut permits = Vec::new();
-        for n in 0..MEETINGS_MAX {
-            if n >= MEETINGS_UNPROVEN_MAX {
+        for n in 0..MAX_MEETINGS {
+            if n >= MAX_MEETINGS_UNPROVEN {
                 assert!(matches!(gate.admit(from(n), false), HandshakeVerdict::Prove));
             }
-            let HandshakeVerdict::Answer(permit) = gate.admit(from(n), n >= MEETINGS_UNPROVEN_MAX)
+            let HandshakeVerdict::Answer(permit) = gate.admit(from(n), n >= MAX_MEETINGS_UNPROVEN)
             else {
                 panic!("no place for the {n}th")
             };
             permits.push(permit);
         }
         for proven in [true, false] {
-            assert!(matches!(gate.admit(from(MEETINGS_MAX), proven), HandshakeVerdict::Ignore));
+            assert!(matches!(gate.admit(from(MAX_MEETINGS), proven), HandshakeVerdict::Ignore));
         }
         permits.pop();
-        assert!(matches!(gate.admit(from(MEETINGS_MAX), true), HandshakeVerdict::Answer(_)));
+        assert!(matches!(gate.admit(from(MAX_MEETINGS), true), HandshakeVerdict::Answer(_)));
     }
 
     #[test]
@@ -138,7 +138,7 @@ mod tests {
                 permits.push(permit);
             }
         }
-        assert_eq!(permits.len(), MEETINGS_PER_ADDRESS_MAX);
+        assert_eq!(permits.len(), MAX_MEETINGS_PER_ADDRESS);
         // An IPv4-mapped IPv6 address is the same one; a neighbour is another.
         let dressed = "::ffff:10.0.0.1".parse().unwrap();
         assert!(matches!(gate.admit(dressed, true), HandshakeVerdict::Ignore));
@@ -152,7 +152,7 @@ mod tests {
     fn what_is_sent_in_somebodys_name_does_not_cost_him_his_share() {
         let gate = HandshakeLimiter::default();
         let permits: Vec<_> =
-            (0..MEETINGS_UNPROVEN_MAX).map(|_| gate.admit(from(1), false)).collect();
+            (0..MAX_MEETINGS_UNPROVEN).map(|_| gate.admit(from(1), false)).collect();
         assert!(permits.iter().all(|permit| matches!(permit, HandshakeVerdict::Answer(_))));
         assert!(matches!(gate.admit(from(1), false), HandshakeVerdict::Prove));
         assert!(matches!(gate.admit(from(1), true), HandshakeVerdict::Answer(_)));

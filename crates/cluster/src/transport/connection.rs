@@ -11,26 +11,26 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
-use tidegate_core::{Hello, ids::Session};
+use tidegate_core::{Hello, ids::Incarnation};
 use tidegate_system::sanitize::sanitize;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use super::{
-    FRAME_BYTES_MAX, STREAMS_MAX, SendError, TransportEvent, TransportInner, credentials, hello,
-    received::{MESSAGE_BYTES_MAX, PeerReserve, ReceivePermit},
-    refusal::{CODE_PROTOCOL, CODE_SUPERSEDED},
+    MAX_FRAME_BYTES, MAX_STREAMS, SendError, TransportEvent, TransportInner, credentials, hello,
+    received::{MAX_MESSAGE_BYTES, PeerReserve, ReceivePermit},
     registry::{PeerSlot, Predecessor},
+    rejection::{CODE_PROTOCOL, CODE_SUPERSEDED},
     request,
 };
 
 /// How many messages may wait for one peer.
-pub(super) const QUEUE_MESSAGES_MAX: usize = 1024;
+pub(super) const MAX_QUEUE_MESSAGES: usize = 1024;
 /// How many bytes may wait for one peer.
-const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
+const MAX_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 /// A message that does not arrive whole in this time is dropped.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many timeouts in a row, without a complete message between them, end the connection.
-const GIVEN_UP_MAX: usize = 256;
+const MAX_GIVEN_UP: usize = 256;
 /// How long the answer to a confirmation may take.
 const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a connection is checked for silence.
@@ -40,7 +40,7 @@ const SILENCE_CHECK: Duration = tidegate_system::clock::IDLE_TICK;
 const SILENT_AFTER: Duration = Duration::from_millis(1200);
 
 /// How long the peer may take to close a connection that is not needed.
-const CLOSE_LATE: Duration = Duration::from_secs(2);
+const CLOSE_GRACE: Duration = Duration::from_secs(2);
 
 /// What a message is for; the first byte of its stream or datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Channel {
 
 /// A connection with an authenticated peer.
 pub(super) struct PeerConnection {
-    pub(super) session: Session,
+    pub(super) incarnation: Incarnation,
     pub(super) connection: Connection,
     /// Whether this node dialled.
     pub(super) ours: bool,
@@ -67,7 +67,7 @@ pub(super) struct PeerConnection {
     pub(super) remote: SocketAddr,
     queue: mpsc::Sender<(Channel, Bytes)>,
     queued_bytes: AtomicUsize,
-    own_room: PeerReserve,
+    peer_reserve: PeerReserve,
 }
 
 /// Both directions of the stream of the handshake.
@@ -86,16 +86,16 @@ impl PeerConnection {
         ours: bool,
         hello: HelloStream,
     ) -> (Arc<Self>, ConnectionParts) {
-        let (sender, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
+        let (sender, queue) = mpsc::channel(MAX_QUEUE_MESSAGES);
         let link = Self {
-            session: theirs.session,
+            incarnation: theirs.incarnation,
             advertise: theirs.advertise,
             remote: connection.remote_address(),
             connection,
             ours,
             queue: sender,
             queued_bytes: AtomicUsize::new(0),
-            own_room: PeerReserve::default(),
+            peer_reserve: PeerReserve::default(),
         };
         (Arc::new(link), ConnectionParts { queue, hello })
     }
@@ -113,11 +113,11 @@ impl PeerConnection {
     /// Puts a message into the queue; never waits.
     pub(super) fn enqueue(&self, channel: Channel, message: Bytes) -> Result<(), SendError> {
         let length = message.len();
-        if length > FRAME_BYTES_MAX {
+        if length > MAX_FRAME_BYTES {
             return Err(SendError::TooLong { length });
         }
         // Only an estimate when many send at once, which may pass the bound by a frame each.
-        if self.queued_bytes() + length > QUEUE_BYTES_MAX {
+        if self.queued_bytes() + length > MAX_QUEUE_BYTES {
             return Err(SendError::QueueFull);
         }
         self.queued_bytes.fetch_add(length, Ordering::Relaxed);
@@ -167,12 +167,12 @@ pub(super) async fn supervise(
 ) {
     if let Err(broken) = tokio::spawn(converse).await {
         tracing::error!(
-            peer = %link.session, %broken,
+            peer = %link.incarnation, %broken,
             "the task of a connection failed, and the connection is replaced: this is a bug"
         );
         link.close(CODE_PROTOCOL, "an internal error ended this connection");
         inner.registry.remove(link);
-        inner.emit(TransportEvent::Disconnected(link.session.clone())).await;
+        inner.emit(TransportEvent::Disconnected(link.incarnation.clone())).await;
     }
 }
 
@@ -197,21 +197,21 @@ async fn run_connection(
     }
     let begun = finish_hello(&inner, &link, &mut hello).await;
     if begun {
-        tracing::debug!(peer = %link.session, address = %link.remote, dialled = link.ours, "connected");
-        inner.emit(TransportEvent::Connected(link.session.clone())).await;
+        tracing::debug!(peer = %link.incarnation, address = %link.remote, dialled = link.ours, "connected");
+        inner.emit(TransportEvent::Connected(link.incarnation.clone())).await;
         receive(&inner, &link).await;
     }
 
     let reason = link.connection.closed().await;
     if begun {
-        inner.departures.lock().record(&link.session, &reason);
+        inner.departures.lock().record(&link.incarnation, &reason);
     }
     helpers.shutdown().await;
     inner.registry.remove(&link);
     if begun {
         let reason = sanitize(&reason.to_string());
-        tracing::debug!(peer = %link.session, %reason, "disconnected");
-        inner.emit(TransportEvent::Disconnected(link.session.clone())).await;
+        tracing::debug!(peer = %link.incarnation, %reason, "disconnected");
+        inner.emit(TransportEvent::Disconnected(link.incarnation.clone())).await;
     }
 }
 
@@ -232,12 +232,12 @@ async fn finish_hello(
         hello::read_step(recv, hello::ACCEPTED).await?;
         Ok(inner.registry.accepted(link))
     };
-    let why = match tokio::time::timeout(ACCEPTED_TIMEOUT, steps).await {
+    let reason = match tokio::time::timeout(ACCEPTED_TIMEOUT, steps).await {
         Ok(Ok(stands)) => return stands,
         Ok(Err(failure)) => failure.to_string(),
         Err(_) => "the hello was not finished in time".into(),
     };
-    link.close(CODE_PROTOCOL, &why);
+    link.close(CODE_PROTOCOL, &reason);
     false
 }
 
@@ -290,11 +290,14 @@ async fn write_message(
 /// Records when nothing has been received for a while.
 async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
     let received = || link.connection.stats().udp_rx.datagrams;
-    let (mut count, mut at, mut silent) = (received(), Instant::now(), false);
+    let mut count = received();
+    let mut at = Instant::now();
+    let mut silent = false;
     let mut every = tidegate_system::clock::ticks(SILENCE_CHECK);
     loop {
         every.tick().await;
-        let (now, latest) = (Instant::now(), received());
+        let now = Instant::now();
+        let latest = received();
         if latest != count {
             (count, at) = (latest, now);
         }
@@ -307,14 +310,15 @@ async fn watch_silence(inner: Arc<TransportInner>, link: Arc<PeerConnection>) {
 
 /// Delivers messages until the connection ends. Each stream has its own task, so that a stalled one delays no other.
 /// QUIC lets a peer open the next stream as soon as one was read, even while its message waits for the engine. So at
-/// most `STREAMS_MAX` messages are held, and further ones wait in QUIC's windows (backpressure). A slow path may lose
+/// most `MAX_STREAMS` messages are held, and further ones wait in QUIC's windows (backpressure). A slow path may lose
 /// some to timeouts; a peer with nothing but timeouts only takes memory.
 async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
-    let (mut streams, mut requests) = (JoinSet::new(), JoinSet::new());
+    let mut streams = JoinSet::new();
+    let mut requests = JoinSet::new();
     let mut given_up = 0;
     loop {
         tokio::select! {
-            stream = link.connection.accept_uni(), if streams.len() < STREAMS_MAX as usize => match stream {
+            stream = link.connection.accept_uni(), if streams.len() < MAX_STREAMS as usize => match stream {
                 Ok(stream) => {
                     streams.spawn(read_stream(inner.clone(), link.clone(), stream));
                 }
@@ -323,7 +327,7 @@ async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
             // QUIC bounds how many there are.
             stream = link.connection.accept_bi() => match stream {
                 Ok(stream) => {
-                    requests.spawn(request::serve(inner.clone(), link.session.clone(), stream));
+                    requests.spawn(request::serve(inner.clone(), link.incarnation.clone(), stream));
                 }
                 Err(_) => break,
             },
@@ -338,7 +342,7 @@ async fn receive(inner: &Arc<TransportInner>, link: &Arc<PeerConnection>) {
                 Err(_) => {}
             },
         }
-        if given_up >= GIVEN_UP_MAX {
+        if given_up >= MAX_GIVEN_UP {
             link.close(CODE_PROTOCOL, "too many unfinished messages");
             break;
         }
@@ -361,7 +365,7 @@ async fn read_stream(
     mut stream: RecvStream,
 ) -> StreamEnd {
     // The timeout begins after the wait for room, which is no fault of this peer.
-    let mut held = inner.received.room(&link.own_room).await;
+    let mut held = inner.received.room(&link.peer_reserve).await;
     let read = tokio::time::timeout(READ_TIMEOUT, read_whole(&mut stream, &mut held)).await;
     // Dropping the stream makes the peer stop sending.
     match read {
@@ -371,7 +375,7 @@ async fn read_stream(
         }
         Ok(Ok(None)) => {
             drop(held);
-            inner.report_unreadable(link.session.clone()).await;
+            inner.report_unreadable(link.incarnation.clone()).await;
         }
         // Reset, mostly with its connection.
         Ok(Err(_)) => inner.counters.dropped_malformed.add(1),
@@ -392,8 +396,8 @@ async fn read_whole(
     held: &mut ReceivePermit,
 ) -> Result<Option<Bytes>, ReadError> {
     let mut message = Vec::new();
-    while let Some(chunk) = stream.read_chunk(MESSAGE_BYTES_MAX, true).await? {
-        if message.len() + chunk.bytes.len() > MESSAGE_BYTES_MAX {
+    while let Some(chunk) = stream.read_chunk(MAX_MESSAGE_BYTES, true).await? {
+        if message.len() + chunk.bytes.len() > MAX_MESSAGE_BYTES {
             return Ok(None);
         }
         held.add(chunk.bytes.len());
@@ -414,7 +418,7 @@ async fn deliver(
             let bytes = message.slice(1..);
             inner.counters.frames_received.add(1);
             inner.counters.bytes_received.add(bytes.len() as u64);
-            let frame = TransportEvent::Frame { from: link.session.clone(), bytes };
+            let frame = TransportEvent::Frame { from: link.incarnation.clone(), bytes };
             inner.events.send(frame, Some(held)).await;
         }
         Some(Channel::Membership) => {
@@ -424,7 +428,7 @@ async fn deliver(
         }
         None => {
             drop(held);
-            inner.report_unreadable(link.session.clone()).await;
+            inner.report_unreadable(link.incarnation.clone()).await;
         }
     }
 }
@@ -440,6 +444,6 @@ fn deliver_datagram(inner: &TransportInner, link: &PeerConnection, datagram: &By
 /// Closes a connection that is not needed, but gives the peer time to close it first. So the peer never is without a
 /// connection.
 pub(super) async fn close_late(link: Arc<PeerConnection>) {
-    let _ = tokio::time::timeout(CLOSE_LATE, link.connection.closed()).await;
+    let _ = tokio::time::timeout(CLOSE_GRACE, link.connection.closed()).await;
     link.close(CODE_SUPERSEDED, "there is another connection");
 }

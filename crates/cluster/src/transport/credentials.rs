@@ -17,15 +17,15 @@ use tidegate_system::{certs, clock};
 
 use super::{
     TransportError, TransportInner,
-    admission::MEETINGS_MAX,
+    admission::MAX_MEETINGS,
     connection::PeerConnection,
-    refusal::{ConnectError, Refusal},
+    rejection::{ConnectError, Rejection},
     tls::{self, Trust},
     transport_config,
 };
 
 /// The longest time between two checks of a connection: the wall clock may have been set.
-const JUDGE_EVERY: Duration = Duration::from_secs(60);
+const REVALIDATE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keyed anew in every process, so that a hash reveals nothing to others.
 static FINGERPRINTS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
@@ -51,7 +51,7 @@ impl Credentials {
         let transport = Arc::new(transport_config());
         let mut server = ServerConfig::with_crypto(Arc::new(tls.server));
         // Beyond the handshakes under way, a few more may wait.
-        server.transport_config(transport.clone()).migration(false).max_incoming(2 * MEETINGS_MAX);
+        server.transport_config(transport.clone()).migration(false).max_incoming(2 * MAX_MEETINGS);
         let mut client = ClientConfig::new(Arc::new(tls.client));
         client.transport_config(transport);
         let fingerprint = FINGERPRINTS.hash_one((ca_pem, cert_pem, key_pem));
@@ -72,12 +72,14 @@ pub(super) async fn watch(inner: Arc<TransportInner>, link: Arc<PeerConnection>)
     let mut credentials = inner.credentials.subscribe();
     loop {
         let verdict = credentials.borrow_and_update().trust.judge(&chain, clock::unix_time());
-        if let Err(why) = verdict {
-            let detail =
-                format!("the certificate of {} is no longer accepted: {why}", link.session.id);
-            let refusal = Refusal::ForeignCertificate;
-            link.close(refusal.code(), &detail);
-            inner.record_failure(link.remote, &ConnectError::refused(refusal, detail));
+        if let Err(reason) = verdict {
+            let detail = format!(
+                "the certificate of {} is no longer accepted: {reason}",
+                link.incarnation.id
+            );
+            let rejection = Rejection::ForeignCertificate;
+            link.close(rejection.code(), &detail);
+            inner.record_failure(link.remote, &ConnectError::rejected(rejection, detail));
             return;
         }
         tokio::select! {
@@ -95,5 +97,5 @@ fn next_look(chain: &[CertificateDer<'_>]) -> Duration {
     let ahead = ends.map(|validity| validity.not_after).filter(|end| *end >= now);
     // The last second still counts, hence one more.
     let end = ahead.min().map(|end| end.saturating_sub(now) + Duration::from_secs(1));
-    end.map_or(JUDGE_EVERY, |end| end.min(JUDGE_EVERY))
+    end.map_or(REVALIDATE_INTERVAL, |end| end.min(REVALIDATE_INTERVAL))
 }

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use quinn::ConnectionError;
-use tidegate_core::ids::Session;
+use tidegate_core::ids::Incarnation;
 
-use super::{Transport, refusal::CODE_GOODBYE};
+use super::{Transport, rejection::CODE_GOODBYE};
 
 /// The close reason of a clean shutdown. Its code is ambiguous, because QUIC also sends it for dropped connections.
 pub(super) const GOODBYE: &[u8] = b"goodbye";
@@ -15,7 +15,7 @@ const MAX_DEPARTURES: usize = 1024;
 #[derive(Debug, Clone)]
 pub struct Departure {
     /// The peer, which may have reconnected since.
-    pub session: Session,
+    pub incarnation: Incarnation,
     /// Whether the peer announced that it was shutting down.
     pub is_clean: bool,
 }
@@ -25,18 +25,18 @@ pub struct Departure {
 pub(super) struct Departures(VecDeque<Departure>);
 
 impl Departures {
-    pub(super) fn record(&mut self, session: &Session, reason: &ConnectionError) {
+    pub(super) fn record(&mut self, incarnation: &Incarnation, reason: &ConnectionError) {
         let is_clean = matches!(
             reason,
             ConnectionError::ApplicationClosed(close)
                 if close.error_code == CODE_GOODBYE.into() && close.reason == GOODBYE
         );
 
-        self.0.retain(|earlier| earlier.session.id != session.id);
+        self.0.retain(|earlier| earlier.incarnation.id != incarnation.id);
         if self.0.len() == MAX_DEPARTURES {
             self.0.pop_front();
         }
-        self.0.push_back(Departure { session: session.clone(), is_clean });
+        self.0.push_back(Departure { incarnation: incarnation.clone(), is_clean });
     }
 }
 

@@ -24,29 +24,29 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     TransportInner, canonical,
     handshake::dial,
-    refusal::{ConnectError, Refusal},
+    rejection::{ConnectError, Rejection},
 };
 
 /// How many addresses are kept dialled; the rest of a longer list is not.
-pub(super) const ADDRESSES_MAX: usize = 1024;
+pub(super) const MAX_ADDRESSES: usize = 1024;
 /// The pause after the first attempt; it doubles with each further one.
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// The longest pause, so also how long a healed cut may stay unnoticed. If the cut began during a handshake, attempts
 /// no longer overlap, and that takes up to 2 s.
-const PAUSE_MAX: Duration = Duration::from_millis(300);
+const MAX_PAUSE: Duration = Duration::from_millis(300);
 /// The longest pause for an indirect node: its address has never answered, and its region is connected.
-const PAUSE_INDIRECT_MAX: Duration = Duration::from_secs(10);
+const MAX_INDIRECT_PAUSE: Duration = Duration::from_secs(10);
 /// By how much a pause varies, as a share, so that nodes do not dial in step.
-const PAUSE_JITTER: f64 = 0.2;
+const BACKOFF_JITTER: f64 = 0.2;
 /// The pause after one node has refused the other, which an operator has to fix.
-const PAUSE_REFUSED: Duration = Duration::from_secs(2);
+const PAUSE_REJECTED: Duration = Duration::from_secs(2);
 /// After how many failed attempts that is logged, once.
 const ATTEMPTS_LOGGED: u64 = 10;
 /// For how many attempts a duplicate name does not lengthen the pause. If the former run was killed at another address,
 /// its silence is detected meanwhile, and this run connects before it stops waiting for its seeds.
-const ATTEMPTS_PATIENT: u64 = 10;
+const ATTEMPTS_BEFORE_BACKOFF: u64 = 10;
 /// How many attempts to one address may be under way, until it has answered.
-const ATTEMPTS_MAX: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// The addresses that are kept dialled.
 #[derive(Default)]
@@ -64,8 +64,8 @@ impl Dialer {
         let own = [canonical(inner.advertise), canonical(inner.local)];
         self.tasks.retain(|address, _| addresses.contains(address));
         for address in addresses {
-            if self.tasks.len() >= ADDRESSES_MAX {
-                tracing::warn!("too many addresses of peers: only {ADDRESSES_MAX} are dialled");
+            if self.tasks.len() >= MAX_ADDRESSES {
+                tracing::warn!("too many addresses of peers: only {MAX_ADDRESSES} are dialled");
                 break;
             }
             if !own.contains(&canonical(*address)) && !self.tasks.contains_key(address) {
@@ -84,16 +84,16 @@ impl Dialer {
 
 async fn keep_connected(inner: Arc<TransportInner>, address: SocketAddr) {
     let mut changes = inner.registry.changes();
-    let mut has_answered = false;
+    let mut has_responded = false;
     loop {
         while inner.registry.is_reachable(address) {
             let link = inner.registry.of_address(address);
-            has_answered |= link.is_some_and(|link| canonical(link.remote) == canonical(address));
+            has_responded |= link.is_some_and(|link| canonical(link.remote) == canonical(address));
             if changes.changed().await.is_err() {
                 return;
             }
         }
-        let outcome = dial_until_reachable(&inner, address, has_answered, &mut changes).await;
+        let outcome = dial_until_reachable(&inner, address, has_responded, &mut changes).await;
         if let DialOutcome::Own = outcome {
             return;
         }
@@ -106,30 +106,31 @@ enum DialOutcome {
     Own,
 }
 
-/// Dials until the address is reachable. `has_answered`: a connection has used this very address before.
+/// Dials until the address is reachable. `has_responded`: a connection has used this very address before.
 async fn dial_until_reachable(
     inner: &Arc<TransportInner>,
     address: SocketAddr,
-    has_answered: bool,
+    has_responded: bool,
     changes: &mut watch::Receiver<()>,
 ) -> DialOutcome {
     let mut attempts = JoinSet::new();
-    let mut pause = PAUSE_FIRST;
+    let mut pause = INITIAL_BACKOFF;
     let mut tried: u64 = 0;
     let is_alive = Arc::new(AtomicBool::new(false));
-    let is_indirect = || !has_answered && inner.link_to_region_of(address).is_some();
+    let is_indirect = || !has_responded && inner.link_to_region_of(address).is_some();
     loop {
         let was_indirect = is_indirect();
         tried = if was_indirect { 0 } else { tried + 1 };
-        pause = pause.min(if was_indirect { PAUSE_INDIRECT_MAX } else { PAUSE_MAX });
+        pause = pause.min(if was_indirect { MAX_INDIRECT_PAUSE } else { MAX_PAUSE });
         if tried == ATTEMPTS_LOGGED {
             tracing::warn!(%address, "no connection yet; retrying");
         }
         // An attempt that is answered costs both nodes signatures. If they are short of CPU, overlapping attempts make
         // each other time out, and their retries keep the overload going (a retry storm).
-        let attempts_max = if is_alive.load(Ordering::Relaxed) { 1 } else { ATTEMPTS_MAX };
-        if attempts.len() < attempts_max {
-            let (inner, is_alive) = (inner.clone(), is_alive.clone());
+        let max_attempts = if is_alive.load(Ordering::Relaxed) { 1 } else { MAX_ATTEMPTS };
+        if attempts.len() < max_attempts {
+            let inner = inner.clone();
+            let is_alive = is_alive.clone();
             attempts.spawn(async move { dial(&inner, address, &is_alive).await });
         }
         let until = tokio::time::sleep(with_jitter(pause));
@@ -150,9 +151,9 @@ async fn dial_until_reachable(
                 Some(Ok(Err(failure))) = attempts.join_next() => {
                     inner.record_failure(address, &failure);
                     match failure {
-                        ConnectError::Refused { reason: Refusal::Own, .. } => return DialOutcome::Own,
+                        ConnectError::Rejected { reason: Rejection::Own, .. } => return DialOutcome::Own,
                         failure if failure.needs_operator() && !may_pass(&failure, tried) => {
-                            until.set(tokio::time::sleep(with_jitter(PAUSE_REFUSED)));
+                            until.set(tokio::time::sleep(with_jitter(PAUSE_REJECTED)));
                         }
                         _ => {}
                     }
@@ -164,10 +165,11 @@ async fn dial_until_reachable(
 
 /// Whether a refusal may end soon, after this many attempts.
 fn may_pass(failure: &ConnectError, tried: u64) -> bool {
-    let taken = matches!(failure, ConnectError::Rejected { reason: Refusal::DuplicateName, .. });
-    taken && tried <= ATTEMPTS_PATIENT
+    let taken =
+        matches!(failure, ConnectError::RejectedByPeer { reason: Rejection::DuplicateName, .. });
+    taken && tried <= ATTEMPTS_BEFORE_BACKOFF
 }
 
 fn with_jitter(pause: Duration) -> Duration {
-    pause.mul_f64(rand::random_range(1.0 - PAUSE_JITTER..1.0 + PAUSE_JITTER))
+    pause.mul_f64(rand::random_range(1.0 - BACKOFF_JITTER..1.0 + BACKOFF_JITTER))
 }

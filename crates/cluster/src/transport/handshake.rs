@@ -10,7 +10,7 @@ use std::{
 };
 
 use quinn::{Connection, Incoming};
-use tidegate_core::{Hello, ids::Session};
+use tidegate_core::{Hello, ids::Incarnation};
 use tidegate_system::{
     certs::{self, Subject},
     sanitize::sanitize,
@@ -21,11 +21,11 @@ use super::{
     admission::{HandshakeLimiter, HandshakeVerdict},
     connection::{self, ConnectionParts, HelloStream, PeerConnection},
     credentials, hello,
-    refusal::{CODE_GOODBYE, CODE_SUPERSEDED, ConnectError, Refusal},
+    rejection::{CODE_GOODBYE, CODE_SUPERSEDED, ConnectError, Rejection},
 };
 
 /// How long a peer may take from the first datagram to the end of the hello.
-const MEET_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(inner: Arc<TransportInner>) {
@@ -36,7 +36,7 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
             HandshakeVerdict::Answer(permit) => {
                 let inner = inner.clone();
                 tokio::spawn(async move {
-                    if let Err(failure) = answer(&inner, incoming).await {
+                    if let Err(failure) = accept_handshake(&inner, incoming).await {
                         inner.record_failure(peer, &failure);
                     }
                     drop(permit);
@@ -46,14 +46,17 @@ pub(super) async fn accept(inner: Arc<TransportInner>) {
             HandshakeVerdict::Prove => drop(incoming.retry()),
             HandshakeVerdict::Ignore => {
                 let detail = "too many peers are connecting at the same time";
-                inner.record_failure(peer, &ConnectError::refused(Refusal::Limit, detail));
+                inner.record_failure(peer, &ConnectError::rejected(Rejection::Limit, detail));
                 incoming.ignore();
             }
         }
     }
 }
 
-async fn answer(inner: &Arc<TransportInner>, incoming: Incoming) -> Result<(), ConnectError> {
+async fn accept_handshake(
+    inner: &Arc<TransportInner>,
+    incoming: Incoming,
+) -> Result<(), ConnectError> {
     let mut started = None;
     let steps = async {
         let connection = incoming.accept()?.await?;
@@ -62,13 +65,13 @@ async fn answer(inner: &Arc<TransportInner>, incoming: Incoming) -> Result<(), C
         let (mut send, mut recv) = connection.accept_bi().await?;
         let theirs = hello::read_hello(&mut recv).await?;
         check(inner, &proven, &theirs)?;
-        inner.registry.check(&theirs.session, connection.remote_address())?;
+        inner.registry.check(&theirs.incarnation, connection.remote_address())?;
         hello::write_hello(&mut send, &inner.hello()).await?;
         hello::read_step(&mut recv, hello::CONFIRM).await?;
         Ok((theirs, (send, recv)))
     };
-    let met = tokio::time::timeout(MEET_TIMEOUT, steps).await.unwrap_or_else(|_| {
-        Err(ConnectError::refused(Refusal::Timeout, "it did not finish the handshake in time"))
+    let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await.unwrap_or_else(|_| {
+        Err(ConnectError::rejected(Rejection::Timeout, "it did not finish the handshake in time"))
     });
     conclude(inner, started, met, None)
 }
@@ -95,7 +98,7 @@ pub(super) async fn dial(
         Ok((theirs, (send, recv)))
     };
     // Without an answer the peer is unreachable, which is not a refusal.
-    let met = tokio::time::timeout(MEET_TIMEOUT, steps).await;
+    let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await;
     let met = met.unwrap_or_else(|_| Err(ConnectError::Unreachable("no answer in time".into())));
     conclude(inner, started, met, Some(address))
 }
@@ -115,13 +118,13 @@ fn conclude(
         let_in(inner, link, ends, dialled)
     });
     match &result {
-        Err(ConnectError::Refused { reason, detail }) => {
+        Err(ConnectError::Rejected { reason, detail }) => {
             connection.close(reason.code().into(), detail.as_bytes());
         }
         Err(ConnectError::Duplicate) if dialled.is_some() => {
             connection.close(CODE_SUPERSEDED.into(), b"connected already");
         }
-        Err(ConnectError::Rejected { .. } | ConnectError::Unreachable(_)) => {
+        Err(ConnectError::RejectedByPeer { .. } | ConnectError::Unreachable(_)) => {
             connection.close(CODE_GOODBYE.into(), b"");
         }
         Err(ConnectError::Duplicate) | Ok(()) => {}
@@ -136,10 +139,10 @@ fn let_in(
     dialled: Option<SocketAddr>,
 ) -> Result<(), ConnectError> {
     if let Some(faults) = &inner.faults {
-        faults.learn(link.advertise, &link.session.id.region);
+        faults.learn(link.advertise, &link.incarnation.id.region);
     }
     // Checked again: it may have been quarantined since it introduced itself.
-    let may = || inner.quarantine.check(&link.session.id);
+    let may = || inner.quarantine.check(&link.incarnation.id);
     let admitted = inner.registry.admit(&link, dialled, may);
     if matches!(admitted, Err(ConnectError::Duplicate)) && dialled.is_none() {
         tokio::spawn(connection::close_late(link.clone()));
@@ -156,10 +159,11 @@ fn proven_identity(
 ) -> Result<Subject, ConnectError> {
     let chain = credentials::shown(connection);
     let Some(certificate) = chain.first() else {
-        return Err(ConnectError::refused(Refusal::NoCertificate, "it showed no certificate"));
+        return Err(ConnectError::rejected(Rejection::NoCertificate, "it showed no certificate"));
     };
-    let proven = certs::identity(certificate)
-        .map_err(|e| ConnectError::refused(Refusal::IdentityMismatch, sanitize(&e.to_string())))?;
+    let proven = certs::identity(certificate).map_err(|e| {
+        ConnectError::rejected(Rejection::IdentityMismatch, sanitize(&e.to_string()))
+    })?;
     // From here on simulated cuts and delays apply to it, even if it is refused.
     if let Some(faults) = &inner.faults {
         for address in dialled.iter().copied().chain([connection.remote_address()]) {
@@ -171,24 +175,24 @@ fn proven_identity(
 
 /// Checks that the peer may use its certificate, belongs to this cluster, and is not this node itself.
 fn check(inner: &TransportInner, proven: &Subject, theirs: &Hello) -> Result<(), ConnectError> {
-    let Session { id, boot } = &theirs.session;
+    let Incarnation { id, boot } = &theirs.incarnation;
     if !proven.covers(id) {
         let detail = format!("it identifies itself as {id}, but its certificate is for {proven}");
-        return Err(ConnectError::refused(Refusal::IdentityMismatch, detail));
+        return Err(ConnectError::rejected(Rejection::IdentityMismatch, detail));
     }
     // Before any check of its name: another installation may use the same authority, and the same names.
     if !theirs.proves(&inner.secret) {
-        let detail = format!("{id} and {} have different secrets", inner.session.id);
-        return Err(ConnectError::refused(Refusal::OtherSecret, detail));
+        let detail = format!("{id} and {} have different secrets", inner.incarnation.id);
+        return Err(ConnectError::rejected(Rejection::OtherSecret, detail));
     }
     inner.quarantine.check(id)?;
-    let own = &inner.session;
+    let own = &inner.incarnation;
     if *id != own.id {
         Ok(())
     } else if *boot == own.boot {
-        Err(ConnectError::refused(Refusal::Own, "this is our own address"))
+        Err(ConnectError::rejected(Rejection::Own, "this is our own address"))
     } else {
         let detail = format!("it identifies itself as {id}, which is this node's own name");
-        Err(ConnectError::refused(Refusal::DuplicateName, detail))
+        Err(ConnectError::rejected(Rejection::DuplicateName, detail))
     }
 }

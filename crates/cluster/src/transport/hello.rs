@@ -15,12 +15,12 @@ use quinn::{ReadExactError, RecvStream, SendStream};
 use tidegate_core::{Hello, HelloError};
 use tidegate_system::sanitize::sanitize;
 
-use super::refusal::{ConnectError, Refusal};
+use super::rejection::{ConnectError, Rejection};
 
 /// The version of the protocol between nodes.
 pub(super) const PROTOCOL: u16 = 1;
 /// The longest hello in bytes: two names of 63, numbers, an address, and room to grow.
-const HELLO_MAX: usize = 512;
+const MAX_HELLO: usize = 512;
 
 /// The last two steps, each of one byte.
 pub(super) const CONFIRM: u8 = 1;
@@ -38,19 +38,19 @@ pub(super) fn packed(hello: &Hello) -> Vec<u8> {
 
 /// Reads what follows the length.
 pub(super) fn unpacked(bytes: &[u8]) -> Result<Hello, ConnectError> {
-    let refused =
-        |what: String| ConnectError::refused(Refusal::Version, format!("its hello {what}"));
+    let rejected =
+        |what: String| ConnectError::rejected(Rejection::Version, format!("its hello {what}"));
     let (protocol, body) =
-        bytes.split_first_chunk().ok_or_else(|| refused("is too short".into()))?;
+        bytes.split_first_chunk().ok_or_else(|| rejected("is too short".into()))?;
     let protocol = u16::from_le_bytes(*protocol);
     if protocol != PROTOCOL {
-        return Err(refused(format!("is of protocol {protocol}, ours is {PROTOCOL}")));
+        return Err(rejected(format!("is of protocol {protocol}, ours is {PROTOCOL}")));
     }
     Hello::decode(body).map_err(|error| match error {
         HelloError::Name(name) => {
-            ConnectError::refused(Refusal::IdentityMismatch, sanitize(&name.to_string()))
+            ConnectError::rejected(Rejection::IdentityMismatch, sanitize(&name.to_string()))
         }
-        other => refused(format!("cannot be read: {other}")),
+        other => rejected(format!("cannot be read: {other}")),
     })
 }
 
@@ -65,9 +65,9 @@ pub(super) async fn read_hello(stream: &mut RecvStream) -> Result<Hello, Connect
     let mut length = [0; 2];
     read(stream, &mut length).await?;
     let length = usize::from(u16::from_le_bytes(length));
-    if length > HELLO_MAX {
-        let detail = format!("its hello has {length} bytes, more than {HELLO_MAX}");
-        return Err(ConnectError::refused(Refusal::Version, detail));
+    if length > MAX_HELLO {
+        let detail = format!("its hello has {length} bytes, more than {MAX_HELLO}");
+        return Err(ConnectError::rejected(Rejection::Version, detail));
     }
     let mut bytes = vec![0; length];
     read(stream, &mut bytes).await?;
@@ -84,8 +84,8 @@ pub(super) async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), C
 async fn read(stream: &mut RecvStream, bytes: &mut [u8]) -> Result<(), ConnectError> {
     stream.read_exact(bytes).await.map_err(|error| match error {
         ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error)) => error.into(),
-        other => ConnectError::refused(
-            Refusal::Version,
+        other => ConnectError::rejected(
+            Rejection::Version,
             format!("it ended the handshake early: {other}"),
         ),
     })
@@ -98,20 +98,21 @@ pub(super) async fn read_step(stream: &mut RecvStream, expected: u8) -> Result<(
         Ok(())
     } else {
         let detail = format!("it sent step {} of the hello instead of {expected}", step[0]);
-        Err(ConnectError::refused(Refusal::Version, detail))
+        Err(ConnectError::rejected(Rejection::Version, detail))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidegate_core::ids::{Boot, NodeId, Secret, Session};
+    use tidegate_core::ids::{Boot, Incarnation, NodeId, Secret};
 
     use super::*;
 
     fn hello(region: &str, node: &str) -> Hello {
-        let session = Session { id: NodeId::new(region, node).unwrap(), boot: Boot(u64::MAX) };
-        Hello::new(session, "[2001:db8::1]:65535".parse().unwrap(), &Secret([1; 16]))
+        let incarnation =
+            Incarnation { id: NodeId::new(region, node).unwrap(), boot: Boot(u64::MAX) };
+        Hello::new(incarnation, "[2001:db8::1]:65535".parse().unwrap(), &Secret([1; 16]))
     }
 
     #[test]
@@ -121,7 +122,7 @@ mod tests {
             let bytes = packed(&hello);
             let (length, rest) = bytes.split_at(2);
             assert_eq!(usize::from(u16::from_le_bytes(length.try_into().unwrap())), rest.len());
-            assert!(rest.len() <= HELLO_MAX);
+            assert!(rest.len() <= MAX_HELLO);
             assert_eq!(unpacked(rest).unwrap(), hello);
         }
     }
@@ -144,7 +145,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_decoded_or_refused(
-            tail in proptest::collection::vec(any::<u8>(), 0..HELLO_MAX),
+            tail in proptest::collection::vec(any::<u8>(), 0..MAX_HELLO),
         ) {
             let mut bytes = PROTOCOL.to_le_bytes().to_vec();
             bytes.extend(tail);

@@ -17,9 +17,9 @@ mod handshake;
 mod hello;
 mod quarantine;
 mod received;
-mod recent_refusals;
-mod refusal;
+mod recent_rejections;
 mod registry;
+mod rejection;
 mod request;
 mod stats;
 #[cfg(test)]
@@ -44,7 +44,7 @@ use quinn::{
 };
 use tidegate_core::{
     Hello,
-    ids::{Boot, NodeId, RegionName, Secret, Session},
+    ids::{Boot, Incarnation, NodeId, RegionName, Secret},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -52,7 +52,7 @@ use tokio::{
 };
 
 pub use received::Inbox;
-pub use refusal::Refusal;
+pub use rejection::Rejection;
 pub use request::{PeerRequest, RequestError};
 pub use stats::TransportStats;
 pub use tls::TransportError;
@@ -71,19 +71,19 @@ use departures::{Departures, GOODBYE};
 use dialer::Dialer;
 use quarantine::QuarantineList;
 use received::{InboxSender, ReceiveBudget};
-use recent_refusals::RecentRefusals;
-use refusal::{CODE_GOODBYE, ConnectError, FailureLog};
+use recent_rejections::RecentRejections;
 use registry::Registry;
+use rejection::{CODE_GOODBYE, ConnectError, FailureLog};
 use stats::Counters;
 
 /// The longest message in bytes: a frame of 64 KiB and a little.
-pub const FRAME_BYTES_MAX: usize = 65 * 1024;
+pub const MAX_FRAME_BYTES: usize = 65 * 1024;
 
-/// How many events may wait for their reader. Then the messages of each peer wait, [`STREAMS_MAX`] of them here, and at
+/// How many events may wait for their reader. Then the messages of each peer wait, [`MAX_STREAMS`] of them here, and at
 /// last their senders drop them (backpressure).
-const EVENTS_MAX: usize = 1024;
+const MAX_EVENTS: usize = 1024;
 /// How many membership messages may wait for their reader.
-const MEMBERSHIP_MAX: usize = 1024;
+const MAX_MEMBERSHIP: usize = 1024;
 
 /// How often an idle connection sends a keep-alive: once between two heartbeats of replication.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
@@ -93,7 +93,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(3000);
 const INITIAL_RTT: Duration = Duration::from_millis(150);
 /// How many messages a peer may have under way, and how many may be read or wait for the engine: 16 MiB at the longest.
 /// `received` bounds the sum over all peers.
-const STREAMS_MAX: u32 = 256;
+const MAX_STREAMS: u32 = 256;
 /// How many bytes a peer may have under way that were not read yet.
 const RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
 /// How many bytes of one stream may be under way that were not read yet. A response crosses at this much per round trip.
@@ -135,25 +135,25 @@ pub struct TransportSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransportEvent {
     /// A connection is open, and both sides are authenticated.
-    Connected(Session),
+    Connected(Incarnation),
     /// A frame has arrived. Frames may be lost or reordered.
     Frame {
         /// Its sender.
-        from: Session,
+        from: Incarnation,
         /// The frame.
         bytes: Bytes,
     },
     /// The peer sent something that is no message, as no working node does.
-    Unreadable(Session),
+    Unreadable(Incarnation),
     /// The connection has ended.
-    Disconnected(Session),
+    Disconnected(Incarnation),
 }
 
 /// A membership message that has arrived.
 #[derive(Debug, Clone)]
 pub struct GossipMessage {
     /// Its sender.
-    pub from: Session,
+    pub from: Incarnation,
     /// The message.
     pub bytes: Bytes,
 }
@@ -168,7 +168,7 @@ pub enum SendError {
     #[error("the queue to the peer is full")]
     QueueFull,
     /// The message is too long.
-    #[error("a message of {length} bytes is longer than {FRAME_BYTES_MAX}")]
+    #[error("a message of {length} bytes is longer than {MAX_FRAME_BYTES}")]
     TooLong {
         /// Its length in bytes.
         length: usize,
@@ -179,7 +179,7 @@ pub enum SendError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionInfo {
     /// The session of the peer.
-    pub session: Session,
+    pub incarnation: Incarnation,
     /// The address that the peer advertises.
     pub address: SocketAddr,
     /// The round trip as QUIC estimates it.
@@ -197,7 +197,7 @@ pub struct Transport {
 }
 
 struct TransportInner {
-    session: Session,
+    incarnation: Incarnation,
     secret: Secret,
     advertise: SocketAddr,
     local: SocketAddr,
@@ -218,7 +218,7 @@ struct TransportInner {
     received: ReceiveBudget,
     counters: Counters,
     failures: FailureLog,
-    refusals: RecentRefusals,
+    rejections: RecentRejections,
 }
 
 impl Transport {
@@ -239,13 +239,14 @@ impl Transport {
         if let Some(faults) = &faults {
             wrapped = Arc::new(FaultySocket::new(wrapped, faults.clone()));
         }
-        let (settings, server) = (EndpointConfig::default(), Some(credentials.server.clone()));
+        let settings = EndpointConfig::default();
+        let server = Some(credentials.server.clone());
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, wrapped, runtime)?;
 
-        let (events, receiver) = received::inbox(EVENTS_MAX);
+        let (events, receiver) = received::inbox(MAX_EVENTS);
         let inner = Arc::new(TransportInner {
             registry: Registry::new(identity.clone()),
-            session: Session { id: identity, boot },
+            incarnation: Incarnation { id: identity, boot },
             secret,
             advertise,
             local,
@@ -262,7 +263,7 @@ impl Transport {
             received: ReceiveBudget::default(),
             counters: Counters::default(),
             failures: FailureLog::default(),
-            refusals: RecentRefusals::default(),
+            rejections: RecentRejections::default(),
         });
         let accepting = tokio::spawn(handshake::accept(inner.clone()))
             .map(|end| end.map_or_else(|broken| broken.to_string(), |()| "it ended".into()));
@@ -289,7 +290,7 @@ impl Transport {
         cert_pem: &[u8],
         key_pem: &[u8],
     ) -> Result<bool, TransportError> {
-        let built = Credentials::new(&self.inner.session.id, ca_pem, cert_pem, key_pem)?;
+        let built = Credentials::new(&self.inner.incarnation.id, ca_pem, cert_pem, key_pem)?;
         if self.inner.credentials.borrow().fingerprint == built.fingerprint {
             return Ok(false);
         }
@@ -303,20 +304,20 @@ impl Transport {
         self.inner.quarantine.add(node, time);
         if let Some(link) = self.inner.registry.of_node(node) {
             let failure =
-                ConnectError::refused(Refusal::Quarantined, "it reported impossible values");
-            link.close(Refusal::Quarantined.code(), &failure.to_string());
+                ConnectError::rejected(Rejection::Quarantined, "it reported impossible values");
+            link.close(Rejection::Quarantined.code(), &failure.to_string());
             self.inner.record_failure(link.remote, &failure);
         }
     }
 
     /// Closes the connection with a session after a pause, if it is still open; an address that is kept dialled is
     /// dialled again then. Without the pause, both nodes would only reconnect.
-    pub fn close_after(&self, session: &Session, pause: Duration, why: &'static str) {
-        let Some(link) = self.inner.registry.of_session(session) else { return };
+    pub fn close_after(&self, incarnation: &Incarnation, pause: Duration, reason: &'static str) {
+        let Some(link) = self.inner.registry.for_incarnation(incarnation) else { return };
         tokio::spawn(async move {
             // If it ends by itself, there is nothing to close.
             if tokio::time::timeout(pause, link.connection.closed()).await.is_err() {
-                link.close(Refusal::Limit.code(), why);
+                link.close(Rejection::Limit.code(), reason);
             }
         });
     }
@@ -329,10 +330,10 @@ impl Transport {
     /// Sends a frame to a session; never waits.
     ///
     /// `Ok` means that it was queued: a connection that breaks loses it.
-    pub fn send(&self, to: &Session, frame: Bytes) -> Result<(), SendError> {
+    pub fn send(&self, to: &Incarnation, frame: Bytes) -> Result<(), SendError> {
         let counters = &self.inner.counters;
         let length = frame.len() as u64;
-        let link = self.inner.registry.of_session(to).ok_or(SendError::NotConnected)?;
+        let link = self.inner.registry.for_incarnation(to).ok_or(SendError::NotConnected)?;
         let result = link.enqueue(Channel::Frame, frame);
         match result {
             Ok(()) => {
@@ -360,7 +361,7 @@ impl Transport {
             if let Some(faults) = &self.inner.faults {
                 faults.learn(address, region);
             }
-            if *region != self.inner.session.id.region {
+            if *region != self.inner.incarnation.id.region {
                 regions.insert(address, region.clone());
             }
         }
@@ -370,7 +371,7 @@ impl Transport {
     /// The connections that stand.
     pub fn connections(&self) -> Vec<ConnectionInfo> {
         let info = |(link, silent): (Arc<PeerConnection>, bool)| ConnectionInfo {
-            session: link.session.clone(),
+            incarnation: link.incarnation.clone(),
             address: link.advertise,
             rtt: link.connection.rtt(),
             silent,
@@ -379,20 +380,20 @@ impl Transport {
     }
 
     /// The connected peer at an address, also if it was dialled by another address than it advertises.
-    pub fn peer_at(&self, address: SocketAddr) -> Option<Session> {
+    pub fn peer_at(&self, address: SocketAddr) -> Option<Incarnation> {
         let link = self.inner.registry.of_address(address)?;
-        self.inner.registry.of_session(&link.session).map(|link| link.session.clone())
+        self.inner.registry.for_incarnation(&link.incarnation).map(|link| link.incarnation.clone())
     }
 
     /// A peer that refused this node in the last few seconds, since it is connected with another process of
     /// the same name.
-    pub fn refused_as_duplicate(&self) -> Option<SocketAddr> {
-        self.inner.refusals.duplicate_name.peer(Instant::now())
+    pub fn rejected_as_duplicate(&self) -> Option<SocketAddr> {
+        self.inner.rejections.duplicate_name.peer(Instant::now())
     }
 
     /// A node with another secret that refused this node, or was refused by it, in the last few seconds.
     pub fn other_secret_at(&self) -> Option<SocketAddr> {
-        self.inner.refusals.other_secret.peer(Instant::now())
+        self.inner.rejections.other_secret.peer(Instant::now())
     }
 
     /// What was sent, received, dropped and refused since the start.
@@ -404,8 +405,8 @@ impl Transport {
     /// Sends a membership message to a node; never waits. If that is an unconnected node of another
     /// region, any connected node of its region gets the message, since gossip spreads from node to node.
     pub fn send_membership(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
-        let TransportInner { registry, session, .. } = &*self.inner;
-        let is_far = to.region != session.id.region;
+        let TransportInner { registry, incarnation, .. } = &*self.inner;
+        let is_far = to.region != incarnation.id.region;
         let link =
             registry.of_node(to).or_else(|| registry.of_region(&to.region).filter(|_| is_far));
         let result =
@@ -417,13 +418,13 @@ impl Transport {
     }
 
     /// Reports that a connected peer sent a membership message that no working node sends.
-    pub async fn report_unreadable(&self, peer: Session) {
+    pub async fn report_unreadable(&self, peer: Incarnation) {
         self.inner.report_unreadable(peer).await;
     }
 
     /// The membership messages that arrive from now on. An earlier receiver gets no more.
     pub fn membership_messages(&self) -> Inbox<GossipMessage> {
-        let (sender, receiver) = received::inbox(MEMBERSHIP_MAX);
+        let (sender, receiver) = received::inbox(MAX_MEMBERSHIP);
         *self.inner.membership.lock() = Some(sender);
         receiver
     }
@@ -439,7 +440,7 @@ impl Transport {
 
 impl TransportInner {
     fn hello(&self) -> Hello {
-        Hello::new(self.session.clone(), self.advertise, &self.secret)
+        Hello::new(self.incarnation.clone(), self.advertise, &self.secret)
     }
 
     /// A working connection with the region of an address, if a node of another region advertises the address.
@@ -450,10 +451,10 @@ impl TransportInner {
 
     /// Counts and logs a failed attempt to connect.
     fn record_failure(&self, peer: SocketAddr, failure: &ConnectError) {
-        if let ConnectError::Refused { reason, .. } = failure {
-            self.counters.refuse(*reason);
+        if let ConnectError::Rejected { reason, .. } = failure {
+            self.counters.reject(*reason);
         }
-        self.refusals.note(canonical(peer), failure, Instant::now());
+        self.rejections.note(canonical(peer), failure, Instant::now());
         self.failures.log(canonical(peer), failure);
     }
 
@@ -463,7 +464,7 @@ impl TransportInner {
     }
 
     /// Counts and reports a message that no working node sends.
-    async fn report_unreadable(&self, peer: Session) {
+    async fn report_unreadable(&self, peer: Incarnation) {
         self.counters.dropped_malformed.add(1);
         self.emit(TransportEvent::Unreadable(peer)).await;
     }
@@ -473,7 +474,7 @@ impl TransportInner {
     fn deliver_membership(&self, link: &PeerConnection, message: &[u8]) {
         let taken = self.membership.lock().as_ref().is_some_and(|sender| {
             self.received.membership(message.len()).is_some_and(|held| {
-                let from = link.session.clone();
+                let from = link.incarnation.clone();
                 let bytes = Bytes::copy_from_slice(message);
                 sender.try_send(GossipMessage { from, bytes }, Some(held))
             })
@@ -511,9 +512,9 @@ fn transport_config() -> TransportConfig {
             IdleTimeout::try_from(IDLE_TIMEOUT).expect("seconds fit into QUIC's integers"),
         ))
         .initial_rtt(INITIAL_RTT)
-        .max_concurrent_uni_streams(STREAMS_MAX.into())
+        .max_concurrent_uni_streams(MAX_STREAMS.into())
         // One more, for the hello.
-        .max_concurrent_bidi_streams(VarInt::from_u32(request::REQUESTS_MAX + 1))
+        .max_concurrent_bidi_streams(VarInt::from_u32(request::MAX_REQUESTS + 1))
         .receive_window(RECEIVE_WINDOW.into())
         .stream_receive_window(STREAM_WINDOW.into())
         .send_window(SEND_WINDOW)

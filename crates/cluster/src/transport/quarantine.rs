@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tidegate_core::ids::NodeId;
 use tokio::time::Instant;
 
-use super::refusal::{ConnectError, Refusal};
+use super::rejection::{ConnectError, Rejection};
 
 /// The quarantined nodes, and until when. Expired entries are removed when the next one is added; the engine bounds
 /// their number.
@@ -28,7 +28,7 @@ impl QuarantineList {
                 let detail = format!(
                     "{node} reported impossible values; it is quarantined for another {left:.0?}"
                 );
-                Err(ConnectError::refused(Refusal::Quarantined, detail))
+                Err(ConnectError::rejected(Rejection::Quarantined, detail))
             }
             _ => Ok(()),
         }

@@ -11,16 +11,16 @@ use std::sync::{
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::FRAME_BYTES_MAX;
+use super::MAX_FRAME_BYTES;
 
 /// The longest message, with the byte of its channel.
-pub(super) const MESSAGE_BYTES_MAX: usize = 1 + FRAME_BYTES_MAX;
+pub(super) const MAX_MESSAGE_BYTES: usize = 1 + MAX_FRAME_BYTES;
 /// How many bytes of all peers together may be read or wait among the events. Each peer has room for one message
 /// besides, so that slow senders cannot block the others.
-pub(super) const RECEIVED_BYTES_MAX: usize = 64 << 20;
+pub(super) const MAX_RECEIVED_BYTES: usize = 64 << 20;
 /// How many bytes of membership messages may wait for their reader. They have room of their own, so that frames
 /// continue if gossip stalls.
-pub(super) const MEMBERSHIP_BYTES_MAX: usize = 8 << 20;
+pub(super) const MAX_MEMBERSHIP_BYTES: usize = 8 << 20;
 
 /// The memory budget of received messages.
 pub(super) struct ReceiveBudget {
@@ -31,16 +31,16 @@ pub(super) struct ReceiveBudget {
 
 impl Default for ReceiveBudget {
     fn default() -> Self {
-        Self::with_room(RECEIVED_BYTES_MAX)
+        Self::with_capacity(MAX_RECEIVED_BYTES)
     }
 }
 
 impl ReceiveBudget {
-    fn with_room(bytes: usize) -> Self {
+    fn with_capacity(bytes: usize) -> Self {
         Self {
             bytes: Arc::default(),
             shared: Arc::new(Semaphore::new(bytes)),
-            membership: Arc::new(Semaphore::new(MEMBERSHIP_BYTES_MAX)),
+            membership: Arc::new(Semaphore::new(MAX_MEMBERSHIP_BYTES)),
         }
     }
 
@@ -70,7 +70,7 @@ impl ReceiveBudget {
 }
 
 async fn longest(room: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    let permits = room.clone().acquire_many_owned(MESSAGE_BYTES_MAX as u32).await;
+    let permits = room.clone().acquire_many_owned(MAX_MESSAGE_BYTES as u32).await;
     permits.expect("this semaphore is never closed")
 }
 
@@ -79,7 +79,7 @@ pub(super) struct PeerReserve(Arc<Semaphore>);
 
 impl Default for PeerReserve {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MESSAGE_BYTES_MAX)))
+        Self(Arc::new(Semaphore::new(MAX_MESSAGE_BYTES)))
     }
 }
 
@@ -114,8 +114,8 @@ impl Drop for ReceivePermit {
 type InboxItem<T> = (T, Option<ReceivePermit>);
 
 /// A bounded queue; its two ends.
-pub(super) fn inbox<T>(items_max: usize) -> (InboxSender<T>, Inbox<T>) {
-    let (sender, waiting) = mpsc::channel(items_max);
+pub(super) fn inbox<T>(max_items: usize) -> (InboxSender<T>, Inbox<T>) {
+    let (sender, waiting) = mpsc::channel(max_items);
     (InboxSender(sender), Inbox { waiting, taken: Vec::new() })
 }
 
@@ -200,14 +200,15 @@ mod tests {
         drop(inbox);
         assert_eq!(received.bytes(), 0);
         let room = [received.shared.available_permits(), received.membership.available_permits()];
-        assert_eq!(room, [RECEIVED_BYTES_MAX, MEMBERSHIP_BYTES_MAX]);
+        assert_eq!(room, [MAX_RECEIVED_BYTES, MAX_MEMBERSHIP_BYTES]);
     }
 
     #[tokio::test]
     async fn without_room_reading_waits_but_each_peer_has_room_for_one_message() {
-        let received = ReceiveBudget::with_room(2 * MESSAGE_BYTES_MAX);
-        let (greedy, other) = (PeerReserve::default(), PeerReserve::default());
-        let long = |own| come(&received, own, MESSAGE_BYTES_MAX);
+        let received = ReceiveBudget::with_capacity(2 * MAX_MESSAGE_BYTES);
+        let greedy = PeerReserve::default();
+        let other = PeerReserve::default();
+        let long = |own| come(&received, own, MAX_MESSAGE_BYTES);
         let held: Vec<_> = std::iter::from_fn(|| long(&greedy)).collect();
         assert_eq!(held.len(), 3, "two, and its own");
         // Another peer is still received.
@@ -224,7 +225,7 @@ mod tests {
 
     #[test]
     fn short_messages_keep_only_what_they_need() {
-        let received = ReceiveBudget::with_room(2 * MESSAGE_BYTES_MAX);
+        let received = ReceiveBudget::with_capacity(2 * MAX_MESSAGE_BYTES);
         let own = PeerReserve::default();
         let held: Vec<_> = (0..1_000).filter_map(|_| come(&received, &own, 10)).collect();
         assert_eq!((held.len(), received.bytes()), (1_000, 10_000));
@@ -232,9 +233,9 @@ mod tests {
 
     #[test]
     fn gossip_has_room_of_its_own() {
-        let received = ReceiveBudget::with_room(MESSAGE_BYTES_MAX);
+        let received = ReceiveBudget::with_capacity(MAX_MESSAGE_BYTES);
         let full: Vec<_> =
-            std::iter::from_fn(|| received.membership(MEMBERSHIP_BYTES_MAX / 4)).collect();
+            std::iter::from_fn(|| received.membership(MAX_MEMBERSHIP_BYTES / 4)).collect();
         assert_eq!(full.len(), 4);
         assert!(received.membership(1).is_none());
         assert!(come(&received, &PeerReserve::default(), 10).is_some());

@@ -8,19 +8,19 @@ use std::{
 
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom as _;
-use tidegate_core::ids::{NodeId, RegionName, Session};
+use tidegate_core::ids::{Incarnation, NodeId, RegionName};
 use tokio::sync::watch;
 
 use super::{
     canonical,
     connection::PeerConnection,
-    refusal::{ConnectError, Refusal},
+    rejection::{ConnectError, Rejection},
 };
 
 /// How many peers may be connected.
-pub(super) const PEERS_MAX: usize = 1024;
+pub(super) const MAX_PEERS: usize = 1024;
 /// How many addresses of one peer are remembered; a peer behind a NAT gets a new one with every connection.
-const ADDRESSES_PER_PEER_MAX: usize = 16;
+const MAX_ADDRESSES_PER_PEER: usize = 16;
 
 /// The connected peers.
 pub(super) struct Registry {
@@ -92,25 +92,25 @@ impl Registry {
         let mut guard = self.peers.lock();
         may()?;
         let table = &mut *guard;
-        let id = &link.session.id;
+        let id = &link.incarnation.id;
         // Private networks of regions may overlap, so another region's node may advertise a sibling's address.
         let advertised = (id.region == self.own.region).then_some(link.advertise);
         let addresses = [link.remote].into_iter().chain(advertised).chain(dialled);
         let mut addresses: BTreeSet<SocketAddr> = addresses.map(canonical).collect();
 
-        let full = table.by_id.len() >= PEERS_MAX;
+        let full = table.by_id.len() >= MAX_PEERS;
         let mut predecessor = None;
         match table.by_id.get_mut(id) {
             None if full => {
-                let detail = format!("{PEERS_MAX} peers are connected already");
-                return Err(ConnectError::refused(Refusal::Limit, detail));
+                let detail = format!("{MAX_PEERS} peers are connected already");
+                return Err(ConnectError::rejected(Rejection::Limit, detail));
             }
             None => {}
             Some(old) => {
-                check_session(old, &link.session, link.remote)?;
+                check_incarnation(old, &link.incarnation, link.remote)?;
                 if !self.gives_way(old, link) {
                     // Its addresses lead to the same peer.
-                    let room = ADDRESSES_PER_PEER_MAX.saturating_sub(old.addresses.len());
+                    let room = MAX_ADDRESSES_PER_PEER.saturating_sub(old.addresses.len());
                     for address in addresses.into_iter().take(room) {
                         table.by_address.entry(address).or_insert_with(|| id.clone());
                         old.addresses.insert(address);
@@ -119,8 +119,8 @@ impl Registry {
                     self.changed.send_replace(());
                     return Err(ConnectError::Duplicate);
                 }
-                let few = old.addresses.len() < ADDRESSES_PER_PEER_MAX;
-                if old.link.session == link.session && few {
+                let few = old.addresses.len() < MAX_ADDRESSES_PER_PEER;
+                if old.link.incarnation == link.incarnation && few {
                     addresses.append(&mut old.addresses);
                 }
                 predecessor = Some(Predecessor {
@@ -155,21 +155,28 @@ impl Registry {
     }
 
     /// Whether a peer's hello may be answered; [`admit`](Self::admit) decides.
-    pub(super) fn check(&self, session: &Session, remote: SocketAddr) -> Result<(), ConnectError> {
+    pub(super) fn check(
+        &self,
+        incarnation: &Incarnation,
+        remote: SocketAddr,
+    ) -> Result<(), ConnectError> {
         let peers = self.peers.lock();
-        peers.by_id.get(&session.id).map_or(Ok(()), |old| check_session(old, session, remote))
+        peers
+            .by_id
+            .get(&incarnation.id)
+            .map_or(Ok(()), |old| check_incarnation(old, incarnation, remote))
     }
 
     /// Whether the old connection with a peer gives way to a new one. Otherwise the new one is not needed.
     fn gives_way(&self, old: &PeerEntry, new: &PeerConnection) -> bool {
         match (new.ours, old.link.ours) {
-            _ if new.session.boot != old.link.session.boot => true,
+            _ if new.incarnation.boot != old.link.incarnation.boot => true,
             // This node dials a connected peer only to replace a silent connection.
             (true, _) => old.silent,
             // The peer dialled again, so it has given up the old one.
             (false, false) => true,
             // If both dialled at the same time, and ours has not begun, the one that the smaller name dialled is kept.
-            (false, true) => old.stands || old.silent || new.session.id < self.own,
+            (false, true) => old.stands || old.silent || new.incarnation.id < self.own,
         }
     }
 
@@ -187,25 +194,25 @@ impl Registry {
 
     fn with_current(&self, link: &PeerConnection, change: impl FnOnce(&mut PeerEntry)) -> bool {
         let mut peers = self.peers.lock();
-        let peer = peers.by_id.get_mut(&link.session.id).filter(|peer| peer.link.is(link));
+        let peer = peers.by_id.get_mut(&link.incarnation.id).filter(|peer| peer.link.is(link));
         peer.map(change).is_some()
     }
 
     /// Removes a connection that has ended, unless another has replaced it.
     pub(super) fn remove(&self, link: &PeerConnection) {
         let mut peers = self.peers.lock();
-        if peers.by_id.get(&link.session.id).is_some_and(|peer| peer.link.is(link)) {
-            peers.forget(&link.session.id);
+        if peers.by_id.get(&link.incarnation.id).is_some_and(|peer| peer.link.is(link)) {
+            peers.forget(&link.incarnation.id);
             drop(peers);
             self.changed.send_replace(());
         }
     }
 
     /// The connection that stands with a session.
-    pub(super) fn of_session(&self, session: &Session) -> Option<Arc<PeerConnection>> {
+    pub(super) fn for_incarnation(&self, incarnation: &Incarnation) -> Option<Arc<PeerConnection>> {
         let peers = self.peers.lock();
-        let peer = peers.by_id.get(&session.id)?;
-        (peer.stands && peer.link.session == *session).then(|| peer.link.clone())
+        let peer = peers.by_id.get(&incarnation.id)?;
+        (peer.stands && peer.link.incarnation == *incarnation).then(|| peer.link.clone())
     }
 
     /// The connection with a node, also before both sides use it.
@@ -224,7 +231,8 @@ impl Registry {
     pub(super) fn of_region(&self, region: &RegionName) -> Option<Arc<PeerConnection>> {
         let peers = self.peers.lock();
         let working = peers.by_id.values().filter(|peer| peer.stands && !peer.silent);
-        let links = working.map(|peer| &peer.link).filter(|link| link.session.id.region == *region);
+        let links =
+            working.map(|peer| &peer.link).filter(|link| link.incarnation.id.region == *region);
         links.choose(&mut rand::rng()).cloned()
     }
 
@@ -248,20 +256,21 @@ impl Registry {
 /// Boot numbers cannot decide this. A copy of a running node has a larger one, and a later run a smaller one if the
 /// clock was set back. A run from the same address has replaced the old one, since both cannot have it. A run that has
 /// moved waits until the old one is gone or silent.
-fn check_session(
+fn check_incarnation(
     old: &PeerEntry,
-    session: &Session,
+    incarnation: &Incarnation,
     remote: SocketAddr,
 ) -> Result<(), ConnectError> {
     let home = canonical(old.link.remote);
-    let live = &old.link.session;
+    let live = &old.link.incarnation;
     // One session has two addresses if a load balancer or a NAT is in the way.
-    if session == live || canonical(remote) == home || old.silent {
+    if incarnation == live || canonical(remote) == home || old.silent {
         return Ok(());
     }
-    let detail =
-        format!("{live} is connected from {home}, so {session} is refused from another address");
-    Err(ConnectError::refused(Refusal::DuplicateName, detail))
+    let detail = format!(
+        "{live} is connected from {home}, so {incarnation} is refused from another address"
+    );
+    Err(ConnectError::rejected(Rejection::DuplicateName, detail))
 }
 
 impl PeerTable {

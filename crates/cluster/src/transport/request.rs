@@ -3,31 +3,31 @@
 use std::{sync::Arc, time::Duration};
 
 use quinn::{RecvStream, SendStream};
-use tidegate_core::ids::{NodeId, Session};
+use tidegate_core::ids::{Incarnation, NodeId};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
 };
 
-use super::{FRAME_BYTES_MAX, Transport, TransportInner};
+use super::{MAX_FRAME_BYTES, Transport, TransportInner};
 
 /// How many requests a peer may have under way.
-pub(super) const REQUESTS_MAX: u32 = 16;
+pub(super) const MAX_REQUESTS: u32 = 16;
 /// How many requests of all peers may wait for their reader.
-const WAITING_MAX: usize = 256;
+const MAX_WAITING: usize = 256;
 /// The longest response, in bytes.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// How long a request may hold its stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Frames have the priority 0, so they never wait behind a long response.
-const BEHIND_FRAMES: i32 = -1;
+const REQUEST_PRIORITY: i32 = -1;
 
 /// A request that a peer has sent.
 #[derive(Debug)]
 pub struct PeerRequest {
     /// Its sender.
-    pub from: Session,
-    /// At most [`FRAME_BYTES_MAX`] bytes.
+    pub from: Incarnation,
+    /// At most [`MAX_FRAME_BYTES`] bytes.
     pub bytes: Vec<u8>,
     /// Takes the response, of at most 64 MiB. If this is dropped, the request fails.
     pub response: oneshot::Sender<Vec<u8>>,
@@ -57,13 +57,13 @@ impl Transport {
     /// Sends a request to a peer, and returns its response or why there is none.
     ///
     /// Set a deadline, and keep polling: a response that is not read takes room from the frames of the connection.
-    pub async fn request(&self, to: &Session, bytes: &[u8]) -> Result<Vec<u8>, RequestError> {
-        let link = self.inner.registry.of_session(to).ok_or(RequestError::Disconnected)?;
+    pub async fn request(&self, to: &Incarnation, bytes: &[u8]) -> Result<Vec<u8>, RequestError> {
+        let link = self.inner.registry.for_incarnation(to).ok_or(RequestError::Disconnected)?;
         let (mut send, mut recv) = link.connection.open_bi().await?;
         send.write_all(bytes).await?;
         // Fails only if the stream was finished before.
         let _ = send.finish();
-        let response = recv.read_to_end(RESPONSE_BYTES_MAX).await?;
+        let response = recv.read_to_end(MAX_RESPONSE_BYTES).await?;
         if response.is_empty() {
             Err(RequestError::NoResponse(to.id.clone()))
         } else {
@@ -73,7 +73,7 @@ impl Transport {
 
     /// The requests that arrive from now on. An earlier receiver gets no more.
     pub fn requests(&self) -> mpsc::Receiver<PeerRequest> {
-        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        let (sender, receiver) = mpsc::channel(MAX_WAITING);
         *self.inner.requests.lock() = Some(sender);
         receiver
     }
@@ -82,14 +82,14 @@ impl Transport {
 /// Reads a request, and writes its response. After any failure, the stream ends without one.
 pub(super) async fn serve(
     inner: Arc<TransportInner>,
-    from: Session,
+    from: Incarnation,
     (mut send, mut recv): (SendStream, RecvStream),
 ) {
     let steps = async {
-        let bytes = recv.read_to_end(FRAME_BYTES_MAX).await.ok()?;
+        let bytes = recv.read_to_end(MAX_FRAME_BYTES).await.ok()?;
         let (response, answered) = oneshot::channel();
         inner.requests.lock().as_ref()?.try_send(PeerRequest { from, bytes, response }).ok()?;
-        send.set_priority(BEHIND_FRAMES).ok()?;
+        send.set_priority(REQUEST_PRIORITY).ok()?;
         send.write_chunk(answered.await.ok()?.into()).await.ok()
     };
     if timeout(REQUEST_TIMEOUT, steps).await.is_err() {

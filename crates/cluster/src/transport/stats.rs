@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::refusal::Refusal;
+use super::rejection::Rejection;
 
 /// What the transport has done since it started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransportStats {
     /// Refused peers: (reason, how many), for every reason.
-    pub refused: Vec<(&'static str, u64)>,
+    pub rejected: Vec<(&'static str, u64)>,
     /// Frames taken for sending.
     pub frames_sent: u64,
     /// Their bytes.
@@ -40,7 +40,7 @@ impl Default for TransportStats {
 
 #[derive(Default)]
 pub(super) struct Counters {
-    refused: [AtomicU64; Refusal::ALL.len()],
+    rejected: [AtomicU64; Rejection::ALL.len()],
     pub(super) frames_sent: Counter,
     pub(super) bytes_sent: Counter,
     pub(super) frames_received: Counter,
@@ -65,14 +65,14 @@ impl Counter {
 }
 
 impl Counters {
-    pub(super) fn refuse(&self, reason: Refusal) {
-        self.refused[reason as usize].fetch_add(1, Ordering::Relaxed);
+    pub(super) fn reject(&self, reason: Rejection) {
+        self.rejected[reason as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn snapshot(&self, queued_bytes: u64, received_bytes: u64) -> TransportStats {
-        let refused = |r: Refusal| (r.name(), self.refused[r as usize].load(Ordering::Relaxed));
+        let rejected = |r: Rejection| (r.name(), self.rejected[r as usize].load(Ordering::Relaxed));
         TransportStats {
-            refused: Refusal::ALL.map(refused).to_vec(),
+            rejected: Rejection::ALL.map(rejected).to_vec(),
             frames_sent: self.frames_sent.get(),
             bytes_sent: self.bytes_sent.get(),
             frames_received: self.frames_received.get(),

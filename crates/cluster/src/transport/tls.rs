@@ -156,7 +156,7 @@ fn pair(error: rustls::Error) -> TransportError {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_system::certs::Authority;
+    use tidegate_system::certs::CertificateAuthority;
 
     use super::*;
 
@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn each_wrong_file_is_named() {
-        let (ours, theirs) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+        let ours = CertificateAuthority::generate().unwrap();
+        let theirs = CertificateAuthority::generate().unwrap();
         let id = NodeId::new("eu", "eu-0").unwrap();
         let other = NodeId::new("us", "us-0").unwrap();
         let (a, b) = (ours.sign(&id).unwrap(), ours.sign(&id).unwrap());

@@ -12,9 +12,9 @@ impl LimitVerdict {
     }
 
     /// Makes the verdict of a ban one that refuses for so long.
-    pub(crate) const fn set_banned(&mut self, lasts: Micros) {
+    pub(crate) const fn set_banned(&mut self, ttl: Micros) {
         (self.allowed, self.used, self.remaining) = (false, 1, 0);
-        (self.reset_after, self.retry_after) = (lasts, Some(lasts));
+        (self.reset_after, self.retry_after) = (ttl, Some(ttl));
     }
 }
 
@@ -32,8 +32,8 @@ pub(super) fn apply(limits: &mut [LimitVerdict], hidden: &[LimitVerdict]) {
         let Some(verdict) = limits.iter_mut().find(|verdict| ban.is_ban_of(verdict)) else {
             continue;
         };
-        let own = if verdict.allowed { Some(Micros::ZERO) } else { verdict.retry_after };
-        verdict.retry_after = own.map(|own| own.max(ban.reset_after));
+        let local = if verdict.allowed { Some(Micros::ZERO) } else { verdict.retry_after };
+        verdict.retry_after = local.map(|local| local.max(ban.reset_after));
         verdict.reset_after = verdict.reset_after.max(ban.reset_after);
         (verdict.allowed, verdict.remaining, verdict.elsewhere, verdict.delay) =
             (false, 0, None, None);

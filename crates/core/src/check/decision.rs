@@ -19,13 +19,13 @@ pub enum Reason {
     Limit,
     /// Enough units are left, but other regions hold them. A retry after `retry_after` usually passes.
     QuotaElsewhere,
-    /// The cost alone is more than a limit's quantity, or than its `reserve_max`: waiting does not help.
+    /// The cost alone is more than a limit's quota, or than its `max_reserve`: waiting does not help.
     CostExceedsLimit,
-    /// The caller's open reservations hold as much as the policy's `reserve_max` allows.
-    ReserveMax,
+    /// The caller's open reservations hold as much as the policy's `max_reserve` allows.
+    MaxReserve,
     /// The limit has units left, but the caller has the maximum number of open reservations under it.
     TooManyReservations,
-    /// A tier or an override has set a limit's quantity to 0: every request of this caller is refused.
+    /// A tier or an override has set a limit's quota to 0: every request of this caller is refused.
     Blocked,
     /// The caller has exceeded a limit with `ban`, and the ban has not ended.
     Banned,
@@ -44,7 +44,7 @@ impl Reason {
             Self::Limit => "limit",
             Self::QuotaElsewhere => "quota_elsewhere",
             Self::CostExceedsLimit => "cost_exceeds_limit",
-            Self::ReserveMax => "reserve_max",
+            Self::MaxReserve => "max_reserve",
             Self::TooManyReservations => "too_many_reservations",
             Self::Blocked => "blocked",
             Self::Banned => "banned",
@@ -66,7 +66,7 @@ pub enum UnitsElsewhere {
 
 /// One region's usage of a key in one window, as known to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RegionUse {
+pub struct RegionalUsage {
     /// Which region.
     pub region: RegionName,
     /// Its counts.
@@ -141,7 +141,7 @@ pub struct LimitVerdict {
     /// Changes when the caller is reset in this window; 0 if it never was, or if the record was not read.
     #[doc(hidden)]
     pub reset_generation: u64,
-    /// What may be used at a time (the quantity, or the burst of a bucket) less `used`, not below zero. It is 0
+    /// What may be used at a time (the quota, or the burst of a bucket) less `used`, not below zero. It is 0
     /// if the limit refuses a request that this would cover, unless the units are [elsewhere](Self::elsewhere) or the
     /// caller has [too many reservations](Reason::TooManyReservations).
     pub remaining: u64,
@@ -159,7 +159,7 @@ pub struct LimitVerdict {
     /// from some region.
     pub staleness: Option<Micros>,
     /// Usage by region, this one first; only if usage was requested.
-    pub regions: Vec<RegionUse>,
+    pub regions: Vec<RegionalUsage>,
     /// The most by which all regions together may exceed the limit in this window, because of admissions that are not
     /// replicated yet. Only for a global limit if usage was requested; `None` while peers are expected and none ever
     /// connected.
@@ -208,7 +208,7 @@ impl LimitVerdict {
     }
 
     /// Whether the known use of all regions leaves room for the request.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.used.saturating_add(self.cost.max(1)) <= self.limit().capacity()
     }
 
@@ -265,9 +265,9 @@ impl Decision {
 
     /// The first limit in shadow mode that would have refused the request, if it was admitted.
     #[doc(hidden)]
-    pub fn shadow_refusal(&self) -> Option<&LimitVerdict> {
-        let would_refuse = |verdict: &&LimitVerdict| verdict.policy.shadow && !verdict.allowed;
-        self.shadow.then(|| self.limits.iter().find(would_refuse))?
+    pub fn shadow_denial(&self) -> Option<&LimitVerdict> {
+        let would_deny = |verdict: &&LimitVerdict| verdict.policy.shadow && !verdict.allowed;
+        self.shadow.then(|| self.limits.iter().find(would_deny))?
     }
 
     /// The capacity that one of its limits needs to admit the request: the use before it, and its cost.
@@ -280,9 +280,11 @@ impl Decision {
     #[doc(hidden)]
     pub fn binding_of(&self, subject: usize) -> Option<&LimitVerdict> {
         let applies = |subjects: &[usize]| subjects.is_empty() || subjects.contains(&subject);
-        let own = self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));
-        let has_room = own.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
-        self.limits.get(binding(own, has_room)?)
+        let local =
+            self.limits.iter().enumerate().filter(|(_, verdict)| applies(&verdict.subjects));
+        let has_capacity =
+            local.clone().all(|(_, verdict)| verdict.allowed || verdict.policy.shadow);
+        self.limits.get(binding(local, has_capacity)?)
     }
 
     /// The retry delay of a limit that denied the request during a store failure or recovery.
@@ -315,15 +317,15 @@ pub(super) fn binding<'a>(
     let speaks = |verdict: &LimitVerdict| !(some_enforced && verdict.policy.shadow);
     let candidates = limits.filter(|(_, verdict)| speaks(verdict));
     if admitted {
-        // remaining_a / quantity_a < remaining_b / quantity_b, without division.
+        // remaining_a / quota_a < remaining_b / quota_b, without division.
         let scale = |v: &LimitVerdict, by: &LimitVerdict| {
-            u128::from(v.remaining) * u128::from(by.limit().quantity)
+            u128::from(v.remaining) * u128::from(by.limit().quota)
         };
         let least = candidates.min_by(|(_, a), (_, b)| scale(a, b).cmp(&scale(b, a)));
         return least.map(|(at, _)| at);
     }
     let wait = |verdict: &LimitVerdict| verdict.retry_after.map_or(u64::MAX, |wait| wait.0);
-    let refusing = candidates.filter(|(_, verdict)| !verdict.allowed);
+    let denying = candidates.filter(|(_, verdict)| !verdict.allowed);
     // The first of several equals: `max_by_key` would take the last.
-    refusing.rev().max_by_key(|(_, verdict)| wait(verdict)).map(|(at, _)| at)
+    denying.rev().max_by_key(|(_, verdict)| wait(verdict)).map(|(at, _)| at)
 }

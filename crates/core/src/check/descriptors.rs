@@ -7,7 +7,7 @@ use alloc::{boxed::Box, sync::Arc, vec::Vec};
 
 use super::{Decision, LimitVerdict, MatchedLimit};
 use crate::{
-    amount::COUNT_MAX,
+    amount::MAX_COUNT,
     ids::{Caller, Secret},
     policy::{DescriptorEntry, DescriptorRule, Domain, Rate},
     time::Micros,
@@ -18,7 +18,7 @@ use crate::{
 pub struct CallDescriptor<'a> {
     /// Its keys and values, in order.
     pub entries: Vec<DescriptorEntry<'a>>,
-    /// Up to [`COUNT_MAX`]. A cost of 0 passes while one unit is left.
+    /// Up to [`MAX_COUNT`]. A cost of 0 passes while one unit is left.
     pub cost: u64,
     /// Whether the cost is refunded. Such a descriptor always passes.
     pub is_refund: bool,
@@ -68,7 +68,7 @@ struct LimitTarget<'a> {
 
 /// The answer to a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescriptorAnswer {
+pub struct DescriptorDecision {
     /// Whether the call is refused.
     pub is_over: bool,
     /// One for each descriptor, in their order.
@@ -83,12 +83,12 @@ pub enum DescriptorStatus {
     /// It has met a rule without a limit.
     Unlimited,
     /// It has met a limit.
-    Limited(DescriptorUse),
+    Limited(DescriptorUsage),
 }
 
 /// The state of a descriptor's limit after a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescriptorUse {
+pub struct DescriptorUsage {
     /// The name of the limit in its file; may be empty.
     pub name: Box<str>,
     /// The limit.
@@ -169,11 +169,11 @@ impl<'a> DescriptorCall<'a> {
         caller: Caller,
         mut target: LimitTarget<'a>,
     ) -> Option<LimitTarget<'a>> {
-        let policy = domain.policy_for(target.rate, target.may_refuse())?;
+        let policy = domain.policy_for(target.rate, target.may_deny())?;
         let caller = policy.stored_caller(caller);
         if target.is_refund && target.cost > 0 {
             // The store would take the largest count for a reset.
-            let cost = core::mem::take(&mut target.cost).min(COUNT_MAX - 1);
+            let cost = core::mem::take(&mut target.cost).min(MAX_COUNT - 1);
             merge(&mut self.refunds, MatchedLimit { policy: Arc::clone(&policy), caller, cost });
         }
         target.charge =
@@ -192,14 +192,15 @@ impl<'a> DescriptorCall<'a> {
         &self.charges
     }
 
-    /// The answer, from the check's decision. `count_refused` is that of [`uncharged_limits`].
-    pub fn answer(&self, decision: &Decision, count_refused: bool) -> DescriptorAnswer {
-        let (mut is_over, mut all_quotas_are_over) = (false, None);
+    /// The answer, from the check's decision. `count_denied` is that of [`uncharged_limits`].
+    pub fn respond(&self, decision: &Decision, count_denied: bool) -> DescriptorDecision {
+        let mut is_over = false;
+        let mut all_quotas_are_over = None;
         // For each charge: whether the counts show which of its descriptors has exceeded it.
         let mut is_explained = alloc::vec![false; self.charges.len()];
         for target in &self.targets {
             if let DescriptorTarget::Limit(target) = target {
-                let decides = target.may_refuse() || self.charges[target.charge].policy.shadow;
+                let decides = target.may_deny() || self.charges[target.charge].policy.shadow;
                 is_explained[target.charge] |= decides && target.exceeds(decision);
             }
         }
@@ -209,18 +210,18 @@ impl<'a> DescriptorCall<'a> {
                 DescriptorTarget::Nothing => DescriptorStatus::NoLimit,
                 DescriptorTarget::Unlimited => DescriptorStatus::Unlimited,
                 DescriptorTarget::Limit(target) => {
-                    let state = target.state(decision, count_refused, is_explained[target.charge]);
-                    let refuses = state.is_over && !state.is_shadow;
+                    let state = target.state(decision, count_denied, is_explained[target.charge]);
+                    let denies = state.is_over && !state.is_shadow;
                     if state.is_quota {
-                        all_quotas_are_over = Some(all_quotas_are_over.unwrap_or(true) && refuses);
+                        all_quotas_are_over = Some(all_quotas_are_over.unwrap_or(true) && denies);
                     } else {
-                        is_over |= refuses;
+                        is_over |= denies;
                     }
                     DescriptorStatus::Limited(state)
                 }
             });
         }
-        DescriptorAnswer { is_over: is_over || all_quotas_are_over == Some(true), statuses }
+        DescriptorDecision { is_over: is_over || all_quotas_are_over == Some(true), statuses }
     }
 
     /// The first two entries of a descriptor as metrics show them, if it has met a limit.
@@ -234,7 +235,7 @@ impl<'a> DescriptorCall<'a> {
 
 impl LimitTarget<'_> {
     /// Whether it alone can refuse a call.
-    fn may_refuse(&self) -> bool {
+    fn may_deny(&self) -> bool {
         !self.is_refund && self.rule.is_none_or(|rule| !rule.is_shadow && !rule.is_quota)
     }
 
@@ -248,10 +249,15 @@ impl LimitTarget<'_> {
     /// Whether the counts have no room for its cost.
     fn exceeds(&self, decision: &Decision) -> bool {
         let needed = self.used_before(decision).saturating_add(self.cost.max(1));
-        !self.is_refund && needed > u64::from(self.rate.quantity)
+        !self.is_refund && needed > u64::from(self.rate.quota)
     }
 
-    fn state(&self, decision: &Decision, count_refused: bool, is_explained: bool) -> DescriptorUse {
+    fn state(
+        &self,
+        decision: &Decision,
+        count_denied: bool,
+        is_explained: bool,
+    ) -> DescriptorUsage {
         let verdict = &decision.limits[self.charge];
         // An allocation, a forecast or a failed store may refuse what the counts have room for. Then all descriptors of the
         // counter are over, so that no call passes which the check has refused.
@@ -260,13 +266,13 @@ impl LimitTarget<'_> {
         let cost_so_far = self.cost_before.saturating_add(self.cost);
         let used_after = if decision.allowed && verdict.allowed {
             verdict.used.saturating_sub(verdict.cost.saturating_sub(cost_so_far))
-        } else if needs_report(decision, verdict, count_refused) {
+        } else if needs_report(decision, verdict, count_denied) {
             verdict.used.saturating_add(cost_so_far)
         } else {
             verdict.used
         };
-        let left = u64::from(self.rate.quantity).saturating_sub(used_after);
-        DescriptorUse {
+        let left = u64::from(self.rate.quota).saturating_sub(used_after);
+        DescriptorUsage {
             name: self.rule.map(|rule| rule.name.clone()).unwrap_or_default(),
             rate: self.rate,
             is_over,
@@ -282,14 +288,14 @@ impl LimitTarget<'_> {
 
 /// The costs that a check of [`DescriptorCall::charges`] has not charged, and that a report must count.
 ///
-/// Without `count_refused`, these are only the costs that exceed their own limit.
+/// Without `count_denied`, these are only the costs that exceed their own limit.
 pub fn uncharged_limits(
     charges: &[MatchedLimit],
     decision: &Decision,
-    count_refused: bool,
+    count_denied: bool,
 ) -> Vec<MatchedLimit> {
     let each = charges.iter().zip(&decision.limits);
-    each.filter(|(_, verdict)| needs_report(decision, verdict, count_refused))
+    each.filter(|(_, verdict)| needs_report(decision, verdict, count_denied))
         .map(|(limit, _)| limit.clone())
         .collect()
 }
@@ -298,13 +304,13 @@ pub fn uncharged_limits(
 ///
 /// Two kinds of single hits are left out, so that a flood of refused requests costs little. One is a hit on a limit
 /// that is used up anyway. The other is a hit while the store is unavailable, which would fill the queue of reports.
-fn needs_report(decision: &Decision, verdict: &LimitVerdict, count_refused: bool) -> bool {
+fn needs_report(decision: &Decision, verdict: &LimitVerdict, count_denied: bool) -> bool {
     let is_charged = decision.allowed && verdict.allowed;
     let is_left_out = verdict.cost == 1 && (!verdict.allowed || decision.degraded);
     // A cost that is sent afterwards is spent already. If its own limit dropped it, that budget would never be used up.
     let exceeds =
-        !verdict.allowed && verdict.used.saturating_add(verdict.cost) > verdict.limit().quantity;
-    !is_charged && verdict.cost > 0 && !is_left_out && (count_refused || exceeds)
+        !verdict.allowed && verdict.used.saturating_add(verdict.cost) > verdict.limit().quota;
+    !is_charged && verdict.cost > 0 && !is_left_out && (count_denied || exceeds)
 }
 
 /// Adds a limit, and returns its index. Costs for one key add up, and the strictest of their limits decides.
@@ -314,8 +320,8 @@ fn merge(limits: &mut Vec<MatchedLimit>, new: MatchedLimit) -> usize {
         return limits.len() - 1;
     };
     let known = &mut limits[index];
-    known.cost = known.cost.saturating_add(new.cost).min(COUNT_MAX - 1);
-    let leniency = |limit: &MatchedLimit| (limit.policy.shadow, limit.policy.limit(0).quantity);
+    known.cost = known.cost.saturating_add(new.cost).min(MAX_COUNT - 1);
+    let leniency = |limit: &MatchedLimit| (limit.policy.shadow, limit.policy.limit(0).quota);
     if leniency(&new) < leniency(known) {
         known.policy = new.policy;
     }

@@ -1,30 +1,30 @@
 //! The types of a check: subjects, matched limits, decisions and reservations. They do not depend on an engine,
 //! whose `request_path` module runs the check.
 
-pub use crate::policy::WAIT_MAX;
+pub use crate::policy::MAX_WAIT;
 pub use decision::{
-    AllocationUsage, Decision, LimitVerdict, Reason, RecordUsage, RegionUse, UnitsElsewhere,
+    AllocationUsage, Decision, LimitVerdict, Reason, RecordUsage, RegionalUsage, UnitsElsewhere,
 };
 pub use descriptors::{
-    CallDescriptor, DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse,
+    CallDescriptor, DescriptorCall, DescriptorDecision, DescriptorStatus, DescriptorUsage,
     OverrideError, uncharged_limits,
 };
-pub use early_answer::EarlyAnswer;
 pub use plan::{
-    CALL_LIMITS_MAX, CheckLimits, CheckOptions, CheckSubject, CheckTicket, LIMITS_MAX,
-    MatchedLimit, PlanError, Purpose, ReservationTerms,
+    CheckLimits, CheckOptions, CheckSubject, MAX_CALL_LIMITS, MAX_LIMITS, MatchedLimit,
+    PendingCheck, PlanError, Purpose, ReservationTerms,
 };
-pub use reservation::{LimitCharge, Reservation, TOKEN_CHARS_MAX};
-pub use wait::{Waiter, WaitingRoom};
+pub use reservation::{LimitCharge, MAX_TOKEN_CHARS, Reservation};
+pub use timeout_race::TimeoutRace;
+pub use wait::{WaitQueue, Waiter};
 
 mod ban;
 mod decision;
+pub(crate) mod denial;
 mod descriptors;
-mod early_answer;
 pub(crate) mod plan;
-pub(crate) mod refusal;
 mod reservation;
 #[cfg(test)]
 mod tests;
+mod timeout_race;
 pub(crate) mod units;
 mod wait;

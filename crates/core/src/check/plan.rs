@@ -7,8 +7,8 @@ use alloc::{boxed::Box, string::String, sync::Arc, vec::Vec};
 use super::{
     ban,
     decision::{Decision, LimitVerdict, Reason, binding},
-    early_answer::EarlyAnswer,
     reservation::{LimitCharge, Reservation},
+    timeout_race::TimeoutRace,
     units::slot_of,
 };
 use crate::{
@@ -20,17 +20,17 @@ use crate::{
         RequestLimit, RequestLimitError, Scope,
     },
     store::{
-        AllocationRequest, Basis, COUNT_MAX, HoldId, HoldTerms, Idempotency, Operation,
-        OperationReply, UNITS_MAX, Work,
+        AllocationRequest, HoldId, HoldTerms, Idempotency, LimitKind, MAX_COUNT, MAX_UNITS, OpKind,
+        Operation, OperationReply,
     },
     store_guard::{CallPriority, StoreFailure},
     time::{Anchor, ClusterTime, Micros, MonoTime, StoreTime, Window, WindowId},
 };
 
 /// The most limits of one subject of a check.
-pub const LIMITS_MAX: usize = 16;
+pub const MAX_LIMITS: usize = 16;
 /// The most limits of all subjects of a check together.
-pub const CALL_LIMITS_MAX: usize = 256;
+pub const MAX_CALL_LIMITS: usize = 256;
 
 /// How much longer records of `strict` limits are kept. Only the record has all that was spent and transferred, and
 /// a store whose clock is set ahead by no more than this drops none.
@@ -47,7 +47,7 @@ const MAX_SLOT_RETRY_AFTER: Micros = Micros::from_secs(1);
 pub struct CheckSubject<'a> {
     /// The request's attributes.
     pub attributes: &'a Attributes<'a>,
-    /// What it costs, up to [`COUNT_MAX`]. A check of cost 0 passes while one unit is left.
+    /// What it costs, up to [`MAX_COUNT`]. A check of cost 0 passes while one unit is left.
     pub cost: u64,
 }
 
@@ -66,7 +66,8 @@ impl WindowValidity {
         // Without the caller's anchor, a window is valid and is kept for as long as with any anchor.
         let latest = window.latest();
         let (start, end) = (window.start(window_id), latest.end(window_id));
-        let (starts, kept_until) = (clock.store_time_of(start), latest.kept_until(end));
+        let starts = clock.store_time_of(start);
+        let kept_until = latest.kept_until(end);
         // After a clock was set back, windows take up to twice as long by the store's clock.
         let delay = clock.to_lose.min(kept_until.since(start));
         Self {
@@ -90,18 +91,18 @@ impl WindowValidity {
     }
 
     /// How a limit counts in this window, without regard to allocations.
-    pub(crate) fn basis(self, limit: &Limit) -> Basis {
+    pub(crate) fn limit_kind(self, limit: &Limit) -> LimitKind {
         match limit.rule(self.starts) {
-            Some(rule) => Basis::Meter(rule),
-            None if limit.algorithm == Algorithm::Concurrency => Basis::Places,
-            None => Basis::Count,
+            Some(rule) => LimitKind::Meter(rule),
+            None if limit.algorithm == Algorithm::Concurrency => LimitKind::Concurrency,
+            None => LimitKind::Count,
         }
     }
 
     /// An operation in this window that refuses no command.
-    pub(crate) fn operation(self, key: Key, basis: Basis, work: Work) -> Operation {
+    pub(crate) fn operation(self, key: Key, limit_kind: LimitKind, op_kind: OpKind) -> Operation {
         let Self { window_id, not_before, not_after, expires, .. } = self;
-        let always_valid = Operation::new(key, window_id, basis, work);
+        let always_valid = Operation::new(key, window_id, limit_kind, op_kind);
         Operation { not_before, not_after, expires, enforce: false, ..always_valid }
     }
 }
@@ -124,7 +125,7 @@ pub struct CheckOptions<'a> {
     pub idempotency_key: Option<(&'a str, Micros)>,
     /// Reserves the charge, to be settled later.
     pub reserve: Option<ReservationTerms>,
-    /// What the request costs in each unit, for all its subjects. Each amount is up to [`COUNT_MAX`].
+    /// What the request costs in each unit, for all its subjects. Each amount is up to [`MAX_COUNT`].
     pub costs: &'a Costs<'a>,
     /// Limits that come with the request.
     pub limits: &'a [RequestLimit],
@@ -139,7 +140,7 @@ pub struct MatchedLimit {
     pub policy: Arc<Policy>,
     /// Whom the cost is counted for.
     pub caller: Caller,
-    /// Up to [`COUNT_MAX`].
+    /// Up to [`MAX_COUNT`].
     pub cost: u64,
 }
 
@@ -159,7 +160,7 @@ pub struct ReservationTerms {
     /// The ID of its holds; derived from the idempotency key, if there is one.
     pub id: HoldId,
     /// How long it lasts, from the store's step on.
-    pub lasts: Micros,
+    pub ttl: Micros,
     /// Whether all of it stays charged if it expires. Otherwise all of it is refunded.
     pub charge_on_expiry: bool,
 }
@@ -170,7 +171,7 @@ pub struct ReservationTerms {
 pub enum PlanError {
     /// More limits apply than one check may have.
     #[error(
-        "{found} limits apply to this request, but one check may have at most {LIMITS_MAX}: make `match` in the policies narrower"
+        "{found} limits apply to this request, but one check may have at most {MAX_LIMITS}: make `match` in the policies narrower"
     )]
     TooManyLimits {
         /// How many apply.
@@ -178,7 +179,7 @@ pub enum PlanError {
     },
     /// More limits apply to all subjects together than one check may have.
     #[error(
-        "more than {CALL_LIMITS_MAX} limits apply to the descriptors of this call: send fewer descriptors"
+        "more than {MAX_CALL_LIMITS} limits apply to the descriptors of this call: send fewer descriptors"
     )]
     TooManyInCall,
     /// The values of the attributes have spent the [`CheckBudget`] of the enforced policies.
@@ -194,7 +195,7 @@ pub enum PlanError {
     WrongCosts(Box<str>),
     /// The limits that apply have more units than one request may have.
     #[error(
-        "limits with more than {UNITS_MAX} units apply to this request: make `match` in the policies narrower"
+        "limits with more than {MAX_UNITS} units apply to this request: make `match` in the policies narrower"
     )]
     TooManyUnits,
     /// A report without costs meets a concurrency limit.
@@ -254,23 +255,24 @@ impl CheckLimits {
             return Ok(Self { planned, has_matched: true });
         }
         let mut of_subject = |subject: &CheckSubject<'_>| {
-            let mut own = Self::of_subject(policies, secret, *subject, options.limits, budget)?;
-            drop_shadow_beyond(&mut own.planned, LIMITS_MAX);
-            match own.planned.len() {
-                ..=LIMITS_MAX => Ok(own),
+            let mut local = Self::of_subject(policies, secret, *subject, options.limits, budget)?;
+            drop_shadow_beyond(&mut local.planned, MAX_LIMITS);
+            match local.planned.len() {
+                ..=MAX_LIMITS => Ok(local),
                 found => Err(PlanError::TooManyLimits { found }),
             }
         };
         if let [only] = subjects {
             return of_subject(only)?.with_hidden_last().with_costs(policies, options.costs);
         }
-        let (mut planned, mut has_matched) = (Vec::new(), false);
+        let mut planned = Vec::new();
+        let mut has_matched = false;
         for (position, subject) in subjects.iter().enumerate() {
-            let own = of_subject(subject)?;
-            has_matched |= own.has_matched;
-            own.planned.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
-            drop_shadow_beyond(&mut planned, CALL_LIMITS_MAX);
-            if planned.len() > CALL_LIMITS_MAX {
+            let local = of_subject(subject)?;
+            has_matched |= local.has_matched;
+            local.planned.into_iter().for_each(|plan| plan.merge_into(&mut planned, position));
+            drop_shadow_beyond(&mut planned, MAX_CALL_LIMITS);
+            if planned.len() > MAX_CALL_LIMITS {
                 return Err(PlanError::TooManyInCall);
             }
         }
@@ -315,7 +317,7 @@ impl CheckLimits {
         if budgets.enforced.is_spent() {
             return Err(PlanError::TooLongToMatch);
         }
-        if planner.enforced > LIMITS_MAX {
+        if planner.enforced > MAX_LIMITS {
             return Err(PlanError::TooManyLimits { found: planner.enforced });
         }
 
@@ -340,7 +342,7 @@ struct SubjectPlanner<'a> {
     attributes: &'a Attributes<'a>,
     cost: u64,
     planned: Vec<PlannedLimit>,
-    /// The number of enforced limits and bans that apply, including those beyond [`LIMITS_MAX`].
+    /// The number of enforced limits and bans that apply, including those beyond [`MAX_LIMITS`].
     enforced: usize,
 }
 
@@ -364,10 +366,10 @@ impl SubjectPlanner<'_> {
             applying += 1;
             let ban = policy.ban_of(index);
             let has_slot = if policy.shadow {
-                self.planned.len() < LIMITS_MAX
+                self.planned.len() < MAX_LIMITS
             } else {
                 self.enforced += 1 + usize::from(ban.is_some());
-                self.enforced <= LIMITS_MAX
+                self.enforced <= MAX_LIMITS
             };
             if !has_slot {
                 // Keep counting, so that the error can say how many limits apply.
@@ -382,7 +384,7 @@ impl SubjectPlanner<'_> {
         }
 
         // A tier or an override has lifted some limits, but their usage may still be counted.
-        if applying < policy.limits.len() && self.planned.len() < LIMITS_MAX {
+        if applying < policy.limits.len() && self.planned.len() < MAX_LIMITS {
             for (counting, index) in policy.unlimited_for(attributes) {
                 self.planned.push(plan(counting, index, cost).anchored_by(policy, attributes));
             }
@@ -444,7 +446,7 @@ pub(crate) struct PlannedLimit {
     /// The most that may count as used after the request: [`Operation::max_used`].
     pub(crate) ceiling: u64,
     /// Earlier refusals of a hot caller that the operation takes to the store.
-    pub(crate) refused: u64,
+    pub(crate) denied: u64,
     /// As in [`Operation::shares_last`].
     pub(crate) shares_last: Micros,
     /// The region's share, if the limit is `strict` and the node is part of a cluster.
@@ -478,7 +480,7 @@ impl PlannedLimit {
             anchor: None,
             required_window: WindowId(0),
             ceiling: 0,
-            refused: 0,
+            denied: 0,
             shares_last: Micros::ZERO,
             allocation: None,
             suspended: false,
@@ -502,7 +504,7 @@ impl PlannedLimit {
     }
 
     /// Adds a subject's limit. Subjects describe one request, so a key that they share is charged once: the largest
-    /// cost, against the smallest quantity.
+    /// cost, against the smallest quota.
     fn merge_into(mut self, planned: &mut Vec<Self>, subject: usize) {
         let Some(same) = planned.iter_mut().find(|other| other.key == self.key) else {
             self.subjects.push(subject);
@@ -511,7 +513,7 @@ impl PlannedLimit {
         same.subjects.push(subject);
         same.cost = same.cost.max(self.cost);
         same.anchor = same.anchor.or(self.anchor);
-        if self.limit().quantity < same.limit().quantity {
+        if self.limit().quota < same.limit().quota {
             (same.policy, same.index) = (self.policy, self.index);
         }
     }
@@ -520,13 +522,13 @@ impl PlannedLimit {
     pub(crate) fn of_reservation(policies: &PolicySet, reservation: &Reservation) -> Vec<Self> {
         let mut requested: Vec<_> =
             reservation.limits.iter().filter_map(|limit| policies.resolve_again(limit)).collect();
-        let plan = |LimitCharge { key, quantity, anchor, .. }: &LimitCharge| {
+        let plan = |LimitCharge { key, quota, anchor, .. }: &LimitCharge| {
             // Ad hoc limits that differ only in name or quota are told apart by their order.
             let position = requested.iter().position(|policy| policy.limit(0).matches_key(*key));
             let found = position.map(|position| requested.remove(position));
             let (policy, index) = match &found {
                 Some(policy) => (policy, 0),
-                None => policies.find(key.limit, *quantity)?,
+                None => policies.find(key.limit, *quota)?,
             };
             Some(Self { anchor: *anchor, ..Self::new(policy, index, key.caller, false, 0) })
         };
@@ -540,11 +542,11 @@ impl PlannedLimit {
 
     /// The most that the caller's reservations may hold in the region.
     pub(crate) fn max_held(&self) -> u64 {
-        match self.policy.reserve_max {
+        match self.policy.max_reserve {
             Some(part) if self.limit().algorithm != Algorithm::Concurrency => {
                 (u128::from(self.limit().capacity()) * u128::from(part)).div_ceil(1_000_000) as u64
             }
-            _ => COUNT_MAX,
+            _ => MAX_COUNT,
         }
     }
 
@@ -553,7 +555,7 @@ impl PlannedLimit {
     }
 
     /// Its limit without a credit.
-    pub(crate) fn usual_limit(&self) -> &Limit {
+    pub(crate) fn base_limit(&self) -> &Limit {
         let (policy, index) = self.policy.without_credit(self.index);
         policy.limit(index)
     }
@@ -567,14 +569,16 @@ impl PlannedLimit {
 
     /// What it charges, for a reservation with these units.
     pub(crate) fn charge(&self, units: &[String]) -> LimitCharge {
-        let (key, window_id, cost) = (self.key, self.window_id, self.cost);
+        let key = self.key;
+        let window_id = self.window_id;
+        let cost = self.cost;
         let slot = slot_of(units, self.limit());
         LimitCharge {
             key,
             window_id,
             anchor: self.anchor,
             cost,
-            quantity: self.usual_limit().quantity,
+            quota: self.base_limit().quota,
             slot,
         }
     }
@@ -603,21 +607,23 @@ impl PlannedLimit {
         let bounds =
             WindowValidity::of(window, self.window_id, clock).with_retention(limit.is_strict());
         let allocation = self.allocation.filter(|_| !self.suspended);
-        let basis = allocation.map_or_else(|| bounds.basis(limit), Basis::Strict);
-        let work = match purpose {
-            Purpose::Charge => Work::Charge { cost: self.cost, hold: self.hold },
-            Purpose::Report if basis != Basis::Places => Work::Report { cost: self.cost },
-            Purpose::Report | Purpose::Usage => Work::Peek,
+        let limit_kind = allocation.map_or_else(|| bounds.limit_kind(limit), LimitKind::Strict);
+        let op_kind = match purpose {
+            Purpose::Charge => OpKind::Charge { cost: self.cost, hold: self.hold },
+            Purpose::Report if limit_kind != LimitKind::Concurrency => {
+                OpKind::Report { cost: self.cost }
+            }
+            Purpose::Report | Purpose::Usage => OpKind::Peek,
         };
         Operation {
             max_used: if self.suspended || self.is_spent { 0 } else { self.ceiling },
-            quantity: if limit.scope == Scope::Global { limit.quantity } else { 0 },
-            refused: self.refused,
+            quota: if limit.scope == Scope::Global { limit.quota } else { 0 },
+            denied: self.denied,
             shares_last: self.shares_last,
             // A two-phase commit holds other charges too.
-            max_held: self.hold.map_or(COUNT_MAX, |_| self.max_held()),
+            max_held: self.hold.map_or(MAX_COUNT, |_| self.max_held()),
             enforce: !self.policy.shadow,
-            ..bounds.until(until).operation(self.key, basis, work)
+            ..bounds.until(until).operation(self.key, limit_kind, op_kind)
         }
     }
 
@@ -643,7 +649,7 @@ impl PlannedLimit {
         now: ClusterTime,
     ) -> LimitVerdict {
         let limit = self.limit();
-        let used = status.map_or(total, |status| status.used).min(COUNT_MAX);
+        let used = status.map_or(total, |status| status.used).min(MAX_COUNT);
         let window_ends = self.window().end(self.window_id).since(now);
         let by_window = limit.algorithm == Algorithm::FixedWindow;
         let reset_after = status.filter(|_| !by_window).map_or(window_ends, |status| status.reset);
@@ -690,7 +696,7 @@ impl PlannedLimit {
 /// The ticket of a planned check: return it with the store's outcome, exactly once.
 #[derive(Debug)]
 #[must_use = "a plan's ticket must be completed, or its admission is not counted"]
-pub struct CheckTicket {
+pub struct PendingCheck {
     pub(crate) purpose: Purpose,
     pub(crate) planned: Vec<PlannedLimit>,
     pub(crate) sent_at: MonoTime,
@@ -703,12 +709,12 @@ pub struct CheckTicket {
     /// Whether it was sent before without a reply. If the store has carried it out, no node has counted it.
     pub(crate) unanswered: bool,
     /// Set if the client may be answered before the store has replied.
-    pub(crate) early: Option<EarlyAnswer>,
+    pub(crate) early: Option<TimeoutRace>,
     /// Whether its reply is derived from one to other checks, and so does not show which reservations hold units.
     pub(crate) is_derived: bool,
 }
 
-impl CheckTicket {
+impl PendingCheck {
     pub(crate) const fn new(
         purpose: Purpose,
         planned: Vec<PlannedLimit>,
@@ -728,7 +734,7 @@ impl CheckTicket {
     }
 
     /// Lets the client be answered before the store has replied. Call it before the command is sent.
-    pub fn allow_early_answer(&mut self, early: EarlyAnswer) {
+    pub fn allow_early_decision(&mut self, early: TimeoutRace) {
         self.early = Some(early);
     }
 
@@ -739,7 +745,7 @@ impl CheckTicket {
 
     /// Whether the client was answered already. The ticket must be completed all the same.
     pub fn is_answered(&self) -> bool {
-        self.early.as_ref().is_some_and(EarlyAnswer::is_given)
+        self.early.as_ref().is_some_and(TimeoutRace::is_given)
     }
 
     /// Marks a command without a reply as sent again. Returns whether it may be: once, only with an idempotency key, and
@@ -756,7 +762,7 @@ impl CheckTicket {
     }
 
     /// Notes that its reply is derived from the admission of other checks. A refusal is then not remembered.
-    pub const fn note_derived_reply(&mut self) {
+    pub const fn track_derived_reply(&mut self) {
         self.is_derived = true;
     }
 
@@ -802,7 +808,7 @@ pub(crate) fn decision(
     let hidden = if shown < limits.len() { limits.split_off(shown) } else { Vec::new() };
     ban::apply(&mut limits, &hidden);
     let binding = binding(limits.iter().enumerate(), admitted);
-    let refused = |verdict: &LimitVerdict| !verdict.allowed;
+    let denied = |verdict: &LimitVerdict| !verdict.allowed;
     let reason = unanswered.or_else(|| {
         let verdict = binding.filter(|_| !admitted).map(|at| &limits[at])?;
         let capacity = verdict.limit().capacity();
@@ -826,8 +832,8 @@ pub(crate) fn decision(
     Decision {
         allowed: admitted,
         reason,
-        shadow: admitted && limits.iter().any(refused),
-        degraded: unanswered.is_some_and(|why| why != Reason::StoreRecovering),
+        shadow: admitted && limits.iter().any(denied),
+        degraded: unanswered.is_some_and(|cause| cause != Reason::StoreRecovering),
         binding,
         limits,
         hidden,

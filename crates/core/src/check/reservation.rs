@@ -6,9 +6,9 @@ use core::{fmt::Write as _, hash::Hasher};
 use bincode::{config::standard, decode_from_slice, encode_to_vec};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-use super::LIMITS_MAX;
+use super::MAX_LIMITS;
 use crate::{
-    amount::{Amounts, COUNT_MAX, UNITS_MAX},
+    amount::{Amounts, MAX_COUNT, MAX_UNITS},
     ids::{Caller, HoldId, Key, LimitId, RequestIdHasher, Secret},
     policy::RequestLimit,
     store::{Idempotency, Progress},
@@ -26,8 +26,8 @@ pub struct LimitCharge {
     pub anchor: Option<Anchor>,
     /// How much.
     pub cost: u64,
-    /// The limit's quantity for this caller. With it, the store refunds into a bucket of the same size.
-    pub quantity: u64,
+    /// The limit's quota for this caller. With it, the store refunds into a bucket of the same size.
+    pub quota: u64,
     /// The slot of the limit's unit in the [`Amounts`] of the request.
     pub slot: usize,
 }
@@ -41,7 +41,7 @@ pub struct Reservation {
     pub ends: StoreTime,
     /// Its time to live. A token keeps whole milliseconds, and whole seconds above 17 minutes. Zero in a token of an
     /// earlier version.
-    pub lasts: Micros,
+    pub ttl: Micros,
     /// Whether all of it stays charged if it expires.
     pub charge_on_expiry: bool,
     /// Units that partial settlements have written, as far as its client knows.
@@ -61,34 +61,35 @@ const VERSION: u8 = 2;
 /// The version of a token with a [`TokenPrefix`] after that byte.
 const WITH_PREFIX: u8 = 4;
 /// The most bytes of a prefix.
-const PREFIX_MAX: usize = 384 + LIMITS_MAX * 250;
-/// Amounts have this many bits. The rest of the first limit's cost and quantity hold the terms, so that earlier versions
+const MAX_PREFIX: usize = 384 + MAX_LIMITS * 250;
+/// Amounts have this many bits. The rest of the first limit's cost and quota hold the terms, so that earlier versions
 /// can still settle by the token.
-const AMOUNT_BITS: u32 = COUNT_MAX.count_ones();
+const AMOUNT_BITS: u32 = MAX_COUNT.count_ones();
 /// Bits of the terms: the time to live below these, whether that is in seconds, and `charge_on_expiry`.
 const IN_SECONDS: u64 = 1 << 20;
 const CHARGES: u64 = 1 << 21;
 /// A reservation of an earlier version is renewed for this time.
-const LASTS_UNKNOWN: Micros = Micros::from_secs(60);
+const FALLBACK_TTL: Micros = Micros::from_secs(60);
 
 /// `settled`, `renewed_until`, `limits` and `units` of a reservation. With units, the slot of each charge follows.
-type TokenPrefix = ([u64; 1 + UNITS_MAX], u64, Vec<RequestLimit>, Vec<String>, Vec<usize>);
+type TokenPrefix = ([u64; 1 + MAX_UNITS], u64, Vec<RequestLimit>, Vec<String>, Vec<usize>);
 
 /// Bytes before the first limit, of a limit, and of the proof behind the last.
 const HEAD: usize = 1 + 8 + 8;
 const EACH: usize = 16 + 4 + 8 + 8 + 8;
 const PROOF: usize = 16;
 /// The longest token, in characters.
-pub const TOKEN_CHARS_MAX: usize = 2 * (HEAD + PREFIX_MAX + LIMITS_MAX * EACH + PROOF);
+pub const MAX_TOKEN_CHARS: usize = 2 * (HEAD + MAX_PREFIX + MAX_LIMITS * EACH + PROOF);
 
 impl Reservation {
     /// A reservation that was made at a time, and is refunded if it expires.
-    pub fn new(id: HoldId, made: StoreTime, lasts: Micros, charged: Vec<LimitCharge>) -> Self {
-        let (ends, renewed_until) = (made + lasts, StoreTime(0));
+    pub fn new(id: HoldId, made: StoreTime, ttl: Micros, charged: Vec<LimitCharge>) -> Self {
+        let ends = made + ttl;
+        let renewed_until = StoreTime(0);
         Self {
             id,
             ends,
-            lasts,
+            ttl,
             charge_on_expiry: false,
             settled: Amounts::default(),
             renewed_until,
@@ -99,7 +100,7 @@ impl Reservation {
     }
 
     /// Encodes it as hexadecimal digits, with a proof that a node with this secret made it. Layout, little-endian:
-    /// version, any prefix, ID, end, then for each limit caller, number, window, cost, quantity. The proof at the end
+    /// version, any prefix, ID, end, then for each limit caller, number, window, cost, quota. The proof at the end
     /// is a 128-bit SipHash-2-4 over all before.
     pub fn to_token(&self, secret: &Secret) -> String {
         let mut bytes = Vec::with_capacity(HEAD + self.charged.len() * EACH + PROOF);
@@ -115,17 +116,16 @@ impl Reservation {
                 encode_to_vec(prefix, standard()).expect("numbers and strings are always encoded"),
             );
         }
-        let millis = self.lasts.as_millis_ceil();
-        let lasts =
-            if millis < IN_SECONDS { millis } else { IN_SECONDS | self.lasts.as_secs_ceil() };
-        let mut terms = lasts | if self.charge_on_expiry { CHARGES } else { 0 };
+        let millis = self.ttl.as_millis_ceil();
+        let ttl = if millis < IN_SECONDS { millis } else { IN_SECONDS | self.ttl.as_secs_ceil() };
+        let mut terms = ttl | if self.charge_on_expiry { CHARGES } else { 0 };
         bytes.extend(self.id.0.to_le_bytes());
         bytes.extend(self.ends.0.to_le_bytes());
         for charged in &self.charged {
             bytes.extend(charged.key.caller.to_bytes());
             bytes.extend(charged.key.limit.0.to_le_bytes());
             bytes.extend(Anchor::pack(charged.anchor, charged.window_id.0).to_le_bytes());
-            for amount in [charged.cost, charged.quantity] {
+            for amount in [charged.cost, charged.quota] {
                 bytes.extend((amount | terms << AMOUNT_BITS).to_le_bytes());
                 terms >>= u64::BITS - AMOUNT_BITS;
             }
@@ -140,7 +140,7 @@ impl Reservation {
 
     /// Decodes a token, if it was made with this secret.
     pub fn from_token(token: &str, secret: &Secret) -> Option<Self> {
-        if token.len() > TOKEN_CHARS_MAX || !token.is_ascii() || !token.len().is_multiple_of(2) {
+        if token.len() > MAX_TOKEN_CHARS || !token.is_ascii() || !token.len().is_multiple_of(2) {
             return None;
         }
         let digits = token.as_bytes().chunks(2);
@@ -171,18 +171,20 @@ impl Reservation {
             let key = Key { caller, limit: LimitId(u32::from_le_bytes(take(&mut rest)?)) };
             let mut number = || take(&mut rest).map(u64::from_le_bytes);
             let (anchor, window_id) = Anchor::unpack(number()?);
-            let (window_id, cost, quantity) = (WindowId(window_id), number()?, number()?);
+            let window_id = WindowId(window_id);
+            let cost = number()?;
+            let quota = number()?;
             let slot = slots.get(charged.len()).copied().unwrap_or(0);
-            charged.push(LimitCharge { key, window_id, anchor, cost, quantity, slot });
+            charged.push(LimitCharge { key, window_id, anchor, cost, quota, slot });
         }
-        let LimitCharge { cost, quantity, .. } = charged.first_mut()?;
-        let terms = *cost >> AMOUNT_BITS | *quantity >> AMOUNT_BITS << (u64::BITS - AMOUNT_BITS);
-        (*cost, *quantity) = (*cost & COUNT_MAX, *quantity & COUNT_MAX);
+        let LimitCharge { cost, quota, .. } = charged.first_mut()?;
+        let terms = *cost >> AMOUNT_BITS | *quota >> AMOUNT_BITS << (u64::BITS - AMOUNT_BITS);
+        (*cost, *quota) = (*cost & MAX_COUNT, *quota & MAX_COUNT);
         let unit = if terms & IN_SECONDS == 0 { Micros::from_millis } else { Micros::from_secs };
         Some(Self {
             id,
             ends,
-            lasts: unit(terms % IN_SECONDS),
+            ttl: unit(terms % IN_SECONDS),
             charge_on_expiry: terms & CHARGES != 0,
             settled: Amounts(settled),
             renewed_until: StoreTime(renewed_until),
@@ -200,12 +202,12 @@ impl Reservation {
 
     /// When it was made, by the store's clock.
     pub(crate) fn made(&self) -> StoreTime {
-        self.ends - self.lasts
+        self.ends - self.ttl
     }
 
     /// How long it lasts after a partial settlement.
     pub(crate) fn renews_for(&self) -> Micros {
-        if self.lasts == Micros::ZERO { LASTS_UNKNOWN } else { self.lasts }
+        if self.ttl == Micros::ZERO { FALLBACK_TTL } else { self.ttl }
     }
 
     /// Its progress, as far as its client knows.
@@ -256,7 +258,7 @@ mod tests {
             window_id: WindowId(n + 5),
             anchor: Anchor::new(n as u8, 31),
             cost: 3,
-            quantity: 9,
+            quota: 9,
             slot: 0,
         };
         Reservation::new(
@@ -270,28 +272,28 @@ mod tests {
     #[test]
     fn the_longest_token_keeps_everything() {
         let text = |bytes| Some("x".repeat(bytes));
-        let mut limit = RequestLimit::new("x".repeat(64), COUNT_MAX);
+        let mut limit = RequestLimit::new("x".repeat(64), MAX_COUNT);
         limit.policy = text(64);
         limit.window = text(32);
         limit.algorithm = text(14);
-        limit.burst = Some(COUNT_MAX);
+        limit.burst = Some(MAX_COUNT);
         limit.ban = text(32);
         limit.scope = text(6);
         let longest = Reservation {
-            lasts: Micros::from_secs(86_400),
+            ttl: Micros::from_secs(86_400),
             charge_on_expiry: true,
-            settled: Amounts::from_fn(|_| COUNT_MAX),
-            units: vec!["x".repeat(64); UNITS_MAX],
-            renewed_until: StoreTime(COUNT_MAX),
-            limits: vec![limit; LIMITS_MAX],
+            settled: Amounts::from_fn(|_| MAX_COUNT),
+            units: vec!["x".repeat(64); MAX_UNITS],
+            renewed_until: StoreTime(MAX_COUNT),
+            limits: vec![limit; MAX_LIMITS],
             charged: vec![
                 LimitCharge {
-                    cost: COUNT_MAX,
-                    quantity: COUNT_MAX,
-                    slot: UNITS_MAX,
+                    cost: MAX_COUNT,
+                    quota: MAX_COUNT,
+                    slot: MAX_UNITS,
                     ..reservation().charged[0]
                 };
-                LIMITS_MAX
+                MAX_LIMITS
             ],
             ..reservation()
         };

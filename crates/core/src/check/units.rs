@@ -7,7 +7,7 @@ use alloc::{
 
 use super::{CheckLimits, PlanError, Reservation, plan::PlannedLimit};
 use crate::{
-    amount::{Amounts, COUNT_MAX, UNITS_MAX},
+    amount::{Amounts, MAX_COUNT, MAX_UNITS},
     policy::{Algorithm, Costs, Limit, PolicySet, cost_in},
 };
 
@@ -32,7 +32,7 @@ impl CheckLimits {
             plan.cost = plan.limit().cost_of(plan.cost, costs);
             with_unit += usize::from(plan.limit().unit.is_some());
         }
-        while with_unit > UNITS_MAX && units_of(&self.planned).len() > UNITS_MAX {
+        while with_unit > MAX_UNITS && units_of(&self.planned).len() > MAX_UNITS {
             // A limit in shadow mode must not get a check refused.
             let may_go = |plan: &PlannedLimit| plan.policy.shadow && plan.limit().unit.is_some();
             let last = self.planned.iter().rposition(may_go).ok_or(PlanError::TooManyUnits)?;
@@ -67,7 +67,7 @@ impl Reservation {
     pub fn reserved(&self) -> Amounts {
         Amounts::from_fn(|slot| {
             let charges = self.charged.iter().filter(|charge| charge.slot == slot);
-            charges.map(|charge| charge.cost).max().unwrap_or(0).min(COUNT_MAX)
+            charges.map(|charge| charge.cost).max().unwrap_or(0).min(MAX_COUNT)
         })
     }
 
@@ -79,15 +79,15 @@ impl Reservation {
     /// # Errors
     ///
     /// If `costs` has a unit that no limit has.
-    pub fn use_of(
+    pub fn usage_of(
         &self,
         policies: &PolicySet,
         actual: Option<u64>,
         costs: &Costs<'_>,
         is_final: bool,
     ) -> Result<Amounts, PlanError> {
-        let is_own = |name: &str| self.units.iter().any(|unit| unit == name);
-        let mut foreign = costs.iter().filter(|(unit, _)| !is_own(unit));
+        let is_local = |name: &str| self.units.iter().any(|unit| unit == name);
+        let mut foreign = costs.iter().filter(|(unit, _)| !is_local(unit));
         foreign.try_for_each(|(unit, _)| check_unit(policies, unit))?;
         let keeps_rest = is_final && !(actual == Some(0) && costs.is_empty());
         let reserved = self.reserved();
@@ -102,8 +102,9 @@ impl Reservation {
 
     /// The most that a client may settle who may not report: for each slot what is reserved, plus what its smallest
     /// enforced limit admits in one window. That uses up the limit, and leaves no debt of many windows.
-    pub fn settlement_max(&self, policies: &PolicySet) -> Amounts {
-        let (planned, reserved) = (PlannedLimit::of_reservation(policies, self), self.reserved());
+    pub fn max_settlement(&self, policies: &PolicySet) -> Amounts {
+        let planned = PlannedLimit::of_reservation(policies, self);
+        let reserved = self.reserved();
         Amounts::from_fn(|slot| {
             let counting = planned.iter().filter(|plan| {
                 self.slot_of(plan.key) == slot
@@ -111,7 +112,7 @@ impl Reservation {
                     && plan.limit().algorithm != Algorithm::Concurrency
             });
             let excess = counting.map(|plan| plan.limit().max_per_window()).min();
-            excess.map_or(COUNT_MAX, |excess| reserved.get(slot).saturating_add(excess))
+            excess.map_or(MAX_COUNT, |excess| reserved.get(slot).saturating_add(excess))
         })
     }
 

@@ -1,6 +1,6 @@
 //! A limit's `wait`: a check whose units are on their way from another region is decided again, and not refused.
 //!
-//! A waiting check holds nothing but its place in a [`WaitingRoom`]. Its driver sleeps, and then plans it anew.
+//! A waiting check holds nothing but its place in a [`WaitQueue`]. Its driver sleeps, and then plans it anew.
 
 use alloc::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use crate::{
 };
 
 /// The most checks that wait in a node.
-const WAITING_MAX: usize = 8_192;
+const MAX_WAITING: usize = 8_192;
 /// The shortest time between two decisions of a check.
-const PAUSE_MIN: Micros = Micros::from_millis(20);
+const MIN_PAUSE: Micros = Micros::from_millis(20);
 
 /// The checks that wait in a node.
 #[derive(Debug, Default)]
-pub struct WaitingRoom {
+pub struct WaitQueue {
     by_key: BTreeMap<Key, KeyWaiters>,
     len: usize,
 }
@@ -28,7 +28,7 @@ struct KeyWaiters {
     units: u64,
 }
 
-/// A check's place in a [`WaitingRoom`]. Return it by [`WaitingRoom::leave`].
+/// A check's place in a [`WaitQueue`]. Return it by [`WaitQueue::leave`].
 #[derive(Debug)]
 pub struct Waiter {
     key: Key,
@@ -36,7 +36,7 @@ pub struct Waiter {
     until: MonoTime,
 }
 
-impl WaitingRoom {
+impl WaitQueue {
     /// Lets a check [that may wait](Decision::may_wait) do so, for `within` at most. Returns its place and the time
     /// until its next decision, or `None` if the refusal is final.
     pub fn enter(
@@ -46,14 +46,16 @@ impl WaitingRoom {
         within: Micros,
     ) -> Option<(Waiter, Micros)> {
         let (verdict, wait) = awaited(decision)?;
-        let (wait, arrival) = (wait.min(within), verdict.retry_after?);
+        let wait = wait.min(within);
+        let arrival = verdict.retry_after?;
         let key = Key { caller: verdict.caller, limit: verdict.limit().id };
-        let (known, units) = (self.by_key.get(&key).copied().unwrap_or_default(), verdict.cost);
+        let known = self.by_key.get(&key).copied().unwrap_or_default();
+        let units = verdict.cost;
         // The estimate has a margin, but not one of half.
         let is_in_time = wait >= arrival.divided_by(2);
         // A caller gets a quarter of the free places (dynamic thresholds; Choudhury and Hahne, 1998). So floods leave
         // places for others.
-        let can_hold = 4 * known.checks < WAITING_MAX - self.len;
+        let can_hold = 4 * known.checks < MAX_WAITING - self.len;
         if !is_in_time || !can_hold || known.units + units > verdict.remaining {
             return None;
         }
@@ -79,7 +81,7 @@ impl Waiter {
     pub fn pause(&self, decision: &Decision, now: MonoTime) -> Option<Micros> {
         let (verdict, _) = awaited(decision).filter(|_| now < self.until)?;
         // The units were requested a round trip ago, so they are probably nearer than the verdict assumes.
-        Some(verdict.retry_after?.divided_by(3).max(PAUSE_MIN).min(self.until.since(now)))
+        Some(verdict.retry_after?.divided_by(3).max(MIN_PAUSE).min(self.until.since(now)))
     }
 }
 
@@ -93,11 +95,11 @@ impl Decision {
 
 /// The verdict whose units arrive last, and how long the check may wait.
 fn awaited(decision: &Decision) -> Option<(&LimitVerdict, Micros)> {
-    let refusing = decision.limits.iter().filter(|one| !one.allowed && !one.policy.shadow);
+    let denying = decision.limits.iter().filter(|one| !one.allowed && !one.policy.shadow);
     let wait_of = |verdict: &LimitVerdict| match verdict.elsewhere {
         Some(UnitsElsewhere::Requested) => verdict.limit().wait,
         Some(UnitsElsewhere::Withheld) | None => Micros::ZERO,
     };
-    let wait = refusing.map(wait_of).min().filter(|wait| *wait > Micros::ZERO)?;
+    let wait = denying.map(wait_of).min().filter(|wait| *wait > Micros::ZERO)?;
     Some((decision.limits.get(decision.binding?)?, wait))
 }

@@ -7,7 +7,7 @@ const DRIFT_PER: u64 = 2_000;
 /// An estimate without a new reading for this long does not count any more: it is 1.8 s wide on either side by then.
 pub(crate) const OLD: Micros = Micros::from_secs(3_600);
 /// No clock shows a time from here on (the year 2255): Redis' Lua could not count it.
-pub(crate) const TIME_MAX: u64 = 1 << 53;
+pub(crate) const MAX_TIME: u64 = 1 << 53;
 
 /// The offset of a clock from this node's monotonic one: `clock - monotonic` lies between two offsets, if the readings
 /// were honest and both clocks sound.
@@ -33,7 +33,7 @@ impl Estimate {
         earliest: u64,
         latest: u64,
     ) -> Option<Self> {
-        if latest >= TIME_MAX || now.0 >= TIME_MAX || earliest > latest {
+        if latest >= MAX_TIME || now.0 >= MAX_TIME || earliest > latest {
             return None;
         }
         // All of them are below 2^53.
@@ -66,7 +66,8 @@ impl Estimate {
     pub(crate) fn update(&mut self, new: Self) {
         let drift = self.drift(new.at);
         let wider = drift as i64;
-        let (low, high) = (new.low.max(self.low - wider), new.high.min(self.high + wider));
+        let low = new.low.max(self.low - wider);
+        let high = new.high.min(self.high + wider);
         if low <= high {
             // Parts of a microsecond add up when readings are frequent.
             let at = self.at + Micros(drift * DRIFT_PER);

@@ -11,7 +11,7 @@ use crate::time::{ClusterTime, Micros, MonoTime, StoreTime};
 
 use slew::SlewedClock;
 
-pub(crate) use estimate::{Estimate, TIME_MAX};
+pub(crate) use estimate::{Estimate, MAX_TIME};
 
 mod estimate;
 mod slew;
@@ -23,11 +23,11 @@ mod tests;
 const NUDGE: u64 = 100;
 /// The furthest that times of other nodes may move a clock from what it would show by itself, in however many steps. A
 /// clock that is off by more than an hour needs an operator.
-const FOLLOW_MAX: Micros = Micros::from_secs(3_600);
+const MAX_FOLLOW: Micros = Micros::from_secs(3_600);
 
 /// The longest that a clock stays unsettled after the node's start, or after it connected to a peer. After 3 s without
 /// a reading from its store, a node treats its own clock as settled.
-pub(crate) const UNSETTLED_MAX: Micros = Micros::from_secs(3);
+pub(crate) const MAX_UNSETTLED: Micros = Micros::from_secs(3);
 
 /// A larger step forward may end windows whose checks are still on their way to the store. Smaller steps are within the
 /// time that ended windows are kept anyway.
@@ -42,7 +42,7 @@ pub struct ClockStatus {
     /// the node's machine. `None` until the store's clock was read, and when it was not read for an hour.
     pub error: Option<i64>,
     /// Whether that is more than
-    /// [`EngineSettings::clock_error`](crate::engine::EngineSettings::clock_error), or cluster time is
+    /// [`EngineSettings::max_clock_skew`](crate::engine::EngineSettings::max_clock_skew), or cluster time is
     /// still so far ahead after the store's clock was set back. Ends below three quarters of it.
     pub alarm: bool,
     /// How far cluster time is ahead of its target, in µs: what slewing has still to do.
@@ -84,7 +84,7 @@ pub(crate) struct HybridClock {
     /// What it would show if it had followed the stores' clocks only.
     alone: SlewedClock,
     /// The own store's clock, once it was read.
-    own: Option<Estimate>,
+    local: Option<Estimate>,
     /// Its offset when the clock was last adjusted.
     aimed: i64,
     /// The other regions' store clocks minus monotonic time.
@@ -98,7 +98,7 @@ pub(crate) struct HybridClock {
     leapt: Option<MonoTime>,
     /// Whether something was counted in a window that no store has confirmed.
     counted: bool,
-    error_max: Micros,
+    max_error: Micros,
     /// Whether the own store's clock is off from those of the other regions.
     alarm: bool,
     /// The clock of the node's machine minus monotonic time, once it was read.
@@ -109,14 +109,14 @@ pub(crate) struct HybridClock {
 }
 
 impl HybridClock {
-    /// A clock that shows `guess` at `now`, until something better is known; `error_max` is how far the
+    /// A clock that shows `guess` at `now`, until something better is known; `max_error` is how far the
     /// own store's clock may be off before that is an alarm.
-    pub(crate) fn new(now: MonoTime, guess: ClusterTime, error_max: Micros) -> Self {
-        let hand = SlewedClock::new(now, ClusterTime(guess.0.min(TIME_MAX)));
+    pub(crate) fn new(now: MonoTime, guess: ClusterTime, max_error: Micros) -> Self {
+        let hand = SlewedClock::new(now, ClusterTime(guess.0.min(MAX_TIME)));
         Self {
             shown: hand,
             alone: hand,
-            own: None,
+            local: None,
             aimed: 0,
             others: Vec::new(),
             furthest: None,
@@ -124,7 +124,7 @@ impl HybridClock {
             started: now,
             leapt: None,
             counted: false,
-            error_max,
+            max_error,
             alarm: false,
             machine: None,
             machine_alarm: false,
@@ -147,20 +147,20 @@ impl HybridClock {
     pub(crate) fn store_offset_at(&self, now: MonoTime, cluster: ClusterTime) -> StoreClockOffset {
         let cluster = offset(cluster, now);
         let to_lose = Micros(cluster.saturating_sub(self.shown.target()).max(0) as u64);
-        StoreClockOffset { ahead: self.own.map_or(0, |own| own.offset() - cluster), to_lose }
+        StoreClockOffset { ahead: self.local.map_or(0, |local| local.offset() - cluster), to_lose }
     }
 
     /// What the store's clock shows; `None` until it was read.
     pub(crate) fn store_time(&self, now: MonoTime) -> Option<StoreTime> {
-        self.own.map(|own| StoreTime(now.0.saturating_add_signed(own.offset())))
+        self.local.map(|local| StoreTime(now.0.saturating_add_signed(local.offset())))
     }
 
     /// Whether ended windows are over for good, so that their counts may be dropped. They are not while the clock is a
     /// guess that may still be set back. Then the cache would lack windows that begin again. That lasts for
-    /// [`UNSETTLED_MAX`] at most. Nor are they just after the clock has stepped far forward, since checks in such windows
+    /// [`MAX_UNSETTLED`] at most. Nor are they just after the clock has stepped far forward, since checks in such windows
     /// are still to be answered and counted.
     pub(crate) fn may_forget(&self, now: MonoTime) -> bool {
-        let sure = self.settled || (!self.counted && now.since(self.started) > UNSETTLED_MAX);
+        let sure = self.settled || (!self.counted && now.since(self.started) > MAX_UNSETTLED);
         sure && self.leapt.is_none_or(|at| now.since(at) > LEAP_SETTLES)
     }
 
@@ -169,7 +169,7 @@ impl HybridClock {
     /// own is wrong.
     pub(crate) fn is_trusted(&self, now: MonoTime) -> bool {
         let ahead = offset(self.cluster_time(now), now).saturating_sub(self.shown.target());
-        !self.alarm && ahead <= self.error_max.0 as i64
+        !self.alarm && ahead <= self.max_error.0 as i64
     }
 
     /// A time from which on no window is in use yet, in any known region; `None` while that is unknown. `alone`:
@@ -182,44 +182,44 @@ impl HybridClock {
             (self.settled && (alone || !self.others.is_empty())).then(|| self.cluster_time(now))?;
         let received = self.furthest.map(|offset| ClusterTime(now.0.saturating_add_signed(offset)));
         // A peer that reports an impossible time delays new weights by an hour at most.
-        let received = received.filter(|received| received.since(shown) <= FOLLOW_MAX);
+        let received = received.filter(|received| received.since(shown) <= MAX_FOLLOW);
         Some(received.map_or(shown, |received| received.max(shown)))
     }
 
     /// The clock reading to send to peers.
     pub(crate) fn reading(&self, now: MonoTime) -> ClockSnapshot {
-        let store = self.store_time(now).zip(self.fresh_own(now).map(|own| own.error(now)));
+        let store = self.store_time(now).zip(self.fresh_local(now).map(|local| local.error(now)));
         ClockSnapshot { cluster: self.cluster_time(now), settled: self.settled, store }
     }
 
     pub(crate) fn status(&self, now: MonoTime) -> ClockStatus {
         ClockStatus {
-            error: self.machine_error(now).or_else(|| self.own_error(now)),
+            error: self.machine_error(now).or_else(|| self.local_error(now)),
             alarm: self.machine_alarm || !self.is_trusted(now),
             ahead: offset(self.cluster_time(now), now) - self.shown.target(),
-            regions: self.others.len() + usize::from(self.own_error(now).is_some()),
+            regions: self.others.len() + usize::from(self.local_error(now).is_some()),
         }
     }
 
     /// The own store's clock, unless its last reading is too old to count.
-    fn fresh_own(&self, now: MonoTime) -> Option<Estimate> {
-        self.own.filter(|own| !own.is_old(now))
+    fn fresh_local(&self, now: MonoTime) -> Option<Estimate> {
+        self.local.filter(|local| !local.is_old(now))
     }
 
-    fn own_error(&self, now: MonoTime) -> Option<i64> {
-        Some(self.fresh_own(now)?.offset() - self.shown.target())
+    fn local_error(&self, now: MonoTime) -> Option<i64> {
+        Some(self.fresh_local(now)?.offset() - self.shown.target())
     }
 
     /// The own store's clock minus the machine's; `None` where the clocks of other regions are known, which are
     /// better witnesses.
     fn machine_error(&self, now: MonoTime) -> Option<i64> {
-        let own = self.own.filter(|own| self.others.is_empty() && !own.is_old(now))?;
-        Some(own.offset() - self.machine?)
+        let local = self.local.filter(|local| self.others.is_empty() && !local.is_old(now))?;
+        Some(local.offset() - self.machine?)
     }
 
-    /// Whether an error is an alarm, which `lasts` until the error is below three quarters of the bound.
-    fn is_alarm(&self, error: Option<i64>, lasts: bool) -> bool {
-        let bound = if lasts { self.error_max.0 / 4 * 3 } else { self.error_max.0 };
+    /// Whether an error is an alarm, which `ttl` until the error is below three quarters of the bound.
+    fn is_alarm(&self, error: Option<i64>, ttl: bool) -> bool {
+        let bound = if ttl { self.max_error.0 / 4 * 3 } else { self.max_error.0 };
         error.is_some_and(|error| error.unsigned_abs() > bound)
     }
 
@@ -229,14 +229,14 @@ impl HybridClock {
     pub(crate) fn handle_store(&mut self, sent_at: MonoTime, now: MonoTime, reading: StoreTime) {
         let latest = reading + now.since(sent_at);
         let Some(new) = Estimate::new(sent_at, now, reading.0, latest.0) else { return };
-        match &mut self.own {
-            Some(own) => {
-                own.update(new);
-                if own.offset().abs_diff(self.aimed) < NUDGE {
+        match &mut self.local {
+            Some(local) => {
+                local.update(new);
+                if local.offset().abs_diff(self.aimed) < NUDGE {
                     return;
                 }
             }
-            None => self.own = Some(new),
+            None => self.local = Some(new),
         }
         self.aim(now);
     }
@@ -262,7 +262,7 @@ impl HybridClock {
     /// (INV-10), and joins it if its own windows are not in use yet.
     pub(crate) fn handle_sibling(&mut self, now: MonoTime, time: ClusterTime) {
         // Without any store's clock there is nothing to check a sibling's time against.
-        let ignorant = self.own.is_none() && self.others.is_empty();
+        let ignorant = self.local.is_none() && self.others.is_empty();
         if self.settled {
             self.handle_record_time(now, time);
         } else if ignorant || self.is_in_reach(now, time) {
@@ -278,7 +278,7 @@ impl HybridClock {
     }
 
     fn is_in_reach(&self, now: MonoTime, time: ClusterTime) -> bool {
-        self.alone.time(now).0.abs_diff(time.0) <= FOLLOW_MAX.0
+        self.alone.time(now).0.abs_diff(time.0) <= MAX_FOLLOW.0
     }
 
     /// Records that a window of this clock is in use from now on.
@@ -289,8 +289,8 @@ impl HybridClock {
     /// Settles the clock for a caller that needs the windows in use. The clock must go by a store's, and all `others`
     /// regions must have reported theirs, or have had the time to.
     pub(crate) fn settle_by_store(&mut self, now: MonoTime, others: usize) {
-        let is_sure = self.others.len() >= others || now.since(self.started) > UNSETTLED_MAX;
-        self.settled |= is_sure && self.own.is_some();
+        let is_sure = self.others.len() >= others || now.since(self.started) > MAX_UNSETTLED;
+        self.settled |= is_sure && self.local.is_some();
     }
 
     /// Records that usage is about to be counted without the store's confirmation.
@@ -301,44 +301,45 @@ impl HybridClock {
 
     /// Settles the clock if something was counted and the time to set it back is over.
     pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
-        if self.counted && now.since(self.started) > UNSETTLED_MAX {
+        if self.counted && now.since(self.started) > MAX_UNSETTLED {
             self.settle();
         }
     }
 
     /// Slews the clock towards the median of the known store clocks.
     fn aim(&mut self, now: MonoTime) {
-        let own = self.fresh_own(now).map(|own| own.offset());
-        self.aimed = own.unwrap_or(self.aimed);
-        let mut all: Vec<i64> = self.others.iter().copied().chain(own).collect();
+        let local = self.fresh_local(now).map(|local| local.offset());
+        self.aimed = local.unwrap_or(self.aimed);
+        let mut all: Vec<i64> = self.others.iter().copied().chain(local).collect();
         let target = median(&mut all);
         let before = self.cluster_time(now);
         self.shown.aim(now, target, self.settled);
         debug_assert!(!self.settled || self.cluster_time(now) >= before, "INV-9");
         if self.settled {
-            self.note_leap(now, before);
+            self.track_leap(now, before);
         }
         self.alone.aim(now, target, self.settled);
-        self.alarm = self.is_alarm(self.own_error(now), self.alarm);
+        self.alarm = self.is_alarm(self.local_error(now), self.alarm);
     }
 
     /// Sets the clock to another node's time, which is better than a guess.
     fn follow(&mut self, now: MonoTime, time: ClusterTime) {
         debug_assert!(!self.settled || time >= self.cluster_time(now), "INV-9");
-        let (before, in_use) = (self.cluster_time(now), self.settled);
+        let before = self.cluster_time(now);
+        let in_use = self.settled;
         self.settled = true;
-        if self.own.is_none() && self.others.is_empty() {
+        if self.local.is_none() && self.others.is_empty() {
             self.shown.rest_at(now, time);
         } else {
             self.shown.set(now, time);
         }
         // Under a guess nothing was counted yet that a store had charged.
         if in_use {
-            self.note_leap(now, before);
+            self.track_leap(now, before);
         }
     }
 
-    fn note_leap(&mut self, now: MonoTime, before: ClusterTime) {
+    fn track_leap(&mut self, now: MonoTime, before: ClusterTime) {
         if self.cluster_time(now).since(before) > LEAP {
             self.leapt = Some(now);
         }
@@ -354,7 +355,7 @@ fn offset(time: ClusterTime, now: MonoTime) -> i64 {
 /// The middle one, or the mean of the two in the middle.
 fn median(values: &mut [i64]) -> Option<i64> {
     values.sort_unstable();
-    let (low, high) =
-        (values.get(values.len().checked_sub(1)? / 2)?, values.get(values.len() / 2)?);
+    let low = values.get(values.len().checked_sub(1)? / 2)?;
+    let high = values.get(values.len() / 2)?;
     Some(low + (high - low) / 2)
 }

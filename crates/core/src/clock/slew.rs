@@ -31,9 +31,9 @@ impl SlewedClock {
 
     pub(super) fn time(&self, now: MonoTime) -> ClusterTime {
         let elapsed = now.since(self.at);
-        let most = (elapsed.0 / SLEW) as i64;
+        let max = (elapsed.0 / SLEW) as i64;
         let gap = self.target - offset(self.shows, self.at);
-        ClusterTime((self.shows + elapsed).0.saturating_add_signed(gap.clamp(-most, most)))
+        ClusterTime((self.shows + elapsed).0.saturating_add_signed(gap.clamp(-max, max)))
     }
 
     /// Slews it towards `target`, if there is one. A clock that is not `in_use` is set to it at once.

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 const BASE: u64 = 1_700_001_000_000_000;
-const ERROR_MAX: Micros = Micros::from_millis(500);
+const MAX_ERROR: Micros = Micros::from_millis(500);
 
 fn mono(ms: u64) -> MonoTime {
     MonoTime(ms * 1_000)
@@ -29,7 +29,7 @@ fn receive(clock: &mut HybridClock, at_ms: u64, others_ms: &[i64]) {
 
 /// A clock in use whose store shows `BASE` at zero.
 fn clock() -> HybridClock {
-    let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
+    let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
     read(&mut clock, 0, 0);
     clock.settle();
     clock
@@ -42,7 +42,7 @@ fn it_runs_with_monotonic_time() {
 
 #[test]
 fn until_it_is_in_use_it_is_a_guess_that_may_be_set_back() {
-    let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
+    let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
     read(&mut clock, 1_000, -60_000);
     assert_eq!(shows(&clock, 1_000), -60_000);
     receive(&mut clock, 2_000, &[-600_000, -600_000]);
@@ -51,7 +51,7 @@ fn until_it_is_in_use_it_is_a_guess_that_may_be_set_back() {
 
 #[test]
 fn what_was_counted_in_vain_puts_it_in_use_after_three_seconds() {
-    let new = || HybridClock::new(mono(500), ClusterTime(BASE + 500_000), ERROR_MAX);
+    let new = || HybridClock::new(mono(500), ClusterTime(BASE + 500_000), MAX_ERROR);
     // Nothing was counted: it is a guess for as long as it takes.
     let mut idle = new();
     idle.handle_timeout(mono(60_000));
@@ -79,7 +79,7 @@ fn what_was_counted_in_vain_puts_it_in_use_after_three_seconds() {
 
 #[test]
 fn a_node_that_starts_forgets_nothing_until_it_is_in_use_or_three_seconds_have_passed() {
-    let mut clock = HybridClock::new(mono(500), ClusterTime(BASE + 500_000), ERROR_MAX);
+    let mut clock = HybridClock::new(mono(500), ClusterTime(BASE + 500_000), MAX_ERROR);
     read(&mut clock, 1_000, 600_000);
     assert!(!clock.may_forget(mono(1_000)), "what it was told may be of a label that is not over");
     assert!(!clock.may_forget(mono(3_500)) && clock.may_forget(mono(3_501)));
@@ -155,7 +155,7 @@ fn a_clock_that_was_not_read_for_an_hour_has_no_weight() {
 
 #[test]
 fn a_sibling_in_use_is_joined_and_then_never_left_behind() {
-    let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
+    let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
     let time = |ms: u64| ClusterTime(BASE + ms * 1_000);
     clock.handle_sibling(mono(1_000), ClusterTime(BASE - 5_000_000));
     assert_eq!(shows(&clock, 2_000), -4_000);
@@ -175,7 +175,7 @@ fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks(
         clock.handle_record_time(mono(at_ms), shown + Micros::from_secs(58));
         clock.handle_sibling(mono(at_ms), shown + Micros::from_secs(3_599));
     };
-    let unread = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
+    let unread = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
     for mut clock in [clock(), unread] {
         (0..5_000).for_each(|n| lie(&mut clock, n));
         let moved = shows(&clock, 5_000) - 5_000;
@@ -187,7 +187,7 @@ fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks(
     }
     // Nor one that starts: further away than that is no sibling's time, whichever way.
     for away in [3_601_000, -3_601_000, 40_000_000_000] {
-        let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
+        let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
         read(&mut clock, 0, 0);
         clock.handle_sibling(mono(0), ClusterTime(BASE.saturating_add_signed(away * 1_000)));
         assert_eq!(shows(&clock, 1_000), 1_000, "{away}");
@@ -197,7 +197,7 @@ fn a_sibling_that_lies_moves_it_no_further_than_an_hour_however_often_it_speaks(
 #[test]
 fn a_node_that_knows_no_store_joins_a_sibling_however_far_away_it_is() {
     for away in [-7_200_000_i64, 7_200_000] {
-        let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), ERROR_MAX);
+        let mut clock = HybridClock::new(mono(0), ClusterTime(BASE), MAX_ERROR);
         clock.handle_sibling(mono(0), ClusterTime(BASE.saturating_add_signed(away * 1_000)));
         assert_eq!(shows(&clock, 1_000), away + 1_000);
     }
@@ -240,7 +240,8 @@ proptest! {
     #[test]
     fn it_never_runs_back(events in prop::collection::vec(event(), 1..60)) {
         let mut clock = clock();
-        let (mut now, mut last) = (MonoTime(0), ClusterTime(BASE));
+        let mut now = MonoTime(0);
+        let mut last = ClusterTime(BASE);
         let at = |now: MonoTime, shift: i64| (BASE + now.0).saturating_add_signed(shift);
         for event in events {
             let before = now;
@@ -284,8 +285,9 @@ proptest! {
         let others: Vec<i64> = honest[1..].iter().chain(lies).copied().collect();
         receive(&mut clock, 0, &others);
         let moved = shows(&clock, 2_000) - 2_000;
-        let (least, most) = (honest.iter().min(), honest.iter().max());
-        prop_assert!(least <= Some(&(moved + 1)) && most >= Some(&moved), "{moved} {honest:?} {lies:?}");
+        let least = honest.iter().min();
+        let max = honest.iter().max();
+        prop_assert!(least <= Some(&(moved + 1)) && max >= Some(&moved), "{moved} {honest:?} {lies:?}");
     }
 
     /// Two nodes that measure the same clocks with errors agree within the largest error.
@@ -297,7 +299,8 @@ proptest! {
             let mut all: Vec<i64> = clocks.iter().map(|clock| clock.0 + error(clock)).collect();
             median(&mut all).expect("not empty")
         };
-        let (one, other) = (with(|clock| clock.1), with(|clock| clock.2));
+        let one = with(|clock| clock.1);
+        let other = with(|clock| clock.2);
         let largest = clocks.iter().map(|(_, a, b)| (a - b).abs()).max();
         prop_assert!(Some((one - other).abs()) <= largest.map(|error| error + 1));
     }

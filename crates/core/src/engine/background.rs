@@ -8,12 +8,12 @@ use alloc::boxed::Box;
 use core::sync::atomic::Ordering;
 
 use super::{
-    Engine, StoreResult, UpdateTicket,
-    escrow::transfer::TransferTicket,
-    heal::HealTicket,
-    recovery::resync::{ResyncTicket, strict_limits},
-    reservations::places::PlacesTicket,
-    store_sync::{merge::MergeTicket, refresh::RefreshTicket},
+    Engine, PendingUpdate, StoreResult,
+    escrow::transfer::PendingTransfer,
+    heal::PendingHeal,
+    recovery::resync::{PendingResync, strict_limits},
+    reservations::slots::PendingSlotRestore,
+    store_sync::{merge::PendingMerge, refresh::PendingRefresh},
     sums::SumBatch,
 };
 use crate::{
@@ -21,9 +21,7 @@ use crate::{
     ids::{Key, StoreEpoch},
     node_tables::Observation,
     policy::PolicySet,
-    store::{
-        CallerBucket, PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply,
-    },
+    store::{PageRequest, RecordPage, ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard},
     store_guard::StoreFailure,
     time::{IDLE_TICK, MonoTime, StoreTime},
 };
@@ -34,7 +32,7 @@ pub struct StoreCall {
     /// What to send.
     pub request: StoreRequest,
     /// Pass it to [`Engine::handle_store`] with the result, exactly once.
-    pub ticket: TaskTicket,
+    pub pending: PendingCall,
 }
 
 /// What a background call sends to the store.
@@ -43,14 +41,14 @@ pub enum StoreRequest {
     /// A command, under the same guard as the commands of checks.
     Command(StoreCommand),
     /// A call that reads or changes the state of one shard.
-    Shard(CallerBucket, ShardCall),
+    Shard(StoreShard, ShardCall),
     /// A read of one page of records.
     Page(PageRequest),
 }
 
 /// The store's answer to a [`StoreRequest`], of the same kind.
 #[derive(Debug)]
-pub enum StoreAnswer {
+pub enum StoreResponse {
     /// To a command.
     Command(StoreReply),
     /// To a shard call.
@@ -67,7 +65,7 @@ pub enum StoreTask {
     /// Tracks and finishes the recovery of a shard, and stores the region weights in it.
     Recovery,
     /// Restores held places of concurrency limits in a store that has lost them.
-    Places,
+    Slots,
     /// Merges changes of other regions, or what the store has lost of a record.
     Merge,
     /// Reads records again that the store has changed without a reply.
@@ -75,7 +73,7 @@ pub enum StoreTask {
     /// Writes what was admitted without the store.
     Sums,
     /// Reads records for other regions.
-    Sweep,
+    AntiEntropy,
     /// Writes a report or a settlement that has waited for the store.
     Update,
     /// Gives units to other regions.
@@ -87,7 +85,7 @@ pub enum StoreTask {
 /// The ticket of a background call: pass it to [`Engine::handle_store`], exactly once.
 #[derive(Debug)]
 #[must_use = "a task waits for its call until the ticket is returned"]
-pub struct TaskTicket {
+pub struct PendingCall {
     sent: SentCall,
     state: TaskState,
 }
@@ -95,18 +93,18 @@ pub struct TaskTicket {
 /// What a task has to remember of its call.
 #[derive(Debug)]
 enum TaskState {
-    Heal(HealTicket),
+    Heal(PendingHeal),
     Recovery,
-    Resync(ResyncTicket),
-    Places(PlacesTicket),
-    Merge(MergeTicket),
-    Refresh(RefreshTicket),
+    Resync(PendingResync),
+    Slots(PendingSlotRestore),
+    Merge(PendingMerge),
+    Refresh(PendingRefresh),
     Sums(SumBatch),
     Reversal,
     /// The number of the pass.
-    Sweep(u64),
-    Update(Box<UpdateTicket>),
-    Transfer(TransferTicket),
+    AntiEntropy(u64),
+    Update(Box<PendingUpdate>),
+    Transfer(PendingTransfer),
 }
 
 /// When a call was planned, and whose records it is about. The epoch and the clock reading in its answer are noted by
@@ -114,33 +112,33 @@ enum TaskState {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentCall {
     pub(crate) sent_at: MonoTime,
-    bucket: CallerBucket,
+    store_shard: StoreShard,
 }
 
 impl StoreCall {
     const fn page(now: MonoTime, request: PageRequest, state: TaskState) -> Self {
-        let sent = SentCall { sent_at: now, bucket: CallerBucket::ALL };
-        Self { request: StoreRequest::Page(request), ticket: TaskTicket { sent, state } }
+        let sent = SentCall { sent_at: now, store_shard: StoreShard::ALL };
+        Self { request: StoreRequest::Page(request), pending: PendingCall { sent, state } }
     }
 
     /// What it is for.
     pub const fn task(&self) -> StoreTask {
-        match self.ticket.state {
+        match self.pending.state {
             TaskState::Heal(_) => StoreTask::Heal,
             TaskState::Recovery => StoreTask::Recovery,
-            TaskState::Places(_) => StoreTask::Places,
+            TaskState::Slots(_) => StoreTask::Slots,
             TaskState::Merge(_) => StoreTask::Merge,
             TaskState::Refresh(_) => StoreTask::Refresh,
             TaskState::Sums(_) => StoreTask::Sums,
             TaskState::Reversal => StoreTask::Reversal,
-            TaskState::Sweep(_) | TaskState::Resync(_) => StoreTask::Sweep,
+            TaskState::AntiEntropy(_) | TaskState::Resync(_) => StoreTask::AntiEntropy,
             TaskState::Update(_) => StoreTask::Update,
             TaskState::Transfer(_) => StoreTask::Transfer,
         }
     }
 }
 
-impl StoreAnswer {
+impl StoreResponse {
     const fn epoch(&self) -> StoreEpoch {
         match self {
             Self::Command(reply) => reply.epoch(),
@@ -176,16 +174,16 @@ impl<G: GuardFamily> Engine<G> {
             // Nobody would handle the result.
             return None;
         }
-        if let Some((command, ticket)) = self.healing.poll(now) {
-            return Some(self.command_call(now, command, TaskState::Heal(ticket)));
+        if let Some((command, pending)) = self.healing.poll(now) {
+            return Some(self.command_call(now, command, TaskState::Heal(pending)));
         }
-        if let Some((bucket, call)) = self.recovery.poll(now) {
-            let sent = SentCall { sent_at: now, bucket };
-            let ticket = TaskTicket { sent, state: TaskState::Recovery };
-            return Some(StoreCall { request: StoreRequest::Shard(bucket, call), ticket });
+        if let Some((store_shard, call)) = self.recovery.poll(now) {
+            let sent = SentCall { sent_at: now, store_shard };
+            let pending = PendingCall { sent, state: TaskState::Recovery };
+            return Some(StoreCall { request: StoreRequest::Shard(store_shard, call), pending });
         }
-        if let Some((command, ticket)) = self.poll_updates(now) {
-            return Some(self.command_call(now, command, TaskState::Update(ticket)));
+        if let Some((command, pending)) = self.poll_updates(now) {
+            return Some(self.command_call(now, command, TaskState::Update(pending)));
         }
         if let Some((command, batch)) = self.sums.poll(now) {
             return Some(self.command_call(now, command, TaskState::Sums(batch)));
@@ -193,28 +191,32 @@ impl<G: GuardFamily> Engine<G> {
         if let Some(command) = self.reversals.poll(now) {
             return Some(self.command_call(now, command, TaskState::Reversal));
         }
-        if let Some((command, ticket)) = self.reservations.poll(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Places(ticket)));
+        if let Some((command, pending)) = self.reservations.poll(policies, now) {
+            return Some(self.command_call(now, command, TaskState::Slots(pending)));
         }
-        if let Some((command, ticket)) = self.records.poll_refresh(now) {
-            return Some(self.command_call(now, command, TaskState::Refresh(ticket)));
+        if let Some((command, pending)) = self.records.poll_refresh(now) {
+            return Some(self.command_call(now, command, TaskState::Refresh(pending)));
         }
         // These come last, since their number depends on other regions.
-        if let Some((command, ticket)) = self.transfers.poll(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Transfer(ticket)));
+        if let Some((command, pending)) = self.transfers.poll(policies, now) {
+            return Some(self.command_call(now, command, TaskState::Transfer(pending)));
         }
-        if let Some((command, ticket)) = self.records.poll_merges(policies, now) {
-            return Some(self.command_call(now, command, TaskState::Merge(ticket)));
+        if let Some((command, pending)) = self.records.poll_merges(policies, now) {
+            return Some(self.command_call(now, command, TaskState::Merge(pending)));
         }
-        if let Some((request, ticket)) = self.recovery.poll_resync(policies, now) {
-            return Some(StoreCall::page(now, request, TaskState::Resync(ticket)));
+        if let Some((request, pending)) = self.recovery.poll_resync(policies, now) {
+            return Some(StoreCall::page(now, request, TaskState::Resync(pending)));
         }
         let (pass, cursor) = self.peers.replication.with(|replication| {
             // Both passes would send the same records, and checks are denied until the resync ends.
             let is_paused = replication.is_resync_awaited() && !strict_limits(policies).is_empty();
-            replication.poll_sweep(now, is_paused)
+            replication.poll_anti_entropy(now, is_paused)
         })?;
-        Some(StoreCall::page(now, PageRequest { cursor, limit: None }, TaskState::Sweep(pass)))
+        Some(StoreCall::page(
+            now,
+            PageRequest { cursor, limit: None },
+            TaskState::AntiEntropy(pass),
+        ))
     }
 
     /// Handles the result of a background call.
@@ -222,48 +224,50 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-        ticket: TaskTicket,
-        result: Result<StoreAnswer, StoreFailure>,
+        pending: PendingCall,
+        result: Result<StoreResponse, StoreFailure>,
     ) {
-        let TaskTicket { sent, state } = ticket;
-        if let Ok(answer) = &result {
-            self.note_reply(now, sent, answer.epoch(), answer.clock());
+        let PendingCall { sent, state } = pending;
+        if let Ok(response) = &result {
+            self.track_reply(now, sent, response.epoch(), response.clock());
         }
         let time = || self.node.call_time(sent.sent_at, now);
-        let reply = |result: Result<StoreAnswer, _>| result.and_then(StoreAnswer::into_reply);
+        let reply = |result: Result<StoreResponse, _>| result.and_then(StoreResponse::into_reply);
         match state {
-            TaskState::Heal(ticket) => self.healing.handle(now, &ticket, &reply(result)),
+            TaskState::Heal(pending) => self.healing.handle(now, &pending, &reply(result)),
             TaskState::Recovery => {
                 let reply =
-                    if let Ok(StoreAnswer::Shard(reply)) = result { Some(reply) } else { None };
-                self.recovery.handle(now, sent.bucket, reply);
+                    if let Ok(StoreResponse::Shard(reply)) = result { Some(reply) } else { None };
+                self.recovery.handle(now, sent.store_shard, reply);
             }
-            TaskState::Resync(ticket) => {
-                let page = if let Ok(StoreAnswer::Page(page)) = result { Some(page) } else { None };
-                self.recovery.handle_resync(policies, now, &ticket, page);
+            TaskState::Resync(pending) => {
+                let page =
+                    if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
+                self.recovery.handle_resync(policies, now, &pending, page);
             }
-            TaskState::Places(ticket) => {
-                self.reservations.handle_places(now, ticket, &reply(result));
+            TaskState::Slots(pending) => {
+                self.reservations.handle_slot_restore(now, pending, &reply(result));
             }
-            TaskState::Merge(ticket) => {
-                if matches!(result, Err(StoreFailure::Full)) && ticket.blocks_strict_recovery() {
-                    self.recovery.handle_store_full(now, sent.bucket);
+            TaskState::Merge(pending) => {
+                if matches!(result, Err(StoreFailure::Full)) && pending.blocks_strict_recovery() {
+                    self.recovery.handle_store_full(now, sent.store_shard);
                 }
-                self.records.handle_merged(time(), ticket, &reply(result));
+                self.records.handle_merged(time(), pending, &reply(result));
             }
-            TaskState::Refresh(ticket) => {
-                self.records.handle_refreshed(time(), ticket, &reply(result));
+            TaskState::Refresh(pending) => {
+                self.records.handle_refreshed(time(), pending, &reply(result));
             }
             TaskState::Sums(batch) => self.sums.handle(time(), batch, &reply(result)),
             TaskState::Reversal => self.reversals.handle(time(), &reply(result)),
-            TaskState::Sweep(pass) => {
-                let page = if let Ok(StoreAnswer::Page(page)) = result { Some(page) } else { None };
+            TaskState::AntiEntropy(pass) => {
+                let page =
+                    if let Ok(StoreResponse::Page(page)) = result { Some(page) } else { None };
                 self.records.handle_page(policies, now, pass, page);
             }
-            TaskState::Update(ticket) => self.handle_queued(now, ticket, &reply(result)),
-            TaskState::Transfer(ticket) => {
+            TaskState::Update(pending) => self.handle_queued(now, pending, &reply(result)),
+            TaskState::Transfer(pending) => {
                 let observe = |seen: &Observation<'_>| self.records.observe_if_current(seen);
-                self.transfers.handle(time(), &ticket, &reply(result), observe);
+                self.transfers.handle(time(), &pending, &reply(result), observe);
             }
         }
     }
@@ -303,7 +307,7 @@ impl<G: GuardFamily> Engine<G> {
     pub fn leave(&self) {
         let is_global = |key: Key| {
             self.node.with_shard(key, |shard| {
-                shard.cache.get(&key).is_some_and(|record| record.shape.is_global())
+                shard.cache.get(&key).is_some_and(|record| record.spec.is_global())
             })
         };
         // Refreshes that are still to come are left to a sweep.
@@ -316,31 +320,32 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Records the epoch of a store's reply about one bucket of callers. A newer epoch than all before begins healing.
-    pub fn handle_epoch(&self, now: MonoTime, bucket: CallerBucket, epoch: StoreEpoch) {
-        self.healing.handle_epoch(now, bucket, epoch);
+    pub fn handle_epoch(&self, now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
+        self.healing.handle_epoch(now, store_shard, epoch);
     }
 
     fn command_call(&self, now: MonoTime, command: StoreCommand, state: TaskState) -> StoreCall {
-        let ticket = TaskTicket { sent: self.sent_call(now, &command), state };
-        StoreCall { request: StoreRequest::Command(command), ticket }
+        let pending = PendingCall { sent: self.sent_call(now, &command), state };
+        StoreCall { request: StoreRequest::Command(command), pending }
     }
 
     /// What has to be remembered of a command to note its reply.
     pub(crate) fn sent_call(&self, now: MonoTime, command: &StoreCommand) -> SentCall {
         let first = command.operations.first();
-        let bucket = first.map_or(CallerBucket::ALL, |first| self.node.bucket_of(first.key.caller));
-        SentCall { sent_at: now, bucket }
+        let store_shard =
+            first.map_or(StoreShard::ALL, |first| self.node.store_shard_of(first.key.caller));
+        SentCall { sent_at: now, store_shard }
     }
 
     /// Notes what every answer brings besides: the store's epoch, and mostly a reading of its clock.
-    pub(crate) fn note_reply(
+    pub(crate) fn track_reply(
         &self,
         now: MonoTime,
         sent: SentCall,
         epoch: StoreEpoch,
         reading: Option<StoreTime>,
     ) {
-        self.healing.handle_epoch(now, sent.bucket, epoch);
+        self.healing.handle_epoch(now, sent.store_shard, epoch);
         if let Some(reading) = reading {
             self.node.clock.with(|clock| clock.handle_store(sent.sent_at, now, reading));
         }

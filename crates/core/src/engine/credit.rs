@@ -1,25 +1,25 @@
-//! Credits: an operator adds units to a caller's quantity, until its window ends.
+//! Credits: an operator adds units to a caller's quota, until its window ends.
 //!
 //! A credit is an entry of the caller's record, of [no region](crate::ids::RegionNumber::NONE). So it is replicated,
 //! repaired and expired with the counts, and the store decides without knowing of it. A node learns of it from a reply.
-//! It then applies the limit with a larger quantity, as for another tier.
+//! It then applies the limit with a larger quota, as for another tier.
 
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::{StoreResult, heal::Healing, node::NodeState, refund::Refunds, store_sync::StoreSync};
 use crate::{
-    check::{CheckLimits, CheckTicket, Purpose, plan::PlannedLimit},
+    check::{CheckLimits, PendingCheck, Purpose, plan::PlannedLimit},
     guard::GuardFamily,
     ids::LimitId,
     node_tables::{Change, Extent, Observation, RecordWindow, ReplySource},
-    policy::{Algorithm, QUANTITY_MAX},
+    policy::{Algorithm, MAX_QUOTA},
     store::{Entries, Entry, EpochTag, OperationReply, StoreCommand, StoreReply},
     time::{ClusterTime, MonoTime},
 };
 
 /// The most credits of a caller under one limit in one window. They share a record's entries with the regions.
-pub const CREDITS_MAX: usize = 24;
+pub const MAX_CREDITS: usize = 24;
 
 /// A credit to grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,11 +34,11 @@ pub struct Credit {
 
 /// A caller's limit after a credit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CreditAnswer {
+pub struct CreditOutcome {
     /// All its credits of the window.
     pub credit: u64,
-    /// Its quantity with these.
-    pub quantity: u64,
+    /// Its quota with these.
+    pub quota: u64,
     /// What it has used.
     pub used: u64,
     /// When the window ends, and the credits with it.
@@ -51,9 +51,9 @@ pub enum CreditError {
     /// The limit does not apply to the caller.
     #[error("this caller is unlimited, and needs no credit")]
     Unlimited,
-    /// Its quantity is 0.
+    /// Its quota is 0.
     #[error(
-        "this caller is blocked, and a credit does not change that: remove the override, row or tier with the quantity 0"
+        "this caller is blocked, and a credit does not change that: remove the override, row or tier with the quota 0"
     )]
     Blocked,
     /// The limit's use outlasts a window.
@@ -61,9 +61,9 @@ pub enum CreditError {
         "only a fixed window takes a credit, since other algorithms would count its use against the next window: reset the caller, or write an override with `until`"
     )]
     Algorithm,
-    /// It has [`CREDITS_MAX`].
+    /// It has [`MAX_CREDITS`].
     #[error(
-        "this caller has {CREDITS_MAX} credits in this window already: write an override with `until`"
+        "this caller has {MAX_CREDITS} credits in this window already: write an override with `until`"
     )]
     TooMany,
     /// A credit with this number has another amount.
@@ -81,15 +81,15 @@ pub enum CreditError {
 #[expect(clippy::large_enum_variant, reason = "credits are rare")]
 pub enum CreditStep {
     /// Send the command to the store, then call [`Credits::handle`].
-    Send(StoreCommand, CreditTicket),
+    Send(StoreCommand, PendingCredit),
     /// Answer the operator.
-    Done(Result<CreditAnswer, CreditError>),
+    Done(Result<CreditOutcome, CreditError>),
 }
 
 /// The state of a credit: return it with the store's result, exactly once.
 #[derive(Debug, Clone, Copy)]
 #[must_use = "a credit is replicated only if its ticket is returned"]
-pub struct CreditTicket {
+pub struct PendingCredit {
     record: RecordWindow,
     entry: Entry,
     until: ClusterTime,
@@ -124,7 +124,7 @@ impl<G: GuardFamily> Credits<G> {
             return CreditStep::Done(Err(CreditError::Unlimited));
         };
         let is_fixed = plan.limit().algorithm == Algorithm::FixedWindow;
-        let Some(shape) = self.node.shape_of(plan.limit()).filter(|_| plan.limit().takes_credit())
+        let Some(spec) = self.node.spec_of(plan.limit()).filter(|_| plan.limit().takes_credit())
         else {
             return CreditStep::Done(Err(if is_fixed {
                 CreditError::Blocked
@@ -133,34 +133,36 @@ impl<G: GuardFamily> Credits<G> {
             }));
         };
         let window_id = plan.window().id_at(self.node.cluster_time(now));
-        let entry = Entry::of_no_region(
-            EpochTag(credit.number),
-            window_id,
-            credit.amount.min(QUANTITY_MAX),
-        );
-        let (record, until) =
-            (RecordWindow { key: plan.key, shape, window_id }, plan.window().end(window_id));
-        self.send(CreditTicket { record, entry, until, sent_at: now, is_read: false })
+        let entry =
+            Entry::of_no_region(EpochTag(credit.number), window_id, credit.amount.min(MAX_QUOTA));
+        let record = RecordWindow { key: plan.key, spec, window_id };
+        let until = plan.window().end(window_id);
+        self.send(PendingCredit { record, entry, until, sent_at: now, is_read: false })
     }
 
-    fn send(&self, ticket: CreditTicket) -> CreditStep {
-        let RecordWindow { key, shape, window_id } = ticket.record;
-        let entries: Entries = ticket.is_read.then_some(ticket.entry).into_iter().collect();
-        let change = Change::copy(key.caller, shape, window_id, &entries);
-        let merge = self.records.merge_operation(&change, false, ticket.sent_at);
-        CreditStep::Send(StoreCommand::new([merge].into()), ticket)
+    fn send(&self, pending: PendingCredit) -> CreditStep {
+        let RecordWindow { key, spec, window_id } = pending.record;
+        let entries: Entries = pending.is_read.then_some(pending.entry).into_iter().collect();
+        let change = Change::copy(key.caller, spec, window_id, &entries);
+        let merge = self.records.merge_operation(&change, false, pending.sent_at);
+        CreditStep::Send(StoreCommand::new([merge].into()), pending)
     }
 
     /// Handles the result of a credit's command.
-    pub fn handle(&self, now: MonoTime, ticket: CreditTicket, result: &StoreResult) -> CreditStep {
-        let CreditTicket { record, entry, until, sent_at, is_read } = ticket;
+    pub fn handle(
+        &self,
+        now: MonoTime,
+        pending: PendingCredit,
+        result: &StoreResult,
+    ) -> CreditStep {
+        let PendingCredit { record, entry, until, sent_at, is_read } = pending;
         let Ok(StoreReply::Done { operations, epoch, .. }) = result else {
             return CreditStep::Done(Err(CreditError::NoReply));
         };
         let Some(reply) = operations.first() else {
             return CreditStep::Done(Err(CreditError::NoReply));
         };
-        self.healing.handle_epoch(now, self.node.bucket_of(record.key.caller), *epoch);
+        self.healing.handle_epoch(now, self.node.store_shard_of(record.key.caller), *epoch);
         let credits = || reply.entries.credits(record.window_id);
         match credits().find(|known| known.epoch == entry.epoch) {
             Some(known) if known.counts != entry.counts => {
@@ -168,20 +170,21 @@ impl<G: GuardFamily> Credits<G> {
             }
             // A repeated credit is sent to other regions again, since its first reply may have been lost.
             Some(_) => {}
-            None if is_read || credits().count() >= CREDITS_MAX => {
+            None if is_read || credits().count() >= MAX_CREDITS => {
                 return CreditStep::Done(Err(CreditError::TooMany));
             }
-            None => return self.send(CreditTicket { sent_at: now, is_read: true, ..ticket }),
+            None => return self.send(PendingCredit { sent_at: now, is_read: true, ..pending }),
         }
-        let (source, time) = (ReplySource::Change(Extent::All), self.node.call_time(sent_at, now));
+        let source = ReplySource::Change(Extent::All);
+        let time = self.node.call_time(sent_at, now);
         if !self.records.observe_if_current(&Observation { record, reply, source, time }) {
             return CreditStep::Done(Err(CreditError::NoReply));
         }
-        self.refunds.end_refusals(now, &record.key);
+        self.refunds.end_denials(now, &record.key);
         self.is_in_use.store(true, Relaxed);
         let credit = reply.entries.credit(record.window_id);
-        let quantity = record.shape.quantity.saturating_add(credit).min(QUANTITY_MAX);
-        CreditStep::Done(Ok(CreditAnswer { credit, quantity, used: reply.total(), until }))
+        let quota = record.spec.quota.saturating_add(credit).min(MAX_QUOTA);
+        CreditStep::Done(Ok(CreditOutcome { credit, quota, used: reply.total(), until }))
     }
 
     /// Applies the credit that the node knows to a plan. `is_same_window`: the plan may have one from a reply already.
@@ -197,17 +200,22 @@ impl<G: GuardFamily> Credits<G> {
 
     /// Applies the credits that replies show. Returns whether one makes room for a check that was refused without it.
     #[inline]
-    pub(super) fn apply_shown(&self, ticket: &mut CheckTicket, replies: &[OperationReply]) -> bool {
-        let mut makes_room = false;
-        for (plan, reply) in ticket.planned.iter_mut().zip(replies) {
+    pub(super) fn apply_shown(
+        &self,
+        pending: &mut PendingCheck,
+        replies: &[OperationReply],
+    ) -> bool {
+        let mut adds_capacity = false;
+        for (plan, reply) in pending.planned.iter_mut().zip(replies) {
             let credit = reply.entries.credit(plan.window_id);
             if credit > plan.policy.credit() && plan.limit().takes_credit() {
                 self.is_in_use.store(true, Relaxed);
                 plan.set_credit(credit);
-                let has_room = reply.total().saturating_add(plan.needed()) <= plan.limit().quantity;
-                makes_room |= !reply.passes && has_room;
+                let has_capacity =
+                    reply.total().saturating_add(plan.needed()) <= plan.limit().quota;
+                adds_capacity |= !reply.passes && has_capacity;
             }
         }
-        makes_room && ticket.purpose == Purpose::Charge
+        adds_capacity && pending.purpose == Purpose::Charge
     }
 }

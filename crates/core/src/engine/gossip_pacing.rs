@@ -5,7 +5,7 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::time::{Micros, MonoTime};
 
 /// The least step by which a deadline moves. Otherwise every check of a busy node would write it.
-const RAISE_MIN: Micros = Micros(50);
+const MIN_RAISE: Micros = Micros(50);
 
 /// The pace of frames to peers, by recent demand.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(crate) struct GossipPacing {
     has_changed: AtomicBool,
     store_wanted: AtomicBool,
     quick_until: AtomicU64,
-    usual_until: AtomicU64,
+    normal_until: AtomicU64,
     transfers_wanted: AtomicBool,
     frames_wanted: AtomicBool,
     /// Whether the task that sends frames may sleep for longer than the gossip period.
@@ -23,16 +23,16 @@ pub(crate) struct GossipPacing {
 
 impl GossipPacing {
     /// Records a change that is sent at the usual pace.
-    pub(crate) fn note_change(&self, now: MonoTime, gossip: Micros) {
+    pub(crate) fn track_change(&self, now: MonoTime, gossip_interval: Micros) {
         if !self.has_changed.load(Ordering::Relaxed) {
             self.has_changed.store(true, Ordering::SeqCst);
         }
-        self.raise(&self.usual_until, now + gossip.times(2));
+        self.raise(&self.normal_until, now + gossip_interval.times(2));
     }
 
     /// Records that a hot key will soon be used up, so that frames are sent more often.
-    pub(crate) fn note_urgency(&self, now: MonoTime, gossip: Micros) {
-        self.raise(&self.quick_until, now + gossip);
+    pub(crate) fn track_urgency(&self, now: MonoTime, gossip_interval: Micros) {
+        self.raise(&self.quick_until, now + gossip_interval);
     }
 
     /// Whether there was a change. Clears the mark.
@@ -82,7 +82,7 @@ impl GossipPacing {
 
     /// Marks the node as idle, unless it has other work or a recent change.
     pub(crate) fn update_idle(&self, now: MonoTime, has_other_work: bool) {
-        let is_active = || now.0 < self.usual_until.load(Ordering::SeqCst);
+        let is_active = || now.0 < self.normal_until.load(Ordering::SeqCst);
         self.idle.store(!has_other_work && !is_active(), Ordering::SeqCst);
         // A concurrent check has either seen the mark, or shows here.
         if is_active() {
@@ -92,7 +92,7 @@ impl GossipPacing {
 
     /// Moves a deadline later, and wakes an idle node.
     fn raise(&self, deadline: &AtomicU64, to: MonoTime) {
-        if to.since(MonoTime(deadline.load(Ordering::Relaxed))) >= RAISE_MIN {
+        if to.since(MonoTime(deadline.load(Ordering::Relaxed))) >= MIN_RAISE {
             deadline.fetch_max(to.0, Ordering::SeqCst);
             if self.idle.swap(false, Ordering::SeqCst) {
                 self.want_frames();
@@ -101,9 +101,10 @@ impl GossipPacing {
     }
 
     /// The time between two frames to one peer now.
-    pub(crate) fn interval(&self, now: MonoTime, gossip: Micros) -> Micros {
+    pub(crate) fn interval(&self, now: MonoTime, gossip_interval: Micros) -> Micros {
         let is_quick = now.0 < self.quick_until.load(Ordering::Relaxed);
-        (if is_quick { Micros(gossip.0 * 2 / 5) } else { gossip }).max(Micros::from_millis(1))
+        (if is_quick { Micros(gossip_interval.0 * 2 / 5) } else { gossip_interval })
+            .max(Micros::from_millis(1))
     }
 }
 
@@ -118,10 +119,11 @@ mod tests {
 
     #[test]
     fn frames_are_quick_for_one_period_after_a_hot_key_has_neared_its_limit() {
-        let (pacing, gossip) = (GossipPacing::default(), Micros::from_millis(50));
-        pacing.note_urgency(MonoTime(0), gossip);
+        let pacing = GossipPacing::default();
+        let gossip_interval = Micros::from_millis(50);
+        pacing.track_urgency(MonoTime(0), gossip_interval);
         assert_eq!(
-            [1, 50_000].map(|now| pacing.interval(MonoTime(now), gossip).as_millis()),
+            [1, 50_000].map(|now| pacing.interval(MonoTime(now), gossip_interval).as_millis()),
             [20, 50]
         );
     }

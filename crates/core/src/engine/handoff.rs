@@ -7,7 +7,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use bincode::{Decode, Encode};
 
-use super::{Engine, sums::handoff::PendingBatch, update::handoff::PendingUpdate};
+use super::{Engine, sums::handoff::HandoffBatch, update::handoff::HandoffUpdate};
 use crate::{
     guard::{Guard, GuardFamily},
     ids::{Key, Secret},
@@ -21,8 +21,8 @@ pub struct PendingWrite(Write);
 
 #[derive(Debug, Clone, Encode, Decode)]
 enum Write {
-    Sums(PendingBatch),
-    Update(Box<PendingUpdate>),
+    Sums(HandoffBatch),
+    Update(Box<HandoffUpdate>),
 }
 
 /// The usage that a [`PendingWrite`] records for one caller and limit.

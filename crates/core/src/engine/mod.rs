@@ -11,7 +11,7 @@ use self::{
     node::NodeState,
     peers::Peers,
     refund::Refunds,
-    request_path::{idempotency::LocalAnswers, reconcile::LateChecks, refusals::Refusals},
+    request_path::{denials::Denials, idempotency::LocalDecisions, reconcile::LateChecks},
     reservations::Reservations,
     reversals::Reversals,
     store_sync::StoreSync,
@@ -20,30 +20,30 @@ use self::{
 };
 use crate::{
     guard::{Guard, GuardFamily},
-    ids::{Session, StoreEpoch},
+    ids::{Incarnation, StoreEpoch},
     store::{HoldId, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::{ClusterTime, MonoTime, StoreTime},
 };
 
-pub use background::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket};
+pub use background::{PendingCall, StoreCall, StoreRequest, StoreResponse, StoreTask};
 pub use credit::{
-    CREDITS_MAX, Credit, CreditAnswer, CreditError, CreditStep, CreditTicket, Credits,
+    Credit, CreditError, CreditOutcome, CreditStep, Credits, MAX_CREDITS, PendingCredit,
 };
 pub use escrow::Escrow;
 pub use handoff::{BacklogFull, PendingUsage, PendingWrite};
 pub use heal::HealStatus;
 pub use losses::{Loss, LossCause};
 pub use recovery::{RecoveryStatus, StoreRecovery};
-pub use refund::{CallerRefundResult, CallerRefundTicket};
+pub use refund::{CallerRefundResult, PendingCallerRefund};
 pub use request_path::{CheckPlan, complete::Completion};
-pub use reservations::{RESERVATIONS_MAX, ReserveStats};
-pub use reset::{CallerReset, ResetStep, ResetTicket, Resets};
+pub use reservations::{MAX_RESERVATIONS, ReserveStats};
+pub use reset::{CallerReset, PendingReset, ResetStep, Resets};
 pub use settings::{EngineSettings, InvalidSettings};
 pub use status::{EngineStats, EngineStatus};
 pub use store_sync::merge::MergeStats;
 pub use update::{
-    ImportFailure, Settlement, UPDATES_MAX, UpdateError, UpdateStats, UpdateStep, UpdateTicket,
+    ImportFailure, MAX_UPDATES, PendingUpdate, Settlement, UpdateError, UpdateStats, UpdateStep,
     WindowUsage,
 };
 pub use weights::{ConfigStatus, Weights};
@@ -128,14 +128,14 @@ pub struct Engine<G: GuardFamily> {
     healing: Arc<Healing<G>>,
     recovery: StoreRecovery<G>,
     reservations: Arc<Reservations<G>>,
-    refusals: Arc<Refusals<G>>,
+    denials: Arc<Denials<G>>,
     refunds: Arc<Refunds<G>>,
     resets: Resets<G>,
     credits: Credits<G>,
     sums: SumWriter<G>,
     reversals: Reversals<G>,
     late_checks: G::GuardOf<LateChecks>,
-    local_answers: LocalAnswers<G>,
+    local_decisions: LocalDecisions<G>,
     updates: G::GuardOf<UpdateQueue>,
     /// When the tables are maintained next.
     next_upkeep: G::GuardOf<MonoTime>,
@@ -168,8 +168,8 @@ impl<G: GuardFamily> Engine<G> {
         let healing = Arc::new(Healing::new(node.clone(), records.clone()));
         let reservations =
             Arc::new(Reservations::new(node.clone(), records.clone(), healing.clone()));
-        let refusals = Arc::new(Refusals::new(node.clone(), peers.clone(), records.clone()));
-        let refunds = Arc::new(Refunds::new(node.clone(), records.clone(), refusals.clone()));
+        let denials = Arc::new(Denials::new(node.clone(), peers.clone(), records.clone()));
+        let refunds = Arc::new(Refunds::new(node.clone(), records.clone(), denials.clone()));
         Ok(Self {
             recovery: StoreRecovery::new(
                 node.clone(),
@@ -188,7 +188,7 @@ impl<G: GuardFamily> Engine<G> {
             sums: SumWriter::new(node.clone(), peers.clone(), records.clone()),
             reversals: Reversals::new(node.clone(), records.clone(), refunds.clone()),
             late_checks: Guard::new(LateChecks::new()),
-            local_answers: LocalAnswers::new(),
+            local_decisions: LocalDecisions::new(),
             updates: Guard::new(UpdateQueue::default()),
             next_upkeep: Guard::new(now),
             has_fallen_back: AtomicBool::new(false),
@@ -203,7 +203,7 @@ impl<G: GuardFamily> Engine<G> {
             records,
             healing,
             reservations,
-            refusals,
+            denials,
             refunds,
         })
     }
@@ -244,8 +244,8 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// This run of this node.
-    pub fn session(&self) -> &Session {
-        &self.node.settings.session
+    pub fn incarnation(&self) -> &Incarnation {
+        &self.node.settings.incarnation
     }
 
     /// Handles a reading of the machine's clock. Call it about once a second. In a region without others, the store's

@@ -12,20 +12,20 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, RegionNumber, StoreEpoch},
     invariants::Invariant,
-    node_tables::{CallTime, RecordWindow, Shard, UnwrittenSum},
-    policy::{Limit, LimitShape},
+    node_tables::{CallTime, RecordWindow, TableShard, UnwrittenSum},
+    policy::{Limit, LimitSpec},
     sharding,
-    store::{Basis, CallerBucket, HoldId, Idempotency, Operation, RequestId, Work},
+    store::{HoldId, Idempotency, LimitKind, OpKind, Operation, RequestId, StoreShard},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 /// The newest epoch of a bucket, 0 before the first: read by every check without a guard, written under that of
 /// healing.
 #[derive(Debug, Default)]
-pub(crate) struct BucketEpoch {
+pub(crate) struct ShardEpoch {
     pub(crate) epoch: AtomicU64,
     /// Whether it is not the first.
-    pub(crate) anew: AtomicBool,
+    pub(crate) is_successor: AtomicBool,
     /// The epoch that has all of this node's cached `strict` records.
     pub(crate) restored: AtomicU64,
 }
@@ -34,13 +34,13 @@ pub(crate) struct BucketEpoch {
 pub(crate) struct NodeState<G: GuardFamily> {
     pub(crate) settings: EngineSettings,
     pub(crate) regions: CurrentRegions<G>,
-    pub(crate) own_region: RegionNumber,
+    pub(crate) local_region: RegionNumber,
     /// When this run began.
     pub(crate) began: MonoTime,
-    pub(crate) shards: Box<[G::GuardOf<Shard>]>,
+    pub(crate) shards: Box<[G::GuardOf<TableShard>]>,
     pub(crate) clock: G::GuardOf<HybridClock>,
     /// The newest epoch of each of the store's buckets.
-    pub(crate) epochs: Box<[BucketEpoch]>,
+    pub(crate) epochs: Box<[ShardEpoch]>,
     /// How often each invariant was broken.
     pub(crate) broken: G::GuardOf<BTreeMap<Invariant, u64>>,
     /// No other lock is taken while this one is held.
@@ -58,14 +58,14 @@ impl<G: GuardFamily> NodeState<G> {
         clock: ClusterTime,
         seed: u64,
     ) -> Self {
-        let cached = settings.cached_max.div_ceil(settings.shards);
+        let cached = settings.max_cached.div_ceil(settings.shards);
         Self {
             regions: CurrentRegions::new(settings.regions.clone()),
-            own_region: RegionNumber::of(&settings.session.id.region),
+            local_region: RegionNumber::of(&settings.incarnation.id.region),
             began: now,
-            shards: (0..settings.shards).map(|_| Guard::new(Shard::new(cached))).collect(),
-            clock: Guard::new(HybridClock::new(now, clock, settings.clock_error)),
-            epochs: (0..settings.buckets).map(|_| BucketEpoch::default()).collect(),
+            shards: (0..settings.shards).map(|_| Guard::new(TableShard::new(cached))).collect(),
+            clock: Guard::new(HybridClock::new(now, clock, settings.max_clock_skew)),
+            epochs: (0..settings.store_shards).map(|_| ShardEpoch::default()).collect(),
             broken: Guard::new(BTreeMap::new()),
             losses: Guard::new(Losses::default()),
             uncertain_units: AtomicU64::new(0),
@@ -89,7 +89,7 @@ impl<G: GuardFamily> NodeState<G> {
         self.clock.with(|clock| (clock.store_offset(now), clock.store_time(now)))
     }
 
-    pub(crate) fn with_shard<R>(&self, key: Key, f: impl FnOnce(&mut Shard) -> R) -> R {
+    pub(crate) fn with_shard<R>(&self, key: Key, f: impl FnOnce(&mut TableShard) -> R) -> R {
         self.shards[sharding::shard_of(key.caller, self.shards.len())].with(f)
     }
 
@@ -119,62 +119,64 @@ impl<G: GuardFamily> NodeState<G> {
     }
 
     /// Which of the store's buckets a caller is in.
-    pub(crate) fn bucket_of(&self, caller: Caller) -> CallerBucket {
-        CallerBucket::of(caller, self.epochs.len())
+    pub(crate) fn store_shard_of(&self, caller: Caller) -> StoreShard {
+        StoreShard::of(caller, self.epochs.len())
     }
 
     /// The newest epoch of a bucket.
-    pub(crate) fn epoch_of(&self, bucket: CallerBucket) -> Option<StoreEpoch> {
-        let epoch = self.epochs.get(bucket.index())?.epoch.load(Ordering::Acquire);
+    pub(crate) fn epoch_of(&self, store_shard: StoreShard) -> Option<StoreEpoch> {
+        let epoch = self.epochs.get(store_shard.index())?.epoch.load(Ordering::Acquire);
         (epoch > 0).then_some(StoreEpoch(epoch))
     }
 
     /// Whether this node has seen a later epoch of the shard that stores `key`.
     pub(crate) fn is_superseded(&self, key: Key, epoch: StoreEpoch) -> bool {
-        self.epoch_of(self.bucket_of(key.caller)).is_some_and(|newest| epoch < newest)
+        self.epoch_of(self.store_shard_of(key.caller)).is_some_and(|newest| epoch < newest)
     }
 
     /// Whether a bucket has begun another epoch since this run began.
-    pub(crate) fn has_new_epoch(&self, bucket: CallerBucket) -> bool {
-        self.epochs.get(bucket.index()).is_some_and(|seen| seen.anew.load(Ordering::Acquire))
+    pub(crate) fn has_new_epoch(&self, store_shard: StoreShard) -> bool {
+        self.epochs
+            .get(store_shard.index())
+            .is_some_and(|seen| seen.is_successor.load(Ordering::Acquire))
     }
 
     /// Whether all of this node's cached `strict` records were written into an epoch.
-    pub(crate) fn is_restored(&self, bucket: CallerBucket, epoch: StoreEpoch) -> bool {
-        let seen = self.epochs.get(bucket.index());
+    pub(crate) fn is_restored(&self, store_shard: StoreShard, epoch: StoreEpoch) -> bool {
+        let seen = self.epochs.get(store_shard.index());
         seen.is_some_and(|seen| seen.restored.load(Ordering::Acquire) == epoch.0)
     }
 
     /// The shape of a limit in this cluster; `None` for a concurrency limit.
-    pub(crate) fn shape_of(&self, limit: &Limit) -> Option<LimitShape> {
-        LimitShape::of(limit, self.regions.share_limits())
+    pub(crate) fn spec_of(&self, limit: &Limit) -> Option<LimitSpec> {
+        LimitSpec::of(limit, self.regions.share_limits())
     }
 
     /// The record of a planned limit in its window; `None` for a concurrency limit.
     pub(crate) fn record_of(&self, plan: &PlannedLimit) -> Option<RecordWindow> {
-        let shape = self.shape_of(plan.limit())?;
-        Some(RecordWindow { key: plan.key, shape, window_id: plan.window_id })
+        let spec = self.spec_of(plan.limit())?;
+        Some(RecordWindow { key: plan.key, spec, window_id: plan.window_id })
     }
 
     /// An operation on a record that needs no decision, and so no more of its limit than its shape.
     pub(crate) fn operation_on(
         &self,
         record: RecordWindow,
-        work: Work,
+        op_kind: OpKind,
         now: MonoTime,
     ) -> Operation {
-        let RecordWindow { key, shape, window_id } = record;
+        let RecordWindow { key, spec, window_id } = record;
         let clock = self.clock.with(|clock| clock.store_offset(now));
         let bounds =
-            WindowValidity::of(shape.window, window_id, clock).with_retention(shape.is_strict());
-        let basis = shape.meter_rule(bounds.starts).map_or(Basis::Count, Basis::Meter);
-        let quantity = if shape.is_global() { shape.quantity } else { 0 };
-        Operation { quantity, ..bounds.operation(key, basis, work) }
+            WindowValidity::of(spec.window, window_id, clock).with_retention(spec.is_strict());
+        let limit_kind = spec.meter_rule(bounds.starts).map_or(LimitKind::Count, LimitKind::Meter);
+        let quota = if spec.is_global() { spec.quota } else { 0 };
+        Operation { quota, ..bounds.operation(key, limit_kind, op_kind) }
     }
 
     /// The deadline of a command that is built now, by the store's clock. There is none if that clock is unknown.
     pub(crate) fn command_deadline(&self, shows: Option<StoreTime>) -> StoreTime {
-        let until = shows.zip(self.settings.call_max).map(|(shows, max)| shows + max);
+        let until = shows.zip(self.settings.max_call_time).map(|(shows, max)| shows + max);
         until.unwrap_or(StoreTime(u64::MAX))
     }
 

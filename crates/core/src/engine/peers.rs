@@ -93,7 +93,7 @@ pub(crate) struct Peers<G: GuardFamily> {
 
 impl<G: GuardFamily> Peers<G> {
     pub(crate) fn new(node: Arc<NodeState<G>>, random: Box<dyn Rng + Send>) -> Self {
-        let EngineSettings { session, gossip, outbox_max, .. } = node.settings.clone();
+        let EngineSettings { incarnation, gossip_interval, max_outbox, .. } = node.settings.clone();
         let regions = node.regions.get();
         let view = ReplicationView {
             regions: Vec::new(),
@@ -103,7 +103,8 @@ impl<G: GuardFamily> Peers<G> {
         };
         let stalest = StalestRegion(AtomicU64::default());
         stalest.update(&view);
-        let replication = Replication::new(session, gossip, outbox_max, regions, random);
+        let replication =
+            Replication::new(incarnation, gossip_interval, max_outbox, regions, random);
         Self {
             replication: Guard::new(replication),
             view: Guard::new(view),
@@ -135,12 +136,16 @@ impl<G: GuardFamily> Peers<G> {
     /// How long a limit's shares by demand last after their first refusal; zero if it has none.
     pub(crate) fn shares_last(&self, limit: &Limit) -> Micros {
         let has_shares = limit.is_eventual() && self.has_any() && self.stalest.has_regions();
-        if has_shares { CROSSING + self.node.settings.gossip.times(2) } else { Micros::ZERO }
+        if has_shares {
+            CROSSING + self.node.settings.gossip_interval.times(2)
+        } else {
+            Micros::ZERO
+        }
     }
 
     /// Records a change that is sent at the usual pace.
-    pub(crate) fn note_change(&self, now: MonoTime) {
-        self.pacing.note_change(now, self.node.settings.gossip);
+    pub(crate) fn track_change(&self, now: MonoTime) {
+        self.pacing.track_change(now, self.node.settings.gossip_interval);
     }
 
     /// Makes the next frames to these regions due soon, and wakes the task that sends them.

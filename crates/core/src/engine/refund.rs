@@ -8,7 +8,7 @@
 use alloc::{sync::Arc, vec::Vec};
 
 use super::{
-    Engine, StoreResult, background::SentCall, node::NodeState, request_path::refusals::Refusals,
+    Engine, StoreResult, background::SentCall, node::NodeState, request_path::denials::Denials,
     store_sync::StoreSync,
 };
 use crate::{
@@ -17,14 +17,14 @@ use crate::{
     ids::{CallerHasher, Key, RequestIdHasher, Secret},
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
     policy::{Algorithm, Limit, PolicySet, Scope},
-    store::{Idempotency, Operation, OperationReply, StoreCommand, StoreReply, Work},
+    store::{Idempotency, OpKind, Operation, OperationReply, StoreCommand, StoreReply},
     time::{MonoTime, StoreTime, WindowId},
 };
 
 /// The ticket of such a refund: give it back to [`Engine::handle_caller_refund`], exactly once.
 #[derive(Debug)]
 #[must_use = "the refund is replicated only if the ticket is returned"]
-pub struct CallerRefundTicket {
+pub struct PendingCallerRefund {
     sent: SentCall,
     /// How much is to be refunded, under each limit.
     cost: u64,
@@ -33,7 +33,7 @@ pub struct CallerRefundTicket {
     deadline: StoreTime,
 }
 
-impl CallerRefundTicket {
+impl PendingCallerRefund {
     /// How much of the cost stays charged, under the limit that refunded least. Unknown if no limit still had the
     /// window.
     fn stays_charged<'a>(
@@ -60,10 +60,11 @@ impl<G: GuardFamily> Engine<G> {
         subject: &CheckSubject<'_>,
         window_id: WindowId,
         options: &CheckOptions<'_>,
-    ) -> Option<(StoreCommand, CallerRefundTicket)> {
+    ) -> Option<(StoreCommand, PendingCallerRefund)> {
         let cluster = self.node.cluster_time(now);
         let cost = subject.cost;
-        let (mut records, mut operations) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut operations = Vec::new();
 
         // Only the limits that `cost` is charged to are refunded, which excludes bans and limits with a unit.
         let probe = CheckSubject { cost: 1, ..*subject };
@@ -79,10 +80,10 @@ impl<G: GuardFamily> Engine<G> {
             let current = limit.window.id_at(cluster);
             let is_known = current == window_id || current == window_id.next();
             // A concurrency limit has no shape, and no counts to refund.
-            let Some(shape) = self.node.shape_of(limit).filter(|_| is_known) else { continue };
+            let Some(spec) = self.node.spec_of(limit).filter(|_| is_known) else { continue };
             kinds.push((limit.anchor.is_some(), current == window_id));
             operations.push(self.refunds.operation(now, limit, plan.key, window_id, cost));
-            records.push(RecordWindow { key: plan.key, shape, window_id });
+            records.push(RecordWindow { key: plan.key, spec, window_id });
         }
         retain_meant(&mut operations, &kinds);
         retain_meant(&mut records, &kinds);
@@ -97,7 +98,7 @@ impl<G: GuardFamily> Engine<G> {
         let sent = self.sent_call(now, &command);
         Some((
             command,
-            CallerRefundTicket { sent, cost, records, deadline: self.refunds.deadline(now) },
+            PendingCallerRefund { sent, cost, records, deadline: self.refunds.deadline(now) },
         ))
     }
 
@@ -106,22 +107,24 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         now: MonoTime,
         limits: &[MatchedLimit],
-    ) -> (StoreCommand, CallerRefundTicket) {
+    ) -> (StoreCommand, PendingCallerRefund) {
         let cluster = self.node.cluster_time(now);
-        let (mut records, mut operations) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut operations = Vec::new();
         for matched @ MatchedLimit { policy, cost, .. } in limits {
-            let (key, limit) = (matched.key(), policy.limit(0));
+            let key = matched.key();
+            let limit = policy.limit(0);
             let window_id = limit.window.id_at(cluster);
             operations.push(self.refunds.operation(now, limit, key, window_id, *cost));
-            let shape = self.node.shape_of(limit);
-            records.extend(shape.map(|shape| RecordWindow { key, shape, window_id }));
+            let spec = self.node.spec_of(limit);
+            records.extend(spec.map(|spec| RecordWindow { key, spec, window_id }));
         }
-        let (command, cost) =
-            (StoreCommand::new(operations), limits.iter().map(|limit| limit.cost).max());
+        let command = StoreCommand::new(operations);
+        let cost = limits.iter().map(|limit| limit.cost).max();
         let sent = self.sent_call(now, &command);
         (
             command,
-            CallerRefundTicket {
+            PendingCallerRefund {
                 sent,
                 cost: cost.unwrap_or(0),
                 records,
@@ -135,28 +138,28 @@ impl<G: GuardFamily> Engine<G> {
     pub fn handle_caller_refund(
         &self,
         now: MonoTime,
-        ticket: CallerRefundTicket,
+        pending: PendingCallerRefund,
         result: &StoreResult,
     ) -> CallerRefundResult {
         if !matches!(result, Ok(StoreReply::Done { .. })) {
             // The store may have refunded it without a reply to any node.
-            ticket.records.iter().for_each(|record| self.records.refresh_at(now, *record));
+            pending.records.iter().for_each(|record| self.records.refresh_at(now, *record));
         }
         if result.as_ref().is_err_and(|failure| !failure.was_not_applied()) {
-            self.node.count_uncertain(ticket.cost.saturating_mul(ticket.records.len() as u64));
+            self.node.count_uncertain(pending.cost.saturating_mul(pending.records.len() as u64));
         }
         let Ok(reply) = result else { return CallerRefundResult::NoReply };
-        self.note_reply(now, ticket.sent, reply.epoch(), Some(reply.now()));
+        self.track_reply(now, pending.sent, reply.epoch(), Some(reply.now()));
         let replies: Vec<_> = match reply {
             StoreReply::Done { operations, .. } => {
-                let time = self.node.call_time(ticket.sent.sent_at, now);
-                for (record, reply) in ticket.records.iter().zip(operations) {
+                let time = self.node.call_time(pending.sent.sent_at, now);
+                for (record, reply) in pending.records.iter().zip(operations) {
                     self.refunds.observe(time, *record, reply);
                 }
                 operations.iter().collect()
             }
             StoreReply::Repeated { first, .. } => {
-                first.answer.operations.iter().map(|(_, reply)| reply).collect()
+                first.response.operations.iter().map(|(_, reply)| reply).collect()
             }
             StoreReply::WrongWindow { .. } => return CallerRefundResult::Unknown,
             StoreReply::IdempotencyMismatch { .. } => {
@@ -165,11 +168,12 @@ impl<G: GuardFamily> Engine<G> {
         };
         // The store leaves out a late refund like one of an ended window. A command that is sent again after a timeout is
         // always late, and its client must retry.
-        let latest = self.node.store_clock(now).1.map_or(reply.now(), |own| own.max(reply.now()));
-        if latest >= ticket.deadline && replies.iter().any(|reply| !reply.passes) {
+        let latest =
+            self.node.store_clock(now).1.map_or(reply.now(), |local| local.max(reply.now()));
+        if latest >= pending.deadline && replies.iter().any(|reply| !reply.passes) {
             return CallerRefundResult::NoReply;
         }
-        ticket.stays_charged(replies.into_iter())
+        pending.stays_charged(replies.into_iter())
     }
 }
 
@@ -186,16 +190,16 @@ fn retain_meant<T>(refunds: &mut Vec<T>, kinds: &[(bool, bool)]) {
 pub(crate) struct Refunds<G: GuardFamily> {
     node: Arc<NodeState<G>>,
     records: Arc<StoreSync<G>>,
-    refusals: Arc<Refusals<G>>,
+    denials: Arc<Denials<G>>,
 }
 
 impl<G: GuardFamily> Refunds<G> {
     pub(crate) fn new(
         node: Arc<NodeState<G>>,
         records: Arc<StoreSync<G>>,
-        refusals: Arc<Refusals<G>>,
+        denials: Arc<Denials<G>>,
     ) -> Self {
-        Self { node, records, refusals }
+        Self { node, records, denials }
     }
 
     /// The deadline of a refund that is planned now.
@@ -228,15 +232,15 @@ impl<G: GuardFamily> Refunds<G> {
         if allows_late_refund {
             bounds.not_after = WindowValidity::of(limit.window, window_id.next(), clock).not_after;
         }
-        let basis = bounds.basis(limit);
+        let limit_kind = bounds.limit_kind(limit);
         let bounds = bounds.until(self.deadline(now));
-        let quantity = if limit.scope == Scope::Global { limit.quantity } else { 0 };
-        Operation { quantity, ..bounds.operation(key, basis, Work::Refund { amount }) }
+        let quota = if limit.scope == Scope::Global { limit.quota } else { 0 };
+        Operation { quota, ..bounds.operation(key, limit_kind, OpKind::Refund { amount }) }
     }
 
     /// Ends the remembered refusals of a key that is being refunded.
-    pub(crate) fn end_refusals(&self, now: MonoTime, key: &Key) {
-        self.refusals.note_refund(now, key);
+    pub(crate) fn end_denials(&self, now: MonoTime, key: &Key) {
+        self.denials.track_refund(now, key);
     }
 
     /// Takes the reply to an operation that may have refunded something. Returns false if it is
@@ -247,7 +251,7 @@ impl<G: GuardFamily> Refunds<G> {
         record: RecordWindow,
         reply: &OperationReply,
     ) -> bool {
-        self.end_refusals(time.now, &record.key);
+        self.end_denials(time.now, &record.key);
         let source = ReplySource::Change(Extent::Region);
         !reply.passes
             || self.records.observe_if_current(&Observation { record, reply, source, time })

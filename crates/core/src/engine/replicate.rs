@@ -6,7 +6,7 @@ use core::sync::atomic::Ordering;
 use super::Engine;
 use crate::{
     guard::{Guard, GuardFamily},
-    ids::{NodeId, Session},
+    ids::{Incarnation, NodeId},
     replication::{PeerStatus, QuarantineNotice, Replication},
     time::{IDLE_TICK, Micros, MonoTime},
     wire::FrameError,
@@ -23,7 +23,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Handles a new connection to a peer's session. It replaces an earlier session of the same node, so the caller
     /// must accept only one at a time. On an error the peer is rejected, and nothing has changed.
-    pub fn handle_connected(&self, now: MonoTime, peer: &Session) -> Result<(), FrameError> {
+    pub fn handle_connected(&self, now: MonoTime, peer: &Incarnation) -> Result<(), FrameError> {
         self.peers.replication.with(|replication| {
             let result = replication.handle_connected(now, peer);
             self.peers.has_any.store(replication.has_peers(), Ordering::Relaxed);
@@ -33,7 +33,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Handles a lost connection to a peer's session. Unacknowledged changes go to another node.
-    pub fn handle_disconnected(&self, now: MonoTime, peer: &Session) {
+    pub fn handle_disconnected(&self, now: MonoTime, peer: &Incarnation) {
         self.peers.replication.with(|replication| {
             replication.handle_disconnected(now, peer);
             self.peers.refresh_view(now, replication);
@@ -54,7 +54,7 @@ impl<G: GuardFamily> Engine<G> {
     pub fn handle_frame(
         &self,
         now: MonoTime,
-        from: &Session,
+        from: &Incarnation,
         bytes: &[u8],
     ) -> Result<(), FrameError> {
         let clock = self.node.clock.with(|clock| clock.reading(now));
@@ -64,7 +64,7 @@ impl<G: GuardFamily> Engine<G> {
             if replication.has_requests() {
                 self.peers.pacing.want_transfers();
             }
-            if replication.take_sweep_news() {
+            if replication.take_anti_entropy_update() {
                 self.peers.pacing.want_store();
             }
             self.peers.refresh_view(now, replication);
@@ -80,7 +80,7 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Handles bytes from a connected peer that are not even a frame. No working node sends such.
-    pub fn handle_unreadable(&self, now: MonoTime, from: &Session) {
+    pub fn handle_unreadable(&self, now: MonoTime, from: &Incarnation) {
         self.peers.replication.with(|replication| {
             replication.handle_offence(now, from, FrameError::Malformed);
             self.peers.refresh_view(now, replication);
@@ -102,7 +102,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             replication.set_store_epoch(now, epoch.unwrap_or_default());
             replication.handle_timeout(now);
-            if replication.take_sweep_news() {
+            if replication.take_anti_entropy_update() {
                 self.peers.pacing.want_store();
             }
             self.peers.follow_clocks(now, replication);
@@ -123,17 +123,17 @@ impl<G: GuardFamily> Engine<G> {
         for shard in &self.node.shards {
             shard.with(|shard| shard.sweep(now, cluster, may_forget));
         }
-        self.refusals.sweep(now);
+        self.denials.sweep(now);
     }
 
     /// The next frame that is due, and the session it is for. Call until `None`.
-    pub fn poll_frame(&self, now: MonoTime) -> Option<(Session, Vec<u8>)> {
+    pub fn poll_frame(&self, now: MonoTime) -> Option<(Incarnation, Vec<u8>)> {
         let clock = self.node.clock.with(|clock| clock.reading(now));
         self.peers.replication.with(|replication| {
             if replication.is_route_due(now) {
                 self.peers.queue_changes(now, replication);
             }
-            let period = self.peers.pacing.interval(now, self.node.settings.gossip);
+            let period = self.peers.pacing.interval(now, self.node.settings.gossip_interval);
             replication.poll_frame(now, clock, period)
         })
     }

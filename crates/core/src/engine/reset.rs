@@ -17,10 +17,10 @@ use crate::{
     guard::GuardFamily,
     ids::{Caller, Key, LimitId},
     node_tables::{CallTime, Change, Extent, Observation, RecordWindow, ReplySource},
-    policy::{Algorithm, Limit, LimitShape, PolicySet, Scope},
+    policy::{Algorithm, Limit, LimitSpec, PolicySet, Scope},
     store::{
-        COUNT_MAX, Counts, Entries, Entry, Operation, OperationReply, StoreCommand, StoreReply,
-        Work,
+        Counts, Entries, Entry, MAX_COUNT, OpKind, Operation, OperationReply, StoreCommand,
+        StoreReply,
     },
     time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
 };
@@ -81,7 +81,7 @@ fn converges(policies: &PolicySet, limit: &Limit) -> bool {
 /// The length of new bans, if `limit` is a ban's bucket.
 fn ban_length(policies: &PolicySet, limit: &Limit) -> Option<Micros> {
     let (policy, _) = policies.limit(limit.id)?;
-    policy.ban_length(limit).map(Window::usual_length)
+    policy.ban_length(limit).map(Window::nominal_length)
 }
 
 /// The next step of a reset.
@@ -89,7 +89,7 @@ fn ban_length(policies: &PolicySet, limit: &Limit) -> Option<Micros> {
 #[must_use = "a reset is replicated only if its ticket is returned"]
 pub enum ResetStep {
     /// Send the command to the store, and pass the result to [`Resets::handle`].
-    Send(StoreCommand, ResetTicket),
+    Send(StoreCommand, PendingReset),
     /// The local store has the whole reset.
     Done,
     /// The reset is too old, or the store did not confirm all of it.
@@ -98,7 +98,7 @@ pub enum ResetStep {
 
 /// A reset's pending store call.
 #[derive(Debug)]
-pub struct ResetTicket {
+pub struct PendingReset {
     phase: Phase,
     caller: Caller,
     sent_at: MonoTime,
@@ -116,7 +116,7 @@ struct Target {
     key: Key,
     window_id: WindowId,
     /// `None` for a concurrency limit.
-    shape: Option<LimitShape>,
+    spec: Option<LimitSpec>,
     ban_length: Option<Micros>,
     has_events: bool,
     /// Whether the region that received the request writes this record's entries instead.
@@ -125,12 +125,12 @@ struct Target {
 
 impl Target {
     fn record(&self) -> Option<RecordWindow> {
-        Some(RecordWindow { key: self.key, shape: self.shape?, window_id: self.window_id })
+        Some(RecordWindow { key: self.key, spec: self.spec?, window_id: self.window_id })
     }
 
     /// The merge that completes the reset, given the reply to its first call.
     fn change(&self, reply: &OperationReply, now: ClusterTime) -> Option<Change> {
-        let shape = self.shape.filter(|_| !self.is_merged_elsewhere)?;
+        let spec = self.spec.filter(|_| !self.is_merged_elsewhere)?;
         let mut entries = Entries::new();
 
         for entry in reply.entries.of(self.window_id).filter(|entry| entry.counts.net() > 0) {
@@ -149,8 +149,7 @@ impl Target {
             entries.merge(Entry::ban_tombstone(self.window_id, earliest, latest));
         }
 
-        (!entries.is_empty())
-            .then(|| Change::copy(self.key.caller, shape, self.window_id, &entries))
+        (!entries.is_empty()).then(|| Change::copy(self.key.caller, spec, self.window_id, &entries))
     }
 }
 
@@ -202,7 +201,7 @@ impl<G: GuardFamily> Resets<G> {
                 let target = Target {
                     key,
                     window_id,
-                    shape: self.shape(key, limit),
+                    spec: self.spec(key, limit),
                     ban_length: ban_length(policies, limit),
                     has_events: !limit.notify.is_empty(),
                     is_merged_elsewhere: !is_origin && limit.scope == Scope::Global,
@@ -215,26 +214,26 @@ impl<G: GuardFamily> Resets<G> {
     }
 
     /// Prefers the cached shape, since a reset does not know the caller's quota.
-    fn shape(&self, key: Key, limit: &Limit) -> Option<LimitShape> {
-        let cached = self.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.shape));
-        self.node.shape_of(limit).map(|shape| cached.unwrap_or(shape))
+    fn spec(&self, key: Key, limit: &Limit) -> Option<LimitSpec> {
+        let cached = self.node.with_shard(key, |shard| Some(shard.cache.get(&key)?.spec));
+        self.node.spec_of(limit).map(|spec| cached.unwrap_or(spec))
     }
 
     fn operation(&self, now: MonoTime, limit: &Limit, target: &Target) -> Operation {
-        let refund = self.refunds.operation(now, limit, target.key, target.window_id, COUNT_MAX);
+        let refund = self.refunds.operation(now, limit, target.key, target.window_id, MAX_COUNT);
         // A ban is only read here. Its tombstone lifts it, atomically with the remaining refunds.
-        let work = if target.ban_length.is_some() { Work::Peek } else { refund.work };
+        let op_kind = if target.ban_length.is_some() { OpKind::Peek } else { refund.op_kind };
         // A quota of 0 keeps the one that the record has.
-        Operation { work, quantity: 0, ..refund }
+        Operation { op_kind, quota: 0, ..refund }
     }
 
     /// Handles the result of a reset's command.
-    pub fn handle(&self, now: MonoTime, ticket: ResetTicket, result: &StoreResult) -> ResetStep {
-        let ResetTicket { phase, caller, sent_at } = ticket;
+    pub fn handle(&self, now: MonoTime, pending: PendingReset, result: &StoreResult) -> ResetStep {
+        let PendingReset { phase, caller, sent_at } = pending;
         let time = self.node.call_time(sent_at, now);
         let replies = match result {
             Ok(StoreReply::Done { operations, epoch, .. }) => {
-                self.healing.handle_epoch(now, self.node.bucket_of(caller), *epoch);
+                self.healing.handle_epoch(now, self.node.store_shard_of(caller), *epoch);
                 &operations[..]
             }
             _ => &[],
@@ -260,7 +259,7 @@ impl<G: GuardFamily> Resets<G> {
             let is_current =
                 refunded.is_none_or(|record| self.refunds.observe(time, record, reply));
             if is_current && reply.passes {
-                self.refunds.end_refusals(time.now, &target.key);
+                self.refunds.end_denials(time.now, &target.key);
                 self.reservations.empty_through(target.key, target.window_id);
                 changes.extend(target.change(reply, time.cluster));
                 confirmed += 1;
@@ -290,7 +289,7 @@ impl<G: GuardFamily> Resets<G> {
         let mut step = ResetStep::Done;
         for (index, change) in changes.into_iter().enumerate() {
             let record = change.record();
-            self.refunds.end_refusals(time.now, &record.key);
+            self.refunds.end_denials(time.now, &record.key);
 
             let is_merged = replies.get(index).is_some_and(|reply| {
                 self.records.observe_if_current(&Observation { record, reply, source, time })
@@ -309,5 +308,5 @@ fn send(operations: Vec<Operation>, phase: Phase, caller: Caller, sent_at: MonoT
     if operations.is_empty() {
         return ResetStep::Done;
     }
-    ResetStep::Send(StoreCommand::new(operations), ResetTicket { phase, caller, sent_at })
+    ResetStep::Send(StoreCommand::new(operations), PendingReset { phase, caller, sent_at })
 }

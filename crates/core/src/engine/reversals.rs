@@ -14,7 +14,7 @@ use crate::{
     node_tables::{CallTime, RecordWindow},
     policy::Counting,
     store::{
-        COUNT_MAX, CallerBucket, EpochTag, Idempotency, Operation, StoreCommand, StoreReply, Work,
+        EpochTag, Idempotency, MAX_COUNT, OpKind, Operation, StoreCommand, StoreReply, StoreShard,
     },
     store_guard::StoreFailure,
     time::{Micros, MonoTime, StoreTime, WindowId},
@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Micros = Micros::from_millis(50);
 const RETRY_PERIOD: Micros = Micros::from_secs(300);
 
 /// The shard that holds a charge, and its epoch at that time.
-type Origin = (CallerBucket, EpochTag);
+type Origin = (StoreShard, EpochTag);
 
 #[derive(Debug, Clone, Copy)]
 struct Reversal {
@@ -83,7 +83,7 @@ impl<G: GuardFamily> Reversals<G> {
     /// Queues a refund of the cost that the store charged to a limit in `epoch`.
     pub(crate) fn add(&self, plan: &PlannedLimit, epoch: EpochTag) {
         let Some(record) = self.node.record_of(plan).filter(|_| plan.cost > 0) else { return };
-        let origin = (self.node.bucket_of(record.key.caller), epoch);
+        let origin = (self.node.store_shard_of(record.key.caller), epoch);
         let slot = (origin, record.key, record.window_id);
 
         self.queue.with(|queue| {
@@ -92,7 +92,7 @@ impl<G: GuardFamily> Reversals<G> {
             }
             let reversal = queue.waiting.entry(slot).or_insert(Reversal { record, units: 0 });
             // The largest amount would reset the caller.
-            reversal.units = reversal.units.saturating_add(plan.cost).min(COUNT_MAX - 1);
+            reversal.units = reversal.units.saturating_add(plan.cost).min(MAX_COUNT - 1);
         });
     }
 
@@ -158,10 +158,10 @@ impl<G: GuardFamily> Reversals<G> {
     }
 
     fn operation(&self, now: MonoTime, reversal: &Reversal) -> Operation {
-        let work = Work::Refund { amount: reversal.units };
-        let mut operation = self.node.operation_on(reversal.record, work, now);
+        let op_kind = OpKind::Refund { amount: reversal.units };
+        let mut operation = self.node.operation_on(reversal.record, op_kind, now);
         // An ended window is still exported. But a log may have dropped the entry by then, and would refund another.
-        match reversal.record.shape.counting {
+        match reversal.record.spec.counting {
             Counting::SlidingLog => {}
             Counting::FixedWindow
             | Counting::SlidingWindow
@@ -195,7 +195,7 @@ impl<G: GuardFamily> Reversals<G> {
             // An earlier attempt succeeded, but its counts have not been cached or replicated.
             Ok(StoreReply::Repeated { .. }) => {
                 for Reversal { record, .. } in reversals {
-                    self.refunds.end_refusals(time.now, &record.key);
+                    self.refunds.end_denials(time.now, &record.key);
                     self.records.refresh_at(time.now, record);
                 }
             }

@@ -12,7 +12,7 @@ use crate::{
     ids::{LimitId, NodeId},
     invariants::Invariant,
     memory::MemoryUsage,
-    node_tables::{OverAdmission, Shard},
+    node_tables::{OverAdmission, TableShard},
     replication::{RegionStatus, ReplicationStats},
     time::{Micros, MonoTime},
 };
@@ -37,7 +37,7 @@ pub struct EngineStatus {
     /// Changes that other regions have not acknowledged, summed over the regions.
     pub unacknowledged: usize,
     /// Whether another region waits for a fast sweep of this one, or for the rest of it.
-    pub needs_sweep: bool,
+    pub needs_anti_entropy: bool,
     /// Whether admissions without the store still wait to be written, or late replies to be reconciled.
     pub has_unwritten: bool,
     /// Units that were admitted without the store, and that it will never count.
@@ -92,7 +92,10 @@ impl<G: GuardFamily> Engine<G> {
             updates: self.updates.with(|updates| updates.stats()),
             merges: self.records.merges.with(|queue| queue.stats()),
             unacknowledged: self.peers.replication.with(|replication| replication.unacknowledged()),
-            needs_sweep: self.peers.replication.with(|replication| replication.needs_sweep()),
+            needs_anti_entropy: self
+                .peers
+                .replication
+                .with(|replication| replication.needs_anti_entropy()),
             has_unwritten: self.is_reconciling() || self.sums.queue.with(|queue| queue.has_work()),
             lost_units: self.node.losses.with(|losses| losses.total),
             uncertain_units: self.node.uncertain_units.load(Ordering::Relaxed),
@@ -112,20 +115,20 @@ impl<G: GuardFamily> Engine<G> {
             shard.with(|shard| {
                 stats.cached += shard.cache.len();
                 stats.unwritten += shard.unwritten.len();
-                memory.counts += size_of::<Shard>() + shard.memory_bytes();
-                stats.unforecast += shard.hot_keys.refused();
+                memory.counts += size_of::<TableShard>() + shard.memory_bytes();
+                stats.unforecast += shard.hot_keys.skipped();
                 for (limit, over) in shard.cache.over_admitted() {
                     stats.over_admitted.entry(*limit).or_default().add(*over);
                 }
             });
         }
-        memory.counts += self.refusals.memory_bytes()
+        memory.counts += self.denials.memory_bytes()
             + self.sums.queue.with(|queue| queue.memory_bytes())
             + self.records.refreshes.with(|queue| queue.memory_bytes());
         memory.reserved = self.reservations.open.with(|open| open.memory_bytes())
             + self.updates.with(|updates| updates.memory_bytes())
             + self.transfers.memory_bytes()
-            + self.local_answers.memory_bytes();
+            + self.local_decisions.memory_bytes();
         self.peers.replication.with(|replication| {
             stats.replication = replication.stats().clone();
             memory.peers = replication.memory_bytes();

@@ -68,7 +68,7 @@ impl<G: GuardFamily> Weights<G> {
         names: Vec<RegionName>,
     ) -> bool {
         let ConfigStatus { regions, is_stored, agreed, .. } = self.config_status();
-        let is_coordinator = regions.coordinator() == Some(self.node.own_region);
+        let is_coordinator = regions.coordinator() == Some(self.node.local_region);
         if !(is_coordinator && is_stored && agreed && regions.epoch() == after) {
             return false;
         }
@@ -127,7 +127,7 @@ impl<G: GuardFamily> Weights<G> {
     pub(super) fn unused_from(&self, now: MonoTime) -> Option<ClusterTime> {
         let regions = self.regions();
         let is_other =
-            |region: &RegionNumber| *region != self.node.own_region && !regions.has_left(*region);
+            |region: &RegionNumber| *region != self.node.local_region && !regions.has_left(*region);
         let others = regions.iter().filter(is_other).count();
 
         let furthest = self.node.clock.with(|clock| {
@@ -135,6 +135,6 @@ impl<G: GuardFamily> Weights<G> {
             clock.furthest(now, others == 0).filter(|_| others == 0 || clock.is_trusted(now))
         })?;
         // A sibling's clock may be slightly ahead.
-        Some(furthest + self.node.settings.clock_error)
+        Some(furthest + self.node.settings.max_clock_skew)
     }
 }

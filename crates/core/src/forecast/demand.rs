@@ -13,7 +13,7 @@ const SURGE_FACTOR: f64 = 1.6;
 /// This many times below the usual, a demand has ended.
 const FALL_FACTOR: f64 = 2.5;
 /// Fewer recent requests than this are too few to measure a rate.
-const REQUESTS_MIN: f64 = 8.0;
+const MIN_REQUESTS: f64 = 8.0;
 
 /// An exponentially weighted rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -67,9 +67,9 @@ pub(super) struct Demand {
 impl Demand {
     /// No demand yet for a limit with windows of this length, watched from `at` on.
     pub(super) fn new(window: Micros, at: ClusterTime) -> Self {
-        let part = |n, least, most| {
+        let part = |n, least, max| {
             EwmaRate::new(
-                window.divided_by(n).clamp(Micros::from_millis(least), Micros::from_millis(most)),
+                window.divided_by(n).clamp(Micros::from_millis(least), Micros::from_millis(max)),
             )
         };
         Self {
@@ -94,15 +94,15 @@ impl Demand {
         let silent = now.since(self.at);
         let usual = self.usual.per_second() * self.usual.fading(silent);
         let fast = self.fast.per_second() * self.fast.fading(silent);
-        let has_enough = usual.max(fast) * seconds(FAST) >= REQUESTS_MIN * unit;
+        let has_enough = usual.max(fast) * seconds(FAST) >= MIN_REQUESTS * unit;
         let has_changed = fast > SURGE_FACTOR * usual || fast < usual / FALL_FACTOR;
         if has_enough && has_changed { fast } else { usual }
     }
 
-    /// This demand as a multiple of the `own` region's, given the ratio of their `present` rates. While that is near the
+    /// This demand as a multiple of the `local` region's, given the ratio of their `present` rates. While that is near the
     /// ratio over the longer time, it differs by chance, and the longer time is the better measure.
-    pub(super) fn ratio_to(&self, own: &Self, present: f64) -> f64 {
-        let slow = self.slow() / own.slow();
+    pub(super) fn ratio_to(&self, local: &Self, present: f64) -> f64 {
+        let slow = self.slow() / local.slow();
         let is_steady = present < SURGE_FACTOR * slow && slow < SURGE_FACTOR * present;
         if is_steady { slow } else { present }
     }

@@ -14,7 +14,7 @@ pub(crate) struct RegionLink {
     /// One-way delay of its frames.
     pub(crate) delay: Micros,
     /// The gossip period.
-    pub(crate) gossip: Micros,
+    pub(crate) gossip_interval: Micros,
     /// When the newest frame was sent that it has received; `None` before the first.
     pub(crate) echoed: Option<MonoTime>,
     /// Since when it has not acknowledged changes; `None`: it has acknowledged all.
@@ -25,20 +25,20 @@ pub(crate) struct RegionLink {
 
 impl RegionLink {
     /// The greatest age of its counts in this region's store, while all is well.
-    pub(crate) fn lag_max(&self) -> Micros {
-        self.delay + self.gossip.times(3).divided_by(2) + Micros::from_millis(10)
+    pub(crate) fn max_lag(&self) -> Micros {
+        self.delay + self.gossip_interval.times(3).divided_by(2) + Micros::from_millis(10)
     }
 
     /// How long an acknowledgement may take.
-    fn wait_max(&self) -> Micros {
-        self.gossip.times(4) + Micros(self.delay.0 * 26 / 10) + Micros::from_millis(60)
+    fn max_wait(&self) -> Micros {
+        self.gossip_interval.times(4) + Micros(self.delay.0 * 26 / 10) + Micros::from_millis(60)
     }
 
     /// Whether frames have arrived in both directions within the last gossip periods.
     pub(crate) fn is_in_touch(&self, now: MonoTime) -> bool {
-        let is_received =
-            now.since(self.as_of) <= self.gossip.times(3) + self.delay + Micros::from_millis(50);
-        is_received && self.echoed.is_some_and(|echoed| now.since(echoed) <= self.wait_max())
+        let is_received = now.since(self.as_of)
+            <= self.gossip_interval.times(3) + self.delay + Micros::from_millis(50);
+        is_received && self.echoed.is_some_and(|echoed| now.since(echoed) <= self.max_wait())
     }
 
     /// Whether it counts as reachable, even if there was nothing to send. Then one frame goes each way in a second.
@@ -48,6 +48,6 @@ impl RegionLink {
         };
         within(self.as_of, 1_500)
             && self.echoed.is_some_and(|echoed| within(echoed, 2_500))
-            && self.unanswered.is_none_or(|since| now.since(since) <= self.wait_max())
+            && self.unanswered.is_none_or(|since| now.since(since) <= self.max_wait())
     }
 }

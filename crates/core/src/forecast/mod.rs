@@ -5,7 +5,7 @@
 //! nodes exchange nothing but entries.
 //!
 //! ```text
-//! kept := Σ over other regions   min(its demand × age,   own use within that age × its demand / own demand)
+//! kept := Σ over other regions   min(its demand × age,   local use within that age × its demand / local demand)
 //! ```
 //!
 //! `age` is that of the region's counts. The first term is all that it can have admitted. The second takes it to have
@@ -20,7 +20,7 @@ use crate::{
     ids::{Key, RegionNumber},
     key_table::KeyTable,
     memory,
-    policy::{Counting, LimitShape},
+    policy::{Counting, LimitSpec},
     store::{Entries, Entry},
     time::{Anchor, ClusterTime, Micros, MonoTime, WindowId},
 };
@@ -42,21 +42,21 @@ const SAMPLE_EVERY: Micros = Micros::from_millis(5);
 /// How far back the own region's use is remembered.
 const HISTORY: Micros = Micros::from_millis(400);
 /// The shortest time that a region's first counts are taken to cover, so that one request does not look like a flood.
-const FIRST_INTERVAL_MIN: Micros = Micros::from_millis(50);
+const MIN_FIRST_INTERVAL: Micros = Micros::from_millis(50);
 /// The most of a bucket that is kept for other regions. A full bucket always admits, or its rate would be lost.
-const BUCKET_KEPT_MAX: f64 = 0.5;
+const MAX_BUCKET_KEPT: f64 = 0.5;
 /// A caller is steady after this many requests without a pause, each `STEADY_APART` after the one before. By then the
 /// forecast has every region's demand.
 const STEADY_REQUESTS: u8 = 4;
 const STEADY_APART: Micros = Micros::from_millis(100);
 /// The longest time between a steady caller's requests. In short windows it is three quarters of a window.
-const PAUSE_MAX: Micros = Micros::from_secs(1);
+const MAX_PAUSE: Micros = Micros::from_secs(1);
 /// The least rate of a busy caller's limit, in units per second.
 const BUSY_PER_SECOND: f64 = 100.0;
 /// Refusals for lack of local units count as one burst for this long.
-const BURST_LASTS: Micros = Micros::from_secs(1);
+const BURST_DURATION: Micros = Micros::from_secs(1);
 /// Entries that a full table examines for idle keys.
-const ROOM_SWEEP_SLOTS: u32 = 64;
+const EVICTION_SWEEP_SLOTS: u32 = 64;
 
 /// The demand of a region.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
@@ -97,7 +97,7 @@ struct RegionSample {
 
 /// The requests that a node has just refused for lack of local units.
 #[derive(Debug, Clone, Copy, Default)]
-struct RefusedBurst {
+struct DeniedBurst {
     began: MonoTime,
     units: u64,
     /// `units` when the node last requested units.
@@ -107,7 +107,7 @@ struct RefusedBurst {
 /// The state of a hot key.
 #[derive(Debug)]
 pub(crate) struct Forecast {
-    shape: LimitShape,
+    spec: LimitSpec,
     /// The length of the limit's window.
     length: Micros,
     regions: Vec<RegionSample>,
@@ -118,10 +118,10 @@ pub(crate) struct Forecast {
     /// The cost of a recent large request.
     unit: f64,
     /// Units that this node has refused, and not yet sent to its store.
-    refused: u64,
+    denied: u64,
     /// When this node last requested units.
     requested_at: Option<MonoTime>,
-    lacking: RefusedBurst,
+    lacking: DeniedBurst,
     /// When it was last requested, or merged.
     touched: MonoTime,
     /// Its requests since its last pause that count towards [`STEADY_REQUESTS`], and the time of the last one.
@@ -135,18 +135,18 @@ impl Forecast {
     }
 
     /// Notes a request. Returns the refusals that its operation takes to the store.
-    pub(crate) fn handle_request(&mut self, now: MonoTime, shape: LimitShape, cost: u64) -> u64 {
+    pub(crate) fn handle_request(&mut self, now: MonoTime, spec: LimitSpec, cost: u64) -> u64 {
         self.extend_streak(now);
-        self.shape = shape;
+        self.spec = spec;
         // A peak that decays: among small requests, one large one is what must still fit.
         self.unit = (0.9 * self.unit).max(cost as f64).max(1.0);
-        mem::take(&mut self.refused)
+        mem::take(&mut self.denied)
     }
 
-    pub(crate) fn handle_refusal(&mut self, now: MonoTime, cost: u64) {
+    pub(crate) fn handle_denial(&mut self, now: MonoTime, cost: u64) {
         // A refusal from memory has not been noted as a request.
         self.extend_streak(now);
-        self.refused = self.refused.saturating_add(cost);
+        self.denied = self.denied.saturating_add(cost);
     }
 
     /// Whether the caller has been sending without a pause, up to its last request.
@@ -156,12 +156,12 @@ impl Forecast {
 
     /// Whether the caller is steady, under a limit whose rate is high enough to be measured within a round trip.
     pub(crate) fn is_busy(&self) -> bool {
-        self.is_steady() && self.shape.quantity as f64 >= BUSY_PER_SECOND * seconds(self.length)
+        self.is_steady() && self.spec.quota as f64 >= BUSY_PER_SECOND * seconds(self.length)
     }
 
     fn extend_streak(&mut self, now: MonoTime) {
         let (requests, last) = self.streak;
-        if now.since(last) > PAUSE_MAX.min(self.length.times(3).divided_by(4)) {
+        if now.since(last) > MAX_PAUSE.min(self.length.times(3).divided_by(4)) {
             self.streak = (1, now);
         } else if now.since(last) >= STEADY_APART {
             self.streak = (requests.saturating_add(1), now);
@@ -170,8 +170,8 @@ impl Forecast {
 
     /// Notes a refusal for lack of local units. Returns the units of all such refusals within the last second.
     pub(crate) fn handle_lack(&mut self, now: MonoTime, cost: u64) -> u64 {
-        if self.lacking.units == 0 || now.since(self.lacking.began) >= BURST_LASTS {
-            self.lacking = RefusedBurst { began: now, ..RefusedBurst::default() };
+        if self.lacking.units == 0 || now.since(self.lacking.began) >= BURST_DURATION {
+            self.lacking = DeniedBurst { began: now, ..DeniedBurst::default() };
         }
         self.lacking.units = self.lacking.units.saturating_add(cost);
         self.lacking.units
@@ -208,11 +208,12 @@ impl Forecast {
     fn observe_region(&mut self, entries: &[Entry], now: ClusterTime) {
         let Entry { region, window_id, .. } = entries[0];
         let sum = |of: fn(&Entry) -> u64| entries.iter().map(of).fold(0, u64::saturating_add);
-        let (used, offered) = (sum(|e| e.counts.used), sum(|e| e.counts.used + e.refused));
-        let (start, end) =
-            (self.shape.window.start(window_id), self.shape.window.latest().end(window_id));
+        let used = sum(|e| e.counts.used);
+        let offered = sum(|e| e.counts.used + e.denied);
+        let start = self.spec.window.start(window_id);
+        let end = self.spec.window.latest().end(window_id);
         // A region stamps its counts only once the key is hot there.
-        let (stamp, unstamped) = if region == RegionNumber::OWN {
+        let (stamp, unstamped) = if region == RegionNumber::LOCAL {
             (None, now)
         } else {
             (entries.iter().map(|entry| entry.at).max(), (now - UNSTAMPED_AGE).max(start))
@@ -223,7 +224,7 @@ impl Forecast {
         let index =
             self.regions.iter().position(|sample| sample.region == region).unwrap_or_else(|| {
                 let at = stamp.filter(|at| at.0 > 0).unwrap_or(unstamped).min(now).min(end);
-                let demand = Demand::new(self.length, start.min(at - FIRST_INTERVAL_MIN));
+                let demand = Demand::new(self.length, start.min(at - MIN_FIRST_INTERVAL));
                 self.regions.push(RegionSample { region, window_id, used, offered: 0, demand });
                 self.regions.len() - 1
             });
@@ -234,7 +235,8 @@ impl Forecast {
             core::cmp::Ordering::Greater => (0, 0),
         };
         let at = stamp.filter(|at| *at > sample.demand.at).unwrap_or(unstamped).min(now).min(end);
-        let (units, more) = (offered.saturating_sub(before), used.saturating_sub(used_before));
+        let units = offered.saturating_sub(before);
+        let more = used.saturating_sub(used_before);
         // Counts that arrive within moments of each other would measure the network, and not the caller.
         let is_due = at.since(sample.demand.at) >= SAMPLE_EVERY
             && (units > 0 || window_id > sample.window_id);
@@ -242,7 +244,7 @@ impl Forecast {
             sample.demand.observe(units as f64, at);
             (sample.window_id, sample.used, sample.offered) = (window_id, used, offered);
         }
-        if region == RegionNumber::OWN {
+        if region == RegionNumber::LOCAL {
             self.unsampled = if is_due { 0 } else { more };
             if is_due {
                 let all = self.history.back().map_or(0, |(_, all)| *all);
@@ -292,42 +294,46 @@ impl Forecast {
     /// Units of the limit's capacity that a request must leave to other regions.
     pub(crate) fn kept(&self, query: &ForecastQuery<'_>) -> u64 {
         let ForecastQuery { now, cluster, cost, chance, .. } = *query;
-        let (window, counting) = (self.shape.window.at_anchor(query.anchor), self.shape.counting);
+        let window = self.spec.window.at_anchor(query.anchor);
+        let counting = self.spec.counting;
         let window_id = window.id_at(cluster);
         let is_fixed = matches!(counting, Counting::FixedWindow | Counting::Strict);
         // Use before a fixed window began does not count in it.
-        let span_max = if is_fixed { cluster.since(window.start(window_id)) } else { self.length };
-        let own = self.demand_of(RegionNumber::OWN);
-        let own_rate = own.map_or(0.0, |own| own.present(cluster, self.unit));
-        let mut all_rates = own_rate;
-        let (mut possible, mut expected, mut cut_off, mut round) = (0.0, 0.0, 0.0, Micros(1));
-        for sample in self.regions.iter().filter(|sample| sample.region != RegionNumber::OWN) {
+        let max_span = if is_fixed { cluster.since(window.start(window_id)) } else { self.length };
+        let local = self.demand_of(RegionNumber::LOCAL);
+        let local_rate = local.map_or(0.0, |local| local.present(cluster, self.unit));
+        let mut all_rates = local_rate;
+        let mut possible = 0.0;
+        let mut expected = 0.0;
+        let mut cut_off = 0.0;
+        let mut round = Micros(1);
+        for sample in self.regions.iter().filter(|sample| sample.region != RegionNumber::LOCAL) {
             let age = cluster.since(sample.demand.at);
             let link = query.links.iter().find(|link| link.region == sample.region);
             let Some(link) = link.filter(|link| link.is_reachable(now)) else {
                 // Its demand at its last counts holds only if they came just before the link failed.
                 let idle = link.map_or(age, |link| age.saturating_sub(now.since(link.as_of)));
                 if age < query.reclaim_after && idle < Micros::from_secs(2) {
-                    cut_off += self.left_to_cut_off(sample, age.min(span_max), query);
+                    cut_off += self.left_to_cut_off(sample, age.min(max_span), query);
                 }
                 continue;
             };
             // Counts that have not changed for longer than changes take show that no request came.
-            let age = age.min(link.lag_max());
+            let age = age.min(link.max_lag());
             let rate = sample.demand.present(cluster - age, self.unit);
-            let span = age.min(span_max);
+            let span = age.min(max_span);
             let all = rate * seconds(span);
-            let model = own.filter(|_| own_rate > 0.0).zip(self.used_within(span, cluster));
+            let model = local.filter(|_| local_rate > 0.0).zip(self.used_within(span, cluster));
             all_rates += rate;
             possible += all;
-            expected += model.map_or(all, |(own, used)| {
+            expected += model.map_or(all, |(local, used)| {
                 // A fixed window fills within moments, so only the present ratio matters to it.
-                let present = rate / own_rate;
-                let ratio = if is_fixed { present } else { sample.demand.ratio_to(own, present) };
+                let present = rate / local_rate;
+                let ratio = if is_fixed { present } else { sample.demand.ratio_to(local, present) };
                 all.min((used + chance * cost as f64) * ratio)
             });
             // How long it takes until a wrong forecast shows, and the other region has reacted to that.
-            round = round.max(link.lag_max() + link.delay);
+            round = round.max(link.max_lag() + link.delay);
         }
         // Requests are taken to arrive as a Poisson process, each with the cost `unit`.
         let deviation = libm::sqrt(expected * self.unit);
@@ -345,9 +351,9 @@ impl Forecast {
             }
             Counting::Bucket { burst } => {
                 // Late counts fill a bucket as much as timely ones. So room is kept only for a demand above its rate.
-                let load = all_rates * seconds(self.length) / self.shape.quantity as f64;
-                let most = BUCKET_KEPT_MAX * burst.saturating_sub(cost) as f64;
-                (expected * (load - 1.0).clamp(0.0, 1.0)).min(most)
+                let load = all_rates * seconds(self.length) / self.spec.quota as f64;
+                let max = MAX_BUCKET_KEPT * burst.saturating_sub(cost) as f64;
+                (expected * (load - 1.0).clamp(0.0, 1.0)).min(max)
             }
             Counting::SlidingLog => expected,
         };
@@ -362,16 +368,16 @@ impl Forecast {
         span: Micros,
         query: &ForecastQuery<'_>,
     ) -> f64 {
-        let (quantity, all) =
-            (self.shape.quantity as f64, self.total_demand().max(f64::MIN_POSITIVE));
-        let window = self.shape.window.at_anchor(query.anchor);
+        let quota = self.spec.quota as f64;
+        let all = self.total_demand().max(f64::MIN_POSITIVE);
+        let window = self.spec.window.at_anchor(query.anchor);
         let window_id = window.id_at(query.cluster);
         let known = |window_id| query.entries.net_of(sample.region, window_id);
-        let counted = match self.shape.counting {
+        let counted = match self.spec.counting {
             Counting::Bucket { burst } => {
                 // A level that is kept free does not slow a bucket down. So the region keeps to its share of the rate.
-                let share = self.demand_of(RegionNumber::OWN).map_or(0.0, Demand::slow) / all;
-                let allowed = share * quantity * seconds(HISTORY) / seconds(self.length);
+                let share = self.demand_of(RegionNumber::LOCAL).map_or(0.0, Demand::slow) / all;
+                let allowed = share * quota * seconds(HISTORY) / seconds(self.length);
                 let is_ahead = self
                     .used_within(HISTORY, query.cluster)
                     .is_some_and(|used| used >= allowed.max(1.0));
@@ -385,13 +391,13 @@ impl Forecast {
         };
         let rate = sample.demand.slow();
         // In a fixed window its share is kept from the start, or the regions that are in touch would use it first.
-        let ahead = if self.shape.counting == Counting::SlidingWindow {
+        let ahead = if self.spec.counting == Counting::SlidingWindow {
             Micros::ZERO
         } else {
             window.end(window_id).since(query.cluster)
         };
         (rate * seconds(span + ahead.min(query.reclaim_after)))
-            .min(quantity * rate / all - counted as f64)
+            .min(quota * rate / all - counted as f64)
             .max(0.0)
     }
 }
@@ -401,18 +407,18 @@ impl Forecast {
 pub(crate) struct HotKeys {
     table: KeyTable<Forecast>,
     /// How often there was no room.
-    refused: u64,
+    skipped: u64,
 }
 
 impl HotKeys {
-    /// An empty table for `keys_max` keys.
-    pub(crate) const fn new(keys_max: usize) -> Self {
-        Self { table: KeyTable::new(keys_max), refused: 0 }
+    /// An empty table for `max_keys` keys.
+    pub(crate) const fn new(max_keys: usize) -> Self {
+        Self { table: KeyTable::new(max_keys), skipped: 0 }
     }
 
     /// How often a key found no room.
-    pub(crate) const fn refused(&self) -> u64 {
-        self.refused
+    pub(crate) const fn skipped(&self) -> u64 {
+        self.skipped
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -432,29 +438,29 @@ impl HotKeys {
     }
 
     /// Takes the refusals of a key that no operation has taken to the store yet.
-    pub(crate) fn take_refused(&mut self, key: &Key) -> u64 {
-        self.table.get_mut(key).map_or(0, |forecast| mem::take(&mut forecast.refused))
+    pub(crate) fn take_denied(&mut self, key: &Key) -> u64 {
+        self.table.get_mut(key).map_or(0, |forecast| mem::take(&mut forecast.denied))
     }
 
     /// Makes a key hot, if there is room. `length` is that of its limit's window.
-    pub(crate) fn watch(&mut self, key: &Key, shape: LimitShape, length: Micros, now: MonoTime) {
+    pub(crate) fn watch(&mut self, key: &Key, spec: LimitSpec, length: Micros, now: MonoTime) {
         if self.table.is_full() {
-            self.table.sweep_slots(ROOM_SWEEP_SLOTS, |forecast| is_idle(forecast, now));
+            self.table.sweep_slots(EVICTION_SWEEP_SLOTS, |forecast| is_idle(forecast, now));
         }
         let new = || Forecast {
-            shape,
+            spec,
             length,
             regions: Vec::new(),
             history: VecDeque::new(),
             unsampled: 0,
             unit: 1.0,
-            refused: 0,
+            denied: 0,
             requested_at: None,
-            lacking: RefusedBurst::default(),
+            lacking: DeniedBurst::default(),
             touched: now,
             streak: (1, now),
         };
-        self.refused += u64::from(self.table.entry(key, new).is_none());
+        self.skipped += u64::from(self.table.entry(key, new).is_none());
     }
 
     /// Removes idle keys from the next part of the table.

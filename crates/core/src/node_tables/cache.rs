@@ -11,7 +11,7 @@ use crate::{
     ids::{Caller, Key, LimitId, RegionNumber},
     key_table::KeyTable,
     memory,
-    policy::{Counting, LimitShape},
+    policy::{Counting, LimitSpec},
     store::{Entries, Entry, EpochTag, OperationReply},
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
@@ -32,7 +32,7 @@ const LARGE_RECORD_SLOTS: usize = 8;
 /// By how much a global limit was exceeded in ended windows, among the callers that this node has cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OverAdmission {
-    /// Units admitted in all regions above the quantity, summed over callers and windows.
+    /// Units admitted in all regions above the quota, summed over callers and windows.
     pub admitted: u64,
     /// Windows of a caller in which the limit was exceeded.
     pub windows: u64,
@@ -71,21 +71,21 @@ pub(crate) struct Flush {
 /// All entries that a reply about a window shows, the store's own ones too.
 pub(crate) fn entries_of(window_id: WindowId, reply: &OperationReply) -> Entries {
     let mut entries = reply.entries.clone();
-    own_entries(window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
+    local_entries(window_id, reply).into_iter().for_each(|entry| entries.merge(entry));
     entries
 }
 
 /// The store's own entries in a reply, of its window and of the one before.
-pub(crate) fn own_entries(window_id: WindowId, reply: &OperationReply) -> [Entry; 2] {
-    let own = |window_id, counts| Entry::new(RegionNumber::OWN, reply.epoch, window_id, counts);
-    let current = Entry { refused: reply.refused, ..own(window_id, reply.counts) };
-    [current, own(window_id.previous(), reply.previous)]
+pub(crate) fn local_entries(window_id: WindowId, reply: &OperationReply) -> [Entry; 2] {
+    let local = |window_id, counts| Entry::new(RegionNumber::LOCAL, reply.epoch, window_id, counts);
+    let current = Entry { denied: reply.denied, ..local(window_id, reply.counts) };
+    [current, local(window_id.previous(), reply.previous)]
 }
 
 /// A record in the cache.
 #[derive(Debug)]
 pub(crate) struct CachedRecord {
-    pub(crate) shape: LimitShape,
+    pub(crate) spec: LimitSpec,
     /// The largest copy of each entry that a reply has shown, the store's own ones too.
     pub(crate) entries: Entries,
     /// Of a bucket: when its level has drained.
@@ -95,8 +95,8 @@ pub(crate) struct CachedRecord {
     /// When the last reply arrived.
     pub(super) seen_at: MonoTime,
     restored_at: Option<MonoTime>,
-    /// The largest quantity that was applied to it.
-    quantity_max: u64,
+    /// The largest quota that was applied to it.
+    max_quota: u64,
     /// Windows before this one are measured.
     measured_before: WindowId,
     /// Its last item in the list of changes to send, until that is taken.
@@ -115,32 +115,32 @@ impl CachedRecord {
         self.entries.of(window_id).find(|entry| entry.is_local_usage_in(self.epoch))
     }
 
-    /// Whether a reply shows that the store has lost something that this record has. `own` is the reply's own entry.
+    /// Whether a reply shows that the store has lost something that this record has. `local` is the reply's own entry.
     pub(super) fn is_lost_in(
         &self,
         reply: &OperationReply,
-        own: &Entry,
+        local: &Entry,
         sent_at: MonoTime,
     ) -> bool {
         // A store that has counted in a later window no longer has the one before the reply's.
         let has_previous =
-            self.entries.all().last().is_some_and(|last| last.window_id <= own.window_id);
+            self.entries.all().last().is_some_and(|last| last.window_id <= local.window_id);
         // Replies overtake each other. So less than before shows an eviction only if the call began afterwards.
         let is_comparable = self.seen_at < sent_at;
         let is_lost = |known: &Entry| {
-            if known.is_local_usage_in(own.epoch) {
+            if known.is_local_usage_in(local.epoch) {
                 let stored =
-                    if known.window_id == own.window_id { own.counts } else { reply.previous };
+                    if known.window_id == local.window_id { local.counts } else { reply.previous };
                 return is_comparable
-                    && (known.window_id == own.window_id || has_previous)
+                    && (known.window_id == local.window_id || has_previous)
                     && stored.used < known.counts.used;
             }
             reply.entries.find(known).is_none_or(|stored| {
-                (known.is_own() && stored.counts.used < known.counts.used)
+                (known.is_local() && stored.counts.used < known.counts.used)
                     || (is_comparable && stored.given < known.given)
             })
         };
-        let oldest = self.shape.oldest(own.window_id);
+        let oldest = self.spec.oldest(local.window_id);
         self.entries.all().iter().filter(|known| known.window_id >= oldest).any(is_lost)
     }
 
@@ -154,39 +154,39 @@ impl CachedRecord {
     /// Copies for a write-back, oldest first. They include the previous window, which exports read.
     pub(super) fn copies(&self, caller: Caller, now: ClusterTime) -> impl Iterator<Item = Change> {
         let mut live =
-            Change::copies(caller, self.shape, &self.entries, self.empty_at, now).peekable();
-        let ended = Change::copy(caller, self.shape, self.oldest_retained(now), &self.entries);
+            Change::copies(caller, self.spec, &self.entries, self.empty_at, now).peekable();
+        let ended = Change::copy(caller, self.spec, self.oldest_retained(now), &self.entries);
 
         let is_included = live.peek().is_some_and(|first| first.window_id == ended.window_id);
-        (!is_included && ended.is_of_use(now)).then_some(ended).into_iter().chain(live)
+        (!is_included && ended.is_relevant(now)).then_some(ended).into_iter().chain(live)
     }
 
     /// The change that reports new usage in a window.
     fn change(&self, caller: Caller, window_id: WindowId, extent: Extent) -> Change {
         let is_sent = |entry: &&Entry| match extent {
             Extent::UnlessQuiet | Extent::Present => entry.is_local_usage_in(self.epoch),
-            Extent::Region => entry.is_own(),
+            Extent::Region => entry.is_local(),
             Extent::All => true,
         };
         Change {
             caller,
-            shape: self.shape,
+            spec: self.spec,
             window_id,
             kind: ChangeKind::Fresh,
             entries: self.entries.of(window_id).filter(is_sent).copied().collect(),
-            weight: Change::weigh(Change::weighed(&self.shape, window_id), self.entries.all()),
+            weight: Change::weigh(Change::weighed(&self.spec, window_id), self.entries.all()),
             empty_at: self.empty_at,
         }
     }
 
     /// The oldest window that the store retains, with any anchor.
     fn oldest_retained(&self, now: ClusterTime) -> WindowId {
-        self.shape.window.latest().id_at(now).previous()
+        self.spec.window.latest().id_at(now).previous()
     }
 
     /// Whether it may count as more than one record towards the cache's capacity.
     pub(super) fn may_need_extra_slots(&self) -> bool {
-        self.shape.is_strict() || self.entries.all().len() > INCLUDED_ENTRIES
+        self.spec.is_strict() || self.entries.all().len() > INCLUDED_ENTRIES
     }
 
     /// Updates its share of the cache's extra slots.
@@ -202,21 +202,21 @@ impl CachedRecord {
 
     /// Measures the windows before `window_id`.
     fn measure(&mut self, window_id: WindowId, over: &mut BTreeMap<LimitId, OverAdmission>) {
-        let most = match self.shape.counting {
-            _ if !self.shape.is_global() => None,
-            Counting::Bucket { burst } => Some(self.quantity_max.saturating_add(burst)),
+        let max = match self.spec.counting {
+            _ if !self.spec.is_global() => None,
+            Counting::Bucket { burst } => Some(self.max_quota.saturating_add(burst)),
             Counting::FixedWindow
             | Counting::SlidingWindow
             | Counting::SlidingLog
-            | Counting::Strict => Some(self.quantity_max),
+            | Counting::Strict => Some(self.max_quota),
         };
         let windows = self.entries.all().chunk_by(|a, b| a.window_id == b.window_id);
         let ids = windows.map(|entries| entries[0].window_id);
         for ended in ids.filter(|id| (self.measured_before..window_id).contains(id)) {
-            let admitted = self.entries.net(ended).saturating_sub(most.unwrap_or(u64::MAX));
+            let admitted = self.entries.net(ended).saturating_sub(max.unwrap_or(u64::MAX));
             if admitted > 0 {
                 let excess = OverAdmission { admitted, windows: 1 };
-                over.entry(self.shape.limit).or_default().add(excess);
+                over.entry(self.spec.limit).or_default().add(excess);
             }
         }
         self.measured_before = self.measured_before.max(window_id);
@@ -227,22 +227,22 @@ impl Change {
     /// Copies of all that still counts of a record: its entries, and when its bucket has drained.
     pub(crate) fn copies(
         caller: Caller,
-        shape: LimitShape,
+        spec: LimitSpec,
         entries: &Entries,
         empty_at: ClusterTime,
         now: ClusterTime,
     ) -> impl Iterator<Item = Self> {
-        let current = shape.window.id_at(now);
-        let mut windows = shape.oldest_at(now).0..=current.0;
-        if shape.is_strict() {
+        let current = spec.window.id_at(now);
+        let mut windows = spec.oldest_at(now).0..=current.0;
+        if spec.is_strict() {
             // Nodes whose clocks differ slightly may be spending in a neighboring window.
-            windows = shape.oldest_at(now - CLOCK_MARGIN).0..=current.next().0;
+            windows = spec.oldest_at(now - CLOCK_MARGIN).0..=current.next().0;
         }
         let copies = windows.map(WindowId).map(move |window_id| Self {
             empty_at: if window_id == current { empty_at } else { ClusterTime(0) },
-            ..Self::copy(caller, shape, window_id, entries)
+            ..Self::copy(caller, spec, window_id, entries)
         });
-        copies.filter(move |change| change.is_of_use(now))
+        copies.filter(move |change| change.is_relevant(now))
     }
 }
 
@@ -263,11 +263,11 @@ pub(crate) struct RecordCache {
 }
 
 impl RecordCache {
-    /// An empty cache for `records_max` records.
-    pub(super) const fn new(records_max: usize) -> Self {
+    /// An empty cache for `max_records` records.
+    pub(super) const fn new(max_records: usize) -> Self {
         Self {
-            table: KeyTable::new(records_max),
-            capacity: records_max,
+            table: KeyTable::new(max_records),
+            capacity: max_records,
             extra_slots: 0,
             evicted_strict_at: None,
             unsent: Vec::new(),
@@ -322,20 +322,20 @@ impl RecordCache {
     pub(super) fn entry(
         &mut self,
         key: &Key,
-        shape: LimitShape,
+        spec: LimitSpec,
         window_id: WindowId,
     ) -> Option<&mut CachedRecord> {
         if self.table.is_full() && self.table.get(key).is_none() {
             self.evict(key.limit.is_ad_hoc());
         }
         let record = self.table.entry(key, || CachedRecord {
-            shape,
+            spec,
             entries: Entries::new(),
             empty_at: ClusterTime(0),
             epoch: EpochTag::NONE,
             seen_at: MonoTime(0),
             restored_at: None,
-            quantity_max: 0,
+            max_quota: 0,
             measured_before: WindowId(0),
             unsent: None,
             has_sent_previous: false,
@@ -347,10 +347,10 @@ impl RecordCache {
         }
         // A caller that comes once, such as an invented key, is evicted before those that return.
         record.was_used = !record.entries.is_empty();
-        record.quantity_max = record.quantity_max.max(shape.quantity);
+        record.max_quota = record.max_quota.max(spec.quota);
         if record.measured_before < window_id.previous() {
             record.measure(window_id.previous(), &mut self.over_admitted);
-            record.entries.drop_before(record.shape.oldest(window_id.previous()));
+            record.entries.drop_before(record.spec.oldest(window_id.previous()));
         }
         Some(record)
     }
@@ -377,14 +377,14 @@ impl RecordCache {
         // The loss of an unsent change costs a sweep of the whole store.
         let evicted = self.table.evict(|record| {
             u8::from(mem::take(&mut record.was_used))
-                + 2 * u8::from(prefer_ad_hoc && !record.shape.limit.is_ad_hoc())
+                + 2 * u8::from(prefer_ad_hoc && !record.spec.limit.is_ad_hoc())
                 + 4 * u8::from(record.unsent.is_some())
         });
         let Some(record) = evicted else { return };
 
         self.has_lost_unsent |= record.unsent.is_some();
         self.extra_slots -= usize::from(record.extra_slots);
-        if record.shape.is_strict() {
+        if record.spec.is_strict() {
             self.evicted_strict_at = self.evicted_strict_at.max(Some(record.seen_at));
         }
     }
@@ -397,7 +397,7 @@ impl RecordCache {
     /// Notes that entries of a cached record are to be sent.
     pub(super) fn mark_unsent(&mut self, key: &Key, window_id: WindowId, extent: Extent) {
         let Some(record) = self.table.get_mut(key) else { return };
-        if record.unsent.is_none_or(|(known, most)| known != window_id || most < extent) {
+        if record.unsent.is_none_or(|(known, max)| known != window_id || max < extent) {
             record.unsent = Some((window_id, extent));
             self.unsent.push((*key, window_id, extent));
         }
@@ -410,15 +410,15 @@ impl RecordCache {
             record.unsent = None;
 
             let is_quiet = extent == Extent::UnlessQuiet
-                && rule.is_quiet(&record.shape, window_id, &record.entries);
+                && rule.is_quiet(&record.spec, window_id, &record.entries);
             flush.quiet += u64::from(is_quiet);
             if is_quiet && rule.hold_back == HoldBack::Active {
                 continue;
             }
 
             // The present entry's total omits usage that was held back in an earlier epoch or window.
-            let may_have_held =
-                rule.may_have_held(&record.shape) && record.entries.all().iter().all(Entry::is_own);
+            let may_have_held = rule.may_have_held(&record.spec)
+                && record.entries.all().iter().all(Entry::is_local);
             let extent = if may_have_held { extent.max(Extent::Region) } else { extent };
             let change = record.change(key.caller, window_id, extent);
             if may_have_held && !mem::replace(&mut record.has_sent_previous, true) {
@@ -438,14 +438,14 @@ impl RecordCache {
         from: u32,
         slots: &mut u32,
         now: ClusterTime,
-        wanted: impl Fn(Caller, &LimitShape) -> bool,
+        wanted: impl Fn(Caller, &LimitSpec) -> bool,
         budget: &mut usize,
         out: &mut Vec<Vec<Change>>,
     ) -> Option<u32> {
-        let (mut at, end) = (from, self.table.slots());
+        let mut at = from;
+        let end = self.table.slots();
         while at < end && *slots > 0 && *budget > 0 {
-            let record =
-                self.table.at(at).filter(|(key, record)| wanted(key.caller, &record.shape));
+            let record = self.table.at(at).filter(|(key, record)| wanted(key.caller, &record.spec));
             let copies =
                 record.map(|(key, record)| record.copies(key.caller, now).collect::<Vec<_>>());
             if let Some(copies) = copies.filter(|copies| !copies.is_empty()) {
@@ -463,10 +463,10 @@ impl RecordCache {
         self.table.sweep(|record| {
             // A late write to an ended window has to stay cached until it is sent.
             if record.unsent.is_none() {
-                let unmeasured = record.shape.window.latest().id_at(now - MEASURE_AFTER);
+                let unmeasured = record.spec.window.latest().id_at(now - MEASURE_AFTER);
                 record.measure(unmeasured, over);
 
-                let oldest = record.shape.oldest(unmeasured).min(record.oldest_retained(now));
+                let oldest = record.spec.oldest(unmeasured).min(record.oldest_retained(now));
                 record.entries.drop_before(oldest);
             }
             record.recount_slots(&mut self.extra_slots);

@@ -5,8 +5,8 @@ use core::ops::RangeInclusive;
 use super::RecordWindow;
 use crate::{
     ids::{Caller, Key},
-    policy::LimitShape,
-    store::{COUNT_MAX, Entries, Entry},
+    policy::LimitSpec,
+    store::{Entries, Entry, MAX_COUNT},
     time::{ClusterTime, WindowId},
 };
 
@@ -23,7 +23,7 @@ pub(crate) enum ChangeKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) caller: Caller,
-    pub(crate) shape: LimitShape,
+    pub(crate) spec: LimitSpec,
     pub(crate) window_id: WindowId,
     pub(crate) kind: ChangeKind,
     pub(crate) entries: Entries,
@@ -37,27 +37,24 @@ impl Change {
     /// A copy of all entries of a window.
     pub(crate) fn copy(
         caller: Caller,
-        shape: LimitShape,
+        spec: LimitSpec,
         window_id: WindowId,
         all: &Entries,
     ) -> Self {
         Self {
             caller,
-            shape,
+            spec,
             window_id,
             kind: ChangeKind::Copy,
             entries: all.of(window_id).copied().collect(),
-            weight: Self::weigh(Self::weighed(&shape, window_id), all.all()),
+            weight: Self::weigh(Self::weighed(&spec, window_id), all.all()),
             empty_at: ClusterTime(0),
         }
     }
 
     /// The windows that the weight of a change in the window `window_id` is of.
-    pub(crate) const fn weighed(
-        shape: &LimitShape,
-        window_id: WindowId,
-    ) -> RangeInclusive<WindowId> {
-        shape.oldest(window_id)..=window_id
+    pub(crate) const fn weighed(spec: &LimitSpec, window_id: WindowId) -> RangeInclusive<WindowId> {
+        spec.oldest(window_id)..=window_id
     }
 
     /// A sum that grows with each charge, refund and transfer in some windows. A store with a smaller one lacks something.
@@ -67,21 +64,21 @@ impl Change {
     ) -> u64 {
         let entries = entries.into_iter().filter(|entry| windows.contains(&entry.window_id));
         let weights = entries.map(|entry| entry.counts.used + entry.counts.refunded + entry.given);
-        weights.fold(0, |sum, weight| (sum + weight).min(COUNT_MAX))
+        weights.fold(0, |sum, weight| (sum + weight).min(MAX_COUNT))
     }
 
     pub(crate) const fn record(&self) -> RecordWindow {
-        RecordWindow { key: self.key(), shape: self.shape, window_id: self.window_id }
+        RecordWindow { key: self.key(), spec: self.spec, window_id: self.window_id }
     }
 
     pub(crate) const fn key(&self) -> Key {
-        Key { caller: self.caller, limit: self.shape.limit }
+        Key { caller: self.caller, limit: self.spec.limit }
     }
 
     /// Whether a receiver can still use it.
-    pub(crate) fn is_of_use(&self, now: ClusterTime) -> bool {
+    pub(crate) fn is_relevant(&self, now: ClusterTime) -> bool {
         // The end of the last window shows by how much a limit was exceeded.
-        let is_live = self.window_id.next() >= self.shape.window.latest().id_at(now);
+        let is_live = self.window_id.next() >= self.spec.window.latest().id_at(now);
         self.empty_at > now || is_live && !self.entries.is_empty()
     }
 

@@ -20,7 +20,7 @@ use crate::{
 /// How often a full table is searched for shares that have ended.
 const SEARCH_EVERY: Micros = Micros::from_secs(1);
 /// How often any table is searched for them. A share stays as long after its end, for checks that time out later.
-const SWEEP_EVERY: Micros = Micros::from_secs(60);
+const SWEEP_INTERVAL: Micros = Micros::from_secs(60);
 
 /// A node's share of a key in one window, and how much of it is taken.
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +72,7 @@ impl BucketShare {
     }
 
     /// Notes that the level was charged a request's cost once for every node.
-    fn note_charge(&mut self, request: &FallbackRequest) {
+    fn track_charge(&mut self, request: &FallbackRequest) {
         self.counted = self.counted.saturating_add(request.cost);
         self.assumed = self.assumed.saturating_add(request.cost_for_all() - request.cost);
     }
@@ -122,7 +122,7 @@ impl FallbackShare {
             }
         };
         // Possibly none of it has drained yet.
-        state.level.add_past_use(&bucket, unseen, node_time(at), node_time(at));
+        state.level.add_past_usage(&bucket, unseen, node_time(at), node_time(at));
         state
     }
 }
@@ -139,7 +139,7 @@ impl FallbackRequest {
     }
 
     /// The room that it needs in a bucket. A cost that fits into the share only by rounding needs all, and leaves a debt.
-    fn room_in(&self, bucket: &Bucket) -> u64 {
+    fn headroom_in(&self, bucket: &Bucket) -> u64 {
         let fits = self.cost <= bucket.capacity.div_ceil(self.nodes.max(1));
         if fits { self.cost_for_all().min(bucket.capacity) } else { self.cost_for_all() }.max(1)
     }
@@ -158,16 +158,16 @@ fn share_key(key: Key, window_id: WindowId, has_bucket: bool) -> (Key, WindowId)
 #[derive(Debug, Default)]
 pub(crate) struct FallbackShares {
     shares: HashMap<(Key, WindowId), FallbackShare>,
-    shares_max: usize,
+    max_shares: usize,
     /// When a full table is next searched for shares that have ended.
     search_at: MonoTime,
     sweep_at: MonoTime,
 }
 
 impl FallbackShares {
-    /// An empty table for `shares_max` keys and windows at a time.
-    pub(crate) fn new(shares_max: usize) -> Self {
-        Self { shares_max, ..Self::default() }
+    /// An empty table for `max_shares` keys and windows at a time.
+    pub(crate) fn new(max_shares: usize) -> Self {
+        Self { max_shares, ..Self::default() }
     }
 
     /// Charges a request to the node's share, if there is room. `used` is the region's known usage by now. If the
@@ -183,17 +183,17 @@ impl FallbackShares {
         let known = self.shares.get(&wanted.share_key()).copied();
         let mut share =
             known.unwrap_or(FallbackShare { base: used, taken: 0, at, ends, bucket: None });
-        let mut has_room = true;
+        let mut has_capacity = true;
         if let Some((bucket, before)) = bucket {
             let mut state =
                 share.bucket_at(at, bucket, before, wanted.window_id, wanted.level, used);
             let is_same =
                 |old: BucketShare| (old.window, old.counted) == (state.window, state.counted);
             let is_unchanged = share.bucket.is_some_and(is_same);
-            has_room = state.level.has_room(&bucket, wanted.room_in(&bucket));
-            if has_room {
+            has_capacity = state.level.has_capacity(&bucket, wanted.headroom_in(&bucket));
+            if has_capacity {
                 state.level.report(&bucket, wanted.cost_for_all());
-                state.note_charge(wanted);
+                state.track_charge(wanted);
             } else if is_unchanged || state.level.units == 0 {
                 return false;
             }
@@ -207,7 +207,7 @@ impl FallbackShares {
                 return false;
             }
         }
-        let capacity = wanted.key.limit.share_of(self.shares_max);
+        let capacity = wanted.key.limit.share_of(self.max_shares);
         if known.is_none() && self.shares.len() >= capacity {
             if at >= self.search_at {
                 self.shares.retain(|_, share| share.ends > now);
@@ -215,14 +215,14 @@ impl FallbackShares {
             }
             if self.shares.len() >= capacity {
                 // Invented keys must not get honest callers refused. This one has its sum, and no share.
-                return has_room;
+                return has_capacity;
             }
         }
-        if has_room {
+        if has_capacity {
             share.taken = share.taken.saturating_add(cost);
         }
         self.shares.insert(wanted.share_key(), FallbackShare { at, ..share });
-        has_room
+        has_capacity
     }
 
     /// Charges a queued report to the node's share, with or without room.
@@ -240,7 +240,7 @@ impl FallbackShares {
             let mut state =
                 share.bucket_at(at, bucket, before, report.window_id, report.level, used);
             state.level.report(&bucket, report.cost_for_all());
-            state.note_charge(report);
+            state.track_charge(report);
             share.bucket = Some(state);
             share.ends = report.ends.max(now + state.level.reset(&bucket, node_time(at)));
         }
@@ -261,7 +261,7 @@ impl FallbackShares {
         let level = share.bucket_at(at, bucket, before, wanted.window_id, wanted.level, used).level;
         Some(LimitStatus {
             used: level.used(&bucket),
-            wait: level.wait(&bucket, node_time(at), wanted.room_in(&bucket)),
+            wait: level.wait(&bucket, node_time(at), wanted.headroom_in(&bucket)),
             reset: level.reset(&bucket, node_time(at)),
         })
     }
@@ -278,9 +278,8 @@ impl FallbackShares {
         if self.shares.is_empty() {
             return;
         }
-        let (record, is_over) = (share_key(key, window_id, has_bucket), |share: &FallbackShare| {
-            now.since(share.at) >= settle
-        });
+        let record = share_key(key, window_id, has_bucket);
+        let is_over = |share: &FallbackShare| now.since(share.at) >= settle;
         if self.shares.get(&record).is_some_and(is_over) {
             self.shares.remove(&record);
         }
@@ -307,9 +306,9 @@ impl FallbackShares {
     /// Frees the shares that have ended, if that is due. Otherwise callers who never return would keep theirs.
     pub(crate) fn sweep(&mut self, at: MonoTime, now: ClusterTime) {
         if at >= self.sweep_at {
-            self.shares.retain(|_, share| share.ends + SWEEP_EVERY > now);
+            self.shares.retain(|_, share| share.ends + SWEEP_INTERVAL > now);
             self.shares.shrink_to_fit();
-            self.sweep_at = at + SWEEP_EVERY;
+            self.sweep_at = at + SWEEP_INTERVAL;
         }
     }
 
@@ -345,7 +344,7 @@ mod tests {
         degraded.take(MonoTime(at), ClusterTime(0), &wanted(KEY, cost, nodes), used)
     }
 
-    fn answer(degraded: &mut FallbackShares, at: u64) {
+    fn respond(degraded: &mut FallbackShares, at: u64) {
         let key = wanted(KEY, 1, 1).key;
         degraded.handle_answer(
             MonoTime(at * 1_000_000),
@@ -372,10 +371,10 @@ mod tests {
         let mut degraded = FallbackShares::new(8);
         assert!(take(&mut degraded, 0, 2, 4, 2));
         for at in [0, 1] {
-            answer(&mut degraded, at);
+            respond(&mut degraded, at);
             assert!(!take(&mut degraded, at, 6, 1, 2), "after {at} s");
         }
-        answer(&mut degraded, 2);
+        respond(&mut degraded, 2);
         assert!(take(&mut degraded, 2, 6, 2, 2), "what is left is shared anew");
         assert!(!take(&mut degraded, 2, 8, 1, 2));
     }
@@ -478,7 +477,9 @@ mod tests {
     fn a_share_is_freed_a_minute_after_its_window_has_ended_and_its_bucket_has_drained() {
         let window = crate::time::Window::new(Micros::from_secs(100)).expect("in range");
         let bucket = Some((Bucket::new(1, window, 10).expect("it fits"), 0));
-        let (mut degraded, at, now) = (FallbackShares::new(8), MonoTime(0), ClusterTime(0));
+        let mut degraded = FallbackShares::new(8);
+        let at = MonoTime(0);
+        let now = ClusterTime(0);
         assert!(degraded.take(at, now, &wanted(1, 1, 1), 0));
         assert!(degraded.take(at, now, &FallbackRequest { bucket, ..wanted(2, 2, 1) }, 0));
         degraded.report(at, now, &FallbackRequest { bucket, ..wanted(3, 4, 1) }, 0);

@@ -2,11 +2,11 @@
 //! The store is the source of truth, so killing a node loses no stored count.
 
 pub use cache::OverAdmission;
-pub(crate) use cache::{Extent, Flush, entries_of, own_entries};
+pub(crate) use cache::{Extent, Flush, entries_of, local_entries};
 pub(crate) use change::{Change, ChangeKind};
 pub(crate) use fallback::FallbackRequest;
 pub(crate) use quiet::{HoldBack, QuietRule};
-pub(crate) use shard::{CallTime, Observation, RecordWindow, ReplySource, Shard};
+pub(crate) use shard::{CallTime, Observation, RecordWindow, ReplySource, TableShard};
 pub(crate) use unwritten::UnwrittenSum;
 
 mod cache;

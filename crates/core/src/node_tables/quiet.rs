@@ -4,7 +4,7 @@
 
 use super::Change;
 use crate::{
-    policy::{Limit, LimitShape, Policy},
+    policy::{Limit, LimitSpec, Policy},
     store::{Entries, Entry},
     time::{ClusterTime, Micros, WindowId},
 };
@@ -37,67 +37,62 @@ pub(crate) struct QuietRule {
 }
 
 impl QuietRule {
-    /// Whether a limit's usage may ever be held back. Exports (`show`), events and bans need every change.
+    /// Whether a limit's usage may ever be held back. Exports (`labels`), events and bans need every change.
     pub(crate) fn applies_to(policy: &Policy, limit: &Limit) -> bool {
         limit.is_eventual()
-            && limit.window.usual_length() <= MAX_WINDOW
+            && limit.window.nominal_length() <= MAX_WINDOW
             && limit.notify.is_empty()
-            && policy.show.is_empty()
+            && policy.labels.is_empty()
             && !policy.is_ban()
     }
 
     /// Whether the store may have usage under this limit that was never sent.
-    pub(crate) fn may_have_held(self, shape: &LimitShape) -> bool {
+    pub(crate) fn may_have_held(self, spec: &LimitSpec) -> bool {
         self.hold_back != HoldBack::Never
-            && !shape.is_strict()
-            && shape.window.usual_length() <= MAX_WINDOW
+            && !spec.is_strict()
+            && spec.window.nominal_length() <= MAX_WINDOW
     }
 
     /// Whether a record has only local charges, and those that count in `window_id` are within the threshold.
-    pub(crate) fn is_quiet(
-        self,
-        shape: &LimitShape,
-        window_id: WindowId,
-        record: &Entries,
-    ) -> bool {
+    pub(crate) fn is_quiet(self, spec: &LimitSpec, window_id: WindowId, record: &Entries) -> bool {
         // Other regions may have the charge that a refund undoes, and they split the next window by denied demand.
         let is_local_charge =
-            |entry: &Entry| entry.is_own() && entry.counts.refunded == 0 && entry.refused == 0;
-        let usage = Change::weigh(Change::weighed(shape, window_id), record.all());
+            |entry: &Entry| entry.is_local() && entry.counts.refunded == 0 && entry.denied == 0;
+        let usage = Change::weigh(Change::weighed(spec, window_id), record.all());
 
-        record.all().iter().all(is_local_charge) && usage <= self.threshold(shape)
+        record.all().iter().all(is_local_charge) && usage <= self.threshold(spec)
     }
 
     /// Whether anti-entropy may skip this copy of one of the record's windows.
     pub(crate) fn skips(self, copy: &Change, record: &Entries, now: ClusterTime) -> bool {
-        let shape = &copy.shape;
+        let spec = &copy.spec;
         // The level of a large bucket can outlive the entries that raised it.
         let max_drain_time = || {
-            let length = shape.window.usual_length();
-            length.times(self.threshold(shape) + 1).divided_by(shape.quantity.max(1))
+            let length = spec.window.nominal_length();
+            length.times(self.threshold(spec) + 1).divided_by(spec.quota.max(1))
         };
 
         self.hold_back == HoldBack::Active
-            && self.is_quiet(shape, copy.window_id, record)
+            && self.is_quiet(spec, copy.window_id, record)
             && copy.empty_at.since(now) <= max_drain_time()
     }
 
     /// A copy of the window before a change, if it still counts and may have been held back.
     pub(super) fn held_previous(self, change: &Change, record: &Entries) -> Option<Change> {
-        let shape = change.shape;
-        let previous = shape.oldest(change.window_id);
+        let spec = change.spec;
+        let previous = spec.oldest(change.window_id);
         let is_needed = previous < change.window_id
-            && shape.window.usual_length() > SHORT_WINDOW
-            && (1..=self.threshold(&shape)).contains(&record.net(previous));
+            && spec.window.nominal_length() > SHORT_WINDOW
+            && (1..=self.threshold(&spec)).contains(&record.net(previous));
 
-        is_needed.then(|| Change::copy(change.caller, shape, previous, record))
+        is_needed.then(|| Change::copy(change.caller, spec, previous, record))
     }
 
     /// The maximum units of one caller that a region holds back. Summed over all regions, it is within the quota.
-    pub(crate) fn threshold(self, shape: &LimitShape) -> u64 {
-        let burst = shape.bucket().map_or(u64::MAX, |bucket| bucket.capacity);
-        let by_quota = shape.quantity.min(burst) / self.regions.max(MIN_QUOTA_DIVISOR);
-        let by_rate = shape.window.usual_length().times(MAX_UNITS_PER_SECOND).as_millis() / 1_000;
+    pub(crate) fn threshold(self, spec: &LimitSpec) -> u64 {
+        let burst = spec.bucket().map_or(u64::MAX, |bucket| bucket.capacity);
+        let by_quota = spec.quota.min(burst) / self.regions.max(MIN_QUOTA_DIVISOR);
+        let by_rate = spec.window.nominal_length().times(MAX_UNITS_PER_SECOND).as_millis() / 1_000;
         by_quota.min(by_rate)
     }
 }

@@ -4,14 +4,14 @@ use alloc::vec::Vec;
 
 use super::{
     Change, Extent,
-    cache::{CachedRecord, RecordCache, own_entries},
+    cache::{CachedRecord, RecordCache, local_entries},
     fallback::FallbackShares,
     unwritten::UnwrittenSums,
 };
 use crate::{
     forecast::HotKeys,
     ids::Key,
-    policy::{Counting, LimitShape},
+    policy::{Counting, LimitSpec},
     store::{Entry, EpochTag, OperationReply},
     time::{ClusterTime, MonoTime, WindowId},
 };
@@ -19,7 +19,7 @@ use crate::{
 /// A shard tracks one hot key for this many cached records.
 const RECORDS_PER_HOT_KEY: usize = 16;
 /// A node without a cache still has room for this many callers in a shard while its store fails.
-const FALLBACK_KEYS_MIN: usize = 1_024;
+const MIN_FALLBACK_KEYS: usize = 1_024;
 
 /// The kind of operation that a reply answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(crate) enum ReplySource {
     /// A merge from anti-entropy, read repair or a write-back, which says nothing about current demand.
     Repair,
     /// An operation that has changed no count, except by ending expired holds.
-    Refusal,
+    Denial,
     /// An operation that has changed these entries.
     Change(Extent),
 }
@@ -40,7 +40,7 @@ pub(crate) enum ReplySource {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordWindow {
     pub(crate) key: Key,
-    pub(crate) shape: LimitShape,
+    pub(crate) spec: LimitSpec,
     pub(crate) window_id: WindowId,
 }
 
@@ -72,22 +72,22 @@ impl Observation<'_> {
     fn is_unused(&self) -> bool {
         let reply = self.reply;
         // A bucket's level can outlive its entries, as that of a long ban does.
-        let has_level = matches!(self.record.shape.counting, Counting::Bucket { .. })
+        let has_level = matches!(self.record.spec.counting, Counting::Bucket { .. })
             && reply.status.is_some_and(|status| status.used > 0);
         !has_level && reply.total() == 0 && reply.previous.net() == 0 && reply.entries.is_empty()
     }
 
     /// Whether the key deserves a new cache slot. `current` is the entry that the store charges.
     fn is_worth_caching(&self, current: &Entry, is_hot: bool) -> bool {
-        let shape = &self.record.shape;
+        let spec = &self.record.spec;
         match self.source {
             ReplySource::Change(_) => !current.is_empty() || !self.is_unused(),
             // A client that is refused could otherwise push honest callers out with invented keys.
-            ReplySource::Refusal => !self.is_unused() || current.counts.used > 0,
+            ReplySource::Denial => !self.is_unused() || current.counts.used > 0,
             ReplySource::Peek => false,
             // Rebalancing a hot key needs the other regions' entries, even without local requests.
             ReplySource::Merge | ReplySource::Repair => {
-                (is_hot && shape.is_strict()) || self.reply.total() > shape.quantity
+                (is_hot && spec.is_strict()) || self.reply.total() > spec.quota
             }
         }
     }
@@ -128,7 +128,7 @@ impl Observation<'_> {
     ) -> Option<Extent> {
         let extent = match self.source {
             ReplySource::Change(extent) => Some(extent),
-            ReplySource::Refusal => {
+            ReplySource::Denial => {
                 // Even a denial refunds expired holds, and forecasts of a hot key include its denials.
                 let known_refunds =
                     record.present(self.record.window_id).map_or(0, |known| known.counts.refunded);
@@ -153,7 +153,7 @@ impl Observation<'_> {
     fn update_level(&self, record: &mut CachedRecord, is_lost: bool) {
         let CallTime { sent_at, now, cluster } = self.time;
         if let (Some(status), Counting::Bucket { .. }) =
-            (self.reply.status, self.record.shape.counting)
+            (self.reply.status, self.record.spec.counting)
         {
             let empty_at = cluster - now.since(sent_at) + status.reset;
             // After a loss the store's level is too low, and the write-back needs the cached one.
@@ -173,7 +173,7 @@ pub(crate) struct FollowUp {
 
 /// One shard of a node's tables.
 #[derive(Debug)]
-pub(crate) struct Shard {
+pub(crate) struct TableShard {
     pub(crate) cache: RecordCache,
     /// Keys whose demand is tracked.
     pub(crate) hot_keys: HotKeys,
@@ -183,14 +183,14 @@ pub(crate) struct Shard {
     pub(crate) unwritten: UnwrittenSums,
 }
 
-impl Shard {
-    /// An empty shard that caches `cached_max` records.
-    pub(crate) fn new(cached_max: usize) -> Self {
+impl TableShard {
+    /// An empty shard that caches `max_cached` records.
+    pub(crate) fn new(max_cached: usize) -> Self {
         Self {
-            cache: RecordCache::new(cached_max),
-            hot_keys: HotKeys::new(cached_max.div_ceil(RECORDS_PER_HOT_KEY)),
-            degraded: FallbackShares::new(cached_max.max(FALLBACK_KEYS_MIN)),
-            unwritten: UnwrittenSums::new(4 * cached_max.max(FALLBACK_KEYS_MIN)),
+            cache: RecordCache::new(max_cached),
+            hot_keys: HotKeys::new(max_cached.div_ceil(RECORDS_PER_HOT_KEY)),
+            degraded: FallbackShares::new(max_cached.max(MIN_FALLBACK_KEYS)),
+            unwritten: UnwrittenSums::new(4 * max_cached.max(MIN_FALLBACK_KEYS)),
         }
     }
 
@@ -209,16 +209,16 @@ impl Shard {
         epoch: Option<EpochTag>,
         has_peers: bool,
     ) -> FollowUp {
-        let Observation { record: RecordWindow { key, shape, window_id }, reply, source, .. } =
+        let Observation { record: RecordWindow { key, spec, window_id }, reply, source, .. } =
             *seen;
         let CallTime { sent_at, now, cluster } = seen.time;
-        let local = own_entries(window_id, reply);
+        let local = local_entries(window_id, reply);
         let [current, _] = &local;
         let is_hot = self.hot_keys.get(&key).is_some();
         if !seen.is_worth_caching(current, is_hot) && self.cache.get(&key).is_none() {
             return FollowUp::default();
         }
-        let Some(record) = self.cache.entry(&key, shape, window_id) else {
+        let Some(record) = self.cache.entry(&key, spec, window_id) else {
             return FollowUp::default();
         };
 
@@ -231,9 +231,9 @@ impl Shard {
 
         let extent = seen.merge_entries(record, local, is_hot);
         seen.update_level(record, is_lost);
-        if matches!(source, ReplySource::Change(_) | ReplySource::Refusal) {
+        if matches!(source, ReplySource::Change(_) | ReplySource::Denial) {
             // A merge carries its sender's quota, which may be outdated.
-            record.shape = shape;
+            record.spec = spec;
         }
 
         // Schedule the write-back, the forecast and replication.
@@ -247,7 +247,7 @@ impl Shard {
         if record.may_need_extra_slots() {
             self.cache.recount(&key);
         }
-        if let Some(extent) = extent.filter(|_| has_peers && shape.is_global()) {
+        if let Some(extent) = extent.filter(|_| has_peers && spec.is_global()) {
             self.cache.mark_unsent(&key, window_id, extent);
             follow_up.has_unsent = true;
         }
@@ -262,9 +262,9 @@ impl Shard {
         record: RecordWindow,
         reply: &OperationReply,
     ) {
-        let RecordWindow { key, shape, window_id } = record;
-        let [usage, _] = own_entries(window_id, reply);
-        if let Some(cached) = self.cache.entry(&key, shape, window_id) {
+        let RecordWindow { key, spec, window_id } = record;
+        let [usage, _] = local_entries(window_id, reply);
+        if let Some(cached) = self.cache.entry(&key, spec, window_id) {
             cached.entries.merge(usage);
             cached.seen_at = now;
         }

@@ -8,7 +8,7 @@ use super::RecordWindow;
 use crate::{
     ids::Key,
     memory,
-    policy::{Counting, LimitShape},
+    policy::{Counting, LimitSpec},
     time::{ClusterTime, Micros, WindowId},
 };
 
@@ -21,7 +21,7 @@ const LEVEL_SLOT: WindowId = WindowId(0);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnwrittenSum {
     pub(crate) key: Key,
-    pub(crate) shape: LimitShape,
+    pub(crate) spec: LimitSpec,
     pub(crate) window_id: WindowId,
     pub(crate) units: u64,
     /// Of a bucket: when these units have drained, at this node's part of the rate.
@@ -33,11 +33,11 @@ pub(crate) struct UnwrittenSum {
 impl UnwrittenSum {
     /// Whether the store still keeps the counts of its window.
     pub(crate) fn is_retained(&self, now: ClusterTime) -> bool {
-        self.window_id.next() >= self.shape.window.latest().id_at(now)
+        self.window_id.next() >= self.spec.window.latest().id_at(now)
     }
 
     pub(crate) const fn is_bucket(&self) -> bool {
-        matches!(self.shape.counting, Counting::Bucket { .. })
+        matches!(self.spec.counting, Counting::Bucket { .. })
     }
 
     /// Whether it tracks the level of a bucket, which has one such sum for all windows.
@@ -64,12 +64,12 @@ impl UnwrittenSum {
 
     /// The µs in which units of a bucket drain.
     fn drain_time(&self, units: f64) -> f64 {
-        let rate = self.shape.quantity.max(1) as f64 / self.nodes.max(1) as f64;
-        units * self.shape.window.usual_length().0 as f64 / rate
+        let rate = self.spec.quota.max(1) as f64 / self.nodes.max(1) as f64;
+        units * self.spec.window.nominal_length().0 as f64 / rate
     }
 
     pub(crate) const fn record(&self) -> RecordWindow {
-        RecordWindow { key: self.key, shape: self.shape, window_id: self.window_id }
+        RecordWindow { key: self.key, spec: self.spec, window_id: self.window_id }
     }
 
     /// Its key in the table.
@@ -92,12 +92,12 @@ pub(crate) struct UnwrittenSums {
     sums: HashMap<(Key, WindowId), OpenSum>,
     /// The sums with waiting units, the oldest first.
     order: VecDeque<(Key, WindowId)>,
-    sums_max: usize,
+    max_sums: usize,
 }
 
 impl UnwrittenSums {
-    pub(super) fn new(sums_max: usize) -> Self {
-        Self { sums_max, ..Self::default() }
+    pub(super) fn new(max_sums: usize) -> Self {
+        Self { max_sums, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -112,14 +112,14 @@ impl UnwrittenSums {
     pub(crate) fn units(
         &self,
         key: Key,
-        shape: &LimitShape,
+        spec: &LimitSpec,
         window_id: WindowId,
         now: ClusterTime,
     ) -> u64 {
         if self.sums.is_empty() {
             return 0;
         }
-        let is_bucket = matches!(shape.counting, Counting::Bucket { .. });
+        let is_bucket = matches!(spec.counting, Counting::Bucket { .. });
         self.sums.get(&(key, if is_bucket { LEVEL_SLOT } else { window_id })).map_or(0, |open| {
             let waiting = if is_bucket { open.waiting.level(now) } else { open.waiting.units };
             waiting.saturating_add(open.sending)
@@ -150,7 +150,7 @@ impl UnwrittenSums {
     }
 
     fn is_full(&self, key: Key) -> bool {
-        self.sums.len() >= key.limit.share_of(self.sums_max)
+        self.sums.len() >= key.limit.share_of(self.max_sums)
     }
 
     fn insert(&mut self, sum: &mut UnwrittenSum, is_sending: bool, now: ClusterTime) {
@@ -227,7 +227,7 @@ impl UnwrittenSums {
         }
         if self.sums.is_empty() {
             // A table keeps its capacity, and an outage with a million callers has taken hundreds of MiB.
-            *self = Self::new(self.sums_max);
+            *self = Self::new(self.max_sums);
         }
     }
 }
@@ -244,12 +244,16 @@ mod tests {
     #[test]
     fn its_memory_is_freed_when_the_last_sum_is_written() {
         let window = Window::new(Micros::from_secs(60)).expect("in range");
-        let (limit, counting, now) = (LimitId(1), Counting::FixedWindow, ClusterTime(0));
-        let shape = LimitShape { limit, window, scope: Scope::Global, quantity: 9, counting };
-        let (mut table, mut batch, window_id) = (UnwrittenSums::new(100), Vec::new(), WindowId(0));
+        let limit = LimitId(1);
+        let counting = Counting::FixedWindow;
+        let now = ClusterTime(0);
+        let spec = LimitSpec { limit, window, scope: Scope::Global, quota: 9, counting };
+        let mut table = UnwrittenSums::new(100);
+        let mut batch = Vec::new();
+        let window_id = WindowId(0);
         for caller in 0..100 {
             let key = Key { caller: Caller([caller, 0]), limit };
-            let mut sum = UnwrittenSum { key, shape, window_id, units: 1, empty_at: now, nodes: 1 };
+            let mut sum = UnwrittenSum { key, spec, window_id, units: 1, empty_at: now, nodes: 1 };
             assert!(table.add(&mut sum, false, now));
         }
         table.take(100, now, &mut batch);
@@ -257,7 +261,7 @@ mod tests {
         for sum in &batch {
             table.finish(sum);
         }
-        assert_eq!(table.units(last.key, &shape, window_id, now), 1);
+        assert_eq!(table.units(last.key, &spec, window_id, now), 1);
         table.finish(&last);
         assert_eq!(table.memory_bytes(), 0);
     }

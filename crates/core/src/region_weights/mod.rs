@@ -8,7 +8,7 @@
 
 pub(crate) use regions::ConfigSummary;
 pub use regions::Regions;
-pub use split::{REGIONS_MAX, RegionWeights, RegionWeightsError, WEIGHT_MAX};
+pub use split::{MAX_REGIONS, MAX_WEIGHT, RegionWeights, RegionWeightsError};
 
 mod regions;
 mod split;

@@ -19,7 +19,7 @@ use alloc::{
 
 use bincode::{Decode, Encode};
 
-use super::{REGIONS_MAX, RegionWeights};
+use super::{MAX_REGIONS, RegionWeights};
 use crate::{
     ids::{ConfigEpoch, RegionName, RegionNumber},
     sharding::mix,
@@ -338,7 +338,7 @@ impl Regions {
         let current = history.pop()?;
 
         let shared: u64 = shares.iter().map(|(_, share)| u64::from(*share)).sum();
-        if history.len() >= MAX_HISTORY || shares.len() > REGIONS_MAX || shared > u64::from(MILLION)
+        if history.len() >= MAX_HISTORY || shares.len() > MAX_REGIONS || shared > u64::from(MILLION)
         {
             return None;
         }

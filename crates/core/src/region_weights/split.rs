@@ -1,19 +1,19 @@
-//! How a quantity is split among the configured regions: the base of each.
+//! How a quota is split among the configured regions: the base of each.
 
 use alloc::{boxed::Box, vec::Vec};
 
 use crate::ids::RegionNumber;
 
 /// Regions that a configuration may name.
-pub const REGIONS_MAX: usize = 32;
+pub const MAX_REGIONS: usize = 32;
 /// The largest weight.
-pub const WEIGHT_MAX: u32 = 1_000_000;
+pub const MAX_WEIGHT: u32 = 1_000_000;
 
 /// Why regions and weights cannot be a split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RegionWeightsError {
-    /// None, or more than [`REGIONS_MAX`].
-    #[error("names {found} regions, not 1 to {REGIONS_MAX}")]
+    /// None, or more than [`MAX_REGIONS`].
+    #[error("names {found} regions, not 1 to {MAX_REGIONS}")]
     Regions {
         /// How many.
         found: usize,
@@ -21,8 +21,8 @@ pub enum RegionWeightsError {
     /// Twice the same number.
     #[error("two regions have the same number: rename one of them")]
     Twice,
-    /// A weight above [`WEIGHT_MAX`], or none above 0.
-    #[error("the weight {weight} is not within 0 and {WEIGHT_MAX}, or all are 0")]
+    /// A weight above [`MAX_WEIGHT`], or none above 0.
+    #[error("the weight {weight} is not within 0 and {MAX_WEIGHT}, or all are 0")]
     Weight {
         /// Which.
         weight: u32,
@@ -40,7 +40,7 @@ pub struct RegionWeights {
 impl RegionWeights {
     /// Checks regions and their weights. A region of weight 0 has a base of 0 and lives on what others give it.
     pub fn new(regions: &[(RegionNumber, u32)]) -> Result<Self, RegionWeightsError> {
-        if regions.is_empty() || regions.len() > REGIONS_MAX {
+        if regions.is_empty() || regions.len() > MAX_REGIONS {
             return Err(RegionWeightsError::Regions { found: regions.len() });
         }
         let mut weights = regions.to_vec();
@@ -49,7 +49,7 @@ impl RegionWeights {
             return Err(RegionWeightsError::Twice);
         }
         let heaviest = weights.iter().map(|(_, weight)| *weight).max().unwrap_or_default();
-        if heaviest == 0 || heaviest > WEIGHT_MAX {
+        if heaviest == 0 || heaviest > MAX_WEIGHT {
             return Err(RegionWeightsError::Weight { weight: heaviest });
         }
         let total = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
@@ -87,22 +87,23 @@ impl RegionWeights {
         at.map_or(0, |at| self.weights[at].1)
     }
 
-    /// The base of a region: its part of `quantity` by the method of D'Hondt. The bases of all regions add up to
-    /// `quantity` (INV-12), and none falls when the quantity is raised.
-    pub fn base(&self, quantity: u64, region: RegionNumber) -> u64 {
-        self.bases(quantity).find(|(of, _)| *of == region).map_or(0, |(_, base)| base)
+    /// The base of a region: its part of `quota` by the method of D'Hondt. The bases of all regions add up to
+    /// `quota` (INV-12), and none falls when the quota is raised.
+    pub fn base(&self, quota: u64, region: RegionNumber) -> u64 {
+        self.bases(quota).find(|(of, _)| *of == region).map_or(0, |(_, base)| base)
     }
 
     /// All regions and their [bases](Self::base).
-    pub(crate) fn bases(&self, quantity: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
+    pub(crate) fn bases(&self, quota: u64) -> impl Iterator<Item = (RegionNumber, u64)> {
         // No region has less than its part rounded down, so that the method can begin there.
-        let mut bases = [0; REGIONS_MAX];
-        let (whole, rest) = (quantity / self.total, quantity % self.total);
+        let mut bases = [0; MAX_REGIONS];
+        let whole = quota / self.total;
+        let rest = quota % self.total;
         let weight = |at: usize| u64::from(self.weights[at].1);
         for (at, base) in bases[..self.weights.len()].iter_mut().enumerate() {
             *base = whole * weight(at) + rest * weight(at) / self.total;
         }
-        for _ in bases.iter().sum()..quantity {
+        for _ in bases.iter().sum()..quota {
             // weight / (base + 1) is largest, without division.
             let product =
                 |one, other: usize| u128::from(weight(one)) * u128::from(bases[other] + 1);
@@ -117,7 +118,7 @@ impl RegionWeights {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::amount::COUNT_MAX;
+    use crate::amount::MAX_COUNT;
     use proptest::prelude::*;
 
     #[test]
@@ -129,7 +130,7 @@ mod tests {
             RegionWeights::new(&[(RegionNumber(1), 0)]),
             Err(RegionWeightsError::Weight { weight: 0 })
         );
-        let heavy = [(RegionNumber(1), WEIGHT_MAX + 1)];
+        let heavy = [(RegionNumber(1), MAX_WEIGHT + 1)];
         assert!(matches!(RegionWeights::new(&heavy), Err(RegionWeightsError::Weight { .. })));
     }
 
@@ -143,20 +144,20 @@ mod tests {
     }
 
     proptest! {
-        /// INV-12: the bases add up to the quantity exactly.
+        /// INV-12: the bases add up to the quota exactly.
         #[test]
         fn bases_add_up(
-            weights in prop::collection::vec(0..=WEIGHT_MAX, 1..=REGIONS_MAX),
-            quantity in 1..=COUNT_MAX,
+            weights in prop::collection::vec(0..=MAX_WEIGHT, 1..=MAX_REGIONS),
+            quota in 1..=MAX_COUNT,
         ) {
             prop_assume!(weights.iter().any(|weight| *weight > 0));
             let regions: Vec<_> =
                 weights.iter().enumerate().map(|(i, w)| (RegionNumber(i as u32), *w)).collect();
             let split = RegionWeights::new(&regions).expect("fine");
-            let sum: u64 = split.regions().map(|r| split.base(quantity, r)).sum();
-            prop_assert_eq!(sum, quantity);
+            let sum: u64 = split.regions().map(|r| split.base(quota, r)).sum();
+            prop_assert_eq!(sum, quota);
             for region in split.regions() {
-                prop_assert!(split.base(quantity - 1, region) <= split.base(quantity, region));
+                prop_assert!(split.base(quota - 1, region) <= split.base(quota, region));
             }
         }
     }

@@ -3,7 +3,7 @@
 use alloc::{collections::BTreeMap, vec::Vec};
 
 use crate::{
-    clock::{ClockSnapshot, Estimate, TIME_MAX},
+    clock::{ClockSnapshot, Estimate, MAX_TIME},
     ids::RegionNumber,
     memory,
     time::{ClusterTime, Micros, MonoTime},
@@ -56,7 +56,7 @@ impl RegionClocks {
             }
             return;
         };
-        if reading.settled && reading.cluster.0 < TIME_MAX {
+        if reading.settled && reading.cluster.0 < MAX_TIME {
             // The peer's clock has advanced since this reading, so this offset is a lower bound.
             let offset = reading.cluster.0 as i64 - now.0 as i64;
             if self.furthest.is_none_or(|furthest| furthest < offset) {
@@ -67,7 +67,8 @@ impl RegionClocks {
         let (Some(trip), Some((shows, error))) = (trip, reading.store) else { return };
         // The one-way delay is at least zero, and at most the whole round trip.
         let way = trip + ROUNDING;
-        let (earliest, latest) = (shows - error, shows + error + way);
+        let earliest = shows - error;
+        let latest = shows + error + way;
         let Some(new) = Estimate::new(now - way, now, earliest.0, latest.0) else { return };
         self.regions.entry(region).and_modify(|known| known.update(new)).or_insert(new);
         self.due = now;

@@ -4,32 +4,32 @@ use alloc::vec::Vec;
 
 use super::{Replication, peer::ReplicationPeer};
 use crate::{
-    amount::COUNT_MAX,
+    amount::MAX_COUNT,
     ids::{Caller, Key, RegionNumber},
-    policy::LimitShape,
+    policy::LimitSpec,
     time::{MonoTime, WindowId},
     wire::{FrameError, Section, WireLimit, WireRequest},
 };
 
 /// The most requests that wait for a peer's next frame.
-const UNSENT_MAX: usize = 32;
+const MAX_UNSENT: usize = 32;
 /// Most waiting requests of other regions. A region without an answer sends another with its next client request.
-const REQUESTS_MAX: usize = 4_096;
+const MAX_REQUESTS: usize = 4_096;
 
 /// Another region's request for a transfer. From the local region, it is a claim: a check is waiting for `unit` units.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TransferRequest {
     pub(crate) from: RegionNumber,
     pub(crate) key: Key,
-    /// The limit, with the quantity that the requesting region applies to this caller.
-    pub(crate) shape: LimitShape,
+    /// The limit, with the quota that the requesting region applies to this caller.
+    pub(crate) spec: LimitSpec,
     pub(crate) window_id: WindowId,
     /// The total that it requests, including units given before.
     pub(crate) total: u64,
     /// The cost of a recent large request.
     pub(crate) unit: u64,
     /// Whether it has refused a request.
-    pub(crate) refused: bool,
+    pub(crate) denied: bool,
 }
 
 impl Replication {
@@ -39,22 +39,22 @@ impl Replication {
         from: RegionNumber,
         request: &WireRequest,
     ) -> Result<Option<TransferRequest>, FrameError> {
-        let WireRequest { caller, total, unit, refused, .. } = *request;
-        if total.max(unit) > COUNT_MAX {
+        let WireRequest { caller, total, unit, denied, .. } = *request;
+        if total.max(unit) > MAX_COUNT {
             return Err(FrameError::Unsound);
         }
-        let Some((shape, window_id)) = request.limit.read()? else { return Ok(None) };
-        let start = shape.window.start(window_id);
-        let key = Key { caller: Caller::from_bytes(caller), limit: shape.limit };
+        let Some((spec, window_id)) = request.limit.read()? else { return Ok(None) };
+        let start = spec.window.start(window_id);
+        let key = Key { caller: Caller::from_bytes(caller), limit: spec.limit };
         let request =
-            TransferRequest { from, key, shape, window_id, total, unit: unit.max(1), refused };
+            TransferRequest { from, key, spec, window_id, total, unit: unit.max(1), denied };
         Ok(self.regions.can_transfer_at(from, start).then_some(request))
     }
 
     /// Queues requests for the task that serves them.
     pub(crate) fn receive_requests(&mut self, requests: Vec<TransferRequest>) {
-        let room = REQUESTS_MAX.saturating_sub(self.requests.len());
-        self.requests.extend(requests.into_iter().take(room));
+        let headroom = MAX_REQUESTS.saturating_sub(self.requests.len());
+        self.requests.extend(requests.into_iter().take(headroom));
     }
 
     /// Whether requests of other regions wait.
@@ -85,7 +85,7 @@ impl Replication {
     /// Announces a claim to all connected siblings.
     pub(crate) fn send_claim(&mut self, now: MonoTime, claim: &TransferRequest) {
         for peer in self.peers.values_mut() {
-            if peer.connected && peer.region == self.own_number {
+            if peer.connected && peer.region == self.local_number {
                 peer.queue_request(now, claim);
             }
         }
@@ -94,12 +94,13 @@ impl Replication {
 
 impl ReplicationPeer {
     fn queue_request(&mut self, now: MonoTime, request: &TransferRequest) {
-        if self.requests.len() >= UNSENT_MAX {
+        if self.requests.len() >= MAX_UNSENT {
             return;
         }
-        let TransferRequest { key, shape, window_id, total, unit, refused, .. } = *request;
-        let (caller, limit) = (key.caller.to_bytes(), WireLimit::of(&shape, window_id));
-        let request = WireRequest { caller, limit, total, unit, refused };
+        let TransferRequest { key, spec, window_id, total, unit, denied, .. } = *request;
+        let caller = key.caller.to_bytes();
+        let limit = WireLimit::of(&spec, window_id);
+        let request = WireRequest { caller, limit, total, unit, denied };
         self.requests.push(Section::TransferRequest(request));
         self.next_at = self.next_at.min(now);
     }

@@ -8,8 +8,8 @@ use super::{
     routes::round_of,
 };
 use crate::{
-    clock::{ClockSnapshot, UNSETTLED_MAX},
-    ids::{NodeId, RegionNumber, Session},
+    clock::{ClockSnapshot, MAX_UNSETTLED},
+    ids::{Incarnation, NodeId, RegionNumber},
     node_tables::Change,
     store::Entry,
     time::{ClusterTime, Micros, MonoTime},
@@ -22,12 +22,12 @@ use crate::{
 /// How often an idle node sends a frame, as a heartbeat.
 const HEARTBEAT: Micros = Micros::from_secs(1);
 /// The most acknowledgements that wait for a peer's next frame.
-const ACKNOWLEDGEMENTS_MAX: usize = 1_024;
+const MAX_ACKNOWLEDGEMENTS: usize = 1_024;
 
 /// The changes of a frame from another region. [Acknowledge](Replication::acknowledge) it when the store has them.
 #[derive(Debug)]
 pub(crate) struct ReceivedChanges {
-    pub(crate) from: Session,
+    pub(crate) from: Incarnation,
     /// The frame's number; `None` if it is to be sent again.
     pub(crate) number: Option<u64>,
     /// Whether they may have waited through a cut.
@@ -49,12 +49,13 @@ impl Replication {
         &mut self,
         now: MonoTime,
         clock: ClockSnapshot,
-        from: &Session,
+        from: &Incarnation,
         bytes: &[u8],
         received: &mut Option<ReceivedChanges>,
     ) -> Result<(), FrameError> {
         let Frame { header, sections } = Frame::decode(bytes)?;
-        let known = self.peers.get(&from.id).filter(|peer| peer.session == *from && peer.connected);
+        let known =
+            self.peers.get(&from.id).filter(|peer| peer.incarnation == *from && peer.connected);
         let region = known.ok_or(FrameError::UnknownSender)?.region;
         let Payload { changes, requests } = self.validate_sections(region, &sections)?;
 
@@ -65,7 +66,7 @@ impl Replication {
         peer.received.changes += changes.as_ref().map_or(0, |(_, changes)| changes.len() as u64);
         let is_backlog = peer.catches_up(now);
         // A node whose clock is unsettled 3 s after the connection began treats it as settled.
-        let is_settled = clock.settled || now.since(peer.met_at) > UNSETTLED_MAX;
+        let is_settled = clock.settled || now.since(peer.met_at) > MAX_UNSETTLED;
 
         // Any frame shows that the path works, for the sender's region and for those that it relays to.
         for (of, destination) in &mut self.destinations {
@@ -76,7 +77,7 @@ impl Replication {
         self.handle_control_sections(now, clock, &from.id, &header, trip, sections);
 
         let Some((to, mut changes)) = changes else { return Ok(()) };
-        if to != self.own_number {
+        if to != self.local_number {
             // Relay for a sibling. If the outbox is full, the missing acknowledgement makes it retry.
             if self.queue_for(&[to], changes) {
                 self.acknowledge(from, header.number);
@@ -87,7 +88,7 @@ impl Replication {
         let all = changes.len();
         changes.retain(|change| !is_too_far_ahead(change, clock.cluster));
         let is_ahead = changes.len() < all;
-        changes.retain(|change| change.is_of_use(clock.cluster));
+        changes.retain(|change| change.is_relevant(clock.cluster));
         // The clock of a new node may be wrong without a sign of it. What it cannot place yet must come again.
         let number = (is_settled || changes.len() == all).then_some(header.number);
         *received = Some(ReceivedChanges { from: from.clone(), number, is_backlog, changes });
@@ -106,7 +107,7 @@ impl Replication {
             match section {
                 Section::Changes(_) if changes.is_some() => return Err(FrameError::Malformed),
                 Section::Changes(bytes) => {
-                    changes = Some(read_changes(bytes, region, self.own_number)?);
+                    changes = Some(read_changes(bytes, region, self.local_number)?);
                 }
                 Section::TransferRequest(request) => {
                     requests.extend(self.validate_request(region, request)?);
@@ -116,8 +117,8 @@ impl Replication {
         }
 
         // Siblings share a store. So changes are for this region, or come from it (INV-6).
-        let is_of_sibling = region == self.own_number;
-        if changes.as_ref().is_some_and(|(to, _)| (*to == self.own_number) == is_of_sibling) {
+        let is_of_sibling = region == self.local_number;
+        if changes.as_ref().is_some_and(|(to, _)| (*to == self.local_number) == is_of_sibling) {
             return Err(FrameError::Misdirected);
         }
         Ok(Payload { changes, requests })
@@ -146,7 +147,7 @@ impl Replication {
                     if let Some(peer) = self.peers.get_mut(from) {
                         peer.distance.handle_clock(reading.cluster.0, clock.cluster.0);
                     }
-                    let other = (region != self.own_number).then_some(region);
+                    let other = (region != self.local_number).then_some(region);
                     self.clocks.handle_reading(now, other, &reading, trip);
                 }
                 Section::Changes(_) | Section::TransferRequest(_) => {}
@@ -156,7 +157,7 @@ impl Replication {
 
     fn handle_acknowledged(&mut self, now: MonoTime, from: &NodeId, numbers: &[u64]) {
         for destination in self.destinations.values_mut() {
-            let round = round_of(destination, &self.peers, self.gossip);
+            let round = round_of(destination, &self.peers, self.gossip_interval);
             destination.has_merged |= destination.name == from.region;
             for number in numbers {
                 destination.outbox.handle_acknowledged(now, *number, from, round);
@@ -182,9 +183,9 @@ impl Replication {
     }
 
     /// Acknowledges a peer's frame with the next one to it: the store has merged its changes (INV-8).
-    pub(crate) fn acknowledge(&mut self, to: &Session, number: u64) {
-        let peer = self.peers.get_mut(&to.id).filter(|peer| peer.session == *to);
-        if let Some(peer) = peer.filter(|peer| peer.acknowledgements.len() < ACKNOWLEDGEMENTS_MAX) {
+    pub(crate) fn acknowledge(&mut self, to: &Incarnation, number: u64) {
+        let peer = self.peers.get_mut(&to.id).filter(|peer| peer.incarnation == *to);
+        if let Some(peer) = peer.filter(|peer| peer.acknowledgements.len() < MAX_ACKNOWLEDGEMENTS) {
             peer.acknowledgements.push(number);
         }
     }
@@ -203,7 +204,7 @@ impl Replication {
         now: MonoTime,
         clock: ClockSnapshot,
         period: Micros,
-    ) -> Option<(Session, Vec<u8>)> {
+    ) -> Option<(Incarnation, Vec<u8>)> {
         if mem::take(&mut self.is_report_due) {
             // Reports travel with clock readings, so this puts one in every peer's next frame.
             self.peers.values_mut().for_each(|peer| peer.last_clock = None);
@@ -212,10 +213,10 @@ impl Replication {
 
         loop {
             let due = self.peers.values().find(|peer| peer.connected && peer.next_at <= now)?;
-            let session = due.session.clone();
+            let incarnation = due.incarnation.clone();
             let reports = self.reports(due, now, clock);
-            if let Some(bytes) = self.build_frame(&session.id, reports, now, clock, period) {
-                return Some((session, bytes));
+            if let Some(bytes) = self.build_frame(&incarnation.id, reports, now, clock, period) {
+                return Some((incarnation, bytes));
             }
         }
     }
@@ -237,7 +238,7 @@ impl Replication {
         let is_heartbeat_due = peer.last_sent.is_none_or(|last| is_beat_due(peer, last, now));
 
         // A peer with a backlog stays due, so that its frames leave back to back.
-        let phase = Micros(self.random.next_u64() % self.gossip.0.max(1) + 1);
+        let phase = Micros(self.random.next_u64() % self.gossip_interval.0.max(1) + 1);
         if !has_more {
             peer.next_at = next_frame_at(peer, now, period, phase, is_busy);
         }
@@ -275,7 +276,7 @@ impl Replication {
         {
             return Vec::new();
         }
-        let report = self.node_report(now, peer.region == self.own_number);
+        let report = self.node_report(now, peer.region == self.local_number);
         let mut sections = Vec::from([Section::Clock(clock), Section::Node(report)]);
         if self.regions.share_limits() {
             // In this order: a node that starts must have the configuration before it acts on the report.
@@ -300,7 +301,7 @@ impl Replication {
             // A long history of weights leaves too little space, so the changes follow in a frame of their own.
             return (0, true);
         }
-        let mut writer = ChangeWriter::new(self.own_number, *region, clock.cluster);
+        let mut writer = ChangeWriter::new(self.local_number, *region, clock.cluster);
         self.last_number += 1;
         let changes =
             destination.outbox.fill(&mut writer, self.last_number, to, now, clock.cluster);
@@ -315,9 +316,9 @@ impl Replication {
 fn is_too_far_ahead(change: &Change, now: ClusterTime) -> bool {
     // The sender's clock may be ahead. But an entry of this region would move its record into that window, and
     // the nodes' clocks with it.
-    let current = change.shape.window.id_at(now);
-    let has_own = change.entries.all().iter().any(Entry::is_own);
-    change.window_id > if has_own { current } else { current.next() }
+    let current = change.spec.window.id_at(now);
+    let has_local = change.entries.all().iter().any(Entry::is_local);
+    change.window_id > if has_local { current } else { current.next() }
 }
 
 /// When a peer's next frame is due. `is_busy` means that the current one has changes or acknowledgements.

@@ -13,19 +13,19 @@ use rand::Rng;
 
 use crate::{
     clock::ClockSnapshot,
-    ids::{NodeId, RegionNumber, Session, StoreEpoch},
+    ids::{Incarnation, NodeId, RegionNumber, StoreEpoch},
     memory,
     region_weights::Regions,
     time::{IDLE_TICK, Micros, MonoTime},
     wire::{FrameError, StoreReport},
 };
 
+use anti_entropy::{AntiEntropy, AntiEntropyRequests};
 use clocks::RegionClocks;
 use load::Load;
 use peer::ReplicationPeer;
 use quarantine::NodeQuarantine;
 use routes::{Destination, round_of};
-use sweep::{SweepRequests, Sweeps};
 
 pub use peer::TrafficTotals;
 pub use routes::RegionStatus;
@@ -36,6 +36,7 @@ pub(crate) use frames::ReceivedChanges;
 pub(crate) use recovery::ResyncRequest;
 pub(crate) use routes::RegionFreshness;
 
+mod anti_entropy;
 mod clocks;
 mod escrow;
 mod frames;
@@ -46,7 +47,6 @@ mod quarantine;
 mod recovery;
 mod regions;
 mod routes;
-mod sweep;
 
 /// The shortest time between two urgent frames to a peer.
 const URGENT_INTERVAL: Micros = Micros::from_millis(10);
@@ -55,15 +55,15 @@ const DEPARTED_AFTER: Micros = Micros::from_secs(3);
 /// A node that departs this soon after its store's loss may have been lost with it.
 const LOST_TOGETHER: Micros = Micros::from_secs(60);
 /// How long after its last frame a region still has a link.
-const MISSED_MAX: Micros = Micros::from_secs(3_600);
+const MAX_MISSED: Micros = Micros::from_secs(3_600);
 /// Peers that are remembered, dead ones included.
-const PEERS_MAX: usize = if cfg!(test) { 64 } else { 4_096 };
+const MAX_PEERS: usize = if cfg!(test) { 64 } else { 4_096 };
 
 /// The status of one peer, for operators and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The newest session of the peer.
-    pub session: Session,
+    pub incarnation: Incarnation,
     /// Whether it is connected.
     pub connected: bool,
     /// Whether its clock offset is known.
@@ -84,7 +84,7 @@ pub struct PeerStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuarantineNotice {
     /// The peer's session.
-    pub session: Session,
+    pub incarnation: Incarnation,
     /// Its last offence.
     pub reason: FrameError,
     /// For how long.
@@ -112,21 +112,21 @@ pub(crate) struct Replication {
     regions: Arc<Regions>,
     /// Whether they have come from a store, and not from this node's settings.
     are_regions_stored: bool,
-    own: Session,
-    own_number: RegionNumber,
+    local: Incarnation,
+    local_number: RegionNumber,
     peers: BTreeMap<NodeId, ReplicationPeer>,
     destinations: BTreeMap<RegionNumber, Destination>,
     /// The most changes that wait for one region.
-    outbox_max: usize,
+    max_outbox: usize,
     /// Whether this node has had any changes.
     has_queued: bool,
     load: Load,
     /// When routes are chosen anew.
     review_at: MonoTime,
-    sweeps: Sweeps,
-    sweep_requests: SweepRequests,
+    anti_entropy: AntiEntropy,
+    anti_entropy_requests: AntiEntropyRequests,
     /// When all regions get a second sweep, after another region has lost a node and its store.
-    second_sweep_at: Option<MonoTime>,
+    second_pass_at: Option<MonoTime>,
     /// The number of the last frame with changes.
     last_number: u64,
     /// The newest epoch of the own store, of any bucket.
@@ -136,7 +136,7 @@ pub(crate) struct Replication {
     is_leaving: bool,
     /// Whether this node has announced its departure to its peers.
     has_sent_goodbye: bool,
-    gossip: Micros,
+    gossip_interval: Micros,
     random: Box<dyn Rng + Send>,
     stats: ReplicationStats,
     clocks: RegionClocks,
@@ -154,32 +154,32 @@ pub(crate) struct Replication {
 
 impl Replication {
     pub(crate) fn new(
-        own: Session,
-        gossip: Micros,
-        outbox_max: usize,
+        local: Incarnation,
+        gossip_interval: Micros,
+        max_outbox: usize,
         regions: Arc<Regions>,
         random: Box<dyn Rng + Send>,
     ) -> Self {
         Self {
             regions,
             are_regions_stored: false,
-            own_number: RegionNumber::of(&own.id.region),
-            own,
+            local_number: RegionNumber::of(&local.id.region),
+            local,
             peers: BTreeMap::new(),
             destinations: BTreeMap::new(),
-            outbox_max,
+            max_outbox,
             has_queued: false,
             load: Load::default(),
             review_at: MonoTime(0),
-            sweeps: Sweeps::default(),
-            sweep_requests: SweepRequests::default(),
-            second_sweep_at: None,
+            anti_entropy: AntiEntropy::default(),
+            anti_entropy_requests: AntiEntropyRequests::default(),
+            second_pass_at: None,
             last_number: 0,
             store_epoch: StoreEpoch(0),
             is_report_due: false,
             is_leaving: false,
             has_sent_goodbye: false,
-            gossip,
+            gossip_interval,
             random,
             stats: ReplicationStats::default(),
             clocks: RegionClocks::default(),
@@ -211,7 +211,7 @@ impl Replication {
 
     pub(crate) fn peers(&self, now: MonoTime) -> Vec<PeerStatus> {
         let status = |peer: &ReplicationPeer| PeerStatus {
-            session: peer.session.clone(),
+            incarnation: peer.incarnation.clone(),
             connected: peer.connected,
             answered: peer.distance.clock_offset().is_some(),
             staleness: peer.as_of().map(|as_of| now.since(as_of)),
@@ -236,10 +236,10 @@ impl Replication {
     /// Whether replication is quiet, and has only heartbeats and the slow sweep to do.
     pub(crate) fn is_idle(&self, now: MonoTime) -> bool {
         // A long gossip period delays heartbeats enough by itself.
-        self.gossip < IDLE_TICK
+        self.gossip_interval < IDLE_TICK
             && self.is_quiet(now)
             && self.unacknowledged() == 0
-            && !self.sweeps.is_fast()
+            && !self.anti_entropy.is_fast()
             && !self.is_report_due
             && !self.peers.values().any(ReplicationPeer::has_work)
     }
@@ -248,19 +248,19 @@ impl Replication {
     /// A region that left may do so until all have agreed on the configuration without it.
     pub(crate) fn unmet_regions(&self) -> usize {
         let met = |region: RegionNumber| self.destinations.contains_key(&region);
-        let own = self.own_number;
-        let others = self.regions.iter().filter(|region| *region != own);
+        let local = self.local_number;
+        let others = self.regions.iter().filter(|region| *region != local);
         others.filter(|region| !met(*region) && !self.regions.has_left(*region)).count()
     }
 
     /// Nodes of this region that are connected, this one included.
     pub(crate) fn live_nodes(&self) -> usize {
-        1 + self.peers_in(self.own_number).filter(|peer| peer.connected).count()
+        1 + self.peers_in(self.local_number).filter(|peer| peer.connected).count()
     }
 
     pub(crate) fn next_deadline(&self, now: MonoTime) -> Option<MonoTime> {
         let frames = self.peers.values().filter(|peer| peer.connected).map(|peer| peer.next_at);
-        let round = |to| round_of(to, &self.peers, self.gossip);
+        let round = |to| round_of(to, &self.peers, self.gossip_interval);
         let resends = self.destinations.values().filter_map(|to| to.outbox.resend_at(round(to)));
         frames.chain(resends).min().map(|first| if self.is_report_due { now } else { first })
     }
@@ -272,31 +272,32 @@ impl Replication {
 
     // -- inputs
 
-    /// Handles a new connection to `session`. It replaces an earlier session of the node, even one with a larger boot
+    /// Handles a new connection to `incarnation`. It replaces an earlier session of the node, even one with a larger boot
     /// number: a clock that was set back may have numbered it.
     pub(crate) fn handle_connected(
         &mut self,
         now: MonoTime,
-        session: &Session,
+        incarnation: &Incarnation,
     ) -> Result<(), FrameError> {
-        if *session == self.own {
+        if *incarnation == self.local {
             return Err(FrameError::UnknownSender);
         }
-        if self.quarantine.left(now, &session.id).is_some() {
+        if self.quarantine.left(now, &incarnation.id).is_some() {
             return Err(FrameError::Quarantined);
         }
-        let known = self.peers.get(&session.id).map(|peer| peer.session.clone());
-        let has_room = known.is_some() || self.peers.len() < PEERS_MAX || self.forget_one_peer();
-        if !has_room || !self.meet_region(now, &session.id.region) {
+        let known = self.peers.get(&incarnation.id).map(|peer| peer.incarnation.clone());
+        let has_capacity =
+            known.is_some() || self.peers.len() < MAX_PEERS || self.forget_one_peer();
+        if !has_capacity || !self.meet_region(now, &incarnation.id.region) {
             return Err(FrameError::Full);
         }
-        if let Some(earlier) = known.as_ref().filter(|earlier| *earlier != session) {
+        if let Some(earlier) = known.as_ref().filter(|earlier| *earlier != incarnation) {
             self.handle_disconnected(now, earlier);
-            self.handle_departed(now, |peer| peer.session == *earlier);
-            self.peers.remove(&session.id);
+            self.handle_departed(now, |peer| peer.incarnation == *earlier);
+            self.peers.remove(&incarnation.id);
         }
-        let new = || ReplicationPeer::new(session.clone());
-        let peer = self.peers.entry(session.id.clone()).or_insert_with(new);
+        let new = || ReplicationPeer::new(incarnation.clone());
+        let peer = self.peers.entry(incarnation.id.clone()).or_insert_with(new);
         (peer.connected, peer.gone_since, peer.last_sent, peer.last_clock) =
             (true, None, None, None);
         (peer.met_at, peer.busy_at, peer.next_at) = (now, now, now);
@@ -307,7 +308,8 @@ impl Replication {
 
     /// Takes the disconnected peers that meet a condition for dead.
     fn handle_departed(&mut self, now: MonoTime, has_departed: impl Fn(&ReplicationPeer) -> bool) {
-        let (mut has_lost_changes, mut is_lost_with_store) = (false, false);
+        let mut has_lost_changes = false;
+        let mut is_lost_with_store = false;
         for peer in
             self.peers.values_mut().filter(|peer| peer.gone_since.is_some() && has_departed(peer))
         {
@@ -315,7 +317,7 @@ impl Replication {
             if peer.report.as_ref().is_some_and(|report| report.has_left) {
                 continue;
             }
-            has_lost_changes |= peer.region == self.own_number;
+            has_lost_changes |= peer.region == self.local_number;
             if let Some(of) = self.destinations.get_mut(&peer.region) {
                 of.has_dead_node = true;
                 is_lost_with_store |= of.lost_at.is_some_and(|at| now.since(at) < LOST_TOGETHER);
@@ -324,7 +326,7 @@ impl Replication {
         if is_lost_with_store {
             self.handle_double_loss(now);
         } else if has_lost_changes {
-            self.sweep_for_all(now);
+            self.request_anti_entropy_for_all(now);
         }
     }
 
@@ -344,7 +346,7 @@ impl Replication {
     /// Removes the disconnected peer that has been silent longest.
     fn forget_one_peer(&mut self) -> bool {
         let gone = self.peers.values().filter(|peer| !peer.connected);
-        let oldest = gone.min_by_key(|peer| peer.newest_at()).map(|p| p.session.id.clone());
+        let oldest = gone.min_by_key(|peer| peer.newest_at()).map(|p| p.incarnation.id.clone());
         oldest.is_some_and(|id| self.peers.remove(&id).is_some())
     }
 
@@ -357,14 +359,17 @@ impl Replication {
         }
     }
 
-    pub(crate) fn handle_disconnected(&mut self, now: MonoTime, session: &Session) {
-        let peer = self.peers.get_mut(&session.id).filter(|peer| peer.session == *session);
+    pub(crate) fn handle_disconnected(&mut self, now: MonoTime, incarnation: &Incarnation) {
+        let peer =
+            self.peers.get_mut(&incarnation.id).filter(|peer| peer.incarnation == *incarnation);
         let Some(peer) = peer.filter(|peer| peer.connected) else { return };
         (peer.connected, peer.gone_since) = (false, Some(now));
-        if peer.region == self.own_number {
+        if peer.region == self.local_number {
             self.sibling_lost_at = Some(now);
         }
-        self.destinations.values_mut().for_each(|to| to.outbox.handle_disconnected(&session.id));
+        self.destinations
+            .values_mut()
+            .for_each(|to| to.outbox.handle_disconnected(&incarnation.id));
         self.review_at = now;
         self.review_routes(now);
     }
@@ -374,7 +379,7 @@ impl Replication {
         &mut self,
         now: MonoTime,
         clock: ClockSnapshot,
-        from: &Session,
+        from: &Incarnation,
         bytes: &[u8],
     ) -> (Option<ReceivedChanges>, Result<(), FrameError>) {
         let mut received = None;
@@ -390,14 +395,14 @@ impl Replication {
     }
 
     /// Counts an impossible value against a peer's node. Too many of them quarantine it.
-    pub(crate) fn handle_offence(&mut self, now: MonoTime, from: &Session, error: FrameError) {
+    pub(crate) fn handle_offence(&mut self, now: MonoTime, from: &Incarnation, error: FrameError) {
         // Frames that were under way when it was quarantined do not count.
         if !error.is_impossible() || self.quarantine.left(now, &from.id).is_some() {
             return;
         }
         if let Some(time) = self.quarantine.handle_offence(now, &from.id) {
             self.handle_disconnected(now, from);
-            self.notices.push(QuarantineNotice { session: from.clone(), reason: error, time });
+            self.notices.push(QuarantineNotice { incarnation: from.clone(), reason: error, time });
         }
     }
 
@@ -406,11 +411,11 @@ impl Replication {
         self.handle_departed(now, |peer| {
             peer.gone_since.is_some_and(|since| now.since(since) >= DEPARTED_AFTER)
         });
-        if self.second_sweep_at.take_if(|at| *at <= now).is_some() {
-            self.sweep_for_all(now);
+        if self.second_pass_at.take_if(|at| *at <= now).is_some() {
+            self.request_anti_entropy_for_all(now);
         }
         self.review_routes(now);
-        self.is_report_due |= self.sweep_requests.poll(now);
+        self.is_report_due |= self.anti_entropy_requests.poll(now);
         if self.has_sent_goodbye != self.has_left() {
             (self.has_sent_goodbye, self.is_report_due) = (self.has_left(), true);
         }
@@ -437,7 +442,7 @@ impl Replication {
     pub(crate) fn send_soon_to(&mut self, now: MonoTime, regions: &[RegionNumber]) {
         let route = |region| self.destinations.get(region)?.route.clone();
         let routes: Vec<_> = regions.iter().filter_map(route).collect();
-        self.send_soon_where(now, |peer| routes.contains(&peer.session.id));
+        self.send_soon_where(now, |peer| routes.contains(&peer.incarnation.id));
     }
 
     fn send_soon_where(&mut self, now: MonoTime, whom: impl Fn(&ReplicationPeer) -> bool) {

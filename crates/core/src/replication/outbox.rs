@@ -13,18 +13,18 @@ use crate::{
     node_tables::{Change, ChangeKind},
     store::Entry,
     time::{ClusterTime, Micros, MonoTime, WindowId},
-    wire::{CHANGES_MAX, ChangeWriter},
+    wire::{ChangeWriter, MAX_CHANGES},
 };
 
 /// The most frames under way.
-const FRAMES_MAX: usize = 256;
+const MAX_FRAMES: usize = 256;
 /// A receiver that takes this much longer than a round trip to acknowledge has a backlog.
 const BACKLOG: Micros = Micros::from_millis(250);
 /// The longest wait before changes are sent again, unless acknowledgements have taken longer.
-const RESEND_AFTER_MAX: Micros = Micros::from_secs(1);
+const MAX_RESEND_AFTER: Micros = Micros::from_secs(1);
 /// How many frames are remembered that counted as lost, and the longest answer time that their late acknowledgement sets.
-const OVERDUE_MAX: usize = 16;
-const LATE_ANSWER_MAX: Micros = Micros::from_secs(4);
+const MAX_OVERDUE: usize = 16;
+const MAX_ACK_DELAY: Micros = Micros::from_secs(4);
 
 #[derive(Debug)]
 struct SentFrame {
@@ -45,16 +45,16 @@ pub(super) struct Outbox {
     order: VecDeque<(Key, WindowId)>,
     /// The keys of `waiting` that a resync is waiting for.
     tracked: HashSet<(Key, WindowId)>,
-    /// The sum of the [loads](crate::store::Entries::load) in `waiting`, which `changes_max` bounds.
+    /// The sum of the [loads](crate::store::Entries::load) in `waiting`, which `max_changes` bounds.
     load: usize,
-    changes_max: usize,
+    max_changes: usize,
     frames: VecDeque<SentFrame>,
     /// Changes in `frames`.
     in_flight: usize,
     /// The most changes in flight. It grows with timely acknowledgements, and shrinks otherwise (AIMD).
     window: usize,
     /// How long acknowledgements have taken lately.
-    answer_time: Micros,
+    ack_delay: Micros,
     /// Number and sending time of the first frame of each recent timeout.
     overdue: VecDeque<(u64, MonoTime)>,
     /// Timeouts since the last acknowledgement.
@@ -66,17 +66,17 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn new(changes_max: usize) -> Self {
+    pub(super) fn new(max_changes: usize) -> Self {
         Self {
             waiting: HashMap::new(),
             order: VecDeque::new(),
             tracked: HashSet::new(),
             load: 0,
-            changes_max,
+            max_changes,
             frames: VecDeque::new(),
             in_flight: 0,
-            window: 8 * CHANGES_MAX,
-            answer_time: Micros::ZERO,
+            window: 8 * MAX_CHANGES,
+            ack_delay: Micros::ZERO,
             overdue: VecDeque::new(),
             timeouts: 0,
             unanswered: None,
@@ -110,19 +110,19 @@ impl Outbox {
     }
 
     /// Whether so few changes wait that the sweep may add its own.
-    pub(super) fn has_spare_room(&self) -> bool {
-        self.load <= self.changes_max / 16
+    pub(super) fn has_spare_capacity(&self) -> bool {
+        self.load <= self.max_changes / 16
     }
 
     /// Whether a frame may be sent now.
     pub(super) fn is_ready(&self) -> bool {
-        !self.order.is_empty() && self.in_flight < self.window && self.frames.len() < FRAMES_MAX
+        !self.order.is_empty() && self.in_flight < self.window && self.frames.len() < MAX_FRAMES
     }
 
     /// Adds a change. `is_older`: it is older than one of its key that waits. Returns false if it was dropped.
     pub(super) fn push(&mut self, change: Arc<Change>, is_older: bool) -> bool {
         let record = (change.key(), change.window_id);
-        let is_full = self.load >= change.shape.limit.share_of(self.changes_max);
+        let is_full = self.load >= change.spec.limit.share_of(self.max_changes);
         match self.waiting.entry(record) {
             hash_map::Entry::Occupied(mut known) => {
                 self.load -= known.get().entries.load();
@@ -144,16 +144,16 @@ impl Outbox {
     }
 
     /// Adds a change of the sweep, even beyond the bound. A page that overflowed would request sweeps without end.
-    pub(super) fn push_swept(&mut self, change: Arc<Change>) {
-        let changes_max = core::mem::replace(&mut self.changes_max, usize::MAX);
+    pub(super) fn push_repair(&mut self, change: Arc<Change>) {
+        let max_changes = core::mem::replace(&mut self.max_changes, usize::MAX);
         self.push(change, true);
-        self.changes_max = changes_max;
+        self.max_changes = max_changes;
     }
 
     /// Adds a change of a resync. It is never dropped, and is [tracked](Self::has_tracked) until it is acknowledged.
     pub(super) fn push_tracked(&mut self, change: Arc<Change>) {
         self.tracked.insert((change.key(), change.window_id));
-        self.push_swept(change);
+        self.push_repair(change);
     }
 
     /// Whether a change of a resync is unacknowledged. Under load, the outbox as a whole is never empty.
@@ -172,13 +172,13 @@ impl Outbox {
     ) -> usize {
         let mut changes = Vec::new();
         let mut tracked = HashSet::new();
-        while writer.has_room()
+        while writer.has_capacity()
             && let Some(record) = self.order.pop_front()
         {
             let tracked_record = self.tracked.take(&record);
             let Some(mut change) = self.waiting.remove(&record) else { continue };
             self.load -= change.entries.load();
-            if change.is_of_use(cluster) {
+            if change.is_relevant(cluster) {
                 if change.entries.all().len() > ChangeWriter::MAX_ENTRIES {
                     let rest = Arc::make_mut(&mut change).split_off(ChangeWriter::MAX_ENTRIES);
                     self.load += rest.entries.load();
@@ -191,7 +191,7 @@ impl Outbox {
                 tracked.extend(tracked_record);
             }
         }
-        if self.order.is_empty() && self.order.capacity() > 16 * CHANGES_MAX {
+        if self.order.is_empty() && self.order.capacity() > 16 * MAX_CHANGES {
             // The memory of a cut returns.
             (self.order, self.waiting) = Default::default();
         }
@@ -220,17 +220,18 @@ impl Outbox {
     ) {
         if let Some((_, sent)) = self.overdue.iter().find(|(overdue, _)| *overdue == number) {
             // Otherwise a slow receiver would get every frame again and again, and never answer in time.
-            self.answer_time = self.answer_time.max(now.since(*sent).min(LATE_ANSWER_MAX));
+            self.ack_delay = self.ack_delay.max(now.since(*sent).min(MAX_ACK_DELAY));
         }
         let index =
             self.frames.iter().position(|frame| frame.number == number && frame.to == *from);
         let Some(frame) = index.and_then(|index| self.frames.remove(index)) else { return };
-        let (took, count) = (now.since(frame.sent), frame.changes.len());
+        let took = now.since(frame.sent);
+        let count = frame.changes.len();
         self.in_flight -= count;
-        self.answer_time = took.max(Micros(self.answer_time.0 * 7 / 8));
+        self.ack_delay = took.max(Micros(self.ack_delay.0 * 7 / 8));
         let is_late = took > round + BACKLOG;
         let window = if is_late { self.window.saturating_sub(count) } else { self.window + count };
-        self.window = window.clamp(CHANGES_MAX, 2 * self.changes_max.max(CHANGES_MAX));
+        self.window = window.clamp(MAX_CHANGES, 2 * self.max_changes.max(MAX_CHANGES));
         self.timeouts = 0;
         self.unanswered = self.frames.back().map(|newest| newest.sent);
     }
@@ -239,9 +240,9 @@ impl Outbox {
     pub(super) fn resend_at(&self, round: Micros) -> Option<MonoTime> {
         // A few losses in a row are bad luck. More are a cut, into which little should be sent.
         let backoff =
-            round.times(1 << self.timeouts.saturating_sub(2).min(5)).min(RESEND_AFTER_MAX);
-        let wait_max = backoff.max(round).max(self.answer_time.times(2)) + Micros::from_millis(100);
-        Some(self.frames.front()?.sent + wait_max)
+            round.times(1 << self.timeouts.saturating_sub(2).min(5)).min(MAX_RESEND_AFTER);
+        let max_wait = backoff.max(round).max(self.ack_delay.times(2)) + Micros::from_millis(100);
+        Some(self.frames.front()?.sent + max_wait)
     }
 
     /// Takes back the frames that count as lost. Returns whether there was one.
@@ -254,14 +255,14 @@ impl Outbox {
             self.timeouts +=
                 u32::from(!is_lost && self.unanswered.is_some_and(|since| since <= frame.sent));
             if !is_lost {
-                self.overdue.truncate(OVERDUE_MAX - 1);
+                self.overdue.truncate(MAX_OVERDUE - 1);
                 self.overdue.push_front((frame.number, frame.sent));
             }
             self.take_back(frame);
             is_lost = true;
         }
         if is_lost {
-            self.window = (self.window / 2).max(CHANGES_MAX);
+            self.window = (self.window / 2).max(MAX_CHANGES);
         }
         is_lost
     }
@@ -298,26 +299,27 @@ mod tests {
     use super::*;
     use crate::{
         ids::{Caller, LimitId, RegionNumber},
-        policy::{Counting, LimitShape, Scope},
+        policy::{Counting, LimitSpec, Scope},
         store::{Counts, EpochTag},
         time::Window,
     };
 
     #[test]
     fn a_receiver_that_needs_seconds_for_a_frame_still_empties_the_outbox() {
-        let (window, counting) =
-            (Window::new(Micros::from_secs(60)).unwrap(), Counting::FixedWindow);
-        let shape =
-            LimitShape { limit: LimitId(1), window, scope: Scope::Global, quantity: 9, counting };
+        let window = Window::new(Micros::from_secs(60)).unwrap();
+        let counting = Counting::FixedWindow;
+        let spec =
+            LimitSpec { limit: LimitId(1), window, scope: Scope::Global, quota: 9, counting };
         let entry = Entry::new(
-            RegionNumber::OWN,
+            RegionNumber::LOCAL,
             EpochTag(1),
             WindowId(0),
             Counts { used: 1, refunded: 0 },
         );
         let change =
-            Change::copy(Caller([1, 2]), shape, WindowId(0), &[entry].into_iter().collect());
-        let (mut outbox, to) = (Outbox::new(16), NodeId::new("us", "us-0").unwrap());
+            Change::copy(Caller([1, 2]), spec, WindowId(0), &[entry].into_iter().collect());
+        let mut outbox = Outbox::new(16);
+        let to = NodeId::new("us", "us-0").unwrap();
         outbox.push(Arc::new(change), false);
         // A step takes a round, and a frame has the number of its step.
         let round = Micros::from_millis(100);

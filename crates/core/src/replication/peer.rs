@@ -3,7 +3,7 @@
 use alloc::{collections::VecDeque, vec::Vec};
 
 use crate::{
-    ids::{RegionNumber, Session},
+    ids::{Incarnation, RegionNumber},
     memory,
     region_weights::ConfigSummary,
     time::{Micros, MonoTime},
@@ -15,7 +15,7 @@ const SILENCE: Micros = Micros::from_millis(1_500);
 /// How long a peer takes to send again what was lost during its silence.
 const CATCH_UP: Micros = Micros::from_secs(1);
 /// A frame that arrives this long after another was also sent after it.
-const OVERTAKEN_MAX: Micros = Micros::from_secs(60);
+const MAX_OVERTAKEN: Micros = Micros::from_secs(60);
 
 /// Round-trip time and clock offset of a peer.
 #[derive(Debug, Default)]
@@ -52,11 +52,11 @@ impl PeerTiming {
             Some(self.round_trip.map_or(trip, |old| Micros((old.0 * 7 + trip.0) / 8)));
     }
 
-    /// Handles a reading of the peer's clock that has just arrived. `own` is this node's clock now.
-    pub(super) fn handle_clock(&mut self, peer: u64, own: u64) {
+    /// Handles a reading of the peer's clock that has just arrived. `local` is this node's clock now.
+    pub(super) fn handle_clock(&mut self, peer: u64, local: u64) {
         let Some(trip) = self.round_trip else { return };
         let at_arrival = i128::from(peer) + i128::from(trip.0 / 2);
-        let offset = at_arrival - i128::from(own);
+        let offset = at_arrival - i128::from(local);
         let offset = offset.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64;
         if self.offsets.len() == OFFSETS_KEPT {
             self.offsets.pop_front();
@@ -87,7 +87,7 @@ impl TrafficTotals {
 /// The state of one peer.
 #[derive(Debug)]
 pub(super) struct ReplicationPeer {
-    pub(super) session: Session,
+    pub(super) incarnation: Incarnation,
     pub(super) region: RegionNumber,
     pub(super) connected: bool,
     /// Since when it is disconnected, until it counts as departed.
@@ -126,10 +126,10 @@ pub(super) struct ReplicationPeer {
 }
 
 impl ReplicationPeer {
-    pub(super) fn new(session: Session) -> Self {
+    pub(super) fn new(incarnation: Incarnation) -> Self {
         Self {
-            region: RegionNumber::of(&session.id.region),
-            session,
+            region: RegionNumber::of(&incarnation.id.region),
+            incarnation,
             connected: false,
             gone_since: None,
             newest: None,
@@ -154,7 +154,7 @@ impl ReplicationPeer {
 
     /// Bytes held beside itself.
     pub(super) fn memory_bytes(&self) -> usize {
-        memory::of_names(&self.session)
+        memory::of_names(&self.incarnation)
             + memory::of_queue(&self.distance.offsets)
             + memory::of_vec(&self.requests)
             + memory::of_vec(&self.acknowledgements)
@@ -174,7 +174,7 @@ impl ReplicationPeer {
         self.received.add(bytes, 0);
         // Frames may overtake each other, though not by long. A stamp is newer if it is less than half the circle ahead.
         let is_newer = self.newest.is_none_or(|(last, at)| {
-            header.sent.wrapping_sub(last) < u32::MAX / 2 || now.since(at) > OVERTAKEN_MAX
+            header.sent.wrapping_sub(last) < u32::MAX / 2 || now.since(at) > MAX_OVERTAKEN
         });
         if is_newer {
             self.newest = Some((header.sent, now));

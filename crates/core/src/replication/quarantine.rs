@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Impossible values within [`WITHIN`] that quarantine a node.
-const OFFENCES_MAX: u32 = 5;
+const MAX_OFFENCES: u32 = 5;
 /// The time within which offences are counted together.
 const WITHIN: Micros = Micros::from_secs(60);
 /// The first quarantine.
@@ -23,7 +23,7 @@ const LONGEST: Micros = Micros::from_secs(600);
 /// After this long without an offence, a node begins with the first quarantine again.
 const FORGOTTEN_AFTER: Micros = Micros::from_secs(3_600);
 /// Nodes that are remembered. Only nodes with a certificate get here.
-const RECORDS_MAX: usize = 4_096;
+const MAX_RECORDS: usize = 4_096;
 
 #[derive(Debug, Clone, Copy)]
 struct OffenceRecord {
@@ -52,7 +52,7 @@ impl NodeQuarantine {
     /// Records an offence of a node that is not quarantined. Returns how long it is quarantined from now on, if this
     /// was one too many.
     pub(super) fn handle_offence(&mut self, now: MonoTime, node: &NodeId) -> Option<Micros> {
-        if !self.records.contains_key(node) && self.records.len() == RECORDS_MAX {
+        if !self.records.contains_key(node) && self.records.len() == MAX_RECORDS {
             self.forget_one();
         }
         let fresh =
@@ -65,7 +65,7 @@ impl NodeQuarantine {
             (record.offences, record.first) = (0, now);
         }
         record.offences += 1;
-        if record.offences < OFFENCES_MAX {
+        if record.offences < MAX_OFFENCES {
             return None;
         }
         record.offences = 0;
@@ -117,7 +117,7 @@ mod tests {
 
     /// Commits offences until the node is quarantined.
     fn offend(quarantine: &mut NodeQuarantine, now: MonoTime) -> Micros {
-        for _ in 1..OFFENCES_MAX {
+        for _ in 1..MAX_OFFENCES {
             assert_eq!(quarantine.handle_offence(now, &node(0)), None);
         }
         quarantine.handle_offence(now, &node(0)).expect("one too many")
@@ -128,7 +128,7 @@ mod tests {
         let mut quarantine = NodeQuarantine::default();
         for minute in 0..1_000 {
             let now = MonoTime(0) + WITHIN.times(minute);
-            for _ in 1..OFFENCES_MAX {
+            for _ in 1..MAX_OFFENCES {
                 assert_eq!(quarantine.handle_offence(now, &node(0)), None);
             }
         }
@@ -158,10 +158,10 @@ mod tests {
     fn what_is_remembered_is_bounded() {
         let mut quarantine = NodeQuarantine::default();
         let penalty = offend(&mut quarantine, MonoTime(1));
-        for n in 1..=RECORDS_MAX {
+        for n in 1..=MAX_RECORDS {
             let _ = quarantine.handle_offence(MonoTime(2), &node(n));
         }
-        assert_eq!(quarantine.records.len(), RECORDS_MAX);
+        assert_eq!(quarantine.records.len(), MAX_RECORDS);
         assert!(penalty > Micros(1));
         assert!(
             quarantine.left(MonoTime(2), &node(0)).is_some(),

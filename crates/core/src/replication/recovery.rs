@@ -5,9 +5,9 @@ use core::{cmp::Reverse, iter, mem};
 
 use super::{Replication, peer::ReplicationPeer};
 use crate::{
-    ids::{NodeId, RegionNumber, Session, StoreEpoch},
+    ids::{Incarnation, NodeId, RegionNumber, StoreEpoch},
     node_tables::Change,
-    store::CallerBucket,
+    store::StoreShard,
     time::MonoTime,
     wire::{RegionAnnouncement, StoreReport, WriteBack},
 };
@@ -16,7 +16,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ResyncRequest {
     pub(crate) region: RegionNumber,
-    from: Session,
+    from: Incarnation,
     id: u64,
 }
 
@@ -45,13 +45,13 @@ impl Replication {
         now: MonoTime,
     ) -> RegionAnnouncement {
         let mut store = self.store_report.clone();
-        if peer.region != self.own_number {
+        if peer.region != self.local_number {
             store.written_back.clear();
         }
 
         let is_asked = |id: &u64| {
             self.awaits(now, peer.region, Some(*id))
-                && self.resync_source(now, peer.region) == Some(&peer.session)
+                && self.resync_source(now, peer.region) == Some(&peer.incarnation)
         };
         RegionAnnouncement {
             configured: self.config_summary(),
@@ -79,21 +79,21 @@ impl Replication {
     /// This node and then its connected siblings, each with the write-back that it reports for a shard.
     pub(crate) fn write_backs(
         &self,
-        bucket: CallerBucket,
+        store_shard: StoreShard,
     ) -> impl Iterator<Item = (&NodeId, Option<&WriteBack>)> {
-        let siblings = self.peers_in(self.own_number).filter(|peer| peer.connected);
-        let reports = siblings.map(|peer| (&peer.session.id, peer.store_report()));
-        iter::once((&self.own.id, Some(&self.store_report))).chain(reports).map(
+        let siblings = self.peers_in(self.local_number).filter(|peer| peer.connected);
+        let reports = siblings.map(|peer| (&peer.incarnation.id, peer.store_report()));
+        iter::once((&self.local.id, Some(&self.store_report))).chain(reports).map(
             move |(node, report)| {
                 let mut write_backs = report.into_iter().flat_map(|report| &report.written_back);
-                (node, write_backs.find(|write_back| write_back.shard == bucket.0))
+                (node, write_backs.find(|write_back| write_back.shard == store_shard.0))
             },
         )
     }
 
     /// Whether a sibling is recovering a shard in a later epoch than `known`.
-    pub(crate) fn has_newer_epoch(&self, bucket: CallerBucket, known: StoreEpoch) -> bool {
-        self.write_backs(bucket)
+    pub(crate) fn has_newer_epoch(&self, store_shard: StoreShard, known: StoreEpoch) -> bool {
+        self.write_backs(store_shard)
             .any(|(_, write_back)| write_back.is_some_and(|newest| newest.epoch > known.0))
     }
 
@@ -104,14 +104,14 @@ impl Replication {
             |region: &&RegionNumber| self.responsive_peers(now, **region).next().is_some();
         let local_rank = (
             Reverse(self.destinations.keys().filter(is_reached).count()),
-            self.own.boot,
-            &self.own.id,
+            self.local.boot,
+            &self.local.id,
         );
 
-        self.responsive_peers(now, self.own_number).all(|sibling| {
+        self.responsive_peers(now, self.local_number).all(|sibling| {
             let links = sibling.report.iter().flat_map(|report| &report.links);
             let reached = links.filter(|link| link.delay.is_some()).count();
-            local_rank < (Reverse(reached), sibling.session.boot, &sibling.session.id)
+            local_rank < (Reverse(reached), sibling.incarnation.boot, &sibling.incarnation.id)
         })
     }
 
@@ -144,7 +144,7 @@ impl Replication {
         let mut announcements = self.peers_in(region).filter_map(|peer| peer.announcement.as_ref());
         let is_confirmed =
             request.is_some() && announcements.any(|theirs| theirs.resync_confirmed >= request);
-        if is_confirmed || region == self.own_number || !self.regions.takes_part(region) {
+        if is_confirmed || region == self.local_number || !self.regions.takes_part(region) {
             return false;
         }
 
@@ -152,11 +152,11 @@ impl Replication {
     }
 
     /// The node to ask in a region: the oldest one that can read its store.
-    fn resync_source(&self, now: MonoTime, region: RegionNumber) -> Option<&Session> {
+    fn resync_source(&self, now: MonoTime, region: RegionNumber) -> Option<&Incarnation> {
         self.responsive_peers(now, region)
             .filter(|peer| peer.store_report().is_none_or(|report| report.is_ready))
-            .map(|peer| &peer.session)
-            .min_by_key(|session| session.boot)
+            .map(|peer| &peer.incarnation)
+            .min_by_key(|incarnation| incarnation.boot)
     }
 
     // -- the regions that help it
@@ -176,7 +176,7 @@ impl Replication {
             Some(ResyncRequest {
                 id: peer.pending_resync()?,
                 region: peer.region,
-                from: peer.session.clone(),
+                from: peer.incarnation.clone(),
             })
         };
         peers.filter_map(request).collect()
@@ -184,7 +184,7 @@ impl Replication {
 
     /// Whether a region's outbox can take another page.
     pub(crate) fn has_capacity_for(&self, region: RegionNumber) -> bool {
-        self.destinations.get(&region).is_some_and(|to| to.outbox.has_spare_room())
+        self.destinations.get(&region).is_some_and(|to| to.outbox.has_spare_capacity())
     }
 
     /// Queues a page of a resync.

@@ -4,9 +4,9 @@ use alloc::sync::Arc;
 
 use super::{Replication, peer::ReplicationPeer};
 use crate::{
-    ids::{RegionNumber, Session},
+    ids::{Incarnation, RegionNumber},
     region_weights::{ConfigSummary, Regions},
-    store::CallerBucket,
+    store::StoreShard,
     time::{ClusterTime, Micros},
     wire::Section,
 };
@@ -43,7 +43,7 @@ impl Replication {
         now: ClusterTime,
     ) {
         // A region that was started alone by mistake has a configuration too. It must not replace the cluster's.
-        let concerns_us = self.regions.has(from) || theirs.has(self.own_number);
+        let concerns_us = self.regions.has(from) || theirs.has(self.local_number);
         let is_possible = theirs.is_possible(self.regions.epoch(), now + MAX_WEIGHTS_AHEAD);
         if concerns_us && is_possible && self.regions.share_limits() {
             self.merge_regions(theirs);
@@ -65,7 +65,7 @@ impl Replication {
                 && peer.config_summary() == Some(summary)
                 && peer.store_report().is_some_and(|report| report.is_ready)
         };
-        let mut others = self.regions.iter().filter(|region| *region != self.own_number);
+        let mut others = self.regions.iter().filter(|region| *region != self.local_number);
         let is_confirmed = self.store_report.is_ready
             && !self.is_misconfigured()
             && others.all(|region| self.peers_in(region).any(confirms));
@@ -78,7 +78,7 @@ impl Replication {
         self.peers_in(region)
             .filter(|peer| peer.config_summary().is_some_and(|theirs| theirs.splits == splits))
             .filter_map(ReplicationPeer::store_report)
-            .chain((region == self.own_number).then_some(&self.store_report))
+            .chain((region == self.local_number).then_some(&self.store_report))
             .filter(|report| report.config == Some(self.regions.epoch()))
             .filter_map(|report| report.unused_from)
             .max()
@@ -95,11 +95,11 @@ impl Replication {
     }
 
     /// Takes the configuration from a shard of the local store. Returns whether anything changed.
-    pub(crate) fn follow_store(&mut self, bucket: CallerBucket, stored: &Regions) -> bool {
+    pub(crate) fn follow_store(&mut self, store_shard: StoreShard, stored: &Regions) -> bool {
         // The region has spent under its store's weights, so a conflict with a peer's must become visible.
         let is_conflict =
             stored.epoch() == self.regions.epoch() && !stored.has_splits_of(&self.regions);
-        if is_conflict && bucket == CallerBucket::ALL {
+        if is_conflict && store_shard == StoreShard::ALL {
             self.are_regions_stored = false;
         }
         self.merge_regions(stored)
@@ -116,7 +116,7 @@ impl Replication {
     }
 
     /// Connected nodes of the configured regions that have other regions or weights under the same number.
-    pub(crate) fn misconfigured_peers(&self) -> impl Iterator<Item = &Session> {
+    pub(crate) fn misconfigured_peers(&self) -> impl Iterator<Item = &Incarnation> {
         let ours = self.config_summary();
         let differs = move |peer: &&ReplicationPeer| {
             let contradicts = peer.config_summary().is_some_and(|theirs| ours.contradicts(&theirs));
@@ -125,11 +125,11 @@ impl Replication {
                 && self.regions.share_limits()
                 && self.regions.takes_part(peer.region)
         };
-        self.peers.values().filter(differs).map(|peer| &peer.session)
+        self.peers.values().filter(differs).map(|peer| &peer.incarnation)
     }
 
     /// Whether the configuration forbids spending: a peer contradicts it, or this region is not in it.
     pub(crate) fn is_misconfigured(&self) -> bool {
-        !self.regions.takes_part(self.own_number) || self.misconfigured_peers().next().is_some()
+        !self.regions.takes_part(self.local_number) || self.misconfigured_peers().next().is_some()
     }
 }

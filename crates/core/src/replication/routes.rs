@@ -2,12 +2,12 @@
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
-use super::{MISSED_MAX, Replication, outbox::Outbox, peer::ReplicationPeer, sweep::Intake};
+use super::{MAX_MISSED, Replication, anti_entropy::Intake, outbox::Outbox, peer::ReplicationPeer};
 use crate::{
     forecast::RegionLink,
     ids::{NodeId, RegionName, RegionNumber, StoreEpoch},
     node_tables::{Change, Flush},
-    region_weights::REGIONS_MAX,
+    region_weights::MAX_REGIONS,
     time::{Micros, MonoTime},
     wire::{LinkReport, NodeReport},
 };
@@ -15,7 +15,7 @@ use crate::{
 /// How often routes are chosen anew, since links fall silent without an event.
 const REVIEW: Micros = Micros::from_millis(100);
 /// The time within which the last frames with counts of a lost store arrive.
-const SECOND_SWEEP_AFTER: Micros = Micros::from_secs(4);
+const SECOND_PASS_DELAY: Micros = Micros::from_secs(4);
 
 /// Another region.
 #[derive(Debug)]
@@ -101,13 +101,13 @@ impl Replication {
     /// Notes another region. It may lack anything that was counted before.
     pub(super) fn meet_region(&mut self, now: MonoTime, name: &RegionName) -> bool {
         let region = RegionNumber::of(name);
-        if region == self.own_number || self.destinations.contains_key(&region) {
+        if region == self.local_number || self.destinations.contains_key(&region) {
             return true;
         }
-        if self.destinations.len() >= REGIONS_MAX {
+        if self.destinations.len() >= MAX_REGIONS {
             return false;
         }
-        let mut outbox = Outbox::new(self.outbox_max);
+        let mut outbox = Outbox::new(self.max_outbox);
         outbox.has_dropped = self.has_queued;
         let new = Destination {
             name: name.clone(),
@@ -124,7 +124,7 @@ impl Replication {
             busy_at: None,
         };
         self.destinations.insert(region, new);
-        self.sweeps.presume(region, now);
+        self.anti_entropy.presume(region, now);
         true
     }
 
@@ -178,7 +178,7 @@ impl Replication {
         &self,
         region: RegionNumber,
     ) -> impl Iterator<Item = (&ReplicationPeer, &LinkReport)> {
-        self.peers_in(self.own_number).filter(|peer| peer.connected).filter_map(move |peer| {
+        self.peers_in(self.local_number).filter(|peer| peer.connected).filter_map(move |peer| {
             let link = peer.report.as_ref()?.links.iter().find(|link| link.region == region.0)?;
             link.delay.map(|_| (peer, link))
         })
@@ -202,7 +202,7 @@ impl Replication {
     fn review_outboxes(&mut self, now: MonoTime) -> bool {
         let mut has_failed = false;
         for destination in self.destinations.values_mut() {
-            let round = round_of(destination, &self.peers, self.gossip);
+            let round = round_of(destination, &self.peers, self.gossip_interval);
             if destination.outbox.handle_timeout(now, round) {
                 self.stats.resends += 1;
                 destination.attempt += u64::from(destination.outbox.is_failing());
@@ -212,17 +212,17 @@ impl Replication {
             // A sweep helps only once the region takes changes again.
             let outbox = &mut destination.outbox;
             let is_flowing =
-                !outbox.is_failing() && outbox.has_spare_room() && destination.route.is_some();
+                !outbox.is_failing() && outbox.has_spare_capacity() && destination.route.is_some();
             if is_flowing && core::mem::take(&mut destination.may_hold_lost) {
                 // The outbox may have had the last copy of a count, and delivered it after that region's sweep.
-                self.sweep_requests.handle_refusal(now);
+                self.anti_entropy_requests.handle_denial(now);
             }
             if is_flowing && outbox.has_dropped {
                 // The sweeper may be a sibling, which learns of the loss from this node's report.
                 outbox.has_dropped = false;
                 self.is_report_due = true;
                 destination.losses = destination.losses.wrapping_add(1);
-                self.sweeps.want(RegionNumber::of(&destination.name), now);
+                self.anti_entropy.want(RegionNumber::of(&destination.name), now);
             }
         }
         has_failed
@@ -243,9 +243,9 @@ impl Replication {
         }
 
         // The nodes of a region begin at different nodes, so that these share the merges.
-        let turn = self.own.fingerprint() + self.destinations[&region].attempt;
+        let turn = self.local.fingerprint() + self.destinations[&region].attempt;
         let index = (turn % nodes.len().max(1) as u64) as usize;
-        let route = nodes.get(index).map(|peer| peer.session.id.clone());
+        let route = nodes.get(index).map(|peer| peer.incarnation.id.clone());
 
         if route.is_none() && self.peers_in(region).next().is_none() {
             // All its nodes have left the cluster. If it returns, it gets a sweep.
@@ -268,7 +268,7 @@ impl Replication {
                 name: destination.name.as_str().into(),
                 delay: linked.map(|peer| peer.distance.delay().0).min(),
                 losses: destination.losses,
-                needs_sweep: self.sweeps.is_needed(*region),
+                needs_anti_entropy: self.anti_entropy.is_needed(*region),
             }
         };
         let links = self.destinations.iter().filter(|_| is_for_sibling).map(link).collect();
@@ -276,8 +276,8 @@ impl Replication {
             epoch: self.store_epoch.0,
             has_left: self.has_left(),
             is_busy: self.load.is_busy(now),
-            sweep_requests: self.sweep_requests.count(),
-            slow_cursor: if is_for_sibling { self.sweeps.slow_cursor } else { 0 },
+            anti_entropy_requests: self.anti_entropy_requests.count(),
+            slow_cursor: if is_for_sibling { self.anti_entropy.slow_cursor } else { 0 },
             links,
         }
     }
@@ -291,10 +291,10 @@ impl Replication {
     /// Takes a peer's report about itself.
     pub(super) fn handle_report(&mut self, now: MonoTime, from: &NodeId, report: NodeReport) {
         let region = RegionNumber::of(&from.region);
-        let sweeper = self.sweeper(now);
-        let is_sweeper_linked = *sweeper == self.own.id
-            || self.relays_to(region).any(|(peer, _)| peer.session.id == *sweeper);
-        let is_from_sweeper = sweeper == from;
+        let scanner = self.scanner(now);
+        let is_scanner_linked = *scanner == self.local.id
+            || self.relays_to(region).any(|(peer, _)| peer.incarnation.id == *scanner);
+        let is_from_scanner = scanner == from;
         // Reports carry running totals, so events show as differences from the previous one.
         let previous = self.peers.get_mut(from).and_then(|peer| peer.report.take());
         let previous = previous.as_ref();
@@ -304,21 +304,21 @@ impl Replication {
                 destination.busy_at = Some(now);
             }
             if destination.observe_epoch(now, report.epoch, previous) {
-                self.handle_remote_loss(now, region, is_sweeper_linked);
+                self.handle_remote_loss(now, region, is_scanner_linked);
             }
-            self.handle_sweep_requests(now, region, &report, previous);
+            self.handle_anti_entropy_requests(now, region, &report, previous);
         }
 
-        if is_from_sweeper {
+        if is_from_scanner {
             // If this node takes over, it continues where the sweeper stopped.
-            self.sweeps.slow_cursor = report.slow_cursor;
+            self.anti_entropy.slow_cursor = report.slow_cursor;
         }
-        if region == self.own_number {
+        if region == self.local_number {
             if report.is_busy {
                 self.load.mark_region_busy(now);
             }
             for link in &report.links {
-                self.handle_sibling_link(now, link, previous, is_from_sweeper);
+                self.handle_sibling_link(now, link, previous, is_from_scanner);
             }
         }
 
@@ -328,40 +328,40 @@ impl Replication {
     }
 
     /// Schedules a sweep for a region whose store has lost data.
-    fn handle_remote_loss(&mut self, now: MonoTime, region: RegionNumber, is_sweeper_linked: bool) {
+    fn handle_remote_loss(&mut self, now: MonoTime, region: RegionNumber, is_scanner_linked: bool) {
         let Some(destination) = self.destinations.get_mut(&region) else { return };
         destination.lost_at = Some(now);
-        if !is_sweeper_linked {
+        if !is_scanner_linked {
             // The sweeper does not receive that region's reports, so this node passes the loss on.
             destination.losses = destination.losses.wrapping_add(1);
             self.is_report_due = true;
         }
 
-        self.sweeps.want(region, now);
+        self.anti_entropy.want(region, now);
         if core::mem::take(&mut destination.has_dead_node) {
             self.handle_double_loss(now);
         }
     }
 
     /// Schedules a sweep if a node of another region has requested one since its previous report.
-    fn handle_sweep_requests(
+    fn handle_anti_entropy_requests(
         &mut self,
         now: MonoTime,
         region: RegionNumber,
         report: &NodeReport,
         previous: Option<&NodeReport>,
     ) {
-        if report.sweep_requests <= previous.map_or(0, |known| known.sweep_requests) {
+        if report.anti_entropy_requests <= previous.map_or(0, |known| known.anti_entropy_requests) {
             return;
         }
 
         if previous.is_none() {
             // A first report counts every request since the peer started, and these may have been served already.
-            self.sweeps.presume(region, now);
+            self.anti_entropy.presume(region, now);
         } else if let Some(destination) = self.destinations.get_mut(&region) {
             destination.outbox.has_dropped = true;
             // Its outbox may have delivered the last copy of a count after the pass for a third region went by.
-            self.sweeps.repeat_recent(now, Some(region));
+            self.anti_entropy.repeat_recent(now, Some(region));
         }
     }
 
@@ -371,7 +371,7 @@ impl Replication {
         now: MonoTime,
         link: &LinkReport,
         previous: Option<&NodeReport>,
-        is_from_sweeper: bool,
+        is_from_scanner: bool,
     ) {
         // The sibling can relay to a region that this node has never reached.
         if let Ok(name) = RegionName::new(&link.name)
@@ -388,14 +388,14 @@ impl Replication {
             .and_then(|report| report.links.iter().find(|known| known.region == link.region));
         if link.losses != known.map_or(0, |known| known.losses) {
             match previous {
-                Some(_) => self.sweeps.want(region, now),
+                Some(_) => self.anti_entropy.want(region, now),
                 // The losses in a first report may have been repaired long ago.
-                None => self.sweeps.presume(region, now),
+                None => self.anti_entropy.presume(region, now),
             }
         }
-        if is_from_sweeper {
+        if is_from_scanner {
             // Track the sweeper's pending work, so that it survives the sweeper's death.
-            self.sweeps.follow(region, link.needs_sweep, now);
+            self.anti_entropy.follow(region, link.needs_anti_entropy, now);
         }
     }
 
@@ -403,7 +403,7 @@ impl Replication {
     pub(crate) fn set_store_epoch(&mut self, now: MonoTime, epoch: StoreEpoch) {
         if epoch > self.store_epoch {
             if self.store_epoch.0 > 0 {
-                self.sweeps.handle_own_loss(now);
+                self.anti_entropy.handle_local_loss(now);
                 for to in self.destinations.values_mut() {
                     let is_stalled = to.outbox.is_failing() || to.route.is_none();
                     to.may_hold_lost |= is_stalled && to.outbox.len() > 0 || to.outbox.has_copies();
@@ -411,7 +411,7 @@ impl Replication {
             }
             (self.store_epoch, self.is_report_due) = (epoch, true);
             // The cursor may be of another server.
-            self.sweeps.abandon(now);
+            self.anti_entropy.abandon(now);
         }
     }
 
@@ -421,46 +421,52 @@ impl Replication {
     }
 
     /// Notes that a change was acknowledged although the own store had no room for it, or no server.
-    pub(crate) fn handle_refused_merge(&mut self, now: MonoTime) {
-        self.sweep_requests.handle_refusal(now);
+    pub(crate) fn handle_rejected_merge(&mut self, now: MonoTime) {
+        self.anti_entropy_requests.handle_denial(now);
     }
 
     /// Handles the loss of another region's node together with its store. Its last changes may have reached only some
     /// regions.
     pub(super) fn handle_double_loss(&mut self, now: MonoTime) {
-        self.sweep_for_all(now);
+        self.request_anti_entropy_for_all(now);
         // Counts of the lost store may still be on their way here, and arrive behind this sweep.
-        self.second_sweep_at = Some(now + SECOND_SWEEP_AFTER);
+        self.second_pass_at = Some(now + SECOND_PASS_DELAY);
     }
 
     /// Requests a fast sweep for all regions, since a node may have taken changes with it.
-    pub(super) fn sweep_for_all(&mut self, now: MonoTime) {
-        self.destinations.keys().for_each(|region| self.sweeps.want(*region, now));
+    pub(super) fn request_anti_entropy_for_all(&mut self, now: MonoTime) {
+        self.destinations.keys().for_each(|region| self.anti_entropy.want(*region, now));
     }
 
     /// The node that sweeps: the one of this region that has run longest.
-    fn sweeper(&self, now: MonoTime) -> &NodeId {
+    fn scanner(&self, now: MonoTime) -> &NodeId {
         let siblings =
-            self.peers_in(self.own_number).filter(|peer| peer.connected && !peer.is_silent(now));
-        let sessions = siblings.map(|peer| &peer.session);
-        &sessions.fold(&self.own, |a, b| if (b.boot, &b.id) < (a.boot, &a.id) { b } else { a }).id
+            self.peers_in(self.local_number).filter(|peer| peer.connected && !peer.is_silent(now));
+        let incarnations = siblings.map(|peer| &peer.incarnation);
+        &incarnations
+            .fold(&self.local, |a, b| if (b.boot, &b.id) < (a.boot, &a.id) { b } else { a })
+            .id
     }
 
     /// The number of the sweep's pass and the cursor of its next page, if this node is to read that now.
-    pub(crate) fn poll_sweep(&mut self, now: MonoTime, is_paused: bool) -> Option<(u64, u64)> {
-        if self.destinations.is_empty() || *self.sweeper(now) != self.own.id {
-            self.sweeps.abandon(now);
+    pub(crate) fn poll_anti_entropy(
+        &mut self,
+        now: MonoTime,
+        is_paused: bool,
+    ) -> Option<(u64, u64)> {
+        if self.destinations.is_empty() || *self.scanner(now) != self.local.id {
+            self.anti_entropy.abandon(now);
             return None;
         }
         let intake = |to: &Destination| match to.outbox.unanswered() {
             _ if to.route.is_none() => Intake::Unreachable,
             Some(since) if now.since(since) > super::DEPARTED_AFTER => Intake::Unreachable,
             _ if is_paused => Intake::Busy,
-            _ if to.outbox.has_spare_room() && !to.outbox.is_failing() => Intake::Ready,
+            _ if to.outbox.has_spare_capacity() && !to.outbox.is_failing() => Intake::Ready,
             _ => Intake::Busy,
         };
         let regions = self.destinations.iter().map(|(region, to)| (*region, intake(to))).collect();
-        self.sweeps.poll(now, &regions)
+        self.anti_entropy.poll(now, &regions)
     }
 
     /// Queues the changes of a page that the sweep has read; `None` if it could not be read.
@@ -470,42 +476,44 @@ impl Replication {
         pass: u64,
         page: Option<(Vec<Change>, Option<u64>)>,
     ) {
-        let Some((changes, next)) = page else { return self.sweeps.handle_failure(now) };
-        let regions = self.sweeps.handle_page(now, pass, next);
+        let Some((changes, next)) = page else { return self.anti_entropy.handle_failure(now) };
+        let regions = self.anti_entropy.handle_page(now, pass, next);
         self.stats.swept += (changes.len() * regions.len()) as u64;
         for change in changes.into_iter().map(Arc::new) {
             let destinations =
                 self.destinations.iter_mut().filter(|(region, _)| regions.contains(region));
-            destinations.for_each(|(_, to)| to.outbox.push_swept(Arc::clone(&change)));
+            destinations.for_each(|(_, to)| to.outbox.push_repair(Arc::clone(&change)));
         }
     }
 
     /// Whether a fast pass may have become due since the last call.
-    pub(crate) fn take_sweep_news(&mut self) -> bool {
-        core::mem::take(&mut self.sweeps.has_news)
+    pub(crate) fn take_anti_entropy_update(&mut self) -> bool {
+        core::mem::take(&mut self.anti_entropy.has_news)
     }
 
     /// When the sweep's next page may be due.
     pub(crate) fn next_page(&self) -> Option<MonoTime> {
-        self.sweeps.next_page()
+        self.anti_entropy.next_page()
     }
 
     /// Whether a region waits for a fast sweep of this region, or for the rest of one.
-    pub(crate) fn needs_sweep(&self) -> bool {
-        self.destinations.keys().any(|region| self.sweeps.is_needed(*region))
+    pub(crate) fn needs_anti_entropy(&self) -> bool {
+        self.destinations.keys().any(|region| self.anti_entropy.is_needed(*region))
     }
 
     /// The link to a region: by its own nodes, or else by a sibling.
     fn link(&self, now: MonoTime, region: RegionNumber) -> Option<RegionLink> {
-        let (gossip, unanswered) =
-            (self.gossip, self.destinations.get(&region)?.outbox.unanswered());
+        let gossip_interval = self.gossip_interval;
+        let unanswered = self.destinations.get(&region)?.outbox.unanswered();
         let direct = self.peers_in(region).filter_map(|peer| {
-            let (as_of, delay, echoed) = (peer.as_of()?, peer.distance.delay(), peer.echoed);
+            let as_of = peer.as_of()?;
+            let delay = peer.distance.delay();
+            let echoed = peer.echoed;
             Some(RegionLink {
                 region,
                 as_of,
                 delay,
-                gossip,
+                gossip_interval,
                 echoed,
                 unanswered,
                 accepts_requests: true,
@@ -517,14 +525,15 @@ impl Replication {
         });
         let relayed = || {
             let (peer, link) = self.relays_to(region).next()?;
-            let (as_of, delay) = (peer.as_of()?, Micros(link.delay?).min(MISSED_MAX) + gossip);
+            let as_of = peer.as_of()?;
+            let delay = Micros(link.delay?).min(MAX_MISSED) + gossip_interval;
             // Transfer requests are not relayed.
             let echoed = peer.echoed;
             Some(RegionLink {
                 region,
                 as_of,
                 delay,
-                gossip,
+                gossip_interval,
                 echoed,
                 unanswered,
                 accepts_requests: false,
@@ -536,7 +545,7 @@ impl Replication {
     /// The links to all regions that have sent a frame within the last hour.
     pub(crate) fn links(&self, now: MonoTime) -> Arc<[RegionLink]> {
         let links = self.destinations.keys().filter_map(|region| self.link(now, *region));
-        links.filter(|link| now.since(link.as_of) < MISSED_MAX).collect()
+        links.filter(|link| now.since(link.as_of) < MAX_MISSED).collect()
     }
 
     /// The status of all other regions that this node has met.
@@ -567,8 +576,8 @@ impl Replication {
 pub(super) fn round_of(
     to: &Destination,
     peers: &BTreeMap<NodeId, ReplicationPeer>,
-    gossip: Micros,
+    gossip_interval: Micros,
 ) -> Micros {
     let trip = to.route.as_ref().and_then(|node| peers.get(node)?.distance.round_trip());
-    trip.unwrap_or(Micros::from_millis(500)) + gossip
+    trip.unwrap_or(Micros::from_millis(500)) + gossip_interval
 }

@@ -6,14 +6,16 @@
 
 use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 
-use super::{Access, Basis, COUNT_MAX, Operation, OperationReply, StoreCommand, StoreReply, Work};
+use super::{
+    Access, LimitKind, MAX_COUNT, OpKind, Operation, OperationReply, StoreCommand, StoreReply,
+};
 use crate::{
     algorithm::{Bucket, Rule},
     time::Micros,
 };
 
 /// The largest cost of a command that is coalesced, so that the total is exact.
-const COST_MAX: u64 = COUNT_MAX / CoalescedCommands::<()>::COMMANDS_MAX as u64;
+const MAX_COST: u64 = MAX_COUNT / CoalescedCommands::<()>::MAX_COMMANDS as u64;
 
 /// Commands that are sent as one (request coalescing, single-flight), each with a tag that identifies it.
 #[derive(Debug)]
@@ -24,17 +26,17 @@ pub struct CoalescedCommands<T> {
     /// Calls so far.
     calls: usize,
     /// Whether the last call was refused.
-    refused: bool,
+    denied: bool,
     /// Whether the region's share has refused a call. Replies do not show how large that share is.
     has_met_share: bool,
 }
 
 impl<T> CoalescedCommands<T> {
     /// The most commands that wait together.
-    pub const COMMANDS_MAX: usize = 1_024;
+    pub const MAX_COMMANDS: usize = 1_024;
     /// The most calls for them; usually one or two are enough. Only exhausted limits with other algorithms than fixed
     /// windows, and with different costs, need more: each cost has its own waiting time.
-    pub const CALLS_MAX: usize = 16;
+    pub const MAX_CALLS: usize = 16;
 
     /// Begins with one command that [may be](can_coalesce) coalesced. `cautious`: the last one like it was refused, so
     /// that there is hardly room for many.
@@ -44,13 +46,13 @@ impl<T> CoalescedCommands<T> {
             waiting: [(command, tag)].into(),
             size,
             calls: 0,
-            refused: cautious,
+            denied: cautious,
             has_met_share: false,
         }
     }
 
     /// Adds a command that [may be](can_coalesce) coalesced, unless it has other records or rules, or there are
-    /// [`COMMANDS_MAX`](Self::COMMANDS_MAX).
+    /// [`MAX_COMMANDS`](Self::MAX_COMMANDS).
     ///
     /// # Errors
     ///
@@ -66,7 +68,7 @@ impl<T> CoalescedCommands<T> {
                         && is_like(a, b)
                 })
         };
-        if self.waiting.len() < Self::COMMANDS_MAX && self.waiting.front().is_some_and(like) {
+        if self.waiting.len() < Self::MAX_COMMANDS && self.waiting.front().is_some_and(like) {
             self.waiting.push_back((command, tag));
             Ok(())
         } else {
@@ -85,14 +87,14 @@ impl<T> CoalescedCommands<T> {
     }
 
     /// Whether the last call was refused.
-    pub const fn was_refused(&self) -> bool {
-        self.refused
+    pub const fn was_denied(&self) -> bool {
+        self.denied
     }
 
-    /// The next command to send. `None` if all are answered, or [`CALLS_MAX`](Self::CALLS_MAX) calls were not enough:
+    /// The next command to send. `None` if all are answered, or [`MAX_CALLS`](Self::MAX_CALLS) calls were not enough:
     /// then [`rest`](Self::rest) has the others.
     pub fn next_command(&mut self) -> Option<StoreCommand> {
-        if self.calls >= Self::CALLS_MAX {
+        if self.calls >= Self::MAX_CALLS {
             return None;
         }
         self.calls += 1;
@@ -104,10 +106,10 @@ impl<T> CoalescedCommands<T> {
             let each = || all().filter_map(|command| command.operations.get(at));
             let sent = || each().take(self.size);
             let cost = sent().map(cost_of).sum();
-            operation.work = Work::Charge { cost, hold: None };
+            operation.op_kind = OpKind::Charge { cost, hold: None };
             operation.max_used = sent().map(|o| o.max_used).min().unwrap_or(operation.max_used);
             // Further calls must not add the same refusals again.
-            operation.refused = if self.calls == 1 { each().map(|o| o.refused).sum() } else { 0 };
+            operation.denied = if self.calls == 1 { each().map(|o| o.denied).sum() } else { 0 };
             operation.expires = each().fold(operation.expires, |at, o| at.max(o.expires));
             // The command that was planned last has the latest deadline.
             operation.not_after = each().fold(operation.not_after, |at, o| at.max(o.not_after));
@@ -120,33 +122,33 @@ impl<T> CoalescedCommands<T> {
         let StoreReply::Done { admitted, operations, .. } = reply else {
             return self.waiting.drain(..).map(|(_, tag)| (tag, reply.clone())).collect();
         };
-        self.refused = !admitted;
+        self.denied = !admitted;
         let is_over_share = self.is_over_share(operations);
         self.has_met_share |= is_over_share;
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         if *admitted {
             let count = self.size.min(self.waiting.len());
             let (commands, tags): (Vec<_>, Vec<_>) = self.waiting.drain(..count).unzip();
-            answers.extend(tags.into_iter().zip(split_reply(&commands, reply)));
+            responses.extend(tags.into_iter().zip(split_reply(&commands, reply)));
         }
         // A refusal of the first command alone also holds for others like it.
         let first = self.waiting.front().filter(|_| self.size == 1).map(|(first, _)| first.clone());
         let by_share = is_over_share && self.size == 1;
         let by_counts = self.waiting.iter().all(|(command, _)| is_by_counts(command));
-        let refusal = |command: &StoreCommand| {
+        let denial = |command: &StoreCommand| {
             if by_share {
                 let mut pairs = first.as_ref()?.operations.iter().zip(&command.operations);
                 pairs.all(|(a, b)| cost_of(a) == cost_of(b)).then(|| reply.clone())
             } else if by_counts {
-                refused_by_counts(command, reply)
+                denied_by_counts(command, reply)
             } else {
                 (!admitted && needs_as_much(first.as_ref()?, command)).then(|| reply.clone())
             }
         };
         let mut left = VecDeque::with_capacity(self.waiting.len());
         for (command, tag) in self.waiting.drain(..) {
-            match refusal(&command) {
-                Some(refused) => answers.push((tag, refused)),
+            match denial(&command) {
+                Some(denied) => responses.push((tag, denied)),
                 None => left.push_back((command, tag)),
             }
         }
@@ -155,7 +157,7 @@ impl<T> CoalescedCommands<T> {
         // Halving finds the size of a share (binary search).
         let may_grow = *admitted && !self.has_met_share;
         self.size = if may_grow { fitting } else { fitting.min(self.size / 2) };
-        answers
+        responses
     }
 
     /// Whether the replies to the last call refuse a charge that had room, because of the region's share.
@@ -215,14 +217,14 @@ impl<T> CoalescedCommands<T> {
             let each = command.operations.iter().zip(replies).zip(&stands);
             let after = each.map(|((operation, reply), (used, lowest))| {
                 let used = used.saturating_add(cost_of(operation));
-                (used, most(operation, reply).min(*lowest))
+                (used, max(operation, reply).min(*lowest))
             });
             let after: Vec<_> = after.collect();
-            let has_room = after.iter().all(|(used, lowest)| used <= lowest);
-            if has_room {
+            let has_capacity = after.iter().all(|(used, lowest)| used <= lowest);
+            if has_capacity {
                 stands = after;
             }
-            has_room
+            has_capacity
         };
         let (first, others): (VecDeque<_>, VecDeque<_>) =
             self.waiting.drain(..).partition(|(command, _)| fits(command));
@@ -237,13 +239,17 @@ impl<T> CoalescedCommands<T> {
 /// without holds, an idempotency key or shaping.
 pub fn can_coalesce(command: &StoreCommand) -> bool {
     let may_join = |operation: &Operation| {
-        let by_amount = match operation.basis {
-            Basis::Places | Basis::Meter(Rule::Bucket(_, Bucket { shapes: true, .. })) => false,
-            Basis::Count
-            | Basis::Strict(_)
-            | Basis::Meter(Rule::SlidingWindow(_) | Rule::SlidingLog(_) | Rule::Bucket(..)) => true,
+        let by_amount = match operation.limit_kind {
+            LimitKind::Concurrency
+            | LimitKind::Meter(Rule::Bucket(_, Bucket { shapes: true, .. })) => false,
+            LimitKind::Count
+            | LimitKind::Strict(_)
+            | LimitKind::Meter(Rule::SlidingWindow(_) | Rule::SlidingLog(_) | Rule::Bucket(..)) => {
+                true
+            }
         };
-        let charges = matches!(operation.work, Work::Charge { hold: None, cost: 1..=COST_MAX });
+        let charges =
+            matches!(operation.op_kind, OpKind::Charge { hold: None, cost: 1..=MAX_COST });
         by_amount && charges && operation.enforce
     };
     let operations = &command.operations;
@@ -258,10 +264,10 @@ pub fn can_coalesce(command: &StoreCommand) -> bool {
 /// Whether two operations on one record count by the same rule, and under `strict` up to the same bounds, since each node
 /// checks the reply against its own.
 fn is_like(one: &Operation, other: &Operation) -> bool {
-    match (&one.basis, &other.basis) {
-        (Basis::Count, Basis::Count) => true,
+    match (&one.limit_kind, &other.limit_kind) {
+        (LimitKind::Count, LimitKind::Count) => true,
         // Each plan estimates anew when the window starts by the store's clock, so that may differ.
-        (Basis::Meter(one), Basis::Meter(other))
+        (LimitKind::Meter(one), LimitKind::Meter(other))
             if one.window().length == other.window().length =>
         {
             match (one, other) {
@@ -271,29 +277,29 @@ fn is_like(one: &Operation, other: &Operation) -> bool {
                 (Rule::SlidingWindow(_) | Rule::SlidingLog(_) | Rule::Bucket(..), _) => false,
             }
         }
-        (Basis::Strict(one), Basis::Strict(other)) => one == other,
+        (LimitKind::Strict(one), LimitKind::Strict(other)) => one == other,
         _ => false,
     }
 }
 
 fn cost_of(operation: &Operation) -> u64 {
-    match operation.work {
-        Work::Charge { cost, .. } => cost,
+    match operation.op_kind {
+        OpKind::Charge { cost, .. } => cost,
         _ => 0,
     }
 }
 
 /// What counts as used, by a limit's reply.
 fn used(operation: &Operation, reply: &OperationReply) -> u64 {
-    match operation.basis {
-        Basis::Strict(_) => reply.local_usage(operation.window_id),
+    match operation.limit_kind {
+        LimitKind::Strict(_) => reply.local_usage(operation.window_id),
         _ => reply.status.map_or(reply.total(), |status| status.used),
     }
 }
 
 /// The most that may be used.
-fn most(operation: &Operation, reply: &OperationReply) -> u64 {
-    match (reply.allocation, operation.basis.allocation()) {
+fn max(operation: &Operation, reply: &OperationReply) -> u64 {
+    match (reply.allocation, operation.limit_kind.allocation()) {
         (Some(state), Some(request)) if state.access == Access::Open => {
             request.max_usage(&reply.entries, operation.window_id)
         }
@@ -304,12 +310,12 @@ fn most(operation: &Operation, reply: &OperationReply) -> u64 {
 
 /// Whether counts and ceilings alone decide.
 fn is_by_counts(command: &StoreCommand) -> bool {
-    command.operations.iter().all(|o| o.basis == Basis::Count)
+    command.operations.iter().all(|o| o.limit_kind == LimitKind::Count)
 }
 
 /// The refusal of a command that has no room by the limits' present state, if so. Only for limits that counts alone
 /// decide.
-fn refused_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<StoreReply> {
+fn denied_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<StoreReply> {
     let mut reply = stands.clone();
     let StoreReply::Done { admitted, operations, .. } = &mut reply else { return None };
     for (operation, reply) in command.operations.iter().zip(operations.iter_mut()) {
@@ -324,9 +330,9 @@ fn refused_by_counts(command: &StoreCommand, stands: &StoreReply) -> Option<Stor
 fn needs_as_much(first: &StoreCommand, other: &StoreCommand) -> bool {
     let mut pairs = first.operations.iter().zip(&other.operations);
     pairs.all(|(a, b)| {
-        let has_same_room =
-            a.max_used == b.max_used && a.basis.allocation() == b.basis.allocation();
-        cost_of(a) == cost_of(b) && has_same_room
+        let has_same_headroom =
+            a.max_used == b.max_used && a.limit_kind.allocation() == b.limit_kind.allocation();
+        cost_of(a) == cost_of(b) && has_same_headroom
     })
 }
 

@@ -18,25 +18,25 @@ fn window_id() -> WindowBounds {
     WindowBounds { starts: NOW - Micros::from_secs(20), length: LENGTH }
 }
 
-fn basis(kind: u8) -> Basis {
+fn limit_kind(kind: u8) -> LimitKind {
     match kind {
-        0 => Basis::Count,
-        1 => Basis::Meter(Rule::SlidingWindow(window_id())),
-        2 => Basis::Meter(Rule::SlidingLog(window_id())),
+        0 => LimitKind::Count,
+        1 => LimitKind::Meter(Rule::SlidingWindow(window_id())),
+        2 => LimitKind::Meter(Rule::SlidingLog(window_id())),
         _ => {
             let bucket = Bucket { capacity: 20, unit: 1_000, drain: 2, tick: 1_000, shapes: false };
-            Basis::Meter(Rule::Bucket(window_id(), bucket))
+            LimitKind::Meter(Rule::Bucket(window_id(), bucket))
         }
     }
 }
 
 fn charge(kind: u8, cost: u64, ceiling: u64) -> Operation {
     let key = Key { caller: Caller([1, 0]), limit: LimitId(u32::from(kind)) };
-    let work = Work::Charge { cost, hold: None };
+    let op_kind = OpKind::Charge { cost, hold: None };
     Operation {
         max_used: ceiling,
         expires: StoreTime(u64::MAX),
-        ..Operation::new(key, WindowId(5), basis(kind), work)
+        ..Operation::new(key, WindowId(5), limit_kind(kind), op_kind)
     }
 }
 
@@ -46,7 +46,7 @@ fn ask(
     commands: &[StoreCommand],
     cautious: bool,
 ) -> (Vec<StoreReply>, usize) {
-    let mut answers: Vec<_> = commands.iter().map(|_| None).collect();
+    let mut responses: Vec<_> = commands.iter().map(|_| None).collect();
     let mut each = commands.iter().cloned().enumerate();
     let (first, command) = each.next().expect("one");
     let mut coalesced = CoalescedCommands::new(command, first, cautious);
@@ -55,8 +55,8 @@ fn ask(
     loop {
         while let Some(command) = coalesced.next_command().filter(|_| !coalesced.is_empty()) {
             calls += 1;
-            for (at, answer) in coalesced.handle(&table.apply(&command, NOW).expect("room")) {
-                assert!(answers[at].replace(answer).is_none(), "{at} is answered once");
+            for (at, response) in coalesced.handle(&table.apply(&command, NOW).expect("room")) {
+                assert!(responses[at].replace(response).is_none(), "{at} is answered once");
             }
         }
         let mut rest = coalesced.rest();
@@ -65,7 +65,7 @@ fn ask(
         rest.for_each(|(command, at)| next.join(command, at).expect("they are alike"));
         coalesced = next;
     }
-    (answers.into_iter().map(|answer| answer.expect("answered")).collect(), calls)
+    (responses.into_iter().map(|response| response.expect("answered")).collect(), calls)
 }
 
 /// Whether there was room, the counts, and unless these alone decide, the usage and the wait.
@@ -107,7 +107,8 @@ proptest! {
     ) {
         let command = |at: usize| {
             let at = if same { 0 } else { at };
-            let (cost, ceiling) = (costs[at], ceilings[if level { 0 } else { at }]);
+            let cost = costs[at];
+            let ceiling = ceilings[if level { 0 } else { at }];
             StoreCommand::new(kinds.iter().map(|kind| charge(*kind, cost, ceiling)).collect())
         };
         let commands: Vec<_> = (0..costs.len()).map(command).collect();
@@ -136,7 +137,7 @@ proptest! {
             prop_assert!(calls <= 3, "{} calls", calls);
         }
         for kind in kinds {
-            let peek = Operation { work: Work::Peek, ..charge(kind, 1, 20) };
+            let peek = Operation { op_kind: OpKind::Peek, ..charge(kind, 1, 20) };
             let peek = StoreCommand::new(vec![peek]);
             let stands = |table: &mut RecordTable| table.apply(&peek, NOW).expect("room");
             prop_assert_eq!(stands(&mut alone), stands(&mut together));
@@ -149,8 +150,8 @@ fn equal_ones_need_few_calls() {
     let commands = |count| vec![StoreCommand::new(vec![charge(0, 1, 100)]); count];
     let calls = |used, count, cautious| {
         let mut table = table(&[0], used);
-        let (answers, calls) = ask(&mut table, &commands(count), cautious);
-        let admitted = reported(&answers).iter().filter(|(admitted, _)| *admitted).count();
+        let (responses, calls) = ask(&mut table, &commands(count), cautious);
+        let admitted = reported(&responses).iter().filter(|(admitted, _)| *admitted).count();
         assert_eq!(admitted as u64, (100 - used).min(count as u64));
         calls
     };
@@ -173,20 +174,20 @@ fn what_differs_is_not_asked_together() {
     for other in [
         with(|o| o.window_id = WindowId(6)),
         with(|o| o.key.limit = LimitId(9)),
-        with(|o| o.basis = basis(1)),
+        with(|o| o.limit_kind = limit_kind(1)),
         StoreCommand::new(vec![charge(0, 1, 100), charge(1, 1, 100)]),
     ] {
         let mut coalesced = CoalescedCommands::new(one.clone(), 1, false);
         assert_eq!(coalesced.join(other.clone(), 2), Err(Box::new((other, 2))));
     }
     let terms = |o: &mut Operation| {
-        let hold = HoldTerms { id: HoldId(1), lasts: LENGTH, on_expiry: OnExpiry::Refund };
-        o.work = Work::Charge { cost: 1, hold: Some(hold) };
+        let hold = HoldTerms { id: HoldId(1), ttl: LENGTH, on_expiry: OnExpiry::Refund };
+        o.op_kind = OpKind::Charge { cost: 1, hold: Some(hold) };
     };
     for alone in [
-        with(|o| o.work = Work::Peek),
+        with(|o| o.op_kind = OpKind::Peek),
         with(|o| o.enforce = false),
-        with(|o| o.basis = Basis::Places),
+        with(|o| o.limit_kind = LimitKind::Concurrency),
         with(terms),
         StoreCommand::default(),
         StoreCommand::new(vec![charge(0, 1, 100), charge(0, 1, 100)]),
@@ -194,7 +195,7 @@ fn what_differs_is_not_asked_together() {
         assert!(!can_coalesce(&alone), "{alone:?}");
     }
     let mut coalesced = CoalescedCommands::new(one.clone(), 0, false);
-    for tag in 1..CoalescedCommands::<usize>::COMMANDS_MAX {
+    for tag in 1..CoalescedCommands::<usize>::MAX_COMMANDS {
         assert_eq!(coalesced.join(one.clone(), tag), Ok(()));
     }
     assert!(coalesced.join(one, 0).is_err());
@@ -204,9 +205,9 @@ fn what_differs_is_not_asked_together() {
 fn a_wrong_window_is_reported_to_all_coalesced_checks() {
     let mut table = table(&[0], 1);
     let late = Operation { not_after: NOW, ..charge(0, 1, 100) };
-    let (answers, calls) = ask(&mut table, &vec![StoreCommand::new(vec![late]); 3], false);
-    assert_eq!((answers.len(), calls), (3, 1));
-    assert!(answers.iter().all(|reply| matches!(reply, StoreReply::WrongWindow { .. })));
+    let (responses, calls) = ask(&mut table, &vec![StoreCommand::new(vec![late]); 3], false);
+    assert_eq!((responses.len(), calls), (3, 1));
+    assert!(responses.iter().all(|reply| matches!(reply, StoreReply::WrongWindow { .. })));
 }
 
 /// An exhausted bucket and many different costs: each has its own waiting time, and needs a call.
@@ -219,14 +220,15 @@ fn calls_for_one_group_have_a_bound() {
     for (at, command) in commands.iter().enumerate().skip(1) {
         coalesced.join(command.clone(), at).expect("they are alike");
     }
-    let (mut calls, mut answered) = (0, 0);
+    let mut calls = 0;
+    let mut answered = 0;
     while let Some(command) = coalesced.next_command() {
         calls += 1;
         answered += coalesced.handle(&table.apply(&command, NOW).expect("room")).len();
     }
     assert_eq!(
         (calls, answered),
-        (CoalescedCommands::<usize>::CALLS_MAX, 2 * CoalescedCommands::<usize>::CALLS_MAX)
+        (CoalescedCommands::<usize>::MAX_CALLS, 2 * CoalescedCommands::<usize>::MAX_CALLS)
     );
     assert_eq!(coalesced.rest().count(), 100 - answered);
 }
@@ -237,14 +239,13 @@ fn a_share_is_found_in_a_few_calls() {
     {
         // In the window before, this region had `share` sixtieths of the demand.
         let mut table = RecordTable::new(10, StoreEpoch(1));
-        let before =
-            Operation { window_id: WindowId(4), refused: 3 * share, ..charge(kind, 0, 60) };
+        let before = Operation { window_id: WindowId(4), denied: 3 * share, ..charge(kind, 0, 60) };
         let other = Entry::new(RegionNumber(1), EpochTag(1), WindowId(4), Counts::default());
-        let entries = vec![Entry { refused: 3 * (60 - share), ..other }];
+        let entries = vec![Entry { denied: 3 * (60 - share), ..other }];
         for operation in [before.clone().merging(Merge { entries, ..Merge::default() }), before] {
             table.apply(&StoreCommand::new(vec![operation]), NOW).expect("room");
         }
-        let sprayed = Operation { quantity: 60, shares_last: LENGTH, ..charge(kind, 1, 60) };
+        let sprayed = Operation { quota: 60, shares_last: LENGTH, ..charge(kind, 1, 60) };
         let (replies, calls) = ask(&mut table, &vec![StoreCommand::new(vec![sprayed]); 60], false);
         let admitted = reported(&replies).iter().filter(|(admitted, _)| *admitted).count();
         assert_eq!(admitted as u64, share);

@@ -1,11 +1,11 @@
 //! Commands to a regional store: the operations that one atomic step carries out.
 //!
-//! An operation has a [`Basis`], by which its limit counts usage, and a [`Work`], which it does to the record.
+//! An operation has a [`LimitKind`], by which its limit counts usage, and a [`OpKind`], which it does to the record.
 
 use alloc::{boxed::Box, vec::Vec};
 
 use super::{
-    AllocationRequest, COUNT_MAX, CommandAnswer, HoldTerms, Idempotency, Merge, ProgressChange,
+    AllocationRequest, HoldTerms, Idempotency, MAX_COUNT, Merge, ProgressChange, SavedOutcome,
 };
 use crate::{
     algorithm::Rule,
@@ -15,23 +15,23 @@ use crate::{
 
 /// How a limit counts usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Basis {
+pub enum LimitKind {
     /// By the counts of the window: fixed windows.
     Count,
     /// By more than that: sliding windows, logs and buckets.
     Meter(Rule),
     /// By the holds that last: concurrency limits.
-    Places,
+    Concurrency,
     /// By the counts of the window, against the region's allocation. Only charges and transfers differ from `Count`.
     Strict(AllocationRequest),
 }
 
-impl Basis {
+impl LimitKind {
     /// The rule of a limit whose counts do not decide alone.
     pub(crate) const fn rule(&self) -> Option<&Rule> {
         match self {
             Self::Meter(rule) => Some(rule),
-            Self::Count | Self::Places | Self::Strict(_) => None,
+            Self::Count | Self::Concurrency | Self::Strict(_) => None,
         }
     }
 
@@ -39,7 +39,7 @@ impl Basis {
     pub const fn allocation(&self) -> Option<&AllocationRequest> {
         match self {
             Self::Strict(request) => Some(request),
-            Self::Count | Self::Meter(_) | Self::Places => None,
+            Self::Count | Self::Meter(_) | Self::Concurrency => None,
         }
     }
 
@@ -48,14 +48,14 @@ impl Basis {
         match self {
             Self::Count | Self::Strict(_) => Self::Count,
             Self::Meter(rule) => Self::Meter(*rule),
-            Self::Places => Self::Places,
+            Self::Concurrency => Self::Concurrency,
         }
     }
 }
 
 /// What an operation does to its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum OpKind {
     /// Charge the cost if there is room for it.
     Charge {
         /// A cost of 0 needs room for one unit, and charges nothing.
@@ -66,7 +66,7 @@ pub enum Work {
     /// Charge use that has happened, with or without room. Its status has the wait until there is room for one more
     /// unit.
     Report {
-        /// 0 or more. Counts end at [`COUNT_MAX`].
+        /// 0 or more. Counts end at [`MAX_COUNT`].
         cost: u64,
     },
     /// Read only.
@@ -79,7 +79,7 @@ pub enum Work {
     /// Refund a charge, up to the local region's usage. If the window does not match the store's clock, or the record
     /// has moved on, it is skipped and the rest of the command is carried out.
     Refund {
-        /// 1 or more. [`COUNT_MAX`] resets the caller, and also empties its reservations and places.
+        /// 1 or more. [`MAX_COUNT`] resets the caller, and also empties its reservations and places.
         amount: u64,
     },
     /// Give unspent units of a `strict` limit to another region. It passes if access is open, even if none are left.
@@ -121,7 +121,7 @@ pub enum Work {
     },
 }
 
-impl Work {
+impl OpKind {
     /// The terms of the hold that it makes, changes or ends.
     pub const fn hold(&self) -> Option<HoldTerms> {
         match self {
@@ -159,14 +159,14 @@ pub struct Operation {
     /// Which record.
     pub key: Key,
     /// How its limit counts usage.
-    pub basis: Basis,
+    pub limit_kind: LimitKind,
     /// The most that may count as used after a charge, in all entries together. For a bucket, it is the highest
     /// level in tokens. `strict` limits ignore it.
     pub max_used: u64,
     /// The most that the record's holds may amount to after a charge with a hold.
     pub max_held: u64,
     /// What to do.
-    pub work: Work,
+    pub op_kind: OpKind,
     /// In which window.
     pub window_id: WindowId,
     /// The window is valid from this instant of the store's clock …
@@ -174,15 +174,15 @@ pub struct Operation {
     /// … until just before this one, or until clients stop waiting for the reply. Outside, the reply is
     /// [`StoreReply::WrongWindow`](super::StoreReply::WrongWindow).
     pub not_after: StoreTime,
-    /// The caller's quantity under a global limit, which the record keeps for the sweep; 0 leaves it as it is.
-    pub quantity: u64,
+    /// The caller's quota under a global limit, which the record keeps for the sweep; 0 leaves it as it is.
+    pub quota: u64,
     /// Units that the node has refused the caller since its last operation. The record adds them to its newest
     /// window, whether the command is admitted or not.
-    pub refused: u64,
+    pub denied: u64,
     /// Unless zero, a charge keeps to the region's share of the demand in the window before, if that was more than
-    /// `quantity`. The shares end this long after their first refusal.
+    /// `quota`. The shares end this long after their first refusal.
     pub shares_last: Micros,
-    /// What a [`Work::Merge`] brings.
+    /// What a [`OpKind::Merge`] brings.
     pub merge: Option<Box<Merge>>,
     /// Whether a refusal of this limit refuses the command (false: shadow).
     pub enforce: bool,
@@ -193,18 +193,18 @@ pub struct Operation {
 impl Operation {
     /// An enforced operation in a window that is always valid. It leaves no room for a charge, and does
     /// not make the record last longer.
-    pub fn new(key: Key, window_id: WindowId, basis: Basis, work: Work) -> Self {
+    pub fn new(key: Key, window_id: WindowId, limit_kind: LimitKind, op_kind: OpKind) -> Self {
         Self {
             key,
-            basis,
+            limit_kind,
             max_used: 0,
-            max_held: COUNT_MAX,
-            work,
+            max_held: MAX_COUNT,
+            op_kind,
             window_id,
             not_before: StoreTime(0),
             not_after: StoreTime(u64::MAX),
-            quantity: 0,
-            refused: 0,
+            quota: 0,
+            denied: 0,
             shares_last: Micros::ZERO,
             merge: None,
             enforce: true,
@@ -227,8 +227,8 @@ pub struct StoreCommand {
     /// beside the first operation's key.
     pub idempotency: Option<Idempotency>,
     /// The answer to store, if not its own: in a two-phase commit, that of the whole command.
-    pub answer: Option<Box<CommandAnswer>>,
-    /// The progress to store with its answer. It needs `idempotency`, no `answer`, and records in one place.
+    pub response: Option<Box<SavedOutcome>>,
+    /// The progress to store with its answer. It needs `idempotency`, no `response`, and records in one place.
     pub progress: Option<Box<ProgressChange>>,
 }
 

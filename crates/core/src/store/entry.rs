@@ -3,7 +3,7 @@
 
 use core::ops::Range;
 
-use super::COUNT_MAX;
+use super::MAX_COUNT;
 use crate::{
     gcounter::{Counts, Entries, Entry, EpochTag},
     ids::RegionNumber,
@@ -17,7 +17,7 @@ const ENTRIES_PER_LOAD_UNIT: usize = 16;
 
 impl Default for Entry {
     fn default() -> Self {
-        Self::new(RegionNumber::OWN, EpochTag::NONE, WindowId(0), Counts::default())
+        Self::new(RegionNumber::LOCAL, EpochTag::NONE, WindowId(0), Counts::default())
     }
 }
 
@@ -31,7 +31,7 @@ impl Entry {
             recipient,
             window_id,
             counts,
-            refused: 0,
+            denied: 0,
             at: ClusterTime(0),
             given: 0,
         }
@@ -55,7 +55,7 @@ impl Entry {
 
     /// Whether it is the local region's usage in `epoch`.
     pub fn is_local_usage_in(&self, epoch: EpochTag) -> bool {
-        self.is_own() && self.epoch == epoch && !self.is_transfer()
+        self.is_local() && self.epoch == epoch && !self.is_transfer()
     }
 
     /// An entry of [no region](RegionNumber::NONE), with a number of units. Those with the same tag count once.
@@ -66,7 +66,7 @@ impl Entry {
     /// Records a window's [reset generation](Entries::reset_generation), in a field that is neither usage nor credit.
     pub(crate) fn reset_marker(window_id: WindowId, generation: u64) -> Self {
         Self {
-            refused: generation.min(COUNT_MAX),
+            denied: generation.min(MAX_COUNT),
             ..Self::of_no_region(EpochTag::NONE, window_id, 0)
         }
     }
@@ -95,20 +95,20 @@ impl Entry {
     }
 
     /// Whether it is of the store's own region.
-    pub fn is_own(&self) -> bool {
-        self.region == RegionNumber::OWN
+    pub fn is_local(&self) -> bool {
+        self.region == RegionNumber::LOCAL
     }
 
     /// Whether a store can have written it (INV-3).
     pub fn is_sound(&self) -> bool {
-        let numbers = [self.counts.used, self.refused, self.at.0];
+        let numbers = [self.counts.used, self.denied, self.at.0];
         let is_well_formed = if self.is_transfer() {
             self.has_region()
                 && self.recipient != self.region
-                && self.given <= COUNT_MAX
+                && self.given <= MAX_COUNT
                 && numbers == [0; 3]
         } else {
-            self.given == 0 && numbers.iter().all(|n| *n <= COUNT_MAX)
+            self.given == 0 && numbers.iter().all(|n| *n <= MAX_COUNT)
         };
         is_well_formed && self.counts.refunded <= self.counts.used
     }
@@ -120,14 +120,14 @@ impl Entries {
         self.of(window_id).filter(|entry| !entry.has_region() && entry.counts.used > 0)
     }
 
-    /// The sum of a fixed window's credits, at most [`COUNT_MAX`].
+    /// The sum of a fixed window's credits, at most [`MAX_COUNT`].
     pub fn credit(&self, window_id: WindowId) -> u64 {
-        self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(COUNT_MAX))
+        self.credits(window_id).fold(0, |sum, entry| (sum + entry.counts.used).min(MAX_COUNT))
     }
 
     /// How often a window was reset, if its limit has `notify`. Concurrent resets count once.
     pub fn reset_generation(&self, window_id: WindowId) -> u64 {
-        self.find(&Entry::reset_marker(window_id, 0)).map_or(0, |marker| marker.refused)
+        self.find(&Entry::reset_marker(window_id, 0)).map_or(0, |marker| marker.denied)
     }
 
     /// The net use of one region in a window, over all epochs of its store.
@@ -136,30 +136,30 @@ impl Entries {
         entries.map(|entry| entry.counts.net()).fold(0, u64::saturating_add)
     }
 
-    /// Units that `from` has given to `to` in a window, over all epochs; at most [`COUNT_MAX`].
+    /// Units that `from` has given to `to` in a window, over all epochs; at most [`MAX_COUNT`].
     pub fn given(&self, from: RegionNumber, to: RegionNumber, window_id: WindowId) -> u64 {
         self.sum_given(window_id, |entry| entry.region == from && entry.recipient == to)
     }
 
-    /// Units that a region has given to all others in a window; at most [`COUNT_MAX`].
+    /// Units that a region has given to all others in a window; at most [`MAX_COUNT`].
     pub fn given_by(&self, region: RegionNumber, window_id: WindowId) -> u64 {
         self.sum_given(window_id, |entry| entry.region == region)
     }
 
-    /// Units that a region has received from all others in a window; at most [`COUNT_MAX`].
+    /// Units that a region has received from all others in a window; at most [`MAX_COUNT`].
     pub fn given_to(&self, region: RegionNumber, window_id: WindowId) -> u64 {
         self.sum_given(window_id, |entry| entry.recipient == region)
     }
 
     /// A region's allocation in a window: its `base` share, plus incoming transfers, minus outgoing ones.
     pub fn held(&self, region: RegionNumber, base: u64, window_id: WindowId) -> u64 {
-        let acquired = base.saturating_add(self.given_to(region, window_id)).min(COUNT_MAX);
+        let acquired = base.saturating_add(self.given_to(region, window_id)).min(MAX_COUNT);
         acquired.saturating_sub(self.given_by(region, window_id))
     }
 
     fn sum_given(&self, window_id: WindowId, matches: impl Fn(&Entry) -> bool) -> u64 {
         let entries = self.of(window_id).filter(|entry| matches(entry));
-        entries.fold(0, |sum, entry| (sum + entry.given).min(COUNT_MAX))
+        entries.fold(0, |sum, entry| (sum + entry.given).min(MAX_COUNT))
     }
 
     /// How many ordinary records these entries count as in a batch or a queue; at least 1.

@@ -9,7 +9,7 @@
 //!
 //! Usage and transfers are summed over all epochs, so recovered and new entries add up in any order.
 
-use super::{COUNT_MAX, Entries, Entry, Record};
+use super::{Entries, Entry, MAX_COUNT, Record};
 use crate::{
     ids::{ConfigEpoch, RegionNumber, StoreEpoch},
     time::{ClusterTime, WindowId},
@@ -31,7 +31,7 @@ pub struct AllocationRequest {
 impl AllocationRequest {
     /// Units that the local region holds in a window, spent or not.
     pub fn held(&self, entries: &Entries, window_id: WindowId) -> u64 {
-        entries.held(RegionNumber::OWN, self.base, window_id)
+        entries.held(RegionNumber::LOCAL, self.base, window_id)
     }
 
     /// The highest net usage that a charge may bring the local region to.
@@ -63,8 +63,8 @@ pub struct AllocationState {
 impl Record {
     /// The local region's net usage in a window, over all epochs.
     pub fn local_usage(&self, window_id: WindowId) -> u64 {
-        let earlier_epochs = self.entries.net_of(RegionNumber::OWN, window_id);
-        self.counts_in(window_id).net().saturating_add(earlier_epochs).min(COUNT_MAX)
+        let earlier_epochs = self.entries.net_of(RegionNumber::LOCAL, window_id);
+        self.counts_in(window_id).net().saturating_add(earlier_epochs).min(MAX_COUNT)
     }
 
     /// Charges `cost` if the region's allocation covers it. A cost of 0 checks for one unit.
@@ -94,12 +94,12 @@ impl Record {
     ) {
         let held = request.held(&self.entries, window_id);
         let unspent = held.saturating_sub(self.local_usage(window_id));
-        let missing = total.saturating_sub(self.entries.given(RegionNumber::OWN, to, window_id));
+        let missing = total.saturating_sub(self.entries.given(RegionNumber::LOCAL, to, window_id));
 
         let units = missing.min(unspent);
-        let mut entry = Entry::transfer(RegionNumber::OWN, self.epoch, to, window_id, units);
+        let mut entry = Entry::transfer(RegionNumber::LOCAL, self.epoch, to, window_id, units);
         entry.given += self.entries.find(&entry).map_or(0, |known| known.given);
-        // A recipient of `OWN` or `NONE` would corrupt the record.
+        // A recipient of `LOCAL` or `NONE` would corrupt the record.
         if entry.is_sound() {
             self.entries.merge(entry);
         }

@@ -12,7 +12,7 @@
 use alloc::vec::Vec;
 
 use crate::{
-    amount::{COUNT_MAX, HOLDS_MAX},
+    amount::{MAX_COUNT, MAX_HOLDS},
     ids::{HoldId, StoreEpoch},
     memory,
     time::{Micros, StoreTime, WindowId},
@@ -20,7 +20,7 @@ use crate::{
 
 /// The most expired holds that one operation ends. A caller decides how many expire at once, and other callers wait
 /// while Redis ends them. The rest count as open until a later operation.
-pub const ENDED_HOLDS_MAX: usize = 16;
+pub const MAX_ENDED_HOLDS: usize = 16;
 
 /// What happens to the held amount when a hold expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,7 +39,7 @@ pub struct HoldTerms {
     /// Which hold it is.
     pub id: HoldId,
     /// How long it lasts, from the step on.
-    pub lasts: Micros,
+    pub ttl: Micros,
     /// How it ends if it is not settled.
     pub on_expiry: OnExpiry,
 }
@@ -89,7 +89,7 @@ pub struct Holds {
     /// Refunded units that the store lost and a merge restored, in the record's current and previous window.
     ///
     /// They may come from settlements of holds that the loss reopened, so holds from earlier epochs use them up before
-    /// they refund anything. At most [`COUNT_MAX`] each.
+    /// they refund anything. At most [`MAX_COUNT`] each.
     pub recovered_refunds: [u64; 2],
 }
 
@@ -153,14 +153,14 @@ impl Holds {
         self.list.iter().fold(0, |sum, hold| sum.saturating_add(hold.amount))
     }
 
-    /// Whether there are [`HOLDS_MAX`] holds, none of which can be evicted.
+    /// Whether there are [`MAX_HOLDS`] holds, none of which can be evicted.
     pub(super) fn is_full(&self) -> bool {
-        self.list.len() >= HOLDS_MAX && !self.list.iter().any(Hold::is_evictable)
+        self.list.len() >= MAX_HOLDS && !self.list.iter().any(Hold::is_evictable)
     }
 
     /// Adds a hold, evicting an empty reservation if necessary. Returns `false` if the list [is full](Self::is_full).
     pub(super) fn add(&mut self, hold: Hold) -> bool {
-        if self.list.len() >= HOLDS_MAX {
+        if self.list.len() >= MAX_HOLDS {
             let Some(evicted) = self.list.iter().position(Hold::is_evictable) else { return false };
             self.list.remove(evicted);
         }
@@ -184,15 +184,15 @@ impl Holds {
             if status.amount < missing {
                 status.wait = hold.ends.since(now);
             }
-            status.amount = status.amount.saturating_add(hold.amount).min(COUNT_MAX);
+            status.amount = status.amount.saturating_add(hold.amount).min(MAX_COUNT);
         }
         (status.amount > 0).then_some(status)
     }
 
-    /// Removes the first expired holds, up to [`ENDED_HOLDS_MAX`].
+    /// Removes the first expired holds, up to [`MAX_ENDED_HOLDS`].
     pub(super) fn take_expired(&mut self, now: StoreTime) -> Vec<Hold> {
         let over = self.list.partition_point(|hold| hold.ends <= now);
-        self.list.drain(..over.min(ENDED_HOLDS_MAX)).collect()
+        self.list.drain(..over.min(MAX_ENDED_HOLDS)).collect()
     }
 
     /// Time until enough holds have ended for `cost` to fit under `ceiling`, and for one more hold.

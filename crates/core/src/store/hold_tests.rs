@@ -12,7 +12,7 @@ use crate::{
 };
 
 const START: StoreTime = StoreTime(1_700_000_000_000_000);
-const QUANTITY: u64 = 20;
+const QUOTA: u64 = 20;
 
 fn key() -> Key {
     Key { caller: Caller([1, 0]), limit: LimitId(1) }
@@ -23,7 +23,7 @@ fn key() -> Key {
 enum HoldEvent {
     Charge {
         cost: u64,
-        lasts: Option<Micros>,
+        ttl: Option<Micros>,
     },
     /// Settles one of those that were held.
     Settle {
@@ -34,20 +34,20 @@ enum HoldEvent {
 }
 
 fn events() -> impl Strategy<Value = Vec<HoldEvent>> {
-    let lasts = prop::option::of((0..2_000_000_u64).prop_map(Micros));
+    let ttl = prop::option::of((0..2_000_000_u64).prop_map(Micros));
     let event = prop_oneof![
-        4 => (1..6_u64, lasts).prop_map(|(cost, lasts)| HoldEvent::Charge { cost, lasts }),
+        4 => (1..6_u64, ttl).prop_map(|(cost, ttl)| HoldEvent::Charge { cost, ttl }),
         2 => (0..40_usize, 0..6_u64).prop_map(|(which, keep)| HoldEvent::Settle { which, keep }),
         2 => (0..900_000_u64).prop_map(|micros| HoldEvent::Pass(Micros(micros))),
     ];
     prop::collection::vec(event, 1..80)
 }
 
-fn operation(work: Work, basis: Basis) -> Operation {
+fn operation(op_kind: OpKind, limit_kind: LimitKind) -> Operation {
     Operation {
-        max_used: QUANTITY,
+        max_used: QUOTA,
         expires: StoreTime(u64::MAX),
-        ..Operation::new(key(), WindowId(5), basis, work)
+        ..Operation::new(key(), WindowId(5), limit_kind, op_kind)
     }
 }
 
@@ -79,23 +79,23 @@ proptest! {
             let used = kept + held.iter().flatten().map(|(_, amount)| amount).sum::<u64>();
             match event {
                 HoldEvent::Pass(span) => now += span,
-                HoldEvent::Charge { cost, lasts } => {
+                HoldEvent::Charge { cost, ttl } => {
                     let id = HoldId(1 + held.len() as u64);
-                    let hold = lasts.map(|lasts| HoldTerms { id, lasts, on_expiry });
-                    let charge = operation(Work::Charge { cost, hold }, Basis::Count);
+                    let hold = ttl.map(|ttl| HoldTerms { id, ttl, on_expiry });
+                    let charge = operation(OpKind::Charge { cost, hold }, LimitKind::Count);
                     let (admitted, reply) = ask(&mut table, now, charge);
-                    prop_assert_eq!(admitted, used + cost <= QUANTITY);
+                    prop_assert_eq!(admitted, used + cost <= QUOTA);
                     prop_assert_eq!(reply.counts.net(), if admitted { used + cost } else { used });
-                    match lasts.filter(|_| admitted) {
-                        Some(lasts) => held.push(Some((now + lasts, cost))),
+                    match ttl.filter(|_| admitted) {
+                        Some(ttl) => held.push(Some((now + ttl, cost))),
                         None if admitted => kept += cost,
                         None => {}
                     }
                 }
                 HoldEvent::Settle { which, keep } => {
                     let id = HoldId(1 + which as u64);
-                    let hold = HoldTerms { id, lasts: Micros::ZERO, on_expiry };
-                    let settle = operation(Work::Settle { hold, keep }, Basis::Count);
+                    let hold = HoldTerms { id, ttl: Micros::ZERO, on_expiry };
+                    let settle = operation(OpKind::Settle { hold, keep }, LimitKind::Count);
                     let (found, _) = ask(&mut table, now, settle);
                     let hold = held.get_mut(which).and_then(Option::take);
                     prop_assert_eq!(found, hold.is_some());
@@ -110,9 +110,9 @@ proptest! {
     #[test]
     fn a_bucket_gives_back_no_more_than_it_was_charged(events in events()) {
         let window = Window::new(Micros::from_secs(10)).expect("in range");
-        let bucket = Bucket::new(QUANTITY, window, QUANTITY).expect("it fits");
+        let bucket = Bucket::new(QUOTA, window, QUOTA).expect("it fits");
         let window_id = WindowBounds { starts: START, length: Micros::from_secs(10) };
-        let basis = Basis::Meter(Rule::Bucket(window_id, bucket));
+        let limit_kind = LimitKind::Meter(Rule::Bucket(window_id, bucket));
         let mut table = RecordTable::new(10, StoreEpoch(1));
         let mut now = START;
         // When, and how much was used then; less than nothing where something came back.
@@ -131,18 +131,18 @@ proptest! {
             }
             match event {
                 HoldEvent::Pass(span) => now += span,
-                HoldEvent::Charge { cost, lasts } => {
+                HoldEvent::Charge { cost, ttl } => {
                     let id = HoldId(1 + held.len() as u64);
-                    let hold = lasts.map(|lasts| HoldTerms { id, lasts, on_expiry });
-                    if ask(&mut table, now, operation(Work::Charge { cost, hold }, basis.clone())).0 {
+                    let hold = ttl.map(|ttl| HoldTerms { id, ttl, on_expiry });
+                    if ask(&mut table, now, operation(OpKind::Charge { cost, hold }, limit_kind.clone())).0 {
                         uses.push((now, cost as i64));
-                        held.push(lasts.map(|lasts| (now + lasts, cost as i64)));
+                        held.push(ttl.map(|ttl| (now + ttl, cost as i64)));
                     }
                 }
                 HoldEvent::Settle { which, keep } => {
                     let id = HoldId(1 + which as u64);
-                    let hold = HoldTerms { id, lasts: Micros::ZERO, on_expiry };
-                    let settle = operation(Work::Settle { hold, keep }, basis.clone());
+                    let hold = HoldTerms { id, ttl: Micros::ZERO, on_expiry };
+                    let settle = operation(OpKind::Settle { hold, keep }, limit_kind.clone());
                     let hold = held.get_mut(which).and_then(Option::take);
                     prop_assert_eq!(ask(&mut table, now, settle).0, hold.is_some());
                     let unused = hold.map_or(0, |(_, amount)| amount - amount.min(keep as i64));
@@ -154,8 +154,8 @@ proptest! {
             let mut used = 0;
             for (at, amount) in &uses[from..] {
                 used += amount;
-                let drained = at.since(uses[from].0).0 * QUANTITY / 10_000_000;
-                prop_assert!(used <= (QUANTITY + drained) as i64, "{} used within {:?}", used, uses);
+                let drained = at.since(uses[from].0).0 * QUOTA / 10_000_000;
+                prop_assert!(used <= (QUOTA + drained) as i64, "{} used within {:?}", used, uses);
             }
         }
     }
@@ -170,9 +170,9 @@ fn a_table_has_room_for_so_many_answers_and_records() {
             fingerprint: 1,
             nonce: 0,
             ttl: Micros::from_secs(1),
-            refusals: true,
+            denials: true,
         };
-        let operation = operation(Work::Charge { cost: 1, hold: None }, Basis::Count);
+        let operation = operation(OpKind::Charge { cost: 1, hold: None }, LimitKind::Count);
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(vec![operation]) }
     };
     assert!(table.apply(&command(1), START).is_ok());
@@ -193,17 +193,17 @@ fn a_table_has_room_for_so_many_answers_and_records() {
 #[test]
 fn a_fixed_window_without_a_place_states_when_there_is_one() {
     let mut table = RecordTable::new(10, StoreEpoch(1));
-    let terms = |id: u64, lasts| HoldTerms { id: HoldId(id), lasts, on_expiry: OnExpiry::Refund };
-    let charge = |id, lasts| Operation {
+    let terms = |id: u64, ttl| HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund };
+    let charge = |id, ttl| Operation {
         max_used: 5_000,
-        ..operation(Work::Charge { cost: 1, hold: Some(terms(id, lasts)) }, Basis::Count)
+        ..operation(OpKind::Charge { cost: 1, hold: Some(terms(id, ttl)) }, LimitKind::Count)
     };
-    for id in 1..=HOLDS_MAX as u64 {
+    for id in 1..=MAX_HOLDS as u64 {
         assert!(ask(&mut table, START, charge(id, Micros::from_secs(10 + id))).0);
     }
     let (admitted, reply) = ask(&mut table, START, charge(9_999, Micros::from_secs(60)));
     let weighed = reply.status.expect("it says how long to wait");
     assert!(!admitted);
-    assert_eq!((weighed.wait, weighed.used), (Micros::from_secs(11), HOLDS_MAX as u64));
+    assert_eq!((weighed.wait, weighed.used), (Micros::from_secs(11), MAX_HOLDS as u64));
     assert!(ask(&mut table, START + weighed.wait, charge(9_999, Micros::from_secs(60))).0);
 }

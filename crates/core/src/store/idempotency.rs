@@ -19,7 +19,7 @@ use crate::{
 pub struct Idempotency {
     /// Which request it is.
     pub id: RequestId,
-    /// A fingerprint of the request, up to [`COUNT_MAX`](super::COUNT_MAX): only the same request gets the stored
+    /// A fingerprint of the request, up to [`MAX_COUNT`](super::MAX_COUNT): only the same request gets the stored
     /// answer.
     pub fingerprint: u64,
     /// A number that is returned when the command is repeated.
@@ -28,13 +28,13 @@ pub struct Idempotency {
     /// before.
     pub ttl: Micros,
     /// Whether the answer is stored even if nothing was changed, for example after a refusal.
-    pub refusals: bool,
+    pub denials: bool,
 }
 
 impl Idempotency {
     /// The key of a request that has neither a fingerprint nor a nonce, and whose refusal is not stored.
     pub(crate) const fn new(id: RequestId, ttl: Micros) -> Self {
-        Self { id, fingerprint: 0, nonce: 0, ttl, refusals: false }
+        Self { id, fingerprint: 0, nonce: 0, ttl, denials: false }
     }
 
     /// The hold ID of a check's concurrency slots. It is derived from the nonce, so that a retry finds the same holds.
@@ -61,7 +61,7 @@ pub struct IdempotencyRecord {
     /// When it was carried out, by the store's clock.
     pub at: StoreTime,
     /// Its answer.
-    pub answer: CommandAnswer,
+    pub response: SavedOutcome,
     /// Its progress, if it was a report or a settlement.
     pub progress: Option<Progress>,
 }
@@ -98,7 +98,7 @@ impl Progress {
 
 /// The stored answer to a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommandAnswer {
+pub struct SavedOutcome {
     /// Whether it was admitted.
     pub admitted: bool,
     /// In order: each operation's window and its reply, without entries.
@@ -117,7 +117,7 @@ impl IdempotencyRecord {
     }
 
     fn memory_bytes(&self) -> usize {
-        memory::of_vec(&self.answer.operations)
+        memory::of_vec(&self.response.operations)
     }
 }
 

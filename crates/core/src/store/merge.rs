@@ -7,7 +7,7 @@ use alloc::{boxed::Box, vec::Vec};
 use core::cmp::Ordering;
 
 use super::{
-    COUNT_MAX, Entry, EpochTag, Operation, OperationReply, Record, Records, StoreCommand,
+    Entry, EpochTag, MAX_COUNT, Operation, OperationReply, Record, Records, StoreCommand,
     StoreReply, TableFull,
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     time::{ClusterTime, StoreTime, WindowId},
 };
 
-/// What a [`Work::Merge`](super::Work::Merge) brings.
+/// What a [`OpKind::Merge`](super::Work::Merge) brings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Merge {
     /// Entries of the operation's window.
@@ -32,7 +32,7 @@ impl Operation {
     /// Turns an operation into a merge.
     #[must_use]
     pub fn merging(self, merge: Merge) -> Self {
-        Self { work: super::Work::Merge, merge: Some(Box::new(merge)), ..self }
+        Self { op_kind: super::OpKind::Merge, merge: Some(Box::new(merge)), ..self }
     }
 }
 
@@ -44,33 +44,33 @@ pub(super) fn merge_all<R: Records>(
 ) -> Result<StoreReply, TableFull> {
     let epoch = records.epoch();
     // Each record as it was found, and as it is now.
-    let mut drafts: Vec<(Key, Option<Record>, Record)> = Vec::new();
+    let mut staged_writes: Vec<(Key, Option<Record>, Record)> = Vec::new();
     let mut operations = Vec::with_capacity(command.operations.len());
     for operation in &command.operations {
-        let known = drafts.iter().rposition(|(key, ..)| *key == operation.key);
+        let known = staged_writes.iter().rposition(|(key, ..)| *key == operation.key);
         let at = known.unwrap_or_else(|| {
             let found = records.get(&operation.key, now);
             let fresh = || Record::fresh(WindowId(0), StoreTime(0), EpochTag::of(epoch));
             let mut record = found.clone().unwrap_or_else(fresh);
             record.enter_epoch(EpochTag::of(epoch));
-            drafts.push((operation.key, found, record));
-            drafts.len() - 1
+            staged_writes.push((operation.key, found, record));
+            staged_writes.len() - 1
         });
-        let (_, found, record) = &mut drafts[at];
+        let (_, found, record) = &mut staged_writes[at];
         operations.push(record.merge(operation, now, epoch));
         // As in Redis, which carries out each merge by itself, the next one does not see what is not worth a record.
         // But a record that an earlier merge has made stays.
         let is_new = known.is_none() && found.is_none();
         if is_new && (record.is_empty() || record.expires <= now) {
-            drafts.remove(at);
+            staged_writes.remove(at);
         }
     }
-    drafts.retain(|(_, found, record)| found.as_ref() != Some(record));
-    let fresh = drafts.iter().filter(|(_, found, _)| found.is_none()).count();
-    if fresh > 0 && !records.make_room(fresh, now) {
+    staged_writes.retain(|(_, found, record)| found.as_ref() != Some(record));
+    let fresh = staged_writes.iter().filter(|(_, found, _)| found.is_none()).count();
+    if fresh > 0 && !records.ensure_capacity(fresh, now) {
         return Err(TableFull);
     }
-    for (key, _, record) in drafts {
+    for (key, _, record) in staged_writes {
         records.put(&key, record);
     }
     Ok(StoreReply::Done { admitted: true, now, epoch, operations })
@@ -83,7 +83,8 @@ impl Record {
         now: StoreTime,
         epoch: StoreEpoch,
     ) -> OperationReply {
-        let (window_id, none) = (operation.window_id, Merge::default());
+        let window_id = operation.window_id;
+        let none = Merge::default();
         let merge = operation.merge.as_deref().unwrap_or(&none);
         let before = self.total(window_id);
         // A record that only receives keeps three windows: the sender's clock may be ahead.
@@ -95,11 +96,11 @@ impl Record {
         }
         let after = self.total(window_id);
         self.expires = self.expires.max(operation.expires);
-        if self.quantity == 0 {
-            self.quantity = operation.quantity;
+        if self.quota == 0 {
+            self.quota = operation.quota;
         }
         let mut status = None;
-        if let Some(rule) = operation.basis.rule()
+        if let Some(rule) = operation.limit_kind.rule()
             && rule.has_meter()
             && self.follows(operation, merge, after.cmp(&before))
         {
@@ -112,7 +113,8 @@ impl Record {
             self.clear_lifted_ban(rule, window_id, now);
 
             let reading = self.reading(rule, now);
-            let (used, reset) = (reading.used().min(COUNT_MAX), reading.reset());
+            let used = reading.used().min(MAX_COUNT);
+            let reset = reading.reset();
             self.expires = self.expires.max(now + reset);
             status = Some(LimitStatus { used, reset, ..LimitStatus::default() });
         }
@@ -149,19 +151,18 @@ impl Record {
         }
     }
 
-    /// Whether the meter follows a merge that has changed the total in this way. A rule with an outdated quantity would
-    /// cut the level, or drain it too fast. So another quantity must come with new use, and then becomes the record's.
+    /// Whether the meter follows a merge that has changed the total in this way. A rule with an outdated quota would
+    /// cut the level, or drain it too fast. So another quota must come with new use, and then becomes the record's.
     fn follows(&mut self, operation: &Operation, merge: &Merge, total: Ordering) -> bool {
-        if operation.quantity == 0 || operation.quantity == self.quantity {
+        if operation.quota == 0 || operation.quota == self.quota {
             return true;
         }
-        // Use of unknown age does not show which quantity is the newer. The larger one cuts nothing.
-        let is_newer =
-            merge.is_recent && merge.level.is_some() || operation.quantity > self.quantity;
+        // Use of unknown age does not show which quota is the newer. The larger one cuts nothing.
+        let is_newer = merge.is_recent && merge.level.is_some() || operation.quota > self.quota;
         if total.is_gt() && is_newer {
-            self.quantity = operation.quantity;
+            self.quota = operation.quota;
         }
-        total.is_lt() || operation.quantity == self.quantity
+        total.is_lt() || operation.quota == self.quota
     }
 
     fn merge_entry(&mut self, entry: Entry) {
@@ -171,20 +172,20 @@ impl Record {
         if entry.is_local_usage_in(self.epoch) {
             // An eviction begins no epoch, so the store's present entry may return too. Its refunds may also have
             // grown elsewhere, by a reset.
-            self.raise_own(entry);
+            self.raise_local(entry);
         } else {
             self.entries.merge(entry);
         }
     }
 
     /// Raises the own counts to those of a copy. Neither has refunded more than it has used (INV-3).
-    fn raise_own(&mut self, entry: Entry) {
+    fn raise_local(&mut self, entry: Entry) {
         if !entry.is_empty() && self.enter_window(entry.window_id) {
             let counts = self.counts_of(entry.window_id);
             *counts = counts.max(entry.counts);
             let is_newest = entry.window_id == self.window_id;
-            let refused = if is_newest { &mut self.refused } else { &mut self.previous_refused };
-            *refused = entry.refused.max(*refused);
+            let denied = if is_newest { &mut self.denied } else { &mut self.previous_denied };
+            *denied = entry.denied.max(*denied);
         }
     }
 }

@@ -15,17 +15,17 @@ const START: StoreTime = StoreTime(1_700_000_000_000_000);
 const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3_600 * SECOND;
 /// Ten in a second.
-const QUANTITY: u64 = 10;
+const QUOTA: u64 = 10;
 
 const KINDS: [&str; 3] = ["bucket", "shaper", "log"];
 
 /// One operation of caller 1 at `now`. Windows go on by `real` time, as those of cluster time do.
-fn operation(kind: &str, work: Work, now: StoreTime, real: u64) -> Operation {
+fn operation(kind: &str, op_kind: OpKind, now: StoreTime, real: u64) -> Operation {
     let length = Micros(SECOND);
     let starts = now - Micros(real % SECOND);
     let window_id = WindowBounds { starts, length };
     let window = Window::new(length).expect("in range");
-    let bucket = Bucket::new(QUANTITY, window, QUANTITY).expect("it fits");
+    let bucket = Bucket::new(QUOTA, window, QUOTA).expect("it fits");
     let rule = match kind {
         "bucket" => Rule::Bucket(window_id, bucket),
         "shaper" => Rule::Bucket(window_id, bucket.shaping()),
@@ -35,15 +35,15 @@ fn operation(kind: &str, work: Work, now: StoreTime, real: u64) -> Operation {
     let key = Key { caller: Caller([1, 0]), limit: LimitId(1) };
     let window_id = WindowId(1_000 + real / SECOND);
     Operation {
-        max_used: QUANTITY,
+        max_used: QUOTA,
         expires: StoreTime(u64::MAX),
-        ..Operation::new(key, window_id, Basis::Meter(rule), work)
+        ..Operation::new(key, window_id, LimitKind::Meter(rule), op_kind)
     }
 }
 
 /// A charge without a hold.
-const fn charged(cost: u64) -> Work {
-    Work::Charge { cost, hold: None }
+const fn charged(cost: u64) -> OpKind {
+    OpKind::Charge { cost, hold: None }
 }
 
 fn ask(table: &mut RecordTable, now: StoreTime, operation: Operation) -> OperationReply {
@@ -73,7 +73,7 @@ const CLOCKS: [(&str, ClockFunction); 4] = [
 #[test]
 fn a_caller_who_keeps_the_limit_passes_whatever_the_clock_does() {
     // Five a second, one by one; and all ten at once, each second.
-    for (cost, pause) in [(1, SECOND / 5), (QUANTITY, SECOND)] {
+    for (cost, pause) in [(1, SECOND / 5), (QUOTA, SECOND)] {
         for (clock, shows) in CLOCKS {
             for kind in KINDS {
                 let mut table = RecordTable::new(10, StoreEpoch(1));
@@ -95,21 +95,21 @@ fn a_refused_caller_waits_no_longer_than_advised_after_the_clock_was_set_back() 
     let bucket = Bucket::new(60, window, 60).expect("it fits");
     let charge = |cost, now: StoreTime| {
         let window_id = WindowBounds { starts: now, length: Micros::from_secs(60) };
-        let basis = Basis::Meter(Rule::Bucket(window_id, bucket));
-        Operation { basis, max_used: 60, ..operation("bucket", charged(cost), now, 0) }
+        let limit_kind = LimitKind::Meter(Rule::Bucket(window_id, bucket));
+        Operation { limit_kind, max_used: 60, ..operation("bucket", charged(cost), now, 0) }
     };
     let mut table = RecordTable::new(10, StoreEpoch(1));
     assert!(ask(&mut table, START, charge(60, START)).passes);
     let back = START - Micros::from_secs(20);
     let wait = |reply: &OperationReply| reply.status.expect("a bucket").wait;
-    let refused = ask(&mut table, back, charge(60, back));
-    assert!(!refused.passes);
-    assert_eq!(wait(&refused), Micros::from_secs(40));
+    let denied = ask(&mut table, back, charge(60, back));
+    assert!(!denied.passes);
+    assert_eq!(wait(&denied), Micros::from_secs(40));
     // Each refusal moves the meter on, though nothing is charged.
     for second in 1..40 {
         let now = back + Micros::from_secs(second);
-        let refused = ask(&mut table, now, charge(60, now));
-        assert_eq!((refused.passes, wait(&refused)), (false, Micros::from_secs(40 - second)));
+        let denied = ask(&mut table, now, charge(60, now));
+        assert_eq!((denied.passes, wait(&denied)), (false, Micros::from_secs(40 - second)));
     }
     let now = back + Micros::from_secs(40);
     assert!(ask(&mut table, now, charge(60, now)).passes);
@@ -123,16 +123,18 @@ proptest! {
         kind in prop::sample::select(&KINDS[..]),
     ) {
         let mut table = RecordTable::new(10, StoreEpoch(1));
-        let (mut now, mut way, mut admitted) = (START, 0, 0);
+        let mut now = START;
+        let mut way = 0;
+        let mut admitted = 0;
         for (step, cost) in steps {
             now = StoreTime(now.0.saturating_add_signed(step));
             way += step.unsigned_abs();
             while ask(&mut table, now, operation(kind, charged(cost), now, 0)).passes {
                 admitted += cost;
             }
-            // In each stretch of a window's length a log admits its quantity, and a bucket drains as much.
+            // In each stretch of a window's length a log admits its quota, and a bucket drains as much.
             let windows = if kind == "log" { way / SECOND * SECOND } else { way };
-            prop_assert!(admitted <= QUANTITY + windows * QUANTITY / SECOND, "{kind}: {admitted}");
+            prop_assert!(admitted <= QUOTA + windows * QUOTA / SECOND, "{kind}: {admitted}");
         }
     }
 }
@@ -148,17 +150,17 @@ proptest! {
     ) {
         let [mut alone, mut beside] = [(); 2].map(|()| RecordTable::new(10, StoreEpoch(1)));
         let mut real = 0;
-        for (step, error, cost, refused, enforce) in steps {
+        for (step, error, cost, denied, enforce) in steps {
             real += step;
             let now = StoreTime((START + Micros(real)).0.saturating_add_signed(error));
             let mut charge = operation(kind, charged(cost), now, real);
             if kind == "count" {
-                charge.basis = Basis::Count;
+                charge.limit_kind = LimitKind::Count;
             }
-            (charge.enforce, charge.refused, charge.expires) = (enforce, refused, now + Micros(HOUR));
+            (charge.enforce, charge.denied, charge.expires) = (enforce, denied, now + Micros(HOUR));
             let key = charge.key;
             let other = Key { caller: Caller([2, 0]), ..key };
-            let peek = Operation { key: other, work: Work::Peek, ..charge.clone() };
+            let peek = Operation { key: other, op_kind: OpKind::Peek, ..charge.clone() };
             let reply = ask(&mut alone, now, charge.clone());
             let command = StoreCommand::new(vec![charge, peek]);
             let Ok(StoreReply::Done { admitted, operations, .. }) = beside.apply(&command, now) else {
@@ -173,24 +175,24 @@ proptest! {
 
 #[test]
 fn places_and_reservations_last_no_longer_than_twice_their_time() {
-    let lasts = Micros::from_secs(30);
-    let terms = |id| Some(HoldTerms { id: HoldId(id), lasts, on_expiry: OnExpiry::Refund });
-    for basis in [Basis::Places, Basis::Count] {
+    let ttl = Micros::from_secs(30);
+    let terms = |id| Some(HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund });
+    for limit_kind in [LimitKind::Concurrency, LimitKind::Count] {
         let charge = |id, now| {
-            let work = Work::Charge { cost: QUANTITY, hold: terms(id) };
-            Operation { basis: basis.clone(), ..operation("bucket", work, now, 0) }
+            let op_kind = OpKind::Charge { cost: QUOTA, hold: terms(id) };
+            Operation { limit_kind: limit_kind.clone(), ..operation("bucket", op_kind, now, 0) }
         };
         let mut table = RecordTable::new(10, StoreEpoch(1));
         assert!(ask(&mut table, START, charge(1, START)).passes);
         let back = START - Micros(10 * HOUR);
-        let refused = ask(&mut table, back, charge(2, back));
-        assert!(!refused.passes, "{basis:?}");
-        if basis == Basis::Places {
-            assert_eq!(refused.status.map(|weighed| weighed.wait), Some(lasts));
+        let denied = ask(&mut table, back, charge(2, back));
+        assert!(!denied.passes, "{limit_kind:?}");
+        if limit_kind == LimitKind::Concurrency {
+            assert_eq!(denied.status.map(|weighed| weighed.wait), Some(ttl));
         }
-        let last = StoreTime((back + lasts).0 - 1);
-        assert!(!ask(&mut table, last, charge(2, last)).passes, "{basis:?}");
-        assert!(ask(&mut table, back + lasts, charge(2, back + lasts)).passes, "{basis:?}");
+        let last = StoreTime((back + ttl).0 - 1);
+        assert!(!ask(&mut table, last, charge(2, last)).passes, "{limit_kind:?}");
+        assert!(ask(&mut table, back + ttl, charge(2, back + ttl)).passes, "{limit_kind:?}");
     }
 }
 
@@ -199,16 +201,19 @@ fn a_refund_states_how_much_it_was_and_frees_it() {
     for kind in KINDS {
         let mut table = RecordTable::new(10, StoreEpoch(1));
         // In the second half of a window.
-        let (real, later) = (6 * SECOND / 10, 7 * SECOND / 10);
+        let real = 6 * SECOND / 10;
+        let later = 7 * SECOND / 10;
         let now = START + Micros(real);
         assert!(ask(&mut table, now, operation(kind, charged(5), now, real)).passes);
         let now = START + Micros(later);
         let refunds: Vec<_> = (0..3)
-            .map(|_| ask(&mut table, now, operation(kind, Work::Refund { amount: 3 }, now, later)))
+            .map(|_| {
+                ask(&mut table, now, operation(kind, OpKind::Refund { amount: 3 }, now, later))
+            })
             .map(|reply| (reply.refund, reply.counts.net()))
             .collect();
         assert_eq!(refunds, [(3, 2), (2, 0), (0, 0)], "{kind}");
-        let peek = ask(&mut table, now, operation(kind, Work::Peek, now, later));
+        let peek = ask(&mut table, now, operation(kind, OpKind::Peek, now, later));
         assert_eq!(peek.status.map(|weighed| weighed.used), Some(0), "{kind}");
     }
 }

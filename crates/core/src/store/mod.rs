@@ -12,16 +12,16 @@ use crate::{
 };
 
 pub use crate::{
-    amount::{Amounts, COUNT_MAX, HOLDS_MAX, UNITS_MAX},
+    amount::{Amounts, MAX_COUNT, MAX_HOLDS, MAX_UNITS},
     gcounter::{Counts, Entries, Entry, EpochTag, MAX_ENTRIES},
     ids::{HoldId, RequestId},
-    sharding::{BUCKETS, CallerBucket},
+    sharding::{STORE_SHARDS, StoreShard},
 };
 pub use coalesce::{CoalescedCommands, can_coalesce};
-pub use command::{Basis, Operation, StoreCommand, Work};
+pub use command::{LimitKind, OpKind, Operation, StoreCommand};
 pub use escrow::{Access, AllocationRequest, AllocationState};
-pub use hold::{ENDED_HOLDS_MAX, Hold, HoldStatus, HoldTerms, Holds, OnExpiry};
-pub use idempotency::{CommandAnswer, Idempotency, IdempotencyRecord, Progress, ProgressChange};
+pub use hold::{Hold, HoldStatus, HoldTerms, Holds, MAX_ENDED_HOLDS, OnExpiry};
+pub use idempotency::{Idempotency, IdempotencyRecord, Progress, ProgressChange, SavedOutcome};
 pub use merge::Merge;
 pub use record::{PageRequest, Record, RecordPage};
 pub use shard_state::{RECOVERY_TIMEOUT, Recovery, ShardCall, ShardChange, ShardReply, ShardState};
@@ -71,12 +71,12 @@ pub struct OperationReply {
     /// The own counts in the window before; zero unless the operation's window is the record's newest.
     pub previous: Counts,
     /// Units that hot callers were refused in the window; zero unless that is the record's newest.
-    pub refused: u64,
+    pub denied: u64,
     /// The record's other entries, of all its windows, including all transfers.
     pub entries: Entries,
-    /// How much an [`Work::Refund`] has refunded: its amount, or less if less was used.
+    /// How much an [`OpKind::Refund`] has refunded: its amount, or less if less was used.
     pub refund: u64,
-    /// Set for [`Basis::Strict`], except in merges, skipped operations and stored responses.
+    /// Set for [`LimitKind::Strict`], except in merges, skipped operations and stored responses.
     pub allocation: Option<AllocationState>,
     /// The limit's status after the step, unless the counts alone show it.
     pub status: Option<LimitStatus>,
@@ -93,7 +93,7 @@ impl OperationReply {
             others: 0,
             epoch: EpochTag::NONE,
             previous: Counts { used: 0, refunded: 0 },
-            refused: 0,
+            denied: 0,
             entries: Entries::new(),
             refund: 0,
             allocation: None,
@@ -104,13 +104,13 @@ impl OperationReply {
 
     /// The net use in the operation's window, by all entries.
     pub fn total(&self) -> u64 {
-        self.counts.net().saturating_add(self.others).min(COUNT_MAX)
+        self.counts.net().saturating_add(self.others).min(MAX_COUNT)
     }
 
     /// The local region's net usage over all epochs. `window_id` must be the operation's window.
     pub fn local_usage(&self, window_id: WindowId) -> u64 {
-        let earlier_epochs = self.entries.net_of(RegionNumber::OWN, window_id);
-        self.counts.net().saturating_add(earlier_epochs).min(COUNT_MAX)
+        let earlier_epochs = self.entries.net_of(RegionNumber::LOCAL, window_id);
+        self.counts.net().saturating_add(earlier_epochs).min(MAX_COUNT)
     }
 
     /// The part of it that is stored under an idempotency key.

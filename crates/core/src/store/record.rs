@@ -4,8 +4,8 @@ use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
 use super::{
-    Basis, COUNT_MAX, Counts, Entries, Entry, EpochTag, Hold, HoldTerms, Holds, OnExpiry,
-    Operation, OperationReply, Work,
+    Counts, Entries, Entry, EpochTag, Hold, HoldTerms, Holds, LimitKind, MAX_COUNT, OnExpiry,
+    OpKind, Operation, OperationReply,
 };
 use crate::{
     algorithm::{Meter, MeterReading, MeterState, Rule},
@@ -25,15 +25,15 @@ pub struct Record {
     /// The epoch that these counts are of.
     pub epoch: EpochTag,
     /// Units that nodes have reported as refused in `window_id`.
-    pub refused: u64,
+    pub denied: u64,
     /// Those of the window before it.
-    pub previous_refused: u64,
+    pub previous_denied: u64,
     /// When the region stops keeping to its [share](Operation::shares_last) in `window_id`; 0 until that refuses a charge.
     pub shares_end: StoreTime,
     /// The entries of other regions and of earlier epochs of this one, and all transfers.
     pub entries: Entries,
-    /// The caller's quantity, if the limit is global; else 0.
-    pub quantity: u64,
+    /// The caller's quota, if the limit is global; else 0.
+    pub quota: u64,
     /// May be dropped from then on.
     pub expires: StoreTime,
     /// Its meter, if the counts do not decide alone.
@@ -74,11 +74,11 @@ impl Record {
             current: none,
             previous: none,
             epoch,
-            refused: 0,
-            previous_refused: 0,
+            denied: 0,
+            previous_denied: 0,
             shares_end: StoreTime(0),
             entries: Entries::new(),
-            quantity: 0,
+            quota: 0,
             expires,
             meter: None,
             holds: None,
@@ -109,14 +109,14 @@ impl Record {
     }
 
     /// The own counts as entries, of the newest window and of the one before.
-    pub fn own_entries(&self) -> [Entry; 2] {
-        let own = |window_id, counts, refused| Entry {
-            refused,
-            ..Entry::new(RegionNumber::OWN, self.epoch, window_id, counts)
+    pub fn local_entries(&self) -> [Entry; 2] {
+        let local = |window_id, counts, denied| Entry {
+            denied,
+            ..Entry::new(RegionNumber::LOCAL, self.epoch, window_id, counts)
         };
         [
-            own(self.window_id, self.current, self.refused),
-            own(self.window_id.previous(), self.previous, self.previous_refused),
+            local(self.window_id, self.current, self.denied),
+            local(self.window_id.previous(), self.previous, self.previous_denied),
         ]
     }
 
@@ -126,8 +126,8 @@ impl Record {
         if self.epoch == epoch {
             return;
         }
-        self.own_entries().into_iter().for_each(|entry| self.entries.merge(entry));
-        (self.current, self.previous, self.refused, self.previous_refused) = Default::default();
+        self.local_entries().into_iter().for_each(|entry| self.entries.merge(entry));
+        (self.current, self.previous, self.denied, self.previous_denied) = Default::default();
         self.epoch = epoch;
     }
 
@@ -142,7 +142,7 @@ impl Record {
 
     /// The net use in a window, by all entries.
     pub fn total(&self, window_id: WindowId) -> u64 {
-        (self.counts_in(window_id).net() + self.entries.net(window_id)).min(COUNT_MAX)
+        (self.counts_in(window_id).net() + self.entries.net(window_id)).min(MAX_COUNT)
     }
 
     /// The reply to an operation in a window, as far as the counts make it.
@@ -152,7 +152,7 @@ impl Record {
             others: self.entries.net(window_id),
             epoch: self.epoch,
             previous: self.counts_in(window_id.previous()),
-            refused: if is_newest { self.refused } else { 0 },
+            denied: if is_newest { self.denied } else { 0 },
             entries: self.entries.clone(),
             ..OperationReply::new(passes, self.counts_in(window_id))
         }
@@ -164,7 +164,7 @@ impl Record {
         let counts = self.counts_of(window_id);
         let present = amount.min(counts.net());
         counts.refunded += present;
-        present + self.entries.refund_own(window_id, amount - present)
+        present + self.entries.refund_local(window_id, amount - present)
     }
 
     /// Makes `window_id` its current or previous window; `false` if it is older than both.
@@ -176,8 +176,8 @@ impl Record {
             let follows = window_id == self.window_id.next();
             let ended = mem::take(&mut self.current);
             self.previous = if follows { ended } else { Counts::default() };
-            self.previous_refused = if follows { self.refused } else { 0 };
-            (self.refused, self.shares_end) = (0, StoreTime(0));
+            self.previous_denied = if follows { self.denied } else { 0 };
+            (self.denied, self.shares_end) = (0, StoreTime(0));
             if let Some(holds) = &mut self.holds {
                 holds.recovered_refunds = [0, if follows { holds.recovered_refunds[0] } else { 0 }];
             }
@@ -215,13 +215,13 @@ impl Record {
 
     /// Takes what an operation states, whether its command is admitted or not. The record is in its window, unless the
     /// operation changes a hold.
-    pub(super) fn take_facts(&mut self, operation: &Operation) {
+    pub(super) fn update_metadata(&mut self, operation: &Operation) {
         self.expires = self.expires.max(operation.expires);
-        if operation.quantity > 0 {
-            self.quantity = operation.quantity;
+        if operation.quota > 0 {
+            self.quota = operation.quota;
         }
         if operation.window_id == self.window_id {
-            self.refused = self.refused.saturating_add(operation.refused).min(COUNT_MAX);
+            self.denied = self.denied.saturating_add(operation.denied).min(MAX_COUNT);
         }
     }
 
@@ -233,8 +233,8 @@ impl Record {
         amount: u64,
         now: StoreTime,
     ) -> bool {
-        let HoldTerms { id, lasts, on_expiry } = *terms;
-        let ends = now + lasts;
+        let HoldTerms { id, ttl, on_expiry } = *terms;
+        let ends = now + ttl;
         let position = self.counts_in(window_id).used;
         let hold = Hold { ends, id, made: now, window_id, amount, on_expiry, position };
         let fits = self.holds.get_or_insert_default().add(hold);
@@ -250,8 +250,8 @@ impl Record {
 
     /// Time until there is room for the hold of a charge.
     pub(super) fn hold_wait(&self, operation: &Operation, now: StoreTime) -> Micros {
-        match (operation.work, &self.holds) {
-            (Work::Charge { cost, hold: Some(_) }, Some(holds)) => {
+        match (operation.op_kind, &self.holds) {
+            (OpKind::Charge { cost, hold: Some(_) }, Some(holds)) => {
                 holds.wait(now, cost, operation.max_held)
             }
             _ => Micros::ZERO,
@@ -259,17 +259,17 @@ impl Record {
     }
 
     /// What counts as used, and how long until nothing does.
-    pub(super) fn weigh(&mut self, basis: &Basis, now: StoreTime) -> (u64, Micros) {
-        match basis {
+    pub(super) fn weigh(&mut self, limit_kind: &LimitKind, now: StoreTime) -> (u64, Micros) {
+        match limit_kind {
             // The store does not know when the window ends.
-            Basis::Count | Basis::Strict(_) => (self.total(self.window_id), Micros::ZERO),
-            Basis::Places => self.holds.as_ref().map_or((0, Micros::ZERO), |holds| {
+            LimitKind::Count | LimitKind::Strict(_) => (self.total(self.window_id), Micros::ZERO),
+            LimitKind::Concurrency => self.holds.as_ref().map_or((0, Micros::ZERO), |holds| {
                 let last_ends = holds.last_ends().map_or(Micros::ZERO, |ends| ends.since(now));
                 (holds.sum(), last_ends)
             }),
-            Basis::Meter(rule) => {
+            LimitKind::Meter(rule) => {
                 let reading = self.reading(rule, now);
-                (reading.used().min(COUNT_MAX), reading.reset())
+                (reading.used().min(MAX_COUNT), reading.reset())
             }
         }
     }
@@ -319,7 +319,7 @@ impl Record {
     pub(super) fn extend(&mut self, terms: &HoldTerms, keep: u64, now: StoreTime) -> bool {
         let Some(holds) = self.holds.as_mut() else { return false };
         let Some(hold) = holds.take(terms.id, false) else { return false };
-        let ends = now + terms.lasts;
+        let ends = now + terms.ttl;
         self.expires = self.expires.max(ends);
         holds.add(Hold { ends, amount: hold.amount.saturating_sub(keep), ..hold })
     }
@@ -331,7 +331,7 @@ impl Record {
     /// Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
     pub(super) fn track_recovered_refunds(&mut self, entry: &Entry, epoch: StoreEpoch) {
         let Some(holds) = &self.holds else { return };
-        if !entry.is_own() || entry.epoch == self.epoch {
+        if !entry.is_local() || entry.epoch == self.epoch {
             return;
         }
 
@@ -340,7 +340,7 @@ impl Record {
             && holds.has_older_than(epoch, entry.window_id)
             && let Some(recovered) = self.recovered_refunds_mut(entry.window_id)
         {
-            *recovered = recovered.saturating_add(entry.counts.refunded - known).min(COUNT_MAX);
+            *recovered = recovered.saturating_add(entry.counts.refunded - known).min(MAX_COUNT);
         }
     }
 
@@ -386,7 +386,7 @@ impl Record {
         } else {
             // A replica may have a hold that was settled. Its second refund must not free other usage.
             let amount = self.deduct_recovered_refunds(hold.window_id, amount);
-            self.entries.refund_own(hold.window_id, amount)
+            self.entries.refund_local(hold.window_id, amount)
         };
         if amount > 0
             && let Some(rule) = rule

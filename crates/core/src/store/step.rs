@@ -7,9 +7,9 @@ use alloc::{boxed::Box, vec::Vec};
 use core::mem;
 
 use super::{
-    Access, AllocationRequest, AllocationState, Basis, COUNT_MAX, CommandAnswer, Counts, EpochTag,
-    Hold, HoldStatus, HoldTerms, Holds, Idempotency, IdempotencyRecord, OnExpiry, Operation,
-    OperationReply, Record, RequestId, ShardState, StoreCommand, StoreReply, Work,
+    Access, AllocationRequest, AllocationState, Counts, EpochTag, Hold, HoldStatus, HoldTerms,
+    Holds, Idempotency, IdempotencyRecord, LimitKind, MAX_COUNT, OnExpiry, OpKind, Operation,
+    OperationReply, Record, RequestId, SavedOutcome, ShardState, StoreCommand, StoreReply,
     merge::merge_all,
 };
 use crate::{
@@ -28,7 +28,7 @@ pub trait Records {
     fn shard_state(&self) -> &ShardState;
     /// Whether `more` keys that are not there yet fit, after forgetting some of what has expired at
     /// `now` if they would not.
-    fn make_room(&mut self, more: usize, now: StoreTime) -> bool;
+    fn ensure_capacity(&mut self, more: usize, now: StoreTime) -> bool;
     /// Writes the record of `key`.
     fn put(&mut self, key: &Key, record: Record);
     /// Changes the record of `key` in place, unless it has expired at `now`.
@@ -56,7 +56,7 @@ pub trait Records {
 pub struct TableFull;
 
 /// A record while the step works on it.
-pub(super) struct RecordDraft {
+pub(super) struct StagedWrite {
     key: Key,
     /// As it was found; `None` if there was none.
     found: Option<Record>,
@@ -75,7 +75,7 @@ struct Outcome {
     moved: bool,
     /// How long to wait, where only the record shows it.
     wait: Option<Micros>,
-    /// Units that a [`Work::Refund`] has refunded.
+    /// Units that a [`OpKind::Refund`] has refunded.
     refund: u64,
 }
 
@@ -102,18 +102,18 @@ impl Record {
         if operation.window_id < self.window_id || self.holds.is_some() {
             return None;
         }
-        let rule = operation.basis.rule();
+        let rule = operation.limit_kind.rule();
         self.follow_clock(rule, now);
         self.enter_epoch(EpochTag::of(epoch));
         self.enter_window(operation.window_id);
-        self.take_facts(operation);
+        self.update_metadata(operation);
         let before = self.meter.as_deref().cloned();
         let Outcome { passes, wait, .. } = match rule {
             Some(rule) => self.meter(operation, rule, now),
             None => self.count(operation, now),
         };
         let status = wait.map(|wait| {
-            let (used, reset) = self.weigh(&operation.basis, now);
+            let (used, reset) = self.weigh(&operation.limit_kind, now);
             LimitStatus { used, wait, reset }
         });
         if !passes {
@@ -130,8 +130,8 @@ impl Record {
             return Outcome::with_wait(false, self.hold_wait(operation, now));
         }
         let total = self.total(operation.window_id);
-        let passes = match operation.work {
-            Work::Charge { cost, .. } => {
+        let passes = match operation.op_kind {
+            OpKind::Charge { cost, .. } => {
                 // A cost of 0 checks whether there is room for one unit.
                 let fits = total.saturating_add(cost.max(1)) <= operation.max_used;
                 if fits {
@@ -143,15 +143,15 @@ impl Record {
                 }
                 fits
             }
-            Work::Report { cost } => {
+            OpKind::Report { cost } => {
                 self.counts_of(operation.window_id).charge(cost);
                 true
             }
-            Work::Refund { amount } => {
+            OpKind::Refund { amount } => {
                 let refund = self.refund(operation.window_id, amount);
                 return Outcome { refund, ..Outcome::new(true) };
             }
-            Work::Peek => true,
+            OpKind::Peek => true,
             _ => false,
         };
         Outcome::new(passes)
@@ -165,15 +165,15 @@ impl Record {
         is_open: bool,
         now: StoreTime,
     ) -> Outcome {
-        match operation.work {
-            Work::Charge { .. } | Work::Transfer { .. } if !is_open => Outcome::new(false),
-            Work::Charge { .. } if !self.can_hold(operation) => {
+        match operation.op_kind {
+            OpKind::Charge { .. } | OpKind::Transfer { .. } if !is_open => Outcome::new(false),
+            OpKind::Charge { .. } if !self.can_hold(operation) => {
                 Outcome::with_wait(false, self.hold_wait(operation, now))
             }
-            Work::Charge { cost, .. } => {
+            OpKind::Charge { cost, .. } => {
                 Outcome::new(self.spend(request, operation.window_id, cost))
             }
-            Work::Transfer { to, total } => {
+            OpKind::Transfer { to, total } => {
                 self.transfer(request, operation.window_id, to, total);
                 Outcome::new(true)
             }
@@ -186,44 +186,46 @@ impl Record {
         let max_used = operation.max_used;
         let can_hold = self.can_hold(operation);
         let mut is_cleared = false;
-        let countable = COUNT_MAX.saturating_sub(self.counts_of(operation.window_id).used);
+        let countable = MAX_COUNT.saturating_sub(self.counts_of(operation.window_id).used);
         let mut share_wait = None;
-        if let Work::Charge { cost, .. } = operation.work
+        if let OpKind::Charge { cost, .. } = operation.op_kind
             && operation.shares_last > Micros::ZERO
         {
             let reading = self.reading(rule, now);
             let used =
-                (can_hold && reading.has_room(cost.max(1), max_used)).then(|| reading.used());
+                (can_hold && reading.has_capacity(cost.max(1), max_used)).then(|| reading.used());
             share_wait = used.and_then(|used| self.share_wait(operation, cost, used, now));
         }
         let mut reading = self.reading(rule, now);
-        let (passes, taken, given, mut wait) = match operation.work {
+        let (passes, taken, given, mut wait) = match operation.op_kind {
             _ if share_wait.is_some() => (false, 0, 0, share_wait.unwrap_or_default()),
-            Work::Charge { cost, .. } if can_hold && reading.has_room(cost.max(1), max_used) => {
+            OpKind::Charge { cost, .. }
+                if can_hold && reading.has_capacity(cost.max(1), max_used) =>
+            {
                 let delay = reading.delay();
                 reading.charge(cost);
                 (true, cost, 0, delay)
             }
-            Work::Charge { cost, .. } => {
+            OpKind::Charge { cost, .. } => {
                 let wait = reading.wait(cost.max(1), max_used);
                 let hold_wait =
                     if can_hold { Micros::ZERO } else { self.hold_wait(operation, now) };
                 (false, 0, 0, wait.max(hold_wait))
             }
-            Work::Report { cost } => {
-                let cost = cost.min(countable).min(COUNT_MAX.saturating_sub(reading.used()));
+            OpKind::Report { cost } => {
+                let cost = cost.min(countable).min(MAX_COUNT.saturating_sub(reading.used()));
                 reading.report(cost);
                 (true, cost, 0, Micros::ZERO)
             }
-            Work::Refund { amount } => {
-                if amount == COUNT_MAX {
+            OpKind::Refund { amount } => {
+                if amount == MAX_COUNT {
                     // A caller that is reset starts anew, whatever was used in earlier windows.
                     reading.clear();
                     is_cleared = true;
                 }
                 (true, 0, amount, Micros::ZERO)
             }
-            Work::Peek => (true, 0, 0, Micros::ZERO),
+            OpKind::Peek => (true, 0, 0, Micros::ZERO),
             _ => (false, 0, 0, Micros::ZERO),
         };
         let counts = self.counts_of(operation.window_id);
@@ -234,7 +236,7 @@ impl Record {
             let used_by = rule.window().ends().min(now);
             self.reading(rule, now).refund(given, used_by);
         }
-        if let Work::Report { .. } = operation.work {
+        if let OpKind::Report { .. } = operation.op_kind {
             wait = self.reading(rule, now).wait(1, max_used);
         }
         // A level is to be remembered until it has drained.
@@ -247,11 +249,11 @@ impl Record {
     }
 
     /// Carries out an operation on a concurrency limit.
-    fn places(&self, operation: &Operation, now: StoreTime) -> Outcome {
+    fn slots(&self, operation: &Operation, now: StoreTime) -> Outcome {
         let none = Holds::default();
         let holds = self.holds.as_deref().unwrap_or(&none);
-        match operation.work {
-            Work::Charge { cost, hold } => {
+        match operation.op_kind {
+            OpKind::Charge { cost, hold } => {
                 let fits = holds.sum().saturating_add(cost.max(1)) <= operation.max_used;
                 if fits && (hold.is_some() || cost == 0) && self.can_hold(operation) {
                     Outcome::with_wait(true, Micros::ZERO)
@@ -259,7 +261,7 @@ impl Record {
                     Outcome::with_wait(false, holds.wait(now, cost.max(1), operation.max_used))
                 }
             }
-            Work::Peek | Work::Refund { amount: COUNT_MAX } => {
+            OpKind::Peek | OpKind::Refund { amount: MAX_COUNT } => {
                 Outcome::with_wait(true, Micros::ZERO)
             }
             _ => Outcome::with_wait(false, Micros::ZERO),
@@ -268,12 +270,12 @@ impl Record {
 
     /// Whether the record can count a charge exactly, and has room for its hold if it needs one.
     fn can_hold(&self, operation: &Operation) -> bool {
-        let Work::Charge { cost, hold } = operation.work else { return true };
+        let OpKind::Charge { cost, hold } = operation.op_kind else { return true };
         let held = || self.holds.as_ref().map_or(0, |holds| holds.sum());
         let counts =
             if operation.window_id == self.window_id { self.current } else { self.previous };
         // Without refunds, the limit's own ceiling keeps the count exact.
-        let is_exact = counts.refunded == 0 || counts.used.saturating_add(cost) <= COUNT_MAX;
+        let is_exact = counts.refunded == 0 || counts.used.saturating_add(cost) <= MAX_COUNT;
         is_exact
             && (hold.is_none()
                 || !self.holds.as_deref().is_some_and(Holds::is_full)
@@ -289,26 +291,29 @@ impl Record {
     ) -> Option<HoldStatus> {
         let held = self.holds.as_ref()?.sum();
         let window_id = operation.window_id;
-        let (used, ceiling) = match &operation.basis {
-            Basis::Places => return None,
-            Basis::Strict(request) => {
+        let (used, ceiling) = match &operation.limit_kind {
+            LimitKind::Concurrency => return None,
+            LimitKind::Strict(request) => {
                 (self.local_usage(window_id), request.max_usage(&self.entries, window_id))
             }
-            Basis::Count | Basis::Meter(_) => {
-                (self.weigh(&operation.basis, now).0, operation.max_used)
+            LimitKind::Count | LimitKind::Meter(_) => {
+                (self.weigh(&operation.limit_kind, now).0, operation.max_used)
             }
         };
         let over_limit = used.saturating_add(cost.max(1)).saturating_sub(ceiling);
         let over_cap = held.saturating_add(cost).saturating_sub(operation.max_held);
-        let over_cap = if operation.work.hold().is_some() { over_cap } else { 0 };
+        let over_cap = if operation.op_kind.hold().is_some() { over_cap } else { 0 };
 
         let holds = self.holds.as_ref()?;
         let status = holds.status(now, over_limit.max(over_cap).max(1))?;
-        Some(HoldStatus { too_many: operation.work.hold().is_some() && holds.is_full(), ..status })
+        Some(HoldStatus {
+            too_many: operation.op_kind.hold().is_some() && holds.is_full(),
+            ..status
+        })
     }
 }
 
-impl RecordDraft {
+impl StagedWrite {
     /// Adds a hold; `false` if there is no room for it.
     fn hold(
         &mut self,
@@ -327,7 +332,7 @@ impl RecordDraft {
         let Some(holds) = self.charged.holds.as_mut() else { return false };
         let Some(hold) = holds.take(terms.id, true) else { return false };
         if terms.on_expiry != OnExpiry::Rollback {
-            let ends = now + terms.lasts;
+            let ends = now + terms.ttl;
             holds.add(Hold { ends, on_expiry: terms.on_expiry, ..hold });
             self.charged.expires = self.charged.expires.max(ends);
         }
@@ -350,8 +355,9 @@ impl RecordDraft {
     /// After a reset has refunded all, empties the holds: their end must not refund later use. Returns whether there
     /// were any.
     fn empty_holds_if_reset(&mut self, operation: &Operation) -> bool {
-        let (record, window_id) = (&mut self.charged, operation.window_id);
-        operation.work == Work::Refund { amount: COUNT_MAX }
+        let record = &mut self.charged;
+        let window_id = operation.window_id;
+        operation.op_kind == OpKind::Refund { amount: MAX_COUNT }
             && record.counts_of(window_id).net() == 0
             && record
                 .holds
@@ -371,7 +377,7 @@ impl RecordDraft {
         let counted = self.lifted.reply(operation.window_id, passes);
         *reply = OperationReply { refund, allocation, status, holds, ..counted };
         let Some(status) = &mut reply.status else { return };
-        (status.used, status.reset) = self.lifted.weigh(&operation.basis, now);
+        (status.used, status.reset) = self.lifted.weigh(&operation.limit_kind, now);
     }
 
     /// Whether a write is needed. It is not for a refusal that changed nothing, nor for a new key without content.
@@ -390,7 +396,7 @@ pub fn step<R: Records>(
     command: &StoreCommand,
     now: StoreTime,
 ) -> Result<StoreReply, TableFull> {
-    if command.operations.first().is_some_and(|operation| operation.work == Work::Merge) {
+    if command.operations.first().is_some_and(|operation| operation.op_kind == OpKind::Merge) {
         return merge_all(records, command, now);
     }
     if let Some(reply) = repeated(records, command, now) {
@@ -410,8 +416,8 @@ pub fn step<R: Records>(
 
     // Capacity for all records is reserved before the first write, so that a full table charges nothing.
     let stores_response = transaction.reserve_capacity(records, now)?;
-    for draft in transaction.writes() {
-        records.put(&draft.key, draft.lifted.clone());
+    for staged in transaction.writes() {
+        records.put(&staged.key, staged.lifted.clone());
     }
 
     transaction.complete_replies(now);
@@ -426,7 +432,7 @@ pub fn step<R: Records>(
 struct Transaction<'a> {
     command: &'a StoreCommand,
     /// One for each distinct key.
-    drafts: Vec<RecordDraft>,
+    staged_writes: Vec<StagedWrite>,
     /// One for each operation.
     replies: Vec<OperationReply>,
     /// The indices of the operations that did not run.
@@ -438,20 +444,20 @@ struct Transaction<'a> {
 impl<'a> Transaction<'a> {
     /// Runs every operation without writing. Returns `None` if a required one is for the wrong window.
     fn stage<R: Records>(records: &R, command: &'a StoreCommand, now: StoreTime) -> Option<Self> {
-        let mut drafts = Vec::with_capacity(command.operations.len());
+        let mut staged_writes = Vec::with_capacity(command.operations.len());
         let mut replies = Vec::with_capacity(command.operations.len());
         let mut skipped = Vec::new();
         let mut admitted = true;
         let mut has_emptied_holds = false;
 
         for operation in &command.operations {
-            if let Some(draft) = draft_for(&mut drafts, records, operation, now) {
-                let reply = carry_out(draft, records, operation, now);
+            if let Some(staged) = staged_write_for(&mut staged_writes, records, operation, now) {
+                let reply = execute(staged, records, operation, now);
                 // A shadow limit is charged if it has capacity, and denies nothing.
                 admitted &= reply.passes || !operation.enforce;
-                has_emptied_holds |= reply.passes && draft.empty_holds_if_reset(operation);
+                has_emptied_holds |= reply.passes && staged.empty_holds_if_reset(operation);
                 replies.push(reply);
-            } else if operation.work.may_be_skipped() {
+            } else if operation.op_kind.may_be_skipped() {
                 // A window that takes no more requests needs no healing.
                 skipped.push(replies.len());
                 replies.push(OperationReply::new(false, Counts::default()));
@@ -459,28 +465,28 @@ impl<'a> Transaction<'a> {
                 return None;
             }
         }
-        Some(Self { command, drafts, replies, skipped, admitted, has_emptied_holds })
+        Some(Self { command, staged_writes, replies, skipped, admitted, has_emptied_holds })
     }
 
     /// Makes the charged copy of each record the one that is written.
     fn accept_charges(&mut self) {
-        for draft in &mut self.drafts {
-            if !draft.moved {
+        for staged in &mut self.staged_writes {
+            if !staged.moved {
                 // Time alone is not worth a write.
-                draft.charged.meter.clone_from(&draft.lifted.meter);
+                staged.charged.meter.clone_from(&staged.lifted.meter);
             }
-            mem::swap(&mut draft.lifted, &mut draft.charged);
+            mem::swap(&mut staged.lifted, &mut staged.charged);
         }
     }
 
     /// The records that must be written.
-    fn writes(&self) -> impl Iterator<Item = &RecordDraft> {
+    fn writes(&self) -> impl Iterator<Item = &StagedWrite> {
         let may_write =
-            self.command.operations.iter().any(|operation| operation.work != Work::Peek);
+            self.command.operations.iter().any(|operation| operation.op_kind != OpKind::Peek);
         // A peek that has ended holds is written, or each further peek would end them again.
-        self.drafts
+        self.staged_writes
             .iter()
-            .filter(move |draft| (may_write || draft.moved) && draft.is_worth_writing())
+            .filter(move |staged| (may_write || staged.moved) && staged.is_worth_writing())
     }
 
     /// Whether a retry under the same idempotency key must get this response again.
@@ -495,15 +501,15 @@ impl<'a> Transaction<'a> {
         // the store with idempotency keys.
         let changed_something = |(operation, reply): (&Operation, &OperationReply)| {
             let may_do_nothing = matches!(
-                operation.work,
-                Work::Refund { .. } | Work::Charge { cost: 0, hold: None }
+                operation.op_kind,
+                OpKind::Refund { .. } | OpKind::Charge { cost: 0, hold: None }
             );
             reply.passes && (reply.refund > 0 || !may_do_nothing)
         };
         let has_effect = self.has_emptied_holds
-            || command.answer.is_some()
+            || command.response.is_some()
             || command.operations.iter().zip(&self.replies).any(changed_something);
-        self.admitted && has_effect || idempotency.refusals
+        self.admitted && has_effect || idempotency.denials
     }
 
     /// Reserves a slot for each new record, and for the response if needed. Returns whether to store the response.
@@ -512,8 +518,8 @@ impl<'a> Transaction<'a> {
         records: &mut R,
         now: StoreTime,
     ) -> Result<bool, TableFull> {
-        let new_records = self.writes().filter(|draft| draft.found.is_none()).count();
-        let mut reserve = |slots: usize| slots == 0 || records.make_room(slots, now);
+        let new_records = self.writes().filter(|staged| staged.found.is_none()).count();
+        let mut reserve = |slots: usize| slots == 0 || records.ensure_capacity(slots, now);
 
         // A command that continues from stored progress overwrites the response that holds it.
         let overwrites = self.command.progress.as_ref().is_some_and(|change| change.from.is_some());
@@ -533,9 +539,10 @@ impl<'a> Transaction<'a> {
             self.command.operations.iter().zip(&mut self.replies).enumerate()
         {
             if !self.skipped.contains(&index)
-                && let Some(draft) = self.drafts.iter_mut().find(|draft| draft.key == operation.key)
+                && let Some(staged) =
+                    self.staged_writes.iter_mut().find(|staged| staged.key == operation.key)
             {
-                draft.complete_reply(operation, reply, now);
+                staged.complete_reply(operation, reply, now);
             }
         }
     }
@@ -549,14 +556,15 @@ impl<'a> Transaction<'a> {
         let Some(first) = command.operations.first() else { return };
 
         // A two-phase commit supplies the response for all of its shards.
-        let answer = command.answer.as_deref().cloned().unwrap_or_else(|| {
+        let result = command.response.as_deref().cloned().unwrap_or_else(|| {
             let replies = command.operations.iter().zip(&self.replies);
             let operations =
                 replies.map(|(operation, reply)| (operation.window_id, reply.to_stored()));
-            CommandAnswer { admitted: self.admitted, operations: operations.collect() }
+            SavedOutcome { admitted: self.admitted, operations: operations.collect() }
         });
         let progress = command.progress.as_ref().map(|change| change.to);
-        let response = IdempotencyRecord { fingerprint, nonce, at: now, answer, progress };
+        let response =
+            IdempotencyRecord { fingerprint, nonce, at: now, response: result, progress };
         records.remember(&first.key, id, now + ttl, response);
     }
 }
@@ -564,14 +572,18 @@ impl<'a> Transaction<'a> {
 /// Whether a command does nothing but settle holds.
 fn is_settlement(command: &StoreCommand) -> bool {
     let settles = |operation: &Operation| {
-        matches!(operation.work, Work::Settle { .. } | Work::Report { cost: 0 } | Work::Peek)
+        matches!(
+            operation.op_kind,
+            OpKind::Settle { .. } | OpKind::Report { cost: 0 } | OpKind::Peek
+        )
     };
-    command.answer.is_none() && command.operations.iter().all(settles)
+    command.response.is_none() && command.operations.iter().all(settles)
 }
 
 /// The reply to a command whose idempotency key forbids carrying it out.
 fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> Option<StoreReply> {
-    let (idempotency, epoch) = (command.idempotency?, records.epoch());
+    let idempotency = command.idempotency?;
+    let epoch = records.epoch();
     let expected = command.progress.as_ref().and_then(|change| change.from);
     match records.recall(&command.operations.first()?.key, &idempotency.id, now) {
         Some(first) if first.fingerprint == idempotency.fingerprint => {
@@ -589,59 +601,62 @@ fn repeated<R: Records>(records: &R, command: &StoreCommand, now: StoreTime) -> 
 }
 
 /// Carries out one operation on its draft. The reply lacks the counts, which are known when the command is decided.
-fn carry_out<R: Records>(
-    draft: &mut RecordDraft,
+fn execute<R: Records>(
+    staged: &mut StagedWrite,
     records: &R,
     operation: &Operation,
     now: StoreTime,
 ) -> OperationReply {
     let epoch = records.epoch();
-    draft.lifted.take_facts(operation);
-    draft.charged.take_facts(operation);
-    draft.charged.expires = draft.lifted.expires;
+    staged.lifted.update_metadata(operation);
+    staged.charged.update_metadata(operation);
+    staged.charged.expires = staged.lifted.expires;
     let access =
-        operation.basis.allocation().map(|request| records.shard_state().access(request, now));
-    let outcome = match (operation.work, &operation.basis) {
-        (Work::Settle { hold, keep }, basis) => {
-            Outcome::new(draft.charged.settle(basis.rule(), &hold, keep, now, epoch))
+        operation.limit_kind.allocation().map(|request| records.shard_state().access(request, now));
+    let outcome = match (operation.op_kind, &operation.limit_kind) {
+        (OpKind::Settle { hold, keep }, limit_kind) => {
+            Outcome::new(staged.charged.settle(limit_kind.rule(), &hold, keep, now, epoch))
         }
-        (Work::Extend { hold, keep }, _) => Outcome::new(draft.charged.extend(&hold, keep, now)),
-        (Work::Confirm { hold }, _) => Outcome::new(draft.confirm(&hold, now)),
-        (Work::Restore { hold, amount }, _) => {
-            Outcome::new(draft.restore(&hold, operation.window_id, amount, now))
+        (OpKind::Extend { hold, keep }, _) => Outcome::new(staged.charged.extend(&hold, keep, now)),
+        (OpKind::Confirm { hold }, _) => Outcome::new(staged.confirm(&hold, now)),
+        (OpKind::Restore { hold, amount }, _) => {
+            Outcome::new(staged.restore(&hold, operation.window_id, amount, now))
         }
-        (Work::Refresh, basis) => {
-            let is_done = draft.charged.holds().first().is_none_or(|hold| hold.ends > now);
-            Outcome { wait: basis.rule().map(|_| Micros::ZERO), ..Outcome::new(is_done) }
+        (OpKind::Refresh, limit_kind) => {
+            let is_done = staged.charged.holds().first().is_none_or(|hold| hold.ends > now);
+            Outcome { wait: limit_kind.rule().map(|_| Micros::ZERO), ..Outcome::new(is_done) }
         }
-        (_, Basis::Count) => draft.charged.count(operation, now),
-        (_, Basis::Meter(rule)) => draft.charged.meter(operation, rule, now),
-        (_, Basis::Places) => draft.charged.places(operation, now),
-        (_, Basis::Strict(request)) => {
-            draft.charged.strict(operation, request, access == Some(Access::Open), now)
+        (_, LimitKind::Count) => staged.charged.count(operation, now),
+        (_, LimitKind::Meter(rule)) => staged.charged.meter(operation, rule, now),
+        (_, LimitKind::Concurrency) => staged.charged.slots(operation, now),
+        (_, LimitKind::Strict(request)) => {
+            staged.charged.strict(operation, request, access == Some(Access::Open), now)
         }
     };
     let Outcome { passes, moved, wait, refund } = outcome;
-    draft.moved |= moved;
+    staged.moved |= moved;
     // Expiry and shares by demand are facts too, which a refusal must keep.
-    draft.lifted.expires = draft.charged.expires;
-    draft.lifted.shares_end = draft.charged.shares_end;
+    staged.lifted.expires = staged.charged.expires;
+    staged.lifted.shares_end = staged.charged.shares_end;
     let mut reply = OperationReply::new(passes, Counts::default());
-    match operation.work {
-        Work::Charge { cost, hold: Some(terms) } if passes => {
-            draft.hold(&terms, operation.window_id, cost, now);
+    match operation.op_kind {
+        OpKind::Charge { cost, hold: Some(terms) } if passes => {
+            staged.hold(&terms, operation.window_id, cost, now);
         }
-        Work::Charge { cost, .. } if !passes => {
-            reply.holds = draft.charged.holds_in_the_way(operation, cost, now).map(Box::new);
+        OpKind::Charge { cost, .. } if !passes => {
+            reply.holds = staged.charged.holds_in_the_way(operation, cost, now).map(Box::new);
         }
-        Work::Peek if operation.basis != Basis::Places => {
-            let holds = draft.charged.holds.as_ref();
+        OpKind::Peek if operation.limit_kind != LimitKind::Concurrency => {
+            let holds = staged.charged.holds.as_ref();
             reply.holds = holds.and_then(|holds| holds.status(now, 1)).map(Box::new);
         }
-        Work::Settle { .. } | Work::Extend { .. } | Work::Confirm { .. } | Work::Restore { .. } => {
-            draft.moved |= passes;
+        OpKind::Settle { .. }
+        | OpKind::Extend { .. }
+        | OpKind::Confirm { .. }
+        | OpKind::Restore { .. } => {
+            staged.moved |= passes;
         }
-        Work::Refund { .. } => reply.refund = refund,
+        OpKind::Refund { .. } => reply.refund = refund,
         _ => {}
     }
     // The rest of the status is known when the command is decided.
@@ -658,12 +673,13 @@ fn charge_one<R: Records>(
     now: StoreTime,
 ) -> Option<StoreReply> {
     let [operation] = &*command.operations else { return None };
-    let is_charge = matches!(operation.work, Work::Charge { hold: None, cost: 1.. });
-    let is_counted = matches!(operation.basis, Basis::Count | Basis::Meter(_));
+    let is_charge = matches!(operation.op_kind, OpKind::Charge { hold: None, cost: 1.. });
+    let is_counted = matches!(operation.limit_kind, LimitKind::Count | LimitKind::Meter(_));
     if !is_charge || !is_counted || command.idempotency.is_some() || !operation.is_valid_at(now) {
         return None;
     }
-    let (mut operations, epoch) = (Vec::with_capacity(1), records.epoch());
+    let mut operations = Vec::with_capacity(1);
+    let epoch = records.epoch();
     records.change(&operation.key, now, |record| {
         operations.extend(record.charge_alone(operation, now, epoch));
     });
@@ -682,18 +698,18 @@ fn wrong_window<R: Records>(records: &R, command: &StoreCommand, now: StoreTime)
 
 /// The draft of an operation's record, moved to its window. `None` if the window does not fit the store's clock, or the
 /// record has moved on.
-fn draft_for<'a, R: Records>(
-    drafts: &'a mut Vec<RecordDraft>,
+fn staged_write_for<'a, R: Records>(
+    staged_writes: &'a mut Vec<StagedWrite>,
     records: &R,
     operation: &Operation,
     now: StoreTime,
-) -> Option<&'a mut RecordDraft> {
-    let changes_hold = operation.work.changes_hold();
-    let rule = operation.basis.rule();
+) -> Option<&'a mut StagedWrite> {
+    let changes_hold = operation.op_kind.changes_hold();
+    let rule = operation.limit_kind.rule();
     if !changes_hold && !operation.is_valid_at(now) {
         return None;
     }
-    let at = match drafts.iter().position(|draft| draft.key == operation.key) {
+    let at = match staged_writes.iter().position(|staged| staged.key == operation.key) {
         Some(at) => at,
         None => {
             let found = records.get(&operation.key, now);
@@ -701,32 +717,33 @@ fn draft_for<'a, R: Records>(
             let fresh = Record::fresh(operation.window_id, operation.expires, tag);
             let mut start = found.clone().unwrap_or(fresh);
             start.follow_clock(rule, now);
-            let (key, lifted) = (operation.key, start.clone());
-            drafts.push(RecordDraft { key, found, lifted, charged: start, moved: false });
-            drafts.len() - 1
+            let key = operation.key;
+            let lifted = start.clone();
+            staged_writes.push(StagedWrite { key, found, lifted, charged: start, moved: false });
+            staged_writes.len() - 1
         }
     };
-    let draft = &mut drafts[at];
+    let staged = &mut staged_writes[at];
     // Each epoch starts a new entry, so that recovered usage adds to new usage.
     let tag = EpochTag::of(records.epoch());
-    draft.lifted.enter_epoch(tag);
-    draft.charged.enter_epoch(tag);
+    staged.lifted.enter_epoch(tag);
+    staged.charged.enter_epoch(tag);
     let fits = changes_hold
-        || draft.lifted.enter_window(operation.window_id)
-            && draft.charged.enter_window(operation.window_id);
+        || staged.lifted.enter_window(operation.window_id)
+            && staged.charged.enter_window(operation.window_id);
     // The record no longer has what counts against the window before the newest, and holds are made in the newest.
-    let newest_only = match operation.work {
-        Work::Charge { hold: Some(_), .. } | Work::Restore { .. } => true,
-        Work::Charge { .. } | Work::Report { .. } | Work::Peek => {
+    let newest_only = match operation.op_kind {
+        OpKind::Charge { hold: Some(_), .. } | OpKind::Restore { .. } => true,
+        OpKind::Charge { .. } | OpKind::Report { .. } | OpKind::Peek => {
             rule.is_some_and(Rule::needs_previous_window)
         }
         _ => false,
     };
-    if !fits || newest_only && operation.window_id != draft.charged.window_id {
+    if !fits || newest_only && operation.window_id != staged.charged.window_id {
         return None;
     }
     let epoch = records.epoch();
-    draft.lifted.expire_holds(rule, now, epoch);
-    draft.moved |= draft.charged.expire_holds(rule, now, epoch);
-    Some(draft)
+    staged.lifted.expire_holds(rule, now, epoch);
+    staged.moved |= staged.charged.expire_holds(rule, now, epoch);
+    Some(staged)
 }

@@ -23,15 +23,15 @@ struct Region {
     now: StoreTime,
 }
 
-fn operation(work: Work) -> Operation {
+fn operation(op_kind: OpKind) -> Operation {
     let request = AllocationRequest {
         quota: QUOTA,
         base: BASE,
         config: ConfigEpoch(0),
         window_start: ClusterTime(0),
     };
-    let operation = Operation::new(KEY, WINDOW, Basis::Strict(request), work);
-    Operation { expires: StoreTime(COUNT_MAX), ..operation }
+    let operation = Operation::new(KEY, WINDOW, LimitKind::Strict(request), op_kind);
+    Operation { expires: StoreTime(MAX_COUNT), ..operation }
 }
 
 fn rename(entry: Entry, from: RegionNumber, to: RegionNumber) -> Entry {
@@ -53,7 +53,7 @@ impl Region {
     }
 
     fn charge(&mut self, cost: u64) -> bool {
-        self.apply(operation(Work::Charge { cost, hold: None })).passes
+        self.apply(operation(OpKind::Charge { cost, hold: None })).passes
     }
 
     /// Spends all that is left, and returns how much that was.
@@ -64,20 +64,20 @@ impl Region {
     /// Returns the total given to `to` afterwards.
     fn transfer(&mut self, to: u32, total: u64) -> u64 {
         let to = RegionNumber(to);
-        let reply = self.apply(operation(Work::Transfer { to, total }));
-        reply.entries.given(RegionNumber::OWN, to, WINDOW)
+        let reply = self.apply(operation(OpKind::Transfer { to, total }));
+        reply.entries.given(RegionNumber::LOCAL, to, WINDOW)
     }
 
     fn export(&self) -> Vec<Entry> {
         let Some(record) = self.table.get(&KEY, self.now) else { return Vec::new() };
-        let entries = record.entries.all().iter().copied().chain(record.own_entries());
-        entries.map(|entry| rename(entry, RegionNumber::OWN, self.number)).collect()
+        let entries = record.entries.all().iter().copied().chain(record.local_entries());
+        entries.map(|entry| rename(entry, RegionNumber::LOCAL, self.number)).collect()
     }
 
     fn import(&mut self, entries: &[Entry]) {
-        let local = |entry: &Entry| rename(*entry, self.number, RegionNumber::OWN);
+        let local = |entry: &Entry| rename(*entry, self.number, RegionNumber::LOCAL);
         let merge = Merge { entries: entries.iter().map(local).collect(), ..Merge::default() };
-        self.apply(operation(Work::Merge).merging(merge));
+        self.apply(operation(OpKind::Merge).merging(merge));
     }
 
     fn begin_epoch(&mut self) {
@@ -114,8 +114,8 @@ fn recovery_blocks_only_charges_and_transfers() {
     region.begin_epoch();
     assert!(!region.charge(1));
     assert_eq!(region.transfer(2, 1), 0);
-    assert!(region.apply(operation(Work::Report { cost: 5 })).passes);
-    assert_eq!(region.apply(operation(Work::Refund { amount: 2 })).refund, 2);
+    assert!(region.apply(operation(OpKind::Report { cost: 5 })).passes);
+    assert_eq!(region.apply(operation(OpKind::Refund { amount: 2 })).refund, 2);
 
     region.finish_recovery();
     assert_eq!(region.drain(), BASE - 3);
@@ -147,25 +147,25 @@ fn incoming_transfers_never_lift_a_region_above_the_quota() {
 fn the_previous_window_keeps_its_transfers() {
     let mut region = Region::new(1);
     region.transfer(2, 4);
-    let whole_share = operation(Work::Charge { cost: BASE, hold: None });
+    let whole_share = operation(OpKind::Charge { cost: BASE, hold: None });
     assert!(region.apply(Operation { window_id: WINDOW.next(), ..whole_share }).passes);
     assert_eq!(region.drain(), BASE - 4);
 }
 
 #[test]
 fn a_hold_that_a_replica_resurrects_frees_nothing_when_it_expires() {
-    let lasts = Micros::from_secs(10);
-    let hold = HoldTerms { id: HoldId(9), lasts, on_expiry: OnExpiry::Rollback };
+    let ttl = Micros::from_secs(10);
+    let hold = HoldTerms { id: HoldId(9), ttl, on_expiry: OnExpiry::Rollback };
     let mut primary = Region::new(1);
-    assert!(primary.apply(operation(Work::Charge { cost: 3, hold: Some(hold) })).passes);
+    assert!(primary.apply(operation(OpKind::Charge { cost: 3, hold: Some(hold) })).passes);
     let mut replica = primary.clone();
-    assert!(primary.apply(operation(Work::Settle { hold, keep: 0 })).passes);
+    assert!(primary.apply(operation(OpKind::Settle { hold, keep: 0 })).passes);
     assert_eq!(primary.drain(), BASE);
 
     replica.begin_epoch();
     replica.import(&primary.export());
     replica.finish_recovery();
-    replica.now += lasts.times(2);
+    replica.now += ttl.times(2);
     assert_eq!(replica.drain(), 0);
 }
 
@@ -206,7 +206,7 @@ proptest! {
             let region = &mut regions[at];
             match event {
                 Event::Charge(cost) => usage += cost * u64::from(region.charge(cost)),
-                Event::Refund(amount) => usage -= region.apply(operation(Work::Refund { amount })).refund,
+                Event::Refund(amount) => usage -= region.apply(operation(OpKind::Refund { amount })).refund,
                 Event::Transfer { to, .. } if to == region.number.0 => {}
                 Event::Transfer { to, total } => _ = region.transfer(to, total),
                 Event::Deliver(index) => region.import(&[*index.get(&sent)]),
@@ -232,17 +232,17 @@ proptest! {
 
 #[test]
 fn recovered_refunds_offset_only_the_holds_that_were_open_at_the_loss() {
-    let lasts = Micros::from_secs(60);
-    let terms = |id| HoldTerms { id: HoldId(id), lasts, on_expiry: OnExpiry::Refund };
-    let reserve = |id, cost| operation(Work::Charge { cost, hold: Some(terms(id)) });
-    let settle = |id| operation(Work::Settle { hold: terms(id), keep: 1 });
+    let ttl = Micros::from_secs(60);
+    let terms = |id| HoldTerms { id: HoldId(id), ttl, on_expiry: OnExpiry::Refund };
+    let reserve = |id, cost| operation(OpKind::Charge { cost, hold: Some(terms(id)) });
+    let settle = |id| operation(OpKind::Settle { hold: terms(id), keep: 1 });
 
     let mut region = Region::new(1);
     region.apply(reserve(1, 6));
     let mut restored = region.clone();
     region.apply(settle(1));
     assert!(region.charge(8));
-    region.apply(operation(Work::Refund { amount: 2 }));
+    region.apply(operation(OpKind::Refund { amount: 2 }));
 
     restored.begin_epoch();
     restored.import(&region.export());

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Slots that a full table looks at for expired records before it refuses a new key.
-const ROOM_SWEEP_SLOTS: usize = 256;
+const EVICTION_SWEEP_SLOTS: usize = 256;
 
 /// How many slots a lazy sweep may visit for each record that is new or has expired. So about one slot in this many
 /// holds an expired record, at most.
@@ -29,7 +29,7 @@ pub struct RecordTable {
     records: KeyTable<Record>,
     /// Answers to commands with an idempotency key.
     memories: IdempotencyTable,
-    records_max: usize,
+    max_records: usize,
     /// How many records belong to ad hoc limits.
     ad_hoc: usize,
     /// Heap bytes that the records own.
@@ -45,13 +45,13 @@ pub struct RecordTable {
 }
 
 impl RecordTable {
-    /// An empty table for at most `records_max` records. It is not recovering: if it replaces lost data, call
+    /// An empty table for at most `max_records` records. It is not recovering: if it replaces lost data, call
     /// [`begin_epoch`](Self::begin_epoch) with a larger epoch.
-    pub fn new(records_max: usize, epoch: StoreEpoch) -> Self {
+    pub fn new(max_records: usize, epoch: StoreEpoch) -> Self {
         Self {
-            records: KeyTable::new(records_max),
+            records: KeyTable::new(max_records),
             memories: IdempotencyTable::default(),
-            records_max,
+            max_records,
             ad_hoc: 0,
             beside: 0,
             epoch,
@@ -88,7 +88,7 @@ impl RecordTable {
         let next = self.copy_from(request.cursor as u32, RecordPage::KEYS, &mut records);
         records.retain(|(key, record)| {
             let is_wanted = request.limit.is_none_or(|limit| limit == key.limit);
-            is_wanted && record.quantity > 0 && record.expires > now
+            is_wanted && record.quota > 0 && record.expires > now
         });
         RecordPage { records, next: next.map(u64::from) }
     }
@@ -105,7 +105,7 @@ impl RecordTable {
 
     /// Whether a record for the key of an ad hoc limit would take space that is reserved for configured limits.
     pub fn exceeds_ad_hoc_share(&self, key: &Key) -> bool {
-        self.ad_hoc >= key.limit.share_of(self.records_max) && self.records.get(key).is_none()
+        self.ad_hoc >= key.limit.share_of(self.max_records) && self.records.get(key).is_none()
     }
 
     /// Bytes held.
@@ -156,7 +156,7 @@ impl RecordTable {
     /// half full. Visiting live records takes time, and pushes others out of the processor's caches.
     pub fn sweep_lazily(&mut self, now: StoreTime, budget: usize) -> usize {
         let for_new_records = mem::take(&mut self.inserted).saturating_mul(SLOTS_PER_RECORD);
-        if self.records.len() + self.memories.len() > self.records_max / 2 {
+        if self.records.len() + self.memories.len() > self.max_records / 2 {
             return self.sweep(now, budget);
         }
         self.memories.sweep(now, budget);
@@ -187,11 +187,11 @@ impl Records for RecordTable {
         &self.shard_state
     }
 
-    fn make_room(&mut self, more: usize, now: StoreTime) -> bool {
+    fn ensure_capacity(&mut self, more: usize, now: StoreTime) -> bool {
         let fits =
-            |table: &Self| table.records.len() + table.memories.len() + more <= table.records_max;
+            |table: &Self| table.records.len() + table.memories.len() + more <= table.max_records;
         if !fits(self) {
-            self.sweep(now, ROOM_SWEEP_SLOTS);
+            self.sweep(now, EVICTION_SWEEP_SLOTS);
         }
         fits(self)
     }

@@ -18,12 +18,13 @@ fn key(n: u64) -> Key {
 }
 
 fn charge(n: u64, window_id: u64, cost: u64, ceiling: u64) -> Operation {
-    let (max_used, expires) = (ceiling, StoreTime(20_000_000));
-    let work = Work::Charge { cost, hold: None };
+    let max_used = ceiling;
+    let expires = StoreTime(20_000_000);
+    let op_kind = OpKind::Charge { cost, hold: None };
     Operation {
         max_used,
         expires,
-        ..Operation::new(key(n), WindowId(window_id), Basis::Count, work)
+        ..Operation::new(key(n), WindowId(window_id), LimitKind::Count, op_kind)
     }
 }
 
@@ -35,7 +36,7 @@ fn ask(table: &mut RecordTable, operations: Vec<Operation>) -> (bool, Vec<Operat
 }
 
 fn used(table: &mut RecordTable, n: u64, window_id: u64) -> u64 {
-    let peek = Operation { work: Work::Peek, ..charge(n, window_id, 1, 0) };
+    let peek = Operation { op_kind: OpKind::Peek, ..charge(n, window_id, 1, 0) };
     ask(table, vec![peek]).1[0].total()
 }
 
@@ -69,7 +70,8 @@ fn a_window_older_than_the_previous_one_is_a_wrong_window_and_nothing_is_done() 
     ask(&mut table, vec![charge(1, 8, 1, 10)]);
     let command = StoreCommand::new(vec![charge(2, 8, 1, 10), charge(1, 6, 1, 10)]);
     // The reply has the newest window of each record.
-    let (newest, epoch) = (vec![WindowId(0), WindowId(8)], StoreEpoch(1));
+    let newest = vec![WindowId(0), WindowId(8)];
+    let epoch = StoreEpoch(1);
     assert_eq!(table.apply(&command, NOW), Ok(StoreReply::WrongWindow { now: NOW, epoch, newest }));
     assert_eq!(used(&mut table, 2, 8), 0);
 }
@@ -84,7 +86,8 @@ fn a_window_outside_its_bounds_is_a_wrong_window() {
             ..charge(1, 5, 1, 10)
         };
         let command = StoreCommand::new(vec![operation]);
-        let (newest, epoch) = (vec![WindowId(0)], StoreEpoch(1));
+        let newest = vec![WindowId(0)];
+        let epoch = StoreEpoch(1);
         assert_eq!(
             table.apply(&command, NOW),
             Ok(StoreReply::WrongWindow { now: NOW, epoch, newest })
@@ -136,8 +139,8 @@ fn a_full_table_makes_room_by_what_has_expired() {
 }
 
 /// A table of 6,400 records that expire at 20 s.
-fn table_with_room_for(records_max: usize) -> RecordTable {
-    let mut table = RecordTable::new(records_max, StoreEpoch(1));
+fn table_with_capacity(max_records: usize) -> RecordTable {
+    let mut table = RecordTable::new(max_records, StoreEpoch(1));
     for n in 0..6_400 {
         ask(&mut table, vec![charge(crate::sharding::mix(n), 5, 1, 10)]);
     }
@@ -147,7 +150,7 @@ fn table_with_room_for(records_max: usize) -> RecordTable {
 
 #[test]
 fn lazy_sweeps_keep_up_with_new_callers_among_records_that_live_long() {
-    let mut table = table_with_room_for(100_000);
+    let mut table = table_with_capacity(100_000);
     for tick in 1..=500 {
         let now = StoreTime(NOW.0 + tick);
         for n in 0..80 {
@@ -162,15 +165,15 @@ fn lazy_sweeps_keep_up_with_new_callers_among_records_that_live_long() {
 
 #[test]
 fn a_lazy_sweep_uses_its_whole_budget_while_records_have_expired() {
-    let mut table = table_with_room_for(100_000);
+    let mut table = table_with_capacity(100_000);
     assert_eq!(table.sweep_lazily(NOW, 2_048), 0);
     assert_eq!(table.sweep_lazily(StoreTime(20_000_000), 2_048), 2_048);
 }
 
 #[test]
 fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
-    for (records_max, calls) in [(100_000, 100), (10_000, 1)] {
-        let mut table = table_with_room_for(records_max);
+    for (max_records, calls) in [(100_000, 100), (10_000, 1)] {
+        let mut table = table_with_capacity(max_records);
         ask(&mut table, vec![Operation { expires: StoreTime(NOW.0 + 1), ..charge(1, 5, 1, 10) }]);
         let found = (1..=200).find(|_| table.sweep_lazily(StoreTime(NOW.0 + 1), 8_192) == 1);
         assert!(
@@ -182,8 +185,10 @@ fn a_lazy_sweep_takes_a_hundred_calls_for_a_round_unless_room_is_scarce() {
 
 #[test]
 fn refunds_in_ended_windows_are_skipped() {
-    let refund =
-        |window_id| Operation { work: Work::Refund { amount: 1 }, ..charge(1, window_id, 1, 0) };
+    let refund = |window_id| Operation {
+        op_kind: OpKind::Refund { amount: 1 },
+        ..charge(1, window_id, 1, 0)
+    };
     let mut table = RecordTable::new(10, StoreEpoch(1));
     ask(&mut table, vec![charge(1, 8, 1, 10)]);
 
@@ -219,7 +224,8 @@ fn a_scan_over_the_table_sees_every_record_that_stays() {
     for n in 0..300 {
         ask(&mut table, vec![charge(n, 5, 1, 10)]);
     }
-    let (mut seen, mut from) = (Vec::new(), Some(0));
+    let mut seen = Vec::new();
+    let mut from = Some(0);
     while let Some(slot) = from {
         from = table.copy_from(slot, 64, &mut seen);
         assert!(seen.len() <= 64 * (slot as usize / 64 + 1));
@@ -295,7 +301,7 @@ proptest! {
         for window_id in [5, 6] {
             let expected = all.net(WindowId(window_id));
             prop_assert_eq!((used(&mut at_once, 1, window_id), used(&mut one_by_one, 1, window_id)), (expected, expected));
-            let held = |entries: &Entries| entries.held(RegionNumber::OWN, 200, WindowId(window_id));
+            let held = |entries: &Entries| entries.held(RegionNumber::LOCAL, 200, WindowId(window_id));
             for table in [&at_once, &one_by_one] {
                 prop_assert_eq!(held(&table.get(&key(1), NOW).expect("a record").entries), held(&all));
             }
@@ -323,7 +329,7 @@ fn a_full_window_still_accepts_local_entries_and_credits() {
         (1..MAX_ENTRIES as u32 + 10).map(|tag| usage(RegionNumber(1), tag)).collect();
     assert!(entries.is_full(window_id) && !entries.is_full(window_id.next()));
 
-    entries.merge(usage(RegionNumber::OWN, 1));
+    entries.merge(usage(RegionNumber::LOCAL, 1));
     entries.merge(Entry::of_no_region(EpochTag(1), window_id, 500));
     assert_eq!(entries.net(window_id), MAX_ENTRIES as u64 + 1);
     assert_eq!(entries.credit(window_id), 500);
@@ -332,10 +338,11 @@ fn a_full_window_still_accepts_local_entries_and_credits() {
 
 #[test]
 fn merges_in_one_command_leave_the_record_that_they_leave_one_by_one() {
-    let merge = |window_id, used, refused| {
-        let (epoch, counts) = (EpochTag::of(StoreEpoch(1)), Counts { used, refunded: 0 });
-        let own = Entry::new(RegionNumber::OWN, epoch, WindowId(window_id), counts);
-        let entries = vec![Entry { refused, ..own }];
+    let merge = |window_id, used, denied| {
+        let epoch = EpochTag::of(StoreEpoch(1));
+        let counts = Counts { used, refunded: 0 };
+        let local = Entry::new(RegionNumber::LOCAL, epoch, WindowId(window_id), counts);
+        let entries = vec![Entry { denied, ..local }];
         charge(1, window_id, 0, 0).merging(Merge { entries, ..Merge::default() })
     };
     let mut table = RecordTable::new(10, StoreEpoch(1));

@@ -18,8 +18,8 @@
 use alloc::{boxed::Box, vec, vec::Vec};
 
 use super::{
-    Basis, CommandAnswer, HoldId, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
-    OperationReply, StoreCommand, StoreReply, Work,
+    HoldId, HoldTerms, Idempotency, IdempotencyRecord, LimitKind, OnExpiry, OpKind, Operation,
+    OperationReply, SavedOutcome, StoreCommand, StoreReply,
 };
 use crate::{
     ids::{Key, LimitId, StoreEpoch},
@@ -52,7 +52,7 @@ pub struct TwoPhaseCommit {
     id: HoldId,
     /// How many servers have replied in the prepare phase.
     replied: usize,
-    refused: bool,
+    denied: bool,
     replies: Vec<Option<OperationReply>>,
     /// The clock and the epoch of the server of the first operation, which the whole answer has.
     first: Option<(StoreTime, StoreEpoch)>,
@@ -135,7 +135,7 @@ impl TwoPhaseCommit {
             operations,
             id,
             replied: 0,
-            refused: false,
+            denied: false,
             replies,
             first: None,
             idempotency: command.idempotency,
@@ -160,7 +160,7 @@ impl TwoPhaseCommit {
 
         // The reads record the caller's earlier denials, which must count only once.
         for operation in &mut self.operations {
-            operation.refused = 0;
+            operation.denied = 0;
         }
         TwoPhaseStep::Read(reads)
     }
@@ -174,7 +174,7 @@ impl TwoPhaseCommit {
         }
 
         // The veto denies every read, so only the individual results show whether there is capacity.
-        self.refused = self.operations.iter().zip(&self.replies).any(|(operation, reply)| {
+        self.denied = self.operations.iter().zip(&self.replies).any(|(operation, reply)| {
             operation.enforce && reply.as_ref().is_some_and(|reply| !reply.passes)
         });
         self.next()
@@ -194,7 +194,7 @@ impl TwoPhaseCommit {
     }
 
     fn handle_prepared(&mut self, reply: StoreReply) -> TwoPhaseStep {
-        self.refused |= matches!(reply, StoreReply::Done { admitted: false, .. });
+        self.denied |= matches!(reply, StoreReply::Done { admitted: false, .. });
         if let Some(step) = self.record_reply(self.replied, reply) {
             return step;
         }
@@ -234,11 +234,11 @@ impl TwoPhaseCommit {
                 }
                 // The first settlement's amount holds everywhere.
                 for operation in &mut self.operations {
-                    if let Work::Settle { keep, .. } = &mut operation.work {
+                    if let OpKind::Settle { keep, .. } = &mut operation.op_kind {
                         *keep = first.nonce;
                     }
                 }
-                for (at, (_, reply)) in part.operations.iter().zip(&first.answer.operations) {
+                for (at, (_, reply)) in part.operations.iter().zip(&first.response.operations) {
                     self.replies[*at] = Some(reply.clone());
                 }
                 self.remembered.get_or_insert(first);
@@ -260,7 +260,7 @@ impl TwoPhaseCommit {
                 for part in self.parts.iter_mut().filter(|part| part.is_home()) {
                     part.holds = false;
                 }
-                if self.refused {
+                if self.denied {
                     return TwoPhaseStep::Done(whole, self.rollback());
                 }
                 self.commit(whole, Vec::new())
@@ -280,14 +280,15 @@ impl TwoPhaseCommit {
     fn repeated(&mut self, reply: StoreReply) -> TwoPhaseStep {
         let undo = self.rollback();
         let StoreReply::Repeated { first, .. } = &reply else { return TwoPhaseStep::Unknown(undo) };
-        let of_other_limits = first.answer.operations.len() != self.operations.len();
-        if !first.answer.admitted || of_other_limits {
+        let of_other_limits = first.response.operations.len() != self.operations.len();
+        if !first.response.admitted || of_other_limits {
             return TwoPhaseStep::Done(reply, undo);
         }
-        let (mine, theirs) = (self.id, HoldId(first.nonce));
+        let mine = self.id;
+        let theirs = HoldId(first.nonce);
         self.id = theirs;
-        for (at, (_, reply)) in first.answer.operations.iter().enumerate() {
-            if let Work::Charge { hold: Some(terms), .. } = &mut self.operations[at].work {
+        for (at, (_, reply)) in first.response.operations.iter().enumerate() {
+            if let OpKind::Charge { hold: Some(terms), .. } = &mut self.operations[at].op_kind {
                 let is_whole = terms.id == mine;
                 terms.id = if is_whole { theirs } else { Idempotency::hold_id(theirs.0) };
             }
@@ -315,9 +316,9 @@ impl TwoPhaseCommit {
 
     /// Takes the replies of all servers that were called in parallel, in their order; `None` for a server that has not
     /// replied.
-    pub fn handle_all(&mut self, answers: Vec<Option<StoreReply>>) -> TwoPhaseStep {
+    pub fn handle_all(&mut self, responses: Vec<Option<StoreReply>>) -> TwoPhaseStep {
         match core::mem::replace(&mut self.stage, TwoPhaseStage::Preparing) {
-            TwoPhaseStage::Committing(ending) => self.handle_confirmed(ending, answers),
+            TwoPhaseStage::Committing(ending) => self.handle_confirmed(ending, responses),
             TwoPhaseStage::Preparing | TwoPhaseStage::Deciding(_) => {
                 TwoPhaseStep::Unknown(Vec::new())
             }
@@ -327,20 +328,21 @@ impl TwoPhaseCommit {
     fn handle_confirmed(
         &mut self,
         mut ending: CommitState,
-        answers: Vec<Option<StoreReply>>,
+        responses: Vec<Option<StoreReply>>,
     ) -> TwoPhaseStep {
-        let (mut known, mut lost) = (answers.len() == ending.called.len(), Vec::new());
-        for (part, answer) in ending.called.iter().zip(answers) {
-            let operations = match answer {
+        let mut known = responses.len() == ending.called.len();
+        let mut lost = Vec::new();
+        for (part, response) in ending.called.iter().zip(responses) {
+            let operations = match response {
                 Some(StoreReply::Done { admitted: true, .. }) => continue,
                 Some(StoreReply::Done { .. }) if self.idempotency.is_some() && !ending.charges => {
                     lost.push(*part);
                     continue;
                 }
                 Some(StoreReply::Done { operations, .. }) if ending.charges => operations,
-                Some(StoreReply::Repeated { first, .. }) if first.answer.admitted => continue,
+                Some(StoreReply::Repeated { first, .. }) if first.response.admitted => continue,
                 Some(StoreReply::Repeated { first, .. }) => {
-                    first.answer.operations.into_iter().map(|(_, reply)| reply).collect()
+                    first.response.operations.into_iter().map(|(_, reply)| reply).collect()
                 }
                 // A retry has current windows and a new deadline.
                 _ => {
@@ -352,7 +354,7 @@ impl TwoPhaseCommit {
             // The replies to rollbacks come first.
             let of_charges = operations.len().saturating_sub(charged.len());
             let replies = charged.into_iter().zip(operations.into_iter().skip(of_charges));
-            refuse(&mut ending.reply, replies);
+            deny(&mut ending.reply, replies);
         }
         if !known {
             return TwoPhaseStep::Unknown(ending.undo);
@@ -404,14 +406,14 @@ impl TwoPhaseCommit {
     }
 
     /// The key under which servers other than the home store a decided command.
-    fn elsewhere(&self, refusals: bool) -> Option<Idempotency> {
+    fn elsewhere(&self, denials: bool) -> Option<Idempotency> {
         self.idempotency
-            .map(|idempotency| Idempotency { refusals, ..idempotency.for_participants(self.id.0) })
+            .map(|idempotency| Idempotency { denials, ..idempotency.for_participants(self.id.0) })
     }
 
     /// Whether it charges anything, which is held until the whole is decided.
     pub fn charges(&self) -> bool {
-        self.operations.iter().any(|o| matches!(o.work, Work::Charge { .. }))
+        self.operations.iter().any(|o| matches!(o.op_kind, OpKind::Charge { .. }))
     }
 
     /// The epoch of the first operation's server, given the epoch of the server that was called. The whole reply must not
@@ -435,7 +437,7 @@ impl TwoPhaseCommit {
 
     fn next(&mut self) -> TwoPhaseStep {
         // A denied charge takes no further holds. The remaining parts keep the replies to their reads.
-        let is_denied = self.refused && self.charges();
+        let is_denied = self.denied && self.charges();
         if !is_denied && let Some(part) = self.parts.get(self.replied) {
             let command = self.part_command(part, |operation| self.prepare(operation));
             return TwoPhaseStep::Send(self.key(part), command);
@@ -444,14 +446,14 @@ impl TwoPhaseCommit {
         let (now, epoch) = self.first.unwrap_or((StoreTime(0), StoreEpoch(0)));
         if let Some(mut first) = self.remembered.take() {
             // One server's stored answer says nothing about the others, which may have left their part out.
-            first.answer.operations = self.with_windows(&self.answered());
+            first.response.operations = self.with_windows(&self.answered());
             let reply = StoreReply::Repeated { now, epoch, first };
             return TwoPhaseStep::Done(reply, Vec::new());
         }
-        let admitted = !self.refused;
+        let admitted = !self.denied;
         let charged = self.parts.iter().any(|part| self.charged(part).next().is_some());
         let operations = self.answered();
-        let answer = CommandAnswer { admitted, operations: self.with_windows(&operations) };
+        let response = SavedOutcome { admitted, operations: self.with_windows(&operations) };
         let done = StoreReply::Done { admitted, now, epoch, operations };
         if !self.charges() {
             return TwoPhaseStep::Done(done, Vec::new());
@@ -460,9 +462,9 @@ impl TwoPhaseCommit {
             // Commands that charged nothing are not stored. The home is called all the same: the same request may have
             // been admitted there meanwhile, and its own charge must not refuse a repeat.
             Some(idempotency) => {
-                let is_remembered = admitted && charged || idempotency.refusals;
+                let is_remembered = admitted && charged || idempotency.denials;
                 let kept = if is_remembered { idempotency.ttl } else { Micros::ZERO };
-                self.decide(done, Idempotency { ttl: kept, ..idempotency }, answer)
+                self.decide(done, Idempotency { ttl: kept, ..idempotency }, response)
             }
             None if admitted => self.commit(done, Vec::new()),
             None => TwoPhaseStep::Done(done, self.rollback()),
@@ -474,15 +476,15 @@ impl TwoPhaseCommit {
         &mut self,
         whole: StoreReply,
         idempotency: Idempotency,
-        answer: CommandAnswer,
+        response: SavedOutcome,
     ) -> TwoPhaseStep {
         let home = self.parts.iter().find(|part| part.is_home());
         let Some(home) = home else { return TwoPhaseStep::Unknown(self.rollback()) };
-        let operations = self.ends(home, answer.admitted);
+        let operations = self.ends(home, response.admitted);
         // The loss of its holds is not stored as an answer.
-        let idempotency = Some(Idempotency { refusals: false, ..idempotency });
+        let idempotency = Some(Idempotency { denials: false, ..idempotency });
         let command = self.command(home, idempotency, operations);
-        let command = StoreCommand { answer: Some(Box::new(answer)), ..command };
+        let command = StoreCommand { response: Some(Box::new(response)), ..command };
         let key = self.key(home);
         self.stage = TwoPhaseStage::Deciding(whole);
         TwoPhaseStep::Send(key, command)
@@ -494,10 +496,11 @@ impl TwoPhaseCommit {
         let holding: Vec<usize> = holding.flat_map(|part| part.operations.clone()).collect();
         let answered = self.replies.iter().zip(&self.operations).enumerate();
         let replies = answered.filter_map(|(at, (reply, operation))| {
-            let (reply, holds) = (reply.clone()?, holding.contains(&at));
-            let Work::Charge { cost, .. } = operation.work else { return Some(reply) };
+            let reply = reply.clone()?;
+            let holds = holding.contains(&at);
+            let OpKind::Charge { cost, .. } = operation.op_kind else { return Some(reply) };
             let is_held = reply.passes && holds;
-            let taken = if is_held && self.refused { cost } else { 0 };
+            let taken = if is_held && self.denied { cost } else { 0 };
             Some(without(reply, taken))
         });
         replies.collect()
@@ -530,17 +533,17 @@ impl TwoPhaseCommit {
 
     /// An operation whose charge is held until the whole is decided.
     fn prepare(&self, operation: &Operation) -> Operation {
-        let Work::Charge { cost, hold } = operation.work else { return operation.clone() };
+        let OpKind::Charge { cost, hold } = operation.op_kind else { return operation.clone() };
         let id = hold.map_or(self.id, |terms| terms.id);
-        let terms = HoldTerms { id, lasts: Self::HOLDS_FOR, on_expiry: OnExpiry::Rollback };
-        Operation { work: Work::Charge { cost, hold: Some(terms) }, ..operation.clone() }
+        let terms = HoldTerms { id, ttl: Self::HOLDS_FOR, on_expiry: OnExpiry::Rollback };
+        Operation { op_kind: OpKind::Charge { cost, hold: Some(terms) }, ..operation.clone() }
     }
 
     /// Which operations of a part have charged something.
     fn charged(&self, part: &TwoPhasePart) -> impl Iterator<Item = usize> {
         part.operations.iter().copied().filter(|at| {
             let passed = self.replies[*at].as_ref().is_some_and(|reply| reply.passes);
-            passed && matches!(self.operations[*at].work, Work::Charge { .. })
+            passed && matches!(self.operations[*at].op_kind, OpKind::Charge { .. })
         })
     }
 
@@ -552,19 +555,18 @@ impl TwoPhaseCommit {
     /// The operation that confirms or rolls back the hold of another one.
     fn ended(&self, at: usize, confirmed: bool) -> Operation {
         let operation = &self.operations[at];
-        let own_hold =
-            HoldTerms { id: self.id, lasts: Micros::ZERO, on_expiry: OnExpiry::Rollback };
-        let hold = operation.work.hold().unwrap_or(own_hold);
-        let work = if confirmed {
-            Work::Confirm { hold }
+        let own_hold = HoldTerms { id: self.id, ttl: Micros::ZERO, on_expiry: OnExpiry::Rollback };
+        let hold = operation.op_kind.hold().unwrap_or(own_hold);
+        let op_kind = if confirmed {
+            OpKind::Confirm { hold }
         } else {
             let hold = HoldTerms { on_expiry: OnExpiry::Rollback, ..hold };
-            Work::Settle { hold, keep: 0 }
+            OpKind::Settle { hold, keep: 0 }
         };
         Operation {
-            work,
+            op_kind,
             enforce: confirmed,
-            basis: operation.basis.for_ended_hold(),
+            limit_kind: operation.limit_kind.for_ended_hold(),
             ..operation.clone()
         }
     }
@@ -584,26 +586,26 @@ impl TwoPhaseCommit {
 fn veto(key: Key) -> Operation {
     // A separate record, which is never written, keeps the command on the Redis script's fast path.
     let key = Key { limit: LimitId(0), ..key };
-    let work = Work::Charge { cost: 1, hold: None };
-    Operation { max_used: 0, ..Operation::new(key, WindowId(0), Basis::Count, work) }
+    let op_kind = OpKind::Charge { cost: 1, hold: None };
+    Operation { max_used: 0, ..Operation::new(key, WindowId(0), LimitKind::Count, op_kind) }
 }
 
 /// The operations of those commands that are for the server of a key.
 fn operations_for(key: Key, commands: &[(Key, StoreCommand)]) -> Vec<Operation> {
-    let own = commands.iter().filter(|(of, _)| *of == key);
-    own.flat_map(|(_, command)| command.operations.clone()).collect()
+    let local = commands.iter().filter(|(of, _)| *of == key);
+    local.flat_map(|(_, command)| command.operations.clone()).collect()
 }
 
 /// Turns a reply into a refusal by operations that had no room when they were charged again.
-fn refuse(answer: &mut StoreReply, replies: impl Iterator<Item = (usize, OperationReply)>) {
-    match answer {
+fn deny(response: &mut StoreReply, replies: impl Iterator<Item = (usize, OperationReply)>) {
+    match response {
         StoreReply::Done { admitted, operations, .. } => {
             *admitted = false;
             replies.for_each(|(at, reply)| operations[at] = reply);
         }
         StoreReply::Repeated { first, .. } => {
-            first.answer.admitted = false;
-            replies.for_each(|(at, reply)| first.answer.operations[at].1 = reply);
+            first.response.admitted = false;
+            replies.for_each(|(at, reply)| first.response.operations[at].1 = reply);
         }
         StoreReply::WrongWindow { .. } | StoreReply::IdempotencyMismatch { .. } => {}
     }

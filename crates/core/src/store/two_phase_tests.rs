@@ -10,7 +10,7 @@ use crate::{
     time::{Micros, StoreTime, WindowId},
 };
 
-const QUANTITY: u64 = 12;
+const QUOTA: u64 = 12;
 const SERVERS: u64 = 3;
 /// After this time no client waits for a reply.
 const IN_TIME: Micros = Micros::from_millis(30);
@@ -45,7 +45,7 @@ enum CommandEvent {
     /// Whether parallel commands arrive from now on, and their replies.
     Network {
         arrives: bool,
-        answers: bool,
+        responses: bool,
     },
 }
 
@@ -67,7 +67,7 @@ fn events() -> impl Strategy<Value = Vec<CommandEvent>> {
         1 => (0..7_000_000_u64).prop_map(CommandEvent::Pass),
         1 => prop_oneof![Just(0_u64), 0..20_000_u64].prop_map(CommandEvent::Lag),
         1 => (any::<bool>(), any::<bool>())
-            .prop_map(|(arrives, answers)| CommandEvent::Network { arrives, answers }),
+            .prop_map(|(arrives, responses)| CommandEvent::Network { arrives, responses }),
     ];
     prop::collection::vec(event, 1..120)
 }
@@ -95,7 +95,7 @@ struct World {
     commands: u64,
     /// Whether parallel commands arrive, and their replies.
     arrives: bool,
-    answers: bool,
+    responses: bool,
     /// What was refused because it is unknown whether it was charged.
     unknown: BTreeMap<u64, u64>,
     /// The first check with each idempotency key, and its last answer.
@@ -114,23 +114,23 @@ impl World {
             ends: Vec::new(),
             commands: 0,
             arrives: true,
-            answers: true,
+            responses: true,
             unknown: BTreeMap::new(),
             names: BTreeMap::new(),
         }
     }
 
-    fn operation(&self, caller: u64, work: Work) -> Operation {
+    fn operation(&self, caller: u64, op_kind: OpKind) -> Operation {
         Operation {
             not_after: self.now + IN_TIME,
-            max_used: QUANTITY,
+            max_used: QUOTA,
             expires: StoreTime(u64::MAX),
-            ..Operation::new(key(caller), WindowId(5), Basis::Count, work)
+            ..Operation::new(key(caller), WindowId(5), LimitKind::Count, op_kind)
         }
     }
 
     fn charge(&self, caller: u64, cost: u64, hold: Option<HoldTerms>) -> Operation {
-        self.operation(caller, Work::Charge { cost, hold })
+        self.operation(caller, OpKind::Charge { cost, hold })
     }
 
     fn ask(&mut self, key: &Key, command: &StoreCommand) -> StoreReply {
@@ -164,7 +164,7 @@ impl World {
             fingerprint: 1,
             nonce: self.commands,
             ttl: Micros::from_secs(3_600),
-            refusals: false,
+            denials: false,
         });
         let command = StoreCommand { idempotency, ..StoreCommand::new(operations) };
         match TwoPhaseCommit::new(&command, server_of, HoldId(self.commands)) {
@@ -184,7 +184,7 @@ impl World {
     fn answered(&mut self, reply: &StoreReply, asked: &TestCheck) {
         let admitted = match reply {
             StoreReply::Done { admitted, .. } => *admitted,
-            StoreReply::Repeated { first, .. } => first.answer.admitted,
+            StoreReply::Repeated { first, .. } => first.response.admitted,
             // It came too late, and nothing was done.
             StoreReply::WrongWindow { .. } => return,
             other @ StoreReply::IdempotencyMismatch { .. } => panic!("{other:?}"),
@@ -228,12 +228,12 @@ impl World {
                 }
                 // Some may get lost, or their answers.
                 TwoPhaseStep::SendAll(commands) => {
-                    let answers = commands.into_iter().map(|(key, command)| {
-                        let answer = self.arrives.then(|| self.ask(&key, &command));
-                        answer.filter(|_| self.answers)
+                    let responses = commands.into_iter().map(|(key, command)| {
+                        let response = self.arrives.then(|| self.ask(&key, &command));
+                        response.filter(|_| self.responses)
                     });
-                    let answers = answers.collect();
-                    spread.handle_all(answers)
+                    let responses = responses.collect();
+                    spread.handle_all(responses)
                 }
                 TwoPhaseStep::Done(reply, undo) => {
                     self.ends.extend(undo);
@@ -242,7 +242,7 @@ impl World {
                 }
                 TwoPhaseStep::Unknown(undo) => {
                     self.ends.extend(undo);
-                    self.note_unknown(&asked);
+                    self.track_unknown(&asked);
                     return;
                 }
             };
@@ -250,7 +250,7 @@ impl World {
     }
 
     /// Refuses a request because it is unknown whether it was charged.
-    fn note_unknown(&mut self, asked: &TestCheck) {
+    fn track_unknown(&mut self, asked: &TestCheck) {
         if asked.name.is_none() {
             for caller in &asked.callers {
                 *self.unknown.entry(*caller).or_default() += asked.cost;
@@ -268,9 +268,9 @@ impl World {
                 TwoPhaseStep::Read(_) => panic!("a commit reads only once"),
                 TwoPhaseStep::Send(key, command) => spread.handle(self.ask(&key, &command)),
                 TwoPhaseStep::SendAll(commands) => {
-                    let answers = commands.into_iter().map(|(key, c)| Some(self.ask(&key, &c)));
-                    let answers = answers.collect();
-                    spread.handle_all(answers)
+                    let responses = commands.into_iter().map(|(key, c)| Some(self.ask(&key, &c)));
+                    let responses = responses.collect();
+                    spread.handle_all(responses)
                 }
                 TwoPhaseStep::Done(reply, undo) => {
                     for (key, command) in &undo {
@@ -284,7 +284,7 @@ impl World {
     }
 
     fn used(&mut self, caller: u64) -> u64 {
-        let peek = StoreCommand::new([self.operation(caller, Work::Peek)].into());
+        let peek = StoreCommand::new([self.operation(caller, OpKind::Peek)].into());
         match self.ask(&key(caller), &peek) {
             StoreReply::Done { operations, .. } => operations[0].counts.net(),
             other => panic!("{other:?}"),
@@ -319,18 +319,18 @@ proptest! {
                     }
                 }
                 CommandEvent::GiveUp { .. } | CommandEvent::End { .. } => {}
-                CommandEvent::Network { arrives, answers } => {
-                    (world.arrives, world.answers) = (arrives, answers);
+                CommandEvent::Network { arrives, responses } => {
+                    (world.arrives, world.responses) = (arrives, responses);
                 }
                 CommandEvent::Pass(micros) => world.now += Micros(micros),
                 CommandEvent::Lag(micros) => world.lag = Micros(micros),
             }
-            let most = world.admitted.values().max().copied().unwrap_or(0);
-            prop_assert!(most <= QUANTITY, "{:?}", world.admitted);
+            let max = world.admitted.values().max().copied().unwrap_or(0);
+            prop_assert!(max <= QUOTA, "{:?}", world.admitted);
         }
         world.now += TwoPhaseCommit::HOLDS_FOR;
         // Clients without a reply retry.
-        (world.arrives, world.answers, world.lag) = (true, true, Micros::ZERO);
+        (world.arrives, world.responses, world.lag) = (true, true, Micros::ZERO);
         world.begun.clear();
         for (asked, _) in world.names.clone().into_values() {
             world.begin(asked);
@@ -343,14 +343,14 @@ proptest! {
             let admitted = world.admitted.get(&caller).copied().unwrap_or(0);
             let unknown = world.unknown.get(&caller).copied().unwrap_or(0);
             // One that was charged at its home and then found no room elsewhere.
-            let refused = world.names.values().filter(|(asked, message)| {
+            let denied = world.names.values().filter(|(asked, message)| {
                 *message == Some(false) && asked.callers.contains(&caller)
             });
-            let refused = refused.map(|(asked, _)| asked.cost).sum::<u64>();
+            let denied = denied.map(|(asked, _)| asked.cost).sum::<u64>();
             let used = world.used(caller);
-            let most = admitted + unknown + refused;
-            prop_assert!((admitted..=most).contains(&used), "{} of {}", used, caller);
-            prop_assert!(admitted <= QUANTITY, "{:?}", world.admitted);
+            let max = admitted + unknown + denied;
+            prop_assert!((admitted..=max).contains(&used), "{} of {}", used, caller);
+            prop_assert!(admitted <= QUOTA, "{:?}", world.admitted);
         }
     }
 }
@@ -358,12 +358,12 @@ proptest! {
 #[test]
 fn an_exhausted_limit_leaves_no_record_on_other_servers() {
     let terms =
-        HoldTerms { id: HoldId(77), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+        HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     let keyed = Idempotency::new(RequestId([1, 2]), Micros::from_secs(60));
 
     for exhausted in 0..SERVERS {
         let mut world = World::new();
-        world.begin(TestCheck { callers: [exhausted].into(), cost: QUANTITY, name: None });
+        world.begin(TestCheck { callers: [exhausted].into(), cost: QUOTA, name: None });
         let before = [0, 1, 2].map(|caller| world.record(caller));
 
         for (hold, idempotency) in [(None, None), (Some(terms), None), (None, Some(keyed))] {
@@ -380,13 +380,13 @@ fn an_exhausted_limit_leaves_no_record_on_other_servers() {
 #[test]
 fn an_exhausted_shadow_limit_denies_nothing_and_counts_its_denials_once() {
     let mut world = World::new();
-    world.begin(TestCheck { callers: [1].into(), cost: QUANTITY, name: None });
-    let shadow = Operation { enforce: false, refused: 3, ..world.charge(1, 1, None) };
+    world.begin(TestCheck { callers: [1].into(), cost: QUOTA, name: None });
+    let shadow = Operation { enforce: false, denied: 3, ..world.charge(1, 1, None) };
 
     world.run(&StoreCommand::new([world.charge(0, 1, None), shadow].into()));
 
-    assert_eq!((world.used(0), world.used(1)), (1, QUANTITY));
-    assert_eq!(world.record(1).expect("a record").own_entries()[0].refused, 3);
+    assert_eq!((world.used(0), world.used(1)), (1, QUOTA));
+    assert_eq!(world.record(1).expect("a record").local_entries()[0].denied, 3);
 }
 
 #[test]
@@ -420,14 +420,14 @@ fn a_lost_race_is_refunded_and_takes_no_further_holds() {
 fn a_reservation_over_several_places_is_one_at_each() {
     let mut world = World::new();
     let terms =
-        HoldTerms { id: HoldId(77), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+        HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     let charges = [0, 1].map(|caller| world.charge(caller, 5, Some(terms)));
     let command = StoreCommand::new(charges.into());
     world.run(&command);
     world.now += Micros::from_secs(30);
     assert_eq!((world.used(0), world.used(1)), (5, 5), "confirmed");
     for caller in [0, 1] {
-        let settle = world.operation(caller, Work::Settle { hold: terms, keep: 2 });
+        let settle = world.operation(caller, OpKind::Settle { hold: terms, keep: 2 });
         world.ask(&key(caller), &StoreCommand::new([settle].into()));
     }
     assert_eq!((world.used(0), world.used(1)), (2, 2));
@@ -437,7 +437,7 @@ fn a_reservation_over_several_places_is_one_at_each() {
 fn what_charges_nothing_is_carried_out_everywhere_and_once() {
     let mut world = World::new();
     let terms =
-        HoldTerms { id: HoldId(77), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+        HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     for caller in [0, 1] {
         let command = StoreCommand::new([world.charge(caller, 5, Some(terms))].into());
         world.ask(&key(caller), &command);
@@ -447,11 +447,11 @@ fn what_charges_nothing_is_carried_out_everywhere_and_once() {
         fingerprint: 0,
         nonce,
         ttl: Micros::from_secs(60),
-        refusals: false,
+        denials: false,
     };
     let mut run = |keep, lost: bool| {
         let operations =
-            [1, 0].map(|caller| world.operation(caller, Work::Settle { hold: terms, keep }));
+            [1, 0].map(|caller| world.operation(caller, OpKind::Settle { hold: terms, keep }));
         let command = StoreCommand {
             idempotency: Some(idempotency(keep)),
             ..StoreCommand::new(operations.into())
@@ -506,21 +506,21 @@ fn an_answer_has_the_epoch_of_the_first_operations_place_or_none() {
 fn a_client_that_settles_first_anywhere_settles_everywhere() {
     let mut world = World::new();
     let terms =
-        HoldTerms { id: HoldId(77), lasts: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
+        HoldTerms { id: HoldId(77), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     for caller in [0, 1] {
         let command = StoreCommand::new([world.charge(caller, 5, Some(terms))].into());
         world.ask(&key(caller), &command);
     }
     let settling = |world: &World, keep| {
         let operations =
-            [0, 1].map(|caller| world.operation(caller, Work::Settle { hold: terms, keep }));
+            [0, 1].map(|caller| world.operation(caller, OpKind::Settle { hold: terms, keep }));
         let id = RequestId([1, 2]);
         let idempotency = Idempotency {
             id,
             fingerprint: 0,
             nonce: keep,
             ttl: Micros::from_secs(60),
-            refusals: false,
+            denials: false,
         };
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(operations.into()) }
     };
@@ -552,8 +552,9 @@ fn a_place_that_refused_has_charged_nothing() {
 /// A check of callers 1 and 2, who are in two places, with an idempotency key; its home is called second.
 fn named(world: &World, nonce: u64, hold: Option<HoldTerms>) -> StoreCommand {
     let charges = [2, 1].map(|caller| world.charge(caller, 5, hold));
-    let (id, kept) = (RequestId([1, 2]), Micros::from_secs(3_600));
-    let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, refusals: false };
+    let id = RequestId([1, 2]);
+    let kept = Micros::from_secs(3_600);
+    let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, denials: false };
     StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) }
 }
 
@@ -577,7 +578,7 @@ fn what_is_sent_again_is_not_in_its_own_way() {
         fingerprint: 0,
         nonce: 5,
         ttl: Micros::from_secs(60),
-        refusals: false,
+        denials: false,
     };
     let command =
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) };
@@ -616,14 +617,18 @@ fn a_place_that_was_decided_on_is_confirmed_and_not_taken_twice() {
     let mut world = World::new();
     let named = |world: &World, nonce: u64| {
         let charges = [2, 1].into_iter().map(|caller| {
-            let lasts = Micros::from_secs(60);
-            let hold =
-                HoldTerms { id: Idempotency::hold_id(nonce), lasts, on_expiry: OnExpiry::Refund };
+            let duration = Micros::from_secs(60);
+            let hold = HoldTerms {
+                id: Idempotency::hold_id(nonce),
+                ttl: duration,
+                on_expiry: OnExpiry::Refund,
+            };
             let charge = world.charge(caller, 1, Some(hold));
-            Operation { max_used: 1, basis: Basis::Places, ..charge }
+            Operation { max_used: 1, limit_kind: LimitKind::Concurrency, ..charge }
         });
-        let (id, kept) = (RequestId([1, 2]), Micros::from_secs(3_600));
-        let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, refusals: false };
+        let id = RequestId([1, 2]);
+        let kept = Micros::from_secs(3_600);
+        let idempotency = Idempotency { id, fingerprint: 0, nonce, ttl: kept, denials: false };
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.collect()) }
     };
     let command = named(&world, 1);
@@ -676,7 +681,7 @@ fn a_decision_that_was_not_sent_is_undone() {
 
 fn repeats(reply: &StoreReply) -> (bool, u64) {
     let StoreReply::Repeated { first, .. } = reply else { panic!("{reply:?}") };
-    (first.answer.admitted, first.nonce)
+    (first.response.admitted, first.nonce)
 }
 
 #[test]
@@ -693,8 +698,9 @@ fn a_name_is_charged_once_at_each_place_and_a_refusal_is_remembered() {
     world.begin(TestCheck { callers: [4].into(), cost: 10, name: None });
     let other = |world: &World, of: u64, nonce| {
         let charges = [2, 4].map(|caller| world.charge(caller, 5, None));
-        let (id, kept) = (RequestId([3, 4]), Micros::from_secs(60));
-        let idempotency = Idempotency { id, fingerprint: of, nonce, ttl: kept, refusals: true };
+        let id = RequestId([3, 4]);
+        let kept = Micros::from_secs(60);
+        let idempotency = Idempotency { id, fingerprint: of, nonce, ttl: kept, denials: true };
         StoreCommand { idempotency: Some(idempotency), ..StoreCommand::new(charges.into()) }
     };
     let command = other(&world, 0, 4);
@@ -711,11 +717,8 @@ fn a_name_is_charged_once_at_each_place_and_a_refusal_is_remembered() {
 #[test]
 fn a_client_that_repeats_has_what_was_decided_confirmed() {
     let mut world = World::new();
-    let terms = |id| HoldTerms {
-        id: HoldId(id),
-        lasts: Micros::from_secs(60),
-        on_expiry: OnExpiry::Refund,
-    };
+    let terms =
+        |id| HoldTerms { id: HoldId(id), ttl: Micros::from_secs(60), on_expiry: OnExpiry::Refund };
     let command = named(&world, 1, Some(terms(1)));
     decide_only(&mut world, &command);
     let command = named(&world, 2, Some(terms(2)));
@@ -724,7 +727,7 @@ fn a_client_that_repeats_has_what_was_decided_confirmed() {
     // It is the reservation that was decided on, at both.
     world.now += Micros::from_secs(30);
     assert_eq!((world.used(1), world.used(2)), (5, 5));
-    let settle = |caller| world.operation(caller, Work::Settle { hold: terms(1), keep: 2 });
+    let settle = |caller| world.operation(caller, OpKind::Settle { hold: terms(1), keep: 2 });
     let reply = world.run(&StoreCommand::new([1, 2].map(settle).into()));
     assert!(matches!(reply, StoreReply::Done { admitted: true, .. }), "{reply:?}");
     assert_eq!((world.used(1), world.used(2)), (2, 2));
@@ -732,23 +735,23 @@ fn a_client_that_repeats_has_what_was_decided_confirmed() {
 
 #[test]
 fn what_ended_before_it_was_confirmed_is_charged_if_there_is_room() {
-    for room in [true, false] {
+    for headroom in [true, false] {
         let mut world = World::new();
         let command = named(&world, 1, None);
         decide_only(&mut world, &command);
         world.now += TwoPhaseCommit::HOLDS_FOR;
         assert_eq!((world.used(1), world.used(2)), (0, 5));
-        let cost = if room { 7 } else { 8 };
+        let cost = if headroom { 7 } else { 8 };
         world.begin(TestCheck { callers: [1].into(), cost, name: None });
         for nonce in [2, 3] {
             let command = named(&world, nonce, None);
-            assert_eq!(repeats(&world.run(&command)), (room, 1));
+            assert_eq!(repeats(&world.run(&command)), (headroom, 1));
         }
         // Also when there is room again.
-        let back = world.operation(1, Work::Refund { amount: cost });
+        let back = world.operation(1, OpKind::Refund { amount: cost });
         world.ask(&key(1), &StoreCommand::new([back].into()));
         let command = named(&world, 4, None);
-        assert_eq!(repeats(&world.run(&command)), (room, 1));
-        assert_eq!(world.used(1), if room { 5 } else { 0 });
+        assert_eq!(repeats(&world.run(&command)), (headroom, 1));
+        assert_eq!(world.used(1), if headroom { 5 } else { 0 });
     }
 }

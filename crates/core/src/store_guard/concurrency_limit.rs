@@ -19,7 +19,7 @@ const LEAST: u32 = 64;
 #[derive(Debug, Clone)]
 pub(super) struct ConcurrencyLimit {
     initial: u32,
-    most: u32,
+    max: u32,
     /// Replies that take longer are late: three quarters of the deadline, so that the limit shrinks before calls time
     /// out.
     late: Micros,
@@ -30,39 +30,39 @@ pub(super) struct ConcurrencyLimit {
     /// Timely replies since the limit last changed.
     timely: u32,
     shrunk: Option<MonoTime>,
-    under_way: u32,
+    in_flight: u32,
 }
 
 impl ConcurrencyLimit {
-    /// A limit that begins at `initial` and never exceeds `most`, for calls that are given up after `deadline`.
-    pub(super) fn new(initial: u32, most: u32, deadline: Micros) -> Self {
+    /// A limit that begins at `initial` and never exceeds `max`, for calls that are given up after `deadline`.
+    pub(super) fn new(initial: u32, max: u32, deadline: Micros) -> Self {
         Self {
             initial,
-            most,
+            max,
             late: Micros(deadline.0 - deadline.0 / 4),
             deadline,
-            limit: initial.max(LEAST).min(most),
+            limit: initial.max(LEAST).min(max),
             quick: true,
             timely: 0,
             shrunk: None,
-            under_way: 0,
+            in_flight: 0,
         }
     }
 
     /// Begins a call: end it by [`release`](Self::release), exactly once.
     pub(super) const fn acquire(&mut self) {
-        self.under_way += 1;
+        self.in_flight += 1;
     }
 
     /// Whether one more call may wait.
-    pub(super) const fn has_room(&self) -> bool {
-        self.under_way < self.limit
+    pub(super) const fn has_capacity(&self) -> bool {
+        self.in_flight < self.limit
     }
 
     /// Ends a call. `took`: how long its reply took, up to the deadline if none came; `None` if that says nothing.
     pub(super) fn release(&mut self, now: MonoTime, took: Option<Micros>) {
-        let was_full = self.under_way.saturating_mul(2) >= self.limit;
-        self.under_way = self.under_way.saturating_sub(1);
+        let was_full = self.in_flight.saturating_mul(2) >= self.limit;
+        self.in_flight = self.in_flight.saturating_sub(1);
         let Some(took) = took else { return };
         if took > self.late {
             let seen = self.shrunk.is_none_or(|at| now.since(at) >= self.deadline);
@@ -79,7 +79,7 @@ impl ConcurrencyLimit {
             self.quick &= took <= self.late.divided_by(2);
             if self.quick || self.timely >= self.limit {
                 self.timely = 0;
-                self.limit = self.limit.saturating_add(1).min(self.most);
+                self.limit = self.limit.saturating_add(1).min(self.max);
             }
         }
     }
@@ -90,8 +90,8 @@ impl ConcurrencyLimit {
     }
 
     /// How many wait.
-    pub(super) const fn under_way(&self) -> u32 {
-        self.under_way
+    pub(super) const fn in_flight(&self) -> u32 {
+        self.in_flight
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
 
     impl ConcurrencyLimit {
         fn try_acquire(&mut self) -> bool {
-            self.has_room().then(|| self.acquire()).is_some()
+            self.has_capacity().then(|| self.acquire()).is_some()
         }
     }
 
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!([0; 5].map(|_| concurrency.try_acquire()), [true, true, true, false, false]);
         concurrency.release(MonoTime(1), None);
         assert_eq!((concurrency.try_acquire(), concurrency.try_acquire()), (true, false));
-        assert_eq!((concurrency.limit(), concurrency.under_way()), (3, 3));
+        assert_eq!((concurrency.limit(), concurrency.in_flight()), (3, 3));
     }
 
     #[test]
@@ -151,7 +151,7 @@ mod tests {
     fn it_grows_only_while_it_is_felt() {
         let mut concurrency =
             ConcurrencyLimit { quick: false, ..ConcurrencyLimit::new(LEAST, 64, DEADLINE) };
-        concurrency.most = 100;
+        concurrency.max = 100;
         for _ in 0..1_000 {
             assert!(concurrency.try_acquire());
             concurrency.release(MonoTime(0), Some(Micros::from_millis(1)));
@@ -196,7 +196,7 @@ mod tests {
         let mut concurrency =
             ConcurrencyLimit { limit: 128, ..ConcurrencyLimit::new(LEAST, 8_192, DEADLINE) };
         assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(23)), 96);
-        concurrency.under_way = 0;
+        concurrency.in_flight = 0;
         assert_eq!(answered(&mut concurrency, 95, Micros::from_millis(1)), 96);
         assert_eq!(answered(&mut concurrency, 1, Micros::from_millis(1)), 97);
     }
@@ -205,7 +205,8 @@ mod tests {
     /// timely replies to calls that began after `from`, and the limit at the end.
     fn in_time(per_ms: u64, from: MonoTime, mut concurrency: ConcurrencyLimit) -> (f64, u32) {
         let mut queue: VecDeque<MonoTime> = VecDeque::new();
-        let (mut good, mut late) = (0_u64, 0_u64);
+        let mut good = 0_u64;
+        let mut late = 0_u64;
         for us in 0..5_000_000_u64 {
             let now = MonoTime(us);
             if us % (1_000 / (3 * per_ms)) == 0 && concurrency.try_acquire() {

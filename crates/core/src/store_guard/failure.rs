@@ -12,7 +12,7 @@ pub enum StoreFailure {
     /// Too many calls are in flight already, so this one was not sent (load shedding).
     Overload,
     /// The store rejects every command at present; nothing was carried out.
-    Refused,
+    Rejected,
     /// The record is moving between the store's servers, or none of them has it; nothing was carried out.
     Unserved,
     /// A record cannot be used, since it is damaged or Tidegate did not write it. The step counts as not carried out.
@@ -33,7 +33,7 @@ impl StoreFailure {
         Self::Unreachable,
         Self::Open,
         Self::Overload,
-        Self::Refused,
+        Self::Rejected,
         Self::Unserved,
         Self::Record,
         Self::Full,
@@ -53,7 +53,7 @@ impl StoreFailure {
             Self::Unreachable => "unreachable",
             Self::Open => "open",
             Self::Overload => "overload",
-            Self::Refused => "refused",
+            Self::Rejected => "rejected",
             Self::Unserved => "unserved",
             Self::Record => "record",
             Self::Full => "full",
@@ -69,7 +69,7 @@ impl StoreFailure {
             Self::Unreachable => "cannot be reached",
             Self::Open => "failed or was too slow, so its circuit breaker is open",
             Self::Overload => "has too many calls waiting already",
-            Self::Refused => "refuses the calls of this node",
+            Self::Rejected => "refuses the calls of this node",
             Self::Unserved => "does not serve this caller at the moment",
             Self::Record => "has a record that Tidegate did not write",
             Self::Full => "is full",
@@ -88,7 +88,7 @@ impl StoreFailure {
             Self::Timeout => (CallOutcome::TimedOut, Some(took)),
             // A moved record says nothing about the server that was called.
             Self::Open | Self::Overload | Self::Unserved => (CallOutcome::NotSent, None),
-            Self::Unreachable | Self::Refused | Self::Broken | Self::Unreadable => {
+            Self::Unreachable | Self::Rejected | Self::Broken | Self::Unreadable => {
                 (CallOutcome::Failed, None)
             }
         }

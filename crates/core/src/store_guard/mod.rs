@@ -16,7 +16,7 @@
 //! assert_eq!(calls.admit(MonoTime(0), FailsOpen), Err(StoreFailure::Unreachable));
 //! calls.set_reachable(MonoTime(0), true);
 //! let mut call = calls.admit(MonoTime(0), FailsOpen).expect("there is a connection");
-//! call.note(Micros::from_millis(1), Ok(()));
+//! call.record(Micros::from_millis(1), Ok(()));
 //! calls.end(MonoTime(1_000), call);
 //! ```
 
@@ -49,7 +49,7 @@ pub struct CallAdmissionSettings {
     /// and many commands share a call of its script.
     pub calls_initial: u32,
     /// The most calls in flight; fewer while replies are late. 1 or more.
-    pub calls_max: u32,
+    pub max_calls: u32,
     /// Time after which a call is given up.
     pub timeout: Micros,
 }
@@ -57,7 +57,7 @@ pub struct CallAdmissionSettings {
 impl Default for CallAdmissionSettings {
     fn default() -> Self {
         let breaker = breaker::BreakerSettings::default();
-        Self { breaker, calls_initial: 256, calls_max: 8_192, timeout: Micros::from_millis(30) }
+        Self { breaker, calls_initial: 256, max_calls: 8_192, timeout: Micros::from_millis(30) }
     }
 }
 
@@ -89,8 +89,8 @@ pub struct CallPermit {
 impl CallPermit {
     /// Records the store's reply and how long it took. A refusal by a limit and a wrong window are `Ok` too. If a call
     /// is sent twice, the second reply counts.
-    pub const fn note(&mut self, took: Micros, answer: Result<(), StoreFailure>) {
-        (self.outcome, self.took) = match answer {
+    pub const fn record(&mut self, took: Micros, response: Result<(), StoreFailure>) {
+        (self.outcome, self.took) = match response {
             Ok(()) => (breaker::CallOutcome::Answered(took), Some(took)),
             Err(failure) => failure.breaker_outcome(took),
         };
@@ -121,11 +121,11 @@ pub struct CallAdmission {
 impl CallAdmission {
     /// For a store that has not been reached yet.
     pub fn new(settings: CallAdmissionSettings, random: Box<dyn Rng + Send>) -> Self {
-        let CallAdmissionSettings { breaker, calls_initial, calls_max, timeout } = settings;
+        let CallAdmissionSettings { breaker, calls_initial, max_calls, timeout } = settings;
         Self {
             breaker: Breaker::new(breaker, random),
-            concurrency: ConcurrencyLimit::new(calls_initial, calls_max, timeout),
-            batches: ConcurrencyLimit::new(calls_initial / 2, calls_max, timeout.divided_by(2)),
+            concurrency: ConcurrencyLimit::new(calls_initial, max_calls, timeout),
+            batches: ConcurrencyLimit::new(calls_initial / 2, max_calls, timeout.divided_by(2)),
             background: 0,
             reachable: false,
         }
@@ -153,7 +153,7 @@ impl CallAdmission {
         }
         let call = self.breaker.admit(now).ok_or(StoreFailure::Open)?;
         let outcome = breaker::CallOutcome::NotSent;
-        if !self.has_room(priority) {
+        if !self.has_capacity(priority) {
             // An unsent call changes nothing in a closed or half-open breaker.
             self.breaker.complete(now, call, outcome);
             return Err(StoreFailure::Overload);
@@ -167,15 +167,16 @@ impl CallAdmission {
         Ok(CallPermit { call, priority, outcome, took: None })
     }
 
-    const fn has_room(&self, priority: CallPriority) -> bool {
-        let (calls, limit) = (self.concurrency.under_way(), self.concurrency.limit());
+    const fn has_capacity(&self, priority: CallPriority) -> bool {
+        let calls = self.concurrency.in_flight();
+        let limit = self.concurrency.limit();
         match priority {
-            CallPriority::Batch => calls < limit.div_ceil(2) && self.batches.has_room(),
+            CallPriority::Batch => calls < limit.div_ceil(2) && self.batches.has_capacity(),
             CallPriority::Background => {
                 calls < limit.div_ceil(2) || self.background < limit.div_ceil(8)
             }
             CallPriority::FailsOpen => calls < limit - limit / 4,
-            CallPriority::FailsClosed => self.concurrency.has_room(),
+            CallPriority::FailsClosed => self.concurrency.has_capacity(),
         }
     }
 
@@ -202,7 +203,7 @@ impl CallAdmission {
         CallAdmissionStatus {
             state: self.breaker.state(now),
             opened: self.breaker.opened(),
-            calls: self.concurrency.under_way(),
+            calls: self.concurrency.in_flight(),
             calls_limit: self.concurrency.limit(),
         }
     }

@@ -12,21 +12,21 @@ const PICKY: breaker::BreakerSettings = breaker::BreakerSettings {
     failures_percent: 50,
     p95: Some(Micros::from_millis(50)),
     calls_min: 50,
-    in_a_row: 5,
+    consecutive_failures: 5,
     window: Micros::from_secs(10),
     backoff: Micros::from_millis(250),
-    backoff_max: Micros::from_secs(5),
+    max_backoff: Micros::from_secs(5),
     probes: 1,
 };
 
-fn unreached(calls_max: u32) -> CallAdmission {
+fn unreached(max_calls: u32) -> CallAdmission {
     let settings =
-        CallAdmissionSettings { breaker: PICKY, calls_max, ..CallAdmissionSettings::default() };
+        CallAdmissionSettings { breaker: PICKY, max_calls, ..CallAdmissionSettings::default() };
     CallAdmission::new(settings, Box::new(Xoshiro256PlusPlus::seed_from_u64(1)))
 }
 
-fn calls(calls_max: u32) -> CallAdmission {
-    let mut calls = unreached(calls_max);
+fn calls(max_calls: u32) -> CallAdmission {
+    let mut calls = unreached(max_calls);
     assert_eq!(calls.set_reachable(ms(0), true), Some(BreakerTransition::Closed));
     calls
 }
@@ -40,10 +40,10 @@ fn ask(
     calls: &mut CallAdmission,
     now: MonoTime,
     took: Micros,
-    answer: Result<(), StoreFailure>,
+    response: Result<(), StoreFailure>,
 ) -> Option<BreakerTransition> {
     let mut call = calls.admit(now, FailsClosed).expect("it is let through");
-    call.note(took, answer);
+    call.record(took, response);
     calls.end(now, call)
 }
 
@@ -70,12 +70,12 @@ fn without_a_connection_nothing_passes_and_with_one_all_that_fits() {
 }
 
 /// All replies of a store: whether they open a breaker, and whether the step may have been carried out.
-fn answers() -> [(Result<(), StoreFailure>, bool, bool); 11] {
+fn responses() -> [(Result<(), StoreFailure>, bool, bool); 11] {
     [
         (Ok(()), false, true),
         (Err(StoreFailure::Record), false, false),
         (Err(StoreFailure::Full), false, false),
-        (Err(StoreFailure::Refused), true, false),
+        (Err(StoreFailure::Rejected), true, false),
         (Err(StoreFailure::Unserved), false, false),
         (Err(StoreFailure::Timeout), true, true),
         (Err(StoreFailure::Broken), true, true),
@@ -88,15 +88,15 @@ fn answers() -> [(Result<(), StoreFailure>, bool, bool); 11] {
 
 #[test]
 fn only_what_speaks_against_the_store_opens_it() {
-    for (answer, opens, ..) in answers() {
+    for (response, opens, ..) in responses() {
         let mut calls = calls(8);
-        let asked = (0..5).map(|n| ask(&mut calls, ms(30 * n), Micros::from_millis(1), answer));
+        let asked = (0..5).map(|n| ask(&mut calls, ms(30 * n), Micros::from_millis(1), response));
         let changes: Vec<_> = asked.flatten().collect();
-        assert_eq!(!changes.is_empty(), opens, "{answer:?}");
+        assert_eq!(!changes.is_empty(), opens, "{response:?}");
         assert_eq!(
             calls.admit(ms(121), FailsClosed).err(),
             opens.then_some(StoreFailure::Open),
-            "{answer:?}"
+            "{response:?}"
         );
     }
 }
@@ -106,20 +106,20 @@ fn what_the_store_states_of_one_record_closes_it_again_unless_it_is_slow() {
     let half_open = || {
         let mut calls = calls(8);
         for n in 0..5 {
-            ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Refused));
+            ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Rejected));
         }
         assert_eq!(calls.state(ms(121)).state, Open);
         calls
     };
-    for (answer, opens, ..) in answers() {
+    for (response, opens, ..) in responses() {
         let mut calls = half_open();
-        let change = ask(&mut calls, ms(5_000), Micros::from_millis(1), answer);
+        let change = ask(&mut calls, ms(5_000), Micros::from_millis(1), response);
         let asked = !matches!(
-            answer,
+            response,
             Err(StoreFailure::Unserved | StoreFailure::Open | StoreFailure::Overload)
         );
-        assert_eq!(change == Some(BreakerTransition::Closed), asked && !opens, "{answer:?}");
-        assert_eq!(calls.state(ms(5_000)).state == Open, opens, "{answer:?}");
+        assert_eq!(change == Some(BreakerTransition::Closed), asked && !opens, "{response:?}");
+        assert_eq!(calls.state(ms(5_000)).state == Open, opens, "{response:?}");
         assert_eq!(calls.state(ms(5_000)).calls, 0);
     }
     let mut slow = half_open();
@@ -134,7 +134,7 @@ fn what_the_store_states_of_one_record_closes_it_again_unless_it_is_slow() {
 fn a_call_that_is_shed_does_not_count_as_a_probe() {
     let mut calls = calls(1);
     for n in 0..5 {
-        ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Refused));
+        ask(&mut calls, ms(30 * n), Micros::ZERO, Err(StoreFailure::Rejected));
     }
     // One from before is still under way when it is half open.
     calls.concurrency.acquire();
@@ -161,16 +161,16 @@ fn a_call_of_which_nothing_was_noted_was_not_made() {
 fn of_a_call_that_is_made_twice_the_second_answer_counts() {
     let mut calls = calls(8);
     let mut call = calls.admit(ms(0), FailsClosed).expect("it is closed");
-    call.note(Micros::from_millis(2), Ok(()));
-    call.note(Micros::from_millis(3), Err(StoreFailure::Broken));
+    call.record(Micros::from_millis(2), Ok(()));
+    call.record(Micros::from_millis(3), Err(StoreFailure::Broken));
     assert_eq!((call.outcome(), call.took), (breaker::CallOutcome::Failed, None));
     let _ = calls.end(ms(5), call);
 }
 
 #[test]
 fn what_was_not_sent_is_certainly_not_done() {
-    for (answer, _, may_be_done) in answers() {
-        let Err(failure) = answer else { continue };
+    for (response, _, may_be_done) in responses() {
+        let Err(failure) = response else { continue };
         assert_eq!(failure.was_not_applied(), !may_be_done, "{failure:?}");
     }
 }
@@ -204,13 +204,15 @@ fn background_calls_get_their_share_again() {
 #[test]
 fn batches_keep_the_queue_far_shorter_than_the_timeout() {
     // The store takes 50 µs for each call in its queue.
-    let (mut calls, mut now, mut longest) = (calls(8_192), ms(0), 0);
+    let mut calls = calls(8_192);
+    let mut now = ms(0);
+    let mut longest = 0;
     for _ in 0..2_000 {
         let round = fill(&mut calls, Batch);
         let took = Micros(50 * round.len() as u64);
         (now, longest) = (now + took, longest.max(took.as_millis()));
         for mut call in round {
-            call.note(took, Ok(()));
+            call.record(took, Ok(()));
             calls.end(now, call);
         }
     }

@@ -11,15 +11,15 @@ use super::{FrameError, codec};
 use crate::{
     ids::{Caller, Key, LimitId, RegionNumber},
     node_tables::{Change, ChangeKind},
-    policy::{Counting, LimitShape, Scope},
-    store::{COUNT_MAX, Counts, Entry, EpochTag},
+    policy::{Counting, LimitSpec, Scope},
+    store::{Counts, Entry, EpochTag, MAX_COUNT},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId, Zone},
 };
 
 /// The most changes of a section.
-pub(crate) const CHANGES_MAX: usize = 1_024;
+pub(crate) const MAX_CHANGES: usize = 1_024;
 /// A section takes no further change beyond this size. The largest change and the rest of a frame still fit.
-const BYTES_MAX: usize = 48_000;
+const MAX_BYTES: usize = 48_000;
 
 /// A window on the wire. A time zone goes by its name, since releases may number zones differently.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -41,17 +41,17 @@ pub(crate) struct WireLimit {
     limit: u32,
     window: WireWindow,
     window_id: u64,
-    quantity: u64,
+    quota: u64,
     /// 0: a fixed window; 1: a sliding window; 2: a bucket; 3: a `strict` fixed window.
     counting: u8,
     burst: u64,
 }
 
 impl WireLimit {
-    pub(crate) fn of(shape: &LimitShape, window_id: WindowId) -> Self {
-        let is_anchored = shape.window.is_anchored();
-        let window = match shape.window.unit() {
-            None => WireWindow::Length(shape.window.usual_length().0),
+    pub(crate) fn of(spec: &LimitSpec, window_id: WindowId) -> Self {
+        let is_anchored = spec.window.is_anchored();
+        let window = match spec.window.unit() {
+            None => WireWindow::Length(spec.window.nominal_length().0),
             Some((CalendarUnit::Day, zone)) => WireWindow::Day(zone.name().into()),
             Some((CalendarUnit::Week, zone)) => WireWindow::Week(zone.name().into()),
             Some((CalendarUnit::Month, zone)) if is_anchored => {
@@ -63,15 +63,16 @@ impl WireLimit {
             Some((CalendarUnit::Month, zone)) => WireWindow::Month(zone.name().into()),
             Some((CalendarUnit::Year, zone)) => WireWindow::Year(zone.name().into()),
         };
-        let (counting, burst) = match shape.counting {
+        let (counting, burst) = match spec.counting {
             // No log is global.
             Counting::FixedWindow | Counting::SlidingLog => (0, 0),
             Counting::SlidingWindow => (1, 0),
             Counting::Bucket { burst } => (2, burst),
             Counting::Strict => (3, 0),
         };
-        let (limit, quantity) = (shape.limit.0, shape.quantity);
-        Self { limit, window, window_id: window_id.0, quantity, counting, burst }
+        let limit = spec.limit.0;
+        let quota = spec.quota;
+        Self { limit, window, window_id: window_id.0, quota, counting, burst }
     }
 
     pub(crate) const fn key(&self, caller: Caller) -> Key {
@@ -83,7 +84,7 @@ impl WireLimit {
     }
 
     /// The limit and its window; `None` if this release does not know its time zone.
-    pub(crate) fn read(&self) -> Result<Option<(LimitShape, WindowId)>, FrameError> {
+    pub(crate) fn read(&self) -> Result<Option<(LimitSpec, WindowId)>, FrameError> {
         let calendar = |unit, zone: &str| Some(Window::calendar(unit, Zone::named(zone)?));
         let window = match &self.window {
             WireWindow::Length(length) => {
@@ -102,7 +103,7 @@ impl WireLimit {
         };
         let has_length = matches!(self.window, WireWindow::Length(_));
         let counting = match self.counting {
-            _ if self.quantity.max(self.burst).max(self.window_id) > COUNT_MAX => {
+            _ if self.quota.max(self.burst).max(self.window_id) > MAX_COUNT => {
                 return Err(FrameError::Unsound);
             }
             0 => Counting::FixedWindow,
@@ -111,9 +112,10 @@ impl WireLimit {
             3 => Counting::Strict,
             _ => return Err(FrameError::Unsound),
         };
-        let (limit, quantity) = (LimitId(self.limit), self.quantity);
-        let shape = |window| LimitShape { limit, window, scope: Scope::Global, quantity, counting };
-        Ok(window.map(|window| (shape(window), WindowId(self.window_id))))
+        let limit = LimitId(self.limit);
+        let quota = self.quota;
+        let spec = |window| LimitSpec { limit, window, scope: Scope::Global, quota, counting };
+        Ok(window.map(|window| (spec(window), WindowId(self.window_id))))
     }
 }
 
@@ -123,43 +125,43 @@ struct WireEntry {
     epoch: u32,
     used: u64,
     refunded: u64,
-    refused: u64,
+    denied: u64,
     at: u64,
     /// The recipient of a transfer, and the units given to it.
     transfer: Option<(u32, u64)>,
 }
 
 impl WireEntry {
-    /// Encodes an entry, replacing [`RegionNumber::OWN`] with the local region's number, `own`.
-    fn of(entry: &Entry, own: RegionNumber) -> Self {
+    /// Encodes an entry, replacing [`RegionNumber::LOCAL`] with the local region's number, `local`.
+    fn of(entry: &Entry, local: RegionNumber) -> Self {
         let number =
-            |region: RegionNumber| if region == RegionNumber::OWN { own.0 } else { region.0 };
+            |region: RegionNumber| if region == RegionNumber::LOCAL { local.0 } else { region.0 };
         Self {
             region: number(entry.region),
             epoch: entry.epoch.0,
             used: entry.counts.used,
             refunded: entry.counts.refunded,
-            refused: entry.refused,
+            denied: entry.denied,
             at: entry.at.0,
             transfer: entry.is_transfer().then(|| (number(entry.recipient), entry.given)),
         }
     }
 
-    /// Decodes an entry for the region `own`; `None` if no store can have written it (INV-3).
-    fn read(&self, window_id: WindowId, own: RegionNumber) -> Option<Entry> {
-        let local = |number| match RegionNumber(number) {
-            RegionNumber::OWN => None,
-            region if region == own => Some(RegionNumber::OWN),
+    /// Decodes an entry for the region `local`; `None` if no store can have written it (INV-3).
+    fn read(&self, window_id: WindowId, local: RegionNumber) -> Option<Entry> {
+        let localize = |number| match RegionNumber(number) {
+            RegionNumber::LOCAL => None,
+            region if region == local => Some(RegionNumber::LOCAL),
             region => Some(region),
         };
         let (recipient, given) = self.transfer.unwrap_or((RegionNumber::NONE.0, 0));
         let entry = Entry {
-            region: local(self.region)?,
+            region: localize(self.region)?,
             epoch: EpochTag(self.epoch),
-            recipient: local(recipient)?,
+            recipient: localize(recipient)?,
             window_id,
             counts: Counts { used: self.used, refunded: self.refunded },
-            refused: self.refused,
+            denied: self.denied,
             at: ClusterTime(self.at),
             given,
         };
@@ -169,7 +171,7 @@ impl WireEntry {
 
 /// The numbers of a change that has nothing but the sender's own use.
 #[derive(Debug, Encode, Decode)]
-struct OwnUse {
+struct LocalUsage {
     /// Indices in the section's lists of limits and epochs.
     limit: u16,
     epoch: u16,
@@ -198,9 +200,9 @@ enum Item {
     /// Adds to the section's list of epochs.
     Epoch(u32),
     /// The usual change.
-    Own(OwnUse),
+    Own(LocalUsage),
     /// The usual change of a bucket, with the ms from the section's time until it has drained.
-    OwnLevel(OwnUse, u64),
+    OwnLevel(LocalUsage, u64),
     /// Any change.
     Entries(WireChange),
 }
@@ -208,12 +210,12 @@ enum Item {
 /// Writes a section of changes.
 #[derive(Debug)]
 pub(crate) struct ChangeWriter {
-    own: RegionNumber,
+    local: RegionNumber,
     at: ClusterTime,
     bytes: Vec<u8>,
     changes: usize,
     caller: Option<Caller>,
-    limits: Vec<(LimitShape, WindowId)>,
+    limits: Vec<(LimitSpec, WindowId)>,
     epochs: Vec<EpochTag>,
 }
 
@@ -231,43 +233,44 @@ impl ChangeWriter {
     /// The maximum number of entries in one change, so that it fits in a frame. The outbox splits larger changes.
     pub(crate) const MAX_ENTRIES: usize = 64;
 
-    /// Begins a section from the region `own` for the region `to`, at a time.
-    pub(crate) fn new(own: RegionNumber, to: RegionNumber, at: ClusterTime) -> Self {
+    /// Begins a section from the region `local` for the region `to`, at a time.
+    pub(crate) fn new(local: RegionNumber, to: RegionNumber, at: ClusterTime) -> Self {
         let mut bytes = Vec::new();
         codec::encode(&(to.0, at.0), &mut bytes);
-        Self { own, at, bytes, changes: 0, caller: None, limits: Vec::new(), epochs: Vec::new() }
+        Self { local, at, bytes, changes: 0, caller: None, limits: Vec::new(), epochs: Vec::new() }
     }
 
     /// Whether another change fits.
-    pub(crate) const fn has_room(&self) -> bool {
-        self.changes < CHANGES_MAX && self.bytes.len() < BYTES_MAX
+    pub(crate) const fn has_capacity(&self) -> bool {
+        self.changes < MAX_CHANGES && self.bytes.len() < MAX_BYTES
     }
 
     pub(crate) fn push(&mut self, change: &Change) {
-        let Change { caller, shape, window_id, kind, weight, .. } = *change;
+        let Change { caller, spec, window_id, kind, weight, .. } = *change;
         let bytes = &mut self.bytes;
         self.changes += 1;
         if self.caller.replace(caller) != Some(caller) {
             codec::encode(&Item::Caller(caller.to_bytes()), bytes);
         }
-        let announce = || codec::encode(&Item::Limit(WireLimit::of(&shape, window_id)), bytes);
-        let limit = index_in(&mut self.limits, (shape, window_id), announce);
-        let (drains, is_fresh) =
-            (change.empty_at.since(self.at).0 / 1_000, kind == ChangeKind::Fresh);
-        let has_only_use = |entry: &Entry| {
+        let announce = || codec::encode(&Item::Limit(WireLimit::of(&spec, window_id)), bytes);
+        let limit = index_in(&mut self.limits, (spec, window_id), announce);
+        let drains = change.empty_at.since(self.at).0 / 1_000;
+        let is_fresh = kind == ChangeKind::Fresh;
+        let has_only_usage = |entry: &Entry| {
             let used = Counts { used: entry.counts.used, refunded: 0 };
-            *entry == Entry::new(RegionNumber::OWN, entry.epoch, window_id, used)
+            *entry == Entry::new(RegionNumber::LOCAL, entry.epoch, window_id, used)
         };
         let item = match change.entries.all() {
-            [only] if is_fresh && has_only_use(only) => {
+            [only] if is_fresh && has_only_usage(only) => {
                 let announce = || codec::encode(&Item::Epoch(only.epoch.0), bytes);
-                let (epoch, used) =
-                    (index_in(&mut self.epochs, only.epoch, announce), only.counts.used);
-                let own = OwnUse { limit, epoch, used, others: weight.saturating_sub(used) };
-                if drains == 0 { Item::Own(own) } else { Item::OwnLevel(own, drains) }
+                let epoch = index_in(&mut self.epochs, only.epoch, announce);
+                let used = only.counts.used;
+                let local = LocalUsage { limit, epoch, used, others: weight.saturating_sub(used) };
+                if drains == 0 { Item::Own(local) } else { Item::OwnLevel(local, drains) }
             }
             entries => {
-                let entries = entries.iter().map(|entry| WireEntry::of(entry, self.own)).collect();
+                let entries =
+                    entries.iter().map(|entry| WireEntry::of(entry, self.local)).collect();
                 Item::Entries(WireChange { limit, is_fresh, weight, drains, entries })
             }
         };
@@ -279,20 +282,22 @@ impl ChangeWriter {
     }
 }
 
-/// Reads a section that a node of the region `from` has sent to one of the region `own`. Returns the region that it is
+/// Reads a section that a node of the region `from` has sent to one of the region `local`. Returns the region that it is
 /// for, and its changes.
 pub(crate) fn read_changes(
     bytes: &[u8],
     from: RegionNumber,
-    own: RegionNumber,
+    local: RegionNumber,
 ) -> Result<(RegionNumber, Vec<Change>), FrameError> {
     let ((to, at), mut rest) = codec::decode::<(u32, u64)>(bytes)?;
-    let (mut caller, mut limits, mut epochs, mut changes) =
-        (None, Vec::new(), Vec::new(), Vec::new());
+    let mut caller = None;
+    let mut limits = Vec::new();
+    let mut epochs = Vec::new();
+    let mut changes = Vec::new();
     while !rest.is_empty() {
         let item;
         (item, rest) = codec::decode::<Item>(rest)?;
-        let of_own = |OwnUse { limit, epoch, used, others }, drains| {
+        let of_local = |LocalUsage { limit, epoch, used, others }, drains| {
             let epoch = *epochs.get(usize::from(epoch))?;
             let entry = WireEntry { region: from.0, epoch, used, ..WireEntry::default() };
             let weight = used.saturating_add(others);
@@ -311,23 +316,25 @@ pub(crate) fn read_changes(
                 epochs.push(epoch);
                 continue;
             }
-            Item::Own(own) => of_own(own, 0).ok_or(FrameError::Malformed)?,
-            Item::OwnLevel(own, drains) => of_own(own, drains).ok_or(FrameError::Malformed)?,
+            Item::Own(local) => of_local(local, 0).ok_or(FrameError::Malformed)?,
+            Item::OwnLevel(local, drains) => {
+                of_local(local, drains).ok_or(FrameError::Malformed)?
+            }
             Item::Entries(change) => change,
         };
-        let caller = caller.filter(|_| changes.len() < CHANGES_MAX).ok_or(FrameError::Malformed)?;
+        let caller = caller.filter(|_| changes.len() < MAX_CHANGES).ok_or(FrameError::Malformed)?;
         let limit = *limits.get(usize::from(limit)).ok_or(FrameError::Malformed)?;
-        let Some((shape, window_id)) = limit else { continue };
+        let Some((spec, window_id)) = limit else { continue };
         if entries.len() > ChangeWriter::MAX_ENTRIES {
             return Err(FrameError::Unsound);
         }
-        let entries = entries.iter().map(|entry| entry.read(window_id, own));
+        let entries = entries.iter().map(|entry| entry.read(window_id, local));
         let entries = entries.collect::<Option<_>>().ok_or(FrameError::Unsound)?;
-        let is_bucket = matches!(shape.counting, Counting::Bucket { .. });
+        let is_bucket = matches!(spec.counting, Counting::Bucket { .. });
         let empty_at = ClusterTime(at) + Micros::from_millis(drains);
         changes.push(Change {
             caller,
-            shape,
+            spec,
             window_id,
             kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
             entries,

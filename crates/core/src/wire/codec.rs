@@ -14,11 +14,11 @@ use bincode::{
 use super::FrameError;
 
 /// The most bytes that a frame may have.
-pub const FRAME_BYTES_MAX: usize = 65_536;
+pub const MAX_FRAME_BYTES: usize = 65_536;
 
 /// Little-endian, varint; a reader never claims more memory than a frame has bytes.
-const CONFIG: Configuration<LittleEndian, Varint, Limit<FRAME_BYTES_MAX>> =
-    bincode::config::standard().with_limit::<FRAME_BYTES_MAX>();
+const CONFIG: Configuration<LittleEndian, Varint, Limit<MAX_FRAME_BYTES>> =
+    bincode::config::standard().with_limit::<MAX_FRAME_BYTES>();
 
 /// Appends `value`.
 pub(super) fn encode<T: Encode>(value: &T, to: &mut Vec<u8>) {

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 use super::{
     changes::WireLimit,
-    codec::{self, FRAME_BYTES_MAX},
+    codec::{self, MAX_FRAME_BYTES},
 };
 use crate::{
     clock::ClockSnapshot,
@@ -19,7 +19,7 @@ use crate::{
 const VERSION: u8 = 5;
 
 /// Sections per frame, so that a frame of empty sections is refused.
-const SECTIONS_MAX: usize = 4_096;
+const MAX_SECTIONS: usize = 4_096;
 
 const KIND_CHANGES: u8 = 1;
 const KIND_ACKNOWLEDGED: u8 = 2;
@@ -85,7 +85,7 @@ pub(crate) struct WireRequest {
     /// The cost of a recent large request.
     pub(crate) unit: u64,
     /// Whether a request was denied because the allocation was exhausted.
-    pub(crate) refused: bool,
+    pub(crate) denied: bool,
 }
 
 /// A node's report about itself.
@@ -98,7 +98,7 @@ pub(crate) struct NodeReport {
     /// Whether it holds back the changes of quiet callers.
     pub(crate) is_busy: bool,
     /// How often it has requested a sweep of the other regions, since its store had refused their changes.
-    pub(crate) sweep_requests: u32,
+    pub(crate) anti_entropy_requests: u32,
     /// For siblings: the cursor at which the slow sweep goes on.
     pub(crate) slow_cursor: u64,
     /// For siblings: how it stands with each other region.
@@ -115,7 +115,7 @@ pub(crate) struct LinkReport {
     /// How often it has dropped changes for that region.
     pub(crate) losses: u32,
     /// Whether the region waits for a fast sweep, or for the rest of one.
-    pub(crate) needs_sweep: bool,
+    pub(crate) needs_anti_entropy: bool,
 }
 
 /// A node's report on weights and recovery. Only nodes with configured regions send it.
@@ -179,7 +179,7 @@ pub(crate) struct Frame {
 /// Why a frame was rejected. Nothing of it was merged, unless the variant says so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, thiserror::Error)]
 pub enum FrameError {
-    /// Larger than [`FRAME_BYTES_MAX`].
+    /// Larger than [`MAX_FRAME_BYTES`].
     #[error("the frame is larger than 64 KiB")]
     TooLarge,
     /// Empty, cut short, or not as long as its length fields.
@@ -290,12 +290,12 @@ impl Frame {
             codec::encode(&(payload.len() as u64), &mut bytes);
             bytes.extend_from_slice(&payload);
         }
-        debug_assert!(bytes.len() <= FRAME_BYTES_MAX, "frames are cut by number of entries");
+        debug_assert!(bytes.len() <= MAX_FRAME_BYTES, "frames are cut by number of entries");
         bytes
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        if bytes.len() > FRAME_BYTES_MAX {
+        if bytes.len() > MAX_FRAME_BYTES {
             return Err(FrameError::TooLarge);
         }
         let (version, rest) = bytes.split_first().ok_or(FrameError::Malformed)?;
@@ -305,7 +305,7 @@ impl Frame {
         let (header, mut rest) = codec::decode::<FrameHeader>(rest)?;
         let mut sections = Vec::new();
         while let Some((kind, behind_kind)) = rest.split_first() {
-            if sections.len() == SECTIONS_MAX {
+            if sections.len() == MAX_SECTIONS {
                 return Err(FrameError::Malformed);
             }
             let (length, behind_length) = codec::decode::<u64>(behind_kind)?;

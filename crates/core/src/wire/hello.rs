@@ -9,13 +9,13 @@ use core::net::SocketAddr;
 use bincode::{Decode, Encode};
 
 use super::codec;
-use crate::ids::{Boot, CallerHasher, NameError, NodeId, Secret, Session};
+use crate::ids::{Boot, CallerHasher, Incarnation, NameError, NodeId, Secret};
 
 /// A node's identity and address, sent when it connects to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     /// Which run of which node it is.
-    pub session: Session,
+    pub incarnation: Incarnation,
     /// Where it can be dialled.
     pub advertise: SocketAddr,
     /// Shows that the session has the cluster's secret, and reveals nothing else.
@@ -46,28 +46,28 @@ struct Body {
 }
 
 /// The proof of a secret. It differs for each session, so that no table of proofs can be made in advance.
-fn proof_of(secret: &Secret, session: &Session) -> [u8; 8] {
-    let hasher = CallerHasher::new(secret).part("secret proof").part(&session.id.to_string());
-    hasher.part(&session.boot.0.to_string()).finish().0[0].to_le_bytes()
+fn proof_of(secret: &Secret, incarnation: &Incarnation) -> [u8; 8] {
+    let hasher = CallerHasher::new(secret).part("secret proof").part(&incarnation.id.to_string());
+    hasher.part(&incarnation.boot.0.to_string()).finish().0[0].to_le_bytes()
 }
 
 impl Hello {
     /// The hello of a session that has this secret.
-    pub fn new(session: Session, advertise: SocketAddr, secret: &Secret) -> Self {
-        Self { secret_proof: proof_of(secret, &session), session, advertise }
+    pub fn new(incarnation: Incarnation, advertise: SocketAddr, secret: &Secret) -> Self {
+        Self { secret_proof: proof_of(secret, &incarnation), incarnation, advertise }
     }
 
     /// Whether its sender has this secret too.
     pub fn proves(&self, secret: &Secret) -> bool {
-        self.secret_proof == proof_of(secret, &self.session)
+        self.secret_proof == proof_of(secret, &self.incarnation)
     }
 
     /// Its bytes; at most 256, since names are at most 63 bytes long.
     pub fn encode(&self) -> Vec<u8> {
         let body = Body {
-            region: self.session.id.region.to_string(),
-            node: self.session.id.node.to_string(),
-            boot: self.session.boot.0,
+            region: self.incarnation.id.region.to_string(),
+            node: self.incarnation.id.node.to_string(),
+            boot: self.incarnation.boot.0,
             advertise: self.advertise.to_string(),
             secret_proof: self.secret_proof,
         };
@@ -82,7 +82,7 @@ impl Hello {
         let id = NodeId::new(&body.region, &body.node)?;
         let advertise = body.advertise.parse().map_err(|_| HelloError::Address(body.advertise))?;
         Ok(Self {
-            session: Session { id, boot: Boot(body.boot) },
+            incarnation: Incarnation { id, boot: Boot(body.boot) },
             advertise,
             secret_proof: body.secret_proof,
         })
@@ -100,15 +100,16 @@ mod tests {
     fn hello() -> Hello {
         let id = NodeId::new(&"r".repeat(63), &"n".repeat(63)).expect("names");
         let advertise = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().expect("one");
-        Hello::new(Session { id, boot: Boot(u64::MAX) }, advertise, &SECRET)
+        Hello::new(Incarnation { id, boot: Boot(u64::MAX) }, advertise, &SECRET)
     }
 
     #[test]
     fn a_proof_is_of_one_secret_and_one_session() {
         assert!(hello().proves(&SECRET) && !hello().proves(&Secret([2; 16])));
-        let (mut other_run, mut other_node) = (hello(), hello());
-        other_run.session.boot = Boot(1);
-        other_node.session.id = NodeId::new("eu", "eu-0").expect("names");
+        let mut other_run = hello();
+        let mut other_node = hello();
+        other_run.incarnation.boot = Boot(1);
+        other_node.incarnation.id = NodeId::new("eu", "eu-0").expect("names");
         assert!(!other_run.proves(&SECRET) && !other_node.proves(&SECRET));
     }
 
@@ -122,8 +123,9 @@ mod tests {
     /// Nodes of two versions run together. The proof also shows that they give a caller the same hash.
     #[test]
     fn a_hello_of_version_0_2_has_these_bytes() {
-        let session = Session { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(7) };
-        let hello = Hello::new(session, "10.0.0.1:7946".parse().expect("one"), &SECRET);
+        let incarnation =
+            Incarnation { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(7) };
+        let hello = Hello::new(incarnation, "10.0.0.1:7946".parse().expect("one"), &SECRET);
         assert_eq!(
             hello.encode(),
             b"\x02eu\x04eu-0\x07\x0d10.0.0.1:7946\x9a\x48\x75\x05\x9f\x2b\x0b\x60"

@@ -8,8 +8,8 @@
 //! A reader skips sections of a kind it does not know, so that a later version can add some. Every
 //! length is limited, and reading arbitrary bytes gives an error at worst.
 
-pub(crate) use changes::{CHANGES_MAX, ChangeWriter, WireLimit, read_changes};
-pub use codec::FRAME_BYTES_MAX;
+pub(crate) use changes::{ChangeWriter, MAX_CHANGES, WireLimit, read_changes};
+pub use codec::MAX_FRAME_BYTES;
 pub use frame::FrameError;
 pub(crate) use frame::{
     Echo, Frame, FrameHeader, LinkReport, NodeReport, RegionAnnouncement, Section, StoreReport,

@@ -11,8 +11,8 @@ use crate::{
 use crate::{
     ids::{Caller, LimitId, RegionNumber},
     node_tables::{Change, ChangeKind},
-    policy::{Counting, LimitShape, Scope},
-    store::{COUNT_MAX, Counts, Entries, Entry, EpochTag},
+    policy::{Counting, LimitSpec, Scope},
+    store::{Counts, Entries, Entry, EpochTag, MAX_COUNT},
     time::{CalendarUnit, ClusterTime, Micros, MonoTime, Window, WindowId, Zone},
 };
 
@@ -48,24 +48,24 @@ fn header() -> impl Strategy<Value = FrameHeader> {
     })
 }
 
-fn shape(counting: Counting) -> LimitShape {
+fn spec(counting: Counting) -> LimitSpec {
     let day = Window::calendar(CalendarUnit::Day, Zone::named("Europe/Zurich").expect("a zone"));
     let window = if counting == Counting::FixedWindow {
         day
     } else {
         Window::new(Micros::from_secs(1)).expect("in range")
     };
-    LimitShape { limit: LimitId(9), window, scope: Scope::Global, quantity: 100, counting }
+    LimitSpec { limit: LimitId(9), window, scope: Scope::Global, quota: 100, counting }
 }
 
 /// Changes as a sender has them. Most numbers are 0, so that the short forms occur.
 fn changes() -> impl Strategy<Value = Vec<Change>> {
     use Counting::{Bucket, FixedWindow, SlidingWindow, Strict};
-    let rare = || prop_oneof![12 => Just(0), 1 => 0..=COUNT_MAX];
+    let rare = || prop_oneof![12 => Just(0), 1 => 0..=MAX_COUNT];
     let entry = (
         prop::sample::select(&[0, 0, 0, 2, 3][..]),
         0..3_u32,
-        1..=COUNT_MAX,
+        1..=MAX_COUNT,
         prop::array::uniform3(rare()),
     );
     let counting =
@@ -80,19 +80,18 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
     );
     let change = change.prop_map(
         |(caller, counting, window_id, is_fresh, entries, (others, gift, drains))| {
-            let entry = |(region, epoch, used, [refunded, refused, at]): (_, _, _, [u64; 3])| {
+            let entry = |(region, epoch, used, [refunded, denied, at]): (_, _, _, [u64; 3])| {
                 let counts = Counts { used, refunded: refunded.min(used) };
                 let counted =
                     Entry::new(RegionNumber(region), EpochTag(epoch), WindowId(window_id), counts);
-                Entry { refused, at: ClusterTime(at), ..counted }
+                Entry { denied, at: ClusterTime(at), ..counted }
             };
-            let transfers =
-                [(RegionNumber::OWN, RECEIVER), (RECEIVER, RegionNumber::OWN)].map(|(from, to)| {
-                    Entry::transfer(from, EpochTag(1), to, WindowId(window_id), gift)
-                });
+            let transfers = [(RegionNumber::LOCAL, RECEIVER), (RECEIVER, RegionNumber::LOCAL)].map(
+                |(from, to)| Entry::transfer(from, EpochTag(1), to, WindowId(window_id), gift),
+            );
             let copy = Change::copy(
                 Caller([caller, 1]),
-                shape(counting),
+                spec(counting),
                 WindowId(window_id),
                 &entries.into_iter().map(entry).chain(transfers).collect(),
             );
@@ -119,12 +118,12 @@ fn write(changes: &[Change]) -> Vec<u8> {
 
 fn section() -> impl Strategy<Value = Section> {
     let link = (any::<(u32, Option<u64>, u32, bool)>(), "[a-z]{1,8}").prop_map(
-        |((region, delay, losses, needs_sweep), name)| LinkReport {
+        |((region, delay, losses, needs_anti_entropy), name)| LinkReport {
             region,
             name,
             delay,
             losses,
-            needs_sweep,
+            needs_anti_entropy,
         },
     );
     prop_oneof![
@@ -135,15 +134,15 @@ fn section() -> impl Strategy<Value = Section> {
                 epoch,
                 has_left,
                 is_busy: !has_left,
-                sweep_requests: epoch as u32,
+                anti_entropy_requests: epoch as u32,
                 slow_cursor: !epoch,
                 links
             })
         ),
         any::<([u8; 16], [u64; 3], bool)>().prop_map(
-            |(caller, [window_id, total, unit], refused)| {
-                let limit = WireLimit::of(&shape(Counting::Strict), WindowId(window_id));
-                Section::TransferRequest(WireRequest { caller, limit, total, unit, refused })
+            |(caller, [window_id, total, unit], denied)| {
+                let limit = WireLimit::of(&spec(Counting::Strict), WindowId(window_id));
+                Section::TransferRequest(WireRequest { caller, limit, total, unit, denied })
             }
         ),
         any::<[Option<u64>; 2]>().prop_map(|[resync_requested, resync_confirmed]| {
@@ -169,8 +168,8 @@ proptest! {
     #[test]
     fn changes_survive_their_bytes_and_each_region_calls_itself_its_own(changes in changes()) {
         let rename = |region| match region {
-            RegionNumber::OWN => SENDER,
-            RECEIVER => RegionNumber::OWN,
+            RegionNumber::LOCAL => SENDER,
+            RECEIVER => RegionNumber::LOCAL,
             other => other,
         };
         let seen_there = |entry: &Entry| Entry { region: rename(entry.region), recipient: rename(entry.recipient), ..*entry };
@@ -190,7 +189,7 @@ proptest! {
         let mut bytes = write(&changes);
         damages.iter().for_each(|(at, byte)| *at.get_mut(&mut bytes) = *byte);
         for change in read_changes(&bytes[..bytes.len() - cut], SENDER, RECEIVER).into_iter().flat_map(|read| read.1) {
-            prop_assert!(change.entries.all().iter().all(Entry::is_sound) && change.window_id.0 <= COUNT_MAX);
+            prop_assert!(change.entries.all().iter().all(Entry::is_sound) && change.window_id.0 <= MAX_COUNT);
         }
     }
 
@@ -235,14 +234,14 @@ proptest! {
 /// A fresh change with the sender's own use.
 fn usual(caller: u64, counting: Counting) -> Change {
     let entry = Entry::new(
-        RegionNumber::OWN,
+        RegionNumber::LOCAL,
         EpochTag(u32::MAX),
         WindowId(5),
         Counts { used: 3, refunded: 0 },
     );
     let copy = Change::copy(
         Caller([caller, 1]),
-        shape(counting),
+        spec(counting),
         WindowId(5),
         &[entry].into_iter().collect(),
     );
@@ -252,26 +251,32 @@ fn usual(caller: u64, counting: Counting) -> Change {
 /// Nodes of two versions run together, so these bytes must stay readable.
 #[test]
 fn a_frame_of_version_0_3_has_these_bytes() {
-    let link =
-        LinkReport { region: 2, name: "us".into(), delay: Some(3), losses: 4, needs_sweep: true };
+    let link = LinkReport {
+        region: 2,
+        name: "us".into(),
+        delay: Some(3),
+        losses: 4,
+        needs_anti_entropy: true,
+    };
     let links = vec![link];
     let report = NodeReport {
         epoch: 5,
         has_left: false,
         is_busy: true,
-        sweep_requests: 6,
+        anti_entropy_requests: 6,
         slow_cursor: 7,
         links,
     };
-    let limit = WireLimit::of(&shape(Counting::Strict), WindowId(20));
-    let request = WireRequest { caller: [21; 16], limit, total: 22, unit: 23, refused: true };
+    let limit = WireLimit::of(&spec(Counting::Strict), WindowId(20));
+    let request = WireRequest { caller: [21; 16], limit, total: 22, unit: 23, denied: true };
     let clock =
         ClockSnapshot { cluster: AT, settled: true, store: Some((StoreTime(24), Micros(25))) };
     let mut rare = usual(2, Counting::Strict);
-    let (region, window_id, counts) =
-        (RegionNumber(3), WindowId(5), Counts { used: 27, refunded: 26 });
+    let region = RegionNumber(3);
+    let window_id = WindowId(5);
+    let counts = Counts { used: 27, refunded: 26 };
     rare.entries.merge(Entry {
-        refused: 28,
+        denied: 28,
         at: AT,
         ..Entry::new(region, EpochTag(29), window_id, counts)
     });
@@ -323,25 +328,26 @@ fn changes_in_an_unknown_time_zone_are_skipped_and_the_others_are_read() {
 
 #[test]
 fn a_section_of_the_largest_changes_fits_into_a_frame_and_too_many_are_refused() {
-    let (most, counts) = (COUNT_MAX, Counts { used: COUNT_MAX, refunded: COUNT_MAX });
+    let max = MAX_COUNT;
+    let counts = Counts { used: MAX_COUNT, refunded: MAX_COUNT };
     let entry = |n| {
         let counted =
             Entry::new(RegionNumber(u32::MAX), EpochTag(u32::MAX - n), WindowId(5), counts);
-        Entry { refused: most, at: ClusterTime(most), ..counted }
+        Entry { denied: max, at: ClusterTime(max), ..counted }
     };
     let entries: Entries = (0..ChangeWriter::MAX_ENTRIES as u32).map(entry).collect();
-    let (largest, mut writer) =
-        (Change { entries, ..usual(1, Counting::Strict) }, ChangeWriter::new(SENDER, RECEIVER, AT));
-    while writer.has_room() {
+    let largest = Change { entries, ..usual(1, Counting::Strict) };
+    let mut writer = ChangeWriter::new(SENDER, RECEIVER, AT);
+    while writer.has_capacity() {
         writer.push(&largest);
     }
     let bytes = writer.into_bytes();
     assert!(
-        bytes.len() < FRAME_BYTES_MAX - 12_000 && read_changes(&bytes, SENDER, RECEIVER).is_ok(),
+        bytes.len() < MAX_FRAME_BYTES - 12_000 && read_changes(&bytes, SENDER, RECEIVER).is_ok(),
         "{}",
         bytes.len()
     );
-    let too_many = write(&vec![usual(1, Counting::Strict); CHANGES_MAX + 1]);
+    let too_many = write(&vec![usual(1, Counting::Strict); MAX_CHANGES + 1]);
     assert_eq!(read_changes(&too_many, SENDER, RECEIVER), Err(FrameError::Malformed));
 }
 
@@ -354,7 +360,7 @@ fn a_length_that_claims_too_much_claims_no_memory() {
 
 #[test]
 fn large_and_foreign_frames_are_refused() {
-    assert_eq!(Frame::decode(&vec![1; FRAME_BYTES_MAX + 1]), Err(FrameError::TooLarge));
+    assert_eq!(Frame::decode(&vec![1; MAX_FRAME_BYTES + 1]), Err(FrameError::TooLarge));
     assert_eq!(Frame::decode(&[1, 0, 0, 0, 0, 0, 0]), Err(FrameError::Version));
     assert_eq!(Frame::decode(&[]), Err(FrameError::Malformed));
 }

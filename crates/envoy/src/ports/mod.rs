@@ -16,7 +16,7 @@ use axum::{
 use tidegate_limiter::telemetry::MetricsSample;
 use tidegate_listener::{
     HttpService,
-    body::{self, MESSAGE_BYTES_MAX},
+    body::{self, MAX_MESSAGE_BYTES},
     front::RemoteIp,
     not_found, response,
 };
@@ -93,16 +93,16 @@ async fn decide(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let body = match body::read(body, MESSAGE_BYTES_MAX).await {
+    let body = match body::read(body, MAX_MESSAGE_BYTES).await {
         Ok(body) => body,
         Err(problem) => return problem.into_response(),
     };
-    let answer = async { backend.decide(json::request(&body)?, &headers, peer).await };
-    match answer.await {
-        Ok(answer) => {
-            let is_over = answer.overall_code() == Code::OverLimit;
+    let response = async { backend.decide(json::request(&body)?, &headers, peer).await };
+    match response.await {
+        Ok(response) => {
+            let is_over = response.overall_code() == Code::OverLimit;
             let status = if is_over { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
-            response::json(status, &json::response(&answer))
+            response::json(status, &json::response(&response))
         }
         Err(error) => {
             let is_ours = error.code() == tonic::Code::Unavailable;

@@ -16,11 +16,11 @@ use crate::config::{ClusterConfig, NodeAddress};
 use crate::error::LimiterError;
 
 /// How long a starting node waits for its name to exist. In Kubernetes, that is some seconds after the pod has started.
-const START_MAX: Duration = Duration::from_secs(30);
+const MAX_START: Duration = Duration::from_secs(30);
 /// The pause between two attempts at the start.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How often the name is looked up while the node runs, and how long that may take.
-const LOOK_UP: Duration = Duration::from_secs(10);
+const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The address to advertise.
 pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, LimiterError> {
@@ -28,7 +28,7 @@ pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, Limit
         NodeAddress::Address(address) => return Ok(*address),
         NodeAddress::Name(name) => name,
     };
-    let last_attempt = Instant::now() + START_MAX;
+    let last_attempt = Instant::now() + MAX_START;
     let mut is_logged = false;
     loop {
         let error = match look_up(name, cluster.listen).await {
@@ -46,7 +46,7 @@ pub(crate) async fn address(cluster: &ClusterConfig) -> Result<SocketAddr, Limit
         }
         if !is_logged {
             is_logged = true;
-            warn!(%name, %error, "cannot look up `cluster.advertise`; trying again for {START_MAX:?}");
+            warn!(%name, %error, "cannot look up `cluster.advertise`; trying again for {MAX_START:?}");
         }
         time::sleep(PAUSE).await;
     }
@@ -57,7 +57,7 @@ pub(crate) async fn watch(cluster: &ClusterConfig, advertised: SocketAddr) {
     let NodeAddress::Name(name) = &cluster.advertise else { return };
     let mut is_logged = false;
     loop {
-        time::sleep(LOOK_UP).await;
+        time::sleep(DNS_REFRESH_INTERVAL).await;
         // A name server that does not answer changes nothing.
         let Ok(addresses) = look_up(name, cluster.listen).await else { continue };
         let has_moved = !addresses.contains(&advertised);
@@ -71,7 +71,7 @@ pub(crate) async fn watch(cluster: &ClusterConfig, advertised: SocketAddr) {
 
 /// The addresses of a name, at least one. Only those are left out that a node at `listen` cannot be reached by.
 async fn look_up(name: &str, listen: SocketAddr) -> io::Result<Vec<SocketAddr>> {
-    let found = time::timeout(LOOK_UP, net::lookup_host(name)).await??;
+    let found = time::timeout(DNS_REFRESH_INTERVAL, net::lookup_host(name)).await??;
     let takes_both = listen.ip() == Ipv6Addr::UNSPECIFIED;
     let fits = |address: &SocketAddr| takes_both || address.is_ipv4() == listen.is_ipv4();
     let addresses: Vec<_> = found.filter(fits).collect();

@@ -14,9 +14,9 @@ use tracing::{error, warn};
 use crate::{config::ClusterConfig, network::ClusterNetwork, telemetry::Metrics};
 
 /// How often the certificate's expiry is checked.
-const REMIND_EVERY: Duration = Duration::from_secs(3600);
-/// A certificate is about to expire in the last 1/`PARTS` of its life.
-const PARTS: u32 = 10;
+const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
+/// A certificate is about to expire in the last 1/`EXPIRY_WARNING_DIVISOR` of its life.
+const EXPIRY_WARNING_DIVISOR: u32 = 10;
 const EXPIRED: &str =
     "the certificate in `cluster.cert` has expired, and peers refuse its new connections";
 const REMEDY: &str = "make another with `tidegate certs region` or `node`; no restart is needed";
@@ -32,18 +32,20 @@ pub(crate) struct PeerCertificate {
 
 impl PeerCertificate {
     pub(crate) fn new(network: Arc<ClusterNetwork>, metrics: Arc<Metrics>) -> Arc<Self> {
-        let (state, requests) = (ReloadState::new("certificates"), watch::Sender::new(()));
+        let state = ReloadState::new("certificates");
+        let requests = watch::Sender::new(());
         Arc::new(Self { network, metrics, state, requests })
     }
 
     /// Reloads the files whenever one of them changes. Never returns.
     pub(crate) async fn keep_reloading(self: &Arc<Self>, cluster: &ClusterConfig) {
         let files = FileWatch::new(&[&cluster.ca, &cluster.cert, &cluster.key]);
-        let (cluster, this) = (cluster.clone(), Arc::clone(self));
+        let cluster = cluster.clone();
+        let this = Arc::clone(self);
         let remind = async {
             loop {
                 remind_of_end(&self.network);
-                time::sleep(REMIND_EVERY).await;
+                time::sleep(REMINDER_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -96,10 +98,10 @@ enum CertificateExpiry {
 }
 
 fn end(validity: Validity, now: Duration) -> CertificateExpiry {
-    let life = validity.not_after.saturating_sub(validity.not_before);
+    let lifetime = validity.not_after.saturating_sub(validity.not_before);
     match validity.not_after.checked_sub(now) {
         None => CertificateExpiry::Past,
-        Some(left) if left <= life / PARTS => CertificateExpiry::Near(left),
+        Some(left) if left <= lifetime / EXPIRY_WARNING_DIVISOR => CertificateExpiry::Near(left),
         Some(_) => CertificateExpiry::Far,
     }
 }

@@ -7,13 +7,14 @@ use tracing::{info, warn};
 use crate::service::Limiter;
 
 /// How often the store's clock is read.
-const READ_EVERY: Micros = Micros::from_secs(1);
+const READ_INTERVAL: Micros = Micros::from_secs(1);
 /// How often it is read before its first answer: until then, window ids are a guess.
 const READ_FIRST: Micros = Micros::from_millis(50);
 
 /// Never returns.
 pub(crate) async fn watch(limiter: &Limiter) {
-    let (mut was_read, mut alarm) = (false, false);
+    let mut was_read = false;
+    let mut alarm = false;
     loop {
         was_read |= limiter.read_clock().await;
         let now = limiter.clock().now();
@@ -27,14 +28,14 @@ pub(crate) async fn watch(limiter: &Limiter) {
                 warn!(
                     error_ms,
                     ahead_ms,
-                    "the clock of this region's store is off by more than cluster.clock_error, or was set back: \
+                    "the clock of this region's store is off by more than cluster.max_clock_skew, or was set back: \
                      synchronize the clocks of all stores and nodes with NTP"
                 );
             } else {
                 info!(error_ms, "the clock of this region's store is right again");
             }
         }
-        let next = now.next_tick(if was_read { READ_EVERY } else { READ_FIRST });
+        let next = now.next_tick(if was_read { READ_INTERVAL } else { READ_FIRST });
         time::sleep_until(limiter.clock().timer_at(next)).await;
     }
 }

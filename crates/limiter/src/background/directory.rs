@@ -10,7 +10,7 @@ use tidegate_core::{
 };
 use tidegate_store::{
     Store, StoreError,
-    directory::{CallerSlice, RANKED_MAX, Scoring},
+    directory::{CallerSlice, MAX_RANKED, Scoring},
 };
 use tidegate_system::{clock, log_throttle::LogThrottle};
 use tokio::time;
@@ -19,7 +19,8 @@ use tracing::warn;
 
 use crate::{
     callers::{
-        MAX_UPDATES, Origin, RankBy, Score, ScoresOfLimit, scores::starts_anew, store_histories,
+        LimitScores, MAX_UPDATES, Origin, RankBy, Score, scores::resets_each_window,
+        store_histories,
     },
     service::Limiter,
 };
@@ -120,8 +121,11 @@ impl DirectoryWriter<'_> {
     }
 
     async fn scores(&self) {
-        let (limiter, tables) = (self.limiter, self.limiter.callers());
-        let (mut ticks, mut floors, mut epochs) = (clock::ticks(TICK), Floors::new(), Vec::new());
+        let limiter = self.limiter;
+        let tables = self.limiter.callers();
+        let mut ticks = clock::ticks(TICK);
+        let mut floors = Floors::new();
+        let mut epochs = Vec::new();
         if matches!(&**limiter.store(), Store::Memory(memory) if memory.records() > 0) {
             // A snapshot has no rankings.
             tables.rankings_lost_at.store(limiter.cluster_time().0, Relaxed);
@@ -136,7 +140,8 @@ impl DirectoryWriter<'_> {
                 tables.rankings_lost_at.store(limiter.cluster_time().0, Relaxed);
                 floors.clear();
             }
-            let (policies, now) = (limiter.policies(), limiter.cluster_time());
+            let policies = limiter.policies();
+            let now = limiter.cluster_time();
             floors.retain(|_, (_, until)| now < *until);
             for (id, scores) in tables.scores.take(|id| floors.get(&id).map(|(floor, _)| *floor)) {
                 // A limit that has come with a request cannot be listed.
@@ -156,32 +161,35 @@ impl DirectoryWriter<'_> {
         &self,
         policy: &Policy,
         limit: &Limit,
-        scores: ScoresOfLimit,
+        scores: LimitScores,
         now: ClusterTime,
         floors: &mut Floors,
     ) -> Result<(), StoreError> {
         let window = limit.window.id_at(now);
-        for by in [RankBy::Used, RankBy::Share, RankBy::Refused] {
-            let (is_refused, rankings) = (by == RankBy::Refused, by.rankings(policy, limit, now));
+        for by in [RankBy::Used, RankBy::Share, RankBy::Denied] {
+            let is_denied = by == RankBy::Denied;
+            let rankings = by.rankings(policy, limit, now);
             // The oldest ranking ends when a new one begins.
-            let (newest, replaced) = (&rankings[0], rankings[rankings.len() - 1].ends);
+            let newest = &rankings[0];
+            let replaced = rankings[rankings.len() - 1].ends;
             let floor = floors.get(&limit.id).map_or(0, |(floor, _)| floor.by(by));
             let entering = scores.iter().filter(|(_, (window_id, score))| {
-                score.by(by) > floor && (is_refused || !starts_anew(limit) || *window_id == window)
+                score.by(by) > floor
+                    && (is_denied || !resets_each_window(limit) || *window_id == window)
             });
             let mut entering: Vec<_> =
                 entering.map(|(caller, (_, score))| (*caller, score.by(by))).collect();
-            if entering.len() > RANKED_MAX {
-                entering.select_nth_unstable_by_key(RANKED_MAX, |(_, score)| Reverse(*score));
-                entering.truncate(RANKED_MAX);
+            if entering.len() > MAX_RANKED {
+                entering.select_nth_unstable_by_key(MAX_RANKED, |(_, score)| Reverse(*score));
+                entering.truncate(MAX_RANKED);
             } else if entering.is_empty() {
                 continue;
             }
-            let scoring = if is_refused { Scoring::Add } else { Scoring::Replace };
+            let scoring = if is_denied { Scoring::Add } else { Scoring::Replace };
             let directory = self.limiter.store().directory();
             let lowest =
                 directory.rank(&newest.name, scoring, &entering, newest.ends.since(now)).await?;
-            if !is_refused {
+            if !is_denied {
                 // A ranking's scores may fall, so a floor is read again after some time.
                 let until = replaced.min(now + clock::span(30 * TICK));
                 let (floor, _) = floors.entry(limit.id).or_insert((Score::default(), until));

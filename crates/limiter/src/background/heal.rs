@@ -9,16 +9,16 @@ use tracing::{info, warn};
 use crate::service::Limiter;
 
 /// How often the status is read: healing takes a second at least.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// For this long after an epoch began, answers of the previous epoch may still arrive.
-const UNDER_WAY: Duration = Duration::from_secs(1);
+const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings about full records.
 const FULL_RECORD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Never returns.
 pub(crate) async fn watch(limiter: &Limiter) {
     let mut log = HealLog::default();
-    let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
+    let mut every = tidegate_system::clock::ticks(POLL_INTERVAL);
     loop {
         every.tick().await;
         let status = limiter.status();
@@ -73,8 +73,8 @@ impl HealLog {
         } else if before.epoch.is_none() {
             info!(%epoch, "this node has identified the store's data");
         }
-        let is_late = self.began_at.is_none_or(|at| at.elapsed() > UNDER_WAY);
-        if status.old_answers > before.old_answers && is_late && !self.has_logged_old {
+        let is_late = self.began_at.is_none_or(|at| at.elapsed() > IN_FLIGHT_GRACE);
+        if status.stale_replies > before.stale_replies && is_late && !self.has_logged_old {
             self.has_logged_old = true;
             warn!(
                 newest = %epoch,

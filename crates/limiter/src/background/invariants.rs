@@ -7,11 +7,11 @@ use tracing::error;
 use crate::service::Limiter;
 
 /// How often broken invariants are logged.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs the broken invariants that the engine counted: each is a bug, and must not go unseen.
 pub(crate) async fn watch(limiter: &Limiter) {
-    let mut every = tidegate_system::clock::ticks(REPORT_EVERY);
+    let mut every = tidegate_system::clock::ticks(REPORT_INTERVAL);
     let mut logged = BTreeMap::new();
     loop {
         every.tick().await;

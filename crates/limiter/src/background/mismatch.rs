@@ -15,7 +15,7 @@ use super::policy_drift::listed;
 use crate::{network::ClusterNetwork, service::Limiter};
 
 /// How often members are compared with this node.
-const COMPARE_EVERY: Duration = Duration::from_secs(1);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long siblings may use different stores without a report. After a failover, they find the new server one by one.
 const SPLIT_GRACE: Micros = Micros::from_secs(30);
 
@@ -38,11 +38,11 @@ impl Mismatches {
         });
 
         for sibling in siblings {
-            let both_known = !store.is_empty() && !sibling.facts.store.is_empty();
+            let both_known = !store.is_empty() && !sibling.metadata.store.is_empty();
             let mismatch = match previous.get(&sibling.id).copied() {
                 // An outage neither confirms a suspicion nor ends a report.
                 Some(Mismatch::Reported) if !both_known => Mismatch::Reported,
-                _ if !both_known || sibling.facts.store == store => continue,
+                _ if !both_known || sibling.metadata.store == store => continue,
                 Some(Mismatch::SuspectedSince(since)) if now.since(since) >= SPLIT_GRACE => {
                     Mismatch::Reported
                 }
@@ -65,16 +65,16 @@ pub(crate) async fn watch(
     network: &ClusterNetwork,
     mismatches: &Mutex<Mismatches>,
 ) {
-    let mut every = tidegate_system::clock::ticks(COMPARE_EVERY);
+    let mut every = tidegate_system::clock::ticks(COMPARE_INTERVAL);
     let mut was_split = false;
     loop {
         every.tick().await;
-        let session = limiter.engine().session();
-        let store = limiter.store().identity(session).unwrap_or_default();
-        network.announce(|facts| facts.store.clone_from(&store));
+        let incarnation = limiter.engine().incarnation();
+        let store = limiter.store().identity(incarnation).unwrap_or_default();
+        network.announce(|metadata| metadata.store.clone_from(&store));
 
         let mut mismatches = mismatches.lock();
-        mismatches.update(limiter.clock().now(), &session.id, &store, &network.members());
+        mismatches.update(limiter.clock().now(), &incarnation.id, &store, &network.members());
         let nodes: Vec<_> = mismatches.reported().map(ToString::to_string).collect();
 
         let is_split = !nodes.is_empty();
@@ -93,7 +93,7 @@ pub(crate) async fn watch(
 
 #[cfg(test)]
 mod tests {
-    use tidegate_cluster::membership::NodeFacts;
+    use tidegate_cluster::membership::NodeMetadata;
     use tidegate_core::ids::Boot;
 
     use super::*;
@@ -108,7 +108,7 @@ mod tests {
             address: "127.0.0.1:1".parse().unwrap(),
             live: true,
             version: String::new(),
-            facts: NodeFacts { store: store.into(), ..NodeFacts::default() },
+            metadata: NodeMetadata { store: store.into(), ..NodeMetadata::default() },
         }
     }
 
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn nodes_that_fit_and_nodes_that_announce_nothing_are_not_reported() {
-        let silent = Member { facts: NodeFacts::default(), ..member("ap", "ap-0", "") };
+        let silent = Member { metadata: NodeMetadata::default(), ..member("ap", "ap-0", "") };
         let members = [member("eu", "eu-1", STORE), member("us", "us-0", OTHER_STORE), silent];
         let mut mismatches = Mismatches::default();
         for second in [0, 60] {

@@ -12,7 +12,7 @@ use crate::{network::ClusterNetwork, service::Limiter};
 /// A shorter drift is not worth a warning. Each change, and each step of a canary, reaches some nodes before others.
 const WARN_AFTER: Duration = Duration::from_secs(3);
 /// How many nodes one log line names; `/readyz` names all.
-const NAMED_MAX: usize = 8;
+const MAX_NAMED: usize = 8;
 
 /// A node with other policies in force than this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) struct DriftedNode {
 
 /// Other nodes, of this region too, that have other policies in force now.
 pub(crate) fn current(limiter: &Limiter, network: &ClusterNetwork) -> Vec<DriftedNode> {
-    drifted_nodes(&network.members(), &limiter.engine().session().id, &limiter.policies().hash)
+    drifted_nodes(&network.members(), &limiter.engine().incarnation().id, &limiter.policies().hash)
 }
 
 /// The members, siblings included, whose policies in force do not have this `hash`. Members without a sign of life do
@@ -32,12 +32,12 @@ pub(crate) fn current(limiter: &Limiter, network: &ClusterNetwork) -> Vec<Drifte
 fn drifted_nodes(members: &[Member], own: &NodeId, hash: &str) -> Vec<DriftedNode> {
     // Gossip about this node may be older than its own state.
     let others = members.iter().filter(|member| member.live && member.id != *own);
-    let known = others.filter(|member| !member.facts.policy_hash.is_empty());
+    let known = others.filter(|member| !member.metadata.policy_hash.is_empty());
     known
-        .filter(|member| member.facts.policy_hash != hash)
-        .map(|Member { id, facts, .. }| DriftedNode {
+        .filter(|member| member.metadata.policy_hash != hash)
+        .map(|Member { id, metadata, .. }| DriftedNode {
             node: id.clone(),
-            hash: shown(&facts.policy_hash),
+            hash: shown(&metadata.policy_hash),
         })
         .collect()
 }
@@ -92,8 +92,8 @@ fn named(differing: &[DriftedNode]) -> String {
 
 /// The first nodes by name, and how many more there are.
 pub(crate) fn listed(nodes: &[String]) -> String {
-    let names = nodes[..nodes.len().min(NAMED_MAX)].join(", ");
-    match nodes.len().saturating_sub(NAMED_MAX) {
+    let names = nodes[..nodes.len().min(MAX_NAMED)].join(", ");
+    match nodes.len().saturating_sub(MAX_NAMED) {
         0 => names,
         more => format!("{names} and {more} more"),
     }
@@ -101,7 +101,7 @@ pub(crate) fn listed(nodes: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_cluster::membership::NodeFacts;
+    use tidegate_cluster::membership::NodeMetadata;
     use tidegate_core::ids::Boot;
 
     use super::*;
@@ -116,7 +116,7 @@ mod tests {
             address: "127.0.0.1:1".parse().unwrap(),
             live: true,
             version: String::new(),
-            facts: NodeFacts { policy_hash: hash.into(), ..NodeFacts::default() },
+            metadata: NodeMetadata { policy_hash: hash.into(), ..NodeMetadata::default() },
         }
     }
 

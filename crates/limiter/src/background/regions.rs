@@ -11,7 +11,7 @@ use tracing::{info, warn};
 
 use crate::{config::LimiterConfig, network::ClusterNetwork, service::Limiter};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Never returns.
 pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig, network: &ClusterNetwork) {
@@ -19,7 +19,7 @@ pub(crate) async fn watch(limiter: &Limiter, config: &LimiterConfig, network: &C
         return;
     };
     let mut known = limiter.engine().weights().config_status();
-    let mut every = tidegate_system::clock::ticks(LOOK_EVERY);
+    let mut every = tidegate_system::clock::ticks(POLL_INTERVAL);
     let mut logged = in_settings.weights().clone();
     loop {
         every.tick().await;
@@ -57,8 +57,8 @@ fn log_progress(now: &ConfigStatus, before: &ConfigStatus) {
         warn!(%node, "a node has other regions or weights than this one: see `tidegate ready`");
     }
     let epoch = now.regions.epoch();
-    let is_news = (epoch, &now.missing) != (before.regions.epoch(), &before.missing);
-    if epoch == ConfigEpoch(0) || !is_news {
+    let has_changed = (epoch, &now.missing) != (before.regions.epoch(), &before.missing);
+    if epoch == ConfigEpoch(0) || !has_changed {
         return;
     }
     if now.agreed {

@@ -15,15 +15,15 @@ use tracing::{debug, info, warn};
 use crate::{error::TaskError, network::ClusterNetwork, service::Limiter};
 
 /// How many events are handled before frames are sent.
-const EVENTS_AT_ONCE: usize = 64;
+const EVENT_BATCH_SIZE: usize = 64;
 /// How long a rejected peer keeps its connection, and so how often it is tried again.
 const REJECTED_PEER_PAUSE: Duration = Duration::from_secs(2);
 /// How long a stopping node waits at most until other regions have acknowledged its last changes.
-const HAND_OVER_MAX: Duration = Duration::from_secs(2);
+const MAX_HANDOVER: Duration = Duration::from_secs(2);
 /// It does not wait for a region that has acknowledged nothing for this long.
-const UNANSWERED_MAX: Micros = Micros::from_secs(1);
+const MAX_UNANSWERED: Micros = Micros::from_secs(1);
 /// The time for its last frames to leave, since closing the transport drops those that wait.
-const LAST_FRAMES: Duration = Duration::from_millis(50);
+const FLUSH_GRACE: Duration = Duration::from_millis(50);
 
 /// Runs the replication with peers; without a cluster, only its timer.
 pub(crate) struct ReplicationDriver {
@@ -45,7 +45,7 @@ impl ReplicationDriver {
         }
         let network = Arc::clone(&self.network);
         let Some((transport, membership)) = &network.0 else { return Ok(()) };
-        if let Ok(ended) = time::timeout(HAND_OVER_MAX, self.run_until(Self::may_end)).await {
+        if let Ok(ended) = time::timeout(MAX_HANDOVER, self.run_until(Self::may_end)).await {
             ended?;
         }
         if !self.limiter.engine().has_handed_over() {
@@ -55,7 +55,7 @@ impl ReplicationDriver {
                 "other regions have not acknowledged all changes: a sweep of the store sends them later"
             );
         }
-        time::sleep(LAST_FRAMES).await;
+        time::sleep(FLUSH_GRACE).await;
         // Checked first, since `close` ends the transport too.
         let failure = self.network.transport_down().now_or_never();
         membership.stop();
@@ -65,7 +65,7 @@ impl ReplicationDriver {
 
     /// Handles events and sends frames until `is_done`. No event is lost if this is cancelled.
     async fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), TaskError> {
-        let mut batch = Vec::with_capacity(EVENTS_AT_ONCE);
+        let mut batch = Vec::with_capacity(EVENT_BATCH_SIZE);
         let mut was_idle = false;
         loop {
             let deadline = self.tick();
@@ -94,9 +94,9 @@ impl ReplicationDriver {
         let engine = self.limiter.engine();
         let mut waiting = engine.other_regions(self.limiter.clock().now());
         waiting.retain(|region| region.unacknowledged > 0);
-        let is_cut_off =
-            |region: &RegionStatus| !region.has_route || region.unanswered > UNANSWERED_MAX;
-        engine.has_handed_over() || !waiting.is_empty() && waiting.iter().all(is_cut_off)
+        let is_partitioned =
+            |region: &RegionStatus| !region.has_route || region.unanswered > MAX_UNANSWERED;
+        engine.has_handed_over() || !waiting.is_empty() && waiting.iter().all(is_partitioned)
     }
 
     fn handle(&self, batch: &mut Vec<TransportEvent>) {
@@ -112,8 +112,8 @@ impl ReplicationDriver {
                         );
                         // There may be room soon, but an open connection is not offered to the engine again.
                         if let Some(transport) = self.network.transport() {
-                            let why = "there is no room for this peer";
-                            transport.close_after(&peer, REJECTED_PEER_PAUSE, why);
+                            let cause = "there is no room for this peer";
+                            transport.close_after(&peer, REJECTED_PEER_PAUSE, cause);
                         }
                     }
                 },
@@ -138,15 +138,15 @@ impl ReplicationDriver {
     /// Quarantines peers that reported impossible values too often, and closes their connections.
     fn quarantine(&self) {
         let engine = self.limiter.engine();
-        while let Some(QuarantineNotice { session, reason, time }) = engine.poll_quarantine() {
+        while let Some(QuarantineNotice { incarnation, reason, time }) = engine.poll_quarantine() {
             let seconds = time.as_secs_ceil();
             warn!(
-                peer = %session, last = reason.name(), seconds,
+                peer = %incarnation, last = reason.name(), seconds,
                 "quarantined a peer that reported impossible values several times: check which process uses its \
                  certificate, and run the same release on both nodes"
             );
             if let Some(transport) = self.network.transport() {
-                transport.quarantine(&session.id, clock::duration(time));
+                transport.quarantine(&incarnation.id, clock::duration(time));
             }
         }
     }
@@ -173,7 +173,7 @@ async fn receive(
     batch: &mut Vec<TransportEvent>,
 ) -> usize {
     match events {
-        Some(events) => events.recv_many(batch, EVENTS_AT_ONCE).await,
+        Some(events) => events.recv_many(batch, EVENT_BATCH_SIZE).await,
         None => std::future::pending().await,
     }
 }

@@ -9,24 +9,24 @@ use tokio::time::{self, Instant};
 use tracing::{info, instrument::WithSubscriber as _, subscriber::NoSubscriber, warn};
 
 use crate::{
-    config::{LimiterConfig, ROUND_TRIP_MAX, StoreBackend, Timeouts},
+    config::{LimiterConfig, MAX_ROUND_TRIP, StoreBackend, Timeouts},
     error::LimiterError,
 };
 
 /// How long a measurement may take, with its connection.
-const MEASUREMENT_MAX: Duration = Duration::from_secs(3);
+const MAX_MEASUREMENT: Duration = Duration::from_secs(3);
 /// The timeout of a call that measures. The configured one may be shorter than the round trip.
-pub const CALL_MAX: Micros = Micros::from_secs(1);
+pub const MAX_CALL: Micros = Micros::from_secs(1);
 /// The most calls of a measurement. The fastest counts, since a busy machine only makes calls slower.
-const SAMPLES_MAX: usize = 20;
+const MAX_SAMPLES: usize = 20;
 /// No further call begins after this time.
-const SAMPLING_MAX: Duration = Duration::from_millis(250);
+const MAX_SAMPLING: Duration = Duration::from_millis(250);
 /// How long other servers may take to answer, after one has failed.
-const OTHER_SERVERS_MAX: Duration = Duration::from_millis(200);
+const MAX_OTHER_SERVERS: Duration = Duration::from_millis(200);
 /// How often a connecting store is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a node that has started without a measurement tries again.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A measurement that failed at the start. It can only lead to advice, since the timeouts are fixed by then.
 pub(crate) struct LateMeasurement {
@@ -36,17 +36,17 @@ pub(crate) struct LateMeasurement {
 }
 
 /// Makes the default timeouts follow the round trip to Redis, and warns about those that are too short.
-pub(crate) async fn fit_timeouts(
+pub(crate) async fn adapt_timeouts(
     config: &mut LimiterConfig,
 ) -> Result<Option<LateMeasurement>, LimiterError> {
     let (StoreBackend::Redis(redis), Some(timeouts)) = (&config.store, config.timeouts()) else {
         return Ok(None);
     };
-    if timeouts.advice(ROUND_TRIP_MAX).is_none() {
+    if timeouts.advice(MAX_ROUND_TRIP).is_none() {
         return Ok(None);
     }
     let mut settings = redis.settings()?;
-    settings.calls.timeout = CALL_MAX;
+    settings.calls.timeout = MAX_CALL;
     let claim = config.store_claim();
     let Some(round_trip) = measure(&settings, &claim).await else {
         return Ok(Some(LateMeasurement { settings, claim, timeouts }));
@@ -67,7 +67,7 @@ impl LateMeasurement {
     /// Measures once the node's own store has worked, and warns if the timeouts are too short.
     pub(crate) async fn advise(self, store: &Store) {
         loop {
-            time::sleep(RETRY_EVERY).await;
+            time::sleep(RETRY_INTERVAL).await;
             if store.is_reachable()
                 && let Some(round_trip) = measure(&self.settings, &self.claim).await
             {
@@ -96,35 +96,37 @@ async fn measure(settings: &RedisSettings, claim: &StoreClaim) -> Option<Duratio
         }
     };
     let measuring = Box::pin(measuring).with_subscriber(NoSubscriber::new());
-    time::timeout(MEASUREMENT_MAX, measuring).await.ok()?
+    time::timeout(MAX_MEASUREMENT, measuring).await.ok()?
 }
 
 /// Waits for the first connection of a store that is being maintained, and returns its shortest round trip.
 pub async fn connect_and_measure(store: &Store) -> Result<Duration, StoreError> {
-    let (began, mut failed_after) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut failed_after = None;
     while !store.is_reachable() {
         if let Some(error) = store.last_error() {
             // One of several servers may fail before the others have answered.
             let failed_after = *failed_after.get_or_insert_with(|| began.elapsed());
-            if began.elapsed() >= failed_after + OTHER_SERVERS_MAX {
+            if began.elapsed() >= failed_after + MAX_OTHER_SERVERS {
                 return Err(error);
             }
         }
-        time::sleep(LOOK_EVERY).await;
+        time::sleep(POLL_INTERVAL).await;
     }
-    let (began, mut shortest) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut shortest = None;
     let mut last_error = StoreFailure::Timeout.into();
-    for _ in 0..SAMPLES_MAX {
+    for _ in 0..MAX_SAMPLES {
         let sent = Instant::now();
         match store.read_clock().await {
             Ok(_) => shortest = Some(sent.elapsed().min(shortest.unwrap_or(Duration::MAX))),
             Err(error) => {
                 last_error = error;
                 // Some servers of a Redis Cluster may be connected later than others.
-                time::sleep(SAMPLING_MAX / 10).await;
+                time::sleep(MAX_SAMPLING / 10).await;
             }
         }
-        if shortest.is_some() && began.elapsed() >= SAMPLING_MAX {
+        if shortest.is_some() && began.elapsed() >= MAX_SAMPLING {
             break;
         }
     }

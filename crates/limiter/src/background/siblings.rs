@@ -9,22 +9,26 @@ use tokio::time;
 use crate::service::Limiter;
 
 /// How often a node renews its entry, and how long that lasts.
-const RENEW_EVERY: Duration = Duration::from_secs(10);
-const LASTS: Micros = Micros::from_secs(35);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const REGISTRATION_TTL: Micros = Micros::from_secs(35);
 /// How soon a call that has failed is repeated.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Keeps this node listed in its store, and the other listed nodes dialled. Never returns.
-pub(crate) async fn keep_meeting(limiter: &Limiter, membership: &Membership, own: SocketAddr) {
+pub(crate) async fn run_sibling_discovery(
+    limiter: &Limiter,
+    membership: &Membership,
+    own: SocketAddr,
+) {
     let mut retry = RETRY;
     loop {
         // Without the store, the last list stays in use. Other tasks report the failure.
-        if let Ok(nodes) = limiter.store().directory().announce_node(own, LASTS).await {
+        if let Ok(nodes) = limiter.store().directory().announce_node(own, REGISTRATION_TTL).await {
             membership.set_siblings(nodes);
-            time::sleep(RENEW_EVERY).await;
+            time::sleep(RENEW_INTERVAL).await;
         } else {
             time::sleep(retry).await;
-            retry = (retry * 2).min(RENEW_EVERY);
+            retry = (retry * 2).min(RENEW_INTERVAL);
         }
     }
 }

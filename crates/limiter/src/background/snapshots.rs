@@ -40,11 +40,11 @@ impl Snapshots {
     /// Creates the memory store with the records of the last snapshot. Also returns their secret, if it was kept.
     pub(crate) fn load(
         &self,
-        records_max: usize,
+        max_records: usize,
         clock: SystemClock,
     ) -> Result<(MemoryStore, Option<Secret>), LimiterError> {
         let path = self.config.path.clone();
-        let found = snapshot::load(&path, &self.claim, records_max, clock);
+        let found = snapshot::load(&path, &self.claim, max_records, clock);
         match found.map_err(LimiterError::of_file("store.snapshot", &path))? {
             LoadedSnapshot::Store { store, secret } => {
                 let records = store.records();
@@ -52,7 +52,7 @@ impl Snapshots {
                 return Ok((store, secret));
             }
             LoadedSnapshot::TooLarge { records } => {
-                return Err(LimiterError::SnapshotTooLarge { path, records, records_max });
+                return Err(LimiterError::SnapshotTooLarge { path, records, max_records });
             }
             LoadedSnapshot::Rejected { reason } => {
                 return Err(LimiterError::SnapshotRejected { path, reason });
@@ -69,7 +69,7 @@ impl Snapshots {
                 );
             }
         }
-        Ok((MemoryStore::new(records_max, clock), None))
+        Ok((MemoryStore::new(max_records, clock), None))
     }
 
     /// Writes snapshots regularly, for as long as it is polled. The first is written at once, so that a path that
@@ -113,7 +113,8 @@ impl Snapshots {
     /// Writes one snapshot, on a thread that may block on the disk.
     async fn write(self: &Arc<Self>, limiter: &Limiter) -> io::Result<u64> {
         let secret = limiter.secret();
-        let (this, store) = (Arc::clone(self), Arc::clone(limiter.store()));
+        let this = Arc::clone(self);
+        let store = Arc::clone(limiter.store());
         let written = task::spawn_blocking(move || {
             let Store::Memory(memory) = &*store else { return Ok(0) };
             let mut lock = this.lock.lock();

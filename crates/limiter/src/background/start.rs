@@ -23,16 +23,16 @@ use crate::{
 };
 
 /// How long a node that starts waits for its store, before it accepts callers.
-const START_MAX: Duration = Duration::from_secs(2);
+const MAX_START: Duration = Duration::from_secs(2);
 /// How long it waits for its seeds. Their clocks determine its windows, and they take its first changes.
-const SEEDS_MAX: Duration = Duration::from_millis(500);
+const MAX_SEEDS: Duration = Duration::from_millis(500);
 /// How long it then waits for `strict` limits. This covers loading the region weights, and a recovery in which every
 /// region responds. A longer recovery affects all nodes of the region alike, and must not hold up the other limits.
 const MAX_STRICT_WAIT: Duration = Duration::from_secs(3);
 /// How often the seeds, the secret and the store are checked.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the node checks that Redis still has the secret.
-const SECRET_EVERY: Duration = Duration::from_secs(1);
+const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How far a start has come.
 #[derive(Default)]
@@ -65,7 +65,7 @@ pub(crate) async fn run(
             progress.has_secret.store(true, Ordering::Release);
         }
     };
-    let open_at_last = Instant::now() + START_MAX;
+    let open_at_last = Instant::now() + MAX_START;
     let agreed = time::timeout_at(open_at_last, secret()).await;
     if agreed.is_err() {
         // Only Redis has the secret, and it does not answer. Until it does, `on_store_failure` decides, and `degrade`
@@ -101,7 +101,7 @@ async fn agree_on_secret(limiter: &Limiter, store: &Store) {
                     logged = true;
                     warn!(%reason, "cannot get the region's secret from the store");
                 }
-                time::sleep(LOOK_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -114,7 +114,7 @@ async fn keep_secret(limiter: &Limiter, store: &Store, config: &LimiterConfig) {
         return std::future::pending().await;
     }
     loop {
-        time::sleep(SECRET_EVERY).await;
+        time::sleep(SECRET_POLL_INTERVAL).await;
         let ours = limiter.secret();
         // An unreachable Redis is tried again; the task that connects to it logs that.
         if let Ok(secret) = store.agree_on_secret(ours).await
@@ -131,7 +131,7 @@ async fn keep_secret(limiter: &Limiter, store: &Store, config: &LimiterConfig) {
 /// Waits until the store can serve every caller: each server of a Redis Cluster has a part of them.
 async fn wait_until_available(store: &Store) {
     while !store.is_reachable() || !store.unavailable().is_empty() {
-        time::sleep(LOOK_EVERY).await;
+        time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -142,34 +142,36 @@ async fn wait_for_strict(limiter: &Limiter) {
         wait_until_available(limiter.store()).await;
     }
     while strict::outage(limiter, &limiter.status()).is_some() {
-        time::sleep(LOOK_EVERY).await;
+        time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits a short while until every seed has answered.
 async fn wait_for_seeds(limiter: &Limiter, network: &ClusterNetwork, config: &LimiterConfig) {
     let (Some(cluster), Some(transport)) = (&config.cluster, network.transport()) else { return };
-    let mut look = time::interval(LOOK_EVERY);
+    let mut look = time::interval(POLL_INTERVAL);
     let mut silent: Vec<&NodeAddress> = cluster.seeds.iter().collect();
     let answered = async {
         let mut seeds = Vec::new();
         for seed in &cluster.seeds {
             seeds.push((seed, addresses_of(seed).await));
         }
-        let has_answered = |addresses: &Vec<SocketAddr>| {
+        let has_responded = |addresses: &Vec<SocketAddr>| {
             let peers = limiter.engine().peers(limiter.clock().now());
             // A peer has answered when it has sent a reading of its clock.
-            let mut sessions = addresses.iter().filter_map(|address| transport.peer_at(*address));
-            sessions
-                .any(|session| peers.iter().any(|peer| peer.answered && peer.session == session))
+            let mut incarnations =
+                addresses.iter().filter_map(|address| transport.peer_at(*address));
+            incarnations.any(|incarnation| {
+                peers.iter().any(|peer| peer.answered && peer.incarnation == incarnation)
+            })
         };
         while !silent.is_empty() {
             look.tick().await;
-            let unanswered = seeds.iter().filter(|(_, addresses)| !has_answered(addresses));
+            let unanswered = seeds.iter().filter(|(_, addresses)| !has_responded(addresses));
             silent = unanswered.map(|(seed, _)| *seed).collect();
         }
     };
-    if time::timeout(SEEDS_MAX, answered).await.is_err() {
+    if time::timeout(MAX_SEEDS, answered).await.is_err() {
         let seeds = silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         info!(%seeds, "starting without these seeds, which have not answered yet");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tidegate_core::{
-    engine::{StoreAnswer, StoreCall, StoreRequest, StoreTask, TaskTicket},
+    engine::{PendingCall, StoreCall, StoreRequest, StoreResponse, StoreTask},
     store_guard::StoreFailure,
     time::Micros,
 };
@@ -16,23 +16,23 @@ use tokio_util::sync::CancellationToken;
 use crate::service::Limiter;
 
 /// How often the store is checked for a new epoch.
-const LOOK_EVERY: Micros = Micros::from_millis(100);
+const POLL_INTERVAL: Micros = Micros::from_millis(100);
 /// The shortest pause, unless an answer or a frame of another region comes before.
-const PAUSE_MIN: Micros = Micros::from_millis(2);
+const MIN_PAUSE: Micros = Micros::from_millis(2);
 /// Most calls under way at a time.
-const CALLS_MAX: usize = 256;
+const MAX_CALLS: usize = 256;
 /// How long a node that stops tries to write what it has admitted without its store.
-const WRITE_MAX: Duration = Duration::from_secs(2);
+const MAX_WRITE: Duration = Duration::from_secs(2);
 
 /// A call's ticket and result.
-type CallResult = (TaskTicket, Result<StoreAnswer, StoreFailure>);
+type CallResult = (PendingCall, Result<StoreResponse, StoreFailure>);
 
 /// Carries out calls until `stop` completes. Then writes what waits for the store, and tells peers that this
 /// node is leaving.
 pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
     let engine = limiter.engine();
     let cancel = CancellationToken::new();
-    let mut caller = StoreCaller { limiter, cancel: &cancel, under_way: FuturesUnordered::new() };
+    let mut caller = StoreCaller { limiter, cancel: &cancel, in_flight: FuturesUnordered::new() };
     tokio::select! {
         () = caller.run_until(|| false) => {}
         () = stop => {}
@@ -42,7 +42,7 @@ pub(crate) async fn run(limiter: &Limiter, stop: impl Future<Output = ()>) {
         status.updates.queued == 0 && !status.has_unwritten
     };
     let may_end = || is_written() || !may_call(limiter);
-    let _ = time::timeout(WRITE_MAX, caller.run_until(may_end)).await;
+    let _ = time::timeout(MAX_WRITE, caller.run_until(may_end)).await;
     if !is_written() {
         caller.cancel_calls().await;
     }
@@ -60,7 +60,7 @@ struct StoreCaller<'a> {
     limiter: &'a Limiter,
     cancel: &'a CancellationToken,
     /// They outlast one phase of a stop, since the engine waits for each ticket.
-    under_way: FuturesUnordered<BoxFuture<'a, CallResult>>,
+    in_flight: FuturesUnordered<BoxFuture<'a, CallResult>>,
 }
 
 impl StoreCaller<'_> {
@@ -69,8 +69,8 @@ impl StoreCaller<'_> {
         let limiter = self.limiter;
         let policies = limiter.policies();
         self.cancel.cancel();
-        while let Some((ticket, result)) = self.under_way.next().await {
-            limiter.engine().handle_store(&policies, limiter.clock().now(), ticket, result);
+        while let Some((pending, result)) = self.in_flight.next().await {
+            limiter.engine().handle_store(&policies, limiter.clock().now(), pending, result);
         }
     }
 
@@ -84,27 +84,28 @@ impl StoreCaller<'_> {
                 for (bucket, epoch) in store.epochs() {
                     engine.handle_epoch(clock.now(), bucket, epoch);
                 }
-                look_at = clock.now().next_tick(LOOK_EVERY);
+                look_at = clock.now().next_tick(POLL_INTERVAL);
             }
             if !store.is_reachable() {
                 engine.drop_received();
             }
-            let (policies, may_call) = (limiter.policies(), may_call(limiter));
+            let policies = limiter.policies();
+            let may_call = may_call(limiter);
             while may_call
-                && self.under_way.len() < CALLS_MAX
+                && self.in_flight.len() < MAX_CALLS
                 && let Some(call) = engine.poll_store(&policies, clock.now())
             {
-                self.under_way.push(carry_out(limiter, call, self.cancel).boxed());
+                self.in_flight.push(carry_out(limiter, call, self.cancel).boxed());
             }
             send_news(limiter);
             let now = clock.now();
             let mut next = engine.defer_if_idle(look_at);
             if may_call {
-                next = next.min(engine.next_store(now).max(now + PAUSE_MIN));
+                next = next.min(engine.next_store(now).max(now + MIN_PAUSE));
             }
             tokio::select! {
-                Some((ticket, answer)) = self.under_way.next() => {
-                    engine.handle_store(&policies, clock.now(), ticket, answer);
+                Some((pending, response)) = self.in_flight.next() => {
+                    engine.handle_store(&policies, clock.now(), pending, response);
                     send_news(limiter);
                     // The memory store answers at once, so a backlog of merges would keep this thread from checks.
                     if matches!(**store, Store::Memory(_)) {
@@ -127,26 +128,26 @@ fn send_news(limiter: &Limiter) {
 
 async fn carry_out(limiter: &Limiter, call: StoreCall, cancel: &CancellationToken) -> CallResult {
     let result = cancel.run_until_cancelled(send(limiter, &call)).await;
-    (call.ticket, result.unwrap_or(Err(StoreFailure::Timeout)))
+    (call.pending, result.unwrap_or(Err(StoreFailure::Timeout)))
 }
 
-async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreAnswer, StoreFailure> {
+async fn send(limiter: &Limiter, call: &StoreCall) -> Result<StoreResponse, StoreFailure> {
     let op = name(call.task());
-    let answer = match &call.request {
+    let response = match &call.request {
         StoreRequest::Command(command) => {
-            limiter.run_upkeep(op, command).await.map(StoreAnswer::Command)
+            limiter.run_upkeep(op, command).await.map(StoreResponse::Command)
         }
         StoreRequest::Shard(bucket, call) => {
-            limiter.store().call_shard(*bucket, call).await.map(StoreAnswer::Shard)
+            limiter.store().call_shard(*bucket, call).await.map(StoreResponse::Shard)
         }
         StoreRequest::Page(request) => {
             let (metrics, sent_at) = (limiter.metrics(), limiter.clock().now());
             let page = limiter.store().read_page(*request).await;
-            metrics.store_answered(op, clock::duration(limiter.clock().now().since(sent_at)));
-            page.inspect_err(|error| metrics.store_failed(error.kind)).map(StoreAnswer::Page)
+            metrics.record_store_latency(op, clock::duration(limiter.clock().now().since(sent_at)));
+            page.inspect_err(|error| metrics.store_failed(error.kind)).map(StoreResponse::Page)
         }
     };
-    answer.map_err(|error| error.kind)
+    response.map_err(|error| error.kind)
 }
 
 /// The name of a call in metrics. Shard calls are not counted.
@@ -154,10 +155,10 @@ const fn name(task: StoreTask) -> &'static str {
     match task {
         StoreTask::Heal => "heal",
         StoreTask::Recovery => "recovery",
-        StoreTask::Places => "places",
+        StoreTask::Slots => "slots",
         StoreTask::Merge => "merge",
         StoreTask::Refresh => "refresh",
-        StoreTask::Sweep => "sweep",
+        StoreTask::AntiEntropy => "anti_entropy",
         StoreTask::Sums | StoreTask::Update => "report",
         StoreTask::Transfer => "transfer",
         StoreTask::Reversal => "refund",

@@ -46,7 +46,7 @@ pub(super) fn has_strict_limits(limiter: &Limiter) -> bool {
 
 /// The cause of a suspension and its fix, as the end of a sentence.
 fn suspension_cause(limiter: &Limiter, status: &EngineStatus) -> Option<String> {
-    let region = &limiter.engine().session().id.region;
+    let region = &limiter.engine().incarnation().id.region;
     let regions = &status.config.regions;
     if !regions.takes_part(RegionNumber::of(region)) {
         return Some(format!(
@@ -70,7 +70,7 @@ fn suspension_cause(limiter: &Limiter, status: &EngineStatus) -> Option<String> 
 
     if status.strict_suspended {
         let cause = if status.clock.alarm {
-            "because the clock of this region's store is off (`cluster.clock_error`): synchronize it with NTP"
+            "because the clock of this region's store is off (`cluster.max_clock_skew`): synchronize it with NTP"
         } else {
             "until this node has verified its clock and the region weights"
         };

@@ -11,7 +11,7 @@ use tidegate_core::{
     policy::Limit,
     time::{Anchor, ClusterTime, Micros, Window, WindowId},
 };
-use tidegate_store::{Directory, StoreError, directory::Note};
+use tidegate_store::{Directory, StoreError, directory::Annotation};
 
 use super::{Profile, Version};
 use crate::codec;
@@ -241,10 +241,10 @@ pub(crate) async fn store_histories(
             Origin::Local => merged.equals_ignoring_time(&stored),
             Origin::Remote => merged == stored,
         };
-        let lasts = merged.expires().since(now).min(Window::MAX.times(3));
-        (!is_redundant && lasts > Micros::ZERO).then(|| Note {
+        let ttl = merged.expires().since(now).min(Window::MAX.times(3));
+        (!is_redundant && ttl > Micros::ZERO).then(|| Annotation {
             key,
-            lasts,
+            ttl,
             bytes: merged.encode().into(),
             replaces,
         })
@@ -253,22 +253,22 @@ pub(crate) async fn store_histories(
     tokio::task::yield_now().await;
 
     // The first attempt assumes a new caller. If that is wrong, it serves as the read.
-    let mut notes: Vec<_> =
+    let mut annotations: Vec<_> =
         updates.iter().filter_map(|(key, bytes)| merge(*key, bytes, Vec::new())).collect();
     let mut changed = Vec::new();
     for _ in 0..MAX_SWAP_ATTEMPTS {
-        let conflicts = directory.write_notes(&notes).await?;
-        for (note, conflict) in std::mem::take(&mut notes).into_iter().zip(conflicts) {
+        let conflicts = directory.write_annotations(&annotations).await?;
+        for (note, conflict) in std::mem::take(&mut annotations).into_iter().zip(conflicts) {
             match conflict {
-                Some(stored) => notes.extend(merge(note.key, &note.bytes, stored)),
+                Some(stored) => annotations.extend(merge(note.key, &note.bytes, stored)),
                 None => changed.push((note.key, note.bytes)),
             }
         }
-        if notes.is_empty() {
+        if annotations.is_empty() {
             return Ok(changed);
         }
     }
-    Err(StoreError::refused("other nodes keep changing a caller's labels".into()))
+    Err(StoreError::rejected("other nodes keep changing a caller's labels".into()))
 }
 
 #[cfg(test)]
@@ -279,7 +279,7 @@ mod tests {
 
     fn limit() -> Limit {
         let text = "[[policy]]\nname = 'plan'\nkey = ['api_key']\n\
-                    limit = [{ name = 'monthly', quantity = 9, window = 'month', anchor = 'date' }]";
+                    limit = [{ name = 'monthly', quota = 9, window = 'month', anchor = 'date' }]";
         PolicySet::parse(text).unwrap().policies[0].limits[0].clone()
     }
 
@@ -290,8 +290,8 @@ mod tests {
         for (time, &(tier, day, window)) in (0..).zip(requests) {
             let profile = Profile {
                 version: Version::Request(time),
-                show: vec![("tier".into(), tier.into())],
-                quantities: Vec::new(),
+                labels: vec![("tier".into(), tier.into())],
+                quotas: Vec::new(),
                 anchors: Vec::from_iter(Anchor::new(1, day).map(|anchor| (id.0, anchor))),
             };
             let window = window.map(|window| (id, WindowId(window)));
@@ -315,7 +315,7 @@ mod tests {
     fn assert_bill(history: &ProfileHistory, id: u64, tier: &str, days: [u8; 2]) {
         let bill = history.bill(&limit(), WindowId(id)).unwrap();
         let windows = days.map(|day| limit().window.at_anchor(Anchor::new(1, day)));
-        assert_eq!((&*bill.profile.show[0].1, [bill.dates, bill.schedule]), (tier, windows));
+        assert_eq!((&*bill.profile.labels[0].1, [bill.dates, bill.schedule]), (tier, windows));
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
         assert!(history.bill(&limit(), WindowId(6)).is_none());
         assert_bill(&history, 7, "pro", [0, 0]);
         assert_bill(&history, 8, "free", [0, 0]);
-        assert_eq!(history.latest().unwrap().show[0].1, "blocked");
+        assert_eq!(history.latest().unwrap().labels[0].1, "blocked");
     }
 
     #[test]

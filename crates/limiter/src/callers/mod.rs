@@ -21,7 +21,7 @@ pub(crate) use names::NameCache;
 pub(crate) use profile::{Profile, Version, name_key, names_of};
 pub use resolved::ResolvedCaller;
 pub use scores::RankBy;
-pub(crate) use scores::{Score, Scoreboard, ScoresOfLimit};
+pub(crate) use scores::{LimitScores, Score, Scoreboard};
 pub(crate) use thresholds::{Crossing, Thresholds, reached};
 pub use thresholds::{EventData, ThresholdEvent};
 
@@ -127,7 +127,7 @@ impl<F: Fn() -> ClusterTime> DecidedRequest<'_, F> {
     }
 
     /// Whether a limit has refused the request, or would have outside shadow mode.
-    fn is_refusal(&self, verdict: &LimitVerdict) -> bool {
+    fn is_denial(&self, verdict: &LimitVerdict) -> bool {
         self.is_check && !verdict.allowed && !verdict.policy.counts_unlimited()
     }
 }
@@ -139,12 +139,12 @@ pub(crate) fn limit_of(verdict: &LimitVerdict) -> LimitId {
 }
 
 impl CallerTables {
-    /// Notes a decision. For policies without `show` and `notify`, this only reads these two fields.
+    /// Notes a decision. For policies without `labels` and `notify`, this only reads these two fields.
     #[inline]
     pub(crate) fn observe(&self, request: &DecidedRequest<'_, impl Fn() -> ClusterTime>) {
         for (index, verdict) in request.verdicts().enumerate() {
-            if !verdict.policy.show.is_empty() {
-                self.scores.observe(limit_of(verdict), verdict, request.is_refusal(verdict));
+            if !verdict.policy.labels.is_empty() {
+                self.scores.observe(limit_of(verdict), verdict, request.is_denial(verdict));
                 if request.verdicts().take(index).all(|earlier| earlier.caller != verdict.caller) {
                     self.names.observe(request, verdict);
                 }

@@ -17,7 +17,7 @@ use tidegate_core::{
     check::LimitVerdict,
     ids::{Caller, Key, LimitId, StoreEpoch},
     policy::Algorithm,
-    store::CallerBucket,
+    store::StoreShard,
     time::{Anchor, ClusterTime, Micros, MonoTime, Window, WindowId},
 };
 use tidegate_store::{Store, directory::CallerSlice};
@@ -25,19 +25,19 @@ use tokio::sync::Notify;
 
 use super::{
     DecidedRequest, HistoryUpdate, Profile, ProfileHistory, Version, limit_of, name_key,
-    scores::REFUSALS_KEPT,
+    scores::DENIALS_KEPT,
 };
 
 /// The memory of one shard: 32 MiB in all, which is about 170,000 callers.
-const SHARD_BYTES_MAX: usize = 512 << 10;
+const MAX_SHARD_BYTES: usize = 512 << 10;
 /// What a cached profile takes beside its bytes.
 const ENTRY_BYTES: usize = 128;
 /// A profile is written again after this long, since another node may have written another one meanwhile.
-const FRESH_MAX: Micros = Micros::from_secs(600);
+const MAX_FRESH: Micros = Micros::from_secs(600);
 /// With shorter windows, it is still written only once in this time.
-const FRESH_MIN: Micros = Micros::from_secs(10);
+const MIN_FRESH: Micros = Micros::from_secs(10);
 /// How many callers without a count get a name in a second. An attacker can invent them at no cost.
-const UNCOUNTED_MAX: u32 = 16;
+const MAX_UNCOUNTED: u32 = 16;
 /// A shorter window keeps its own labels only if it is the policy's longest. Each tracked window costs memory and writes.
 const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 /// The maximum number of changes waiting to be pushed to other regions. Anti-entropy delivers the rest.
@@ -63,7 +63,7 @@ pub(crate) struct NameCache {
     /// Wakes the task that writes.
     pub(crate) has_unwritten: Notify,
     /// The store's epochs as of the last flush, or `None` if that failed.
-    pub(crate) flushed: Mutex<Option<Vec<(CallerBucket, StoreEpoch)>>>,
+    pub(crate) flushed: Mutex<Option<Vec<(StoreShard, StoreEpoch)>>>,
     /// Sequence numbers of the last flush that began, and of the last one that succeeded.
     pub(crate) started_flush: AtomicU64,
     pub(crate) completed_flush: AtomicU64,
@@ -102,7 +102,7 @@ struct RequestSummary {
 }
 
 fn is_billing_window(verdict: &LimitVerdict) -> bool {
-    verdict.limit().window.usual_length() >= MIN_BILLING_WINDOW
+    verdict.limit().window.nominal_length() >= MIN_BILLING_WINDOW
 }
 
 /// The window of a limit, or the length of a ban.
@@ -115,14 +115,14 @@ fn anchor_of(verdict: &LimitVerdict) -> Option<(u32, Anchor)> {
     Some((limit_of(verdict).0, verdict.anchor?))
 }
 
-/// The verdict's entry in [`Profile::quantities`], unless the caller has the default quota.
+/// The verdict's entry in [`Profile::quotas`], unless the caller has the default quota.
 fn custom_quota(verdict: &LimitVerdict) -> Option<(u32, Option<u64>)> {
     if verdict.policy.counts_unlimited() {
         return Some((limit_of(verdict).0, None));
     }
     // The record already has the credit.
     let (policy, index) = verdict.policy.without_credit(verdict.index);
-    policy.is_adjusted(index).then(|| (limit_of(verdict).0, Some(policy.limit(index).quantity)))
+    policy.is_adjusted(index).then(|| (limit_of(verdict).0, Some(policy.limit(index).quota)))
 }
 
 /// Hashes a caller's quotas, anchors and billing windows.
@@ -131,7 +131,7 @@ fn hash_terms<'a>(
     hasher: &mut impl Hasher,
 ) {
     for limit in verdicts.clone().map(LimitVerdict::limit) {
-        (limit.id, limit.quantity, limit.ban).hash(hasher);
+        (limit.id, limit.quota, limit.ban).hash(hasher);
     }
     for anchor in verdicts.clone().filter_map(anchor_of) {
         anchor.hash(hasher);
@@ -162,7 +162,7 @@ fn labeled_windows<'a>(
     let exported = verdicts.filter(|verdict| {
         !verdict.policy.is_ban() && verdict.limit().algorithm != Algorithm::Concurrency
     });
-    let length = |verdict: &LimitVerdict| verdict.limit().window.usual_length();
+    let length = |verdict: &LimitVerdict| verdict.limit().window.nominal_length();
     let longest = exported.clone().map(length).max();
     exported
         .filter(move |verdict| is_billing_window(verdict) || Some(length(verdict)) == longest)
@@ -208,7 +208,7 @@ impl NameCache {
         let is_pending = request.decision.degraded || request.decision.reservation.is_some();
         let is_counted =
             is_admitted && is_pending || verdicts.clone().any(|verdict| verdict.used > 0);
-        if !is_counted && !verdicts.clone().any(|verdict| request.is_refusal(verdict)) {
+        if !is_counted && !verdicts.clone().any(|verdict| request.is_denial(verdict)) {
             return;
         }
 
@@ -217,7 +217,7 @@ impl NameCache {
         let mut hasher = self.hashes.build_hasher();
         let shown = labels().inspect(|pair| pair.hash(&mut hasher)).count();
         // A report often has only the key. It must not replace the name that checks have brought.
-        if shown == 0 || !request.is_check && shown < first.policy.show.len() {
+        if shown == 0 || !request.is_check && shown < first.policy.labels.len() {
             return;
         }
         hash_terms(verdicts.clone(), &mut hasher);
@@ -225,28 +225,28 @@ impl NameCache {
         let content = hasher.finish();
 
         let longest =
-            verdicts.clone().max_by_key(|one| window_of(one).usual_length()).unwrap_or(first);
+            verdicts.clone().max_by_key(|one| window_of(one).nominal_length()).unwrap_or(first);
         if !self.is_write_due(longest, content, is_admitted, now) {
             return;
         }
         // An attacker can invent denied callers at no cost.
-        if !is_counted && self.uncounted.fetch_add(1, Relaxed) >= UNCOUNTED_MAX {
+        if !is_counted && self.uncounted.fetch_add(1, Relaxed) >= MAX_UNCOUNTED {
             return;
         }
 
         let cluster = (request.cluster)();
         let window = window_of(longest);
-        let fresh = window.end(window.id_at(cluster)).since(cluster).clamp(FRESH_MIN, FRESH_MAX);
+        let fresh = window.end(window.id_at(cluster)).since(cluster).clamp(MIN_FRESH, MAX_FRESH);
         let ttl = if is_counted {
             usage_ttl(verdicts.clone(), cluster, fresh)
         } else {
-            fresh + REFUSALS_KEPT
+            fresh + DENIALS_KEPT
         };
 
         let profile = Profile {
             version: Version::Request(cluster.0),
-            show: labels().map(|(name, value)| (name.into(), value.into())).collect(),
-            quantities: verdicts.clone().filter_map(custom_quota).collect(),
+            labels: labels().map(|(name, value)| (name.into(), value.into())).collect(),
+            quotas: verdicts.clone().filter_map(custom_quota).collect(),
             anchors: verdicts.clone().filter_map(anchor_of).collect(),
         };
         let windows = labeled_windows(verdicts).filter(|_| is_admitted);
@@ -391,7 +391,7 @@ impl CachedProfile {
 
 impl NameShard {
     const fn is_crowded(&self) -> bool {
-        self.bytes > SHARD_BYTES_MAX / 16 * 15
+        self.bytes > MAX_SHARD_BYTES / 16 * 15
     }
 
     /// Whether this miss is one of the sample.
@@ -409,7 +409,7 @@ impl NameShard {
         }
         self.unwritten.insert(caller);
         let mut dropped = 0;
-        while self.bytes > SHARD_BYTES_MAX
+        while self.bytes > MAX_SHARD_BYTES
             && let Some(oldest) = self.oldest.pop_front()
         {
             self.bytes -= self.by_caller.remove(&oldest).map_or(0, |gone| gone.memory_bytes());

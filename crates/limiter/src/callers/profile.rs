@@ -34,10 +34,10 @@ pub(crate) enum Version {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct Profile {
     pub(crate) version: Version,
-    /// The attributes of the policy's `show`, with their values.
-    pub(crate) show: Vec<(String, String)>,
-    /// The limits for which it has a quantity of its own, by their numbers. `None` means unlimited.
-    pub(crate) quantities: Vec<(u32, Option<u64>)>,
+    /// The attributes of the policy's `labels`, with their values.
+    pub(crate) labels: Vec<(String, String)>,
+    /// The limits for which it has a quota of its own, by their numbers. `None` means unlimited.
+    pub(crate) quotas: Vec<(u32, Option<u64>)>,
     /// Its anchors, by the numbers of their limits.
     pub(crate) anchors: Vec<(u32, Anchor)>,
 }
@@ -54,16 +54,16 @@ impl Profile {
 
     /// Replaces the caller's quota and anchor under one limit.
     pub(crate) fn set_terms(&mut self, limit: &Limit, quota: Option<u64>, anchor: Option<Anchor>) {
-        self.quantities.retain(|(id, _)| *id != limit.id.0);
-        self.quantities.extend((quota != Some(limit.quantity)).then_some((limit.id.0, quota)));
+        self.quotas.retain(|(id, _)| *id != limit.id.0);
+        self.quotas.extend((quota != Some(limit.quota)).then_some((limit.id.0, quota)));
         self.anchors.retain(|(id, _)| *id != limit.id.0);
         self.anchors.extend(anchor.map(|anchor| (limit.id.0, anchor)));
     }
 
-    /// The caller's quantity under a limit; `None` if it is unlimited.
-    pub(crate) fn quantity(&self, limit: &Limit) -> Option<u64> {
-        let own = self.quantities.iter().find(|(id, _)| *id == limit.id.0);
-        own.map_or(Some(limit.quantity), |(_, quantity)| *quantity)
+    /// The caller's quota under a limit; `None` if it is unlimited.
+    pub(crate) fn quota(&self, limit: &Limit) -> Option<u64> {
+        let own = self.quotas.iter().find(|(id, _)| *id == limit.id.0);
+        own.map_or(Some(limit.quota), |(_, quota)| *quota)
     }
 
     /// The caller's anchor under a limit; `None` if it counts by the calendar.
@@ -74,7 +74,7 @@ impl Profile {
     /// Its attributes, except those that the policy no longer shows.
     pub(crate) fn shown_by(&self, policy: &Policy) -> BTreeMap<String, String> {
         let is_shown =
-            |(name, _): &&(String, String)| policy.show.iter().any(|one| **one == **name);
-        self.show.iter().filter(is_shown).cloned().collect()
+            |(name, _): &&(String, String)| policy.labels.iter().any(|one| **one == **name);
+        self.labels.iter().filter(is_shown).cloned().collect()
     }
 }

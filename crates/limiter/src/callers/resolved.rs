@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::{
     ids::{Caller, Secret},
-    policy::{Attributes, Limit, Policy, PolicyExplanation, QuantitySource, attribute},
+    policy::{Attributes, Limit, Policy, PolicyExplanation, QuotaSource, attribute},
     time::Anchor,
 };
 
@@ -17,7 +17,7 @@ pub struct ResolvedCaller<'a> {
     pub policy: &'a Policy,
     /// The caller's fingerprint.
     pub id: Caller,
-    /// Its key attributes, or its `show` attributes if it was found in the store.
+    /// Its key attributes, or its `labels` attributes if it was found in the store.
     pub labels: BTreeMap<String, String>,
     /// Whether the policy has tiers and the caller's tier is unknown.
     pub assumes_default_tier: bool,
@@ -41,14 +41,14 @@ impl<'a> ResolvedCaller<'a> {
             profile
                 .anchors
                 .extend(policy.anchor_of(entry.limit, attributes).map(|anchor| (id, anchor)));
-            if entry.source != QuantitySource::Limit {
-                profile.quantities.push((id, entry.applied.map(|limit| limit.quantity)));
+            if entry.source != QuotaSource::Limit {
+                profile.quotas.push((id, entry.applied.map(|limit| limit.quota)));
             }
         }
 
         let has_tier = attribute(attributes, "tier").is_some()
-            || explained.limits.iter().any(|entry| matches!(entry.source, QuantitySource::Tier(_)));
-        let uses_defaults = profile.quantities.len() < policy.limits.len();
+            || explained.limits.iter().any(|entry| matches!(entry.source, QuotaSource::Tier(_)));
+        let uses_defaults = profile.quotas.len() < policy.limits.len();
         let mut conditions = policy.overrides.iter().flat_map(|entry| &entry.matches);
         let may_have_override =
             conditions.any(|condition| attribute(attributes, &condition.attribute).is_none());
@@ -78,6 +78,6 @@ impl<'a> ResolvedCaller<'a> {
 
     /// `None` if the caller is unlimited.
     pub(crate) fn quota(&self, limit: &Limit) -> Option<u64> {
-        self.profile.quantity(limit)
+        self.profile.quota(limit)
     }
 }

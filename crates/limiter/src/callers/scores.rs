@@ -16,15 +16,15 @@ use tidegate_core::{
 use tidegate_store::directory::CallerSlice;
 
 /// Refusals are ranked in periods of this length, …
-const REFUSAL_PERIOD: Micros = Micros::from_secs(300);
+const DENIAL_PERIOD: Micros = Micros::from_secs(300);
 /// … of which this many count.
-const REFUSAL_PERIODS: u64 = 3;
+const DENIAL_PERIODS: u64 = 3;
 /// The longest time for which a refusal counts.
-pub(crate) const REFUSALS_KEPT: Micros = REFUSAL_PERIOD.times(REFUSAL_PERIODS);
+pub(crate) const DENIALS_KEPT: Micros = DENIAL_PERIOD.times(DENIAL_PERIODS);
 /// The shortest period of a ranking by use. Scores reach the store once a second.
-const PERIOD_MIN: Micros = Micros::from_secs(10);
+const MIN_PERIOD: Micros = Micros::from_secs(10);
 /// The most callers of one limit that wait in a shard.
-const WAITING_MAX: usize = 256;
+const MAX_WAITING: usize = 256;
 
 /// The order of a list of callers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Encode, Decode)]
@@ -35,8 +35,8 @@ pub enum RankBy {
     #[default]
     Used,
     /// The requests that the limit has refused in the last 10 to 15 minutes.
-    Refused,
-    /// The use as a part of the caller's own quantity.
+    Denied,
+    /// The use as a part of the caller's own quota.
     Share,
     /// The time for which the limit's ban still lasts.
     Banned,
@@ -58,11 +58,11 @@ impl RankBy {
         let window = policy.ban_length(limit).unwrap_or(limit.window);
         let by_length = |length| Window::new(length).expect("the constant is a valid window");
         let (periods, count) = match self {
-            Self::Refused => (by_length(REFUSAL_PERIOD), REFUSAL_PERIODS),
-            _ if starts_anew(limit) => (window, 1),
+            Self::Denied => (by_length(DENIAL_PERIOD), DENIAL_PERIODS),
+            _ if resets_each_window(limit) => (window, 1),
             // Use in the period before may still count.
-            _ if window.usual_length() >= PERIOD_MIN => (window, 2),
-            _ => (by_length(PERIOD_MIN), 2),
+            _ if window.nominal_length() >= MIN_PERIOD => (window, 2),
+            _ => (by_length(MIN_PERIOD), 2),
         };
         let ranking = |age: u64| {
             let period = periods.id_at(now).0.saturating_sub(age);
@@ -78,10 +78,10 @@ impl RankBy {
 }
 
 /// Whether a limit's rankings by use begin empty with each of its windows. Anchored ones differ by caller.
-pub(crate) fn starts_anew(limit: &Limit) -> bool {
+pub(crate) fn resets_each_window(limit: &Limit) -> bool {
     limit.algorithm == Algorithm::FixedWindow
         && limit.anchor.is_none()
-        && limit.window.usual_length() >= PERIOD_MIN
+        && limit.window.nominal_length() >= MIN_PERIOD
 }
 
 /// What a caller has for each ranking of a limit.
@@ -90,34 +90,34 @@ pub(crate) struct Score {
     pub(crate) used: u64,
     /// In millionths of its capacity.
     pub(crate) share: u64,
-    pub(crate) refused: u64,
+    pub(crate) denied: u64,
 }
 
 impl Score {
     /// The score of this use. A caller without a capacity is unlimited or blocked, and has no share.
-    pub(crate) fn of_use(used: u64, capacity: Option<u64>) -> Self {
+    pub(crate) fn from_usage(used: u64, capacity: Option<u64>) -> Self {
         let share = capacity.filter(|capacity| *capacity > 0).map_or(0, |capacity| {
             // A ranking holds 53 bits.
             (used as f64 * 1e6 / capacity as f64).ceil().min(1e15) as u64
         });
-        Self { used, share, refused: 0 }
+        Self { used, share, denied: 0 }
     }
 
     pub(crate) const fn by(self, by: RankBy) -> u64 {
         match by {
             RankBy::Used | RankBy::Banned => self.used,
             RankBy::Share => self.share,
-            RankBy::Refused => self.refused,
+            RankBy::Denied => self.denied,
         }
     }
 
     const fn exceeds(self, floor: Self) -> bool {
-        self.used > floor.used || self.share > floor.share || self.refused > floor.refused
+        self.used > floor.used || self.share > floor.share || self.denied > floor.denied
     }
 }
 
 /// The scores of a limit's callers, each with the window of its use.
-pub(crate) type ScoresOfLimit = Vec<(Caller, (WindowId, Score))>;
+pub(crate) type LimitScores = Vec<(Caller, (WindowId, Score))>;
 
 /// The scores that wait for the store.
 pub(crate) struct Scoreboard {
@@ -138,9 +138,9 @@ impl Default for Scoreboard {
 }
 
 impl Scoreboard {
-    pub(super) fn observe(&self, limit: LimitId, verdict: &LimitVerdict, is_refusal: bool) {
+    pub(super) fn observe(&self, limit: LimitId, verdict: &LimitVerdict, is_denial: bool) {
         let capacity = (!verdict.policy.counts_unlimited()).then(|| verdict.limit().capacity());
-        let score = Score { refused: is_refusal.into(), ..Score::of_use(verdict.used, capacity) };
+        let score = Score { denied: is_denial.into(), ..Score::from_usage(verdict.used, capacity) };
         self.note(limit, verdict.caller, verdict.window_id, score);
     }
 
@@ -151,19 +151,19 @@ impl Scoreboard {
         if !score.exceeds(waiting.floor) {
             return;
         }
-        if waiting.by_caller.len() >= WAITING_MAX {
+        if waiting.by_caller.len() >= MAX_WAITING {
             waiting.keep_highest();
         }
         let known = waiting.by_caller.entry(caller).or_default();
-        *known = (window_id, Score { refused: known.1.refused + score.refused, ..score });
+        *known = (window_id, Score { denied: known.1.denied + score.denied, ..score });
     }
 
     /// Takes all scores. `floor_of` gives the lowest scores of a limit's rankings, or `None` if it has none.
     pub(crate) fn take(
         &self,
         floor_of: impl Fn(LimitId) -> Option<Score>,
-    ) -> HashMap<LimitId, ScoresOfLimit> {
-        let mut all: HashMap<_, ScoresOfLimit> = HashMap::new();
+    ) -> HashMap<LimitId, LimitScores> {
+        let mut all: HashMap<_, LimitScores> = HashMap::new();
         for shard in &self.shards {
             shard.lock().retain(|limit, waiting| {
                 if !waiting.by_caller.is_empty() {
@@ -181,10 +181,10 @@ impl WaitingScores {
     fn keep_highest(&mut self) {
         let quartile = |by: RankBy| {
             let mut all: Vec<_> = self.by_caller.values().map(|(_, score)| score.by(by)).collect();
-            *all.select_nth_unstable(WAITING_MAX * 3 / 4).1
+            *all.select_nth_unstable(MAX_WAITING * 3 / 4).1
         };
-        let [used, share, refused] = [RankBy::Used, RankBy::Share, RankBy::Refused].map(quartile);
-        self.by_caller.retain(|_, (_, score)| score.exceeds(Score { used, share, refused }));
-        self.floor = Score { used, share, refused: 0 };
+        let [used, share, denied] = [RankBy::Used, RankBy::Share, RankBy::Denied].map(quartile);
+        self.by_caller.retain(|_, (_, score)| score.exceeds(Score { used, share, denied }));
+        self.floor = Score { used, share, denied: 0 };
     }
 }

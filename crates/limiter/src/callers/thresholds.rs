@@ -29,7 +29,7 @@ use super::{CallerId, DecidedRequest, UtcTime};
 use crate::codec;
 
 /// The most crossings that wait for the store.
-const WAITING_MAX: usize = 16_384;
+const MAX_WAITING: usize = 16_384;
 /// How many crossings a node remembers as raised. Two that share a slot only cost the store a read.
 const RAISED_SLOTS: usize = 1 << 16;
 
@@ -59,11 +59,11 @@ pub struct EventData {
     #[serde(serialize_with = "as_caller_id")]
     pub id: [u8; 16],
     /// The attributes that name the caller.
-    pub show: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// The settled usage when it was raised.
     pub used: u64,
-    /// The caller's own quantity; of a bucket, its burst.
-    pub quantity: u64,
+    /// The caller's own quota; of a bucket, its burst.
+    pub quota: u64,
     /// When the window ends.
     pub window_end: UtcTime,
 }
@@ -95,7 +95,7 @@ pub(crate) struct Crossing {
     pub(crate) window_total: u64,
     pub(crate) reset_generation: u64,
     /// `None` if only the store has the caller's name.
-    pub(crate) show: Option<BTreeMap<String, String>>,
+    pub(crate) labels: Option<BTreeMap<String, String>>,
 }
 
 /// The thresholds of a limit that this use has reached, in millionths.
@@ -147,9 +147,9 @@ impl Crossing {
             limit: limit.name.to_string(),
             threshold: percent_text(part),
             id: self.caller.to_bytes(),
-            show: self.show.clone().unwrap_or_default(),
+            labels: self.labels.clone().unwrap_or_default(),
             used: self.used,
-            quantity: limit.capacity(),
+            quota: limit.capacity(),
             window_end: self.window().end(self.window_id).into(),
         };
         ThresholdEvent { id: format!("evt_{}", CallerId(id)), timestamp: now.into(), data }
@@ -197,9 +197,9 @@ impl Thresholds {
         }
         // A report often has only the key. The store has the name then.
         let has_name = |subject: &&CheckSubject<'_>| {
-            request.is_check || policy.shown(subject.attributes).count() == policy.show.len()
+            request.is_check || policy.shown(subject.attributes).count() == policy.labels.len()
         };
-        let show = request.subject_of(verdict).filter(has_name).map(|subject| {
+        let labels = request.subject_of(verdict).filter(has_name).map(|subject| {
             policy
                 .shown(subject.attributes)
                 .map(|(name, value)| (name.into(), value.into()))
@@ -215,14 +215,14 @@ impl Thresholds {
             used,
             window_total: verdict.window_total,
             reset_generation,
-            show,
+            labels,
         });
     }
 
     /// Adds a crossing, if there is room.
     pub(crate) fn push(&self, crossing: Crossing) {
         let mut waiting = self.waiting.lock();
-        if waiting.len() >= WAITING_MAX {
+        if waiting.len() >= MAX_WAITING {
             return self.defer(&crossing);
         }
         waiting.push_back(crossing);
@@ -245,7 +245,7 @@ impl Thresholds {
     /// Schedules another attempt to confirm a crossing, replacing any earlier one of its series.
     pub(crate) fn retry(&self, crossing: Crossing) {
         let mut retries = self.retries.lock();
-        if retries.len() >= WAITING_MAX {
+        if retries.len() >= MAX_WAITING {
             return self.defer(&crossing);
         }
         if let Some(replaced) = retries.insert(crossing.series(), crossing) {

@@ -23,7 +23,7 @@ use tidegate_store::RedisUrl;
 
 pub use problem::{ConfigError, ConfigProblem};
 pub use resolve::{CLUSTER_PORT, Resolver};
-pub use timeouts::{DefaultTimeouts, ROUND_TRIP_MAX, Timeouts};
+pub use timeouts::{DefaultTimeouts, MAX_ROUND_TRIP, Timeouts};
 pub use variables::Variables;
 
 mod parts;
@@ -38,7 +38,7 @@ mod timeouts;
 mod variables;
 
 /// The longest configuration file, in bytes.
-pub const FILE_BYTES_MAX: u64 = 64 << 10;
+pub const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// The settings that a limiter runs with. The default is one region that counts in memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct LimiterConfig {
     #[doc(hidden)]
     pub default_timeouts: DefaultTimeouts,
     /// How long the store keeps idempotency records (`Idempotency-Key`): 1 s to 24 h.
-    pub remember: Duration,
+    pub idempotency_ttl: Duration,
     /// How it connects to other nodes; `None` for a single region without peers.
     #[doc(hidden)]
     pub cluster: Option<ClusterConfig>,
@@ -75,7 +75,7 @@ pub enum StoreBackend {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemoryStoreConfig {
     /// Records in the store, at most: 64 to 100,000,000.
-    pub records_max: usize,
+    pub max_records: usize,
     /// Where the records are saved for restarts; `None`: nowhere.
     pub snapshot: Option<SnapshotConfig>,
 }
@@ -101,7 +101,7 @@ pub struct RedisConfig {
     /// The prefix of all its keys: 1 to 32 of `A-Z`, `a-z`, `0-9`, `_`, `-`.
     pub namespace: String,
     /// Calls that may wait for it at a time, at most: 1 to 65,536.
-    pub calls_max: u32,
+    pub max_calls: u32,
     /// When the circuit breaker opens, since the store fails or is slow.
     pub breaker: breaker::BreakerSettings,
 }
@@ -137,9 +137,9 @@ pub struct ClusterConfig {
     /// The secret that hashes callers. All nodes of all regions need the same one.
     pub secret: Secret,
     /// The gossip interval, at which changes are replicated: 10 ms to 10 s.
-    pub gossip: Duration,
+    pub gossip_interval: Duration,
     /// How far the store's clock may be from those of other regions before the node warns: 10 ms to 1 h.
-    pub clock_error: Duration,
+    pub max_clock_skew: Duration,
     /// How long an unreachable region or node keeps its share of a limit: 1 s to 1 h.
     pub reclaim_after: Duration,
     /// The regions that share `strict` limits, with their weights, until a store has them. Without them there are no
@@ -251,12 +251,12 @@ pub fn load_file<T>(
         .map_err(|error| ConfigError { file: Some(file.into()), ..error })
 }
 
-/// Reads a file, unless it is longer than [`FILE_BYTES_MAX`].
+/// Reads a file, unless it is longer than [`MAX_FILE_BYTES`].
 pub fn read(file: &Path) -> io::Result<String> {
     let mut text = String::new();
-    File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
+    if text.len() as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it has more than {MAX_FILE_BYTES} bytes")));
     }
     Ok(text)
 }

@@ -3,7 +3,8 @@
 use std::{fs, net::SocketAddr};
 
 use tidegate_core::{
-    engine::EngineSettings, ids::Session, store::BUCKETS, store_guard::CallAdmissionSettings,
+    engine::EngineSettings, ids::Incarnation, store::STORE_SHARDS,
+    store_guard::CallAdmissionSettings,
 };
 use tidegate_store::{RedisSettings, RedisTlsConnector, StoreClaim};
 use tidegate_system::clock;
@@ -12,7 +13,7 @@ use super::{ClusterConfig, LimiterConfig, NodeAddress, RedisConfig, RedisTls, St
 use crate::error::LimiterError;
 
 /// The most checks whose refusal a node with Redis remembers.
-const REFUSALS_MAX: usize = 16_384;
+const MAX_DENIALS: usize = 16_384;
 
 impl LimiterConfig {
     /// The claim that this node writes to an empty store, and requires of any other.
@@ -23,22 +24,22 @@ impl LimiterConfig {
 
     /// The settings of the engine of this session.
     #[doc(hidden)]
-    pub fn engine_settings(&self, session: &Session) -> EngineSettings {
-        let mut settings = EngineSettings::new(session.clone());
+    pub fn engine_settings(&self, incarnation: &Incarnation) -> EngineSettings {
+        let mut settings = EngineSettings::new(incarnation.clone());
         if matches!(self.store, StoreBackend::Memory(_)) && self.cluster.is_none() {
             // Such a store cannot fail or lose records while the node runs, and no changes are sent.
-            settings.cached_max = 0;
+            settings.max_cached = 0;
         }
         if let StoreBackend::Redis(redis) = &self.store {
-            settings.refusals_max = REFUSALS_MAX;
-            settings.call_max = Some(clock::span(redis.timeout));
+            settings.max_denials = MAX_DENIALS;
+            settings.max_call_time = Some(clock::span(redis.timeout));
             if redis.url.is_spread() {
-                settings.buckets = BUCKETS;
+                settings.store_shards = STORE_SHARDS;
             }
         }
         if let Some(cluster) = &self.cluster {
-            settings.gossip = clock::span(cluster.gossip);
-            settings.clock_error = clock::span(cluster.clock_error);
+            settings.gossip_interval = clock::span(cluster.gossip_interval);
+            settings.max_clock_skew = clock::span(cluster.max_clock_skew);
             settings.reclaim_after = clock::span(cluster.reclaim_after);
             settings.expects_peers = !cluster.seeds.is_empty();
             settings.regions = cluster.regions.clone().unwrap_or(settings.regions);
@@ -60,7 +61,7 @@ impl RedisConfig {
             namespace: self.namespace.clone(),
             calls: CallAdmissionSettings {
                 breaker: self.breaker,
-                calls_max: self.calls_max,
+                max_calls: self.max_calls,
                 timeout: clock::span(self.timeout),
                 ..CallAdmissionSettings::default()
             },

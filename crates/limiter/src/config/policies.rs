@@ -18,8 +18,8 @@ impl LimiterConfig {
         let path = file.as_ref();
         let text = fs::read_to_string(path).map_err(LimiterError::of_file("policies", path))?;
         let source = path.display();
-        let policies = PolicySet::parse(&text).map_err(|mistakes| {
-            LimiterError::Policies(mistakes.iter().map(|one| one.in_source(&source)).collect())
+        let policies = PolicySet::parse(&text).map_err(|errors| {
+            LimiterError::Policies(errors.iter().map(|one| one.in_source(&source)).collect())
         })?;
         let unsupported = self.unsupported_limits(&policies, &source);
         if !unsupported.is_empty() {

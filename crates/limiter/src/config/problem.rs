@@ -7,7 +7,7 @@ use std::{fmt, ops::Range, path::PathBuf};
 pub struct ConfigProblem {
     /// The line in the file, from 1, if there is one.
     pub line: Option<usize>,
-    /// The field, such as `cluster.gossip`; empty for the file as a whole.
+    /// The field, such as `cluster.gossip_interval`; empty for the file as a whole.
     pub field: String,
     /// What is wrong, what was expected, and how to correct it.
     pub message: String,
@@ -31,7 +31,7 @@ impl ConfigProblem {
     }
 }
 
-/// `12: field "cluster.gossip": …`
+/// `12: field "cluster.gossip_interval": …`
 impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(line) = self.line {
@@ -59,7 +59,7 @@ impl From<ConfigProblem> for ConfigError {
     }
 }
 
-/// `node.toml:12: field "cluster.gossip": …`
+/// `node.toml:12: field "cluster.gossip_interval": …`
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, problem) in self.problems.iter().enumerate() {

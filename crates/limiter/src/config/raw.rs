@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
-use tidegate_policy::{too_deep, unknown_field_hint};
+use tidegate_policy::{DeprecatedKey, too_deep, unknown_field_hint, upgrade_keys};
 use toml::{Deserializer, Spanned, de::DeTable};
 
 use super::{ConfigError, ConfigProblem, Variables, syntax};
@@ -53,7 +53,7 @@ struct ListenTable {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("dependencies" = {
-    "cert": ["key"], "key": ["cert"], "snapshot_every": ["snapshot"], "url": ["kind"], "url_file": ["kind"]
+    "cert": ["key"], "key": ["cert"], "snapshot_interval": ["snapshot"], "url": ["kind"], "url_file": ["kind"]
 }))]
 pub struct StoreTable {
     /// `memory` counts inside the process, for a region with one node. `redis` counts on a server that all nodes of the
@@ -96,7 +96,7 @@ pub struct StoreTable {
     pub timeout: Option<SpannedText>,
     /// How long the store remembers a request with an `Idempotency-Key`: `1s` to `24h`. Each takes one key or record.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1h"))]
-    pub remember: Option<SpannedText>,
+    pub idempotency_ttl: Option<SpannedText>,
     /// The prefix of all keys in Redis: 1 to 32 letters, digits, `-` or `_`. Regions that share a server need different
     /// ones.
     #[schemars(with = "Option<syntax::Namespace>", extend("default" = "tidegate"))]
@@ -104,20 +104,20 @@ pub struct StoreTable {
     /// The maximum number of calls that may wait for Redis. Below this, the node adapts to what Redis answers in time.
     /// `on_store_failure` answers further checks.
     #[schemars(with = "Option<u64>", range(min = 1, max = 65_536), extend("default" = 8_192))]
-    pub calls_max: Option<Spanned<u64>>,
+    pub max_calls: Option<Spanned<u64>>,
     /// How many live keys the memory store holds, including those from other regions. Then `on_store_failure` answers
     /// checks of new keys.
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 64, max = 100_000_000))]
     #[schemars(extend("default" = 4_000_000))]
-    pub records_max: Option<Spanned<u64>>,
+    pub max_records: Option<Spanned<u64>>,
     /// A file that keeps the memory store's counts over a restart. Its directory must exist, and each node needs its
     /// own file.
     #[schemars(with = "Option<syntax::Path>")]
     pub snapshot: Option<SpannedText>,
     /// How often `store.snapshot` is written: `1s` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s"))]
-    pub snapshot_every: Option<SpannedText>,
+    pub snapshot_interval: Option<SpannedText>,
     /// The circuit breaker stops calls to a failing or slow Redis, for up to 5 s at a time. Meanwhile
     /// `on_store_failure` answers at once. It also opens when half of the recent calls fail.
     #[schemars(with = "Option<BreakerTable>")]
@@ -134,7 +134,7 @@ pub struct BreakerTable {
     /// The breaker opens when this many calls fail in a row, over 100 ms or longer. Raise it if Redis often pauses, for
     /// example to fork.
     #[schemars(with = "Option<u64>", range(min = 1, max = 1_000_000), extend("default" = 5))]
-    pub in_a_row: Option<Spanned<u64>>,
+    pub consecutive_failures: Option<Spanned<u64>>,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -172,11 +172,11 @@ pub struct ClusterTable {
     /// How often a node sends changed counts to other regions: `10ms` to `10s`. A shorter time makes global limits more
     /// exact, and a longer one saves traffic.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "50ms"))]
-    pub gossip: Option<SpannedText>,
+    pub gossip_interval: Option<SpannedText>,
     /// How far the clock of this region's store may be from the median of all regions: `10ms` to `1h`. Beyond that,
     /// `strict` limits deny every request.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "500ms"))]
-    pub clock_error: Option<SpannedText>,
+    pub max_clock_skew: Option<SpannedText>,
     /// How long an unreachable region keeps its part of `eventual` limits: `1s` to `1h`. With a longer time, a
     /// partition exceeds limits by less, but a dead region's part stays unused for longer.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "30s"))]
@@ -226,6 +226,18 @@ pub fn parse<T: DeserializeOwned>(
     text: &str,
     variables: &mut Variables<'_>,
 ) -> Result<T, ConfigError> {
+    let (file, warnings) = parse_with_warnings(text, variables)?;
+    for warning in warnings {
+        tracing::warn!("configuration file, line {warning}");
+    }
+    Ok(file)
+}
+
+/// Like [`parse`], but returns deprecation warnings instead of logging them, for use before logging is set up.
+pub fn parse_with_warnings<T: DeserializeOwned>(
+    text: &str,
+    variables: &mut Variables<'_>,
+) -> Result<(T, Vec<ConfigProblem>), ConfigError> {
     if let Some(at) = too_deep(text) {
         return Err(ConfigProblem::at(text, Some(at..at), "", "nests too deeply").into());
     }
@@ -240,10 +252,15 @@ pub fn parse<T: DeserializeOwned>(
         ConfigError::from(ConfigProblem::at(text, error.span(), "", message))
     };
     let mut table = DeTable::parse(text).map_err(wrong)?;
+    let locate = |key: DeprecatedKey| ConfigProblem::at(text, Some(key.span), "", key.message);
+    let deprecated = upgrade_keys(table.get_mut()).map_err(locate)?;
+
     let mut problems = variables.replace(text, table.get_mut());
     problems.extend(removed_settings(text, table.get_ref()));
     if !problems.is_empty() {
         return Err(ConfigError { file: None, problems });
     }
-    T::deserialize(Deserializer::from(table)).map_err(wrong)
+
+    let file = T::deserialize(Deserializer::from(table)).map_err(wrong)?;
+    Ok((file, deprecated.into_iter().map(locate).collect()))
 }

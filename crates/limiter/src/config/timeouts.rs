@@ -7,9 +7,9 @@ use tidegate_system::clock;
 use super::{LimiterConfig, StoreBackend};
 
 /// The usual defaults are long enough for a round trip below this.
-const NEAR: Duration = Duration::from_millis(5);
+const NEARBY_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// A longer round trip counts as this one, so that all timeouts stay within their ranges.
-pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+pub const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
 /// The timeouts that the configuration leaves out. They follow the round trip to Redis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Timeouts {
     /// distance for congestion. A check may wait for two calls.
     fn for_round_trip(round_trip: Duration) -> Self {
         let millis = Duration::from_millis;
-        let added = 3 * millis(clock::span(round_trip.min(ROUND_TRIP_MAX)).as_millis());
+        let added = 3 * millis(clock::span(round_trip.min(MAX_ROUND_TRIP)).as_millis());
         Self {
             timeout: millis(30) + added,
             p95: Some(millis(50) + added),
@@ -46,12 +46,11 @@ impl Timeouts {
 
     /// The values to set, if these leave a call less than two round trips.
     pub fn advice(self, round_trip: Duration) -> Option<Self> {
-        let least = 2 * round_trip.min(ROUND_TRIP_MAX);
-        let is_short = self.timeout < least
-            || self.p95.is_some_and(|p95| p95 < least)
-            || self.deadline < 2 * least;
+        let min = 2 * round_trip.min(MAX_ROUND_TRIP);
+        let is_short =
+            self.timeout < min || self.p95.is_some_and(|p95| p95 < min) || self.deadline < 2 * min;
         let wanted = Self::for_round_trip(round_trip);
-        (is_short && round_trip >= NEAR).then(|| Self {
+        (is_short && round_trip >= NEARBY_ROUND_TRIP).then(|| Self {
             timeout: self.timeout.max(wanted.timeout),
             p95: self.p95.and(self.p95.max(wanted.p95)),
             deadline: self.deadline.max(wanted.deadline),
@@ -85,10 +84,11 @@ impl LimiterConfig {
     #[doc(hidden)]
     pub fn follow_round_trip(&mut self, round_trip: Duration) {
         let StoreBackend::Redis(redis) = &mut self.store else { return };
-        if round_trip < NEAR {
+        if round_trip < NEARBY_ROUND_TRIP {
             return;
         }
-        let (wanted, is_default) = (Timeouts::for_round_trip(round_trip), self.default_timeouts);
+        let wanted = Timeouts::for_round_trip(round_trip);
+        let is_default = self.default_timeouts;
         let deadline = &mut self.deadline;
         if is_default.deadline {
             *deadline = wanted.deadline;

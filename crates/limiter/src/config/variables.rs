@@ -17,7 +17,7 @@ const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 /// The settings whose user and password may have characters that mean something in a URL.
 const URLS: [&str; 2] = ["store.url", "policies.source"];
 /// Errors show values that have fewer bytes. They are no secrets, and other words may contain them.
-const SECRET_BYTES_MIN: usize = 8;
+const MIN_SECRET_BYTES: usize = 8;
 
 /// The reason that a `${NAME}` cannot be expanded.
 #[derive(Debug, thiserror::Error)]
@@ -53,19 +53,19 @@ impl<'a> Variables<'a> {
 
     /// Replaces the variables in all text values of `table`. Returns what is wrong with them.
     pub(super) fn replace(&mut self, text: &str, table: &mut DeTable<'_>) -> Vec<ConfigProblem> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         for (name, value) in table.iter_mut() {
             self.replace_in(name.get_ref(), value, &mut |location, field, message| {
-                mistakes.push(ConfigProblem::at(text, Some(location), field, message));
+                errors.push(ConfigProblem::at(text, Some(location), field, message));
             });
         }
-        mistakes.sort_by_key(|problem| problem.line);
-        mistakes
+        errors.sort_by_key(|problem| problem.line);
+        errors
     }
 
     /// Shows the names of variables in errors, and not their values, which may be secrets.
     pub fn hide(&self, mut error: ConfigError) -> ConfigError {
-        let is_secret = |(_, value): &(&String, &String)| value.len() >= SECRET_BYTES_MIN;
+        let is_secret = |(_, value): &(&String, &String)| value.len() >= MIN_SECRET_BYTES;
         let mut secrets: Vec<_> = self.used.iter().filter(is_secret).collect();
         // A value may contain a shorter one.
         secrets.sort_by_key(|(_, value)| Reverse(value.len()));
@@ -92,28 +92,28 @@ impl<'a> Variables<'a> {
         Ok(value)
     }
 
-    /// Replaces the variables in a value and its parts. `refuse` gets the position, the field and each mistake.
+    /// Replaces the variables in a value and its parts. `reject` gets the position, the field and each mistake.
     fn replace_in(
         &mut self,
         field: &str,
         value: &mut Spanned<DeValue<'_>>,
-        refuse: &mut impl FnMut(Range<usize>, &str, VariableError),
+        reject: &mut impl FnMut(Range<usize>, &str, VariableError),
     ) {
         let location = value.span();
         match value.get_mut() {
             DeValue::Table(table) => {
                 for (name, value) in table.iter_mut() {
-                    self.replace_in(&format!("{field}.{}", name.get_ref()), value, refuse);
+                    self.replace_in(&format!("{field}.{}", name.get_ref()), value, reject);
                 }
             }
             DeValue::Array(values) => {
                 for value in values.iter_mut() {
-                    self.replace_in(field, value, refuse);
+                    self.replace_in(field, value, reject);
                 }
             }
             DeValue::String(written) if written.contains("${") => {
-                let refuse = |message| refuse(location.clone(), field, message);
-                *written = self.replaced(field, written, refuse).into();
+                let reject = |message| reject(location.clone(), field, message);
+                *written = self.replaced(field, written, reject).into();
             }
             _ => {}
         }
@@ -124,10 +124,11 @@ impl<'a> Variables<'a> {
         &mut self,
         field: &str,
         written: &str,
-        mut refuse: impl FnMut(VariableError),
+        mut reject: impl FnMut(VariableError),
     ) -> String {
         let login = if URLS.contains(&field) { login_in(written) } else { 0..0 };
-        let (mut replaced, mut at) = (String::new(), 0);
+        let mut replaced = String::new();
+        let mut at = 0;
         while let Some(begin) = written[at..].find("${").map(|found| at + found) {
             if let Some(before) = written[at..begin].strip_suffix('$') {
                 replaced += before;
@@ -137,7 +138,7 @@ impl<'a> Variables<'a> {
             }
             replaced += &written[at..begin];
             let Some(end) = written[begin..].find('}').map(|found| begin + found) else {
-                refuse(VariableError::Unterminated);
+                reject(VariableError::Unterminated);
                 return replaced;
             };
             match self.value(&written[begin + 2..end]) {
@@ -145,7 +146,7 @@ impl<'a> Variables<'a> {
                     replaced.extend(utf8_percent_encode(&value, LITERAL));
                 }
                 Ok(value) => replaced += &value,
-                Err(message) => refuse(message),
+                Err(message) => reject(message),
             }
             at = end + 1;
         }

@@ -9,7 +9,7 @@ use super::{ClusterView, ConnectionState, LimiterControl, NodeView, RemoteRegion
 use crate::background::policy_drift;
 
 /// A connected peer that has sent nothing for longer is half open: peers send every second.
-const SILENCE_MAX: Micros = Micros::from_secs(3);
+const MAX_SILENCE: Micros = Micros::from_secs(3);
 
 /// One node of another region, from membership and replication together.
 struct RemoteNode {
@@ -22,7 +22,7 @@ impl RemoteNode {
     fn state(&self) -> ConnectionState {
         match &self.peer {
             Some(peer) if peer.connected => match peer.staleness {
-                Some(staleness) if staleness < SILENCE_MAX => ConnectionState::Connected,
+                Some(staleness) if staleness < MAX_SILENCE => ConnectionState::Connected,
                 _ => ConnectionState::HalfOpen,
             },
             _ => ConnectionState::Missing,
@@ -45,7 +45,7 @@ impl RemoteNode {
                 state => state,
             },
             policy_hash: member
-                .map(|member| member.facts.policy_hash.clone())
+                .map(|member| member.metadata.policy_hash.clone())
                 .filter(|hash| !hash.is_empty()),
         }
     }
@@ -66,7 +66,7 @@ impl LimiterControl {
             let best = nodes.iter().map(RemoteNode::state).min();
             states.insert(region, best.unwrap_or(ConnectionState::Missing));
         }
-        states.remove(engine.session().id.region.as_str());
+        states.remove(engine.incarnation().id.region.as_str());
         // Siblings share a store, so one link serves the whole region.
         let relayed = engine.other_regions(now).into_iter().filter(|region| region.is_relayed);
         states.extend(relayed.map(|region| (region.name.to_string(), ConnectionState::Connected)));
@@ -75,14 +75,14 @@ impl LimiterControl {
 
     /// Nodes other than this one, by region. A configured region may have none.
     fn remote_nodes(&self) -> BTreeMap<String, Vec<RemoteNode>> {
-        let own = &self.limiter.engine().session().id;
+        let own = &self.limiter.engine().incarnation().id;
         let mut known: BTreeMap<_, RemoteNode> = BTreeMap::new();
         for member in self.network.members() {
             let id = member.id.clone();
             known.insert(id.clone(), RemoteNode { id, member: Some(member), peer: None });
         }
         for peer in self.limiter.engine().peers(self.limiter.clock().now()) {
-            let id = peer.session.id.clone();
+            let id = peer.incarnation.id.clone();
             let entry = known.entry(id.clone());
             entry.or_insert(RemoteNode { id, member: None, peer: None }).peer = Some(peer);
         }
@@ -121,13 +121,13 @@ impl LimiterControl {
     /// The cluster as this limiter sees it.
     #[doc(hidden)]
     pub fn cluster(&self) -> ClusterView {
-        let session = self.limiter.engine().session();
+        let incarnation = self.limiter.engine().incarnation();
         let policy_hash = self.limiter.policies().hash.to_string();
         let connections = self.network.transport().into_iter().flat_map(Transport::connections);
         let addresses =
-            connections.map(|one| (one.session.id.to_string(), one.address.to_string()));
+            connections.map(|one| (one.incarnation.id.to_string(), one.address.to_string()));
         let addresses: BTreeMap<_, _> = addresses.collect();
-        let own = session.id.region.to_string();
+        let own = incarnation.id.region.to_string();
         let mut regions = self.remote_nodes();
         let siblings = regions.remove(&own).unwrap_or_default();
         let others = self.region_states().into_iter().map(|(region, state)| {
@@ -136,8 +136,8 @@ impl LimiterControl {
         });
         ClusterView {
             region: own,
-            node: session.id.node.to_string(),
-            boot: session.boot.0,
+            node: incarnation.id.node.to_string(),
+            boot: incarnation.boot.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             agree: policy_drift::current(&self.limiter, &self.network).is_empty(),
             nodes: siblings.iter().map(|node| node.view(&addresses, false)).collect(),

@@ -32,7 +32,8 @@ impl LimiterControl {
     #[doc(hidden)]
     pub fn sample(&self) -> MetricsSample {
         let (engine, now) = (self.limiter.engine(), self.limiter.clock().now());
-        let (stats, status) = (engine.stats(), engine.status(now));
+        let stats = engine.stats();
+        let status = engine.status(now);
         let transport = self.network.transport().map(Transport::stats).unwrap_or_default();
         let mut out = MetricsSample::default();
         add_peers(&mut out, &engine.peers(now));
@@ -109,22 +110,22 @@ impl LimiterControl {
         limits.retain(|_, limit| limit.is_strict());
         let engine = self.limiter.engine();
         let uses = engine.escrow().in_use(&policies, self.limiter.clock().now());
-        let use_of = &|limit: &Limit| uses.get(&limit.id).copied().unwrap_or_default();
+        let usage_of = &|limit: &Limit| uses.get(&limit.id).copied().unwrap_or_default();
         let allocations = |units: fn(AllocationUsage) -> u64| {
-            limits.iter().map(move |(labels, limit)| (*labels, units(use_of(limit))))
+            limits.iter().map(move |(labels, limit)| (*labels, units(usage_of(limit))))
         };
         out.gauges(
-            "tidegate_rights_held",
+            "tidegate_allocation_units",
             "Units of a limit allocated to this region in current windows, used or not, for all active callers",
             allocations(|r| r.held),
         );
         out.gauges(
-            "tidegate_rights_left",
+            "tidegate_allocation_remaining_units",
             "Units of that allocation that this region has not used",
             allocations(|r| r.left),
         );
         out.gauges(
-            "tidegate_rights_stranded",
+            "tidegate_allocation_stranded_units",
             "Unused units of other regions that cannot be transferred, because the regions are unreachable or recovering",
             allocations(|r| r.stranded),
         );
@@ -150,7 +151,7 @@ impl LimiterControl {
             Some(StoreFill::Records { used, max }) => {
                 out.gauge("tidegate_store_records", "Records in the memory store", used);
                 out.gauge(
-                    "tidegate_store_records_max",
+                    "tidegate_store_max_records",
                     "The most records that the memory store takes",
                     max,
                 );
@@ -224,17 +225,17 @@ fn add_peers(out: &mut MetricsSample, peers: &[PeerStatus]) {
     out.gauges(
         "tidegate_peer_connected",
         "Whether this node is connected to the peer (1) or not (0)",
-        peers.iter().map(|peer| (of_node(&peer.session.id), peer.connected)),
+        peers.iter().map(|peer| (of_node(&peer.incarnation.id), peer.connected)),
     );
     let staleness = |peer: &PeerStatus| Some(clock::duration(peer.staleness?).as_secs_f64());
     out.gauges(
         "tidegate_peer_staleness_seconds",
         "Age of the newest frame that this node has received from the peer",
-        peers.iter().filter_map(|peer| Some((of_node(&peer.session.id), staleness(peer)?))),
+        peers.iter().filter_map(|peer| Some((of_node(&peer.incarnation.id), staleness(peer)?))),
     );
     let traffic = |count: fn(&TrafficTotals) -> u64| {
         peers.iter().flat_map(move |peer| {
-            let [region, node] = of_node(&peer.session.id);
+            let [region, node] = of_node(&peer.incarnation.id);
             [("received", &peer.received), ("sent", &peer.sent)].map(|(direction, totals)| {
                 ([region, node, ("direction", direction)], count(totals))
             })
@@ -263,9 +264,9 @@ fn add_network(
         dropped.chain(by_transport).map(|(reason, times)| ([("reason", reason)], times)),
     );
     out.counters(
-        "tidegate_peer_refused",
+        "tidegate_peer_rejected",
         "Connections of peers that were refused",
-        transport.refused.iter().map(|(reason, times)| ([("reason", *reason)], *times)),
+        transport.rejected.iter().map(|(reason, times)| ([("reason", *reason)], *times)),
     );
     out.gauges(
         "tidegate_peer_quarantined",
@@ -278,18 +279,18 @@ fn add_network(
 fn add_status(out: &mut MetricsSample, status: &EngineStatus) {
     if let Some(micros) = status.clock.error {
         out.gauge(
-            "tidegate_clock_error_seconds",
+            "tidegate_clock_skew_seconds",
             "How far this region's store clock is ahead of the median of all regions'",
             micros as f64 / 1e6,
         );
     }
     out.gauge(
         "tidegate_clock_alarm",
-        "Whether the clock of this region's store is off by more than cluster.clock_error (1) or not (0)",
+        "Whether the clock of this region's store is off by more than cluster.max_clock_skew (1) or not (0)",
         status.clock.alarm,
     );
     out.gauge(
-        "tidegate_rights_suspended",
+        "tidegate_strict_suspended",
         "Whether a wrong clock or conflicting region weights suspend strict limits on this node (1) or not (0)",
         status.strict_suspended,
     );
@@ -322,12 +323,12 @@ fn add_checks(out: &mut MetricsSample, stats: &EngineStats, status: &EngineStatu
         stats.window_retries,
     );
     out.counter(
-        "tidegate_forecasts_refused",
+        "tidegate_forecasts_skipped",
         "Checks decided without a forecast because the table of hot keys was full",
         stats.unforecast,
     );
     out.gauge(
-        "tidegate_unwritten_sums",
+        "tidegate_pending_write_backs",
         "Sums of units that were admitted without the store, and wait to be written",
         stats.unwritten,
     );
@@ -380,7 +381,7 @@ fn add_replication(
     out.counters(
         "tidegate_merges",
         "Changes that the store has merged, or refused for good",
-        [([("result", "merged")], merges.merged), ([("result", "refused")], merges.refused)],
+        [([("result", "merged")], merges.merged), ([("result", "rejected")], merges.rejected)],
     );
     out.counter(
         "tidegate_read_repairs",
@@ -388,12 +389,12 @@ fn add_replication(
         merges.repairs,
     );
     out.gauge(
-        "tidegate_sweep_needed",
+        "tidegate_anti_entropy_pending",
         "Whether another region waits for a fast sweep of this region's store (1) or not (0)",
-        status.needs_sweep,
+        status.needs_anti_entropy,
     );
     out.counter(
-        "tidegate_swept_changes",
+        "tidegate_anti_entropy_changes",
         "Changes that this node's sweep has sent, summed over the regions",
         stats.replication.swept,
     );

@@ -108,7 +108,7 @@ impl LimiterControl {
         let policies = Arc::new(change(&self.limiter.policies()));
         // In this order: a new hash among the members starts a comparison with the policies in force.
         self.limiter.set_policies(Arc::clone(&policies));
-        self.network.announce(|facts| facts.policy_hash = policies.hash.to_string());
+        self.network.announce(|metadata| metadata.policy_hash = policies.hash.to_string());
         policies.hash.clone()
     }
 

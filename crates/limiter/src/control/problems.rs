@@ -11,7 +11,7 @@ use crate::background::{
 };
 
 /// A region that acknowledges no changes for longer is cut off, or without its store.
-const UNANSWERED_MAX: Micros = Micros::from_secs(3);
+const MAX_UNANSWERED: Micros = Micros::from_secs(3);
 
 impl LimiterControl {
     /// The state of the store, as `/readyz` names it.
@@ -80,7 +80,7 @@ impl LimiterControl {
         if !is_reachable {
             return Some(match store.last_error() {
                 // The server has responded, so its own message says more than a hint about the URL.
-                Some(error) if error.kind == StoreFailure::Refused => error.to_string(),
+                Some(error) if error.kind == StoreFailure::Rejected => error.to_string(),
                 Some(error) => format!("{error}: see `store.url` or `store.url_file`"),
                 None => {
                     "the store has not answered yet: see `store.url` or `store.url_file`".to_owned()
@@ -91,7 +91,7 @@ impl LimiterControl {
         // Without traffic, a circuit breaker is half open most of the time.
         let is_half_open =
             store.guard_state().is_some_and(|guard| guard.state == BreakerState::HalfOpen);
-        let error = self.limiter.recent_store_refusal();
+        let error = self.limiter.recent_store_rejection();
         let is_failing = self.store_state() == "open" || (is_half_open && error.is_some());
         is_failing.then(|| {
             let cause = error.map_or_else(|| "see the log".to_owned(), |error| error.to_string());
@@ -115,8 +115,8 @@ impl LimiterControl {
         let transport = self.network.transport();
 
         // The node stays ready, because starting a copy of it must not stop the original.
-        if let Some(peer) = transport.and_then(Transport::refused_as_duplicate) {
-            let name = &self.limiter.engine().session().id;
+        if let Some(peer) = transport.and_then(Transport::rejected_as_duplicate) {
+            let name = &self.limiter.engine().incarnation().id;
             let reason = format!(
                 "{peer} refuses this node, because another process runs as {name} (the log has its address): give \
                  each its own `node`, or stop one"
@@ -168,7 +168,7 @@ impl LimiterControl {
         }
         for region in self.limiter.engine().other_regions(self.limiter.clock().now()) {
             let is_connected = peers.get(region.name.as_str()) == Some(&ConnectionState::Connected);
-            if is_connected && region.unanswered > UNANSWERED_MAX {
+            if is_connected && region.unanswered > MAX_UNANSWERED {
                 let reason = format!(
                     "region {} does not acknowledge this node's counts: check its store, and /readyz on its nodes",
                     region.name

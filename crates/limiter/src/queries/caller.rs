@@ -1,4 +1,4 @@
-//! The use of a caller under its own quantities, and its refusals, from all regions.
+//! The use of a caller under its own quotas, and its refusals, from all regions.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use tidegate_core::{
     ids::{Caller, LimitId, RegionName, RegionNumber},
     policy::{Limit, Policy, PolicySet, Scope},
 };
-use tidegate_store::directory::RANKED_MAX;
+use tidegate_store::directory::MAX_RANKED;
 
 use super::{
     ClusterQueries, LimitChoice, QueryError, RegionError, listed,
@@ -20,11 +20,11 @@ use super::{
 use crate::callers::{CallerId, Profile, RankBy, name_key};
 
 /// How long a region may take. Top callers need two such rounds.
-pub(super) const ROUND_MAX: Duration = Duration::from_millis(950);
+pub(super) const MAX_ROUND: Duration = Duration::from_millis(950);
 /// The most callers of one query.
-const CALLERS_MAX: usize = 2 * RANKED_MAX;
+const MAX_CALLERS: usize = 2 * MAX_RANKED;
 /// How many callers are read at a time. Checks share the store's call limit with them.
-const READS_MAX: usize = 16;
+const MAX_READS: usize = 16;
 
 /// A caller under a policy.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -36,9 +36,9 @@ pub struct CallerUse {
     pub shadow: bool,
     /// The caller's ID.
     pub id: CallerId,
-    /// The attributes in the policy's `show`, or null if they are unknown.
+    /// The attributes in the policy's `labels`, or null if they are unknown.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub show: Option<BTreeMap<String, String>>,
+    pub labels: Option<BTreeMap<String, String>>,
     /// Its usage of each limit.
     pub limits: Vec<CallerLimit>,
     /// The regions that did not respond.
@@ -51,7 +51,7 @@ pub struct CallerUse {
 pub struct CallerLimit {
     /// The limit's name.
     pub limit: String,
-    /// `global`, or `region` if each region has the whole quantity.
+    /// `global`, or `region` if each region has the whole quota.
     pub scope: &'static str,
     /// The limit's algorithm, as in the policy file.
     pub algorithm: &'static str,
@@ -59,12 +59,12 @@ pub struct CallerLimit {
     pub used: u64,
     /// The caller's quota as of its last request, or a bucket's burst. Null if unlimited.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub quantity: Option<u64>,
-    /// `used` divided by `quantity`; for a regional limit, in the fullest region. Null if unlimited or blocked.
+    pub quota: Option<u64>,
+    /// `used` divided by `quota`; for a regional limit, in the fullest region. Null if unlimited or blocked.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub share: Option<f64>,
     /// Denials in the last 10 to 15 minutes.
-    pub refused: u64,
+    pub denied: u64,
     /// The time until the window ends, or until all usage has expired.
     pub reset_after_ms: u64,
     /// The regions with usage or denials.
@@ -82,7 +82,7 @@ pub struct RegionShare {
     #[cfg_attr(feature = "openapi", schema(required))]
     pub used: Option<u64>,
     /// Denials in the last 10 to 15 minutes.
-    pub refused: u64,
+    pub denied: u64,
 }
 
 /// A caller as one region's store has it.
@@ -99,7 +99,7 @@ pub(super) struct LimitReading {
     /// The use of each region, as far as it has arrived.
     regions: Vec<(String, u64)>,
     /// The refusals of the region that answers.
-    refused: u64,
+    denied: u64,
     reset_after_ms: u64,
     window_id: u64,
 }
@@ -115,7 +115,7 @@ impl ClusterQueries {
     ///
     /// # Errors
     ///
-    /// If there is no such policy with `show`, or no region answers.
+    /// If there is no such policy with `labels`, or no region answers.
     pub async fn caller(&self, policy: &str, id: CallerId) -> Result<CallerUse, QueryError> {
         let policies = self.limiter().policies();
         let name = LimitChoice { policy: Some(policy), limit: None }.policy_name(&policies)?;
@@ -138,12 +138,12 @@ impl ClusterQueries {
             callers: callers.iter().map(|caller| caller.to_bytes()).collect(),
         };
         let responses: RegionResponses<Vec<CallerReading>> =
-            self.gather(regions, &query, ROUND_MAX).await.unless_empty()?;
+            self.gather(regions, &query, MAX_ROUND).await.unless_empty()?;
         let merge = |(index, caller): (usize, &Caller)| {
             let readings = responses.answered.iter();
             let mut readings: Vec<_> =
                 readings.filter_map(|(region, all)| Some((&**region, all.get(index)?))).collect();
-            // The region with the newest profile has read the counts by the caller's present quantity.
+            // The region with the newest profile has read the counts by the caller's present quota.
             readings.sort_by_key(|(_, one)| one.profile.as_ref().map(|profile| profile.version));
             let profile = readings.last().and_then(|(_, newest)| newest.profile.as_ref());
             let of_limit = |(index, limit): (usize, &&Limit)| {
@@ -156,7 +156,7 @@ impl ClusterQueries {
                 policy: policy.name.to_string(),
                 shadow: policy.shadow,
                 id: CallerId(*caller),
-                show: profile.map(|profile| profile.shown_by(policy)),
+                labels: profile.map(|profile| profile.shown_by(policy)),
                 limits: limits.iter().enumerate().filter_map(of_limit).collect(),
                 missing_regions: responses.missing_regions(),
             }
@@ -165,41 +165,42 @@ impl ClusterQueries {
     }
 
     /// Reads callers in this region's store.
-    pub(super) async fn own_callers(
+    pub(super) async fn local_callers(
         &self,
         limits: &[u32],
         callers: &[[u8; 16]],
     ) -> Result<Vec<CallerReading>, RegionError> {
         let policies = self.limiter().policies();
-        let limits = limits.iter().take(tidegate_core::policy::LIMITS_MAX);
+        let limits = limits.iter().take(tidegate_core::policy::MAX_LIMITS);
         let limits: Vec<_> =
             limits.map(|id| find_limit(&policies, *id)).collect::<Result<_, _>>()?;
-        let mut refusals = Vec::new();
+        let mut denials = Vec::new();
         for (policy, limit) in &limits {
-            refusals.push(self.own_refusals(policy, limit).await?.0);
+            denials.push(self.local_denials(policy, limit).await?.0);
         }
         let callers: Vec<_> =
-            callers.iter().take(CALLERS_MAX).map(|id| Caller::from_bytes(*id)).collect();
+            callers.iter().take(MAX_CALLERS).map(|id| Caller::from_bytes(*id)).collect();
         let mut readings = self.read_callers(&limits, &callers).await?;
         for (caller, reading) in callers.iter().zip(&mut readings) {
-            for (limit, refusals) in reading.limits.iter_mut().zip(&refusals) {
-                limit.refused = refusals.get(caller).copied().unwrap_or(0);
+            for (limit, denials) in reading.limits.iter_mut().zip(&denials) {
+                limit.denied = denials.get(caller).copied().unwrap_or(0);
             }
         }
         Ok(readings)
     }
 
     /// The recent refusals of a limit in this region, and the most that a caller may have beyond them.
-    pub(super) async fn own_refusals(
+    pub(super) async fn local_denials(
         &self,
         policy: &Policy,
         limit: &Limit,
     ) -> Result<(HashMap<Caller, u64>, u64), RegionError> {
-        let (directory, mut sums, mut unlisted) =
-            (self.limiter().store().directory(), HashMap::new(), 0);
-        for ranking in RankBy::Refused.rankings(policy, limit, self.limiter().cluster_time()) {
-            let scores = directory.ranking(&ranking.name, RANKED_MAX).await?;
-            unlisted += scores.get(RANKED_MAX - 1).map_or(0, |(_, lowest)| *lowest);
+        let directory = self.limiter().store().directory();
+        let mut sums = HashMap::new();
+        let mut unlisted = 0;
+        for ranking in RankBy::Denied.rankings(policy, limit, self.limiter().cluster_time()) {
+            let scores = directory.ranking(&ranking.name, MAX_RANKED).await?;
+            unlisted += scores.get(MAX_RANKED - 1).map_or(0, |(_, lowest)| *lowest);
             scores
                 .into_iter()
                 .for_each(|(caller, score)| *sums.entry(caller).or_default() += score);
@@ -215,15 +216,15 @@ impl ClusterQueries {
     ) -> Result<Vec<CallerReading>, RegionError> {
         let policy_id = limits.first().map_or("", |(policy, _)| &policy.id);
         let keys: Vec<_> = callers.iter().map(|caller| name_key(policy_id, *caller)).collect();
-        let notes = self.limiter().store().directory().notes(&keys).await?;
+        let annotations = self.limiter().store().directory().annotations(&keys).await?;
         let reads: Vec<_> = callers
             .iter()
-            .zip(notes)
+            .zip(annotations)
             .map(|(id, note)| {
                 self.read_caller(limits, *id, note.as_deref().and_then(Profile::read))
             })
             .collect();
-        stream::iter(reads).buffered(READS_MAX).try_collect().await
+        stream::iter(reads).buffered(MAX_READS).try_collect().await
     }
 
     pub(super) async fn read_caller(
@@ -232,25 +233,24 @@ impl ClusterQueries {
         caller: Caller,
         profile: Option<Profile>,
     ) -> Result<CallerReading, RegionError> {
-        let quantity = |limit: &Limit| {
-            profile.as_ref().map_or(Some(limit.quantity), |own| own.quantity(limit))
-        };
+        let quota =
+            |limit: &Limit| profile.as_ref().map_or(Some(limit.quota), |own| own.quota(limit));
         let anchor = |limit: &Limit| profile.as_ref()?.anchor(limit);
         let matched = limits.iter().map(|(policy, limit)| MatchedLimit {
-            policy: Arc::new(policy.only(&limit.at_anchor(anchor(limit)), quantity(limit))),
+            policy: Arc::new(policy.only(&limit.at_anchor(anchor(limit)), quota(limit))),
             caller,
             cost: 1,
         });
         let verdicts = self.limiter().peek(&matched.collect::<Vec<_>>()).await?;
         let limits = limits.iter().zip(verdicts).map(|((_, limit), verdict)| LimitReading {
-            capacity: quantity(limit).map(|_| verdict.limit().capacity()),
+            capacity: quota(limit).map(|_| verdict.limit().capacity()),
             used: verdict.used,
             regions: verdict
                 .regions
                 .iter()
                 .map(|one| (one.region.to_string(), one.counts.net()))
                 .collect(),
-            refused: 0,
+            denied: 0,
             reset_after_ms: verdict.reset_after.as_millis_ceil(),
             window_id: verdict.window_id.0,
         });
@@ -258,7 +258,7 @@ impl ClusterQueries {
     }
 }
 
-/// Merges the readings of regions. The last one has the caller's present quantity.
+/// Merges the readings of regions. The last one has the caller's present quota.
 pub(super) fn merge_limit(
     limit: &Limit,
     readings: &[(&str, &LimitReading)],
@@ -275,7 +275,7 @@ pub(super) fn merge_limit(
         .collect();
     let mut regions: BTreeMap<String, RegionShare> = BTreeMap::new();
     for (region, reading) in readings {
-        regions.entry((*region).to_owned()).or_default().refused = reading.refused;
+        regions.entry((*region).to_owned()).or_default().denied = reading.denied;
         // Unlimited use has a record of its own.
         if has_one_level || reading.capacity.is_some() != newest.capacity.is_some() {
             continue;
@@ -291,7 +291,7 @@ pub(super) fn merge_limit(
             *known = (*known).max(Some(*used));
         }
     }
-    regions.retain(|_, part| part.used > Some(0) || part.refused > 0);
+    regions.retain(|_, part| part.used > Some(0) || part.denied > 0);
     regions.values_mut().for_each(|part| part.used = part.used.or((!has_one_level).then_some(0)));
     let parts = || regions.values().filter_map(|part| part.used);
     let used = if has_one_level { newest.used } else { parts().fold(0, u64::saturating_add) };
@@ -301,9 +301,9 @@ pub(super) fn merge_limit(
         scope: limit.scope.as_str(),
         algorithm: limit.algorithm.as_str(),
         used,
-        quantity: newest.capacity,
+        quota: newest.capacity,
         share: newest.capacity.filter(|all| *all > 0).map(|all| fullest as f64 / all as f64),
-        refused: regions.values().map(|part| part.refused).fold(0, u64::saturating_add),
+        denied: regions.values().map(|part| part.denied).fold(0, u64::saturating_add),
         // A regional ban may last in another region only.
         reset_after_ms: readings
             .iter()
@@ -325,14 +325,14 @@ mod tests {
             [[policy]]
             name = "plan"
             key = ["api_key"]
-            limit = [{ name = "quota", quantity = 200, window = "1h", scope = "global" }]
+            limit = [{ name = "quota", quota = 200, window = "1h", scope = "global" }]
         "#;
         let policies = PolicySet::parse(text).unwrap();
         let reading = |name_of_ap: String| LimitReading {
             capacity: Some(200),
             used: 174,
             regions: vec![("eu".into(), 81), ("us".into(), 58), (name_of_ap, 35)],
-            refused: 0,
+            denied: 0,
             reset_after_ms: 0,
             window_id: 0,
         };

@@ -57,7 +57,7 @@ impl UsageQuery {
             limit: crossing.limit().id.0,
             caller: crossing.caller.to_bytes(),
             window_id: crossing.window_id.0,
-            quota: crossing.limit().quantity.saturating_sub(crossing.credit),
+            quota: crossing.limit().quota.saturating_sub(crossing.credit),
             anchor: crossing.anchor.map(Anchor::month_and_day),
         }
     }
@@ -85,7 +85,7 @@ impl RegionUsage {
     fn new(verdict: &LimitVerdict, window_id: WindowId) -> Option<Self> {
         let record = verdict.record.as_ref()?;
         Some(Self {
-            net: record.entries.net_of(RegionNumber::OWN, window_id),
+            net: record.entries.net_of(RegionNumber::LOCAL, window_id),
             reserved: record.reserved,
             reset_generation: record.entries.reset_generation(window_id),
         })
@@ -287,7 +287,7 @@ impl ClusterQueries {
         local: &[Option<LimitVerdict>],
     ) -> Vec<RemoteUsage> {
         let requests = self.regions().into_iter().map(|name| async move {
-            // Entries name the local region `OWN`, so it never matches here.
+            // Entries name the local region `LOCAL`, so it never matches here.
             let region = RegionNumber::of(&RegionName::new(&name).ok()?);
             let has_usage = |index: &usize| {
                 let record = local[*index].as_ref().and_then(|verdict| verdict.record.as_ref());
@@ -316,11 +316,12 @@ impl ClusterQueries {
 
         let mut events = Vec::new();
         for crossing in &mut *crossings {
-            if crossing.show.is_none() {
-                let note =
-                    directory.notes(&[name_key(&crossing.policy.id, crossing.caller)]).await?;
+            if crossing.labels.is_none() {
+                let note = directory
+                    .annotations(&[name_key(&crossing.policy.id, crossing.caller)])
+                    .await?;
                 let profile = note.iter().flatten().find_map(|bytes| Profile::read(bytes));
-                crossing.show = Some(profile.unwrap_or_default().shown_by(&crossing.policy));
+                crossing.labels = Some(profile.unwrap_or_default().shown_by(&crossing.policy));
             }
             let window = crossing.limit().window.latest();
             let remember = window.kept_until(window.end(crossing.window_id)).since(now);
@@ -358,7 +359,7 @@ fn confirm(
     // Replace each region's replicated count with its own report. A region that has left the cluster keeps its count.
     let mut net = entries.net(window_id);
     let mut reserved = 0_u64;
-    for (region, usage) in remote.chain([(RegionNumber::OWN, Some(local))]) {
+    for (region, usage) in remote.chain([(RegionNumber::LOCAL, Some(local))]) {
         net = net.saturating_sub(entries.net_of(region, window_id));
         if let Some(usage) = usage.filter(|usage| usage.reset_generation == local.reset_generation)
         {

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{Caller, LimitId, RegionName, RegionNumber},
     policy::{Algorithm, Limit, Policy, PolicySet},
-    store::{Counts, ENDED_HOLDS_MAX, HOLDS_MAX, Record},
+    store::{Counts, MAX_ENDED_HOLDS, MAX_HOLDS, Record},
     time::{CalendarUnit, ClusterTime, Micros, Window, WindowId},
 };
 use tidegate_store::directory::CallerSlice;
@@ -36,14 +36,14 @@ use super::{
 use crate::callers::{CallerId, ProfileHistory, UtcTime, name_key};
 
 /// How many slices are on their way at a time, to hide the round trip.
-const AHEAD: usize = 4;
+const PREFETCH_SLICES: usize = 4;
 /// How long a region may take for a slice.
-const SLICE_MAX: Duration = Duration::from_secs(20);
+const MAX_SLICE: Duration = Duration::from_secs(20);
 /// How often a region is tried for a slice, and the pause between. That outlasts the restart of a node.
 const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The rows of one batch. Checks get their turn between two batches.
-const ROWS_MAX: usize = 256;
+const MAX_ROWS: usize = 256;
 /// How long after its end a window may still be charged, by checks in flight or regions whose clocks are behind.
 const CLOSING_GRACE: Micros = Micros::from_secs(2);
 
@@ -65,9 +65,9 @@ pub enum ExportWindow {
 pub struct ExportRow {
     /// The caller's ID.
     pub id: CallerId,
-    /// The attributes in the policy's `show`, or null if they are unknown.
+    /// The attributes in the policy's `labels`, or null if they are unknown.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub show: Option<BTreeMap<String, String>>,
+    pub labels: Option<BTreeMap<String, String>>,
     /// Units charged and not refunded, including open reservations. A reset refunds all of them.
     pub used: u64,
     /// The usage of each region.
@@ -75,7 +75,7 @@ pub struct ExportRow {
     pub regions: BTreeMap<Arc<str>, u64>,
     /// The first instant of the window.
     pub window_start: UtcTime,
-    /// The first instant after it. Null for a caller without `show` under a limit with `anchor`. Such a caller has a
+    /// The first instant after it. Null for a caller without `labels` under a limit with `anchor`. Such a caller has a
     /// row for each possible period, and `window_start` is that period's earliest start.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub window_end: Option<UtcTime>,
@@ -169,14 +169,18 @@ pub struct Export {
 }
 
 /// Why the counts of a limit are not the whole use of its callers, if they are not.
-pub(super) fn why_no_sums(policies: &PolicySet, policy: &Policy, limit: &Limit) -> Option<String> {
+pub(super) fn unexportable_reason(
+    policies: &PolicySet,
+    policy: &Policy,
+    limit: &Limit,
+) -> Option<String> {
     let versions = policies.policies.iter().filter(|version| version.is_version_of(policy));
     let mut limits = versions.clone().flat_map(|version| &version.limits);
     Some(if limit.algorithm == Algorithm::Concurrency {
         "a concurrency limit stores only what is in use now: export a fixed window of the policy"
             .into()
     } else if versions.clone().any(|version| version.shadow) {
-        "a limit in shadow mode stops counting at its quantity: to count without refusing, make a tier \"unlimited\"".into()
+        "a limit in shadow mode stops counting at its quota: to count without refusing, make a tier \"unlimited\"".into()
     } else if limits.any(|other| other.is_version_of(limit) && other.id != limit.id) {
         "a canary changes how this limit counts, so some callers have other counts: abort it first"
             .into()
@@ -190,7 +194,7 @@ impl ClusterQueries {
     ///
     /// # Errors
     ///
-    /// If `choice` names no limit with counts of a policy with `show`, this node runs two exports, a region is missing,
+    /// If `choice` names no limit with counts of a policy with `labels`, this node runs two exports, a region is missing,
     /// or a connected node holds usage that its store lacks.
     pub async fn export(
         &self,
@@ -200,8 +204,8 @@ impl ClusterQueries {
     ) -> Result<Export, QueryError> {
         let policies = self.limiter().policies();
         let (policy, limit) = choice.resolve(&policies)?;
-        why_no_sums(&policies, policy, limit)
-            .map_or(Ok(()), |why| Err(QueryError::Unsupported(why)))?;
+        unexportable_reason(&policies, policy, limit)
+            .map_or(Ok(()), |reason| Err(QueryError::Unsupported(reason)))?;
         let permit = self.exports.clone().try_acquire_owned().map_err(|_| QueryError::Busy)?;
         let mut job = ExportJob {
             queries: self.clone(),
@@ -232,13 +236,16 @@ impl ClusterQueries {
     }
 
     /// Reads a slice of this region's store.
-    pub(super) async fn own_slice(&self, query: &SliceQuery) -> Result<SliceResponse, RegionError> {
+    pub(super) async fn local_slice(
+        &self,
+        query: &SliceQuery,
+    ) -> Result<SliceResponse, RegionError> {
         // A region with other policies has counted under another number.
         let policies = self.limiter().policies();
         let limit = find_limit(&policies, query.limit)?;
         let _turn = self.reading.lock().await;
-        let (directory, slice) =
-            (self.limiter().store().directory(), CallerSlice::new(query.slice.into()));
+        let directory = self.limiter().store().directory();
+        let slice = CallerSlice::new(query.slice.into());
         let own = RegionNumber::of(&self.control.config().id.region);
         let wanted = &query.window_ids;
         let mut entries = Vec::new();
@@ -255,13 +262,13 @@ impl ClusterQueries {
                 }
 
                 let all =
-                    record.own_entries().into_iter().chain(record.entries.all().iter().copied());
+                    record.local_entries().into_iter().chain(record.entries.all().iter().copied());
                 let counts = all
                     .filter(|one| {
                         wanted.contains(&one.window_id.0) && one.counts.used > 0 && one.has_region()
                     })
                     .map(|one| {
-                        let region = if one.is_own() { own } else { one.region };
+                        let region = if one.is_local() { own } else { one.region };
                         (
                             region.0,
                             one.epoch.0,
@@ -283,9 +290,12 @@ impl ClusterQueries {
             entries.iter().map(|entry| entry.caller).chain(advanced.iter().copied()).collect();
         let keys: Vec<_> =
             callers.iter().map(|id| name_key(&query.policy, Caller::from_bytes(*id))).collect();
-        let notes = directory.notes(&keys).await?;
-        let profiles =
-            callers.into_iter().zip(notes).filter_map(|(id, note)| Some((id, note?))).collect();
+        let annotations = directory.annotations(&keys).await?;
+        let profiles = callers
+            .into_iter()
+            .zip(annotations)
+            .filter_map(|(id, note)| Some((id, note?)))
+            .collect();
         Ok(SliceResponse { entries, reserved, advanced, profiles })
     }
 
@@ -299,9 +309,10 @@ impl ClusterQueries {
     ) -> Result<Vec<(Caller, Record)>, RegionError> {
         let directory = self.limiter().store().directory();
         let read = async || directory.records(id, slice).await.map_err(RegionError::Store);
-        let (now, mut before) = (self.limiter().cluster_time(), Vec::new());
+        let now = self.limiter().cluster_time();
+        let mut before = Vec::new();
         // A step ends only some holds of a record. Reading the slice costs far more, so each round doubles its steps.
-        for round in 0..=HOLDS_MAX.div_ceil(ENDED_HOLDS_MAX).ilog2() {
+        for round in 0..=MAX_HOLDS.div_ceil(MAX_ENDED_HOLDS).ilog2() {
             let records = read().await?;
             let first_expired = |(caller, record): &(Caller, Record)| {
                 let hold = record.holds.as_ref()?.all().first()?;
@@ -349,8 +360,8 @@ impl Export {
     }
 
     /// The attributes that name its callers.
-    pub fn show(&self) -> &[Box<str>] {
-        &self.job.policy.show
+    pub fn labels(&self) -> &[Box<str>] {
+        &self.job.policy.labels
     }
 
     /// The next rows; `None` after the last.
@@ -361,7 +372,7 @@ impl Export {
     pub async fn next_rows(&mut self) -> Result<Option<Vec<ExportRow>>, QueryError> {
         task::yield_now().await;
         while self.rows.is_empty() {
-            while self.ahead.len() < AHEAD && self.next_slice < CallerSlice::COUNT {
+            while self.ahead.len() < PREFETCH_SLICES && self.next_slice < CallerSlice::COUNT {
                 let read = tokio::spawn(self.job.clone().read(self.next_slice as u8));
                 self.ahead.push_back(AbortOnDropHandle::new(read));
                 self.next_slice += 1;
@@ -371,7 +382,7 @@ impl Export {
             };
             self.take(next.await.expect("reading a slice does not panic"))?;
         }
-        Ok(Some(self.rows.drain(..ROWS_MAX.min(self.rows.len())).collect()))
+        Ok(Some(self.rows.drain(..MAX_ROWS.min(self.rows.len())).collect()))
     }
 
     async fn verify_epochs(&mut self) -> Result<(), QueryError> {
@@ -495,7 +506,7 @@ impl ExportJob {
             window_ids: self.window_ids(),
             slice,
         });
-        let answered = self.gather::<SliceResponse>(&query, SLICE_MAX).await?;
+        let answered = self.gather::<SliceResponse>(&query, MAX_SLICE).await?;
         // A record keeps two windows. Without this, the rest of the callers would be missing in silence.
         if self.has_expired() {
             return Err(QueryError::WindowExpired);
@@ -552,10 +563,10 @@ impl ExportJob {
             responses.iter().flat_map(|(_, one)| &one.entries).flat_map(|entry| &entry.counts);
         let unknown: BTreeSet<_> =
             counts.map(|(region, ..)| *region).filter(|one| !names.contains_key(one)).collect();
-        let why = "it has counts, and this node has not met it: set `cluster.regions`";
+        let reason = "it has counts, and this node has not met it: set `cluster.regions`";
         unknown
             .into_iter()
-            .map(|region| (RegionNumber(region).placeholder_name(), why.to_owned()))
+            .map(|region| (RegionNumber(region).placeholder_name(), reason.to_owned()))
             .collect()
     }
 
@@ -606,13 +617,14 @@ impl ExportJob {
             let window_start = window.start(window_id).into();
             if rows.back().is_none_or(|row| (row.id, row.window_start) != (id, window_start)) {
                 let window_end = is_dated.then(|| window.end(window_id).into());
-                let show = profile.map(|profile| profile.shown_by(&self.policy));
-                let (regions, missing_regions) = (BTreeMap::new(), self.missing.clone());
+                let labels = profile.map(|profile| profile.shown_by(&self.policy));
+                let regions = BTreeMap::new();
+                let missing_regions = self.missing.clone();
                 let is_final = self.is_closed(schedule, window_id)
                     && !reserved.contains(&(caller, window_id.0));
                 rows.push_back(ExportRow {
                     id,
-                    show,
+                    labels,
                     used: 0,
                     regions,
                     window_start,
@@ -622,8 +634,8 @@ impl ExportJob {
                     policy: Arc::clone(&policy_id),
                     limit: Arc::clone(&limit_id),
                     quota: profile
-                        .map(|profile| profile.quantity(&self.limit))
-                        .filter(|quota| *quota != Some(self.limit.quantity))
+                        .map(|profile| profile.quota(&self.limit))
+                        .filter(|quota| *quota != Some(self.limit.quota))
                         .map(|quota| quota.map_or(CallerQuota::Unlimited, CallerQuota::Units)),
                     is_final,
                 });

@@ -98,13 +98,13 @@ pub(super) struct FleetState {
 
 /// One run of a node.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-struct Incarnation {
+struct IncarnationId {
     region: String,
     node: String,
     boot: u64,
 }
 
-impl Incarnation {
+impl IncarnationId {
     fn new(id: &NodeId, boot: Boot) -> Self {
         Self { region: id.region.to_string(), node: id.node.to_string(), boot: boot.0 }
     }
@@ -112,7 +112,7 @@ impl Incarnation {
 
 #[derive(Debug, Encode, Decode)]
 struct NodeReport {
-    id: Incarnation,
+    id: IncarnationId,
     version: String,
     policy_hash: String,
     problems: Vec<NodeProblem>,
@@ -126,9 +126,9 @@ struct NodeReport {
 pub(super) struct HealthReport {
     nodes: Vec<NodeReport>,
     /// Peers that were seen running.
-    seen: BTreeSet<Incarnation>,
+    seen: BTreeSet<IncarnationId>,
     /// Peers that were seen shutting down. One witness is enough.
-    departed: BTreeSet<Incarnation>,
+    departed: BTreeSet<IncarnationId>,
 }
 
 impl ClusterQueries {
@@ -207,9 +207,9 @@ impl ClusterQueries {
         problems.sort_by_key(|problem| problem.kind);
         problems.truncate(MAX_NODE_PROBLEMS);
 
-        let session = self.limiter().engine().session();
+        let incarnation = self.limiter().engine().incarnation();
         let node = NodeReport {
-            id: Incarnation::new(&session.id, session.boot),
+            id: IncarnationId::new(&incarnation.id, incarnation.boot),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             policy_hash: self.limiter().policies().hash.to_string(),
             problems,
@@ -227,18 +227,21 @@ impl ClusterQueries {
         // Gossip lists dead members for 20 minutes however they ended, so only a witness can report one as lost.
         let members = network.members();
         for departure in transport.departures() {
-            let peer = Incarnation::new(&departure.session.id, departure.session.boot);
+            let peer = IncarnationId::new(&departure.incarnation.id, departure.incarnation.boot);
             if departure.is_clean {
                 report.departed.insert(peer);
-            } else if members.iter().any(|member| member.id == departure.session.id) {
+            } else if members.iter().any(|member| member.id == departure.incarnation.id) {
                 report.seen.insert(peer);
             }
         }
         for member in members.iter().filter(|member| member.live) {
-            report.seen.insert(Incarnation::new(&member.id, member.boot));
+            report.seen.insert(IncarnationId::new(&member.id, member.boot));
         }
         for connection in transport.connections() {
-            report.seen.insert(Incarnation::new(&connection.session.id, connection.session.boot));
+            report.seen.insert(IncarnationId::new(
+                &connection.incarnation.id,
+                connection.incarnation.boot,
+            ));
         }
         report
     }

@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use tidegate_core::{
     engine::{PendingUsage, PendingWrite},
-    ids::Session,
+    ids::Incarnation,
     time::{ClusterTime, Micros},
 };
 use tidegate_system::clock;
@@ -172,7 +172,7 @@ impl ClusterQueries {
     }
 
     /// Offers hints to each peer in turn. A hint stays held until it is acknowledged, so this is cancel safe.
-    async fn deliver(&self, mut hints: Vec<Hint>, peers: Vec<Session>) {
+    async fn deliver(&self, mut hints: Vec<Hint>, peers: Vec<Incarnation>) {
         for peer in peers {
             match self.send_hints(&peer, &hints).await {
                 Ok(()) => return info!(%peer, "handed off pending usage"),
@@ -182,7 +182,7 @@ impl ClusterQueries {
         }
     }
 
-    async fn send_hints(&self, peer: &Session, hints: &[Hint]) -> Result<(), RegionError> {
+    async fn send_hints(&self, peer: &Incarnation, hints: &[Hint]) -> Result<(), RegionError> {
         for chunk in hints.chunks(MAX_HINTS_IN_FLIGHT) {
             let results = join_all(chunk.iter().map(|hint| self.send_hint(peer, hint))).await;
             results.into_iter().collect::<Result<(), _>>()?;
@@ -190,7 +190,7 @@ impl ClusterQueries {
         Ok(())
     }
 
-    async fn send_hint(&self, peer: &Session, hint: &Hint) -> Result<(), RegionError> {
+    async fn send_hint(&self, peer: &Incarnation, hint: &Hint) -> Result<(), RegionError> {
         let query = RegionQuery::Handoff(hint.clone());
         let response = timeout(PEER_TIMEOUT, self.send(peer, peer.id.region.as_str(), &query));
         response.await.map_err(|_| RegionError::HandoffTimedOut)??;

@@ -19,7 +19,7 @@ pub use import::{
 };
 pub use reconfigure::{RegionChange, RegionReport, RegionsReport};
 pub use search::{FoundCaller, SearchResult};
-pub use top::{TOP_MAX, TopCaller, TopCallers};
+pub use top::{MAX_TOP, TopCaller, TopCallers};
 pub use traffic::{ClusterTraffic, NodeTraffic, PolicyTraffic, RegionTraffic};
 
 use crate::{control::LimiterControl, service::Limiter};
@@ -47,7 +47,7 @@ mod top;
 mod traffic;
 
 /// The most exports that a node runs at a time.
-const EXPORTS_MAX: usize = 2;
+const MAX_EXPORTS: usize = 2;
 
 /// Answers queries from all regions. Clones share everything.
 #[derive(Clone)]
@@ -69,14 +69,14 @@ type LastTraffic = Option<(MonoTime, Arc<ClusterTraffic>)>;
 /// Why a query has no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
-    /// It does not name a policy with `show` and one of its limits.
+    /// It does not name a policy with `labels` and one of its limits.
     #[error("{0}")]
     NotFound(String),
     /// The limit cannot answer it.
     #[error("{0}")]
     Unsupported(String),
     /// Regions that it needs have not answered.
-    #[error("{}", .0.iter().map(|(region, why)| format!("region {region} is missing: {why}")).collect::<Vec<_>>().join("; "))]
+    #[error("{}", .0.iter().map(|(region, reason)| format!("region {region} is missing: {reason}")).collect::<Vec<_>>().join("; "))]
     MissingRegions(Vec<(String, String)>),
     /// An import cannot run, because a region is unreachable or recovering.
     #[error(
@@ -96,7 +96,7 @@ pub enum QueryError {
     StoreChanged(String),
     /// This node runs as many exports as it may.
     #[error(
-        "this node runs {EXPORTS_MAX} exports already: try again when one has ended, or use another node"
+        "this node runs {MAX_EXPORTS} exports already: try again when one has ended, or use another node"
     )]
     Busy,
     /// The counts of an export's window have expired while it ran.
@@ -107,7 +107,7 @@ pub enum QueryError {
 /// The names of a policy and of one of its limits. Each may be left out if there is only one to choose.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LimitChoice<'a> {
-    /// A policy with `show`.
+    /// A policy with `labels`.
     pub policy: Option<&'a str>,
     /// One of its limits.
     pub limit: Option<&'a str>,
@@ -115,7 +115,7 @@ pub struct LimitChoice<'a> {
 
 /// The policies whose callers have names. In a canary, a policy is there twice.
 fn listed(policies: &PolicySet) -> impl Iterator<Item = &Arc<Policy>> + Clone {
-    policies.policies.iter().filter(|policy| !policy.show.is_empty())
+    policies.policies.iter().filter(|policy| !policy.labels.is_empty())
 }
 
 /// The name that was given if it is known, or else the only known one.
@@ -145,13 +145,13 @@ impl LimitChoice<'_> {
             self.policy.map(|given| policies.named(given).map_or(given, |found| &found.name));
         let without_show = match given {
             Some(name) if policies.named(name).is_some() && !has_show(name) => {
-                format!("policy \"{name}\" has no `show`")
+                format!("policy \"{name}\" has no `labels`")
             }
-            _ if listed(policies).next().is_none() => "no policy has `show`".to_owned(),
+            _ if listed(policies).next().is_none() => "no policy has `labels`".to_owned(),
             _ => return choose_name("policy", given, listed(policies).map(|one| &*one.name)),
         };
         Err(QueryError::NotFound(format!(
-            "{without_show}, so its callers have no names: add the attributes that name them, such as show = [\"customer\"]"
+            "{without_show}, so its callers have no names: add the attributes that name them, such as labels = [\"customer\"]"
         )))
     }
 
@@ -171,7 +171,7 @@ impl LimitChoice<'_> {
 
 impl ClusterQueries {
     pub(crate) fn new(control: Arc<LimiterControl>) -> Self {
-        let exports = Arc::new(Semaphore::new(EXPORTS_MAX));
+        let exports = Arc::new(Semaphore::new(MAX_EXPORTS));
         Self {
             control,
             exports,

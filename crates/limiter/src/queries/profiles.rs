@@ -174,9 +174,13 @@ impl ClusterQueries {
 
     async fn read_profiles(&self, policy: u32, slice: u8) -> Result<Batch, RegionError> {
         let directory = self.limiter().store().directory();
-        let notes = directory.find_notes(LimitId(policy), CallerSlice::new(slice.into()), b"");
-        let notes = notes.await?;
-        Ok(notes.into_iter().map(|(id, bytes)| (id.to_bytes(), policy, bytes.into())).collect())
+        let annotations =
+            directory.find_annotations(LimitId(policy), CallerSlice::new(slice.into()), b"");
+        let annotations = annotations.await?;
+        Ok(annotations
+            .into_iter()
+            .map(|(id, bytes)| (id.to_bytes(), policy, bytes.into()))
+            .collect())
     }
 
     async fn merge_profiles(&self, batch: &Batch) -> Result<(), RegionError> {

@@ -21,7 +21,7 @@ use super::{
 };
 
 /// How long a region may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An idempotent change to the set of regions.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
@@ -35,7 +35,7 @@ pub struct RegionChange {
     /// Regions that are still running, but get no share of later windows.
     pub remove: BTreeSet<String>,
     /// Regions that have stopped permanently.
-    pub gone: BTreeSet<String>,
+    pub force_remove: BTreeSet<String>,
 }
 
 /// The regions that share `strict` limits, and the progress of a change.
@@ -64,7 +64,7 @@ pub struct RegionReport {
     /// Its weight, or null if it was removed.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub weight: Option<u32>,
-    /// `ready`, `changing`, `no answer`, `removed` or `gone`.
+    /// `ready`, `changing`, `no response`, `removed` or `gone`.
     pub state: String,
 }
 
@@ -120,7 +120,7 @@ impl RegionChange {
         let mut weights: Weights = regions.present_names().map(weighted).collect();
         let stays =
             |region: &&String| self.add.contains(*region) || self.weights.contains_key(*region);
-        if let Some(region) = self.remove.union(&self.gone).find(stays) {
+        if let Some(region) = self.remove.union(&self.force_remove).find(stays) {
             return Err(ChangeError::Contradictory { region: region.clone() });
         }
         for region in &self.add {
@@ -131,7 +131,7 @@ impl RegionChange {
             let unknown = || ChangeError::UnknownRegion { region: region.clone(), known: known() };
             *weights.get_mut(&RegionName::new(region)?).ok_or_else(unknown)? = *weight;
         }
-        for region in self.remove.union(&self.gone) {
+        for region in self.remove.union(&self.force_remove) {
             // A region that this very change has removed is still known.
             if !regions.has(RegionNumber::of(&RegionName::new(region)?)) {
                 return Err(ChangeError::NothingToRemove {
@@ -161,7 +161,7 @@ impl RegionResponses<ConfigProgress> {
         let Some(progress) = self.of(region.as_str()) else {
             return Some(format!("region {region} does not answer"));
         };
-        let why = if !progress.is_strict {
+        let reason = if !progress.is_strict {
             "has no `strict` limit: give it the same policies"
         } else if progress.fingerprint.is_none() {
             "has not received the regions yet"
@@ -175,7 +175,7 @@ impl RegionResponses<ConfigProgress> {
         } else {
             return None;
         };
-        Some(format!("region {region} {why}"))
+        Some(format!("region {region} {reason}"))
     }
 }
 
@@ -193,7 +193,8 @@ impl ClusterQueries {
     }
 
     async fn advance(&self, change: Option<&RegionChange>) -> Result<RegionsReport, ChangeError> {
-        let (limiter, own) = (self.limiter(), self.own_progress());
+        let limiter = self.limiter();
+        let own = self.local_progress();
         if self.control.config().regions().is_none() || !own.is_strict {
             return Err(ChangeError::NoStrictLimits);
         }
@@ -207,9 +208,9 @@ impl ClusterQueries {
         let names: BTreeSet<_> =
             regions.names().chain(weights.keys()).map(ToString::to_string).collect();
         let names: Vec<_> = names.into_iter().collect();
-        let progress = self.gather(&names, &RegionQuery::ConfigProgress, ANSWER_MAX).await;
+        let progress = self.gather(&names, &RegionQuery::ConfigProgress, RESPONSE_TIMEOUT).await;
 
-        let gone: Vec<_> = change.iter().flat_map(|change| &change.gone).collect();
+        let gone: Vec<_> = change.iter().flat_map(|change| &change.force_remove).collect();
         if let Some(region) = gone.iter().find(|region| progress.of(region).is_some()) {
             return Err(ChangeError::StillRunning { region: (*region).clone() });
         }
@@ -254,11 +255,11 @@ impl ClusterQueries {
         let weights = weights.iter().map(|(name, weight)| (name.to_string(), *weight)).collect();
         let proposal = RegionQuery::ProposeRegions { after: regions.epoch().0, weights };
         // Whatever the answer, the next call sees whether the store has taken it.
-        self.gather::<bool>(&coordinator, &proposal, ANSWER_MAX).await;
+        self.gather::<bool>(&coordinator, &proposal, RESPONSE_TIMEOUT).await;
         format!("the store of region {} has not recorded the change yet", coordinator.concat())
     }
 
-    pub(super) fn own_progress(&self) -> ConfigProgress {
+    pub(super) fn local_progress(&self) -> ConfigProgress {
         let status = self.limiter().engine().weights().config_status();
         let is_current = status.stored_epoch == Some(status.regions.epoch());
         let policies = self.limiter().policies();
@@ -273,7 +274,7 @@ impl ClusterQueries {
     }
 
     /// Returns whether this node has taken the proposal.
-    pub(super) fn own_proposal(
+    pub(super) fn local_proposal(
         &self,
         after: u64,
         weights: &[(String, u32)],
@@ -281,7 +282,8 @@ impl ClusterQueries {
         let named =
             |(name, weight): &(String, u32)| RegionName::new(name).map(|name| (name, *weight));
         let weights: Weights = weights.iter().map(named).collect::<Result<_, _>>()?;
-        let (limiter, split) = (self.limiter(), split_of(&weights)?);
+        let limiter = self.limiter();
+        let split = split_of(&weights)?;
         let (now, names) = (limiter.clock().now(), weights.into_keys().collect());
         Ok(limiter.engine().weights().propose_regions(now, ConfigEpoch(after), split, names))
     }
@@ -327,7 +329,7 @@ mod tests {
         let all = RegionChange {
             add: set(&["sa", "eu"]),
             weights: one("eu", 3),
-            gone: set(&["us"]),
+            force_remove: set(&["us"]),
             ..none()
         };
         assert_eq!(applied(&all).as_deref(), Ok("{eu: 3, sa: 1}"));
@@ -339,7 +341,7 @@ mod tests {
             (RegionChange { remove: set(&["su"]), ..none() }, "no region su"),
             (RegionChange { remove: set(&["eu", "us"]), ..none() }, "names 0 regions"),
             (
-                RegionChange { add: set(&["us"]), gone: set(&["us"]), ..none() },
+                RegionChange { add: set(&["us"]), force_remove: set(&["us"]), ..none() },
                 "both stay and leave",
             ),
             (RegionChange { add: set(&["s a"]), ..none() }, "s a"),

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use tidegate_cluster::transport::{PeerRequest, Transport};
-use tidegate_core::ids::Session;
+use tidegate_core::ids::Incarnation;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
@@ -22,9 +22,9 @@ use super::{
 use crate::{callers::RankBy, codec, control::ConnectionState};
 
 /// The most queries of other nodes that this node answers at a time.
-const ANSWERING_MAX: usize = 64;
+const MAX_CONCURRENT_QUERIES: usize = 64;
 /// How many nodes are tried for one region.
-const ATTEMPTS_MAX: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// What a region is queried for. Limits are named by their numbers, and callers by their bytes.
 #[derive(Debug, Clone, Encode, Decode)]
@@ -79,7 +79,7 @@ pub(super) struct RegionResponses<T> {
 }
 
 impl<T> RegionResponses<T> {
-    pub(super) fn answering(&self) -> Vec<String> {
+    pub(super) fn responding(&self) -> Vec<String> {
         self.answered.iter().map(|(region, _)| region.clone()).collect()
     }
 
@@ -119,10 +119,10 @@ impl ClusterQueries {
     }
 
     /// The nodes of a region with a working connection, in random order.
-    pub(super) fn peers_in(&self, region: &str) -> Vec<Session> {
+    pub(super) fn peers_in(&self, region: &str) -> Vec<Incarnation> {
         let connections =
             self.control.network().transport().into_iter().flat_map(Transport::connections);
-        let working = connections.filter(|one| !one.silent).map(|one| one.session);
+        let working = connections.filter(|one| !one.silent).map(|one| one.incarnation);
         let mut peers: Vec<_> = working.filter(|peer| peer.id.region.as_str() == region).collect();
         peers.shuffle(&mut rand::rng());
         peers
@@ -165,7 +165,7 @@ impl ClusterQueries {
             peers.extend(self.peers_in(self.own_region()));
         }
         let mut first_failure = None;
-        for peer in peers.iter().take(ATTEMPTS_MAX) {
+        for peer in peers.iter().take(MAX_ATTEMPTS) {
             match self.send(peer, region, query).await {
                 Ok(response) => return Ok(response),
                 // The failed node's charges may still be in flight. Another node would miss them and charge again.
@@ -184,7 +184,7 @@ impl ClusterQueries {
     /// Sends a query for a region to one node.
     pub(super) async fn send(
         &self,
-        peer: &Session,
+        peer: &Incarnation,
         region: &str,
         query: &RegionQuery,
     ) -> Result<Vec<u8>, RegionError> {
@@ -196,15 +196,15 @@ impl ClusterQueries {
     async fn respond(&self, query: &RegionQuery) -> Result<Vec<u8>, RegionError> {
         Ok(match query {
             RegionQuery::Candidates { limit, by, count } => {
-                codec::encode(&self.own_candidates(*limit, *by, *count as usize).await?)
+                codec::encode(&self.local_candidates(*limit, *by, *count as usize).await?)
             }
             RegionQuery::Callers { limits, callers } => {
-                codec::encode(&self.own_callers(limits, callers).await?)
+                codec::encode(&self.local_callers(limits, callers).await?)
             }
             RegionQuery::Search { name, is_whole } => {
-                codec::encode(&self.own_matches(name, *is_whole).await?)
+                codec::encode(&self.local_matches(name, *is_whole).await?)
             }
-            RegionQuery::Slice(slice) => codec::encode(&self.own_slice(slice).await?),
+            RegionQuery::Slice(slice) => codec::encode(&self.local_slice(slice).await?),
             RegionQuery::Resets(resets) => {
                 self.apply_resets(resets).await?;
                 Vec::new()
@@ -220,9 +220,9 @@ impl ClusterQueries {
                 Vec::new()
             }
             RegionQuery::Profiles(query) => codec::encode(&self.handle_profiles(query).await?),
-            RegionQuery::ConfigProgress => codec::encode(&self.own_progress()),
+            RegionQuery::ConfigProgress => codec::encode(&self.local_progress()),
             RegionQuery::ProposeRegions { after, weights } => {
-                codec::encode(&self.own_proposal(*after, weights)?)
+                codec::encode(&self.local_proposal(*after, weights)?)
             }
             RegionQuery::RegionHealth => codec::encode(&self.region_health().await),
             RegionQuery::NodeHealth => codec::encode(&self.node_health()),
@@ -232,26 +232,27 @@ impl ClusterQueries {
             RegionQuery::NodeBarrier(barrier) => codec::encode(&self.node_barrier(barrier).await),
             RegionQuery::Epochs => codec::encode(&self.read_epochs().await?),
             RegionQuery::SettledUsage(queries) => codec::encode(&self.region_usage(queries).await),
-            RegionQuery::Traffic => codec::encode(&self.own_traffic().await),
+            RegionQuery::Traffic => codec::encode(&self.local_traffic().await),
             RegionQuery::NodeTraffic => codec::encode(&self.node_traffic()),
         })
     }
 
     /// Answers the queries of other nodes. Never returns.
     pub(crate) async fn serve(&self, transport: &Transport) {
-        let (mut requests, mut answering) = (transport.requests(), JoinSet::new());
+        let mut requests = transport.requests();
+        let mut responding = JoinSet::new();
         loop {
             tokio::select! {
-                Some(request) = requests.recv(), if answering.len() < ANSWERING_MAX => {
-                    answering.spawn(self.clone().answer(request));
+                Some(request) = requests.recv(), if responding.len() < MAX_CONCURRENT_QUERIES => {
+                    responding.spawn(self.clone().handle_request(request));
                 }
-                Some(_) = answering.join_next() => {}
+                Some(_) = responding.join_next() => {}
                 else => std::future::pending().await,
             }
         }
     }
 
-    async fn answer(self, PeerRequest { bytes, mut response, .. }: PeerRequest) {
+    async fn handle_request(self, PeerRequest { bytes, mut response, .. }: PeerRequest) {
         let result = async {
             let (region, query): (String, RegionQuery) = read(&bytes)?;
             self.route(&region, &query, false).await

@@ -16,12 +16,12 @@ use super::{ClusterQueries, RegionError, regions::RegionQuery};
 use crate::{callers::ResolvedCaller, service::AdjustmentError};
 
 /// The most resets of one query.
-const BATCH_MAX: usize = 256;
-/// Queries under way at a time. One to a region that has fallen silent waits for [`ANSWER_MAX`].
-const QUERIES_MAX: usize = 32;
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const MAX_BATCH: usize = 256;
+/// Queries under way at a time. One to a region that has fallen silent waits for [`RESPONSE_TIMEOUT`].
+const MAX_QUERIES: usize = 32;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many resets of a query are carried out at a time. Checks share the store's call limit with them.
-const CALLS_MAX: usize = 8;
+const MAX_CALLS: usize = 8;
 
 /// The caller, the limit's number packed with the caller's anchor, and the time of the request.
 pub(super) type WireReset = ([u8; 16], u64, u64);
@@ -49,7 +49,7 @@ impl ClusterQueries {
         }
 
         let mut missing = BTreeSet::new();
-        for batch in messages.chunks(BATCH_MAX) {
+        for batch in messages.chunks(MAX_BATCH) {
             missing.extend(self.broadcast_resets(batch).await);
         }
         Ok(missing.into_iter().collect())
@@ -60,11 +60,11 @@ impl ClusterQueries {
         let receiver = self.limiter().unsent_resets().receiver.lock().await;
         let batches = stream::unfold(receiver, async |mut receiver| {
             let mut batch = Vec::new();
-            receiver.recv_many(&mut batch, BATCH_MAX).await;
+            receiver.recv_many(&mut batch, MAX_BATCH).await;
             Some((batch, receiver))
         });
         let failures = LogThrottle::default();
-        batches.for_each_concurrent(QUERIES_MAX, |batch| self.send_batch(batch, &failures)).await;
+        batches.for_each_concurrent(MAX_QUERIES, |batch| self.send_batch(batch, &failures)).await;
     }
 
     async fn send_batch(&self, batch: Vec<CallerReset>, failures: &LogThrottle) {
@@ -90,7 +90,7 @@ impl ClusterQueries {
             (reset.caller.to_bytes(), Anchor::pack(reset.anchor, reset.limit.0.into()), reset.at.0)
         };
         let query = RegionQuery::Resets(batch.iter().map(encode).collect());
-        self.gather::<()>(&others, &query, ANSWER_MAX).await.missing_regions()
+        self.gather::<()>(&others, &query, RESPONSE_TIMEOUT).await.missing_regions()
     }
 
     /// Applies another region's resets. One that fails does not stop the others.
@@ -102,8 +102,8 @@ impl ClusterQueries {
                 CallerReset { at: ClusterTime(at), caller, limit: LimitId(limit as u32), anchor };
             self.limiter().reset_locally(reset, false)
         };
-        let calls: Vec<_> = resets.iter().take(BATCH_MAX).map(apply).collect();
-        let results: Vec<_> = stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
+        let calls: Vec<_> = resets.iter().take(MAX_BATCH).map(apply).collect();
+        let results: Vec<_> = stream::iter(calls).buffer_unordered(MAX_CALLS).collect().await;
         results.into_iter().try_for_each(|result| result.map_err(RegionError::Reset))
     }
 }

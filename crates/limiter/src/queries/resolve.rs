@@ -1,12 +1,12 @@
 //! Resolves a caller's quota and billing window without a complete request.
 //!
-//! Both depend on attributes that support staff rarely know. Policies with `show` store them in the caller's profile.
+//! Both depend on attributes that support staff rarely know. Policies with `labels` store them in the caller's profile.
 
 use tidegate_core::{ids::Caller, policy::Policy};
 
 use super::{
     CallerUse, ClusterQueries, QueryError,
-    caller::{CallerReading, ROUND_MAX, merge_limit},
+    caller::{CallerReading, MAX_ROUND, merge_limit},
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, ResolvedCaller};
@@ -25,7 +25,7 @@ impl ClusterQueries {
         let limits = policy.limits.iter().take(1).map(|limit| limit.id.0).collect();
         let query = RegionQuery::Callers { limits, callers: vec![id.to_bytes()] };
         let responses: RegionResponses<Vec<CallerReading>> =
-            self.gather(&self.regions(), &query, ROUND_MAX).await;
+            self.gather(&self.regions(), &query, MAX_ROUND).await;
 
         let readings = responses.answered.into_iter().flat_map(|(_, readings)| readings);
         let newest =
@@ -52,7 +52,7 @@ impl ClusterQueries {
         let policy = caller.policy;
         let lacks_anchor = policy.limits.iter().any(|limit| caller.missing_anchor(limit).is_some());
         let lacks_quota = caller.assumes_default_tier || caller.may_have_override;
-        if policy.show.is_empty() || !(lacks_anchor || lacks_quota) {
+        if policy.labels.is_empty() || !(lacks_anchor || lacks_quota) {
             return false;
         }
         let Ok(Some(stored)) = self.stored_caller(policy, caller.id).await else { return false };
@@ -62,7 +62,7 @@ impl ClusterQueries {
         caller.profile.anchors.extend(stored.profile.anchors);
         if lacks_quota {
             caller.assumes_default_tier = false;
-            caller.profile.quantities.extend(stored.profile.quantities);
+            caller.profile.quotas.extend(stored.profile.quotas);
         }
         policy.limits.iter().any(|limit| {
             caller.quota(limit) != before.quota(limit)
@@ -93,7 +93,7 @@ impl ClusterQueries {
             policy: policy.name.to_string(),
             shadow: policy.shadow,
             id: CallerId(caller.id),
-            show: Some(caller.labels.clone()),
+            labels: Some(caller.labels.clone()),
             limits: readings
                 .filter_map(|(limit, reading)| merge_limit(limit, &[(region, reading)]))
                 .collect(),

@@ -16,29 +16,29 @@ use tidegate_store::{StoreError, directory::CallerSlice};
 use tidegate_system::clock;
 use tokio::time;
 
-use super::{ClusterQueries, TOP_MAX, listed};
+use super::{ClusterQueries, MAX_TOP, listed};
 use crate::callers::{Crossing, Profile, Score, names_of, reached};
 
 /// Shorter windows end before a pass does.
-const WINDOW_MIN: Micros = Micros::from_secs(600);
+const MIN_WINDOW: Micros = Micros::from_secs(600);
 /// The shortest pause after a slice.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// A pause is this many times as long as the reading before it. Reading a large slice from Redis is mostly pauses too.
 /// So the nodes of a region take 1 to 4 % of their store's time.
 const PAUSE_FACTOR: u32 = 25;
 /// A reading that has taken longer has waited for the store, or for other regions.
-const READING_MAX: Duration = Duration::from_secs(2);
+const MAX_READING: Duration = Duration::from_secs(2);
 
 fn is_reviewed(policy: &Policy, limit: &Limit) -> bool {
     // In a canary, a profile does not show which version its caller has.
     !policy.is_in_canary()
         && limit.algorithm == Algorithm::FixedWindow
-        && limit.window.usual_length() >= WINDOW_MIN
+        && limit.window.nominal_length() >= MIN_WINDOW
 }
 
 fn has_local_usage(record: &Record) -> bool {
-    let local = record.own_entries();
-    local.iter().chain(record.entries.all()).any(|entry| entry.is_own() && entry.counts.used > 0)
+    let local = record.local_entries();
+    local.iter().chain(record.entries.all()).any(|entry| entry.is_local() && entry.counts.used > 0)
 }
 
 /// The part of a caller's profile that concerns one limit.
@@ -54,7 +54,7 @@ impl CallerTerms {
     fn read(bytes: &[u8], limit: &Limit) -> Option<Self> {
         let profile = Profile::read(bytes)?;
         Some(Self {
-            quota: profile.quantity(limit),
+            quota: profile.quota(limit),
             anchor: profile.anchor(limit),
             is_imported: profile.is_imported(),
         })
@@ -64,7 +64,7 @@ impl CallerTerms {
 impl ClusterQueries {
     /// Never returns.
     pub(crate) async fn keep_reviewing(&self) {
-        let (clock, mut ticks) = (self.limiter().clock(), clock::ticks(PAUSE_MIN));
+        let (clock, mut ticks) = (self.limiter().clock(), clock::ticks(MIN_PAUSE));
         // Nodes may live for minutes only, so each begins somewhere else.
         for round in usize::from(rand::random::<u8>()).. {
             ticks.tick().await;
@@ -75,7 +75,7 @@ impl ClusterQueries {
                     let began = clock.now();
                     // The next pass has the slice again, and other tasks report a store that fails.
                     let _ = self.review(policy, limit, CallerSlice::new(round)).await;
-                    took += clock::duration(clock.now().since(began)).min(READING_MAX);
+                    took += clock::duration(clock.now().since(began)).min(MAX_READING);
                 }
             }
             if !took.is_zero() {
@@ -94,7 +94,7 @@ impl ClusterQueries {
     ) -> Result<(), StoreError> {
         let directory = self.limiter().store().directory();
         let now = self.limiter().cluster_time();
-        let names = directory.find_notes(names_of(&policy.id), slice, b"").await?;
+        let names = directory.find_annotations(names_of(&policy.id), slice, b"").await?;
         let terms: HashMap<_, _> = names
             .into_iter()
             .filter_map(|(caller, bytes)| Some((caller, CallerTerms::read(&bytes, limit)?)))
@@ -137,7 +137,7 @@ impl ClusterQueries {
             let credit = record.entries.credit(window_id);
             // A credit does not unblock a caller whose quota is 0.
             let quota = quota.map(|quota| if quota > 0 { quota.saturating_add(credit) } else { 0 });
-            scores.note(limit.id, caller, window_id, Score::of_use(used, quota));
+            scores.note(limit.id, caller, window_id, Score::from_usage(used, quota));
 
             let effective = policies_by_quota
                 .entry(quota)
@@ -154,7 +154,7 @@ impl ClusterQueries {
                     used,
                     window_total: used,
                     reset_generation: record.entries.reset_generation(window_id),
-                    show: None,
+                    labels: None,
                 });
             }
         }
@@ -177,13 +177,13 @@ impl ClusterQueries {
             .await?;
 
         let new = crossings.iter().zip(were_raised).filter(|(_, was_raised)| !was_raised);
-        for new in new.map(|(crossing, _)| crossing).collect::<Vec<_>>().chunks(TOP_MAX) {
+        for new in new.map(|(crossing, _)| crossing).collect::<Vec<_>>().chunks(MAX_TOP) {
             self.confirm(policy, limit, new).await;
         }
         Ok(())
     }
 
-    /// Raises the events of callers by what all regions have of them. Another region may know of a larger quantity.
+    /// Raises the events of callers by what all regions have of them. Another region may know of a larger quota.
     async fn confirm(&self, policy: &Policy, limit: &Limit, crossings: &[&Crossing]) {
         let callers: Vec<_> = crossings.iter().map(|crossing| crossing.caller).collect();
         let callers =
@@ -200,9 +200,9 @@ impl ClusterQueries {
             }
             let own = usage.regions.get(self.own_region()).and_then(|part| part.used);
             let used = if limit.scope == Scope::Region { own.unwrap_or(0) } else { usage.used };
-            let policy = Arc::new(policy.only(limit, usage.quantity));
+            let policy = Arc::new(policy.only(limit, usage.quota));
             let crossing =
-                Crossing { policy, used, window_total: used, show: caller.show, ..**crossing };
+                Crossing { policy, used, window_total: used, labels: caller.labels, ..**crossing };
             self.limiter().callers().thresholds.push(crossing);
         }
     }

@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// The most callers of a result.
-const FOUND_MAX: usize = 20;
+const MAX_FOUND: usize = 20;
 /// How long a region searches. That is enough for about a million of its names.
-const SEARCH_MAX: Duration = Duration::from_secs(10);
+const MAX_SEARCH: Duration = Duration::from_secs(10);
 
 /// The callers that match a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -42,8 +42,8 @@ pub struct FoundCaller {
     pub policy: String,
     /// The caller's ID.
     pub id: CallerId,
-    /// The attributes in the policy's `show`.
-    pub show: BTreeMap<String, String>,
+    /// The attributes in the policy's `labels`.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// One region's response: policy, caller and profile of each.
@@ -54,7 +54,7 @@ pub(super) struct NameMatches {
 }
 
 impl ClusterQueries {
-    /// The callers of which some attribute in `show` is `name`, in any ASCII case. If there are none, those of which
+    /// The callers of which some attribute in `labels` is `name`, in any ASCII case. If there are none, those of which
     /// one contains it.
     ///
     /// # Errors
@@ -81,11 +81,11 @@ impl ClusterQueries {
     async fn search_for(&self, name: &str, is_whole: bool) -> Result<SearchResult, QueryError> {
         let query = RegionQuery::Search { name: name.to_owned(), is_whole };
         let responses: RegionResponses<NameMatches> = self
-            .gather(&self.regions(), &query, SEARCH_MAX + SEARCH_MAX / 2)
+            .gather(&self.regions(), &query, MAX_SEARCH + MAX_SEARCH / 2)
             .await
             .unless_empty()?;
-        let (policies, all) =
-            (self.limiter().policies(), responses.answered.iter().map(|(_, one)| one));
+        let policies = self.limiter().policies();
+        let all = responses.answered.iter().map(|(_, one)| one);
         let mut found: Vec<_> = all.clone().flat_map(|matches| &matches.found).collect();
         found.sort_by_key(|(policy, id, profile)| (policy, id, std::cmp::Reverse(profile.version)));
         found.dedup_by_key(|(policy, id, _)| (policy, id));
@@ -94,27 +94,28 @@ impl ClusterQueries {
             .filter_map(|(policy, id, profile)| {
                 // Regions send the policy's `id`, since they may disagree about its name.
                 let policy = listed(&policies).find(|one| *one.id == **policy)?;
-                let show = profile.shown_by(policy);
+                let labels = profile.shown_by(policy);
                 Some(FoundCaller {
                     policy: policy.name.to_string(),
                     id: CallerId(Caller::from_bytes(*id)),
-                    show,
+                    labels,
                 })
             })
             .collect();
-        callers.sort_by(|one, other| one.show.cmp(&other.show));
-        let more = callers.len() > FOUND_MAX || all.clone().any(|matches| matches.more);
-        callers.truncate(FOUND_MAX);
+        callers.sort_by(|one, other| one.labels.cmp(&other.labels));
+        let more = callers.len() > MAX_FOUND || all.clone().any(|matches| matches.more);
+        callers.truncate(MAX_FOUND);
         Ok(SearchResult { callers, more, missing_regions: responses.missing_regions() })
     }
 
     /// Searches the names in this region's store.
-    pub(super) async fn own_matches(
+    pub(super) async fn local_matches(
         &self,
         name: &str,
         is_whole: bool,
     ) -> Result<NameMatches, RegionError> {
-        let (policies, until) = (self.limiter().policies(), Instant::now() + SEARCH_MAX);
+        let policies = self.limiter().policies();
+        let until = Instant::now() + MAX_SEARCH;
         let name = name.to_ascii_lowercase();
         // With its length in front, as a profile has it, a text is found only as a whole.
         let text = if is_whole { codec::encode(&name) } else { name.clone().into_bytes() };
@@ -131,25 +132,25 @@ impl ClusterQueries {
         for slice in (0..CallerSlice::COUNT).map(CallerSlice::new) {
             let _turn = self.reading.lock().await;
             for policy in &policies {
-                let notes = self.limiter().store().directory().find_notes(
+                let annotations = self.limiter().store().directory().find_annotations(
                     names_of(&policy.id),
                     slice,
                     &text,
                 );
-                let notes = notes.await?;
+                let annotations = annotations.await?;
                 let profiles =
-                    notes.iter().filter_map(|(id, bytes)| Some((id, Profile::read(bytes)?)));
+                    annotations.iter().filter_map(|(id, bytes)| Some((id, Profile::read(bytes)?)));
                 let fitting =
                     profiles.filter(|(_, profile)| profile.shown_by(policy).values().any(fits));
                 let fitting =
                     fitting.map(|(id, profile)| (policy.id.to_string(), id.to_bytes(), profile));
-                found.extend(fitting.take(FOUND_MAX + 1));
+                found.extend(fitting.take(MAX_FOUND + 1));
                 let is_late = Instant::now() > until;
                 // An empty result would claim that there is no such caller.
                 if is_late && found.is_empty() {
-                    return Err(RegionError::SearchTimedOut(SEARCH_MAX));
+                    return Err(RegionError::SearchTimedOut(MAX_SEARCH));
                 }
-                if is_late || found.len() > FOUND_MAX {
+                if is_late || found.len() > MAX_FOUND {
                     return Ok(NameMatches { found, more: true });
                 }
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_core::{ids::Caller, policy::PolicySet};
-use tidegate_store::directory::{CallerSlice, RANKED_MAX};
+use tidegate_store::directory::{CallerSlice, MAX_RANKED};
 
 use crate::{
     CheckRequest, Decision, Limiter, LimiterTasks, RateLimiter as _, SettleRequest,
@@ -15,15 +15,15 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "plan"
 key = ["api_key"]
-show = ["customer"]
+labels = ["customer"]
 limit = [
-  { name = "quota", quantity = 1_000, window = "400d", notify = ["50%"] },
-  { name = "burst", quantity = 1, burst = 5_000, window = "1h", algorithm = "token-bucket" },
-  { name = "parallel", quantity = 900, window = "1m", algorithm = "concurrency" },
+  { name = "quota", quota = 1_000, window = "400d", notify = ["50%"] },
+  { name = "burst", quota = 1, burst = 5_000, window = "1h", algorithm = "token-bucket" },
+  { name = "parallel", quota = 900, window = "1m", algorithm = "concurrency" },
 ]
-tier.large.quantity = { quota = 10_000, parallel = "unlimited" }
-tier.free.quantity = { quota = "unlimited", burst = "unlimited", parallel = "unlimited" }
-tier.blocked.quantity.quota = 0
+tier.large.quota = { quota = 10_000, parallel = "unlimited" }
+tier.free.quota = { quota = "unlimited", burst = "unlimited", parallel = "unlimited" }
+tier.blocked.quota.quota = 0
 "#;
 
 async fn start() -> (Limiter, LimiterTasks) {
@@ -40,8 +40,8 @@ async fn top(tasks: &LimiterTasks, limit: &str, by: RankBy, first: &str) -> TopC
     let choice = LimitChoice { policy: None, limit: Some(limit) };
     for _ in 0..3_000 {
         let top = tasks.queries().top(choice, by, 3).await.unwrap();
-        let show = top.callers.first().and_then(|caller| caller.show.as_ref());
-        if show.is_some_and(|show| show["customer"] == first) {
+        let labels = top.callers.first().and_then(|caller| caller.labels.as_ref());
+        if labels.is_some_and(|labels| labels["customer"] == first) {
             return top;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -55,7 +55,7 @@ async fn names(limiter: &Limiter) -> usize {
         count += limiter
             .store()
             .directory()
-            .find_notes(names_of("plan"), slice, b"")
+            .find_annotations(names_of("plan"), slice, b"")
             .await
             .unwrap()
             .len();
@@ -87,11 +87,11 @@ async fn an_unlimited_caller_is_counted_and_its_answer_has_no_limit() {
         .await
         .unwrap();
     let first = &top(&tasks, "quota", RankBy::Used, "friend").await.callers[0].usage;
-    assert_eq!((first.used, first.quantity, first.share), ((1 << 40) + 20, None, None));
+    assert_eq!((first.used, first.quota, first.share), ((1 << 40) + 20, None, None));
     check(&limiter, "friend", "large", 3).await;
 
-    let (queries, choice) =
-        (tasks.queries(), |limit| LimitChoice { policy: None, limit: Some(limit) });
+    let queries = tasks.queries();
+    let choice = |limit| LimitChoice { policy: None, limit: Some(limit) };
     let mut export = queries.export(choice("quota"), ExportWindow::Current, false).await.unwrap();
     assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, (1 << 40) + 23);
     assert_eq!(export.next_rows().await, Ok(None));
@@ -117,13 +117,13 @@ async fn an_export_does_not_bill_expired_reservations() {
     let (limiter, tasks) = start().await;
     check(&limiter, "gone", "large", 3).await;
     let attributes = [("api_key", "gone"), ("customer", "gone"), ("tier", "large")];
-    let lasts = Duration::from_millis(500);
+    let ttl = Duration::from_millis(500);
     // One step ends fewer than these.
     for _ in 0..100 {
-        let request = CheckRequest { reserve: Some(lasts), ..CheckRequest::new(&attributes, 2) };
+        let request = CheckRequest { reserve: Some(ttl), ..CheckRequest::new(&attributes, 2) };
         assert!(limiter.check(request).await.unwrap().allowed);
     }
-    tokio::time::sleep(2 * lasts).await;
+    tokio::time::sleep(2 * ttl).await;
     let choice = LimitChoice { policy: None, limit: Some("quota") };
     let mut export = tasks.queries().export(choice, ExportWindow::Current, false).await.unwrap();
     assert_eq!(export.next_rows().await.unwrap().unwrap()[0].used, 3);
@@ -133,14 +133,14 @@ async fn an_export_does_not_bill_expired_reservations() {
 async fn a_heavy_caller_is_found_among_more_callers_than_any_table_holds() {
     let (limiter, tasks) = start().await;
     check(&limiter, "early", "", 800).await;
-    for number in 0..40 * RANKED_MAX as u64 {
+    for number in 0..40 * MAX_RANKED as u64 {
         check(&limiter, &format!("c{number}"), "", 1 + number % 50).await;
     }
     let list = top(&tasks, "quota", RankBy::Share, "early").await;
     assert_eq!(list.callers.iter().map(|one| one.usage.used).collect::<Vec<_>>(), [800, 50, 50]);
     // A bucket's level is held against its burst.
     let level = &top(&tasks, "burst", RankBy::Used, "early").await.callers[0].usage;
-    assert_eq!((level.used, level.quantity, level.share), (800, Some(5_000), Some(0.16)));
+    assert_eq!((level.used, level.quota, level.share), (800, Some(5_000), Some(0.16)));
 
     check(&limiter, "early", "large", 1).await;
     check(&limiter, "late", "", 90).await;
@@ -155,7 +155,7 @@ async fn invented_callers_who_are_refused_get_few_names() {
         assert!(!check(&limiter, &format!("c{number}"), "blocked", 1).await.allowed);
     }
     check(&limiter, "c0", "blocked", 1).await;
-    assert!(top(&tasks, "quota", RankBy::Refused, "c0").await.estimate);
+    assert!(top(&tasks, "quota", RankBy::Denied, "c0").await.estimate);
     let seconds = limiter.clock().now().since(began).as_secs_ceil() as usize;
     assert!(names(&limiter).await <= 16 * (seconds + 1));
 }
@@ -180,7 +180,7 @@ async fn the_review_raises_an_event_that_no_check_has_raised() {
     let [event] = &*events else { panic!("{events:?}") };
     let data = ThresholdEvent::read(&event.bytes).unwrap().data;
     assert_eq!(
-        (data.id, &*data.show["customer"], data.quantity),
+        (data.id, &*data.labels["customer"], data.quota),
         (caller.to_bytes(), "quiet", 10_000)
     );
 }
@@ -194,7 +194,7 @@ async fn a_bucket_raises_its_event_although_it_has_drained_since() {
         [[policy.limit]]
         name = "tokens"
         algorithm = "token-bucket"
-        quantity = 600_000_000
+        quota = 600_000_000
         window = "1m"
         notify = ["100%"]
     "#;

@@ -12,15 +12,15 @@ use tidegate_store::directory::Scoring;
 
 use super::{
     CallerLimit, ClusterQueries, LimitChoice, QueryError, RegionError,
-    caller::{ROUND_MAX, find_limit},
+    caller::{MAX_ROUND, find_limit},
     regions::{RegionQuery, RegionResponses},
 };
 use crate::callers::{CallerId, RankBy, Score};
 
 /// The most callers of a list.
-pub const TOP_MAX: usize = 100;
+pub const MAX_TOP: usize = 100;
 /// How many more callers are read than listed. Their order may have changed since they were ranked.
-const SPARE: usize = 20;
+const EXTRA_CANDIDATES: usize = 20;
 
 /// The callers with the highest usage, share or denials.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -44,9 +44,9 @@ pub struct TopCallers {
 pub struct TopCaller {
     /// The caller's ID.
     pub id: CallerId,
-    /// The attributes in the policy's `show`, or null if they are unknown.
+    /// The attributes in the policy's `labels`, or null if they are unknown.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub show: Option<BTreeMap<String, String>>,
+    pub labels: Option<BTreeMap<String, String>>,
     /// Its usage.
     #[serde(flatten)]
     pub usage: CallerLimit,
@@ -54,8 +54,8 @@ pub struct TopCaller {
 
 impl TopCaller {
     fn score(&self, by: RankBy) -> u64 {
-        let CallerLimit { used, share, refused, .. } = self.usage;
-        Score { used, share: (share.unwrap_or(0.0) * 1e6).ceil() as u64, refused }.by(by)
+        let CallerLimit { used, share, denied, .. } = self.usage;
+        Score { used, share: (share.unwrap_or(0.0) * 1e6).ceil() as u64, denied }.by(by)
     }
 }
 
@@ -68,18 +68,19 @@ pub(super) struct Candidates {
 }
 
 impl ClusterQueries {
-    /// The first `count` callers of a limit in all regions, at most [`TOP_MAX`]. It answers within two seconds.
+    /// The first `count` callers of a limit in all regions, at most [`MAX_TOP`]. It answers within two seconds.
     ///
     /// # Errors
     ///
-    /// If `choice` names no limit of a policy with `show`, or no region answers.
+    /// If `choice` names no limit of a policy with `labels`, or no region answers.
     pub async fn top(
         &self,
         choice: LimitChoice<'_>,
         by: RankBy,
         count: usize,
     ) -> Result<TopCallers, QueryError> {
-        let (policies, count) = (self.limiter().policies(), count.min(TOP_MAX));
+        let policies = self.limiter().policies();
+        let count = count.min(MAX_TOP);
         let (policy, mut limit) = choice.resolve(&policies)?;
         // A ban is a limit of its own, whose usage is positive while it lasts.
         let (lists_bans, by) =
@@ -91,12 +92,16 @@ impl ClusterQueries {
                 .find(|ban| ban.name == *name)
                 .ok_or_else(|| QueryError::Unsupported(format!("limit \"{name}\" has no `ban`")))?;
         }
-        let query =
-            RegionQuery::Candidates { limit: limit.id.0, by, count: (count + SPARE) as u32 };
+        let query = RegionQuery::Candidates {
+            limit: limit.id.0,
+            by,
+            count: (count + EXTRA_CANDIDATES) as u32,
+        };
         let first: RegionResponses<Candidates> =
-            self.gather(&self.regions(), &query, ROUND_MAX).await.unless_empty()?;
-        let adds_up = by == RankBy::Refused || by == RankBy::Used && limit.scope == Scope::Region;
-        let (mut scores, mut unlisted) = (HashMap::new(), 0_u64);
+            self.gather(&self.regions(), &query, MAX_ROUND).await.unless_empty()?;
+        let adds_up = by == RankBy::Denied || by == RankBy::Used && limit.scope == Scope::Region;
+        let mut scores = HashMap::new();
+        let mut unlisted = 0_u64;
         for (_, candidates) in &first.answered {
             unlisted = unlisted.saturating_add(candidates.unlisted);
             for (caller, score) in &candidates.scores {
@@ -106,14 +111,16 @@ impl ClusterQueries {
         }
         let mut best: Vec<_> = scores.into_iter().collect();
         best.sort_unstable_by_key(|(caller, score)| (Reverse(*score), *caller));
-        let best: Vec<_> = best.into_iter().take(count + SPARE).map(|(caller, _)| caller).collect();
+        let best: Vec<_> =
+            best.into_iter().take(count + EXTRA_CANDIDATES).map(|(caller, _)| caller).collect();
 
-        let (mut missing_regions, mut callers) = (first.missing_regions(), Vec::new());
-        for mut one in self.callers(&first.answering(), policy, &[limit], &best).await? {
+        let mut missing_regions = first.missing_regions();
+        let mut callers = Vec::new();
+        for mut one in self.callers(&first.responding(), policy, &[limit], &best).await? {
             missing_regions.append(&mut one.missing_regions);
             callers.extend(one.limits.pop().map(|usage| TopCaller {
                 id: one.id,
-                show: one.show,
+                labels: one.labels,
                 usage,
             }));
         }
@@ -128,31 +135,32 @@ impl ClusterQueries {
         let lowest =
             callers.last().filter(|_| callers.len() == count).map_or(0, |last| last.score(by));
         // A full ranking of refusals has forgotten some of them, perhaps also of listed callers.
-        let may_lack = unlisted > if by == RankBy::Refused || lists_bans { 0 } else { lowest };
+        let may_lack = unlisted > if by == RankBy::Denied || lists_bans { 0 } else { lowest };
         let estimate = may_lack || !missing_regions.is_empty();
-        let (policy, limit) = (policy.name.to_string(), limit.name.to_string());
+        let policy = policy.name.to_string();
+        let limit = limit.name.to_string();
         Ok(TopCallers { policy, limit, callers, missing_regions, estimate })
     }
 
     /// The first callers of this region's rankings, with their present scores.
-    pub(super) async fn own_candidates(
+    pub(super) async fn local_candidates(
         &self,
         limit: u32,
         by: RankBy,
         count: usize,
     ) -> Result<Candidates, RegionError> {
-        let (policies, count) = (self.limiter().policies(), count.clamp(1, TOP_MAX + SPARE));
+        let policies = self.limiter().policies();
+        let count = count.clamp(1, MAX_TOP + EXTRA_CANDIDATES);
         let (policy, limit) = find_limit(&policies, limit)?;
-        let (directory, now) = (self.limiter().store().directory(), self.limiter().cluster_time());
-        let (rankings, lost_at) = (
-            by.rankings(policy, limit, now),
-            self.limiter().callers().rankings_lost_at.load(Relaxed),
-        );
+        let directory = self.limiter().store().directory();
+        let now = self.limiter().cluster_time();
+        let rankings = by.rankings(policy, limit, now);
+        let lost_at = self.limiter().callers().rankings_lost_at.load(Relaxed);
         // After a loss, any caller may be missing.
         let mut unlisted =
             if rankings.iter().any(|one| one.begins.0 < lost_at) { u64::MAX } else { 0 };
-        if by == RankBy::Refused {
-            let (sums, forgotten) = self.own_refusals(policy, limit).await?;
+        if by == RankBy::Denied {
+            let (sums, forgotten) = self.local_denials(policy, limit).await?;
             let unlisted = unlisted.max(forgotten);
             let scores =
                 sums.into_iter().map(|(caller, score)| (caller.to_bytes(), score)).collect();
@@ -167,10 +175,11 @@ impl ClusterQueries {
             for (caller, reading) in
                 callers.iter().zip(self.read_callers(&[(policy, limit)], &callers).await?)
             {
-                let score = reading.limits.first().map(|one| Score::of_use(one.used, one.capacity));
+                let score =
+                    reading.limits.first().map(|one| Score::from_usage(one.used, one.capacity));
                 present.insert(*caller, score.unwrap_or_default().by(by));
             }
-            // Use drains, is refunded, or gets a larger quantity. Such callers must make room for others (read repair).
+            // Use drains, is refunded, or gets a larger quota. Such callers must make room for others (read repair).
             let fallen = ranked.iter().filter(|(caller, score)| present[caller] < *score);
             let fallen: Vec<_> = fallen.map(|(caller, _)| (*caller, present[caller])).collect();
             if !fallen.is_empty() {

@@ -10,17 +10,17 @@ use tokio::time::timeout;
 
 use super::{
     ClusterQueries,
-    caller::ROUND_MAX,
+    caller::MAX_ROUND,
     regions::{RegionQuery, RegionResponses, read},
 };
 use crate::telemetry::{LimitTraffic, RequestCounts};
 
 /// The most policies of one node: those with the most requests.
-const POLICIES_MAX: usize = 100;
+const MAX_POLICIES: usize = 100;
 /// How long a sibling may take.
-const SIBLING_MAX: Duration = Duration::from_millis(400);
+const MAX_SIBLING: Duration = Duration::from_millis(400);
 /// How long an answer is repeated. It needs no token, so many requests must not reach all nodes.
-const FRESH: Micros = Micros::from_millis(500);
+const CACHE_TTL: Micros = Micros::from_millis(500);
 
 /// The requests of all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -72,11 +72,13 @@ impl ClusterQueries {
     /// The requests of all nodes, at most half a second old. They name no caller.
     pub async fn traffic(&self) -> Arc<ClusterTraffic> {
         let (mut last, clock) = (self.traffic.lock().await, self.limiter().clock());
-        if let Some((_, traffic)) = last.as_ref().filter(|(at, _)| clock.now().since(*at) < FRESH) {
+        if let Some((_, traffic)) =
+            last.as_ref().filter(|(at, _)| clock.now().since(*at) < CACHE_TTL)
+        {
             return Arc::clone(traffic);
         }
         let responses: RegionResponses<RegionTraffic> =
-            self.gather(&self.regions(), &RegionQuery::Traffic, ROUND_MAX).await;
+            self.gather(&self.regions(), &RegionQuery::Traffic, MAX_ROUND).await;
         let missing_regions = responses.missing_regions();
         let regions = responses.answered.into_iter().map(|(_, traffic)| traffic).collect();
         Arc::clone(
@@ -85,11 +87,12 @@ impl ClusterQueries {
     }
 
     /// The requests of this node and of its siblings.
-    pub(super) async fn own_traffic(&self) -> RegionTraffic {
-        let (region, query) = (self.own_region(), &RegionQuery::NodeTraffic);
+    pub(super) async fn local_traffic(&self) -> RegionTraffic {
+        let region = self.own_region();
+        let query = &RegionQuery::NodeTraffic;
         let siblings = self.peers_in(region);
         let responses =
-            siblings.iter().map(|peer| timeout(SIBLING_MAX, self.send(peer, region, query)));
+            siblings.iter().map(|peer| timeout(MAX_SIBLING, self.send(peer, region, query)));
         let responses = join_all(responses).await.into_iter().flatten().flatten();
         let mut nodes: Vec<NodeTraffic> = responses.filter_map(|bytes| read(&bytes).ok()).collect();
         nodes.push(self.node_traffic());
@@ -98,22 +101,24 @@ impl ClusterQueries {
     }
 
     pub(super) fn node_traffic(&self) -> NodeTraffic {
-        let (limiter, in_force) = (self.limiter(), self.limiter().policies());
-        let (metrics, session) = (limiter.metrics(), limiter.engine().session());
+        let limiter = self.limiter();
+        let in_force = self.limiter().policies();
+        let metrics = limiter.metrics();
+        let incarnation = limiter.engine().incarnation();
         let mut policies: Vec<_> =
             in_force.with_domains().map(|policy| (policy, metrics.requests_of(policy))).collect();
         // In a canary, the two versions of a policy follow each other, and share their counts.
         policies.dedup_by(|(new, _), (old, _)| new.is_in_canary() && new.id == old.id);
-        policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.refused));
-        let busiest = policies.iter().take(POLICIES_MAX).map(|(policy, requests)| PolicyTraffic {
+        policies.sort_by_key(|(_, requests)| Reverse(requests.allowed + requests.denied));
+        let busiest = policies.iter().take(MAX_POLICIES).map(|(policy, requests)| PolicyTraffic {
             name: policy.name.to_string(),
             shadow: policy.shadow,
             requests: *requests,
             limits: metrics.limits_of(policy),
         });
         NodeTraffic {
-            node: session.id.node.to_string(),
-            boot: session.boot.0,
+            node: incarnation.id.node.to_string(),
+            boot: incarnation.boot.0,
             at_ms: limiter.clock().now().0 / 1_000,
             requests: metrics.all_requests(),
             policies: busiest.collect(),

@@ -13,9 +13,9 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tidegate_core::ids::Caller;
 
 /// The most checks of one batch that wait for the store at one time.
-const IN_FLIGHT_MAX: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// After this many checks that did not wait, other tasks get their turn.
-pub(super) const TURN: usize = 128;
+pub(super) const CHECKS_PER_YIELD: usize = 128;
 /// The steps of matching that count as one unit of Tokio's cooperative budget. A task has 128 units in each turn.
 const STEPS_PER_UNIT: u64 = 256;
 
@@ -37,7 +37,7 @@ pub(super) async fn run_in_order<T, F: Future<Output = T>>(
 ) -> Vec<T> {
     let mut results = Vec::with_capacity(count);
     for index in 0..count {
-        if index % TURN == TURN - 1 {
+        if index % CHECKS_PER_YIELD == CHECKS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
         let mut running = Box::pin(check(index));
@@ -65,7 +65,7 @@ async fn run_concurrently<T, F: Future<Output = T>>(
     let mut first = Some(first);
     let mut in_flight = FuturesUnordered::new();
     loop {
-        while in_flight.len() < IN_FLIGHT_MAX
+        while in_flight.len() < MAX_IN_FLIGHT
             && let Some(index) = order.ready.pop()
         {
             let begun = if index == 0 { first.take() } else { None };
@@ -163,7 +163,7 @@ mod tests {
             index
         }
 
-        fn answer(&self, index: usize) {
+        fn respond(&self, index: usize) {
             self.waiting.lock().remove(&index).expect("the check waits").notify_one();
         }
 
@@ -193,15 +193,15 @@ mod tests {
         let store = Arc::new(SlowStore::default());
         let results = begin(&store, &["f", "a", "b", "a", "bu", "uc", "", ""]);
         assert_eq!(store.waiting().await, [1, 2, 6, 7]);
-        store.answer(2);
+        store.respond(2);
         assert_eq!(store.waiting().await, [1, 4, 6, 7], "the next of `b` begins, not that of `a`");
-        store.answer(7);
-        store.answer(1);
+        store.respond(7);
+        store.respond(1);
         assert_eq!(store.waiting().await, [3, 4, 6]);
-        store.answer(4);
+        store.respond(4);
         assert_eq!(store.waiting().await, [3, 5, 6], "5 shares `u` with 4");
         for index in [3, 6, 5] {
-            store.answer(index);
+            store.respond(index);
         }
         assert_eq!(results.await.unwrap(), [0, 1, 2, 3, 4, 5, 6, 7]);
         assert_eq!(*store.begun.lock(), [0, 1, 2, 6, 7, 4, 3, 5]);
@@ -212,11 +212,11 @@ mod tests {
         let store = Arc::new(SlowStore::default());
         let results = begin(&store, &[""; 100]);
         assert_eq!(store.waiting().await.len(), 64);
-        store.answer(63);
+        store.respond(63);
         let waiting = store.waiting().await;
         assert_eq!((waiting.len(), waiting[63]), (64, 64));
         while let Some(first) = store.waiting().await.first() {
-            store.answer(*first);
+            store.respond(*first);
         }
         assert_eq!(results.await.unwrap(), (0..100).collect::<Vec<_>>());
     }

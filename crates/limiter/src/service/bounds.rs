@@ -2,33 +2,33 @@
 
 use std::ops::RangeInclusive;
 
-use tidegate_core::store::COUNT_MAX;
+use tidegate_core::store::MAX_COUNT;
 
 /// The maximum number of attributes of one request.
-pub const ATTRIBUTES_MAX: usize = 32;
+pub const MAX_ATTRIBUTES: usize = 32;
 /// The longest name of an attribute, in bytes.
-pub const NAME_BYTES_MAX: usize = 64;
+pub const MAX_NAME_BYTES: usize = 64;
 /// The longest value of an attribute, in bytes: as long as the longest head of a request in HTTP. So a gateway can pass
 /// on any path and any token, and each endpoint accepts the same callers.
-pub const VALUE_BYTES_MAX: usize = 64 << 10;
+pub const MAX_VALUE_BYTES: usize = 64 << 10;
 /// The largest cost of one check: 2^53 - 1.
-pub const COST_MAX: u64 = COUNT_MAX;
+pub const MAX_COST: u64 = MAX_COUNT;
 /// The maximum number of units that one request has a cost in.
-pub const COSTS_MAX: usize = 16;
+pub const MAX_COSTS: usize = 16;
 /// The maximum number of subjects of one check.
 #[doc(hidden)]
-pub const SUBJECTS_MAX: usize = 256;
+pub const MAX_SUBJECTS: usize = 256;
 /// The maximum number of checks of one batch.
-pub const CHECKS_MAX: usize = 1000;
+pub const MAX_CHECKS: usize = 1000;
 /// The longest idempotency key, in bytes.
-pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// How long a charge may be reserved, in milliseconds: up to a day.
 pub const RESERVE_MILLIS: RangeInclusive<u64> = 1..=86_400_000;
 
 /// Whether a check may have this `cost`.
 #[doc(hidden)]
 pub fn is_cost(cost: u64) -> bool {
-    cost <= COST_MAX
+    cost <= MAX_COST
 }
 
 /// The error message for an invalid cost.
@@ -37,16 +37,16 @@ pub const COST_EXPECTED: &str = "expected a whole number from 0 to 9007199254740
 
 /// What is wrong with an attribute's name, if anything.
 #[doc(hidden)]
-pub fn name_mistake(name: &str) -> Option<&'static str> {
+pub fn name_error(name: &str) -> Option<&'static str> {
     match name.len() {
         0 => Some("an attribute's name must not be empty"),
-        1..=NAME_BYTES_MAX => None,
+        1..=MAX_NAME_BYTES => None,
         _ => Some("an attribute's name has at most 64 bytes"),
     }
 }
 
 /// What is wrong with an attribute's value, if anything.
 #[doc(hidden)]
-pub fn value_mistake(value: &str) -> Option<&'static str> {
-    (value.len() > VALUE_BYTES_MAX).then_some("an attribute's value has at most 65536 bytes")
+pub fn value_error(value: &str) -> Option<&'static str> {
+    (value.len() > MAX_VALUE_BYTES).then_some("an attribute's value has at most 65536 bytes")
 }

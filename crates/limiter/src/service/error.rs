@@ -103,11 +103,11 @@ pub enum UsageError {
     Plan(#[from] PlanError),
     /// The store did not respond; a later retry may help. The store's own error is only logged, since it may name hosts,
     /// users and keys.
-    #[error("the {store} store of this region {why}")]
+    #[error("the {store} store of this region {reason}")]
     StoreUnavailable {
         /// The kind of the store.
         store: &'static str,
         /// What is wrong with it, as the end of a sentence that begins with the store.
-        why: &'static str,
+        reason: &'static str,
     },
 }

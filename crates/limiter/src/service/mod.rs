@@ -5,7 +5,9 @@
 use std::{future::Future, iter, ops::Deref, sync::Arc, time::Duration};
 
 use tidegate_core::{
-    check::{CallDescriptor, CheckSubject, Decision, DescriptorAnswer, OverrideError, Reservation},
+    check::{
+        CallDescriptor, CheckSubject, Decision, DescriptorDecision, OverrideError, Reservation,
+    },
     engine::Settlement,
     ids::{Caller, Secret},
     policy::{Attributes, Costs, Limit, Policy, PolicySet, RequestLimit},
@@ -43,7 +45,7 @@ pub struct CheckRequest<'a> {
     pub cost: u64,
     /// The costs for limits with a `unit`, by name: up to 16. An omitted unit costs 0.
     pub costs: &'a Costs<'a>,
-    /// Further subjects of the same check, within [`bounds::SUBJECTS_MAX`]. All are charged, or none.
+    /// Further subjects of the same check, within [`bounds::MAX_SUBJECTS`]. All are charged, or none.
     #[doc(hidden)]
     pub further: &'a [CheckSubject<'a>],
     /// How long the check may wait for the store, capped by the configured `listen.deadline`.
@@ -164,7 +166,7 @@ impl<'a> Deref for Subjects<'a> {
 pub struct DescriptorRequest<'a> {
     /// Chooses the tree of descriptors.
     pub domain: &'a str,
-    /// Within [`bounds::SUBJECTS_MAX`].
+    /// Within [`bounds::MAX_SUBJECTS`].
     pub descriptors: &'a [CallDescriptor<'a>],
     /// How long the call may wait for the store, capped by the configured `listen.deadline`.
     pub deadline: Duration,
@@ -221,12 +223,12 @@ pub struct SettleRequest<'a> {
     pub token: &'a str,
     /// All usage so far, 0 to 2^53 - 1: more or less than was reserved. `None`: what was reserved.
     pub actual: Option<u64>,
-    /// All usage so far in each unit. [`Reservation::use_of`] has the rule for units that are left out.
+    /// All usage so far in each unit. [`Reservation::usage_of`] has the rule for units that are left out.
     pub costs: &'a Costs<'a>,
     /// Whether the reservation ends. Otherwise its TTL restarts.
     pub is_final: bool,
     /// Whether the amounts come from a trusted service. Otherwise usage counts only up to
-    /// [`Reservation::settlement_max`].
+    /// [`Reservation::max_settlement`].
     pub is_gateway: bool,
 }
 
@@ -346,7 +348,7 @@ pub trait RateLimiter: Send + Sync + 'static {
     fn check_descriptors(
         &self,
         request: DescriptorRequest<'_>,
-    ) -> impl Future<Output = Result<Option<DescriptorAnswer>, OverrideError>> + Send;
+    ) -> impl Future<Output = Result<Option<DescriptorDecision>, OverrideError>> + Send;
 
     /// The policies in force.
     fn policies(&self) -> Arc<PolicySet>;

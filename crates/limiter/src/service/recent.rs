@@ -21,9 +21,9 @@ use tidegate_core::{
 };
 
 /// Into how many parts the callers are divided.
-const PARTS: usize = 64;
+const SHARDS: usize = 64;
 /// How many records each part has; the oldest makes room.
-const RECORDS_MAX: usize = 256;
+const MAX_RECORDS: usize = 256;
 /// One admitted request in this many is recorded.
 const ADMITTED_SAMPLE: u32 = 64;
 /// Among how many of the newest records a repeated one is looked for.
@@ -31,7 +31,7 @@ const LOOK_BACK: usize = 8;
 /// Later than this, a repeated request gets a record of its own.
 const REPEATED_WITHIN: Duration = Duration::from_secs(10);
 /// Longer attributes of a request are not recorded, in bytes.
-const ATTRIBUTE_BYTES_MAX: usize = 512;
+const MAX_ATTRIBUTE_BYTES: usize = 512;
 const SEPARATOR: &str = "\0";
 
 /// Recent checks of one caller with the same result.
@@ -57,7 +57,7 @@ pub struct RecentCheck {
     pub peak: Option<Arc<RecordedRequest>>,
 }
 
-/// A request, and what it has needed of each limit. It shows whether other quantities would admit it.
+/// A request, and what it has needed of each limit. It shows whether other quotas would admit it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecordedRequest {
     /// Names and values in turn, each followed by [`SEPARATOR`].
@@ -69,7 +69,7 @@ impl RecordedRequest {
     fn new(attributes: &Attributes<'_>, decision: &Decision) -> Option<Self> {
         let texts = || attributes.iter().flat_map(|(name, value)| [*name, *value]);
         let bytes = texts().map(|text| text.len() + 1).sum();
-        if bytes > ATTRIBUTE_BYTES_MAX || texts().any(|text| text.contains(SEPARATOR)) {
+        if bytes > MAX_ATTRIBUTE_BYTES || texts().any(|text| text.contains(SEPARATOR)) {
             return None;
         }
         let mut joined = String::with_capacity(bytes);
@@ -110,9 +110,9 @@ impl RecordedRequest {
 
 /// What a request has needed of a limit. A bucket in shadow mode never shows more than its capacity as used.
 fn needed(decision: &Decision, verdict: &LimitVerdict) -> u64 {
-    let least =
+    let min =
         if verdict.policy.shadow && !verdict.allowed { verdict.limit().capacity() + 1 } else { 0 };
-    decision.needed(verdict).max(least)
+    decision.needed(verdict).max(min)
 }
 
 impl fmt::Debug for RecordedRequest {
@@ -125,7 +125,7 @@ impl fmt::Debug for RecordedRequest {
 /// The recorded checks.
 #[derive(Debug)]
 pub(super) struct RecentChecks {
-    parts: [Mutex<VecDeque<RecentCheck>>; PARTS],
+    parts: [Mutex<VecDeque<RecentCheck>>; SHARDS],
     admitted: AtomicU32,
 }
 
@@ -145,7 +145,7 @@ impl RecentChecks {
         unix_now: impl FnOnce() -> Duration,
     ) {
         let binding = || decision.limits.get(decision.binding?);
-        let Some(verdict) = decision.shadow_refusal().or_else(binding) else { return };
+        let Some(verdict) = decision.shadow_denial().or_else(binding) else { return };
         let is_sampled = !decision.allowed
             || decision.shadow
             || self.admitted.fetch_add(1, Ordering::Relaxed).is_multiple_of(ADMITTED_SAMPLE);
@@ -178,7 +178,7 @@ impl RecentChecks {
             *known = RecentCheck { times: known.times.saturating_add(1), peak, ..new };
             return;
         }
-        if records.len() >= RECORDS_MAX {
+        if records.len() >= MAX_RECORDS {
             records.pop_front();
         }
         records.push_back(RecentCheck { peak: record(), ..new });
@@ -211,7 +211,7 @@ impl RecentChecks {
 
     fn part(&self, caller: Caller) -> &Mutex<VecDeque<RecentCheck>> {
         // Callers are keyed hashes, so their bits are evenly spread.
-        &self.parts[caller.0[0] as usize % PARTS]
+        &self.parts[caller.0[0] as usize % SHARDS]
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     fn decision(caller: u64, allowed: bool) -> Decision {
-        let text = "[[policy]]\nname = 'p'\nkey = []\n[[policy.limit]]\nname = 'l'\nquantity = 1\nwindow = '1s'";
+        let text = "[[policy]]\nname = 'p'\nkey = []\n[[policy.limit]]\nname = 'l'\nquota = 1\nwindow = '1s'";
         let policy = Arc::clone(&PolicySet::parse(text).unwrap().policies[0]);
         let mut verdict = LimitVerdict::new(policy, 0, Caller([caller, 0]));
         verdict.cost = 1;
@@ -258,12 +258,12 @@ mod tests {
     fn a_flood_takes_no_more_than_its_part() {
         let recent = RecentChecks::default();
         recent.note(&decision(1, false), None, || Duration::ZERO);
-        for caller in (0..10_000).map(|n| n * PARTS as u64) {
+        for caller in (0..10_000).map(|n| n * SHARDS as u64) {
             recent.note(&decision(caller, false), None, || Duration::from_secs(1));
         }
         assert_eq!(recent.of(Caller([1, 0])).len(), 1);
-        assert_eq!(recent.parts[0].lock().len(), RECORDS_MAX);
-        assert_eq!(recent.memory_bytes() / (RECORDS_MAX * size_of::<RecentCheck>()), 1);
+        assert_eq!(recent.parts[0].lock().len(), MAX_RECORDS);
+        assert_eq!(recent.memory_bytes() / (MAX_RECORDS * size_of::<RecentCheck>()), 1);
     }
 
     #[test]

@@ -14,18 +14,18 @@
 //! rate: until the level before it has drained.
 //!
 //! Levels are whole numbers of *units*: a token is `unit` of them, and `drain` of them drain in each tick, such that
-//! `drain / (unit × tick) = quantity / window` exactly. So nothing is lost by rounding, however often a key is used. A
+//! `drain / (unit × tick) = quota / window` exactly. So nothing is lost by rounding, however often a key is used. A
 //! tick is 1 µs, or longer where a full bucket would not fit below 2^53.
 
 use crate::{
-    amount::COUNT_MAX,
+    amount::MAX_COUNT,
     time::{Micros, StoreTime, Window},
 };
 
 /// The longest time that a full bucket may take to drain.
-pub const DRAINS_MAX: Micros = Micros::from_secs(4_000 * 86_400);
+pub const MAX_DRAINS: Micros = Micros::from_secs(4_000 * 86_400);
 /// A tick is at most this part of a window.
-const TICKS_MIN: u64 = 1_000;
+const MIN_TICKS: u64 = 1_000;
 
 /// The parameters of a token bucket or leaky bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -43,21 +43,22 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// A bucket that drains `quantity` tokens in a window and holds `capacity`. `None` if the window has no length, or
+    /// A bucket that drains `quota` tokens in a window and holds `capacity`. `None` if the window has no length, or
     /// if it takes longer than 4,000 days to drain. Also `None` if it does not fit into 2^53 with a tick of at most a
     /// thousandth of the window.
-    pub fn new(quantity: u64, window: Window, capacity: u64) -> Option<Self> {
+    pub fn new(quota: u64, window: Window, capacity: u64) -> Option<Self> {
         let length = window.length()?.0;
         let mut tick = 1;
-        while tick <= (length / TICKS_MIN).max(1) {
-            if let Some(per_tick) = quantity.checked_mul(tick) {
+        while tick <= (length / MIN_TICKS).max(1) {
+            if let Some(per_tick) = quota.checked_mul(tick) {
                 let divisor = gcd(length, per_tick);
-                let (unit, drain) = (length / divisor, per_tick / divisor);
+                let unit = length / divisor;
+                let drain = per_tick / divisor;
                 let full = u128::from(capacity) * u128::from(unit);
-                let lasts = full.div_ceil(u128::from(drain)) * u128::from(tick);
-                if full <= u128::from(COUNT_MAX)
-                    && drain <= COUNT_MAX
-                    && lasts <= u128::from(DRAINS_MAX.0)
+                let ttl = full.div_ceil(u128::from(drain)) * u128::from(tick);
+                if full <= u128::from(MAX_COUNT)
+                    && drain <= MAX_COUNT
+                    && ttl <= u128::from(MAX_DRAINS.0)
                 {
                     return Some(Self { capacity, unit, drain, tick, shapes: false });
                 }
@@ -109,14 +110,14 @@ impl Level {
 
     /// The level that takes `time` to drain.
     pub fn lasting(bucket: &Bucket, time: Micros) -> Self {
-        let all = u128::from(time.min(DRAINS_MAX).0 / bucket.tick) * u128::from(bucket.drain);
+        let all = u128::from(time.min(MAX_DRAINS).0 / bucket.tick) * u128::from(bucket.drain);
         let unit = u128::from(bucket.unit);
         let debt = all.saturating_sub(u128::from(bucket.full())).div_ceil(unit);
         let units = all.saturating_sub(debt * unit) as u64;
-        Self { units, unit: bucket.unit, debt: debt.min(u128::from(COUNT_MAX)) as u64 }
+        Self { units, unit: bucket.unit, debt: debt.min(u128::from(MAX_COUNT)) as u64 }
     }
 
-    /// Drains what drains between two times. A level that was written under another quantity is first converted to
+    /// Drains what drains between two times. A level that was written under another quota is first converted to
     /// this one's units. One that was written under a larger burst is first cut to the capacity: otherwise callers
     /// would wait for the old burst to drain at the new rate.
     pub fn drain(&mut self, bucket: &Bucket, before: StoreTime, at: StoreTime) {
@@ -136,21 +137,21 @@ impl Level {
     /// Drains for some ticks, and moves as much of the debt into the level as fits.
     fn repay(&mut self, bucket: &Bucket, ticks: u64) {
         // As in the script: exact below 2^53, and good to 16 digits above.
-        let room =
+        let headroom =
             bucket.full().saturating_sub(self.units) as f64 + ticks as f64 * bucket.drain as f64;
-        let repaid = libm::floor(room / bucket.unit as f64).min(self.debt as f64);
+        let repaid = libm::floor(headroom / bucket.unit as f64).min(self.debt as f64);
         self.debt -= repaid as u64;
-        self.units = bucket.full().saturating_sub((room - repaid * bucket.unit as f64) as u64);
+        self.units = bucket.full().saturating_sub((headroom - repaid * bucket.unit as f64) as u64);
     }
 
     /// Charges a cost with or without room. What does not fit becomes a debt.
     pub fn report(&mut self, bucket: &Bucket, cost: u64) {
-        self.debt = self.debt.saturating_add(cost).min(COUNT_MAX);
+        self.debt = self.debt.saturating_add(cost).min(MAX_COUNT);
         self.repay(bucket, 0);
     }
 
     /// Adds tokens that were used at `used_by` or before, less what has drained since, up to the capacity.
-    pub fn add_past_use(
+    pub fn add_past_usage(
         &mut self,
         bucket: &Bucket,
         amount: u64,
@@ -167,7 +168,7 @@ impl Level {
     }
 
     /// Whether `cost` more units fit.
-    pub const fn has_room(&self, bucket: &Bucket, cost: u64) -> bool {
+    pub const fn has_capacity(&self, bucket: &Bucket, cost: u64) -> bool {
         cost <= bucket.capacity && cost * bucket.unit <= bucket.full().saturating_sub(self.units)
     }
 
@@ -191,8 +192,8 @@ impl Level {
 
     /// The time until `cost` more units fit.
     pub fn wait(&self, bucket: &Bucket, at: StoreTime, cost: u64) -> Micros {
-        let room = bucket.full() - cost.min(bucket.capacity) * bucket.unit;
-        self.time_until(bucket, at, room)
+        let headroom = bucket.full() - cost.min(bucket.capacity) * bucket.unit;
+        self.time_until(bucket, at, headroom)
     }
 
     /// The time until the bucket has drained.
@@ -200,7 +201,7 @@ impl Level {
         self.time_until(bucket, at, 0)
     }
 
-    /// Time until the debt is repaid and the level has fallen to `units`; about [`DRAINS_MAX`] at most.
+    /// Time until the debt is repaid and the level has fallen to `units`; about [`MAX_DRAINS`] at most.
     fn time_until(&self, bucket: &Bucket, at: StoreTime, units: u64) -> Micros {
         let over = self.units.saturating_sub(units);
         if self.debt == 0 {
@@ -208,7 +209,7 @@ impl Level {
         }
         let over = over as f64 + self.debt as f64 * bucket.unit as f64;
         let ticks = libm::ceil(over / bucket.drain as f64) as u64;
-        bucket.after(ticks.min(DRAINS_MAX.0 / bucket.tick), at)
+        bucket.after(ticks.min(MAX_DRAINS.0 / bucket.tick), at)
     }
 }
 
@@ -235,7 +236,7 @@ mod tests {
 
     #[test]
     fn its_numbers_are_small_and_exact() {
-        let of = |quantity, micros, capacity| Bucket::new(quantity, window(micros), capacity);
+        let of = |quota, micros, capacity| Bucket::new(quota, window(micros), capacity);
         let bucket = of(10, 1_000_000, 20).expect("it fits");
         assert_eq!((bucket.unit, bucket.drain, bucket.tick), (100_000, 1, 1));
         let three = of(3, 1_000_000, 3).expect("it fits");
@@ -244,7 +245,7 @@ mod tests {
         let day = of(999_983, 86_400_000_000, 999_983).expect("it fits");
         assert_eq!(day.tick, 10);
         assert!(of(1_000_000_000, 86_400_000_000, 1_000_000_000).is_some());
-        assert_eq!(of(999_983, 400 * 86_400_000_000, COUNT_MAX), None);
+        assert_eq!(of(999_983, 400 * 86_400_000_000, MAX_COUNT), None);
         assert_eq!(of(1, 400 * 86_400_000_000, 1_000_000_000_000), None);
     }
 
@@ -253,37 +254,38 @@ mod tests {
         /// is never empty.
         #[test]
         fn it_admits_the_rate_and_the_capacity_exactly(
-            quantity in 1..5_000_u64,
+            quota in 1..5_000_u64,
             capacity in 16..100_u64,
             gaps in prop::collection::vec(0..3_000_u64, 1..300),
         ) {
-            let bucket = Bucket::new(quantity, window(1_000_000), capacity).expect("it fits");
-            let (mut level, mut admitted) = (Level::empty(&bucket), 0_u64);
+            let bucket = Bucket::new(quota, window(1_000_000), capacity).expect("it fits");
+            let mut level = Level::empty(&bucket);
+            let mut admitted = 0_u64;
             let start = StoreTime(1_700_000_000_123_457);
             let mut at = start;
             for gap in core::iter::once(0).chain(gaps) {
                 let now = at + Micros(gap);
                 level.drain(&bucket, at, now);
                 at = now;
-                while level.has_room(&bucket, 1) {
+                while level.has_capacity(&bucket, 1) {
                     level.charge(&bucket, 1);
                     admitted += 1;
                 }
-                let most = capacity as u128 * 1_000_000
-                    + u128::from(quantity) * u128::from(at.since(start).0);
-                prop_assert_eq!(u128::from(admitted), most / 1_000_000);
+                let max = capacity as u128 * 1_000_000
+                    + u128::from(quota) * u128::from(at.since(start).0);
+                prop_assert_eq!(u128::from(admitted), max / 1_000_000);
             }
         }
 
         #[test]
         fn a_client_that_waits_passes_and_no_sooner(
-            quantity in 1..2_000_u64,
+            quota in 1..2_000_u64,
             micros in 1_000..100_000_000_u64,
             capacity in 1..2_000_u64,
             (cost, now) in (1..50_u64, 0..1_000_000_000_u64),
             filled in 0.0..=1.0_f64,
         ) {
-            let Some(bucket) = Bucket::new(quantity, window(micros), capacity) else { return Ok(()) };
+            let Some(bucket) = Bucket::new(quota, window(micros), capacity) else { return Ok(()) };
             let cost = cost.min(capacity);
             let units = (bucket.full() as f64 * filled) as u64;
             let level = Level { debt: 0, units, unit: bucket.unit };
@@ -292,19 +294,20 @@ mod tests {
             let then = |now: StoreTime| {
                 let mut level = level;
                 level.drain(&bucket, at, now);
-                level.has_room(&bucket, cost)
+                level.has_capacity(&bucket, cost)
             };
             prop_assert!(then(at + wait));
             prop_assert!(wait == Micros::ZERO || !then(StoreTime((at + wait).0 - 1)));
-            prop_assert!(wait <= DRAINS_MAX);
+            prop_assert!(wait <= MAX_DRAINS);
         }
     }
 
     #[test]
     fn a_smaller_burst_cuts_the_level() {
         let [large, small] = [1_000, 50]
-            .map(|quantity| Bucket::new(quantity, window(60_000_000), quantity).expect("it fits"));
-        let (mut level, at) = (Level::empty(&large), StoreTime(60_000_000));
+            .map(|quota| Bucket::new(quota, window(60_000_000), quota).expect("it fits"));
+        let mut level = Level::empty(&large);
+        let at = StoreTime(60_000_000);
         level.charge(&large, 995);
         level.drain(&small, at, at);
         assert_eq!((level.used(&small), level.wait(&small, at, 1)), (50, Micros(1_200_000)));
@@ -327,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn another_quantity_reads_the_level_in_its_own_units() {
+    fn another_quota_reads_the_level_in_its_own_units() {
         let slow = Bucket::new(10, window(1_000_000), 10).expect("it fits");
         let fast = Bucket::new(30, window(1_000_000), 30).expect("it fits");
         let mut level = Level::empty(&slow);
@@ -336,7 +339,7 @@ mod tests {
         assert_eq!(level.used(&fast), 7);
         level.drain(&slow, StoreTime(5), StoreTime(5));
         assert_eq!(
-            (level.used(&slow), level.has_room(&slow, 3), level.has_room(&slow, 4)),
+            (level.used(&slow), level.has_capacity(&slow, 3), level.has_capacity(&slow, 4)),
             (7, true, false)
         );
     }

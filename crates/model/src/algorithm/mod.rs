@@ -11,8 +11,8 @@
 
 use crate::time::{Micros, StoreTime};
 
-pub use bucket::{Bucket, DRAINS_MAX, Level};
-pub use sliding_log::{QUANTITY_MAX as LOG_QUANTITY_MAX, SlidingLog};
+pub use bucket::{Bucket, Level, MAX_DRAINS};
+pub use sliding_log::{MAX_QUOTA as MAX_LOG_QUOTA, SlidingLog};
 
 pub mod bucket;
 pub mod sliding_log;
@@ -158,7 +158,8 @@ impl Meter {
     /// passed, so that no caller waits until the clock is where it was. A clock that moves back and forth therefore
     /// drains a bucket by the length of its whole way, in both directions.
     pub fn move_to(&mut self, rule: &Rule, now: StoreTime) {
-        let (earlier, later) = (self.at.min(now), self.at.max(now));
+        let earlier = self.at.min(now);
+        let later = self.at.max(now);
         match State::new(rule, Some(&mut self.held)) {
             State::Log(window, log) => {
                 if now < self.at {
@@ -245,11 +246,10 @@ impl<'a> MeterReading<'a> {
     }
 
     /// Whether there is room for `cost` under `ceiling`.
-    pub fn has_room(&self, cost: u64, ceiling: u64) -> bool {
+    pub fn has_capacity(&self, cost: u64, ceiling: u64) -> bool {
         match &self.state {
-            State::Bucket(bucket, level) => {
-                level.has_room(bucket, cost.saturating_add(bucket.capacity.saturating_sub(ceiling)))
-            }
+            State::Bucket(bucket, level) => level
+                .has_capacity(bucket, cost.saturating_add(bucket.capacity.saturating_sub(ceiling))),
             State::Log(..) | State::SlidingWindow(_) | State::Missing => {
                 self.used().saturating_add(cost) <= ceiling
             }

@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 
 use crate::time::{Micros, StoreTime};
 
-/// The largest quantity that may be logged: a record never has more entries than that.
-pub const QUANTITY_MAX: u64 = 1_000;
+/// The largest quota that may be logged: a record never has more entries than that.
+pub const MAX_QUOTA: u64 = 1_000;
 
 /// Times and costs, the oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -54,7 +54,7 @@ impl SlidingLog {
     /// Adds use beyond the limit. In a full log, the oldest entry joins the next: the others fill any limit alone.
     pub(super) fn report(&mut self, at: StoreTime, cost: u64) {
         self.add(at, cost);
-        if self.0.len() as u64 > QUANTITY_MAX {
+        if self.0.len() as u64 > MAX_QUOTA {
             let (_, oldest) = self.0.remove(0);
             self.0[0].1 += oldest;
         }

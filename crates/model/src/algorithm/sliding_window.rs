@@ -9,7 +9,7 @@
 //! The fraction has at most 2^20 steps, so that its products stay below 2^53; it is rounded up. The formula is that of
 //! Cloudflare's counter (*How we built rate limiting capable of scaling to millions of domains*, 2017). It is off where
 //! usage was uneven: a burst at the end of a window leaves its successor less, and never more than one window's
-//! quantity in the next whole window; see `docs/how-it-works/algorithm.md`.
+//! quota in the next whole window; see `docs/how-it-works/algorithm.md`.
 
 use super::WindowBounds;
 use crate::time::{ClusterTime, Micros, StoreTime};
@@ -52,27 +52,28 @@ pub fn wait(
     cost: u64,
     ceiling: u64,
 ) -> Micros {
-    let (rest, length) = (left(window, at).0, window.length);
+    let rest = left(window, at).0;
+    let length = window.length;
     if current.saturating_add(cost) <= ceiling {
-        let room = ceiling - current - cost;
-        return Micros(rest - until(previous, room, rest, length));
+        let headroom = ceiling - current - cost;
+        return Micros(rest - until(previous, headroom, rest, length));
     }
     // In the next window this one is the previous one.
-    let room = ceiling.saturating_sub(cost);
-    Micros(rest + length.0 - until(current, room, length.0, length))
+    let headroom = ceiling.saturating_sub(cost);
+    Micros(rest + length.0 - until(current, headroom, length.0, length))
 }
 
-/// The most that may be left of a window, of at most `most`, for `previous` to count no more than `room`.
-fn until(previous: u64, room: u64, most: u64, length: Micros) -> u64 {
-    if part(previous, most, length) <= room {
-        return most;
+/// The most that may be left of a window, of at most `max`, for `previous` to count no more than `headroom`.
+fn until(previous: u64, headroom: u64, max: u64, length: Micros) -> u64 {
+    if part(previous, max, length) <= headroom {
+        return max;
     }
     // It fits with `low` ticks left, and not with `high`.
     let tick = tick(length);
-    let (mut low, mut high) = (0, most.div_ceil(tick));
+    let (mut low, mut high) = (0, max.div_ceil(tick));
     while high - low > 1 {
         let middle = low + (high - low) / 2;
-        if part(previous, middle * tick, length) <= room { low = middle } else { high = middle }
+        if part(previous, middle * tick, length) <= headroom { low = middle } else { high = middle }
     }
     low * tick
 }
@@ -109,7 +110,7 @@ mod tests {
         /// It is the exact part, rounded up to whole units and to a millionth of the window.
         #[test]
         fn it_is_the_exact_part_rounded_up(
-            previous in 0..=crate::amount::COUNT_MAX,
+            previous in 0..=crate::amount::MAX_COUNT,
             length in 1_000_u64..=400 * 86_400 * 1_000_000,
             elapsed in 0.0..=1.0_f64,
         ) {

@@ -45,7 +45,9 @@ impl Anchor {
                 .iter()
                 .try_fold(0, |sum, digit| Some(10 * sum + char::from(*digit).to_digit(10)?))
         };
-        let (year, month, day) = (number(&date[..4])?, number(&date[5..7])?, number(&date[8..])?);
+        let year = number(&date[..4])?;
+        let month = number(&date[5..7])?;
+        let day = number(&date[8..])?;
         Self::in_year(year.into(), month as u8, day as u8)
     }
 
@@ -121,9 +123,12 @@ mod tests {
             (month, day) in (1..=12_u8, 1..=31_u8),
             micros in 1_000_000_000_000_000..4_000_000_000_000_000_u64,
         ) {
-            let (any, now) = (anchored(unit, zone), ClusterTime(micros));
+            let any = anchored(unit, zone);
+            let now = ClusterTime(micros);
             let own = any.at_anchor(Anchor::new(month, day));
-            let (id, oldest, newest) = (own.id_at(now), any.latest().id_at(now), any.id_at(now));
+            let id = own.id_at(now);
+            let oldest = any.latest().id_at(now);
+            let newest = any.id_at(now);
             prop_assert!(own.start(id) <= now && now < own.end(id));
             prop_assert!(oldest <= id && id <= newest && newest <= oldest.next());
             prop_assert!(any.start(id) <= own.start(id) && own.end(id) <= any.latest().end(id));

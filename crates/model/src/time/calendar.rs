@@ -6,10 +6,10 @@
 use super::{Anchor, Micros};
 
 /// No clock reaches a window with this number. What is computed from it stays within 64 bits.
-pub(super) const WINDOW_ID_MAX: u64 = 1 << 40;
+pub(super) const MAX_WINDOW_ID: u64 = 1 << 40;
 
 /// Later years begin with this one, so that their seconds stay within 64 bits.
-const YEAR_MAX: i64 = 1 << 36;
+const MAX_YEAR: i64 = 1 << 36;
 /// Monday 1969-12-29, in days since 1970-01-01: the first day of week 0.
 const FIRST_MONDAY: i64 = -3;
 
@@ -54,7 +54,7 @@ impl CalendarUnit {
     }
 
     /// About how long it is: 24 hours, 7, 30 or 365 times that.
-    pub(super) const fn usual_length(self) -> Micros {
+    pub(super) const fn nominal_length(self) -> Micros {
         let days = match self {
             Self::Day => 1,
             Self::Week => 7,
@@ -78,14 +78,14 @@ impl CalendarUnit {
         u64::try_from(number).unwrap_or(0)
     }
 
-    /// The first date of a unit, by its number, which is at most [`WINDOW_ID_MAX`].
+    /// The first date of a unit, by its number, which is at most [`MAX_WINDOW_ID`].
     pub(super) fn first_day(self, number: u64) -> i64 {
-        let number = number.min(WINDOW_ID_MAX) as i64;
+        let number = number.min(MAX_WINDOW_ID) as i64;
         match self {
             Self::Day => number,
             Self::Week => FIRST_MONDAY + number * DAYS_PER_WEEK,
             Self::Month => day_of(1970 + number / 12, 1 + number % 12, 1),
-            Self::Year => day_of(1970 + number.min(YEAR_MAX), 1, 1),
+            Self::Year => day_of(1970 + number.min(MAX_YEAR), 1, 1),
         }
     }
 
@@ -116,13 +116,15 @@ pub const fn day_of(year: i64, month: i64, day: i64) -> i64 {
 /// The year and the month, 1 to 12, that a date is in.
 const fn month_of(day: i64) -> (i64, i64) {
     let day = day + DAYS_TO_1970;
-    let (era, day_of_era) = (day.div_euclid(DAYS_PER_ERA), day.rem_euclid(DAYS_PER_ERA));
+    let era = day.div_euclid(DAYS_PER_ERA);
+    let day_of_era = day.rem_euclid(DAYS_PER_ERA);
     // Less the leap days before it: one each 4 years, none each 100, and one each 400.
     let without_leap = day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096;
     let year_of_era = without_leap / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month = (5 * day_of_year + 2) / 153;
-    let (year, month) = (era * 400 + year_of_era, (month + 2) % 12 + 1);
+    let year = era * 400 + year_of_era;
+    let month = (month + 2) % 12 + 1;
     (if month <= 2 { year + 1 } else { year }, month)
 }
 
@@ -135,7 +137,9 @@ mod tests {
         let mut date = jiff::civil::date(1599, 12, 31);
         let first = day_of(1599, 12, 31);
         for day in first..day_of(2401, 1, 2) {
-            let (year, month, of_month) = (date.year(), date.month(), date.day());
+            let year = date.year();
+            let month = date.month();
+            let of_month = date.day();
             assert_eq!(day_of(year.into(), month.into(), of_month.into()), day, "{date}");
             assert_eq!(month_of(day), (year.into(), month.into()), "{date}");
             date = date.tomorrow().expect("in range");
@@ -177,7 +181,7 @@ mod tests {
     fn numbers_that_no_clock_comes_to_do_no_harm() {
         for unit in CalendarUnit::ALL {
             assert_eq!(unit.number_of(-1_000_000), 0);
-            assert!(unit.first_day(u64::MAX) >= WINDOW_ID_MAX as i64);
+            assert!(unit.first_day(u64::MAX) >= MAX_WINDOW_ID as i64);
         }
     }
 }

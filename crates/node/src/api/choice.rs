@@ -73,7 +73,9 @@ pub(super) fn choose_among<'a>(
     policy_name: Option<&str>,
     limit_name: Option<&str>,
 ) -> Result<Vec<(&'a Policy, &'a Limit)>, ChoiceError> {
-    let (mut chosen, mut callers, mut described) = (Vec::new(), Vec::new(), Vec::new());
+    let mut chosen = Vec::new();
+    let mut callers = Vec::new();
+    let mut described = Vec::new();
     for policy in policies {
         let is_meant = policy_name
             .map_or_else(|| !is_shared(policy, attributes), |name| policy.is_known_as(name));
@@ -147,22 +149,22 @@ mod tests {
 [[policy]]
 name = "key"
 key = ["api_key"]
-limit = [{ name = "hourly", quantity = 5, window = "1h" }, { name = "monthly", quantity = 9, window = "month" }]
+limit = [{ name = "hourly", quota = 5, window = "1h" }, { name = "monthly", quota = 9, window = "month" }]
 
 [[policy]]
 name = "org"
 key = ["org"]
-limit = [{ name = "monthly", quantity = 99, window = "month" }]
+limit = [{ name = "monthly", quota = 99, window = "month" }]
 
 [[policy]]
 name = "address"
 key = ["ip", "route"]
-limit = [{ name = "monthly", quantity = 99, window = "month" }]
+limit = [{ name = "monthly", quota = 99, window = "month" }]
 
 [[policy]]
 name = "service"
 key = []
-limit = [{ name = "monthly", quantity = 999, window = "month" }]
+limit = [{ name = "monthly", quota = 999, window = "month" }]
 "#;
 
     fn chosen(
@@ -180,7 +182,8 @@ limit = [{ name = "monthly", quantity = 999, window = "month" }]
 
     #[test]
     fn counts_that_other_callers_share_are_reset_only_by_name() {
-        let (key, both) = ([("api_key", "k")], [("api_key", "k"), ("org", "acme")]);
+        let key = [("api_key", "k")];
+        let both = [("api_key", "k"), ("org", "acme")];
         assert_eq!(chosen(&key, None, None).unwrap(), "key/hourly key/monthly");
         assert_eq!(chosen(&key, None, Some("monthly")).unwrap(), "key/monthly");
         assert_eq!(chosen(&key, Some("service"), None).unwrap(), "service/monthly");

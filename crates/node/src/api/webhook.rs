@@ -50,7 +50,7 @@ async fn receive(
 ) -> Result<Response, HttpProblem> {
     let sender = sender(&webhooks, &name)?;
     let (head, body) = request.into_parts();
-    let body = body::read_webhook(body, webhooks.body_bytes_max())
+    let body = body::read_webhook(body, webhooks.max_body_bytes())
         .await
         .inspect_err(|_| sender.count_unread())?;
     let not_taken = |detail| {
@@ -67,8 +67,8 @@ async fn receive(
         Err(WebhookError::StoreUnavailable) => {
             not_taken("the queue does not answer: send this delivery again later")
         }
-        Err(WebhookError::Invalid(why)) => {
-            HttpProblem::new(StatusCode::FORBIDDEN, why.to_string()).into_response()
+        Err(WebhookError::Invalid(reason)) => {
+            HttpProblem::new(StatusCode::FORBIDDEN, reason.to_string()).into_response()
         }
     })
 }

@@ -33,8 +33,8 @@ pub(super) struct Target {
 impl Target {
     /// Takes a base URL such as `http://127.0.0.1:8080`.
     pub(super) fn parse(url: &str, files: &TlsFiles) -> anyhow::Result<Self> {
-        let wrong = |why: &str| {
-            anyhow!("--url {url}: {why}; expected http://HOST:PORT or https://HOST:PORT")
+        let wrong = |reason: &str| {
+            anyhow!("--url {url}: {reason}; expected http://HOST:PORT or https://HOST:PORT")
         };
         let uri: Uri = url.parse().map_err(|_| wrong("not a URL"))?;
         let authority = uri.authority().ok_or_else(|| wrong("names no host"))?;
@@ -59,9 +59,9 @@ impl Target {
 
 /// A node's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BenchAnswer {
+pub(super) enum BenchResponse {
     Allowed,
-    Refused,
+    Denied,
 }
 
 /// An open connection.
@@ -96,13 +96,17 @@ impl Connection {
         &mut self,
         target: &Target,
         body: Bytes,
-    ) -> anyhow::Result<BenchAnswer> {
+    ) -> anyhow::Result<BenchResponse> {
         timeout(TIMEOUT, self.send_and_read(target, body))
             .await
             .map_err(|_| anyhow!("no answer within 5 s"))?
     }
 
-    async fn send_and_read(&mut self, target: &Target, body: Bytes) -> anyhow::Result<BenchAnswer> {
+    async fn send_and_read(
+        &mut self,
+        target: &Target,
+        body: Bytes,
+    ) -> anyhow::Result<BenchResponse> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static("/v1/check");
@@ -112,13 +116,13 @@ impl Connection {
         self.sender.ready().await?;
         let response = self.sender.send_request(request).await?;
         let status = response.status();
-        let mut answer = response.into_body();
-        while let Some(frame) = answer.frame().await {
+        let mut reply = response.into_body();
+        while let Some(frame) = reply.frame().await {
             frame?;
         }
         match status {
-            StatusCode::OK => Ok(BenchAnswer::Allowed),
-            StatusCode::TOO_MANY_REQUESTS => Ok(BenchAnswer::Refused),
+            StatusCode::OK => Ok(BenchResponse::Allowed),
+            StatusCode::TOO_MANY_REQUESTS => Ok(BenchResponse::Denied),
             other => Err(anyhow!("{} answered {other}", target.address)),
         }
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::{Serialize, Serializer};
 
-use super::connection::BenchAnswer;
+use super::connection::BenchResponse;
 
 /// Latencies above a minute count as a minute.
-const LATENCY_MAX_US: u64 = 60_000_000;
+const MAX_LATENCY_US: u64 = 60_000_000;
 
 /// The results of one run. Programs read them as JSON.
 #[derive(Debug, Default, Serialize)]
@@ -17,7 +17,7 @@ pub(super) struct Report {
     pub(super) offered: u64,
     pub(super) sent: u64,
     pub(super) allowed: u64,
-    pub(super) refused: u64,
+    pub(super) denied: u64,
     pub(super) errors: u64,
     #[serde(skip)]
     pub(super) first_error: Option<String>,
@@ -32,7 +32,7 @@ struct Latencies(Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
-        let histogram = Histogram::new_with_bounds(1, LATENCY_MAX_US, 3);
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3);
         Self(histogram.expect("bounds and digits are those of a sound histogram"))
     }
 }
@@ -53,27 +53,27 @@ impl Serialize for Latencies {
 
 impl Report {
     /// Counts one request.
-    pub(super) fn count(&mut self, outcome: anyhow::Result<BenchAnswer>, latency: Duration) {
+    pub(super) fn count(&mut self, outcome: anyhow::Result<BenchResponse>, latency: Duration) {
         match outcome {
-            Ok(BenchAnswer::Allowed) => self.allowed += 1,
-            Ok(BenchAnswer::Refused) => self.refused += 1,
+            Ok(BenchResponse::Allowed) => self.allowed += 1,
+            Ok(BenchResponse::Denied) => self.denied += 1,
             Err(error) => {
                 self.errors += 1;
                 self.first_error.get_or_insert_with(|| error.to_string());
                 return;
             }
         }
-        let micros = u64::try_from(latency.as_micros()).unwrap_or(LATENCY_MAX_US);
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(MAX_LATENCY_US);
         self.latency_us.0.saturating_record(micros.max(1));
     }
 
     pub(super) fn answered(&self) -> u64 {
-        self.allowed + self.refused
+        self.allowed + self.denied
     }
 
     /// The report as a table.
     pub(super) fn table(&self) -> String {
-        let Self { offered, sent, allowed, refused, errors, duration_s, .. } = self;
+        let Self { offered, sent, allowed, denied, errors, duration_s, .. } = self;
         let [p50, p90, p99, p999, max] = self.latency_us.summary();
         let rate = self.answered() as f64 / duration_s.max(1e-6);
         let unsent = match offered - sent {
@@ -82,7 +82,7 @@ impl Report {
         };
         format!(
             "offered   {offered:>12}\nsent      {sent:>12}{unsent}\nallowed   {allowed:>12}\n\
-             refused   {refused:>12}\nerrors    {errors:>12}\n\
+             refused   {denied:>12}\nerrors    {errors:>12}\n\
              answered  {rate:>12.0} per second, {duration_s:.2} s\nlatency   {p50:>12} us p50\n\
              {p90:>22} us p90\n{p99:>22} us p99\n{p999:>22} us p99.9\n{max:>22} us max"
         )
@@ -96,14 +96,14 @@ mod tests {
     #[test]
     fn a_summary_has_the_names_that_outsiders_parse() {
         let mut report = Report { offered: 3, sent: 3, ..Report::default() };
-        report.count(Ok(BenchAnswer::Allowed), Duration::from_micros(100));
-        report.count(Ok(BenchAnswer::Refused), Duration::from_micros(300));
+        report.count(Ok(BenchResponse::Allowed), Duration::from_micros(100));
+        report.count(Ok(BenchResponse::Denied), Duration::from_micros(300));
         report.count(Err(anyhow::Error::msg("gone")), Duration::from_secs(9));
         report.duration_s = 1.5;
         let json = serde_json::to_string(&report).expect("is JSON");
         assert_eq!(
             json,
-            r#"{"offered":3,"sent":3,"allowed":1,"refused":1,"errors":1,"duration_s":1.5,"latency_us":{"p50":100,"p90":300,"p99":300,"p999":300,"max":300}}"#
+            r#"{"offered":3,"sent":3,"allowed":1,"denied":1,"errors":1,"duration_s":1.5,"latency_us":{"p50":100,"p90":300,"p99":300,"p999":300,"max":300}}"#
         );
         assert_eq!(report.first_error.as_deref(), Some("gone"));
     }

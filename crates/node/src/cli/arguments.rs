@@ -127,7 +127,7 @@ pub(crate) struct Check {
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     pub(crate) url: String,
     /// The cost of the request.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_limiter::bounds::COST_MAX))]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=tidegate_limiter::bounds::MAX_COST))]
     pub(crate) cost: u64,
     #[command(flatten)]
     pub(crate) tls: TlsFiles,
@@ -167,7 +167,7 @@ pub(crate) struct Usage {
     /// Print the node's JSON instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
-    /// A name from a policy's `show`, such as `acme`, or attributes, such as `api_key=k`.
+    /// A name from a policy's `labels`, such as `acme`, or attributes, such as `api_key=k`.
     #[arg(required = true)]
     pub(crate) caller: Vec<String>,
 }
@@ -178,7 +178,7 @@ pub(crate) struct CallerSelector {
     /// The caller's id, if several callers have the same name.
     #[arg(long, requires = "policy", conflicts_with = "caller")]
     pub(crate) id: Option<String>,
-    /// A name from a policy's `show`, such as `acme`, or attributes, such as `api_key=k`.
+    /// A name from a policy's `labels`, such as `acme`, or attributes, such as `api_key=k`.
     #[arg(required_unless_present = "policy")]
     pub(crate) caller: Vec<String>,
 }
@@ -237,7 +237,7 @@ pub(crate) struct Credit {
 pub(crate) struct ListedLimit {
     #[command(flatten)]
     pub(crate) node: AnyNode,
-    /// A policy with `show`. Default: the only one.
+    /// A policy with `labels`. Default: the only one.
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// One of its limits. Default: the only one.
@@ -250,9 +250,9 @@ pub(crate) struct ListedLimit {
 pub(crate) struct Top {
     #[command(flatten)]
     pub(crate) of: ListedLimit,
-    /// The order: by use, by the refusals of the last 10 to 15 minutes, or by the share of each caller's own quantity.
+    /// The order: by use, by the refusals of the last 10 to 15 minutes, or by the share of each caller's own quota.
     /// `banned` lists the running bans.
-    #[arg(long, default_value = "used", value_parser = ["used", "refused", "share", "banned"])]
+    #[arg(long, default_value = "used", value_parser = ["used", "denied", "share", "banned"])]
     pub(crate) by: String,
     /// How many callers are listed, at most 100.
     #[arg(long, default_value_t = 20, value_name = "N")]
@@ -357,7 +357,7 @@ pub(crate) enum Certs {
         out: PathBuf,
         /// How long it is valid, such as 3650d, which is the default.
         #[arg(long, value_name = "TIME")]
-        valid: Option<Micros>,
+        validity: Option<Micros>,
     },
     /// Make the certificate that all nodes of a region share: node.pem and node.key.
     Region {
@@ -372,7 +372,7 @@ pub(crate) enum Certs {
         out: Option<PathBuf>,
         /// How long it is valid, such as 90d. Default: 365d. It never outlives its authority.
         #[arg(long, value_name = "TIME")]
-        valid: Option<Micros>,
+        validity: Option<Micros>,
     },
     /// Make the certificate of one node: node.pem and node.key.
     Node {
@@ -390,7 +390,7 @@ pub(crate) enum Certs {
         out: PathBuf,
         /// How long it is valid, such as 90d. Default: 365d. It never outlives its authority.
         #[arg(long, value_name = "TIME")]
-        valid: Option<Micros>,
+        validity: Option<Micros>,
     },
 }
 
@@ -486,7 +486,7 @@ pub(crate) struct Plan {
     /// The column with an attribute, the time or the cost, such as `api_key=http_x_key`. It may be repeated.
     #[arg(long = "column", value_name = "NAME=COLUMN", value_parser = attribute, requires = "trace")]
     pub(crate) columns: Vec<(String, String)>,
-    /// The rows of a table in PostgreSQL, as CSV with a header: policy, client, tier, quantities, and optionally until and anchor.
+    /// The rows of a table in PostgreSQL, as CSV with a header: policy, client, tier, quotas, and optionally until and anchor.
     #[arg(long, value_name = "FILE", conflicts_with = "live")]
     pub(crate) rows: Option<PathBuf>,
     /// Compare the new policies with the recent checks of a running node.

@@ -21,18 +21,18 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Prints what a caller has used, and which of its requests were refused lately.
 pub(crate) async fn usage(args: &Usage) -> Result<Exit, CliError> {
     let body = select_caller(&args.caller, json!({}))?;
-    let answer = admin(&args.node).send(Method::POST, "/v1/callers/usage", Some(body)).await?;
-    items(&answer["warnings"]).iter().for_each(print_warning);
+    let response = admin(&args.node).send(Method::POST, "/v1/callers/usage", Some(body)).await?;
+    items(&response["warnings"]).iter().for_each(print_warning);
     if args.json {
-        output::json(&answer);
+        output::json(&response);
         return Ok(Exit::Done);
     }
     let now_ms = clock::unix_millis();
-    let policies = items(&answer["policies"]);
+    let policies = items(&response["policies"]);
     for policy in policies {
         output::line(policy_text(policy, now_ms).trim_end());
     }
-    let callers = items(&answer["callers"]);
+    let callers = items(&response["callers"]);
     callers.iter().for_each(print_caller);
     if policies.is_empty() && callers.is_empty() {
         output::line(
@@ -48,14 +48,15 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
     let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "dry_run": args.dry_run });
     let body = select_caller(&args.selector.caller, options)?;
     let node = admin(&args.node);
-    let answer = node.send(Method::POST, "/v1/reset", Some(body)).await?;
+    let response = node.send(Method::POST, "/v1/reset", Some(body)).await?;
     let verb = if args.dry_run { "would reset" } else { "resetting" };
-    for limit in items(&answer["limits"]) {
-        let (name, policy) = (text_of(&limit["limit"]), text_of(&limit["policy"]));
+    for limit in items(&response["limits"]) {
+        let name = text_of(&limit["limit"]);
+        let policy = text_of(&limit["policy"]);
         let whom = key_text(&limit["key"]).unwrap_or_else(|| "all callers".to_owned());
         output::line(&format!("{verb} limit {name} of policy {policy} for {whom}"));
     }
-    for region in items(&answer["missing_regions"]) {
+    for region in items(&response["missing_regions"]) {
         super::print_error(&format!(
             "regional limits and buckets were not reset in {}: reset them with --limit when it is reachable",
             text_of(region)
@@ -64,21 +65,22 @@ pub(crate) async fn reset(args: &Reset) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Adds units to a caller's quantity, and says what it has now.
+/// Adds units to a caller's quota, and says what it has now.
 pub(crate) async fn credit(args: &Credit) -> Result<Exit, CliError> {
     let options = json!({ "id": args.selector.id, "policy": args.policy, "limit": args.limit, "amount": args.amount });
     let body = select_caller(&args.selector.caller, options)?;
     let mut node = admin(&args.node);
     node.idempotency_key = args.idempotency_key.as_deref();
-    let answer = node.send(Method::POST, "/v1/credit", Some(body)).await?;
-    let [limit, policy, until] = ["limit", "policy", "until"].map(|name| text_of(&answer[name]));
-    let [credit, used, quantity] = ["credit", "used", "quantity"].map(|name| number(&answer[name]));
-    let whom = key_text(&answer["key"]).unwrap_or_else(|| "all callers".to_owned());
-    let reach = if answer["scope"] == "region" { "in this region only" } else { "in all regions" };
+    let response = node.send(Method::POST, "/v1/credit", Some(body)).await?;
+    let [limit, policy, until] = ["limit", "policy", "until"].map(|name| text_of(&response[name]));
+    let [credit, used, quota] = ["credit", "used", "quota"].map(|name| number(&response[name]));
+    let whom = key_text(&response["key"]).unwrap_or_else(|| "all callers".to_owned());
+    let reach =
+        if response["scope"] == "region" { "in this region only" } else { "in all regions" };
     output::line(&format!(
-        "limit {limit} of policy {policy} for {whom}: {credit} more until {until}, {reach}; {used} of {quantity} used"
+        "limit {limit} of policy {policy} for {whom}: {credit} more until {until}, {reach}; {used} of {quota} used"
     ));
-    print_warning(&answer["warning"]);
+    print_warning(&response["warning"]);
     Ok(Exit::Done)
 }
 
@@ -110,13 +112,13 @@ fn print_warning(warning: &Value) {
 
 /// Prints a caller that was resolved from its name or from partial attributes.
 fn print_caller(caller: &Value) {
-    let labels = key_text(&caller["show"]).unwrap_or_default();
+    let labels = key_text(&caller["labels"]).unwrap_or_default();
     output::line(&format!("{}, {labels}", text_of(&caller["policy"])));
 
     for limit in items(&caller["limits"]) {
         let name = text_of(&limit["limit"]);
         let used = number(&limit["used"]);
-        let quota = limit["quantity"]
+        let quota = limit["quota"]
             .as_u64()
             .map_or_else(|| "unlimited".to_owned(), |quota| quota.to_string());
         let scope = if limit["scope"] == "region" { " per region" } else { "" };
@@ -126,8 +128,8 @@ fn print_caller(caller: &Value) {
             "  {name}: {used} of {quota}{scope} used{regions}, resets in {reset}"
         ));
 
-        if number(&limit["refused"]) > 0 {
-            output::line(&format!("    {} denied in the last 10 to 15 minutes", limit["refused"]));
+        if number(&limit["denied"]) > 0 {
+            output::line(&format!("    {} denied in the last 10 to 15 minutes", limit["denied"]));
         }
     }
 }
@@ -168,21 +170,23 @@ fn regions_text(limit: &Value) -> String {
 /// `  hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m`
 fn limit_line(limit: &Value) -> String {
     let regions = regions_text(limit);
-    let (used, quantity) = (number(&limit["used"]), number(&limit["quantity"]));
-    let (name, reset) = (text_of(&limit["name"]), duration_text(number(&limit["reset_after_ms"])));
+    let used = number(&limit["used"]);
+    let quota = number(&limit["quota"]);
+    let name = text_of(&limit["name"]);
+    let reset = duration_text(number(&limit["reset_after_ms"]));
     let credit = limit["credit"].as_u64().map(|units| format!(", with a credit of {units}"));
     let ban =
         limit["banned_for_ms"].as_u64().map(|ms| format!(", banned for {}", duration_text(ms)));
     let notes: String = credit.into_iter().chain(ban).collect();
-    format!("  {name}: {used} of {quantity} used{regions}, resets in {reset}{notes}\n")
+    format!("  {name}: {used} of {quota} used{regions}, resets in {reset}{notes}\n")
 }
 
-/// `  2 s ago: refused 3 times by hourly (limit)`
+/// `  2 s ago: denied 3 times by hourly (limit)`
 fn check_line(check: &Value, now_ms: u64) -> String {
     let result = match (check["allowed"] == true, check["shadow"] == true) {
-        (true, true) => "admitted, but refused in shadow mode",
+        (true, true) => "admitted, but denied in shadow mode",
         (true, false) => "admitted",
-        (false, _) => "refused",
+        (false, _) => "denied",
     };
     let reason = check["reason"].as_str().map(|reason| format!(" ({reason})")).unwrap_or_default();
     let times = match number(&check["times"]) {
@@ -212,7 +216,7 @@ fn missing_units(limit: &Value) -> impl Iterator<Item = String> {
         let age = one["staleness_ms"].as_u64().filter(|age| *age >= OLD_COUNTS_MS)?;
         Some(format!("the count of {region} is {} old: it may have used more", duration_text(age)))
     });
-    let stranded = limit["rights"]["stranded"].as_u64().filter(|units| *units > 0);
+    let stranded = limit["allocation"]["stranded"].as_u64().filter(|units| *units > 0);
     let note = |units| format!("{units} units are with regions that cannot transfer them now");
     old.chain(stranded.map(note))
 }
@@ -241,7 +245,7 @@ mod tests {
             "policy": "api",
             "key": { "api_key": "k" },
             "limits": [{
-                "name": "hourly", "quantity": 100, "used": 100, "reset_after_ms": 3_723_000,
+                "name": "hourly", "quota": 100, "used": 100, "reset_after_ms": 3_723_000,
                 "regions": { "eu": { "used": 60, "refunded": 5 }, "us": { "used": 45, "refunded": 0 } },
             }],
             "recent": [{
@@ -250,7 +254,7 @@ mod tests {
         });
         let expected = "api, api_key=k\n  \
                         hourly: 100 of 100 used (eu 55, us 45), resets in 1 h 2 m\n  \
-                        2 s ago: refused 3 times by hourly (limit)\n";
+                        2 s ago: denied 3 times by hourly (limit)\n";
         assert_eq!(policy_text(&policy, 9_600), expected);
     }
 
@@ -258,7 +262,7 @@ mod tests {
     fn a_region_that_is_cut_off_is_named_with_its_units() {
         let limit = json!({
             "regions": { "eu": { "staleness_ms": 0 }, "ap": { "staleness_ms": 209_000 } },
-            "rights": { "stranded": 332 },
+            "allocation": { "stranded": 332 },
         });
         let expected = [
             "the count of ap is 3 m 29 s old: it may have used more",

@@ -24,8 +24,8 @@ pub(crate) async fn run(args: &CanaryArguments) -> Result<Exit, CliError> {
         CanaryAction::Promote => (Method::POST, "/v1/policies/canary/promote"),
         CanaryAction::Abort => (Method::POST, "/v1/policies/canary/abort"),
     };
-    let answer = NodeListener::admin(&args.url, &args.access).send(method, path, None).await?;
-    let status: PolicyStatus = serde_json::from_value(answer).map_err(|error| {
+    let response = NodeListener::admin(&args.url, &args.access).send(method, path, None).await?;
+    let status: PolicyStatus = serde_json::from_value(response).map_err(|error| {
         CliError::broken(format_args!("the node's answer cannot be read: {error}"))
     })?;
     if args.json {
@@ -57,7 +57,7 @@ fn text(status: &PolicyStatus) -> String {
         lines.push(format!(
             "so far:   of {} requests, the new policies refused {}, and the old ones would have refused {}. \
              {} of {} callers had more refusals",
-            counts.requests, counts.refused_new, counts.refused_old, counts.callers_harmed, counts.callers
+            counts.requests, counts.denied_new, counts.denied_old, counts.callers_harmed, counts.callers
         ));
     }
     lines.join("\n")

@@ -11,8 +11,8 @@ use super::{exit::CliError, print_error};
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Writes a new certificate authority, `ca.pem` and `ca.key`, to `out`.
-pub(crate) fn write_ca(out: &Path, valid: Option<Micros>) -> Result<(), CliError> {
-    certs::make_ca(out, valid.map(clock::duration)).map_err(CliError::usage)
+pub(crate) fn write_ca(out: &Path, validity: Option<Micros>) -> Result<(), CliError> {
+    certs::make_ca(out, validity.map(clock::duration)).map_err(CliError::usage)
 }
 
 /// Writes `node.pem` and `node.key` for a node or a region, signed by the authority in `ca`, to `out`. Warns if the authority
@@ -21,11 +21,11 @@ pub(crate) fn write_node(
     ca: &Path,
     subject: impl Into<certs::Subject>,
     out: &Path,
-    valid: Option<Micros>,
+    validity: Option<Micros>,
 ) -> Result<(), CliError> {
-    let made =
-        certs::make_node(ca, subject, out, valid.map(clock::duration)).map_err(CliError::usage)?;
-    let wanted = valid.map_or(certs::NODE_LIFETIME, clock::duration);
+    let made = certs::make_node(ca, subject, out, validity.map(clock::duration))
+        .map_err(CliError::usage)?;
+    let wanted = validity.map_or(certs::NODE_LIFETIME, clock::duration);
     if made + HOUR < wanted {
         let hours = made.as_secs() / 3_600;
         print_error(&format_args!(

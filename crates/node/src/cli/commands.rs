@@ -19,7 +19,7 @@ use super::{
 };
 
 /// How long threads that read files may take to end, once all else has ended.
-const LAST_READS_MAX: Duration = Duration::from_secs(1);
+const MAX_LAST_READS: Duration = Duration::from_secs(1);
 
 pub(crate) use tidegate_node::{config::without_credentials, telemetry::LogFormat};
 
@@ -35,15 +35,15 @@ pub(crate) fn validate_config(file: &Path) -> Result<(), CliError> {
 
 /// Prints each mistake in a node's configuration file, and in the files that it names.
 fn check_config(file: Option<&Path>) -> Result<Exit, CliError> {
-    let mut mistakes = match NodeConfig::load(file) {
+    let mut errors = match NodeConfig::load(file) {
         Ok(config) => check_files(&config),
         Err(error) => vec![error.to_string()],
     };
-    mistakes.extend(TraceSettings::from_environment().err().map(|error| error.to_string()));
-    for mistake in &mistakes {
-        output::line(mistake);
+    errors.extend(TraceSettings::from_environment().err().map(|error| error.to_string()));
+    for problem in &errors {
+        output::line(problem);
     }
-    Ok(if mistakes.is_empty() { Exit::Done } else { Exit::Usage })
+    Ok(if errors.is_empty() { Exit::Done } else { Exit::Usage })
 }
 
 /// Runs a node until it has stopped, or only checks its files. `takes_webhooks`: the command is `tidegate webhook`.
@@ -77,7 +77,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
     let ratelimit = options.ratelimit.as_ref().map(|process| process.operator_ports());
     #[cfg(not(feature = "envoy"))]
     let ratelimit = None;
-    open_files::make_room(&mut config, ratelimit)?;
+    open_files::ensure_capacity(&mut config, ratelimit)?;
     let runtime = runtime_builder().build().map_err(CliError::broken)?;
     let served = runtime.block_on(async {
         let mut hangup = signal(SignalKind::hangup()).map_err(CliError::broken)?;
@@ -106,7 +106,7 @@ pub(super) fn run_node(mut config: NodeConfig, options: Options) -> Result<(), C
         Box::pin(server.run(stop, reload)).await.map_err(stopped_by)
     });
     // A thread may still read a file from a disk that does not answer. It must not delay the process.
-    runtime.shutdown_timeout(LAST_READS_MAX);
+    runtime.shutdown_timeout(MAX_LAST_READS);
     served
 }
 
@@ -123,13 +123,13 @@ pub(crate) async fn check(args: &Check) -> Result<Exit, CliError> {
     let client = connect::client(&args.url, &args.tls)?;
     let attributes: Vec<_> =
         args.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let answer = client
+    let response = client
         .send_check(tidegate_client::Charge::new(&attributes).cost(args.cost))
         .await
         .map_err(|error| match error {
             ClientError::Rejected(_) | ClientError::TooLong { .. } => CliError::usage(error),
             _ => CliError::unreachable(error),
         })?;
-    output::line(String::from_utf8_lossy(&answer.raw).trim_end());
-    Ok(if answer.allowed { Exit::Done } else { Exit::No })
+    output::line(String::from_utf8_lossy(&response.raw).trim_end());
+    Ok(if response.allowed { Exit::Done } else { Exit::No })
 }

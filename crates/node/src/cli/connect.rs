@@ -17,7 +17,9 @@ fn with_certificates<T, E: Display>(
 ) -> Result<T, CliError> {
     let [ca, cert, key] =
         [&files.ca, &files.cert, &files.key].map(|file| file.as_deref().map(read).transpose());
-    let (ca, cert, key) = (ca?, cert?, key?);
+    let ca = ca?;
+    let cert = cert?;
+    let key = key?;
     let client = cert.as_deref().zip(key.as_deref());
     build(Certificates { ca: ca.as_deref(), client }).map_err(CliError::usage)
 }

@@ -25,7 +25,7 @@ use super::{
 };
 
 /// How long the node may send nothing. It tries a region three times.
-const SILENCE_MAX: Duration = Duration::from_secs(90);
+const MAX_SILENCE: Duration = Duration::from_secs(90);
 /// The columns that follow the usage in an exported CSV.
 pub(super) const EXPORT_COLUMNS: [&str; 9] = [
     "window_start",
@@ -38,7 +38,7 @@ pub(super) const EXPORT_COLUMNS: [&str; 9] = [
     "quota",
     "final",
 ];
-const GO_ON: &str = "; --allow-missing exports what is available";
+const RESUME_HINT: &str = "; --allow-missing exports what is available";
 
 /// A line of the node's answer.
 #[derive(Deserialize, Default)]
@@ -47,7 +47,7 @@ struct ExportLine {
     /// Set in the last line of an export that has failed.
     error: Option<String>,
     id: String,
-    show: Option<BTreeMap<String, String>>,
+    labels: Option<BTreeMap<String, String>>,
     used: u64,
     regions: BTreeMap<String, u64>,
     window_start: String,
@@ -93,13 +93,14 @@ pub(crate) async fn export(args: &Export) -> Result<Exit, CliError> {
 
     let path =
         format!("/v1/export?window={window}&allow_missing={allow_missing}{}", of.parameters());
-    let (head, body) = of.node().open(&path, SILENCE_MAX).await.map_err(with_hint)?.into_parts();
+    let (head, body) = of.node().open(&path, MAX_SILENCE).await.map_err(with_hint)?.into_parts();
     let to: Box<dyn Write> = match &draft {
         Some(draft) => Box::new(draft.as_file()),
         None => Box::new(io::stdout()),
     };
     let mut writer = ExportWriter::new(to, &head.headers, is_csv).map_err(CliError::broken)?;
-    let failed = |why| with_hint(CliError::broken(format_args!("the export is incomplete: {why}")));
+    let failed =
+        |reason| with_hint(CliError::broken(format_args!("the export is incomplete: {reason}")));
     writer.copy(body).await.map_err(failed)?;
     writer.summarize();
     drop(writer);
@@ -113,7 +114,7 @@ fn with_hint(error: CliError) -> CliError {
     error.reworded(|text| {
         let can_skip = text.contains(" is not ready: ")
             || (text.contains(" is missing: ") && text.contains("region "));
-        format!("{text}{}", if can_skip { GO_ON } else { "" })
+        format!("{text}{}", if can_skip { RESUME_HINT } else { "" })
     })
 }
 
@@ -129,14 +130,14 @@ impl<W: Write> ExportWriter<W> {
         let mut regions = list("tidegate-regions");
         regions.extend(missing.iter().cloned());
         regions.sort_unstable();
-        let (mut to, columns) =
-            (BufWriter::new(to), is_csv.then(|| (list("tidegate-show"), regions)));
-        if let Some((show, regions)) = &columns {
+        let mut to = BufWriter::new(to);
+        let columns = is_csv.then(|| (list("tidegate-show"), regions));
+        if let Some((labels, regions)) = &columns {
             let used = regions.iter().map(|region| format!("used_{region}"));
             let rest = EXPORT_COLUMNS.map(String::from);
             write_csv(
                 &mut to,
-                show.iter().cloned().chain(["used".into()]).chain(used).chain(rest),
+                labels.iter().cloned().chain(["used".into()]).chain(used).chain(rest),
             )?;
         }
         Ok(Self {
@@ -156,7 +157,7 @@ impl<W: Write> ExportWriter<W> {
     async fn copy(&mut self, mut body: Incoming) -> anyhow::Result<()> {
         let mut unread = Vec::new();
         let mut progress = Progress::new();
-        while let Some(frame) = timeout(SILENCE_MAX, body.frame())
+        while let Some(frame) = timeout(MAX_SILENCE, body.frame())
             .await
             .map_err(|_| anyhow!("the node sends no more"))?
         {
@@ -179,16 +180,16 @@ impl<W: Write> ExportWriter<W> {
         }
         self.progress = line.id.parse::<CallerId>()?.export_progress();
         (self.callers, self.nameless) =
-            (self.callers + 1, self.nameless + u64::from(line.show.is_none()));
+            (self.callers + 1, self.nameless + u64::from(line.labels.is_none()));
         self.undated += u64::from(line.window_end.is_none());
         self.provisional += u64::from(!line.is_final);
         let missing = line.missing_regions.join(" ");
         self.missing.extend(line.missing_regions);
-        let Some((show, regions)) = &self.columns else {
+        let Some((labels, regions)) = &self.columns else {
             return Ok(self.to.write_all(text)?);
         };
-        let mut values = line.show.unwrap_or_default();
-        let names = show.iter().map(|name| as_text(values.remove(name).unwrap_or_default()));
+        let mut values = line.labels.unwrap_or_default();
+        let names = labels.iter().map(|name| as_text(values.remove(name).unwrap_or_default()));
         let parts = regions.iter().map(|region| line.regions.get(region).copied().unwrap_or(0));
         let used = [line.used].into_iter().chain(parts).map(|units| units.to_string());
         let quota = line.quota.map_or_else(String::new, |quota| match quota {
@@ -232,7 +233,7 @@ impl<W: Write> ExportWriter<W> {
         if self.nameless > 0 {
             print_error(&format_args!(
                 "{} callers have no name, and only an id: their region is missing, its store has lost the name, or \
-                 no request has had the attributes in `show`",
+                 no request has had the attributes in `labels`",
                 self.nameless
             ));
         }

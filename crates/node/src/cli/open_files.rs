@@ -1,8 +1,8 @@
-//! Adapts `listen.connections_max` to the system's limit of open files.
+//! Adapts `listen.max_connections` to the system's limit of open files.
 
 use tidegate_node::{
     config::NodeConfig,
-    server::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX},
+    server::{MAX_CONNECTIONS_BESIDE_CALLERS, MAX_OPERATORS},
 };
 use tracing::warn;
 
@@ -13,14 +13,17 @@ use super::{
 
 /// Raises the limit of open files for the configured connections. If the system allows fewer, lowers their number and
 /// logs that, or refuses if none are left. `ratelimit` is the number of ports for operators that a process of that name adds.
-pub(crate) fn make_room(config: &mut NodeConfig, ratelimit: Option<usize>) -> Result<(), CliError> {
-    // Beside `listen.http`, these may each have `listen.connections_max` connections.
+pub(crate) fn ensure_capacity(
+    config: &mut NodeConfig,
+    ratelimit: Option<usize>,
+) -> Result<(), CliError> {
+    // Beside `listen.http`, these may each have `listen.max_connections` connections.
     let further = [config.listen.grpc.is_some(), config.webhook.is_some(), ratelimit.is_some()];
     let listeners = 1 + further.into_iter().map(u32::from).sum::<u32>();
-    let beside = CONNECTIONS_BESIDE_CALLERS_MAX + ratelimit.unwrap_or(0) * OPERATORS_MAX;
+    let beside = MAX_CONNECTIONS_BESIDE_CALLERS + ratelimit.unwrap_or(0) * MAX_OPERATORS;
     let beside = u32::try_from(beside).expect("it is a few hundred");
     let listen = &mut config.listen;
-    let wanted = u32::try_from(listen.connections_max).unwrap_or(u32::MAX);
+    let wanted = u32::try_from(listen.max_connections).unwrap_or(u32::MAX);
     let all = wanted.saturating_mul(listeners).saturating_add(beside);
     let allowed = files::allow(all);
     let lowered = lowered(wanted, listeners, beside, allowed)?;
@@ -29,11 +32,11 @@ pub(crate) fn make_room(config: &mut NodeConfig, ratelimit: Option<usize>) -> Re
         warn!(
             files = allowed.files,
             needed,
-            connections_max = lowered,
-            "`listen.connections_max` is lowered from {wanted} to {lowered}, because this process may not open more \
+            max_connections = lowered,
+            "`listen.max_connections` is lowered from {wanted} to {lowered}, because this process may not open more \
              files: raise the hard limit (`ulimit -Hn`) to {needed}, or lower the setting"
         );
-        listen.connections_max = lowered as usize;
+        listen.max_connections = lowered as usize;
     }
     Ok(())
 }
@@ -49,7 +52,7 @@ fn lowered(
     match (allowed.connections.saturating_sub(beside) / listeners).min(wanted) {
         0 => Err(CliError::usage(format_args!(
             "this process may open only {} files, but a node needs at least {}, and one more for each connection of \
-             `listen.connections_max`: raise the hard limit (`ulimit -Hn`)",
+             `listen.max_connections`: raise the hard limit (`ulimit -Hn`)",
             allowed.files.unwrap_or_default(),
             files::files_for(beside.saturating_add(listeners)),
         ))),
@@ -73,8 +76,8 @@ mod tests {
             "each of three listeners"
         );
         for connections in [0, 399, 400] {
-            let refused = lowered(10_000, 1, 400, allowed(connections)).expect_err("no room");
-            let message = refused.to_string();
+            let rejected = lowered(10_000, 1, 400, allowed(connections)).expect_err("no room");
+            let message = rejected.to_string();
             assert!(
                 message.contains("only 500 files") && message.contains("at least 465"),
                 "{message}"

@@ -5,7 +5,7 @@ use std::path::Path;
 use tidegate_core::{
     policy::{
         Attributes, Condition, Descriptors, ExplainedLimit, Limit, PolicyExplanation, PolicySet,
-        QuantitySource, Scope, attribute,
+        QuotaSource, Scope, attribute,
     },
     time::ClusterTime,
 };
@@ -13,7 +13,7 @@ use tidegate_core::{
 use tidegate_node::{
     config::EnvoyConfig,
     policies::{PolicyTexts, read_path},
-    policy_words::{patterns_text, window_text},
+    policy_summary::{patterns_text, window_text},
     server::{is_yaml, read_descriptors},
 };
 use tidegate_system::clock;
@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Prints one line per mistake in a policy file. Prints to standard error what a node with the default
-/// `cluster.clock_error` would warn of.
+/// `cluster.max_clock_skew` would warn of.
 pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> {
     let texts = read_path(file);
     let has_no_policies = texts.as_ref().is_ok_and(|texts| texts.documents.is_empty());
@@ -37,12 +37,13 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
             for warning in policies.warnings(true) {
                 print_error(&format_args!("warning: {}: {warning}", file.display()));
             }
-            let (count, hash) = (policies.policies.len(), &policies.hash);
+            let count = policies.policies.len();
+            let hash = &policies.hash;
             confirm(file, &format!("policies: {count}, hash: {hash}"));
             Ok(Exit::Done)
         }
-        Err(mistakes) => {
-            output::line(&mistakes.to_string());
+        Err(errors) => {
+            output::line(&errors.to_string());
             Ok(Exit::Usage)
         }
     }
@@ -50,7 +51,7 @@ pub(crate) fn check(file: &Path, merge_domains: bool) -> Result<Exit, CliError> 
 
 /// Prints one line per mistake in descriptors. It is a mistake if there are none, so that a wrong path does not pass.
 fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError> {
-    let mistakes = match descriptors(path, merge_domains)? {
+    let errors = match descriptors(path, merge_domains)? {
         Ok(found) if found.is_empty() => format!(
             "{} has no policies and no descriptors: name the folder that has the files *.toml or *.yaml",
             path.display()
@@ -60,9 +61,9 @@ fn check_descriptors(path: &Path, merge_domains: bool) -> Result<Exit, CliError>
             confirm(path, &format!("domains: {}", domains.join(", ")));
             return Ok(Exit::Done);
         }
-        Err(mistakes) => mistakes.to_string(),
+        Err(errors) => errors.to_string(),
     };
-    output::line(&mistakes);
+    output::line(&errors);
     Ok(Exit::Usage)
 }
 
@@ -79,11 +80,11 @@ pub(crate) fn import(file: &Path) -> Result<Exit, CliError> {
         print_error(&format_args!("warning: {difference}"));
     }
     // Descriptors may have more limits, longer keys and longer values than policies.
-    let mistakes = PolicySet::parse(&text).err().unwrap_or_default();
-    for mistake in &mistakes {
-        print_error(&mistake.in_source("change the output at line"));
+    let errors = PolicySet::parse(&text).err().unwrap_or_default();
+    for error in &errors {
+        print_error(&error.in_source("change the output at line"));
     }
-    Ok(if mistakes.is_empty() { Exit::Done } else { Exit::No })
+    Ok(if errors.is_empty() { Exit::Done } else { Exit::No })
 }
 
 /// The descriptors of a file or a folder, or their mistakes. Prints their warnings to standard error.
@@ -91,8 +92,8 @@ fn descriptors(path: &Path, merge_domains: bool) -> Result<anyhow::Result<Descri
     commands::start_logs(commands::LogFormat::Text)?;
     let mut config = EnvoyConfig::default();
     config.settings.merge_domains = merge_domains;
-    let descriptors = read_descriptors(path, &config).map_err(|mistakes| {
-        anyhow::anyhow!(mistakes.to_string().replace("envoy.merge_domains", "--merge-domains"))
+    let descriptors = read_descriptors(path, &config).map_err(|errors| {
+        anyhow::anyhow!(errors.to_string().replace("envoy.merge_domains", "--merge-domains"))
     });
     for warning in descriptors.iter().flat_map(Descriptors::warnings) {
         print_error(&format_args!("warning: {warning}"));
@@ -168,23 +169,23 @@ fn reason(condition: &Condition, attributes: &Attributes<'_>) -> String {
 
 /// `  hourly: 50000 in 1h in all regions (tier "premium" instead of 1000)`.
 fn limit_line(explained: &ExplainedLimit<'_>) -> String {
-    let Limit { name, quantity, window, scope, .. } = explained.limit;
+    let Limit { name, quota, window, scope, .. } = explained.limit;
     let source = match explained.source {
-        QuantitySource::Limit => String::new(),
-        QuantitySource::Row => format!(" (its row instead of {quantity})"),
-        QuantitySource::Tier(tier) => format!(" (tier \"{tier}\" instead of {quantity})"),
-        QuantitySource::Override(index) => format!(" (override {index} instead of {quantity})"),
+        QuotaSource::Limit => String::new(),
+        QuotaSource::Row => format!(" (its row instead of {quota})"),
+        QuotaSource::Tier(tier) => format!(" (tier \"{tier}\" instead of {quota})"),
+        QuotaSource::Override(index) => format!(" (override {index} instead of {quota})"),
     };
     let applied = match explained.applied {
         None => "unlimited".to_owned(),
-        Some(Limit { quantity: 0, .. }) => "blocked".to_owned(),
+        Some(Limit { quota: 0, .. }) => "blocked".to_owned(),
         Some(limit) => {
             let regions = match scope {
                 Scope::Region => "in each region",
                 Scope::Global => "in all regions",
             };
             let unit = limit.unit.as_ref().map_or_else(String::new, |unit| format!(" {unit}"));
-            format!("{}{unit} in {} {regions}", limit.quantity, window_text(*window))
+            format!("{}{unit} in {} {regions}", limit.quota, window_text(*window))
         }
     };
     format!("  {name}: {applied}{source}")

@@ -34,10 +34,10 @@ pub(crate) fn run(ignored_arguments: usize) -> Result<Exit, CliError> {
     for warning in warnings {
         warn!("{warning}");
     }
-    if let Some(folder) = &node.envoy.folder
-        && let Err(error) = folder.metadata()
+    if let Some(dir) = &node.envoy.dir
+        && let Err(error) = dir.metadata()
     {
-        let error = format!("envoy.descriptors: cannot read {}: {error}", folder.display());
+        let error = format!("envoy.descriptors: cannot read {}: {error}", dir.display());
         return Err(CliError::usage(names.translate(&error)));
     }
     let traces = traces.and_then(trace_settings);

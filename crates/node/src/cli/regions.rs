@@ -33,7 +33,7 @@ pub(crate) struct Regions {
     remove: Vec<String>,
     /// Remove a region that has stopped for good. If it is only cut off, limits can be exceeded.
     #[arg(long, value_name = "NAME")]
-    gone: Vec<String>,
+    force_remove: Vec<String>,
     /// How long to wait for the regions.
     #[arg(long, default_value = "2m", value_name = "TIME", value_parser = duration)]
     wait: Duration,
@@ -56,10 +56,10 @@ fn perhaps_weighted(text: &str) -> Result<(String, Option<u32>), &'static str> {
 
 pub(crate) async fn run(args: &Regions) -> Result<Exit, CliError> {
     let node = NodeListener::admin(&args.node.url, &args.node.access);
-    if args.add.len() + args.weight.len() + args.remove.len() + args.gone.len() == 0 {
+    if args.add.len() + args.weight.len() + args.remove.len() + args.force_remove.len() == 0 {
         let report = report(&node, Method::GET, None).await?;
         print_regions(&report);
-        report.waiting_for.iter().for_each(|why| output::line(&format!("- {why}")));
+        report.waiting_for.iter().for_each(|reason| output::line(&format!("- {reason}")));
         return Ok(Exit::Done);
     }
     let added = args.add.iter().filter_map(|(region, weight)| Some((region.clone(), (*weight)?)));
@@ -67,9 +67,10 @@ pub(crate) async fn run(args: &Regions) -> Result<Exit, CliError> {
         add: args.add.iter().map(|(region, _)| region.clone()).collect(),
         weights: added.chain(args.weight.iter().cloned()).collect(),
         remove: args.remove.iter().cloned().collect(),
-        gone: args.gone.iter().cloned().collect(),
+        force_remove: args.force_remove.iter().cloned().collect(),
     };
-    let (began, mut reported) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut reported = Vec::new();
     loop {
         let report = report(&node, Method::POST, serde_json::to_value(&change).ok()).await?;
         if report.waiting_for.is_empty() {
@@ -85,7 +86,7 @@ pub(crate) async fn run(args: &Regions) -> Result<Exit, CliError> {
             };
             return Err(CliError::broken(format_args!(
                 "{}. {state}. Check the names, and repeat this command to go on. If a present region has stopped for good, \
-                 name it by --gone",
+                 name it by --force-remove",
                 report.waiting_for.join("; ")
             )));
         }
@@ -136,7 +137,7 @@ fn print_advice(report: &RegionsReport, change: &RegionChange) {
     for region in &change.remove {
         output::line(&format!(
             "Send no more requests to {region}. Stop it when the earlier windows have ended, or its units in them are \
-             lost. Then run `tidegate cluster regions --gone {region}`."
+             lost. Then run `tidegate cluster regions --force-remove {region}`."
         ));
     }
     let weights = report

@@ -24,8 +24,8 @@ use super::{
 };
 
 /// How long a node may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// One listener of a node.
 pub(super) struct NodeListener<'a> {
@@ -43,7 +43,14 @@ pub(super) struct NodeListener<'a> {
 impl<'a> NodeListener<'a> {
     /// A listener that needs no token.
     pub(super) fn new(url: &'a str, setting: &'static str, tls: &'a TlsFiles) -> Self {
-        Self { url, setting, token_file: None, tls, idempotency_key: None, timeout: ANSWER_MAX }
+        Self {
+            url,
+            setting,
+            token_file: None,
+            tls,
+            idempotency_key: None,
+            timeout: RESPONSE_TIMEOUT,
+        }
     }
 
     /// `listen.admin`, with the operators' token if one is given.
@@ -76,14 +83,16 @@ impl<'a> NodeListener<'a> {
             timeout(within, client.request(request)).await.map_err(|_| anyhow!("no answer came"));
         let response =
             response.and_then(|result| result.map_err(|error| anyhow!(root_cause(&error))));
-        let response = response.map_err(|why| self.unreachable(path, &why))?;
+        let response = response.map_err(|reason| self.unreachable(path, &reason))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let body =
-            timeout(ANSWER_MAX, Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect())
-                .await;
+        let body = timeout(
+            RESPONSE_TIMEOUT,
+            Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect(),
+        )
+        .await;
         let body = body.ok().and_then(Result::ok).unwrap_or_default().to_bytes();
         Err(self.error_of(path, status, &serde_json::from_slice(&body).unwrap_or_default()))
     }
@@ -114,10 +123,10 @@ impl<'a> NodeListener<'a> {
         body: Option<Value>,
     ) -> Result<(StatusCode, Value), CliError> {
         let request = self.request(method, path, body)?;
-        let answer =
+        let response =
             timeout(self.timeout, fetch(connector(request.uri(), self.tls)?, request)).await;
-        let answer = answer.unwrap_or_else(|_| Err(anyhow!("no answer came")));
-        let (status, body) = answer.map_err(|why| self.unreachable(path, &why))?;
+        let response = response.unwrap_or_else(|_| Err(anyhow!("no answer came")));
+        let (status, body) = response.map_err(|reason| self.unreachable(path, &reason))?;
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
     }
 
@@ -146,10 +155,11 @@ impl<'a> NodeListener<'a> {
         Ok(request)
     }
 
-    fn unreachable(&self, path: &str, why: &anyhow::Error) -> CliError {
-        let (url, setting) = (self.url_of(path), self.setting);
+    fn unreachable(&self, path: &str, reason: &anyhow::Error) -> CliError {
+        let url = self.url_of(path);
+        let setting = self.setting;
         CliError::unreachable(format_args!(
-            "{url}: {why}; does the node run, and is that its `{setting}`?"
+            "{url}: {reason}; does the node run, and is that its `{setting}`?"
         ))
     }
 
@@ -166,7 +176,7 @@ pub(crate) async fn fetch(
     let client = Client::builder(TokioExecutor::new()).build(connector);
     let response = client.request(request).await.map_err(|error| anyhow!(root_cause(&error)))?;
     let status = response.status();
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))
 }
 

@@ -32,70 +32,68 @@ impl ListedLimit {
 
 pub(crate) async fn top(args: &Top) -> Result<Exit, CliError> {
     let path = format!("/v1/top?by={}&count={}{}", args.by, args.count, args.of.parameters());
-    let answer = args.of.node().send(Method::GET, &path, None).await?;
+    let response = args.of.node().send(Method::GET, &path, None).await?;
     if args.json {
-        output::json(&answer);
+        output::json(&response);
         return Ok(Exit::Done);
     }
-    let lists_bans = args.by == "banned" && !items(&answer["callers"]).is_empty();
-    output::line(if lists_bans { bans(&answer) } else { table(&answer) }.trim_end());
-    let missing: Vec<_> = items(&answer["missing_regions"]).iter().map(text_of).collect();
+    let lists_bans = args.by == "banned" && !items(&response["callers"]).is_empty();
+    output::line(if lists_bans { bans(&response) } else { table(&response) }.trim_end());
+    let missing: Vec<_> = items(&response["missing_regions"]).iter().map(text_of).collect();
     if !missing.is_empty() {
         print_error(&format_args!(
             "the list lacks {}, which did not answer",
             missing.join(" and ")
         ));
-    } else if answer["estimate"] == true {
+    } else if response["estimate"] == true {
         print_error(&"this is an estimate: a caller may be missing, or have more refusals");
     }
     Ok(Exit::Done)
 }
 
-fn bans(answer: &Value) -> String {
+fn bans(response: &Value) -> String {
     let line = |caller: &Value| {
-        let [_, _, _, refused, name, _] = row(caller);
+        let [_, _, _, denied, name, _] = row(caller);
         format!(
-            "{name}: banned for {}, {refused} refused\n",
+            "{name}: banned for {}, {denied} refused\n",
             duration_text(number(&caller["reset_after_ms"]))
         )
     };
-    items(&answer["callers"]).iter().map(line).collect()
+    items(&response["callers"]).iter().map(line).collect()
 }
 
-fn table(answer: &Value) -> String {
-    let callers = items(&answer["callers"]);
+fn table(response: &Value) -> String {
+    let callers = items(&response["callers"]);
     if callers.is_empty() {
         return format!(
             "no callers under limit {} of policy {}",
-            answer["limit"], answer["policy"]
+            response["limit"], response["policy"]
         );
     }
-    let header = ["used", "quantity", "share", "refused", "caller", "regions"];
+    let header = ["used", "quota", "share", "denied", "caller", "regions"];
     output::table(&header, 0..4, callers.iter().map(row))
 }
 
 fn row(caller: &Value) -> [String; 6] {
     let region = |(name, part): (&String, &Value)| {
         let used = part["used"].as_u64().map(|used| format!(" {used}")).unwrap_or_default();
-        match number(&part["refused"]) {
+        match number(&part["denied"]) {
             0 => format!("{name}{used}"),
-            refused => format!("{name}{used} ({refused} refused)"),
+            denied => format!("{name}{used} ({denied} denied)"),
         }
     };
     let regions: Vec<_> = caller["regions"].as_object().into_iter().flatten().map(region).collect();
     let each = if caller["scope"] == "region" { " each" } else { "" };
     [
         number(&caller["used"]).to_string(),
-        caller["quantity"]
-            .as_u64()
-            .map_or_else(|| "unlimited".into(), |all| format!("{all}{each}")),
+        caller["quota"].as_u64().map_or_else(|| "unlimited".into(), |all| format!("{all}{each}")),
         // Rounded down, so that 100 % means used up.
         caller["share"]
             .as_f64()
             .map_or_else(|| "-".into(), |share| format!("{} %", (share * 100.0 + 1e-9).floor())),
-        number(&caller["refused"]).to_string(),
+        number(&caller["denied"]).to_string(),
         // Callers choose their names, and a terminal would obey control characters.
-        sanitize(&key_text(&caller["show"]).unwrap_or_else(|| text_of(&caller["id"]).to_owned())),
+        sanitize(&key_text(&caller["labels"]).unwrap_or_else(|| text_of(&caller["id"]).to_owned())),
         regions.join(", "),
     ]
 }

@@ -60,7 +60,7 @@ use std::convert::{Infallible as NotifyConfig, Infallible as WebhookConfig};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnvoyConfig {
     /// The folder of YAML files, if there is one.
-    pub folder: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Whether files whose name begins with a dot are skipped. Only `ratelimit` sets this.
     pub ignore_dot_files: bool,
     /// How descriptors are loaded and counted.
@@ -74,7 +74,7 @@ pub struct EnvoyConfig {
 impl Default for EnvoyConfig {
     fn default() -> Self {
         Self {
-            folder: None,
+            dir: None,
             ignore_dot_files: false,
             settings: DescriptorSettings::default(),
             near_limit_per_million: 800_000,
@@ -95,7 +95,7 @@ pub struct ListenConfig {
     /// Health, metrics, state; not for the public. With port 0 the system chooses one.
     pub admin: SocketAddr,
     /// Client connections that may be open at a time: 1 to 1,000,000.
-    pub connections_max: usize,
+    pub max_connections: usize,
     /// Whether `/healthz` and `/readyz` are also on `http`.
     pub health: bool,
     /// How long a node still answers checks after SIGTERM, so that clients can connect to others: 0 to 10 m.

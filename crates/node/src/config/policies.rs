@@ -62,9 +62,9 @@ pub struct CanaryConfig {
     /// The share of callers in the first step, in millionths.
     pub share: u32,
     /// How long each step lasts: 1 s to 24 h.
-    pub watch: Duration,
+    pub step_duration: Duration,
     /// The share of callers that may have more refusals than under the old policies, in millionths.
-    pub max_refused_increase: u32,
+    pub max_denied_increase: u32,
     /// Whether new policies wait for `tidegate policy canary start`.
     pub is_manual: bool,
 }

@@ -7,7 +7,7 @@ use tokio_postgres::config::{Host, SslMode};
 
 use super::policies::SourceUrlError;
 
-/// A table with the tiers and quantities of clients.
+/// A table with the tiers and quotas of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PostgresAddress {
     /// How to connect.
@@ -24,7 +24,8 @@ impl PostgresAddress {
     /// Reads a URL of libpq with the further parameter `table`. Errors never repeat it.
     pub(super) fn parse(url: &str, base: PathBuf, tls: ClientTls) -> Result<Self, SourceUrlError> {
         let (server, query) = url.split_once('?').unwrap_or((url, ""));
-        let (mut table, mut others) = ("rate_limits", Vec::new());
+        let mut table = "rate_limits";
+        let mut others = Vec::new();
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             match parameter.strip_prefix("table=") {
                 Some(name) => table = name,
@@ -70,11 +71,11 @@ impl fmt::Display for PostgresAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hosts = self.server.get_hosts().iter().map(|host| match host {
             Host::Tcp(name) => name.clone(),
-            Host::Unix(folder) => folder.display().to_string(),
+            Host::Unix(dir) => dir.display().to_string(),
         });
         let PostgresAddress { server, table, base, .. } = self;
-        let (hosts, database) =
-            (hosts.collect::<Vec<_>>().join(","), server.get_dbname().unwrap_or_default());
+        let hosts = hosts.collect::<Vec<_>>().join(",");
+        let database = server.get_dbname().unwrap_or_default();
         let port = server.get_ports().first().unwrap_or(&5_432);
         write!(f, "{} and postgres://{hosts}:{port}/{database}?table={table}", base.display())
     }

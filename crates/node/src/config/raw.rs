@@ -78,39 +78,39 @@ pub(super) struct WebhookTable {
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 1_024, max = 8_388_608))]
     #[schemars(extend("default" = 1_048_576))]
-    pub(super) body_bytes_max: Option<Spanned<u64>>,
+    pub(super) max_body_bytes: Option<Spanned<u64>>,
     /// The maximum number of deliveries that wait or have failed.
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 1, max = 100_000_000))]
     #[schemars(extend("default" = 100_000))]
-    pub(super) queue_max: Option<Spanned<u64>>,
+    pub(super) max_queue_length: Option<Spanned<u64>>,
     /// The maximum number of bytes of bodies and headers in the queue. It must be at least twice
-    /// `webhook.body_bytes_max`.
+    /// `webhook.max_body_bytes`.
     #[schemars(with = "Option<u64>")]
     #[schemars(range(min = 2_048, max = 1_099_511_627_776_u64))]
     #[schemars(extend("default" = 268_435_456))]
-    pub(super) queue_bytes_max: Option<Spanned<u64>>,
-    /// With `refuse`, a full queue answers 503. With `drop-oldest`, it deletes its oldest deliveries instead, the
+    pub(super) max_queue_bytes: Option<Spanned<u64>>,
+    /// With `reject`, a full queue answers 503. With `drop-oldest`, it deletes its oldest deliveries instead, the
     /// failed ones first.
     #[schemars(with = "Option<String>")]
-    #[schemars(extend("enum" = ["refuse", "drop-oldest"]))]
-    #[schemars(extend("default" = "refuse"))]
+    #[schemars(extend("enum" = ["reject", "drop-oldest"]))]
+    #[schemars(extend("default" = "reject"))]
     pub(super) when_full: Option<SpannedText>,
     /// A delivery fails if it has waited longer than this: `1s` to `90d`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "3d"))]
-    pub(super) age_max: Option<SpannedText>,
+    pub(super) max_age: Option<SpannedText>,
     /// How long the receiver may take: `10ms` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "10s"))]
     pub(super) timeout: Option<SpannedText>,
     /// How often the receiver may reject a delivery before it fails.
     #[schemars(with = "Option<u64>", range(min = 1, max = 1_000), extend("default" = 8))]
-    pub(super) attempts_max: Option<Spanned<u64>>,
+    pub(super) max_attempts: Option<Spanned<u64>>,
     /// The first pause between attempts: `10ms` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1s"))]
     pub(super) backoff: Option<SpannedText>,
     /// The longest pause between attempts: `10ms` to `1h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "1m"))]
-    pub(super) backoff_max: Option<SpannedText>,
+    pub(super) max_backoff: Option<SpannedText>,
     /// The senders, each as `[webhook.sender.NAME]`. A name has 1 to 64 letters, digits, `-` or `_`.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, SenderTable>", !default)]
@@ -188,7 +188,7 @@ impl<'de> Deserialize<'de> for PoliciesSetting {
 pub(super) struct PoliciesTable {
     /// Where the policies are: `file:PATH`, `dir:PATH`, `etcd://host:2379/prefix/` or
     /// `postgres://user@host/db?table=rate_limits`. For TLS, write `etcds://` or `sslmode=require`. PostgreSQL has only
-    /// the tiers and quantities of clients.
+    /// the tiers and quotas of clients.
     #[schemars(with = "syntax::PolicySource")]
     pub(super) source: SpannedText,
     /// The file or directory with the policies, if the source is PostgreSQL.
@@ -220,11 +220,11 @@ pub(super) struct CanaryTable {
     pub(super) share: Option<SpannedText>,
     /// How long each step lasts: `1s` to `24h`.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "10m"))]
-    pub(super) watch: Option<SpannedText>,
+    pub(super) step_duration: Option<SpannedText>,
     /// The share of the canary's callers that may be denied more often than under the old policies. Above it, all nodes
     /// roll back.
     #[schemars(with = "Option<syntax::Percentage>", extend("default" = "5%"))]
-    pub(super) max_refused_increase: Option<SpannedText>,
+    pub(super) max_denied_increase: Option<SpannedText>,
     /// `automatic`, or `manual` to wait for `tidegate policy canary start`.
     #[schemars(with = "Option<String>")]
     #[schemars(extend("enum" = ["automatic", "manual"]))]
@@ -243,7 +243,7 @@ pub(super) struct EnvoyTable {
     pub(super) merge_domains: Option<bool>,
     /// Whether a denied call is counted on all its limits, or only on those that it exceeds.
     #[schemars(extend("default" = true))]
-    pub(super) count_refused: Option<bool>,
+    pub(super) count_denied: Option<bool>,
     /// Lets every call to these domains pass. Statuses and metrics still show what is over its limit.
     #[schemars(extend("default" = false))]
     pub(super) shadow: Option<bool>,
@@ -257,7 +257,7 @@ pub(super) struct EnvoyTable {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct EnvoyHeadersTable {
-    /// The header for the limit's quantity.
+    /// The header for the limit's quota.
     #[schemars(with = "syntax::HeaderName")]
     pub(super) limit: SpannedText,
     /// The header for the units left.
@@ -288,7 +288,7 @@ pub(super) struct ListenTable {
     /// The maximum number of connections on each of `listen.http`, `listen.grpc` and `webhook.listen`. Then an idle one
     /// makes room, or clients get a 503. The hard `ulimit -n` must allow 448 more files.
     #[schemars(with = "Option<i64>", range(min = 1, max = 1_000_000), extend("default" = 10_000))]
-    pub(super) connections_max: Option<Spanned<i64>>,
+    pub(super) max_connections: Option<Spanned<i64>>,
     /// How long a check may take before `on_store_failure` answers it: `1ms` to `10s`. Set at least twice
     /// `store.timeout`. If Redis is 5 ms away or more at startup, the default grows by six round trips.
     #[schemars(with = "Option<syntax::Duration>", extend("default" = "100ms"))]

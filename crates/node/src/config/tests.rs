@@ -9,7 +9,7 @@ use tidegate_core::{
     store_guard::breaker,
 };
 use tidegate_limiter::config::{
-    ClusterConfig, ConfigProblem, DefaultTimeouts, FILE_BYTES_MAX, MemoryStoreConfig, NodeAddress,
+    ClusterConfig, ConfigProblem, DefaultTimeouts, MAX_FILE_BYTES, MemoryStoreConfig, NodeAddress,
     RedisConfig, RedisTls, SnapshotConfig, StoreBackend,
 };
 use tidegate_listener::UNIX_PEER;
@@ -55,8 +55,8 @@ fn cluster(field: &str, line: &str) -> String {
         ("cert", "cert = \"node.pem\""),
         ("key", "key = \"node.key\""),
         ("secret_file", "secret_file = \"secret\""),
-        ("gossip", ""),
-        ("clock_error", ""),
+        ("gossip_interval", ""),
+        ("max_clock_skew", ""),
         ("reclaim_after", ""),
     ];
     let lines = all.map(|(name, usual)| if name == field { line } else { usual });
@@ -84,10 +84,10 @@ fn the_example_states_what_it_shows() {
                 tls: None,
                 timeout: Duration::from_millis(30),
                 namespace: "tidegate".into(),
-                calls_max: 8_192,
+                max_calls: 8_192,
                 breaker: breaker::BreakerSettings::default(),
             }));
-            limiter.remember = Duration::from_secs(3_600);
+            limiter.idempotency_ttl = Duration::from_secs(3_600);
             limiter.cluster =
                 Some(ClusterConfig {
                     listen: address("127.0.0.1:7946"),
@@ -97,8 +97,8 @@ fn the_example_states_what_it_shows() {
                     cert: path("node.pem"),
                     key: path("node.key"),
                     secret: cluster.secret,
-                    gossip: Duration::from_millis(50),
-                    clock_error: Duration::from_millis(500),
+                    gossip_interval: Duration::from_millis(50),
+                    max_clock_skew: Duration::from_millis(500),
                     reclaim_after: Duration::from_secs(30),
                     regions: Some(
                         Regions::first(
@@ -125,7 +125,7 @@ fn the_example_states_what_it_shows() {
             grpc: None,
             grpc_connection_age: Duration::from_secs(300),
             admin: address("127.0.0.1:9090"),
-            connections_max: 10_000,
+            max_connections: 10_000,
             health: false,
             drain: Duration::from_secs(5),
             tls: None,
@@ -152,10 +152,10 @@ fn the_example_names_the_defaults() {
     });
     let full = parse(&example).expect("right");
     let mut tried = 0;
-    let breaker = ["p95", "in_a_row"];
+    let breaker = ["p95", "consecutive_failures"];
     let others =
-        ["http", "admin", "deadline", "health", "drain", "timeout", "namespace", "calls_max"];
-    let cluster = ["advertise", "gossip", "clock_error", "reclaim_after"];
+        ["http", "admin", "deadline", "health", "drain", "timeout", "namespace", "max_calls"];
+    let cluster = ["advertise", "gossip_interval", "max_clock_skew", "reclaim_after"];
     for field in others.into_iter().chain(cluster).chain(breaker) {
         let without = |line: &&str| !line.starts_with(&format!("{field} = "));
         let lines: Vec<_> = example.lines().filter(without).collect();
@@ -167,7 +167,7 @@ fn the_example_names_the_defaults() {
             "{field}"
         );
         let cluster = |config: Option<ClusterConfig>| {
-            config.map(|c| (c.advertise, c.gossip, c.clock_error, c.reclaim_after))
+            config.map(|c| (c.advertise, c.gossip_interval, c.max_clock_skew, c.reclaim_after))
         };
         assert_eq!(
             cluster(config.limiter.cluster),
@@ -187,8 +187,8 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
             limiter.id = NodeId::new("local", "local-0").expect("names");
             limiter.default_timeouts = DefaultTimeouts { timeout: true, p95: true, deadline: true };
             limiter.store =
-                StoreBackend::Memory(MemoryStoreConfig { records_max: 4_000_000, snapshot: None });
-            limiter.remember = Duration::from_secs(3_600);
+                StoreBackend::Memory(MemoryStoreConfig { max_records: 4_000_000, snapshot: None });
+            limiter.idempotency_ttl = Duration::from_secs(3_600);
             limiter.cluster = None;
             limiter.deadline = Duration::from_millis(100);
             limiter
@@ -202,7 +202,7 @@ fn without_a_file_a_node_is_alone_on_its_machine() {
             grpc: None,
             grpc_connection_age: Duration::from_secs(300),
             admin: address("127.0.0.1:9090"),
-            connections_max: 10_000,
+            max_connections: 10_000,
             health: false,
             drain: Duration::from_secs(5),
             tls: None,
@@ -238,7 +238,7 @@ fn the_regions_name_the_own_one_and_have_a_weight() {
         ("regions = { us = 1 }", "cluster.regions\": does not name the node's own region"),
         ("regions = { eu = 0 }", "cluster.regions\": the weight"),
     ] {
-        assert!(problem(&cluster("gossip", line)).contains(wrong), "{line}");
+        assert!(problem(&cluster("gossip_interval", line)).contains(wrong), "{line}");
     }
 }
 
@@ -253,7 +253,7 @@ fn a_missing_file_is_reported() {
 fn an_endless_file_is_refused() {
     let directory = directory();
     let file = directory.path().join("long.toml");
-    fs::write(&file, "#".repeat(FILE_BYTES_MAX as usize + 1)).expect("written");
+    fs::write(&file, "#".repeat(MAX_FILE_BYTES as usize + 1)).expect("written");
     let error = NodeConfig::load(Some(&file)).expect_err("too long");
     assert!(error.to_string().contains("more than 65536 bytes"), "{error}");
 }
@@ -299,7 +299,7 @@ namespace = "a b"
 [cluster]
 listen = "0.0.0.0:7946"
 seeds = ["127.0.0.1:0", "x", "127.0.0.1:1"]
-gossip = "5"
+gossip_interval = "5"
 [identity]
 trusted_proxies = ["10.0.0.1/8", "10.0.0.1"]
 "#;
@@ -317,7 +317,7 @@ trusted_proxies = ["10.0.0.1/8", "10.0.0.1"]
         "10: field \"cluster.secret_file\": is missing",
         "12: field \"cluster.seeds\": 127.0.0.1:0",
         "12: field \"cluster.seeds\": must be an IP address or a host name",
-        "13: field \"cluster.gossip\": not a duration",
+        "13: field \"cluster.gossip_interval\": not a duration",
         "15: field \"identity.trusted_proxies\": \"10.0.0.1/8\" is not a network, since",
         "15: field \"identity.trusted_proxies\": \"10.0.0.1\" is not a network: write",
     ];
@@ -403,13 +403,13 @@ fn operators_may_have_a_token() {
 
 #[test]
 fn the_number_of_connections_is_bounded_both_ways() {
-    let listen = |max: &str| parse(&format!("[listen]\nconnections_max = {max}"));
+    let listen = |max: &str| parse(&format!("[listen]\nmax_connections = {max}"));
     for max in [1, 1_000_000] {
-        assert_eq!(listen(&max.to_string()).map(|c| c.listen.connections_max), Ok(max));
+        assert_eq!(listen(&max.to_string()).map(|c| c.listen.max_connections), Ok(max));
     }
     for bad in ["0", "-1", "1000001"] {
-        let problem = problem(&format!("[listen]\nconnections_max = {bad}"));
-        let expected = format!("2: field \"listen.connections_max\": {bad} is not 1 to 1000000");
+        let problem = problem(&format!("[listen]\nmax_connections = {bad}"));
+        let expected = format!("2: field \"listen.max_connections\": {bad} is not 1 to 1000000");
         assert_eq!(problem, expected);
     }
 }
@@ -422,21 +422,21 @@ fn the_memory_store_may_have_a_snapshot() {
             other => panic!("{other:?}"),
         };
     assert_eq!(snapshot("kind = \"memory\""), None);
-    for (more, secs) in [("", 10), ("\nsnapshot_every = \"1m\"", 60)] {
+    for (more, secs) in [("", 10), ("\nsnapshot_interval = \"1m\"", 60)] {
         let found = snapshot(&format!("snapshot = \"/var/counts\"{more}"));
         let every = Duration::from_secs(secs);
         assert_eq!(found, Some(SnapshotConfig { path: "/var/counts".into(), every }));
     }
 
     let wrong = |text: &str| problem(&format!("[store]\n{text}"));
-    assert!(wrong("snapshot_every = \"1m\"").contains("there is no snapshot"));
+    assert!(wrong("snapshot_interval = \"1m\"").contains("there is no snapshot"));
     assert!(wrong("snapshot = \"\"").contains("write the path of a file"));
     for bad in ["500ms", "2h"] {
-        let text = format!("snapshot = \"x\"\nsnapshot_every = \"{bad}\"");
+        let text = format!("snapshot = \"x\"\nsnapshot_interval = \"{bad}\"");
         assert!(wrong(&text).contains("is not within 1s to 1h"), "{}", wrong(&text));
     }
     let redis = "kind = \"redis\"\nurl = \"redis://localhost/0\"";
-    for setting in ["snapshot = \"x\"", "snapshot_every = \"1m\""] {
+    for setting in ["snapshot = \"x\"", "snapshot_interval = \"1m\""] {
         let problem = wrong(&format!("{redis}\n{setting}"));
         assert!(problem.contains("only the memory store has snapshots"), "{problem}");
     }
@@ -457,26 +457,26 @@ fn the_memory_store_has_no_settings() {
 fn each_store_has_bounds_of_its_own() {
     let redis = "[store]\nkind = \"redis\"\nurl = \"redis://x\"\n";
     for (text, wanted) in [
-        ("[store]\ncalls_max = 5", "2: field \"store.calls_max\": the memory store has no such"),
+        ("[store]\nmax_calls = 5", "2: field \"store.max_calls\": the memory store has no such"),
         (
-            "[store]\nrecords_max = 63",
-            "2: field \"store.records_max\": 63 is not within 64 to 100000000",
+            "[store]\nmax_records = 63",
+            "2: field \"store.max_records\": 63 is not within 64 to 100000000",
         ),
         (
-            "[store.breaker]\nin_a_row = 5",
+            "[store.breaker]\nconsecutive_failures = 5",
             "1: field \"store.breaker\": the memory store has no such",
         ),
-        (&format!("{redis}records_max = 64"), "4: field \"store.records_max\": Redis has no such"),
+        (&format!("{redis}max_records = 64"), "4: field \"store.max_records\": Redis has no such"),
         (
-            &format!("{redis}calls_max = 0"),
-            "4: field \"store.calls_max\": 0 is not within 1 to 65536",
+            &format!("{redis}max_calls = 0"),
+            "4: field \"store.max_calls\": 0 is not within 1 to 65536",
         ),
     ] {
         let problem = problem(text);
         assert!(problem.starts_with(wanted), "{problem}");
     }
-    let memory = parse("[store]\nrecords_max = 64").expect("right").limiter.store;
-    assert_eq!(memory, StoreBackend::Memory(MemoryStoreConfig { records_max: 64, snapshot: None }));
+    let memory = parse("[store]\nmax_records = 64").expect("right").limiter.store;
+    assert_eq!(memory, StoreBackend::Memory(MemoryStoreConfig { max_records: 64, snapshot: None }));
 }
 
 #[test]
@@ -485,19 +485,25 @@ fn a_breaker_is_set_within_ranges() {
         format!("[store]\nkind = \"redis\"\nurl = \"redis://x\"\n[store.breaker]\n{line}")
     };
     for (line, wanted) in [
-        ("in_a_row = 0", "store.breaker.in_a_row\": 0 is not within 1 to 1000000"),
-        ("in_a_row = 4294967297", "store.breaker.in_a_row\": 4294967297 is not within"),
+        (
+            "consecutive_failures = 0",
+            "store.breaker.consecutive_failures\": 0 is not within 1 to 1000000",
+        ),
+        (
+            "consecutive_failures = 4294967297",
+            "store.breaker.consecutive_failures\": 4294967297 is not within",
+        ),
         ("p95 = \"0ms\"", "store.breaker.p95\": \"0ms\" is not within 1ms to 5s"),
         ("p95 = \"never\"", "store.breaker.p95\": not a duration"),
     ] {
         let problem = problem(&with(line));
         assert!(problem.starts_with("5: field \"") && problem.contains(wanted), "{problem}");
     }
-    let config = parse(&with("p95 = \"off\"\nin_a_row = 9"));
+    let config = parse(&with("p95 = \"off\"\nconsecutive_failures = 9"));
     let StoreBackend::Redis(redis) = config.expect("right").limiter.store else {
         panic!("a Redis store")
     };
-    assert_eq!((redis.breaker.p95, redis.breaker.in_a_row), (None, 9));
+    assert_eq!((redis.breaker.p95, redis.breaker.consecutive_failures), (None, 9));
 }
 
 #[test]
@@ -666,11 +672,11 @@ fn peers_can_dial_what_a_node_advertises() {
 
 #[test]
 fn gossip_has_a_range() {
-    for (gossip, good) in
+    for (gossip_interval, good) in
         [("10ms", true), ("10s", true), ("9ms", false), ("11s", false), ("fast", false)]
     {
-        let text = cluster("gossip", &format!("gossip = \"{gossip}\""));
-        assert_eq!(parse(&text).is_ok(), good, "{gossip}");
+        let text = cluster("gossip_interval", &format!("gossip_interval = \"{gossip_interval}\""));
+        assert_eq!(parse(&text).is_ok(), good, "{gossip_interval}");
     }
 }
 
@@ -679,7 +685,7 @@ fn a_clock_error_has_a_range() {
     for (error, good) in
         [("10ms", true), ("1h", true), ("9ms", false), ("61m", false), ("500", false)]
     {
-        let text = cluster("clock_error", &format!("clock_error = \"{error}\""));
+        let text = cluster("max_clock_skew", &format!("max_clock_skew = \"{error}\""));
         assert_eq!(parse(&text).is_ok(), good, "{error}");
     }
 }
@@ -876,4 +882,46 @@ fn seeds_may_be_names() {
         let text = cluster("seeds", &format!("seeds = [\"{wrong}\"]"));
         assert!(problem(&text).contains("cluster.seeds"), "{wrong}");
     }
+}
+
+#[test]
+fn deprecated_settings_are_accepted_with_a_warning() {
+    use tidegate_limiter::config::raw::parse_with_warnings;
+
+    let text = "cluster = { clock_error = '1s', gossip = '1s' }
+        envoy.count_refused = false
+        listen.connections_max = 1
+        policies = { source = 'file:p', canary = { max_refused_increase = '1%', watch = '1s' } }
+        [store]
+        calls_max = 1
+        records_max = 64
+        remember = '1s'
+        snapshot_every = '1s'
+        breaker.in_a_row = 1
+        [webhook]
+        listen = '127.0.0.1:0'
+        sender = {}
+        age_max = '1s'
+        attempts_max = 1
+        backoff_max = '1s'
+        body_bytes_max = 1024
+        queue_bytes_max = 2048
+        queue_max = 1";
+    let mut variables = Variables::new(&|_| Err(VarError::NotPresent));
+    let (_, warnings) = parse_with_warnings::<raw::ConfigFile>(text, &mut variables).unwrap();
+
+    assert_eq!(warnings.len(), 17, "{warnings:?}");
+    assert_eq!(
+        warnings[1].to_string(),
+        "1: `cluster.gossip` is deprecated: rename it to `gossip_interval`"
+    );
+}
+
+#[test]
+fn a_deprecated_setting_applies_unless_its_replacement_is_also_set() {
+    let config = parse("store.remember = '5s'").unwrap();
+    assert_eq!(config.limiter.idempotency_ttl, Duration::from_secs(5));
+
+    let message = problem("store = { remember = '5s', idempotency_ttl = '5s' }");
+    assert!(message.contains("both are set: remove `remember`"), "{message}");
 }

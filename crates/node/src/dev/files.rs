@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    greeting::{self, DEV_TOKEN},
+    banner::{self, DEV_TOKEN},
     layout::{DevStore, NodeLayout, RegionLayout},
     wan,
 };
@@ -64,7 +64,7 @@ pub(super) fn write(
 /// Writes the example's policies below `root`, and returns their path.
 pub(super) fn example_policies(root: &Path) -> Result<PathBuf, CliError> {
     let path = root.join("policies.toml");
-    write_file(&path, &greeting::example_policies())?;
+    write_file(&path, &banner::example_policies())?;
     Ok(path)
 }
 
@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn a_given_redis_keeps_regions_apart() {
-        let (url, namespace) = ("redis://host:1/1".to_owned(), "tidegate-3".to_owned());
+        let url = "redis://host:1/1".to_owned();
+        let namespace = "tidegate-3".to_owned();
         let config = parsed(&DevStore::GivenRedis { url, namespace });
         let StoreBackend::Redis(redis) = &config.limiter.store else {
             panic!("{:?}", config.limiter.store)

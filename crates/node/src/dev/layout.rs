@@ -14,7 +14,7 @@ use crate::cli::{
 };
 
 /// More regions would reach the ports of the next hundred.
-const REGIONS_MAX: usize = 10;
+const MAX_REGIONS: usize = 10;
 
 /// One node of the cluster, and its four ports on the loopback address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub(super) struct RegionLayout {
 
 /// Lays out the requested cluster, or returns why that is impossible.
 pub(super) fn regions(args: &Dev) -> anyhow::Result<Vec<RegionLayout>> {
-    refuse_contradictions(args)?;
+    reject_contradictions(args)?;
     let mut regions =
         (0..args.regions.len()).map(|index| region(args, index)).collect::<Result<Vec<_>, _>>()?;
     let seeds: Vec<_> = regions.iter().map(|region| region.nodes[0].cluster).collect();
@@ -92,11 +92,11 @@ pub(super) fn regions(args: &Dev) -> anyhow::Result<Vec<RegionLayout>> {
     Ok(regions)
 }
 
-fn refuse_contradictions(args: &Dev) -> anyhow::Result<()> {
+fn reject_contradictions(args: &Dev) -> anyhow::Result<()> {
     let names = &args.regions;
-    if names.len() > REGIONS_MAX {
+    if names.len() > MAX_REGIONS {
         let count = names.len();
-        bail!("--regions names {count} regions; a local cluster has at most {REGIONS_MAX}");
+        bail!("--regions names {count} regions; a local cluster has at most {MAX_REGIONS}");
     }
     if let Some(twice) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
         bail!("--regions names `{}` twice", twice.1);
@@ -141,7 +141,10 @@ fn node_layout(args: &Dev, index: usize, number: u16) -> anyhow::Result<NodeLayo
     let id = NodeId::new(region, &format!("{region}-{number}"))
         .map_err(|error| anyhow!("--regions: {error}"))?;
     let port = |offset| loopback(args.base_port, number, index, offset);
-    let (http, grpc, admin, cluster) = (port(0)?, port(1)?, port(2)?, port(3)?);
+    let http = port(0)?;
+    let grpc = port(1)?;
+    let admin = port(2)?;
+    let cluster = port(3)?;
     Ok(NodeLayout { id, http, grpc, admin, cluster, seeds: Vec::new() })
 }
 
@@ -172,7 +175,7 @@ mod tests {
         }
     }
 
-    fn refusal(arguments: &str) -> String {
+    fn rejection(arguments: &str) -> String {
         regions(&parsed(arguments)).expect_err("contradicts itself").to_string()
     }
 
@@ -220,12 +223,14 @@ mod tests {
     #[test]
     fn what_cannot_be_is_refused_by_name() {
         let eleven: Vec<_> = (0..11).map(|i| format!("r{i}")).collect();
-        assert!(refusal(&format!("--regions {}", eleven.join(","))).contains("at most 10"));
-        assert!(refusal("--regions eu,us,eu").contains("`eu` twice"));
-        assert!(refusal("--regions eu,-us").contains("`-us`"));
-        assert!(refusal("--regions eu --nodes-per-region 2").contains("--store redis"));
-        assert!(refusal("--regions eu --redis-url a").contains("--store redis"));
-        assert!(refusal("--regions eu,us --store redis --redis-url a").contains("one per region"));
-        assert!(refusal("--regions eu,us --base-port 65525").contains("65535"));
+        assert!(rejection(&format!("--regions {}", eleven.join(","))).contains("at most 10"));
+        assert!(rejection("--regions eu,us,eu").contains("`eu` twice"));
+        assert!(rejection("--regions eu,-us").contains("`-us`"));
+        assert!(rejection("--regions eu --nodes-per-region 2").contains("--store redis"));
+        assert!(rejection("--regions eu --redis-url a").contains("--store redis"));
+        assert!(
+            rejection("--regions eu,us --store redis --redis-url a").contains("one per region")
+        );
+        assert!(rejection("--regions eu,us --base-port 65525").contains("65535"));
     }
 }

@@ -28,15 +28,15 @@ use crate::cli::{
 
 pub(crate) mod exec_child;
 
+mod banner;
 mod files;
-mod greeting;
 mod layout;
 mod ports;
 mod ready;
 mod supervisor;
 mod wan;
 
-pub(crate) use greeting::{ADAPTERS_POLICY, example_policies};
+pub(crate) use banner::{ADAPTERS_POLICY, example_policies};
 
 const REDIS: &str = "redis-server";
 
@@ -106,7 +106,7 @@ impl LocalCluster {
                 (Some(path), hint)
             }
             None if needs_token => {
-                (Some(files::dev_token(root.path())?), Some(greeting::DEV_TOKEN.into()))
+                (Some(files::dev_token(root.path())?), Some(banner::DEV_TOKEN.into()))
             }
             None => (None, None),
         };
@@ -116,7 +116,8 @@ impl LocalCluster {
             commands::validate_config(&node.config)?;
         }
         let stop = CancellationToken::new();
-        let (is_example, announced) = (args.policies.is_none(), Arc::new(Semaphore::new(0)));
+        let is_example = args.policies.is_none();
+        let announced = Arc::new(Semaphore::new(0));
         Ok(Self {
             regions,
             files,
@@ -163,7 +164,7 @@ impl LocalCluster {
     /// Greets when all nodes are ready, and never returns.
     async fn greet<T>(&self) -> T {
         let _ready = self.announced.acquire_many(self.files.len() as u32).await;
-        greeting::print(&self.regions, &self.policies, self.is_example, self.token_hint.as_deref());
+        banner::print(&self.regions, &self.policies, self.is_example, self.token_hint.as_deref());
         std::future::pending().await
     }
 
@@ -202,7 +203,8 @@ impl LocalCluster {
     }
 
     fn supervisor(&self, name: String, command: Vec<OsString>, log: PathBuf) -> ChildSupervisor {
-        let (executable, stop) = (self.executable.clone(), self.stop.clone());
+        let executable = self.executable.clone();
+        let stop = self.stop.clone();
         let restart = self.restart;
         ChildSupervisor { name, executable, command, log, restart, stop, ready_message: None }
     }
@@ -230,7 +232,7 @@ fn failure_of(ended: Result<Result<(), CliError>, JoinError>) -> Option<CliError
 /// Whether a program of this name is in `PATH`.
 fn is_installed(program: &str) -> bool {
     env::var_os("PATH")
-        .is_some_and(|path| env::split_paths(&path).any(|folder| folder.join(program).is_file()))
+        .is_some_and(|path| env::split_paths(&path).any(|dir| dir.join(program).is_file()))
 }
 
 #[cfg(test)]

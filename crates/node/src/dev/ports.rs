@@ -13,7 +13,8 @@ use crate::cli::exit::CliError;
 /// Another process may still take a port between the probe and the start; then the node reports that itself.
 pub(super) fn check_ports_free(regions: &[RegionLayout]) -> Result<(), CliError> {
     // All are held until the last has been tried, which also finds two uses of one port.
-    let (mut tcp, mut udp) = (Vec::new(), Vec::new());
+    let mut tcp = Vec::new();
+    let mut udp = Vec::new();
     for region in regions {
         if let DevStore::OwnRedis(address) = region.store {
             tcp.push(hold("Redis", address, TcpListener::bind)?);

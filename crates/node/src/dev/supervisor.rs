@@ -22,9 +22,9 @@ use crate::cli::exit::{CliError, Exit};
 /// How long a child may take to stop after the signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A child that ran this long did not fail at its start.
-const GOOD_LIFE: Duration = Duration::from_secs(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const HEALTHY_UPTIME: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// How much is shown of the log of a child that died.
 const TAIL_LINES: usize = 15;
 const TAIL_BYTES: u64 = 8 * 1024;
@@ -77,7 +77,7 @@ impl ChildSupervisor {
             if !self.restart {
                 return Err(CliError::broken(self.with_tail(&fate)));
             }
-            let wait = pause.after_life_of(born.elapsed());
+            let wait = pause.after_uptime(born.elapsed());
             let fate = format!("{fate}; it is started again in {wait:?}");
             tracing::warn!("{}", self.with_tail(&fate));
             tokio::select! {
@@ -161,9 +161,9 @@ struct RestartBackoff {
 }
 
 impl RestartBackoff {
-    fn after_life_of(&mut self, life: Duration) -> Duration {
+    fn after_uptime(&mut self, uptime: Duration) -> Duration {
         let next = match self.last {
-            Some(last) if life < GOOD_LIFE => (last * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE),
+            Some(last) if uptime < HEALTHY_UPTIME => (last * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF),
             _ => Duration::ZERO,
         };
         *self.last.insert(next)
@@ -178,7 +178,8 @@ mod tests {
     fn supervisor(home: &Path, script: &str, restart: bool) -> ChildSupervisor {
         let executable = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/exec-child");
         let command = ["sh", "-c", script].map(OsString::from).into();
-        let (log, stop) = (home.join("log"), CancellationToken::new());
+        let log = home.join("log");
+        let stop = CancellationToken::new();
         ChildSupervisor {
             name: "it".into(),
             executable,
@@ -228,7 +229,8 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let script = "trap 'echo told; exit 0' TERM; echo up; while :; do sleep 0.01; done";
         let supervisor = supervisor(home.path(), script, true);
-        let (log, stop) = (supervisor.log.clone(), supervisor.stop.clone());
+        let log = supervisor.log.clone();
+        let stop = supervisor.stop.clone();
         let kept = tokio::spawn(supervisor.run());
         while !std::fs::read_to_string(&log).is_ok_and(|text| text.contains("up")) {
             tokio::task::yield_now().await;
@@ -242,14 +244,14 @@ mod tests {
     fn a_node_that_keeps_dying_waits_longer_and_longer_up_to_a_bound() {
         let mut pause = RestartBackoff::default();
         let short = Duration::from_millis(5);
-        assert_eq!(pause.after_life_of(short), Duration::ZERO);
-        assert_eq!(pause.after_life_of(short), FIRST_PAUSE);
-        assert_eq!(pause.after_life_of(short), FIRST_PAUSE * 2);
+        assert_eq!(pause.after_uptime(short), Duration::ZERO);
+        assert_eq!(pause.after_uptime(short), INITIAL_BACKOFF);
+        assert_eq!(pause.after_uptime(short), INITIAL_BACKOFF * 2);
         for _ in 0..10 {
-            pause.after_life_of(short);
+            pause.after_uptime(short);
         }
-        assert_eq!(pause.after_life_of(short), LONGEST_PAUSE);
-        assert_eq!(pause.after_life_of(GOOD_LIFE), Duration::ZERO);
+        assert_eq!(pause.after_uptime(short), MAX_BACKOFF);
+        assert_eq!(pause.after_uptime(HEALTHY_UPTIME), Duration::ZERO);
     }
 
     #[test]

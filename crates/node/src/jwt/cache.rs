@@ -7,7 +7,7 @@ use siphasher::sip128::SipHasher24;
 
 const MAX_TOKENS: usize = 8_192;
 /// Tokens whose attributes have more bytes are verified each time, so that memory has a bound.
-const VALUE_BYTES_MAX: usize = 1_024;
+const MAX_VALUE_BYTES: usize = 1_024;
 
 /// The tokens that were verified and used last. Invalid tokens are not in it, so no flood of them can evict a valid one.
 pub(super) struct TokenCache {
@@ -47,7 +47,7 @@ impl TokenCache {
     }
 
     pub(super) fn insert(&self, fingerprint: u128, token: CachedToken) {
-        if token.values.iter().flatten().map(String::len).sum::<usize>() <= VALUE_BYTES_MAX {
+        if token.values.iter().flatten().map(String::len).sum::<usize>() <= MAX_VALUE_BYTES {
             self.tokens.insert(fingerprint, token);
         }
     }
@@ -67,7 +67,7 @@ mod tests {
         cache.insert(7, token("ann"));
         assert_eq!(cache.get(7, 100).as_deref(), Some(&[Some("ann".to_owned())][..]));
         assert_eq!((cache.get(7, 101), cache.get(8, 0)), (None, None));
-        cache.insert(8, token(&"x".repeat(VALUE_BYTES_MAX + 1)));
+        cache.insert(8, token(&"x".repeat(MAX_VALUE_BYTES + 1)));
         assert_eq!(cache.get(8, 0), None, "too long");
         assert_ne!(cache.fingerprint("a"), TokenCache::new([2; 16]).fingerprint("a"));
     }

@@ -18,11 +18,11 @@ use crate::config::JwtConfig;
 /// How far the clocks of a token's issuer and of this machine may differ.
 pub(super) const LEEWAY_SECONDS: u64 = 60;
 /// The most keys of one file. Those without a `kid` are tried one after the other.
-const KEYS_MAX: usize = 32;
+const MAX_KEYS: usize = 32;
 /// The shortest modulus of an RSA key, in bytes: 2048 bits.
-const MODULUS_BYTES_MIN: usize = 256;
+const MIN_MODULUS_BYTES: usize = 256;
 /// The shortest secret, in bytes.
-const SECRET_BYTES_MIN: usize = 32;
+const MIN_SECRET_BYTES: usize = 32;
 
 /// Why the content of a key file is unusable. It never quotes a secret.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ pub enum KeyError {
          and `identity.jwt.algorithms` must allow it"
     )]
     NoUsableKey,
-    #[error("this file has {0} keys, at most {KEYS_MAX} are allowed")]
+    #[error("this file has {0} keys, at most {MAX_KEYS} are allowed")]
     TooManyKeys(usize),
     #[error("this is not JWKS, which is {{\"keys\": […]}}, at line {0}, column {1}")]
     InvalidJwks(usize, usize),
@@ -57,7 +57,7 @@ pub enum KeyError {
     #[error("this file has an RSA key of {0} bits, at least 2048 are needed")]
     WeakRsaKey(usize),
     #[error(
-        "this file has a secret of {0} bytes, at least {SECRET_BYTES_MIN} are needed: write one with \
+        "this file has a secret of {0} bytes, at least {MIN_SECRET_BYTES} are needed: write one with \
          `openssl rand -hex 32`"
     )]
     WeakSecret(usize),
@@ -130,7 +130,7 @@ pub(super) fn parse(
     if keys.is_empty() {
         return Err(KeyError::NoUsableKey);
     }
-    if keys.len() > KEYS_MAX {
+    if keys.len() > MAX_KEYS {
         return Err(KeyError::TooManyKeys(keys.len()));
     }
     // Issuers with one key need not name it in their tokens.
@@ -235,11 +235,11 @@ fn algorithms_of(key: &DecodingKey) -> &'static [Algorithm] {
 /// Refuses a key that is easy to break.
 fn check_strength(key: &DecodingKey) -> Result<(), KeyError> {
     match key.kind() {
-        DecodingKeyKind::RsaModulusExponent { n, .. } if n.len() < MODULUS_BYTES_MIN => {
+        DecodingKeyKind::RsaModulusExponent { n, .. } if n.len() < MIN_MODULUS_BYTES => {
             Err(KeyError::WeakRsaKey(8 * n.len()))
         }
         DecodingKeyKind::SecretOrDer(secret)
-            if key.family() == AlgorithmFamily::Hmac && secret.len() < SECRET_BYTES_MIN =>
+            if key.family() == AlgorithmFamily::Hmac && secret.len() < MIN_SECRET_BYTES =>
         {
             Err(KeyError::WeakSecret(secret.len()))
         }

@@ -33,7 +33,7 @@ pub(crate) mod test_tokens;
 mod tests;
 
 /// The longest file with keys, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Why a key file cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum KeyFileError {
     #[error("{0} cannot be read: {1}")]
     Read(PathBuf, io::Error),
     /// It exceeds 1 MiB.
-    #[error("{0} cannot be read: it has more than {FILE_BYTES_MAX} bytes")]
+    #[error("{0} cannot be read: it has more than {MAX_FILE_BYTES} bytes")]
     TooLarge(PathBuf),
     /// Its content is unusable.
     #[error("{0}: {1}")]
@@ -192,8 +192,8 @@ impl KeySet {
 fn read(path: &Path) -> Result<Vec<u8>, KeyFileError> {
     let mut content = Vec::new();
     let read =
-        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content));
-    if read.map_err(|error| KeyFileError::Read(path.into(), error))? as u64 > FILE_BYTES_MAX {
+        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content));
+    if read.map_err(|error| KeyFileError::Read(path.into(), error))? as u64 > MAX_FILE_BYTES {
         return Err(KeyFileError::TooLarge(path.into()));
     }
     Ok(content)

@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 const LENIENT: GeneralPurpose =
     GeneralPurpose::new(&alphabet::URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 /// Shorter claims have no room for `exp`. Skipping them keeps a header full of dots cheap.
-const CLAIMS_DIGITS_MIN: usize = 20;
+const MIN_CLAIMS_DIGITS: usize = 20;
 
 /// The token in the value of a header: what follows `Bearer`, a JWT after another scheme, or a value without a scheme.
 pub(crate) fn token_in(value: &str) -> Option<&str> {
@@ -34,7 +34,7 @@ pub(crate) fn is_respelled(value: &str) -> bool {
     let Some((before_last_dot, _)) = value.rsplit_once('.') else { return false };
     let mut between_dots = before_last_dot.split('.').skip(1);
     !token_in(value).is_some_and(is_canonical)
-        && between_dots.any(|part| part.len() >= CLAIMS_DIGITS_MIN && is_json_object(part))
+        && between_dots.any(|part| part.len() >= MIN_CLAIMS_DIGITS && is_json_object(part))
 }
 
 /// Whether a text is three parts in base64 for URLs, without padding and unused bits, and begins with a header.

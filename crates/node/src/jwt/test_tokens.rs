@@ -81,7 +81,8 @@ impl TestKey {
     }
 
     fn sign(&self, message: &[u8]) -> Vec<u8> {
-        let (key, random) = (self.pair.serialized_der(), SystemRandom::new());
+        let key = self.pair.serialized_der();
+        let random = SystemRandom::new();
         let by_curve = |algorithm| {
             let pair = EcdsaKeyPair::from_pkcs8(algorithm, key, &random).unwrap();
             pair.sign(&random, message).unwrap().as_ref().to_vec()

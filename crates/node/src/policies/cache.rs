@@ -37,8 +37,8 @@ pub(crate) fn write(path: &Path, rollout: &Rollout) -> io::Result<()> {
         stable: cached(&rollout.stable),
         canary: rollout.canary.as_ref().map(|canary| (cached(&canary.new), canary.progress)),
     };
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let mut file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let mut file = NamedTempFile::new_in(dir.unwrap_or(Path::new(".")))?;
     file.write_all(&serde_json::to_vec(&content)?)?;
     file.as_file().sync_all()?;
     file.persist(path)?;

@@ -1,4 +1,4 @@
-//! The rows of a database that give single clients a tier or quantities: their formats, and the report of wrong ones.
+//! The rows of a database that give single clients a tier or quotas: their formats, and the report of wrong ones.
 
 use std::{fmt, io::Read, str::FromStr, sync::Arc};
 
@@ -16,7 +16,7 @@ pub enum CsvError {
     #[error(transparent)]
     Syntax(#[from] csv::Error),
     /// A row has fewer than four columns.
-    #[error("it needs the columns policy, client, tier and quantities")]
+    #[error("it needs the columns policy, client, tier and quotas")]
     MissingColumns,
     /// The given line has an invalid expiry.
     #[error("line {0}: `until` {1}")]
@@ -31,7 +31,7 @@ pub(crate) struct ClientTable {
 }
 
 impl ClientTable {
-    /// Reads CSV with a header: policy, client, tier, quantities, and optionally until and anchor. An empty text is NULL.
+    /// Reads CSV with a header: policy, client, tier, quotas, and optionally until and anchor. An empty text is NULL.
     pub(super) fn from_csv(name: &str, csv: impl Read) -> Result<Self, CsvError> {
         let mut rows = RowTable::default();
         for (line, record) in (2..).zip(csv::Reader::from_reader(csv).records()) {
@@ -39,14 +39,14 @@ impl ClientTable {
             if record.len() < 4 {
                 return Err(CsvError::MissingColumns);
             }
-            let [tier, quantities, until, anchor] =
+            let [tier, quotas, until, anchor] =
                 [2, 3, 4, 5].map(|at| record.get(at).filter(|text| !text.is_empty()));
             let until =
                 until.filter(|text| *text != "infinity").map_or(Ok(Until::NEVER), str::parse);
             let until = until.map_err(|error| CsvError::Until(line, error))?;
             // A node ignores dates such as `infinity` too.
             let anchor = anchor.and_then(Anchor::parse).map(Anchor::month_and_day);
-            let row = ClientRow { tier, quantities, until, anchor };
+            let row = ClientRow { tier, quotas, until, anchor };
             rows.apply((&record[0], &record[1], Some(row)));
         }
         Ok(Self { name: name.into(), rows: rows.into() })
@@ -54,16 +54,18 @@ impl ClientTable {
 
     /// Returns these policies with the rows, and the rows that are wrong under them.
     pub(crate) fn add_to(&self, set: &PolicySet) -> (PolicySet, IgnoredRows) {
-        let (set, wrong) = set.with_rows(&self.rows, read_quantities);
-        let line = |[policy, client, mistake]: &[String; 3]| {
-            let (name, policy, client) = (&self.name, sanitize(policy), abridged(client));
-            format!("table {name}, policy \"{policy}\", client \"{client}\": {}", sanitize(mistake))
+        let (set, wrong) = set.with_rows(&self.rows, read_quotas);
+        let line = |[policy, client, error]: &[String; 3]| {
+            let name = &self.name;
+            let policy = sanitize(policy);
+            let client = abridged(client);
+            format!("table {name}, policy \"{policy}\", client \"{client}\": {}", sanitize(error))
         };
         (set, IgnoredRows { count: wrong.count, listed: wrong.listed.iter().map(line).collect() })
     }
 }
 
-/// The wrong rows of a table. Their clients have the quantities that they would have without a row.
+/// The wrong rows of a table. Their clients have the quotas that they would have without a row.
 #[derive(Debug, Clone, Default)]
 pub struct IgnoredRows {
     /// How many there are.
@@ -80,22 +82,22 @@ impl fmt::Display for IgnoredRows {
 
 /// The two ends of a client's name, which may be an API key. Errors reach the log and `/readyz`.
 pub fn abridged(client: &str) -> String {
-    const WHOLE_MAX: usize = 15;
+    const MAX_WHOLE: usize = 15;
     const END: usize = 4;
     let characters: Vec<_> = client.chars().collect();
-    if characters.len() <= WHOLE_MAX {
+    if characters.len() <= MAX_WHOLE {
         return sanitize(client);
     }
     let (first, last) = (&characters[..END], &characters[characters.len() - END..]);
     sanitize(&first.iter().chain(&['…']).chain(last).collect::<String>())
 }
 
-/// Reads the column `quantities`.
-fn read_quantities(json: &str) -> Result<Vec<(String, Option<u64>)>, RowError> {
+/// Reads the column `quotas`.
+fn read_quotas(json: &str) -> Result<Vec<(String, Option<u64>)>, RowError> {
     let all: Map<String, Value> = serde_json::from_str(json).map_err(|_| RowError::NotAnObject)?;
-    let one = |(limit, quantity): (String, Value)| match quantity.as_u64() {
-        None if quantity != "unlimited" => Err(RowError::NotAQuantity { limit }),
-        quantity => Ok((limit, quantity)),
+    let one = |(limit, quota): (String, Value)| match quota.as_u64() {
+        None if quota != "unlimited" => Err(RowError::NotAQuota { limit }),
+        quota => Ok((limit, quota)),
     };
     all.into_iter().map(one).collect()
 }
@@ -107,12 +109,12 @@ mod tests {
     use super::*;
 
     const POLICIES: &str = "[[policy]]\nname = 'api'\nkey = ['tenant', 'ip']\n\
-        limit = [{ name = 'hourly', quantity = 10, window = '1h' }, { name = 'daily', quantity = 100, window = '1d' }]\n\
-        tier.premium.quantity.hourly = 50\ntier.huge.quantity.daily = 'unlimited'\n\
-        [[policy.override]]\nmatch = { tenant = 'blocked' }\nquantity = { hourly = 0 }\n\
-        [[policy.override]]\nmatch = { tenant = 'trial' }\nquantity = { hourly = 99 }\nuntil = '1970-01-01T00:00:10Z'\n";
+        limit = [{ name = 'hourly', quota = 10, window = '1h' }, { name = 'daily', quota = 100, window = '1d' }]\n\
+        tier.premium.quota.hourly = 50\ntier.huge.quota.daily = 'unlimited'\n\
+        [[policy.override]]\nmatch = { tenant = 'blocked' }\nquota = { hourly = 0 }\n\
+        [[policy.override]]\nmatch = { tenant = 'trial' }\nquota = { hourly = 99 }\nuntil = '1970-01-01T00:00:10Z'\n";
 
-    /// Validates rows of policy, client, tier, quantities and until.
+    /// Validates rows of policy, client, tier, quotas and until.
     fn validate(rows: &[[&str; 5]]) -> (PolicySet, IgnoredRows) {
         let mut csv = csv::Writer::from_writer(Vec::new());
         [["header"; 5]].iter().chain(rows).for_each(|row| csv.write_record(row).unwrap());
@@ -120,14 +122,14 @@ mod tests {
         table.add_to(&PolicySet::parse(POLICIES).unwrap())
     }
 
-    fn quantities(set: &PolicySet, tenant: &str, tier: &str) -> Vec<u64> {
+    fn quotas(set: &PolicySet, tenant: &str, tier: &str) -> Vec<u64> {
         let policy = &set.policies[0];
         let positions = policy.limits_for(&[("tenant", tenant), ("tier", tier)]);
-        positions.map(|position| policy.limit(position).quantity).collect()
+        positions.map(|position| policy.limit(position).quota).collect()
     }
 
     #[test]
-    fn a_row_gives_its_client_a_tier_and_quantities() {
+    fn a_row_gives_its_client_a_tier_and_quotas() {
         let (set, ignored) = validate(&[
             ["api", "a", "premium", "", ""],
             ["api", "b", "premium", r#"{"daily": 7, "hourly": 700}"#, ""],
@@ -136,31 +138,31 @@ mod tests {
             ["api", "0.0.0.0/0", "premium", "", "infinity"],
         ]);
         assert_eq!(ignored.count, 0, "{ignored}");
-        assert_eq!(quantities(&set, "a", "huge"), [50, 100]);
-        assert_eq!(quantities(&set, "b", ""), [700, 7]);
-        assert_eq!(quantities(&set, "*", ""), [100]);
-        assert_eq!(quantities(&set, "d", "premium"), [50, 100]);
-        assert_eq!(quantities(&set, "10.1.2.3", ""), [10, 100], "a name is no network");
-        assert_eq!(quantities(&set, "0.0.0.0/0", ""), [50, 100]);
+        assert_eq!(quotas(&set, "a", "huge"), [50, 100]);
+        assert_eq!(quotas(&set, "b", ""), [700, 7]);
+        assert_eq!(quotas(&set, "*", ""), [100]);
+        assert_eq!(quotas(&set, "d", "premium"), [50, 100]);
+        assert_eq!(quotas(&set, "10.1.2.3", ""), [10, 100], "a name is no network");
+        assert_eq!(quotas(&set, "0.0.0.0/0", ""), [50, 100]);
 
-        // Transfers and healing find a limit by its quantity.
+        // Transfers and healing find a limit by its quota.
         let [hourly, daily] = [0, 1].map(|at| set.policies[0].limits[at].id);
-        assert_eq!(set.largest_limit(hourly).unwrap().1.quantity, 700);
-        assert!(set.limit_with_quantity(daily, 7).is_some());
+        assert_eq!(set.largest_limit(hourly).unwrap().1.quota, 700);
+        assert!(set.limit_with_quota(daily, 7).is_some());
         assert_eq!(set.hash, PolicySet::parse(POLICIES).unwrap().hash);
     }
 
     #[test]
     fn rows_apply_by_name_or_id() {
         let renamed = "[[policy]]\nname = 'plan'\nid = 'api'\nkey = ['tenant']\n\
-            limit = [{ name = 'cap', id = 'hourly', quantity = 1, window = '1h' }]";
-        let csv = r#"policy,client,tier,quantities
+            limit = [{ name = 'cap', id = 'hourly', quota = 1, window = '1h' }]";
+        let csv = r#"policy,client,tier,quotas
 api,a,,"{""hourly"": 5}"
 plan,b,,"{""cap"": 6}""#;
         let table = ClientTable::from_csv("t", csv.as_bytes()).unwrap();
         let (set, ignored) = table.add_to(&PolicySet::parse(renamed).unwrap());
         assert_eq!(ignored.count, 0, "{ignored}");
-        assert_eq!(["a", "b"].map(|tenant| quantities(&set, tenant, "")), [[5], [6]]);
+        assert_eq!(["a", "b"].map(|tenant| quotas(&set, tenant, "")), [[5], [6]]);
     }
 
     #[test]
@@ -169,7 +171,7 @@ plan,b,,"{""cap"": 6}""#;
         assert_eq!(ignored.count, 0, "{ignored}");
         for (seconds, hourly) in [(9, 99), (10, 50), (20, 10)] {
             set.set_time(ClusterTime(seconds * 1_000_000));
-            assert_eq!(quantities(&set, "trial", ""), [hourly, 100]);
+            assert_eq!(quotas(&set, "trial", ""), [hourly, 100]);
         }
     }
 
@@ -178,15 +180,16 @@ plan,b,,"{""cap"": 6}""#;
         let rows = ["trial", "blocked"].map(|client| ["api", client, "", r#"{"daily": 7}"#, ""]);
         let (set, ignored) = validate(&rows);
         assert_eq!(ignored.count, 0, "{ignored}");
-        assert_eq!(quantities(&set, "trial", "huge"), [99, 7]);
-        assert_eq!(quantities(&set, "blocked", ""), [0, 7]);
+        assert_eq!(quotas(&set, "trial", "huge"), [99, 7]);
+        assert_eq!(quotas(&set, "blocked", ""), [0, 7]);
         let explained = set.explain(&[("tenant", "trial")]);
-        assert_eq!(explained[0].limits[1].applied.unwrap().quantity, 7);
+        assert_eq!(explained[0].limits[1].applied.unwrap().quota, 7);
     }
 
     #[test]
     fn an_anchor_outlasts_the_end_of_its_row_and_an_override() {
-        let csv = "policy,client,tier,quantities,until,anchor\napi,blocked,,,1970-01-01T00:00:00Z,2026-01-31";
+        let csv =
+            "policy,client,tier,quotas,until,anchor\napi,blocked,,,1970-01-01T00:00:00Z,2026-01-31";
         let table = ClientTable::from_csv("t", csv.as_bytes()).unwrap();
         let (set, ignored) = table.add_to(&PolicySet::parse(POLICIES).unwrap());
         let anchor = |tenant| set.policies[0].row_anchor(&[("tenant", tenant)]);
@@ -200,7 +203,7 @@ plan,b,,"{""cap"": 6}""#;
             (["api", "blocked", "", r#"{"hourly": 5}"#], "client \"blocked\": override 1 has"),
             (["api", "sk_live_0123456789", "gold", ""], "client \"sk_l…6789\": the policy has no"),
             (["api", "a", "gold", r#"{"hourly": 1000}"#], "[policy.tier.gold]"),
-            (["api", "a", "", "[1]"], "client \"a\": `quantities` must be an object"),
+            (["api", "a", "", "[1]"], "client \"a\": `quotas` must be an object"),
             (["api", "a", "", r#"{"hourly": -1}"#], "client \"a\": \"hourly\": "),
             (["api", "a", "", r#"{"hourli": 1}"#], "client \"a\": \"hourli\": is no limit"),
         ] {
@@ -211,9 +214,9 @@ plan,b,,"{""cap"": 6}""#;
                 report.contains("1 in all:\ntable t, ") && report.contains(expected),
                 "{report}"
             );
-            assert_eq!(quantities(&set, "right", ""), [50, 100]);
-            assert_eq!(quantities(&set, "a", ""), [10, 100]);
-            assert_eq!(set.largest_limit(set.policies[0].limits[0].id).unwrap().1.quantity, 99);
+            assert_eq!(quotas(&set, "right", ""), [50, 100]);
+            assert_eq!(quotas(&set, "a", ""), [10, 100]);
+            assert_eq!(set.largest_limit(set.policies[0].limits[0].id).unwrap().1.quota, 99);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use super::{SourceError, texts::SOURCE_BYTES_MAX};
+use super::{SourceError, texts::MAX_SOURCE_BYTES};
 
 /// Why a set of policies cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -11,7 +11,7 @@ pub enum LoadError {
     #[error("cannot read the policies in {0}: {1}")]
     Read(PathBuf, io::Error),
     /// A directory holds more than 16 MiB of policies.
-    #[error("{0} has more than {SOURCE_BYTES_MAX} bytes of policies")]
+    #[error("{0} has more than {MAX_SOURCE_BYTES} bytes of policies")]
     TooLarge(PathBuf),
     /// The source is down, or returned something unusable.
     #[error(transparent)]

@@ -1,6 +1,6 @@
 //! What new policies would make of a node's recent checks, for `tidegate policy plan --live`.
 //!
-//! Each recorded check has what its caller had used then, in all regions. That use is compared with the new quantities.
+//! Each recorded check has what its caller had used then, in all regions. That use is compared with the new quotas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,16 +16,16 @@ use utoipa::ToSchema;
 use super::clients::abridged;
 
 /// The most callers that a forecast lists, for each direction.
-const CALLERS_MAX: usize = 1_000;
+const MAX_CALLERS: usize = 1_000;
 
 /// How new policies would decide a node's recent checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = PlanAnswer)]
+#[schema(as = PlanResponse)]
 pub struct LiveForecast {
     /// How many callers have a recent check.
     pub callers: usize,
     /// Up to 1,000 callers that were allowed and would be denied.
-    pub newly_refused: Vec<CallerForecast>,
+    pub newly_denied: Vec<CallerForecast>,
     /// Up to 1,000 callers that were denied and would be allowed.
     pub newly_admitted: Vec<CallerForecast>,
     /// New limits, and buckets with a lower rate, which cannot be judged, as `policy/limit`.
@@ -54,8 +54,10 @@ pub(crate) fn of(
     new: &PolicySet,
     secret: &Secret,
 ) -> LiveForecast {
-    let (mut refused, mut admitted) = (BTreeMap::new(), BTreeMap::new());
-    let (mut unknown_limits, mut callers) = (BTreeSet::new(), BTreeSet::new());
+    let mut denied = BTreeMap::new();
+    let mut admitted = BTreeMap::new();
+    let mut unknown_limits = BTreeSet::new();
+    let mut callers = BTreeSet::new();
     let mut requests = BTreeSet::new();
     for check in checks {
         let Some(request) = &check.peak else { continue };
@@ -63,20 +65,20 @@ pub(crate) fn of(
         callers.insert(check.caller.0);
         let is_newest = requests.insert(attributes.clone());
         // A region's share can deny what the quota alone would admit, so judge both sets by their quotas.
-        let lacked_room = judge(request, &attributes, [old, old], secret).refusal.is_some();
+        let lacked_capacity = judge(request, &attributes, [old, old], secret).denial.is_some();
         let verdict = judge(request, &attributes, [old, new], secret);
         let is_certain = verdict.unknown_limits.is_empty();
         // Older checks may be from before a limit was added.
         if is_newest {
             unknown_limits.extend(verdict.unknown_limits);
         }
-        let was_refused = !check.allowed
+        let was_denied = !check.allowed
             && matches!(check.reason, Some(Reason::Limit | Reason::Banned | Reason::Blocked));
-        match verdict.refusal {
-            Some((caller, refusal)) if check.allowed && !lacked_room => {
-                keep_worst(&mut refused, caller, refusal);
+        match verdict.denial {
+            Some((caller, denial)) if check.allowed && !lacked_capacity => {
+                keep_worst(&mut denied, caller, denial);
             }
-            None if was_refused && lacked_room && is_certain => {
+            None if was_denied && lacked_capacity && is_certain => {
                 let Some((policy, limit)) = old.limit(check.limit) else { continue };
                 let needed = request.needed(check.limit, check.caller).unwrap_or(check.cost);
                 keep_worst(
@@ -91,12 +93,12 @@ pub(crate) fn of(
     let listed = |all: BTreeMap<_, CallerForecast>| {
         let mut all: Vec<_> = all.into_values().collect();
         all.sort_by_key(|caller| std::cmp::Reverse(caller.needed));
-        all.truncate(CALLERS_MAX);
+        all.truncate(MAX_CALLERS);
         all
     };
     LiveForecast {
         callers: callers.len(),
-        newly_refused: listed(refused),
+        newly_denied: listed(denied),
         newly_admitted: listed(admitted),
         unknown_limits: unknown_limits.into_iter().collect(),
     }
@@ -106,7 +108,7 @@ pub(crate) fn of(
 #[derive(Default)]
 struct RequestVerdict {
     /// The first limit that has no room.
-    refusal: Option<(Caller, CallerForecast)>,
+    denial: Option<(Caller, CallerForecast)>,
     /// Limits that recent checks say nothing about, as `policy/limit`.
     unknown_limits: Vec<String>,
 }
@@ -124,9 +126,9 @@ fn judge(
             let known = request.needed(limit.id, caller);
             let needed = known.unwrap_or(1);
             if needed > limit.capacity() {
-                let refusal =
+                let denial =
                     || entry(policy, &limit.name, attributes, needed, Some(limit.capacity()));
-                verdict.refusal.get_or_insert_with(|| (caller, refusal()));
+                verdict.denial.get_or_insert_with(|| (caller, denial()));
             } else if known.is_none() || drains_slower(limit, policy, attributes, old) {
                 verdict.unknown_limits.push(format!("{}/{}", policy.name, limit.name));
             }
@@ -146,7 +148,7 @@ fn drains_slower(
         return false;
     };
     let mut limits = before.limits_for(attributes).map(|index| before.limit(index));
-    limits.any(|before| before.id == limit.id && before.quantity > limit.quantity)
+    limits.any(|before| before.id == limit.id && before.quota > limit.quota)
 }
 
 fn entry(

@@ -9,7 +9,7 @@ use super::LoadError;
 use crate::config::{IdentityConfig, NodeConfig};
 
 /// How many routes are named in warnings: a generated file may have thousands.
-const ROUTE_WARNINGS_MAX: usize = 100;
+const MAX_ROUTE_WARNINGS: usize = 100;
 
 /// Adapts valid policies to a node with this configuration. Limits that can be served, but not well, are logged.
 ///
@@ -22,20 +22,20 @@ pub(crate) fn adapt(
     config: &NodeConfig,
 ) -> Result<PolicySet, LoadError> {
     let policies = policies.with_ipv6_prefix(config.identity.ipv6_prefix);
-    let mut refusals = config.limiter.unsupported_limits(&policies, source);
+    let mut rejections = config.limiter.unsupported_limits(&policies, source);
     let lacks_token = policies
         .policies
         .iter()
         .filter(|policy| policy.request_limits && config.listen.token.is_none());
-    refusals.extend(lacks_token.map(|policy| {
+    rejections.extend(lacks_token.map(|policy| {
         format!(
             "{source}: policy \"{}\", field \"request_limits\": needs a token, or any client could choose its limit: \
              write listen.token_file in the node's configuration",
             policy.name,
         )
     }));
-    if !refusals.is_empty() {
-        return Err(LoadError::Invalid(refusals));
+    if !rejections.is_empty() {
+        return Err(LoadError::Invalid(rejections));
     }
     for warning in policies
         .warnings(config.limiter.cluster.is_some())
@@ -64,7 +64,7 @@ fn unreachable_routes(policies: &PolicySet, identity: &IdentityConfig) -> Vec<St
             }
         }
     }
-    warnings.truncate(ROUTE_WARNINGS_MAX);
+    warnings.truncate(MAX_ROUTE_WARNINGS);
     warnings
 }
 
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn a_route_that_gateways_spell_otherwise_is_named() {
         let file = "[[policy]]\nname = 'a'\nmatch = { route = { in = ['/Reset', '/login/', '/', '/a/**'] } }\n\
-                    key = []\nlimit = [{ name = 'l', quantity = 1, window = '1s' }]";
+                    key = []\nlimit = [{ name = 'l', quota = 1, window = '1s' }]";
         let policies = PolicySet::parse(file).unwrap();
         let usual = IdentityConfig::default();
         assert_eq!(unreachable_routes(&policies, &usual), [""; 0]);

@@ -11,12 +11,12 @@ use tidegate_limiter::internal::CanaryCounts;
 use utoipa::ToSchema;
 
 use super::PolicyTexts;
-use crate::{config::CanaryConfig, policy_words};
+use crate::{config::CanaryConfig, policy_summary};
 
 /// Each step has this many times the callers of the one before.
 const STEP_FACTOR: u32 = 5;
 /// Fewer additional refusals never cause a rollback. The very first request alone would be 100 %.
-const ADDITIONAL_REFUSALS_MIN: u64 = 10;
+const MIN_ADDITIONAL_DENIALS: u64 = 10;
 
 /// The states of a canary. Where two nodes differ, the later one in this order wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -101,7 +101,21 @@ pub(crate) struct CanaryReport {
     id: String,
     progress: CanaryProgress,
     /// The node's own counts in this step.
+    #[serde(with = "GossipedCounts")]
     counts: CanaryCounts,
+}
+
+/// The wire format of [`CanaryCounts`], which is independent of the field names in the admin API.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "CanaryCounts", default = "CanaryCounts::default")]
+struct GossipedCounts {
+    requests: u64,
+    #[serde(rename = "refused_new")]
+    denied_new: u64,
+    #[serde(rename = "refused_old")]
+    denied_old: u64,
+    callers: u64,
+    callers_harmed: u64,
 }
 
 /// New policies that are, or were, tried on a share of callers.
@@ -149,7 +163,7 @@ impl Rollout {
     /// Continues a canary after a restart, or begins one.
     pub(super) fn resume(&mut self, new: PolicyVersion, progress: CanaryProgress) {
         let (own, all) = Default::default();
-        let changes = policy_words::outline(&self.stable.set, &new.set).into();
+        let changes = policy_summary::outline(&self.stable.set, &new.set).into();
         self.canary = Some(Canary { new, changes, progress, own, all });
     }
 
@@ -271,7 +285,7 @@ impl Rollout {
                 ..next
             });
         } else if u128::from(now_ms.saturating_sub(canary.progress.since_ms))
-            >= config.watch.as_millis()
+            >= config.step_duration.as_millis()
         {
             canary.move_to(match canary.share(config) {
                 SHARE_ALL => CanaryProgress { state: CanaryState::Promoted, ..next },
@@ -287,13 +301,13 @@ impl Rollout {
     }
 }
 
-/// Whether more than `max_refused_increase` of the callers have additional refusals.
+/// Whether more than `max_denied_increase` of the callers have additional refusals.
 ///
 /// Each caller counts once. By requests, one busy caller would decide for all.
 fn is_harmful(counts: CanaryCounts, config: &CanaryConfig) -> bool {
-    let additional = counts.refused_new.saturating_sub(counts.refused_old);
-    let tolerated = u128::from(counts.callers) * u128::from(config.max_refused_increase);
-    additional >= ADDITIONAL_REFUSALS_MIN
+    let additional = counts.denied_new.saturating_sub(counts.denied_old);
+    let tolerated = u128::from(counts.callers) * u128::from(config.max_denied_increase);
+    additional >= MIN_ADDITIONAL_DENIALS
         && u128::from(counts.callers_harmed) * u128::from(SHARE_ALL) > tolerated
 }
 
@@ -306,20 +320,20 @@ mod tests {
 
     const CONFIG: CanaryConfig = CanaryConfig {
         share: 50_000,
-        watch: Duration::from_secs(1),
-        max_refused_increase: 50_000,
+        step_duration: Duration::from_secs(1),
+        max_denied_increase: 50_000,
         is_manual: false,
     };
 
-    fn version(quantity: u64) -> PolicyVersion {
+    fn version(quota: u64) -> PolicyVersion {
         let text = format!(
-            "[[policy]]\nname = 'p'\nkey = ['user']\nlimit = [{{ name = 'l', quantity = {quantity}, window = '1h' }}]"
+            "[[policy]]\nname = 'p'\nkey = ['user']\nlimit = [{{ name = 'l', quota = {quota}, window = '1h' }}]"
         );
         let set = PolicySet::parse(&text).unwrap();
         PolicyVersion { id: set.hash.clone(), set: set.into(), ..Default::default() }
     }
 
-    /// A node whose source has changed the quantity from 100 to 10.
+    /// A node whose source has changed the quota from 100 to 10.
     fn node(config: &CanaryConfig) -> Rollout {
         let mut rollout = Rollout::new(version(100));
         rollout.handle_version(version(10), Some(config));
@@ -328,22 +342,23 @@ mod tests {
 
     fn state(rollout: &Rollout) -> (CanaryState, Vec<u64>) {
         let in_force = rollout.in_force(Some(&CONFIG));
-        let quantities = in_force.policies.iter().map(|policy| policy.limits[0].quantity);
-        (rollout.canary.as_ref().unwrap().progress.state, quantities.collect())
+        let quotas = in_force.policies.iter().map(|policy| policy.limits[0].quota);
+        (rollout.canary.as_ref().unwrap().progress.state, quotas.collect())
     }
 
     /// Each request has a caller of its own.
-    fn counts(requests: u64, refused_old: u64, refused_new: u64) -> CanaryCounts {
-        let (callers, callers_harmed) = (requests, refused_new - refused_old);
-        CanaryCounts { requests, refused_new, refused_old, callers, callers_harmed }
+    fn counts(requests: u64, denied_old: u64, denied_new: u64) -> CanaryCounts {
+        let callers = requests;
+        let callers_harmed = denied_new - denied_old;
+        CanaryCounts { requests, denied_new, denied_old, callers, callers_harmed }
     }
 
     #[test]
     fn callers_decide_and_not_their_requests() {
-        for (refused_new, callers_harmed, expected) in [(900, 1, Running), (10, 3, RolledBack)] {
+        for (denied_new, callers_harmed, expected) in [(900, 1, Running), (10, 3, RolledBack)] {
             let mut rollout = node(&CONFIG);
             let counted =
-                CanaryCounts { callers: 50, callers_harmed, ..counts(1_000, 0, refused_new) };
+                CanaryCounts { callers: 50, callers_harmed, ..counts(1_000, 0, denied_new) };
             rollout.handle_tick(1, counted, &[], &CONFIG);
             rollout.handle_tick(2, counted, &[], &CONFIG);
             assert_eq!(state(&rollout).0, expected);
@@ -370,7 +385,9 @@ mod tests {
 
     #[test]
     fn the_counts_of_all_nodes_cause_a_rollback_that_outranks_a_promotion() {
-        let (mut eu, mut us, mut cut_off) = (node(&CONFIG), node(&CONFIG), node(&CONFIG));
+        let mut eu = node(&CONFIG);
+        let mut us = node(&CONFIG);
+        let mut cut_off = node(&CONFIG);
         eu.handle_tick(1, counts(9, 0, 9), &[], &CONFIG);
         assert_eq!(state(&eu).0, Running);
         us.handle_tick(2, counts(90, 0, 1), &[eu.report().unwrap()], &CONFIG);

@@ -13,9 +13,9 @@ use tempfile::NamedTempFile;
 use tidegate_core::policy::{ClientRow, RowTable, Until};
 
 /// So many obsolete lines are never worth a new file.
-const OBSOLETE_LINES_MIN: usize = 1_000;
+const MIN_OBSOLETE_LINES: usize = 1_000;
 
-/// A policy and a client. Then, unless the row was removed: its tier, quantities, end and anchor.
+/// A policy and a client. Then, unless the row was removed: its tier, quotas, end and anchor.
 type JournalLine<T> = (T, T, Option<(Option<T>, Option<T>, u32, Option<(u8, u8)>)>);
 
 /// The file of rows. Only its owner may read it, since clients can be API keys.
@@ -34,14 +34,15 @@ impl RowCache {
     }
 
     pub(crate) fn read(&self) -> io::Result<RowTable> {
-        let (mut file, mut line) = (BufReader::new(File::open(&self.path)?), Vec::new());
+        let mut file = BufReader::new(File::open(&self.path)?);
+        let mut line = Vec::new();
         let mut rows = RowTable::default();
         // A crash may have cut the last line off.
         while file.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") {
             let (policy, client, row): JournalLine<String> = serde_json::from_slice(&line)?;
-            let row = row.as_ref().map(|(tier, quantities, until, anchor)| ClientRow {
+            let row = row.as_ref().map(|(tier, quotas, until, anchor)| ClientRow {
                 tier: tier.as_deref(),
-                quantities: quantities.as_deref(),
+                quotas: quotas.as_deref(),
                 until: Until(*until),
                 anchor: *anchor,
             });
@@ -56,7 +57,7 @@ impl RowCache {
         // After a failure, the next call replaces the file.
         let lines = match self.written.take() {
             Some((old, lines)) if old == *rows => lines,
-            Some((old, lines)) if lines < 2 * rows.len() + OBSOLETE_LINES_MIN => {
+            Some((old, lines)) if lines < 2 * rows.len() + MIN_OBSOLETE_LINES => {
                 match File::options().append(true).open(&self.path) {
                     Ok(file) => lines + append(&file, rows, &old)?,
                     Err(_) => self.replace(rows)?,
@@ -69,8 +70,8 @@ impl RowCache {
     }
 
     fn replace(&self, rows: &RowTable) -> io::Result<usize> {
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let file = NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let file = NamedTempFile::new_in(dir.unwrap_or(Path::new(".")))?;
         let lines = append(file.as_file(), rows, &RowTable::default())?;
         file.persist(&self.path)?;
         Ok(lines)
@@ -79,9 +80,10 @@ impl RowCache {
 
 /// Writes the changes from `old` to `new`, and returns their number.
 fn append(file: &File, new: &RowTable, old: &RowTable) -> io::Result<usize> {
-    let (mut out, mut lines) = (BufWriter::new(file), 0);
+    let mut out = BufWriter::new(file);
+    let mut lines = 0;
     for (policy, client, row) in new.changes_since(old) {
-        let row = row.map(|row| (row.tier, row.quantities, row.until.0, row.anchor));
+        let row = row.map(|row| (row.tier, row.quotas, row.until.0, row.anchor));
         let line: JournalLine<&str> = (policy, client, row);
         serde_json::to_writer(&mut out, &line)?;
         out.write_all(b"\n")?;
@@ -102,7 +104,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let mut cache = RowCache::beside(&home.path().join("policies.json"));
         let row =
-            ClientRow { tier: Some("a"), quantities: None, until: Until(7), anchor: Some((2, 29)) };
+            ClientRow { tier: Some("a"), quotas: None, until: Until(7), anchor: Some((2, 29)) };
         let mut rows = Arc::new(RowTable::default());
         // Adds or removes rows, and returns the lines of the file.
         let mut change = |clients: std::ops::Range<u32>, row| {
@@ -113,7 +115,7 @@ mod tests {
         };
         assert_eq!(change(0..2_000, Some(row)), 2_000);
         assert_eq!(change(0..1, None), 2_001);
-        assert_eq!(change(1..2, Some(ClientRow { quantities: Some("{}"), ..row })), 2_002);
+        assert_eq!(change(1..2, Some(ClientRow { quotas: Some("{}"), ..row })), 2_002);
         assert_eq!(change(5..2_000, None), 4);
 
         File::options().append(true).open(&cache.path).unwrap().write_all(b"[\"p\",").unwrap();

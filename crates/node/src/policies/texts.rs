@@ -3,19 +3,19 @@
 use std::{collections::HashMap, io::Read};
 
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy::{POLICIES_MAX, PolicyFile, PolicySet};
+use tidegate_core::policy::{MAX_POLICIES, PolicyFile, PolicySet};
 
 use super::{ClientTable, CsvError, IgnoredRows, LoadError};
 
 /// The most bytes of all documents of a source together.
-pub(super) const SOURCE_BYTES_MAX: usize = 16 << 20;
+pub(super) const MAX_SOURCE_BYTES: usize = 16 << 20;
 
 /// All that a source has at one time, not validated yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTexts {
     /// In the order in which their policies apply.
     pub documents: Vec<PolicyDocument>,
-    /// Tiers and quantities of single clients, if the source is a database. They have a cache of their own.
+    /// Tiers and quotas of single clients, if the source is a database. They have a cache of their own.
     #[serde(skip)]
     pub(crate) clients: Option<ClientTable>,
 }
@@ -36,7 +36,7 @@ impl From<Vec<PolicyDocument>> for PolicyTexts {
 }
 
 impl PolicyTexts {
-    /// Returns the policies of all documents, with the quantities of all clients.
+    /// Returns the policies of all documents, with the quotas of all clients.
     ///
     /// # Errors
     ///
@@ -47,11 +47,16 @@ impl PolicyTexts {
 
     /// Like [`validate`](Self::validate), and also returns the wrong rows, which are left out.
     pub fn validate_rows(&self) -> Result<(PolicySet, IgnoredRows), LoadError> {
-        let (mut policies, mut mistakes) = (Vec::new(), Vec::new());
+        let mut policies = Vec::new();
+        let mut errors = Vec::new();
+        let mut deprecations = Vec::new();
         let mut locations = HashMap::new();
         for document in &self.documents {
             match PolicyFile::parse(&document.text) {
                 Ok(file) => {
+                    deprecations.extend(
+                        file.deprecations.iter().map(|warning| warning.in_source(&document.name)),
+                    );
                     for (policy, line) in file.policies {
                         let location = format!("{}:{line}", document.name);
                         let name = &policy.name;
@@ -60,7 +65,7 @@ impl PolicyTexts {
                             if let Some(first) =
                                 locations.insert(reference.into(), location.clone())
                             {
-                                mistakes.push(format!(
+                                errors.push(format!(
                                     "{location}: policy \"{name}\": {first} has this {kind} already: names and ids are unique"
                                 ));
                             }
@@ -69,19 +74,19 @@ impl PolicyTexts {
                     }
                 }
                 Err(found) => {
-                    mistakes.extend(found.iter().map(|error| error.in_source(&document.name)));
+                    errors.extend(found.iter().map(|error| error.in_source(&document.name)));
                 }
             }
         }
-        if policies.len() > POLICIES_MAX {
-            mistakes.push(format!("all documents together have more than {POLICIES_MAX} policies"));
+        if policies.len() > MAX_POLICIES {
+            errors.push(format!("all documents together have more than {MAX_POLICIES} policies"));
         }
-        let set = PolicySet::new(policies);
-        if mistakes.is_empty() {
-            mistakes.extend(same_numbers(&set, &locations));
+        let set = PolicySet::new(policies).with_deprecations(deprecations);
+        if errors.is_empty() {
+            errors.extend(same_numbers(&set, &locations));
         }
-        if !mistakes.is_empty() {
-            return Err(LoadError::Invalid(mistakes));
+        if !errors.is_empty() {
+            return Err(LoadError::Invalid(errors));
         }
         Ok(match &self.clients {
             Some(table) => table.add_to(&set),
@@ -89,7 +94,7 @@ impl PolicyTexts {
         })
     }
 
-    /// These documents with the rows of a table, from CSV with a header: policy, client, tier, quantities, and
+    /// These documents with the rows of a table, from CSV with a header: policy, client, tier, quotas, and
     /// optionally until and anchor.
     ///
     /// # Errors
@@ -107,19 +112,21 @@ impl PolicyTexts {
 
 /// Finds limits of different documents that would share their counts.
 fn same_numbers(set: &PolicySet, locations: &HashMap<Box<str>, String>) -> Vec<String> {
-    let (mut owners, mut mistakes) = (HashMap::new(), Vec::new());
+    let mut owners = HashMap::new();
+    let mut errors = Vec::new();
     for policy in &set.policies {
         for limit in &policy.limits {
-            let (location, policy) = (&locations[&policy.name], &policy.name);
+            let location = &locations[&policy.name];
+            let policy = &policy.name;
             let own = format!("{location}: policy \"{policy}\", limit \"{}\"", limit.name);
             if let Some(other) = owners.insert(limit.id, own.clone()) {
-                mistakes.push(format!(
+                errors.push(format!(
                     "{own}: has by chance the same number as {other}: rename one of them"
                 ));
             }
         }
     }
-    mistakes
+    errors
 }
 
 #[cfg(test)]
@@ -127,14 +134,15 @@ mod tests {
     use super::*;
 
     fn document(name: &str, policy: &str) -> PolicyDocument {
-        let limit = "limit = [{ name = 'l', quantity = 1, window = '1h' }]";
+        let limit = "limit = [{ name = 'l', quota = 1, window = '1h' }]";
         let text = format!("# A team's\n[[policy]]\nname = '{policy}'\nkey = []\n{limit}\n");
         PolicyDocument { name: name.into(), text }
     }
 
     #[test]
     fn documents_are_one_set_and_a_conflict_names_both_places() {
-        let (one, other) = (document("a.toml", "api"), document("b.toml", "login"));
+        let one = document("a.toml", "api");
+        let other = document("b.toml", "login");
         let whole = PolicySet::parse(&format!("{}{}", one.text, other.text)).unwrap();
         let mut texts = PolicyTexts::from(vec![one, other]);
         assert_eq!(texts.validate().unwrap().hash, whole.hash);

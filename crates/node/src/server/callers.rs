@@ -49,7 +49,8 @@ pub(super) async fn serve(
     stopped: watch::Receiver<bool>,
 ) -> Result<(), ServerError> {
     let stop = || until(stopped.clone());
-    let (api, connections) = (Arc::new(api), status.listeners.clone());
+    let api = Arc::new(api);
+    let connections = status.listeners.clone();
     let mut servers = JoinSet::new();
     #[cfg(feature = "envoy")]
     let mut is_ready = super::is_ready(&status.gate);
@@ -84,7 +85,8 @@ pub(super) async fn serve(
     #[cfg(feature = "webhooks")]
     if let Some((listener, webhooks)) = webhook.zip(status.webhooks.clone()) {
         info!(webhook = %listener.local_addr()?, "webhooks are accepted");
-        let (queues, stopped) = (Arc::clone(&webhooks), stopped.clone());
+        let queues = Arc::clone(&webhooks);
+        let stopped = stopped.clone();
         servers.spawn(api::webhook::serve(listener.into(), queues, connections.webhook, stop()));
         servers.spawn(async move {
             webhooks.run(stopped).await;

@@ -40,13 +40,13 @@ fn reports_of_others(control: &LimiterControl) -> Vec<CanaryReport> {
     let own = &control.config().id;
     let others =
         control.network().members().into_iter().filter(|member| member.live && member.id != *own);
-    others.filter_map(|member| serde_json::from_str(&member.facts.canary).ok()).collect()
+    others.filter_map(|member| serde_json::from_str(&member.metadata.canary).ok()).collect()
 }
 
 /// Gossips this node's counts and progress, if they have changed.
 pub(super) fn announce(control: &LimiterControl, rollout: &Rollout) {
     let report = rollout.report().and_then(|report| serde_json::to_string(&report).ok());
-    control.network().announce(|facts| facts.canary = report.unwrap_or_default());
+    control.network().announce(|metadata| metadata.canary = report.unwrap_or_default());
 }
 
 /// The canary for operators, if there is one.
@@ -67,7 +67,8 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
     match (canary.progress.state, canary.progress.harm) {
         (CanaryState::Waiting, _) => "new policies wait for `tidegate policy canary start`".into(),
         (CanaryState::Running, _) => {
-            let end = canary.progress.since_ms.saturating_add(config.watch.as_millis() as u64);
+            let end =
+                canary.progress.since_ms.saturating_add(config.step_duration.as_millis() as u64);
             let left = end.saturating_sub(clock::unix_millis()).div_ceil(1_000);
             format!("new policies hold for {share} of callers, and this step ends in {left} s")
         }
@@ -75,13 +76,13 @@ fn summary(canary: &Canary, config: &CanaryConfig) -> String {
         (CanaryState::RolledBack, None) => "an operator has rolled back the new policies".into(),
         (CanaryState::RolledBack, Some(harm)) => format!(
             "the new policies were rolled back at {share} of callers. They refused {} of {} requests, and the old \
-             ones would have refused {}. {} of {} callers had more refusals, and `max_refused_increase` allows {}",
-            percent(harm.refused_new, harm.requests),
+             ones would have refused {}. {} of {} callers had more refusals, and `max_denied_increase` allows {}",
+            percent(harm.denied_new, harm.requests),
             harm.requests,
-            percent(harm.refused_old, harm.requests),
+            percent(harm.denied_old, harm.requests),
             harm.callers_harmed,
             harm.callers,
-            percent(config.max_refused_increase.into(), SHARE_ALL.into()),
+            percent(config.max_denied_increase.into(), SHARE_ALL.into()),
         ),
     }
 }
@@ -118,14 +119,14 @@ pub(super) fn log_change(before: &Rollout, now: &Rollout, config: &PolicyConfig)
 pub(super) fn add_metrics(policies: Option<&NodePolicies>, out: &mut MetricsSample) {
     let state = policies.map(NodePolicies::state);
     let counts = state.as_ref().map(|state| state.totals).unwrap_or_default();
-    let results = |policies, refused| {
+    let results = |policies, denied| {
         let with = |result| [("policies", policies), ("result", result)];
-        [(with("allowed"), counts.requests - refused), (with("refused"), refused)]
+        [(with("allowed"), counts.requests - denied), (with("denied"), denied)]
     };
     out.counters(
         "tidegate_canary_requests",
         "Requests whose policies a canary has changed, by what the new ones have decided and the old ones would have",
-        results("old", counts.refused_old).into_iter().chain(results("new", counts.refused_new)),
+        results("old", counts.denied_old).into_iter().chain(results("new", counts.denied_new)),
     );
     let Some((policies, state)) = policies.zip(state) else { return };
     out.gauges(

@@ -16,9 +16,9 @@ use crate::config::NodeConfig;
 /// Reads the files that this configuration names, and returns what is wrong with them. Opens no connection, and writes
 /// nothing.
 pub fn check_files(config: &NodeConfig) -> Vec<String> {
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     let mut check = |read: Result<(), ServerError>| {
-        mistakes.extend(read.err().map(|error| error.to_string()));
+        errors.extend(read.err().map(|error| error.to_string()));
     };
     check(policies::check(config).map_err(Into::into));
     check(descriptors::read_configured(config).map(drop).map_err(Into::into));
@@ -37,12 +37,12 @@ pub fn check_files(config: &NodeConfig) -> Vec<String> {
     if let StoreBackend::Memory(store) = &config.limiter.store
         && let Some(snapshot) = &store.snapshot
     {
-        mistakes.extend(missing_directory("store.snapshot", &snapshot.path));
+        errors.extend(missing_directory("store.snapshot", &snapshot.path));
     }
     if let ListenAddress::Unix(socket) = &config.listen.http {
-        mistakes.extend(missing_directory("listen.http", socket));
+        errors.extend(missing_directory("listen.http", socket));
     }
-    mistakes
+    errors
 }
 
 /// Says that there is no directory for a file that the node will create, if there is none.

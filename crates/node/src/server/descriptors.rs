@@ -19,9 +19,9 @@ use tracing::{error, info, warn};
 use crate::config::{EnvoyConfig, NodeConfig};
 
 /// The longest file, in bytes.
-const FILE_BYTES_MAX: u64 = 32 << 20;
+const MAX_FILE_BYTES: u64 = 32 << 20;
 /// The most entries of the folder.
-const FILES_MAX: usize = 10_000;
+const MAX_FILES: usize = 10_000;
 
 /// Why Envoy descriptors cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,8 @@ fn read_documents(
 ) -> Result<Vec<(String, DescriptorDocument)>, DescriptorError> {
     let files = files_in(path, config.ignore_dot_files)
         .map_err(|error| DescriptorError::Read(path.into(), error))?;
-    let (mut documents, mut mistakes) = (Vec::new(), Vec::new());
+    let mut documents = Vec::new();
+    let mut errors = Vec::new();
     for file in files {
         if file.is_dir() {
             warn!("{} is not read: move its files of descriptors one folder up", file.display());
@@ -69,10 +70,10 @@ fn read_documents(
             DescriptorDocument::from_yaml(&text).map_err(|error| error.in_source(file.display()))
         }) {
             Ok(document) => documents.push((file.display().to_string(), document)),
-            Err(mistake) => mistakes.push(mistake),
+            Err(problem) => errors.push(problem),
         }
     }
-    if mistakes.is_empty() { Ok(documents) } else { Err(DescriptorError::Invalid(mistakes)) }
+    if errors.is_empty() { Ok(documents) } else { Err(DescriptorError::Invalid(errors)) }
 }
 
 /// Whether a file's name says that it is YAML.
@@ -88,8 +89,8 @@ fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
     }
     let mut files = Vec::new();
     for (count, entry) in fs::read_dir(path)?.enumerate() {
-        if count == FILES_MAX {
-            return Err(io::Error::other(format!("it has more than {FILES_MAX} files")));
+        if count == MAX_FILES {
+            return Err(io::Error::other(format!("it has more than {MAX_FILES} files")));
         }
         let entry = entry?;
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
@@ -103,17 +104,17 @@ fn files_in(path: &Path, ignore_dot_files: bool) -> io::Result<Vec<PathBuf>> {
 
 fn text_of(file: &Path) -> io::Result<String> {
     let mut text = String::new();
-    File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
+    if text.len() as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it has more than {MAX_FILE_BYTES} bytes")));
     }
     Ok(text)
 }
 
 /// The descriptors of the folder that the configuration names; none without one.
 pub(super) fn read_configured(config: &NodeConfig) -> Result<Descriptors, DescriptorError> {
-    let documents = match &config.envoy.folder {
-        Some(folder) => read_documents(folder, &config.envoy)?,
+    let documents = match &config.envoy.dir {
+        Some(dir) => read_documents(dir, &config.envoy)?,
         None => return Ok(Descriptors::default()),
     };
     let descriptors = validate(&documents, config)?;
@@ -161,12 +162,12 @@ impl NodeDescriptors {
     /// # Errors
     ///
     /// Every mistake, one a line. They are logged and counted too.
-    pub(super) fn put_in_force(
+    pub(super) fn activate(
         &self,
         documents: &[(String, DescriptorDocument)],
     ) -> Result<(), DescriptorError> {
         let descriptors =
-            validate(documents, &self.config).inspect_err(|mistakes| self.reject(mistakes))?;
+            validate(documents, &self.config).inspect_err(|errors| self.reject(errors))?;
         if *self.control.limiter().policies().descriptors != descriptors {
             log_warnings(&descriptors);
             let descriptors = Arc::new(descriptors);
@@ -199,17 +200,18 @@ impl NodeDescriptors {
     /// Reloads the folder whenever it changes or `requests` is signalled. Never returns.
     pub(super) async fn keep_reloading(self: Arc<Self>, requests: watch::Receiver<()>) {
         let config = &self.config.envoy;
-        let Some(folder) = config.folder.clone() else { return std::future::pending().await };
-        let (listed, ignore_dot_files) = (folder.clone(), config.ignore_dot_files);
+        let Some(dir) = config.dir.clone() else { return std::future::pending().await };
+        let listed = dir.clone();
+        let ignore_dot_files = config.ignore_dot_files;
         let files = FileWatch::of_list(move || {
             // Other files are not read. A broken link among them must not hide changes.
             let mut files = files_in(&listed, ignore_dot_files).ok()?;
             files.retain(|file| *file == listed || is_yaml(file));
             Some(files)
         });
-        let reload = move || match read_documents(&folder, &self.config.envoy) {
-            Ok(documents) => drop(self.put_in_force(&documents)),
-            Err(mistakes) => self.reject(&mistakes),
+        let reload = move || match read_documents(&dir, &self.config.envoy) {
+            Ok(documents) => drop(self.activate(&documents)),
+            Err(errors) => self.reject(&errors),
         };
         keep_reloading(files, requests, reload).await;
     }

@@ -32,7 +32,7 @@ use crate::{
 
 /// How long a node waits for its first descriptors although it may start without. Otherwise each new replica would
 /// let its first calls pass.
-const FIRST_DESCRIPTORS_MAX: Duration = Duration::from_secs(2);
+const MAX_FIRST_DESCRIPTORS: Duration = Duration::from_secs(2);
 /// How long a connection to these ports lasts.
 const CONNECTION_AGE: Duration = Duration::from_secs(86_400);
 
@@ -51,8 +51,8 @@ impl RatelimitPorts {
             }
             None => None,
         };
-        let (http, debug) =
-            (listen("PORT", config.http).await?, listen("DEBUG_PORT", config.debug).await?);
+        let http = listen("PORT", config.http).await?;
+        let debug = listen("DEBUG_PORT", config.debug).await?;
         Ok(Self { http, debug, metrics })
     }
 
@@ -72,7 +72,8 @@ impl RatelimitPorts {
             (self.debug, ports::debug(Arc::clone(backend)), &listeners.admin),
         ];
         for (port, service, bound) in others.into_iter().chain(metrics) {
-            let (connections, stop) = (bound.beside(CONNECTION_AGE), until(stopped.clone()));
+            let connections = bound.beside(CONNECTION_AGE);
+            let stop = until(stopped.clone());
             servers.spawn(connections::serve(port.into(), service, (), connections, stop));
         }
     }
@@ -129,7 +130,7 @@ impl RatelimitParts {
             let descriptors = Arc::clone(&status.descriptors);
             let client = Arc::new(XdsClient {
                 xds,
-                put_in_force: Box::new(move |documents| Ok(descriptors.put_in_force(documents)?)),
+                activate: Box::new(move |documents| Ok(descriptors.activate(documents)?)),
                 has_loaded,
             });
             let stop = until(stopped.clone());
@@ -140,7 +141,7 @@ impl RatelimitParts {
                 }
                 Ok(())
             });
-            if time::timeout(FIRST_DESCRIPTORS_MAX, until(loaded.clone())).await.is_err() {
+            if time::timeout(MAX_FIRST_DESCRIPTORS, until(loaded.clone())).await.is_err() {
                 // A server that does not know the node keeps the stream open, and sends nothing.
                 tracing::warn!(
                     "no valid descriptors have come by xDS yet, so nothing is limited: check CONFIG_GRPC_XDS_SERVER_URL and CONFIG_GRPC_XDS_NODE_ID"

@@ -6,16 +6,16 @@ use std::sync::{
 };
 
 use tidegate_limiter::LimiterControl;
-use tidegate_listener::{Connections, TURNED_AWAY_MAX};
+use tidegate_listener::{Connections, MAX_TURNED_AWAY};
 
 use crate::config::ListenConfig;
 
 /// Connections that may be open at a time on a listener for operators.
-pub const OPERATORS_MAX: usize = 256;
+pub const MAX_OPERATORS: usize = 256;
 
 /// Connections that a node may have open beside those of its callers. They belong to operators, and to clients that
 /// are being refused.
-pub const CONNECTIONS_BESIDE_CALLERS_MAX: usize = OPERATORS_MAX + 2 * TURNED_AWAY_MAX;
+pub const MAX_CONNECTIONS_BESIDE_CALLERS: usize = MAX_OPERATORS + 2 * MAX_TURNED_AWAY;
 
 /// The connections of all listeners. Each has its own bound, so that the clients of one cannot fill another.
 #[derive(Clone)]
@@ -29,13 +29,13 @@ pub(super) struct Listeners {
 
 impl Listeners {
     pub(super) fn new(config: &ListenConfig) -> Self {
-        let http = Connections::new(config.connections_max);
+        let http = Connections::new(config.max_connections);
         Self {
             grpc: http.beside(config.grpc_connection_age),
             #[cfg(feature = "webhooks")]
-            webhook: http.beside(config.grpc_connection_age).open_to_strangers(),
+            webhook: http.beside(config.grpc_connection_age).allow_untrusted(),
             http,
-            admin: Connections::new(OPERATORS_MAX).open_to_strangers(),
+            admin: Connections::new(MAX_OPERATORS).allow_untrusted(),
         }
     }
 }

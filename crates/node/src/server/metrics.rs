@@ -1,7 +1,7 @@
 //! Metrics that a scrape reads from the parts of a node beside its limiter.
 
 use tidegate_limiter::telemetry::MetricsSample;
-use tidegate_listener::{ConnectionStats, bodies_refused};
+use tidegate_listener::{ConnectionStats, bodies_rejected};
 
 use super::{canary, status::NodeStatus};
 use crate::memory::ProcessMemory;
@@ -66,9 +66,9 @@ impl NodeStatus {
         };
         out.gauges("tidegate_http_connections", "Open connections", each(|s| s.open));
         out.counters(
-            "tidegate_http_connections_refused",
+            "tidegate_http_connections_rejected",
             "Connections refused because the maximum was open",
-            each(|s| s.refused),
+            each(|s| s.rejected),
         );
         out.counters(
             "tidegate_http_connections_stalled",
@@ -76,9 +76,9 @@ impl NodeStatus {
             each(|s| s.stalled),
         );
         out.counter(
-            "tidegate_http_bodies_refused",
+            "tidegate_http_bodies_rejected",
             "Requests refused because the memory for request bodies was full",
-            bodies_refused(),
+            bodies_rejected(),
         );
     }
 

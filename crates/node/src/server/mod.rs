@@ -38,7 +38,7 @@ use supervise::{task_result, unexpected_end};
 pub use check::check_files;
 pub use descriptors::{DescriptorError, is_yaml, read_descriptors};
 pub use error::ServerError;
-pub use listeners::{CONNECTIONS_BESIDE_CALLERS_MAX, OPERATORS_MAX};
+pub use listeners::{MAX_CONNECTIONS_BESIDE_CALLERS, MAX_OPERATORS};
 pub use store_check::{StoreFinding, StoreReport, WorkingLimits, check_store};
 pub use wan::WanLinks;
 
@@ -90,7 +90,8 @@ pub struct Server {
 impl Server {
     /// Reads the files that the configuration names, and reserves the addresses. Must be called within a tokio runtime.
     pub async fn bind(config: NodeConfig, options: Options) -> Result<Self, ServerError> {
-        let (mut source, mut policies) = (None, None);
+        let mut source = None;
+        let mut policies = None;
         if let Some(own) = config.policies.clone() {
             let mut first = FirstPolicies::load(&own, &config).await?;
             policies = Some(first.state.in_force(&own));
@@ -105,7 +106,7 @@ impl Server {
         if config.listen.grpc.is_some() {
             metrics.envoy.turn_on(config.envoy.near_limit_per_million);
         }
-        if config.envoy.folder.is_some() {
+        if config.envoy.dir.is_some() {
             metrics.envoy.count_load(ReloadResult::Loaded);
         }
         let limiter = Limiter::builder()
@@ -137,7 +138,8 @@ impl Server {
         config.webhook.iter().try_for_each(tidegate_webhook::check_files)?;
         let tasks = limiter.spawn()?;
         let control = || Arc::clone(tasks.control());
-        let (limiter, own) = (tasks.control().limiter(), tasks.control().config());
+        let limiter = tasks.control().limiter();
+        let own = tasks.control().config();
         #[cfg(feature = "webhooks")]
         let webhooks = config.webhook.as_ref().map(|webhook| Webhooks::new(webhook, own, limiter));
         let status = Arc::new(NodeStatus {
@@ -193,7 +195,8 @@ impl Server {
     ///
     /// `stop` of [`run`](Self::run) awaits this, so that a stopping node breaks no connection that is in use.
     pub fn drain(&self) -> impl Future<Output = ()> + use<> {
-        let (status, time) = (Arc::clone(&self.status), self.config.listen.drain);
+        let status = Arc::clone(&self.status);
+        let time = self.config.listen.drain;
         async move {
             // Before that, no client can have sent a check.
             if time.is_zero() || !status.gate.has_opened() {
@@ -220,13 +223,13 @@ impl Server {
     ) -> Result<(), ServerError> {
         let Self { addresses, admin, status, mut tasks, tracer, config } = self;
         let limiter = status.control.limiter();
-        let session = limiter.engine().session();
+        let incarnation = limiter.engine().incarnation();
         info!(
-            region = %session.id.region, node = %session.id.node, boot = session.boot.0,
+            region = %incarnation.id.region, node = %incarnation.id.node, boot = incarnation.boot.0,
             http = %addresses.http.shown()?, admin = %admin.local_addr()?, store = ?limiter.store(),
             policy_hash = %limiter.policies().hash, time_zones = DATA_VERSION, "started"
         );
-        if config.policies.is_none() && config.envoy.folder.is_none() && !addresses.has_xds() {
+        if config.policies.is_none() && config.envoy.dir.is_none() && !addresses.has_xds() {
             warn!(
                 "there is no policy, so every request is allowed: name a policy file in `policies`"
             );
@@ -235,7 +238,7 @@ impl Server {
         let (stop_admin, admin_stopped) = watch::channel(false);
         let api = Api {
             limiter: Arc::new(limiter.clone()),
-            region: session.id.region.clone(),
+            region: incarnation.id.region.clone(),
             gateway: Gateway::new(
                 config.identity.clone(),
                 status.token_keys.verifier.clone(),
@@ -290,10 +293,8 @@ impl Server {
         let answered = if http.is_terminated() {
             Ok(())
         } else {
-            tokio::time::timeout(LAST_ANSWERS_MAX, &mut http).await.unwrap_or_else(|_| {
-                warn!(
-                    "some requests were not finished after {LAST_ANSWERS_MAX:?}; they are dropped"
-                );
+            tokio::time::timeout(MAX_DRAIN_TIME, &mut http).await.unwrap_or_else(|_| {
+                warn!("some requests were not finished after {MAX_DRAIN_TIME:?}; they are dropped");
                 Ok(())
             })
         };
@@ -329,7 +330,7 @@ fn is_ready(gate: &Arc<CallerGate>) -> IsReady {
 }
 
 /// How long requests under way may take to be answered when the node stops.
-const LAST_ANSWERS_MAX: Duration = Duration::from_secs(10);
+const MAX_DRAIN_TIME: Duration = Duration::from_secs(10);
 
 async fn until(mut stopped: watch::Receiver<bool>) {
     // If the sender is gone, so is the reason to go on.

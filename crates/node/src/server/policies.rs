@@ -32,13 +32,13 @@ use crate::{
 };
 
 /// How often the source is read in any case. A notification may be lost.
-const READ_EVERY: Duration = Duration::from_secs(300);
+const READ_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a source is tried that does not answer.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two reads, so that a burst of changes is one reload.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a plan may read the use of recent callers.
-const USAGE_READS_MAX: Duration = Duration::from_secs(5);
+const MAX_USAGE_READS: Duration = Duration::from_secs(5);
 
 /// The policies of a node that has a source.
 pub(super) struct NodePolicies {
@@ -101,12 +101,13 @@ impl FirstPolicies {
         let mut row_cache = name.and(config.cache.as_deref()).map(RowCache::beside);
         let row_cache_error = write_rows(row_cache.as_mut(), table.as_ref());
         let cached = config.cache.as_deref().and_then(|path| {
-            let unusable =
-                |why: &String| warn!("{} (`policies.cache`) is ignored: {why}", path.display());
+            let unusable = |reason: &String| {
+                warn!("{} (`policies.cache`) is ignored: {reason}", path.display())
+            };
             let rollout = cache::read(path, validate)
                 .inspect_err(|error| unusable(&error.to_string()))
                 .ok()??;
-            // Without their rows, the policies would give customers the wrong quantities.
+            // Without their rows, the policies would give customers the wrong quotas.
             if let (None, Some(name), Some(file)) = (&table, name, &row_cache) {
                 let rows = file.read().map_err(|error| format!("{}: {error}", file.path.display()));
                 let rows = rows.inspect_err(unusable).ok()?;
@@ -118,18 +119,18 @@ impl FirstPolicies {
         let in_force = cached.as_ref().map(|rollout| &*rollout.current().set);
         let new =
             read.map_err(|error| outage.clone().map_or(error, SourceError::Unreachable).into());
-        let new = new.and_then(validate).and_then(|new| refuse_emptied(new, in_force, config));
+        let new = new.and_then(validate).and_then(|new| reject_emptied(new, in_force, config));
         let mut rollout = match (cached, new) {
             (Some(mut rollout), Ok(new)) => {
                 rollout.handle_version(new, config.canary.as_ref());
                 rollout
             }
             (None, Ok(new)) => Rollout::new(new),
-            (Some(rollout), Err(why)) => {
-                warn!("starting with the last good policies, from `policies.cache`:\n{why}");
+            (Some(rollout), Err(reason)) => {
+                warn!("starting with the last good policies, from `policies.cache`:\n{reason}");
                 rollout
             }
-            (None, Err(why)) => return Err(why),
+            (None, Err(reason)) => return Err(reason),
         };
         if config.canary.is_none() {
             rollout = Rollout::new(rollout.current().clone());
@@ -202,7 +203,7 @@ impl NodePolicies {
         let state = self.state();
         let ignored = state.ignored_rows_text();
         let PolicyState { rollout, outage, cache_error, row_cache_error, .. } = state;
-        let outage = outage.map(|why| format!("{why}. The last good policies stay in force"));
+        let outage = outage.map(|reason| format!("{reason}. The last good policies stay in force"));
         let premature = rollout.is_premature.then(|| {
             "this node has started without its cache, and enforces policies that other nodes have not released. Stop \
              it, correct the source, or promote them"
@@ -212,15 +213,16 @@ impl NodePolicies {
         let of_source = [outage, cache_error.or(row_cache_error), premature, ignored]
             .into_iter()
             .flatten()
-            .map(|why| (ProblemKind::PolicySource, why));
-        of_source.chain(rollback.map(|why| (ProblemKind::RolledBack, why))).collect()
+            .map(|reason| (ProblemKind::PolicySource, reason));
+        of_source.chain(rollback.map(|reason| (ProblemKind::RolledBack, reason))).collect()
     }
 
     /// Changes the rollout or the rows. If that has an effect, it is put in force and into the cache. It may block.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut PolicyState) -> T) -> T {
         let _alone = self.change.lock();
         let mut state = self.state();
-        let (before, table_before) = (state.rollout.clone(), state.table.clone());
+        let before = state.rollout.clone();
+        let table_before = state.table.clone();
         let result = change(&mut state);
         let progress = |rollout: &Rollout| rollout.canary.as_ref().map(|canary| canary.progress);
         let has_changed = progress(&before) != progress(&state.rollout)
@@ -255,7 +257,7 @@ impl NodePolicies {
     fn handle_read(&self, mut read: Result<PolicyTexts, SourceError>, cause: ReadCause) {
         let outage = outage_of(&read, &self.config);
         match (std::mem::replace(&mut self.state.lock().outage, outage.clone()), &outage) {
-            (None, Some(why)) => warn!("{why}. The last good policies stay in force"),
+            (None, Some(reason)) => warn!("{reason}. The last good policies stay in force"),
             (Some(_), None) => info!("the source of policies answers again"),
             _ => {}
         }
@@ -274,7 +276,7 @@ impl NodePolicies {
         };
         let new = new.and_then(|texts| validate(texts, &self.config, &self.node));
         let new =
-            new.and_then(|new| refuse_emptied(new, Some(&rollout.current().set), &self.config));
+            new.and_then(|new| reject_emptied(new, Some(&rollout.current().set), &self.config));
         match new.map_err(|error| error.to_string()) {
             Ok(new) => {
                 let hash = new.set.hash.clone();
@@ -304,7 +306,7 @@ pub(super) fn check(node: &NodeConfig) -> Result<(), LoadError> {
     let Some(config) = &node.policies else { return Ok(()) };
     let texts = match &config.source {
         SourceAddress::File(path) => source::read_file(path)?,
-        SourceAddress::Folder(path) => source::read_folder(path)?,
+        SourceAddress::Folder(path) => source::read_directory(path)?,
         #[cfg(feature = "postgres")]
         SourceAddress::Postgres(address) => source::read_path(&address.base)?,
         SourceAddress::Etcd(_) => return Ok(()),
@@ -329,12 +331,13 @@ fn validate(
 /// Refuses a source without any policy while some are in force, unless it says `policy = []`. It is probably
 /// half-written, or was wiped. Without `in_force`, this is a start: an empty file is meant, but no document at all is a
 /// wrong address.
-fn refuse_emptied(
+fn reject_emptied(
     new: PolicyVersion,
     in_force: Option<&PolicySet>,
     config: &PolicyConfig,
 ) -> Result<PolicyVersion, LoadError> {
-    let (source, in_force) = (&config.source, in_force.map_or(0, |set| set.policies.len()));
+    let source = &config.source;
+    let in_force = in_force.map_or(0, |set| set.policies.len());
     if new.texts.documents.is_empty() {
         return Err(LoadError::NoDocuments(source.to_string()));
     }
@@ -345,15 +348,15 @@ fn refuse_emptied(
 }
 
 fn outage_of(read: &Result<PolicyTexts, SourceError>, config: &PolicyConfig) -> Option<String> {
-    let Err(SourceError::Unreachable(why)) = read else { return None };
-    Some(format!("cannot read {} (`policies.source`): {why}", config.source))
+    let Err(SourceError::Unreachable(reason)) = read else { return None };
+    Some(format!("cannot read {} (`policies.source`): {reason}", config.source))
 }
 
 /// Returns why it has failed. The policies are in force all the same.
 fn write_cache(path: Option<&Path>, rollout: &Rollout) -> Option<String> {
-    let why = cache_failure(path?, &cache::write(path?, rollout).err()?);
-    warn!("{why}");
-    Some(why)
+    let reason = cache_failure(path?, &cache::write(path?, rollout).err()?);
+    warn!("{reason}");
+    Some(reason)
 }
 
 /// Writes the rows of a table, and returns why it has failed. It logs nothing, since rows may change all the time.
@@ -364,13 +367,13 @@ fn write_rows(file: Option<&mut RowCache>, table: Option<&ClientTable>) -> Optio
 }
 
 fn cache_failure(path: &Path, error: &io::Error) -> String {
-    let why = format!(
+    let reason = format!(
         "cannot write {}, so a restart needs the source of policies: {}. Set `policies.cache` to a file in a writable \
          folder",
         path.display(),
         error.kind()
     );
-    why
+    reason
 }
 
 /// A version for operators, without the rows of a table.
@@ -408,7 +411,7 @@ async fn follow(
     // A server may have been down at the start. The watch of a file begins with a change.
     let is_server =
         !matches!(policies.config.source, SourceAddress::File(_) | SourceAddress::Folder(_));
-    let mut wait = if is_server { Duration::ZERO } else { READ_EVERY };
+    let mut wait = if is_server { Duration::ZERO } else { READ_INTERVAL };
     loop {
         let cause = tokio::select! {
             // Without a sender no request will come, but the source may still change.
@@ -423,15 +426,16 @@ async fn follow(
         let is_down = matches!(read, Err(SourceError::Unreachable(_)));
         let policies = Arc::clone(policies);
         run_blocking("reloading policies", move || policies.handle_read(read, cause)).await;
-        time::sleep(if is_down { RETRY_EVERY } else { PAUSE }).await;
-        wait = if is_down { Duration::ZERO } else { READ_EVERY };
+        time::sleep(if is_down { RETRY_INTERVAL } else { PAUSE }).await;
+        wait = if is_down { Duration::ZERO } else { READ_INTERVAL };
     }
 }
 
 /// The recent checks, with what their callers have used by now. Most admitted checks are not recorded, so the last
 /// record may be far behind.
-async fn with_current_use(limiter: &Limiter) -> Vec<RecentCheck> {
-    let (mut checks, mut known) = (limiter.all_recent_checks(), HashSet::new());
+async fn with_current_usage(limiter: &Limiter) -> Vec<RecentCheck> {
+    let mut checks = limiter.all_recent_checks();
+    let mut known = HashSet::new();
     checks.sort_by_key(|check| Reverse(check.at));
     let update = async {
         for check in checks.iter_mut().filter(|check| check.allowed && known.insert(check.caller)) {
@@ -442,7 +446,7 @@ async fn with_current_use(limiter: &Limiter) -> Vec<RecentCheck> {
         }
     };
     // The rest keep their recorded use.
-    let _late = time::timeout(USAGE_READS_MAX, update).await;
+    let _late = time::timeout(MAX_USAGE_READS, update).await;
     checks
 }
 
@@ -481,7 +485,7 @@ impl PolicyControl for NodePolicies {
         let limiter = self.control.limiter();
         new.set_time(limiter.engine().cluster_time(limiter.clock().now()));
         Ok(forecast::of(
-            &Handle::current().block_on(with_current_use(limiter)),
+            &Handle::current().block_on(with_current_usage(limiter)),
             &limiter.policies(),
             &new,
             &limiter.secret(),
@@ -494,7 +498,7 @@ mod tests {
     use super::*;
     use crate::server::tests::config;
 
-    const ONE: &str = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1h\"\n";
+    const ONE: &str = "[[policy]]\nname = \"a\"\nkey = []\n[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"1h\"\n";
 
     #[test]
     fn a_file_that_was_emptied_is_refused_unless_it_states_that_there_is_no_policy() {
@@ -506,7 +510,7 @@ mod tests {
             let document =
                 |text: &&str| PolicyDocument { name: "p.toml".into(), text: (*text).into() };
             let texts = texts.iter().map(document).collect::<Vec<_>>().into();
-            refuse_emptied(validate(texts, &config, &node).unwrap(), in_force, &config)
+            reject_emptied(validate(texts, &config, &node).unwrap(), in_force, &config)
         };
         for emptied in ["", "\n", "# policies\n"] {
             let error = read(&[emptied], Some(&in_force)).unwrap_err().to_string();

@@ -75,13 +75,13 @@ impl NodeStatus {
         }
         let policies = self.policies();
         let mut limits = policies.policies.iter().flat_map(|policy| &policy.limits);
-        let why = |limit: &Limit| {
+        let reason = |limit: &Limit| {
             format!(
                 "limit \"{}\" has `notify`, but this node sends no events: set `notify.url`",
                 limit.name
             )
         };
-        limits.find(|limit| !limit.notify.is_empty()).map(why).into_iter().collect()
+        limits.find(|limit| !limit.notify.is_empty()).map(reason).into_iter().collect()
     }
 }
 
@@ -129,17 +129,17 @@ impl Admin for NodeStatus {
             &self.service_token.reload,
         ];
         let reloads = self.policies.iter().map(|policies| &policies.reload).chain(reloads);
-        for why in reloads.filter_map(|reload| reload.reason()) {
-            add(ProblemKind::RejectedFile, why);
+        for reason in reloads.filter_map(|reload| reload.reason()) {
+            add(ProblemKind::RejectedFile, reason);
         }
-        for (kind, why) in self.policies.iter().flat_map(|policies| policies.problems()) {
-            add(kind, why);
+        for (kind, reason) in self.policies.iter().flat_map(|policies| policies.problems()) {
+            add(kind, reason);
         }
         #[cfg(feature = "webhooks")]
-        for why in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
-            add(ProblemKind::Webhooks, why);
+        for reason in self.webhooks.iter().flat_map(|webhooks| webhooks.problems()) {
+            add(ProblemKind::Webhooks, reason);
         }
-        self.event_problems().into_iter().for_each(|why| add(ProblemKind::Events, why));
+        self.event_problems().into_iter().for_each(|reason| add(ProblemKind::Events, reason));
         if self.gate.is_draining() {
             add(ProblemKind::Stopping, "the node is stopping".to_owned());
         }

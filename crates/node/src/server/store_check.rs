@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     engine::Engine,
-    ids::{Boot, Secret, Session},
+    ids::{Boot, Incarnation, Secret},
     policy::PolicySet,
     store::{PageRequest, ShardCall, ShardChange},
     store_guard::StoreFailure,
@@ -13,7 +13,7 @@ use tidegate_core::{
 use tidegate_limiter::{
     CheckError, CheckRequest, Limiter, LimiterError, RateLimiter as _,
     config::StoreBackend,
-    internal::{CALL_MAX, LimiterSettings, connect_and_measure},
+    internal::{LimiterSettings, MAX_CALL, connect_and_measure},
     telemetry::Metrics,
 };
 use tidegate_store::{RedisStore, Store, StoreClaim, StoreError, StoreWarning};
@@ -24,21 +24,21 @@ use super::ServerError;
 use crate::config::NodeConfig;
 
 /// How long all trials may take together.
-const TRIALS_MAX: Duration = Duration::from_secs(7);
+const MAX_TRIALS: Duration = Duration::from_secs(7);
 /// How long the removal of the keys may take.
-const REMOVAL_MAX: Duration = Duration::from_millis(2_500);
+const MAX_REMOVAL: Duration = Duration::from_millis(2_500);
 /// How often the servers of a store that has several are checked, until all are connected.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long all servers may take to connect, after the first.
-const ALL_SERVERS_MAX: Duration = Duration::from_secs(2);
+const MAX_ALL_SERVERS: Duration = Duration::from_secs(2);
 /// How many callers are tried to find one whose server runs.
-const CALLERS_MAX: u32 = 256;
+const MAX_CALLERS: u32 = 256;
 const QUEUE_ADVICE: &str = "If you run `tidegate webhook`, give it another Redis";
 const POLICIES: &str = r#"
 [[policy]]
 name = "trial"
 key = ["user"]
-limit = [{ name = "two", quantity = 2, window = "400d", scope = "global" }]
+limit = [{ name = "two", quota = 2, window = "400d", scope = "global" }]
 "#;
 
 /// Which limits work on a store. The worst is the greatest.
@@ -59,7 +59,7 @@ enum TrialError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Check(#[from] CheckError),
-    #[error("they took more than {TRIALS_MAX:?}: the server is too slow, or too far away")]
+    #[error("they took more than {MAX_TRIALS:?}: the server is too slow, or too far away")]
     TimedOut,
     #[error("they were interrupted")]
     Interrupted,
@@ -147,8 +147,9 @@ pub async fn check_store(
     // An ACL may allow only keys that begin with the namespace and a colon.
     let namespace = format!("{}:check-{:08x}", settings.namespace, rand::random::<u32>());
     let node_namespace = std::mem::replace(&mut settings.namespace, namespace.clone());
-    (settings.calls.timeout, settings.calls.breaker.p95) = (CALL_MAX, None);
-    let (is_spread, clock) = (settings.url.is_spread(), SystemClock::start());
+    (settings.calls.timeout, settings.calls.breaker.p95) = (MAX_CALL, None);
+    let is_spread = settings.url.is_spread();
+    let clock = SystemClock::start();
     let store = Arc::new(Store::on_redis(settings, config.limiter.store_claim(), clock));
     let Store::Redis(redis) = &*store else { return Err(no_redis().into()) };
     let trials = Trials {
@@ -166,16 +167,16 @@ pub async fn check_store(
     let unfinished = tokio::select! {
         () = Box::pin(trials.run(&mut report)) => None,
         () = store.maintain() => None,
-        () = time::sleep(TRIALS_MAX) => Some(TrialError::TimedOut),
+        () = time::sleep(MAX_TRIALS) => Some(TrialError::TimedOut),
         () = interrupt => Some(TrialError::Interrupted),
     };
-    if let Some(why) = unfinished {
+    if let Some(reason) = unfinished {
         let has_decided = report.findings.iter().any(|finding| finding.subject == "checks");
         let working = if has_decided { WorkingLimits::Some } else { WorkingLimits::None };
-        report.add("other trials", working, Err(why));
+        report.add("other trials", working, Err(reason));
     }
     // Probes have stopped, so none writes a key again.
-    let removed = time::timeout(REMOVAL_MAX, redis.remove_keys()).await;
+    let removed = time::timeout(MAX_REMOVAL, redis.remove_keys()).await;
     let removed = removed.unwrap_or(Err(StoreFailure::Timeout.into()));
     if store.has_worked() {
         let result = match removed {
@@ -231,11 +232,11 @@ impl Trials<'_> {
     async fn connection(&self, round_trip: Duration) -> Result<String, TrialError> {
         let all_connected = async {
             while !self.store.unavailable().is_empty() {
-                time::sleep(LOOK_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
             }
         };
         let round_trip = format!("round trip {:.1} ms", round_trip.as_secs_f64() * 1e3);
-        if time::timeout(ALL_SERVERS_MAX, all_connected).await.is_err() {
+        if time::timeout(MAX_ALL_SERVERS, all_connected).await.is_err() {
             return Err(TrialError::ServersDown { round_trip, servers: self.store.unavailable() });
         }
         let version = self.redis.findings().version.map(|version| format!(", {version}"));
@@ -272,13 +273,14 @@ impl Trials<'_> {
         limiter.start();
         let mut failure = None;
         // Where some servers are down, another caller may be on one that runs.
-        'callers: for caller in (0..CALLERS_MAX).map(|number| number.to_string()) {
-            let (attributes, mut answers) = ([("user", &*caller)], [false; 3]);
-            for allowed in &mut answers {
+        'callers: for caller in (0..MAX_CALLERS).map(|number| number.to_string()) {
+            let attributes = [("user", &*caller)];
+            let mut responses = [false; 3];
+            for allowed in &mut responses {
                 let decision = limiter.check(CheckRequest::new(&attributes, 1)).await;
                 let decision = decision?;
                 if decision.degraded {
-                    failure = limiter.recent_store_refusal().or_else(|| self.store.last_error());
+                    failure = limiter.recent_store_rejection().or_else(|| self.store.last_error());
                     if self.store.unavailable().is_empty() {
                         break 'callers;
                     }
@@ -286,11 +288,11 @@ impl Trials<'_> {
                 }
                 *allowed = decision.allowed;
             }
-            return match answers {
+            return match responses {
                 [true, true, false] => {
                     Ok("a limit of 2 admitted two checks, and refused the third".into())
                 }
-                _ => Err(TrialError::LostWrites(answers)),
+                _ => Err(TrialError::LostWrites(responses)),
             };
         }
         Err(TrialError::Store(failure.unwrap_or_else(|| StoreFailure::Timeout.into())))
@@ -298,14 +300,14 @@ impl Trials<'_> {
 
     fn limiter(&self) -> Limiter {
         let Self { config, clock, .. } = self;
-        let session = Session {
+        let incarnation = Incarnation {
             id: config.limiter.id.clone(),
             boot: Boot(SystemClock::boot_number(rand::random())),
         };
         let mut standalone = config.limiter.clone();
         standalone.cluster = None;
-        let mut settings = standalone.engine_settings(&session);
-        settings.call_max = Some(CALL_MAX);
+        let mut settings = standalone.engine_settings(&incarnation);
+        settings.max_call_time = Some(MAX_CALL);
         let random = Box::new(StdRng::from_rng(&mut rand::rng()));
         let engine = Engine::new(settings, clock.now(), clock.cluster_guess(), random);
         Limiter::new(
@@ -314,8 +316,8 @@ impl Trials<'_> {
             Arc::new(PolicySet::parse(POLICIES).expect("the text is a constant")),
             LimiterSettings {
                 secret: Secret(rand::random()),
-                remember: clock::span(config.limiter.remember),
-                deadline: 2 * clock::duration(CALL_MAX),
+                idempotency_ttl: clock::span(config.limiter.idempotency_ttl),
+                deadline: 2 * clock::duration(MAX_CALL),
             },
             Arc::new(Metrics::new()),
             *clock,

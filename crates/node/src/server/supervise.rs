@@ -13,9 +13,9 @@ pub(super) fn task_result(ended: Result<io::Result<()>, JoinError>) -> io::Resul
 
 /// The error for a part that ended although it should not have.
 pub(super) fn unexpected_end(what: &str, ended: io::Result<()>) -> ServerError {
-    let why =
+    let reason =
         ended.map_or_else(|error| format!("{what} broke: {error}"), |()| format!("{what} ended"));
-    ServerError::Broken(io::Error::other(why))
+    ServerError::Broken(io::Error::other(reason))
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use tidegate_core::{
 };
 use tidegate_limiter::config::{CLUSTER_PORT, NodeAddress};
 use tidegate_store::RedisUrl;
-use tidegate_system::{certs::Authority, files::directory_of};
+use tidegate_system::{certs::CertificateAuthority, files::directory_of};
 
 use crate::cli::{
     arguments::GivenUrl,
@@ -90,7 +90,7 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     DirBuilder::new().recursive(true).mode(0o700).create(out).map_err(unwritable(out))?;
     // Only at first: another authority or secret would keep a further region out of the cluster.
     if known.is_empty() {
-        create_folder(&out.join("ca"), |folder| certs::write_ca(folder, None))?;
+        create_directory(&out.join("ca"), |dir| certs::write_ca(dir, None))?;
         for name in ["secret", "admin-token"] {
             create(&out.join(name), &random_secret())?;
         }
@@ -98,21 +98,24 @@ pub(crate) fn run(args: &Setup) -> Result<Exit, CliError> {
     // Directories from earlier versions have no service token yet.
     create(&out.join(SERVICE_TOKEN_FILE), &random_secret())?;
     let service_token = &read(&out.join(SERVICE_TOKEN_FILE))?;
-    let authority = Authority::read(&out.join("ca")).map_err(CliError::usage)?;
-    let (secret, token) = (read(&out.join("secret"))?, read(&out.join("admin-token"))?);
+    let issuer = CertificateAuthority::read(&out.join("ca")).map_err(CliError::usage)?;
+    let secret = read(&out.join("secret"))?;
+    let token = read(&out.join("admin-token"))?;
     create(&out.join(POLICIES_FILE), &policies)?;
     let list: Vec<_> =
         all.iter().map(|(region, address)| format!("{region}={address}\n")).collect();
     replace(&out.join(REGIONS_FILE), &list.concat())?;
 
     for (region, redis) in new.iter().zip(&urls) {
-        let cert = authority.sign(*region).map_err(CliError::usage)?;
-        let (ca, secret, token) = (authority.cert_pem(), &secret, &token);
+        let cert = issuer.sign(*region).map_err(CliError::usage)?;
+        let ca = issuer.cert_pem();
+        let secret = &secret;
+        let token = &token;
         let files =
             RegionFiles { region, all: &all, ca, cert: &cert, secret, token, service_token, redis };
         let files = if args.helm { files.for_helm() } else { files.for_machines(&policies) };
-        create_folder(&out.join(region.as_str()), |folder| {
-            files.iter().try_for_each(|(name, text)| create(&folder.join(name), text))
+        create_directory(&out.join(region.as_str()), |dir| {
+            files.iter().try_for_each(|(name, text)| create(&dir.join(name), text))
         })?;
     }
     output::line(&texts::next_steps(out, &new, args.helm, new.len() < all.len()));
@@ -137,24 +140,23 @@ fn redis_url(template: &str, region: &RegionName) -> Result<String, CliError> {
 /// The regions of earlier runs.
 fn read_regions(out: &Path) -> Result<BTreeMap<RegionName, String>, CliError> {
     let path = out.join(REGIONS_FILE);
-    let mut folders = fs::read_dir(out).into_iter().flatten().flatten().map(|entry| entry.path());
-    let has_settings = |folder: &PathBuf| {
-        ["node.toml", "values.yaml"].iter().any(|name| folder.join(name).exists())
-    };
+    let mut dirs = fs::read_dir(out).into_iter().flatten().flatten().map(|entry| entry.path());
+    let has_settings =
+        |dir: &PathBuf| ["node.toml", "values.yaml"].iter().any(|name| dir.join(name).exists());
     // Without the list, a further region would found a cluster of its own.
     if !path.exists()
-        && let Some(folder) = folders.find(has_settings)
+        && let Some(dir) = dirs.find(has_settings)
     {
         return Err(CliError::usage(format_args!(
             "{} has settings, but {} is missing: write a line REGION=ADDRESS for each region into it, or choose another --out",
-            folder.display(),
+            dir.display(),
             path.display()
         )));
     }
     let text = if path.exists() { read(&path)? } else { String::new() };
     let regions =
         text.lines().filter(|line| !line.is_empty()).map(region).collect::<Result<_, _>>();
-    regions.map_err(|why| CliError::usage(format_args!("{}: {why}", path.display())))
+    regions.map_err(|reason| CliError::usage(format_args!("{}: {reason}", path.display())))
 }
 
 fn with_new_regions(
@@ -202,8 +204,8 @@ fn read_policies(args: &Setup) -> Result<String, CliError> {
             path.display()
         )));
     }
-    let policies = PolicySet::parse(&text).map_err(|mistakes| {
-        let lines: Vec<_> = mistakes.iter().map(|one| one.in_source(path.display())).collect();
+    let policies = PolicySet::parse(&text).map_err(|errors| {
+        let lines: Vec<_> = errors.iter().map(|one| one.in_source(path.display())).collect();
         CliError::usage(lines.join("\n"))
     })?;
     for warning in policies.warnings(true).into_iter().chain(adapter_warning(&policies)) {
@@ -256,7 +258,7 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
 }
 
 /// Has `fill` write a folder under another name, and then renames it. Does nothing if the folder exists.
-fn create_folder(
+fn create_directory(
     path: &Path,
     fill: impl FnOnce(&Path) -> Result<(), CliError>,
 ) -> Result<(), CliError> {

@@ -92,8 +92,8 @@ secret_file = "secret"
 replicaCount: 2
 store: {{ kind: redis, existingSecret: tidegate }}
 tokens:
-  operators: {{ existingSecret: tidegate }}
-  gateways: {{ existingSecret: tidegate, existingSecretKey: service-token }}
+  admin: {{ existingSecret: tidegate }}
+  service: {{ existingSecret: tidegate, existingSecretKey: service-token }}
 cluster:
   enabled: true
   existingSecret: tidegate

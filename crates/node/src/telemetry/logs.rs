@@ -17,7 +17,7 @@ const FILTER_VARIABLE: &str = "RUST_LOG";
 const FILTER_DEFAULT: &str = "info";
 /// Libraries that read what strangers send. They warn of each broken connection, so a stranger could fill the log.
 /// Metrics count what is refused. `RUST_LOG=h2=warn` shows the warnings all the same.
-const FILTER_STRANGERS: &str = "h2=error,quinn_proto=error,rustls=error";
+const NOISY_DEPENDENCY_FILTER: &str = "h2=error,quinn_proto=error,rustls=error";
 
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -121,7 +121,8 @@ impl<W: Write> Write for Indented<W> {
 fn parse_filter(filter: String) -> Result<EnvFilter, BadLogFilter> {
     // The most specific directive wins, and then the last one. So only a filter that names these libraries or the audit
     // log changes their level.
-    match EnvFilter::builder().parse(format!("{FILTER_STRANGERS},{}=info,{filter}", audit::TARGET))
+    match EnvFilter::builder()
+        .parse(format!("{NOISY_DEPENDENCY_FILTER},{}=info,{filter}", audit::TARGET))
     {
         Ok(parsed) => Ok(parsed),
         Err(source) => Err(BadLogFilter::Filter { filter, source }),

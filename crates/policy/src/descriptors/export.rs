@@ -6,7 +6,7 @@ use super::{
     DescriptorNode, DescriptorRule, Descriptors, Domain, Rate,
     tree::{PathStep, fits},
 };
-use crate::{IpNetwork, IpNetworkError, NAME_CHARS_MAX};
+use crate::{IpNetwork, IpNetworkError, MAX_NAME_CHARS};
 
 const HEAD: &str = "\
 # Policies for Tidegate, translated from descriptors of envoyproxy/ratelimit.
@@ -80,7 +80,7 @@ impl PolicyFileWriter {
         });
         let mut name = words.collect::<Vec<_>>().join("-");
         // Leaves room for a number.
-        name.truncate(NAME_CHARS_MAX - 8);
+        name.truncate(MAX_NAME_CHARS - 8);
         if name.is_empty() || self.names.contains(&name) {
             name += &format!(".{}", self.names.len() + 1);
         }
@@ -96,7 +96,8 @@ fn conditions_and_key(
     differences: &mut Vec<&'static str>,
 ) -> (Vec<String>, Vec<String>) {
     let mut matches = Vec::from([format!("domain = {}", pattern(&domain.name))]);
-    let (mut named, mut key) = (BTreeSet::from(["domain"]), Vec::new());
+    let mut named = BTreeSet::from(["domain"]);
+    let mut key = Vec::new();
     for &PathStep { level, node } in path {
         if !named.insert(&node.key) {
             differences.push(
@@ -156,8 +157,8 @@ fn policy_text(
         format!("[{}]", key.concat())
     };
     let shadow = if is_shadow { "shadow = true\n" } else { "" };
-    let (limit, seconds) =
-        (format!("per-{}", rate.unit.as_str()), rate.unit.length().as_secs_ceil());
+    let limit = format!("per-{}", rate.unit.as_str());
+    let seconds = rate.unit.length().as_secs_ceil();
     let window = match seconds {
         86_400.. => format!("{}d", seconds / 86_400),
         3_600 => "1h".into(),
@@ -166,13 +167,13 @@ fn policy_text(
     };
     let mut text = format!(
         "[[policy]]\nname = \"{name}\"\nmatch = {{ {} }}\nkey = {key}\n{shadow}\
-         limit = [{{ name = \"{limit}\", quantity = {}, window = \"{window}\", scope = \"region\" }}]\n",
+         limit = [{{ name = \"{limit}\", quota = {}, window = \"{window}\", scope = \"region\" }}]\n",
         matches.join(", "),
-        rate.quantity.max(1),
+        rate.quota.max(1),
     );
-    if rate.quantity == 0 {
+    if rate.quota == 0 {
         // Only an override can block.
-        text += &format!("override = [{{ match = {{}}, quantity = {{ {limit} = 0 }} }}]\n");
+        text += &format!("override = [{{ match = {{}}, quota = {{ {limit} = 0 }} }}]\n");
     }
     text
 }

@@ -73,17 +73,17 @@ impl Domain {
             ..Policy::new(&policy_name(&name), Vec::new())
         };
         let mut by_rate = hashbrown::HashMap::new();
-        // The largest quantity of each window comes first, and stands for the limit.
-        for (rate, refuses) in rates.into_iter().rev() {
-            let policy = settings.policy(&name, rate, refuses).expect("a year is a valid window");
+        // The largest quota of each window comes first, and stands for the limit.
+        for (rate, denies) in rates.into_iter().rev() {
+            let policy = settings.policy(&name, rate, denies).expect("a year is a valid window");
             let mut limit = policy.limit(0).clone();
             if whole.limits.last().is_none_or(|last| last.id != limit.id) {
                 whole.limits.push(limit.clone());
-                // A descriptor may bring any quantity, and peers are believed up to the largest one.
-                limit = Limit { quantity: u32::MAX.into(), ..limit };
+                // A descriptor may bring any quota, and peers are believed up to the largest one.
+                limit = Limit { quota: u32::MAX.into(), ..limit };
             }
             whole.adjusted.push(AdjustedLimit { limit, tier: "".into() });
-            by_rate.insert((rate, refuses), Arc::new(policy));
+            by_rate.insert((rate, denies), Arc::new(policy));
         }
         Self { name, settings, root, policy: whole.into(), by_rate }
     }
@@ -96,7 +96,8 @@ fn collisions(domains: &[Domain]) -> impl Iterator<Item = String> {
         .iter()
         .flat_map(|domain| domain.policy.limits.iter().map(|limit| (limit.id, &domain.name)));
     limits.filter_map(move |(id, name)| {
-        let (one, other) = (QuotedText(owners.insert(id, name)?), QuotedText(name));
+        let one = QuotedText(owners.insert(id, name)?);
+        let other = QuotedText(name);
         Some(format!("limits of the domains {one} and {other} have by chance the same number: rename one of them"))
     })
 }
@@ -104,11 +105,12 @@ fn collisions(domains: &[Domain]) -> impl Iterator<Item = String> {
 /// A hash of everything that decides.
 fn fingerprint(domains: &[Domain], settings: &DescriptorSettings) -> u64 {
     let mut hasher = CallerHasher::new(&Secret([0; 16]))
-        .numbers(&[settings.count_refused.into(), settings.shadow.into()]);
+        .numbers(&[settings.count_denied.into(), settings.shadow.into()]);
     for Domain { name, settings, root, .. } in domains {
         let DomainSettings { scope, consistency, on_store_failure } = settings;
-        let (scope, promise, failure) =
-            (scope.as_str(), consistency.as_str(), on_store_failure.as_str());
+        let scope = scope.as_str();
+        let promise = consistency.as_str();
+        let failure = on_store_failure.as_str();
         hasher.add(&format!("{name} {scope} {promise} {failure}"));
         root.visit(&mut Vec::new(), &mut |path| {
             let Some(step) = path.last() else { return };
@@ -116,10 +118,9 @@ fn fingerprint(domains: &[Domain], settings: &DescriptorSettings) -> u64 {
             [key, value].into_iter().for_each(|part| hasher.add(part));
             hasher.add(&format!("{} {shares_threshold}", path.len()));
             if let Some(DescriptorRule { name, rate, replaces, is_shadow, is_quota }) = rule {
-                let (window, quantity) =
-                    rate.map(|rate| (rate.window_name(), rate.quantity)).unwrap_or_default();
-                hasher
-                    .add(&format!("{quantity} {window} {is_shadow} {is_quota} {}", replaces.len()));
+                let (window, quota) =
+                    rate.map(|rate| (rate.window_name(), rate.quota)).unwrap_or_default();
+                hasher.add(&format!("{quota} {window} {is_shadow} {is_quota} {}", replaces.len()));
                 replaces.iter().chain([name]).for_each(|part| hasher.add(part));
             }
         });

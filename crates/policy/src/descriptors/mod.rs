@@ -2,7 +2,7 @@
 //!
 //! The files and the matching rules are those of [envoyproxy/ratelimit](https://github.com/envoyproxy/ratelimit).
 //! A tree may have tens of thousands of limits, and the engine needs few. So all limits of a domain with the same window
-//! are one [`Limit`] with several quantities, and the descriptor's entries are the caller.
+//! are one [`Limit`] with several quotas, and the descriptor's entries are the caller.
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, sync::Arc, vec::Vec};
 
@@ -38,7 +38,7 @@ pub struct DescriptorSettings {
     /// Whether several files may have the same domain.
     pub merge_domains: bool,
     /// Whether all costs of a refused call are counted. Otherwise only those that exceed their own limit are.
-    pub count_refused: bool,
+    pub count_denied: bool,
     /// Whether every call passes, whatever its statuses are.
     pub shadow: bool,
     /// By the name of a domain. `*` is for all domains without settings of their own.
@@ -47,7 +47,7 @@ pub struct DescriptorSettings {
 
 impl Default for DescriptorSettings {
     fn default() -> Self {
-        Self { merge_domains: false, count_refused: true, shadow: false, domains: BTreeMap::new() }
+        Self { merge_domains: false, count_denied: true, shadow: false, domains: BTreeMap::new() }
     }
 }
 
@@ -124,10 +124,10 @@ impl Descriptors {
                 }
                 let unit =
                     rule.rate.map_or("unknown", |rate| rate.unit.as_str()).to_ascii_uppercase();
-                let (quantity, shadow) =
-                    (rule.rate.map_or(0, |rate| rate.quantity), rule.is_shadow);
+                let quota = rule.rate.map_or(0, |rate| rate.quota);
+                let shadow = rule.is_shadow;
                 text +=
-                    &format!(": unit={unit} requests_per_unit={quantity}, shadow_mode: {shadow}\n");
+                    &format!(": unit={unit} requests_per_unit={quota}, shadow_mode: {shadow}\n");
             });
         }
         text
@@ -206,8 +206,10 @@ impl Domain {
         entries: &[DescriptorEntry<'a>],
     ) -> Option<DescriptorMatch<'a>> {
         let mut hasher = self.hasher(secret);
-        let (mut metric_labels, mut detailed) = ([("", &[][..]); 2], [("", &[][..]); 2]);
-        let (mut level, mut last) = (&self.root, None);
+        let mut metric_labels = [("", &[][..]); 2];
+        let mut detailed = [("", &[][..]); 2];
+        let mut level = &self.root;
+        let mut last = None;
         for (depth, &(key, value)) in entries.iter().enumerate() {
             let node = level.find(key, value)?;
             let counted = if node.shares_threshold { node.value.as_bytes() } else { value };
@@ -235,14 +237,14 @@ impl Domain {
         hasher.finish()
     }
 
-    /// The policy that decides by a rate; its only limit is at index 0. Unless it `refuses`, it is in shadow.
+    /// The policy that decides by a rate; its only limit is at index 0. Unless it `denies`, it is in shadow.
     ///
     /// `None` if the limit is strict and the tree lacks its window: other regions would transfer none.
-    pub fn policy_for(&self, rate: Rate, refuses: bool) -> Option<Arc<Policy>> {
-        if let Some(policy) = self.by_rate.get(&(rate, refuses)) {
+    pub fn policy_for(&self, rate: Rate, denies: bool) -> Option<Arc<Policy>> {
+        if let Some(policy) = self.by_rate.get(&(rate, denies)) {
             return Some(Arc::clone(policy));
         }
-        let mut policy = self.settings.policy(&self.name, rate, refuses)?;
+        let mut policy = self.settings.policy(&self.name, rate, denies)?;
         let limit = &mut policy.limits[0];
         let is_known = self.policy.limits.iter().any(|known| known.id == limit.id);
         if !is_known && limit.is_eventual() {
@@ -260,15 +262,16 @@ impl Domain {
 
 impl DomainSettings {
     /// A policy with these settings and one limit; `None` if the rate's window is too long.
-    fn policy(self, domain: &str, rate: Rate, refuses: bool) -> Option<Policy> {
+    fn policy(self, domain: &str, rate: Rate, denies: bool) -> Option<Policy> {
         let Self { scope, consistency, on_store_failure } = self;
-        let (name, window, algorithm) =
-            (rate.window_name(), rate.window()?, Algorithm::FixedWindow);
-        let names = [domain, "envoy:", algorithm.as_str(), &window.shape(), scope.as_str()];
+        let name = rate.window_name();
+        let window = rate.window()?;
+        let algorithm = Algorithm::FixedWindow;
+        let names = [domain, "envoy:", algorithm.as_str(), &window.spec(), scope.as_str()];
         let id = limit_id(names, consistency.is_strict());
         let limit = Limit {
             name: name.into(),
-            quantity: rate.quantity.into(),
+            quota: rate.quota.into(),
             unit: None,
             window,
             anchor: None,
@@ -282,7 +285,7 @@ impl DomainSettings {
             id,
         };
         let policy = Policy::new(&policy_name(domain), [limit].into());
-        Some(Policy { on_store_failure, shadow: !refuses, ..policy })
+        Some(Policy { on_store_failure, shadow: !denies, ..policy })
     }
 }
 

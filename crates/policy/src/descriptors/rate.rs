@@ -56,7 +56,7 @@ impl TimeUnit {
     }
 }
 
-/// A quantity for each fixed window, such as 10 in 5 minutes.
+/// A quota for each fixed window, such as 10 in 5 minutes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rate {
     /// The unit of the window.
@@ -64,7 +64,7 @@ pub struct Rate {
     /// How many of these units the window has. It is 1 in files.
     pub multiplier: u32,
     /// What may be used in one window; 0 refuses every request.
-    pub quantity: u32,
+    pub quota: u32,
 }
 
 impl Rate {

@@ -8,12 +8,12 @@ use serde_saphyr::{
     DuplicateKeyPolicy, Error, MessageFormatter, Options, Spanned, UserMessageFormatter,
 };
 
-use crate::{ATTRIBUTES_MAX, PolicyError, error::QuotedText, suggest::choices};
+use crate::{MAX_ATTRIBUTES, PolicyError, error::QuotedText, suggest::choices};
 
 /// The most keys and values in a file. Expanded aliases count, since a short text can multiply them.
 const MAX_NODES: usize = 8_000_000;
 /// Each level of descriptors is a list and a mapping. The rest is for the innermost `rate_limit`.
-const MAX_DEPTH: usize = 2 * ATTRIBUTES_MAX + 8;
+const MAX_DEPTH: usize = 2 * MAX_ATTRIBUTES + 8;
 /// At that depth, an unoptimized decoder needs about 4 MB of stack, twice what a thread has by default.
 const DECODER_STACK_BYTES: usize = 16 << 20;
 

@@ -44,7 +44,7 @@ descriptors:
   shadow_mode: on
   rate_limit: { name: a, unit: day, requests_per_unit: 5, replaces: [name: a] }
 ";
-    let mistakes =
+    let errors =
         load_with(&[file, "domain: shop", ""], &DescriptorSettings::default()).unwrap_err();
     let expected = [
         r#"0.yaml:8: descriptor "route=/login" > "user", field "unit": unknown value "minutes"; did you mean "minute"?"#,
@@ -57,9 +57,9 @@ descriptors:
         r#"1.yaml:1: field "domain": 0.yaml has this domain already"#,
         r#"2.yaml:1: field "domain": is missing"#,
     ];
-    assert_eq!(mistakes.len(), expected.len(), "{mistakes:#?}");
-    for (mistake, start) in mistakes.iter().zip(expected) {
-        assert!(mistake.starts_with(start), "{mistake}");
+    assert_eq!(errors.len(), expected.len(), "{errors:#?}");
+    for (error, start) in errors.iter().zip(expected) {
+        assert!(error.starts_with(start), "{error}");
     }
 }
 
@@ -145,15 +145,13 @@ fn fifty_thousand_leaves_are_one_limit_of_the_engine() {
     };
     let trees =
         load(&format!("domain: shop\ndescriptors:\n{}", (0..50_000).map(leaf).collect::<String>()));
-    let quantity =
-        |value| find(&trees, &[("k", value)]).and_then(|found| Some(found.rule.rate?.quantity));
-    assert_eq!(["v49998", "v49999/x", "v49999"].map(quantity), [Some(49_998), Some(49_999), None]);
+    let quota =
+        |value| find(&trees, &[("k", value)]).and_then(|found| Some(found.rule.rate?.quota));
+    assert_eq!(["v49998", "v49999/x", "v49999"].map(quota), [Some(49_998), Some(49_999), None]);
     let id = trees.domains[0].policy.limits[0].id;
     let policies = PolicySet::default().with_descriptors(trees.into());
     assert_eq!(policies.with_domains().map(|policy| policy.limits.len()).sum::<usize>(), 1);
-    assert!(
-        [0, 7, 49_999].iter().all(|quantity| policies.limit_with_quantity(id, *quantity).is_some())
-    );
+    assert!([0, 7, 49_999].iter().all(|quota| policies.limit_with_quota(id, *quota).is_some()));
 }
 
 #[test]
@@ -183,14 +181,15 @@ fn under_strict_a_descriptor_can_bring_only_a_window_of_the_files() {
     };
     let file =
         "domain: shop\ndescriptors: [{key: k, rate_limit: {unit: hour, requests_per_unit: 5}}]";
-    let (strict, regional) = (load_with(&[file], &settings).unwrap(), load(file));
+    let strict = load_with(&[file], &settings).unwrap();
+    let regional = load(file);
     for (unit, multiplier, expected) in [
         (TimeUnit::Hour, 1, [true, true]),
         (TimeUnit::Minute, 5, [false, true]),
         (TimeUnit::Year, 2, [false, false]),
         (TimeUnit::Hour, 0, [false, false]),
     ] {
-        let rate = Rate { unit, multiplier, quantity: 99 };
+        let rate = Rate { unit, multiplier, quota: 99 };
         assert_eq!(
             [&strict, &regional].map(|trees| trees.domains[0].policy_for(rate, true).is_some()),
             expected
@@ -214,8 +213,7 @@ descriptors:
 "#,
     );
     let (text, differences) = trees.to_policy_file();
-    let policies =
-        PolicySet::parse(&text).unwrap_or_else(|mistakes| panic!("{mistakes:?} in {text}"));
+    let policies = PolicySet::parse(&text).unwrap_or_else(|errors| panic!("{errors:?} in {text}"));
     assert!(differences.iter().any(|line| line.contains("quota_mode")), "{differences:?}");
     let plans = [
         "a\"b?",
@@ -240,10 +238,10 @@ descriptors:
         let limits = policies
             .matching(&attributes)
             .flat_map(|policy| policy.limits_for(&attributes).map(|at| policy.limit(at)));
-        let limits: Vec<_> = limits.map(|limit| (limit.quantity, Some(limit.window))).collect();
+        let limits: Vec<_> = limits.map(|limit| (limit.quota, Some(limit.window))).collect();
         assert_eq!(
             limits,
-            Vec::from_iter(rate.map(|rate| (rate.quantity.into(), rate.window()))),
+            Vec::from_iter(rate.map(|rate| (rate.quota.into(), rate.window()))),
             "{entries:?} in {text}"
         );
     }

@@ -58,8 +58,8 @@ pub(super) struct PathStep<'a> {
 impl DescriptorLevel {
     /// Adds a node. Returns false, and adds nothing, if another one has its key and value.
     pub(super) fn insert(&mut self, node: DescriptorNode) -> bool {
-        let (index, position) =
-            (self.by_key.entry(node.key.clone()).or_default(), self.nodes.len());
+        let index = self.by_key.entry(node.key.clone()).or_default();
+        let position = self.nodes.len();
         let first = match node.value.as_bytes() {
             [] => index.any.get_or_insert(position),
             value => index.exact.entry(value.into()).or_insert(position),
@@ -107,7 +107,8 @@ impl DescriptorLevel {
 /// so nothing is tried twice.
 pub(super) fn fits(pattern: &str, value: &[u8]) -> bool {
     let mut parts = pattern.split('*').map(str::as_bytes);
-    let (first, last) = (parts.next().unwrap_or_default(), parts.next_back().unwrap_or_default());
+    let first = parts.next().unwrap_or_default();
+    let last = parts.next_back().unwrap_or_default();
     let between = value.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
     let after = |rest: &[u8], part: &[u8]| {
         Some(rest.windows(part.len()).position(|window| window == part)? + part.len())

@@ -13,7 +13,7 @@ use super::{
     DescriptorLevel, DescriptorNode, DescriptorRule, DescriptorTable, Located, Rate, TimeUnit,
 };
 use crate::{
-    ATTRIBUTES_MAX, PolicyError,
+    MAX_ATTRIBUTES, PolicyError,
     error::{ErrorList, QuotedText},
     suggest::unknown_value,
 };
@@ -82,8 +82,8 @@ impl Validator {
 
     fn add_children(&mut self, parent: &DescriptorTable, level: &mut DescriptorLevel) {
         for (index, table) in parent.descriptors.iter().flat_map(|list| &list.value).enumerate() {
-            if self.path.len() == ATTRIBUTES_MAX {
-                let message = format!("a descriptor has at most {ATTRIBUTES_MAX} entries");
+            if self.path.len() == MAX_ATTRIBUTES {
+                let message = format!("a descriptor has at most {MAX_ATTRIBUTES} entries");
                 return self.error(table.line, "descriptors", message);
             }
 
@@ -157,11 +157,11 @@ impl Validator {
             let known = TimeUnit::ALL.map(TimeUnit::as_str);
             self.error(name.line, "unit", unknown_value(&name.value, &known));
         }
-        let quantity = self.quantity(table);
-        Some(Rate { unit: unit?, multiplier: 1, quantity })
+        let quota = self.quota(table);
+        Some(Rate { unit: unit?, multiplier: 1, quota })
     }
 
-    fn quantity(&mut self, table: &Table) -> u32 {
+    fn quota(&mut self, table: &Table) -> u32 {
         let Some(Located { line, value }) = table.value.requests_per_unit else {
             self.warn(table.line, "", "has no \"requests_per_unit\", so it refuses every request");
             return 0;

@@ -1,4 +1,4 @@
-//! Validates tiers and overrides: other quantities for some callers.
+//! Validates tiers and overrides: other quotas for some callers.
 
 use alloc::{format, vec::Vec};
 
@@ -12,7 +12,7 @@ use super::{
     tables::{MAX_OVERRIDES, MAX_TIERS, Map, OverrideTable, PolicyTable, TierTable},
 };
 use crate::{
-    AdjustedLimit, Adjustment, Adjustments, Limit, Override, Overrides, Policy, QUANTITY_MAX, Tier,
+    AdjustedLimit, Adjustment, Adjustments, Limit, MAX_QUOTA, Override, Overrides, Policy, Tier,
     Until,
     suggest::{choices, unknown_value},
 };
@@ -29,10 +29,10 @@ pub(super) fn apply(table: &PolicyTable, policy: &mut Policy, errors: &mut Error
     builder.policy.overrides = Overrides::new(overrides.collect());
 }
 
-/// Builds each adjusted limit once, however many overrides have the same quantity.
+/// Builds each adjusted limit once, however many overrides have the same quota.
 struct Builder<'a> {
     policy: &'a mut Policy,
-    /// The positions of adjusted limits, by tier, limit and quantity.
+    /// The positions of adjusted limits, by tier, limit and quota.
     positions: HashMap<(&'a str, usize, u64), u32>,
 }
 
@@ -44,49 +44,44 @@ impl<'a> Builder<'a> {
         // The map is sorted by name, as the binary search for a tier requires.
         for (name, table) in tiers.get_ref() {
             let name = name.get_ref().as_str();
-            let quantities = match &table.get_ref().quantity {
-                Some(table) => self.quantities(table, name, errors),
+            let quotas = match &table.get_ref().quota {
+                Some(table) => self.quotas(table, name, errors),
                 // An empty tier only keeps its name from being reported as unknown.
                 None => Adjustments::default(),
             };
-            self.policy.tiers.push(Tier { name: name.into(), quantities });
+            self.policy.tiers.push(Tier { name: name.into(), quotas });
         }
     }
 
     fn build_override(&mut self, table: &OverrideTable, errors: &mut Errors) -> Override {
         let matches = conditions(&table.r#match, errors);
-        let quantities = self.quantities(&table.quantity, "", errors);
+        let quotas = self.quotas(&table.quota, "", errors);
         let until = table.until.as_ref().and_then(|value| errors.check(until(value)));
 
         // A caller's bucket is one record, so each request with the smaller size would truncate its usage.
         let mut attributes = matches.iter().map(|condition| &*condition.attribute);
         if let Some(attribute) = attributes.find(|name| matches!(*name, "route" | "method"))
-            && let Some(Limit { name, .. }) = self.resized_bucket(&quantities)
+            && let Some(Limit { name, .. }) = self.resized_bucket(&quotas)
         {
             let message = format!(
                 "names \"{attribute}\", but limit \"{name}\" is a bucket, which has one size for all requests of a caller: write a policy of its own for these requests"
             );
             errors.push(invalid(&table.r#match, message));
         }
-        Override { matches, quantities, until: until.unwrap_or(Until::NEVER) }
+        Override { matches, quotas, until: until.unwrap_or(Until::NEVER) }
     }
 
-    fn resized_bucket(&self, quantities: &Adjustments) -> Option<&Limit> {
+    fn resized_bucket(&self, quotas: &Adjustments) -> Option<&Limit> {
         (0..self.policy.limits.len()).find_map(|index| {
-            let Adjustment::Quantity(position) = quantities.of(index)? else { return None };
+            let Adjustment::Quota(position) = quotas.of(index)? else { return None };
             let limit = self.policy.limit(position as usize);
-            (limit.bucket().is_some() && limit.quantity > 0).then_some(limit)
+            (limit.bucket().is_some() && limit.quota > 0).then_some(limit)
         })
     }
 
-    fn quantities(
-        &mut self,
-        table: &Map<Value>,
-        tier: &'a str,
-        errors: &mut Errors,
-    ) -> Adjustments {
+    fn quotas(&mut self, table: &Map<Value>, tier: &'a str, errors: &mut Errors) -> Adjustments {
         if table.get_ref().is_empty() {
-            errors.push(invalid(table, "is empty: write quantity = { hourly = 50_000 }"));
+            errors.push(invalid(table, "is empty: write quota = { hourly = 50_000 }"));
         }
         let changes = table.get_ref().iter().filter_map(|(name, value)| {
             let index = errors.check(self.limit_index(name))?;
@@ -109,24 +104,24 @@ impl<'a> Builder<'a> {
         index: usize,
         tier: &'a str,
     ) -> Result<Adjustment, Invalid> {
-        let quantity = match value.get_ref() {
+        let quota = match value.get_ref() {
             Value::String(text) if text == "unlimited" => return Ok(Adjustment::Unlimited),
             Value::String(text) => return Err(invalid(value, unknown_value(text, &["unlimited"]))),
             other => other.as_integer().and_then(|number| u64::try_from(number).ok()),
         };
-        let Some(quantity @ ..=QUANTITY_MAX) = quantity else {
-            return Err(invalid(value, format!("must be a whole number from 0 to {QUANTITY_MAX}")));
+        let Some(quota @ ..=MAX_QUOTA) = quota else {
+            return Err(invalid(value, format!("must be a whole number from 0 to {MAX_QUOTA}")));
         };
-        if let Some(position) = self.positions.get(&(tier, index, quantity)) {
-            return Ok(Adjustment::Quantity(*position));
+        if let Some(position) = self.positions.get(&(tier, index, quota)) {
+            return Ok(Adjustment::Quota(*position));
         }
 
         let Policy { limits, adjusted, .. } = &mut *self.policy;
-        let limit = limits[index].with_quantity(quantity).map_err(|error| invalid(value, error))?;
+        let limit = limits[index].with_quota(quota).map_err(|error| invalid(value, error))?;
         let position = (limits.len() + adjusted.len()) as u32;
         adjusted.push(AdjustedLimit { limit, tier: tier.into() });
-        self.positions.insert((tier, index, quantity), position);
-        Ok(Adjustment::Quantity(position))
+        self.positions.insert((tier, index, quota), position);
+        Ok(Adjustment::Quota(position))
     }
 }
 

@@ -10,11 +10,11 @@ use super::{
     tables::{MATCHER_SYNTAX, MAX_PATTERNS, Map, Matcher, OneOrMany},
     values,
 };
-use crate::{ATTRIBUTES_MAX, Condition, Glob, IpNetwork, IpNetworkError, ValuePattern};
+use crate::{Condition, Glob, IpNetwork, IpNetworkError, MAX_ATTRIBUTES, ValuePattern};
 
 pub(super) fn conditions(table: &Map<Matcher>, errors: &mut Errors) -> Vec<Condition> {
-    if table.get_ref().len() > ATTRIBUTES_MAX {
-        errors.push(invalid(table, format!("names more than {ATTRIBUTES_MAX} attributes")));
+    if table.get_ref().len() > MAX_ATTRIBUTES {
+        errors.push(invalid(table, format!("names more than {MAX_ATTRIBUTES} attributes")));
         return Vec::new();
     }
     table.get_ref().iter().filter_map(|(name, matcher)| condition(name, matcher, errors)).collect()

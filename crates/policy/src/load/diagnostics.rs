@@ -20,10 +20,17 @@ use crate::{
 };
 
 /// Fields of earlier releases, each with its migration advice.
-const REMOVED_FIELDS: &[(&str, &str)] = &[(
-    "overdraft",
-    "was removed along with consistency = \"bounded\": delete it, and add the margin to the quantity if you need one",
-)];
+const REMOVED_FIELDS: &[(&str, &str)] = &[
+    (
+        "overdraft",
+        "was removed along with consistency = \"bounded\": delete it, and add the margin to the quota if you need one",
+    ),
+    (
+        "reserve",
+        "was removed: delete it. A reservation always holds its full cost. To hold less, reserve a smaller cost and \
+         settle the actual one",
+    ),
+];
 
 /// How to write a field that is missing or has the wrong type.
 const EXAMPLES: &[(&str, &str)] = &[
@@ -34,8 +41,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("name", r#"name = "my-name""#),
     ("match", r#"match = { tenant = "acme" }"#),
     ("key", r#"key = ["api_key", "ip"], or key = [] to count all requests together"#),
-    ("show", r#"show = ["customer"]"#),
-    ("quantity", "quantity = 5000 in a limit, or quantity = { hourly = 5000 } elsewhere"),
+    ("labels", r#"labels = ["customer"]"#),
+    ("quota", "quota = 5000 in a limit, or quota = { hourly = 5000 } elsewhere"),
     ("window", r#"window = "1h""#),
     ("notify", r#"notify = ["80%", "100%"]"#),
 ];

@@ -13,8 +13,8 @@ use super::{
     values,
 };
 use crate::{
-    Algorithm, AlgorithmKind, Consistency, Limit, Scope, WAIT_MAX, algorithms::why_not_global,
-    ban::BAN_MIN, identity::limit_id,
+    Algorithm, AlgorithmKind, Consistency, Limit, MAX_WAIT, Scope,
+    algorithms::regional_only_reason, ban::MIN_BAN, identity::limit_id,
 };
 
 const NEEDS_WINDOW: &str = "is for use in a window, and a concurrency limit has none: leave it out";
@@ -27,13 +27,12 @@ impl LimitTable {
         id: Option<&str>,
         errors: &mut Errors,
     ) -> Option<Limit> {
-        let quantity = errors.check(values::quantity(&self.quantity));
+        let quota = errors.check(values::quota(&self.quota));
         let unit = self.unit.as_ref().and_then(|text| errors.check(values::name(text)));
         let anchor = self.anchor.as_ref().and_then(|text| errors.check(values::attribute(text)));
         let window = self.window(errors);
         let kind = errors.check(self.algorithm_kind(window));
-        let algorithm =
-            kind.and_then(|kind| errors.check(self.algorithm(kind, quantity?, window?)));
+        let algorithm = kind.and_then(|kind| errors.check(self.algorithm(kind, quota?, window?)));
         let scope = errors.check(self.scope(algorithm));
         let consistency = scope.and_then(|scope| errors.check(self.consistency(scope, kind)));
         let wait = consistency.and_then(|consistency| errors.check(self.wait(consistency)));
@@ -41,11 +40,11 @@ impl LimitTable {
         let notify = self.notify(kind, errors);
 
         let name = self.name.get_ref().as_str();
-        let identity = [policy_id?, id?, algorithm?.as_str(), &window?.shape(), scope?.as_str()];
+        let identity = [policy_id?, id?, algorithm?.as_str(), &window?.spec(), scope?.as_str()];
         Some(Limit {
             name: name.into(),
             explicit_id: id.filter(|id| *id != name).map(Into::into),
-            quantity: quantity?,
+            quota: quota?,
             unit,
             window: window?,
             anchor,
@@ -78,7 +77,7 @@ impl LimitTable {
     fn algorithm(
         &self,
         kind: AlgorithmKind,
-        quantity: u64,
+        quota: u64,
         window: Window,
     ) -> Result<Algorithm, Invalid> {
         if let Some(shaper) = self.shaper.as_ref().filter(|_| kind != AlgorithmKind::LeakyBucket) {
@@ -88,12 +87,8 @@ impl LimitTable {
         }
 
         let algorithm = match (kind, &self.burst) {
-            (AlgorithmKind::TokenBucket, _) => {
-                Algorithm::TokenBucket(self.bucket(quantity, window)?)
-            }
-            (AlgorithmKind::LeakyBucket, _) => {
-                Algorithm::LeakyBucket(self.bucket(quantity, window)?)
-            }
+            (AlgorithmKind::TokenBucket, _) => Algorithm::TokenBucket(self.bucket(quota, window)?),
+            (AlgorithmKind::LeakyBucket, _) => Algorithm::LeakyBucket(self.bucket(quota, window)?),
             (AlgorithmKind::FixedWindow, None) => Algorithm::FixedWindow,
             (AlgorithmKind::SlidingWindow, None) => Algorithm::SlidingWindow,
             (AlgorithmKind::SlidingLog, None) => Algorithm::SlidingLog,
@@ -103,15 +98,15 @@ impl LimitTable {
                 return Err(invalid(burst, message));
             }
         };
-        algorithm.check_quantity(quantity).map_err(|error| invalid(&self.quantity, error))?;
+        algorithm.check_quota(quota).map_err(|error| invalid(&self.quota, error))?;
         Ok(algorithm)
     }
 
-    fn bucket(&self, quantity: u64, window: Window) -> Result<Bucket, Invalid> {
-        let burst = self.burst.as_ref().unwrap_or(&self.quantity);
-        let Some(bucket) = Bucket::new(quantity, window, values::quantity(burst)?) else {
+    fn bucket(&self, quota: u64, window: Window) -> Result<Bucket, Invalid> {
+        let burst = self.burst.as_ref().unwrap_or(&self.quota);
+        let Some(bucket) = Bucket::new(quota, window, values::quota(burst)?) else {
             let message = format!(
-                "a bucket of {burst} cannot be counted exactly with this quantity and window: make the bucket smaller, or the window shorter or rounder"
+                "a bucket of {burst} cannot be counted exactly with this quota and window: make the bucket smaller, or the window shorter or rounder"
             );
             return Err(invalid(burst, message));
         };
@@ -121,7 +116,8 @@ impl LimitTable {
 
     /// A limit is global by default, unless its algorithm needs a single store.
     fn scope(&self, algorithm: Option<Algorithm>) -> Result<Scope, Invalid> {
-        let (Some(reason), Some(text)) = (algorithm.and_then(why_not_global), &self.algorithm)
+        let (Some(reason), Some(text)) =
+            (algorithm.and_then(regional_only_reason), &self.algorithm)
         else {
             return values::scope(self.scope.as_ref(), Scope::Global);
         };
@@ -165,10 +161,10 @@ impl LimitTable {
         }
 
         let wait = values::duration(text)?;
-        if wait > WAIT_MAX {
+        if wait > MAX_WAIT {
             let message = format!(
                 "\"{text}\" is longer than \"{}s\": write about two round trips between your regions, such as \"500ms\"",
-                WAIT_MAX.as_secs_ceil()
+                MAX_WAIT.as_secs_ceil()
             );
             return Err(invalid(text, message));
         }
@@ -183,7 +179,7 @@ impl LimitTable {
 
         let length = values::duration(text)?;
         match Window::new(length) {
-            Some(window) if length >= BAN_MIN => Ok(Some(window)),
+            Some(window) if length >= MIN_BAN => Ok(Some(window)),
             _ => Err(invalid(text, format!("\"{text}\" is not within \"1s\" to \"400d\""))),
         }
     }

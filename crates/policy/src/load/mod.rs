@@ -13,13 +13,14 @@ use toml::{
     de::{DeTable, Deserializer},
 };
 
-use crate::{FILE_BYTES_MAX, POLICIES_MAX, Policy, PolicyError, PolicySet};
+use crate::{MAX_FILE_BYTES, MAX_POLICIES, Policy, PolicyError, PolicySet};
 use diagnostics::{Errors, Source};
 use tables::FileTable;
 
 pub use diagnostics::unknown_field_hint;
 pub use domain::DomainTable;
 pub use nesting::too_deep;
+pub use renamed::{DeprecatedKey, upgrade_keys};
 pub use schema::json_schema;
 
 mod adjustments;
@@ -29,6 +30,7 @@ mod domain;
 mod limit;
 mod nesting;
 mod policy;
+mod renamed;
 mod schema;
 mod tables;
 #[cfg(test)]
@@ -43,6 +45,8 @@ type Text = Spanned<String>;
 pub struct PolicyFile {
     /// The policies in file order, each with the line of its name.
     pub policies: Vec<(Arc<Policy>, usize)>,
+    /// Warnings about deprecated keys.
+    pub deprecations: Vec<PolicyError>,
 }
 
 impl PolicyFile {
@@ -53,26 +57,34 @@ impl PolicyFile {
     /// The first syntax error, unknown or missing field, or value of the wrong type. If there is none, all invalid
     /// values in file order.
     pub fn parse(text: &str) -> Result<Self, Vec<PolicyError>> {
-        if text.len() > FILE_BYTES_MAX {
-            let message = format!("the file has more than {FILE_BYTES_MAX} bytes");
+        if text.len() > MAX_FILE_BYTES {
+            let message = format!("the file has more than {MAX_FILE_BYTES} bytes");
             return Err([PolicyError::at(1, message)].into());
         }
 
         let source = Source::new(text);
-        let root = parse_toml(&source).map_err(|error| [error])?;
+        let mut root = parse_toml(&source).map_err(|error| [error])?;
+        let locate =
+            |key: DeprecatedKey| PolicyError::at(source.line_at(key.span.start), key.message);
+        let deprecated = upgrade_keys(root.get_mut()).map_err(|conflict| [locate(conflict)])?;
+        let deprecations = deprecated.into_iter().map(locate).collect();
         let file = FileTable::deserialize(Deserializer::from(root))
             .map_err(|error| [source.decoding_error(&error)])?;
 
         let mut errors = Errors::default();
         let mut validator = policy::Validator::new(&source);
         let mut policies = Vec::new();
-        for table in errors.at_most(POLICIES_MAX, &file.policy) {
+        for table in errors.at_most(MAX_POLICIES, &file.policy) {
             if let Some(policy) = validator.policy(table, &mut errors) {
                 policies.push((Arc::new(policy), source.line_of(&table.get_ref().name)));
             }
         }
 
-        if errors.count() == 0 { Ok(Self { policies }) } else { Err(source.locate(errors)) }
+        if errors.count() == 0 {
+            Ok(Self { policies, deprecations })
+        } else {
+            Err(source.locate(errors))
+        }
     }
 
     /// Whether the text has the key `policy`. This tells a deliberate `policy = []` from a truncated file.
@@ -89,13 +101,15 @@ impl PolicySet {
     /// See [`PolicyFile::parse`].
     pub fn parse(text: &str) -> Result<Self, Vec<PolicyError>> {
         let file = PolicyFile::parse(text)?;
-        Ok(Self::new(file.policies.into_iter().map(|(policy, _)| policy).collect()))
+        let policies = file.policies.into_iter().map(|(policy, _)| policy).collect();
+        let deprecations = file.deprecations.iter().map(|warning| format!("line {warning}"));
+        Ok(Self::new(policies).with_deprecations(deprecations.collect()))
     }
 }
 
 fn parse_toml<'a>(source: &Source<'a>) -> Result<Spanned<DeTable<'a>>, PolicyError> {
     if let Some(offset) = too_deep(source.text) {
-        let message = format!("more than {} nested brackets and dots", nesting::DEPTH_MAX);
+        let message = format!("more than {} nested brackets and dots", nesting::MAX_DEPTH);
         return Err(PolicyError::at(source.line_at(offset), message));
     }
     DeTable::parse(source.text).map_err(|error| {

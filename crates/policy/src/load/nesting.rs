@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 /// The deepest that one statement may nest, counted in brackets and dots.
-pub(super) const DEPTH_MAX: usize = 64;
+pub(super) const MAX_DEPTH: usize = 64;
 
 /// Where `text` nests deeper than 64 levels, if it does. For text that is not TOML either result is possible.
 pub fn too_deep(text: &str) -> Option<usize> {
@@ -49,7 +49,7 @@ pub fn too_deep(text: &str) -> Option<usize> {
             }
             _ => {}
         }
-        if depth > DEPTH_MAX {
+        if depth > MAX_DEPTH {
             return Some(at);
         }
         at += 1;
@@ -96,9 +96,9 @@ mod tests {
     #[test]
     fn depth_is_brackets_and_dots_of_one_statement() {
         let dots = |n| "a.".repeat(n) + "a = 1\n";
-        assert_eq!(too_deep(&dots(DEPTH_MAX)), None);
-        assert_eq!(too_deep(&dots(DEPTH_MAX + 1)), Some(129));
-        assert_eq!(too_deep(&dots(DEPTH_MAX).repeat(9)), None);
+        assert_eq!(too_deep(&dots(MAX_DEPTH)), None);
+        assert_eq!(too_deep(&dots(MAX_DEPTH + 1)), Some(129));
+        assert_eq!(too_deep(&dots(MAX_DEPTH).repeat(9)), None);
         assert_eq!(too_deep(&("x = ".to_string() + &"[".repeat(64) + &"]".repeat(64))), None);
         assert!(too_deep(&"[\n".repeat(65)).is_some());
         assert!(too_deep(&"{a.b = ".repeat(33)).is_some());

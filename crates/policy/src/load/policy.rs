@@ -7,7 +7,7 @@ use alloc::{
     vec::Vec,
 };
 
-use tidegate_model::{amount::UNITS_MAX, ids::LimitId};
+use tidegate_model::{amount::MAX_UNITS, ids::LimitId};
 use toml::Spanned;
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
     values,
 };
 use crate::{
-    ATTRIBUTES_MAX, AdjustedLimit, LIMITS_MAX, Limit, OnStoreFailure, Policy, SHOW_MAX,
+    AdjustedLimit, Limit, MAX_ATTRIBUTES, MAX_LABELS, MAX_LIMITS, OnStoreFailure, Policy,
     error::QuotedText,
 };
 
@@ -70,7 +70,7 @@ impl<'a> Validator<'a> {
         let Some(tables) = &policy.limit else { return Vec::new() };
         let mut names = Namespace::default();
         let mut limits = Vec::new();
-        for spanned in errors.at_most(LIMITS_MAX, tables.get_ref()) {
+        for spanned in errors.at_most(MAX_LIMITS, tables.get_ref()) {
             let table = spanned.get_ref();
             let id = errors.check(names.claim(&table.name, table.id.as_ref(), self.source));
             let Some(limit) = table.validate(policy_id, id.as_deref(), errors) else { continue };
@@ -118,23 +118,17 @@ impl Namespace {
 
 impl PolicyTable {
     fn without_limits(&self, errors: &mut Errors) -> Policy {
-        if let Some(reserve) = self.reserve.as_ref().filter(|text| text.get_ref() != "full") {
-            let message = "must be \"full\" or left out. \"expected\" was removed, because a caller could train it to \
-                exceed a budget. To hold less, reserve a smaller cost and settle the actual one";
-            errors.push(invalid(reserve, message));
-        }
-
-        let key = errors.at_most(ATTRIBUTES_MAX, &self.key);
+        let key = errors.at_most(MAX_ATTRIBUTES, &self.key);
         let failure_mode = errors.check(values::on_store_failure(self.on_store_failure.as_ref()));
         Policy {
             id: self.id.as_ref().unwrap_or(&self.name).get_ref().as_str().into(),
             matches: self.r#match.iter().flat_map(|table| conditions(table, errors)).collect(),
             key: key.iter().map(|names| key_alternative(names, errors)).collect(),
-            show: self.show(errors),
+            labels: self.labels(errors),
             on_store_failure: failure_mode.unwrap_or(OnStoreFailure::Degrade),
             shadow: self.shadow,
-            reserve_max: self
-                .reserve_max
+            max_reserve: self
+                .max_reserve
                 .as_ref()
                 .and_then(|text| errors.check(values::percent(text))),
             request_limits: self.request_limits,
@@ -142,9 +136,9 @@ impl PolicyTable {
         }
     }
 
-    fn show(&self, errors: &mut Errors) -> Vec<Box<str>> {
+    fn labels(&self, errors: &mut Errors) -> Vec<Box<str>> {
         let mut names = Vec::new();
-        for text in errors.at_most(SHOW_MAX, &self.show) {
+        for text in errors.at_most(MAX_LABELS, &self.labels) {
             let Some(name) = errors.check(values::attribute(text)) else { continue };
             if names.contains(&name) {
                 errors.push(invalid(text, format!("names {} twice", QuotedText(&name))));
@@ -175,7 +169,7 @@ fn key_alternative(alternative: &Spanned<OneOrMany>, errors: &mut Errors) -> Vec
             "an alternative names no attribute: write key = [] to count all requests together";
         errors.push(invalid(alternative, message));
     }
-    let names = errors.at_most(ATTRIBUTES_MAX, &names);
+    let names = errors.at_most(MAX_ATTRIBUTES, &names);
     names.iter().filter_map(|name| errors.check(values::attribute(name))).collect()
 }
 
@@ -194,11 +188,11 @@ fn check_limit_count(policy: &Spanned<PolicyTable>, limits: &[Limit]) -> Result<
     let units = limits.iter().flat_map(|limit| &limit.unit).collect::<BTreeSet<_>>().len();
     let message = if limits.is_empty() {
         "is empty: a policy has at least one [[policy.limit]]".into()
-    } else if limits.len() + bans > LIMITS_MAX {
-        format!("has more than {LIMITS_MAX} limits, since one with `ban` counts twice: remove some")
-    } else if units > UNITS_MAX {
+    } else if limits.len() + bans > MAX_LIMITS {
+        format!("has more than {MAX_LIMITS} limits, since one with `ban` counts twice: remove some")
+    } else if units > MAX_UNITS {
         format!(
-            "the limits have {units} units, and a request may have at most {UNITS_MAX}: use fewer"
+            "the limits have {units} units, and a request may have at most {MAX_UNITS}: use fewer"
         )
     } else {
         return Ok(());

@@ -11,7 +11,7 @@ use super::{
     tables::{FileTable, MAX_PATTERNS, MatcherTable},
     values::{CONSISTENCIES, FAILURE_MODES, SCOPES},
 };
-use crate::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, AlgorithmKind, GLOB_BYTES_MAX, QUANTITY_MAX};
+use crate::{AlgorithmKind, MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES, MAX_GLOB_BYTES, MAX_QUOTA};
 
 /// The JSON Schema (draft 7) of a policy file.
 pub fn json_schema() -> Schema {
@@ -45,12 +45,12 @@ macro_rules! syntax {
 
 syntax! {
     Name(_) { "type": "string", "pattern": "^[A-Za-z0-9._-]{1,64}$" }
-    Attribute(_) { "type": "string", "minLength": 1, "maxLength": ATTRIBUTE_BYTES_MAX }
+    Attribute(_) { "type": "string", "minLength": 1, "maxLength": MAX_ATTRIBUTE_BYTES }
     Duration(_) { "type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$" }
     Percentage(_) { "type": "string", "pattern": r"^(100(\.0{1,4})?|0?[0-9]{1,2}(\.[0-9]{1,4})?)%$" }
     Timestamp(_) { "type": "string", "pattern": "^[0-9]{4}-[0-9]{2}-[0-9]{2}[Tt ][0-9:.]+([Zz]|[+-][0-9:]+)$" }
-    Pattern(_) { "type": "string", "maxLength": GLOB_BYTES_MAX }
-    Quantity(_) { "type": "integer", "minimum": 1, "maximum": QUANTITY_MAX }
+    Pattern(_) { "type": "string", "maxLength": MAX_GLOB_BYTES }
+    Quota(_) { "type": "integer", "minimum": 1, "maximum": MAX_QUOTA }
     Scope(_) { "type": "string", "enum": SCOPES.map(crate::Scope::as_str) }
     OnStoreFailure(_) { "type": "string", "enum": FAILURE_MODES.map(crate::OnStoreFailure::as_str) }
     Consistency(_) {
@@ -69,19 +69,19 @@ syntax! {
         "type": "string",
         "anyOf": [{ "enum": CalendarUnit::ALL.map(CalendarUnit::as_str) }, Duration::json_schema(generator)],
     }
-    KeyAlternative(generator) { "anyOf": one_or_many::<Attribute>(generator, ATTRIBUTES_MAX) }
+    KeyAlternative(generator) { "anyOf": one_or_many::<Attribute>(generator, MAX_ATTRIBUTES) }
     Patterns(generator) { "anyOf": one_or_many::<Pattern>(generator, MAX_PATTERNS) }
     Conditions(generator) {
         "type": "object",
-        "maxProperties": ATTRIBUTES_MAX,
+        "maxProperties": MAX_ATTRIBUTES,
         "propertyNames": Attribute::json_schema(generator),
         "additionalProperties": { "anyOf": [Pattern::json_schema(generator), MatcherTable::json_schema(generator)] },
     }
-    Quantities(_) {
+    Quotas(_) {
         "type": "object",
         "minProperties": 1,
         "additionalProperties": {
-            "anyOf": [{ "type": "integer", "minimum": 0, "maximum": QUANTITY_MAX }, { "enum": ["unlimited"] }],
+            "anyOf": [{ "type": "integer", "minimum": 0, "maximum": MAX_QUOTA }, { "enum": ["unlimited"] }],
         },
     }
 }
@@ -96,20 +96,18 @@ fn one_or_many<T: JsonSchema>(generator: &mut SchemaGenerator, max: usize) -> [S
 const fn describe_algorithm(algorithm: AlgorithmKind) -> &'static str {
     match algorithm {
         AlgorithmKind::FixedWindow => {
-            "Counts in the current window. Around its end, a caller may use the quantity twice."
+            "Counts in the current window. Around its end, a caller may use the quota twice."
         }
         AlgorithmKind::SlidingWindow => {
             "Counts the current window, and a proportional part of the previous one."
         }
         AlgorithmKind::SlidingLog => "Counts exactly what was used within the last `window`.",
-        AlgorithmKind::TokenBucket => {
-            "`quantity` tokens come back in each `window`, up to `burst`."
-        }
+        AlgorithmKind::TokenBucket => "`quota` tokens come back in each `window`, up to `burst`.",
         AlgorithmKind::LeakyBucket => {
-            "A bucket of `burst` units leaks `quantity` units in each `window`."
+            "A bucket of `burst` units leaks `quota` units in each `window`."
         }
         AlgorithmKind::Concurrency => {
-            "Allows `quantity` requests at a time. Each holds a slot until it is released, for `window` at most."
+            "Allows `quota` requests at a time. Each holds a slot until it is released, for `window` at most."
         }
     }
 }

@@ -20,7 +20,7 @@ use serde::{
 use toml::{Spanned, Value};
 
 use super::{Text, schema};
-use crate::{ATTRIBUTES_MAX, LIMITS_MAX, POLICIES_MAX, SHOW_MAX};
+use crate::{MAX_ATTRIBUTES, MAX_LABELS, MAX_LIMITS, MAX_POLICIES};
 
 pub(super) const MAX_TIERS: usize = 1_000;
 pub(super) const MAX_OVERRIDES: usize = 100_000;
@@ -42,7 +42,7 @@ pub(super) struct FileTable {
     /// The policies, each as `[[policy]]`. Every policy whose `match` fits a request applies to it. To have none, write
     /// `policy = []`.
     #[serde(default)]
-    #[schemars(with = "Vec<PolicyTable>", length(max = POLICIES_MAX))]
+    #[schemars(with = "Vec<PolicyTable>", length(max = MAX_POLICIES))]
     pub(super) policy: Vec<Spanned<PolicyTable>>,
 }
 
@@ -66,13 +66,13 @@ pub(super) struct PolicyTable {
     pub(super) r#match: Option<Map<Matcher>>,
     /// What identifies the caller, such as `["api_key", ["tenant", "route"]]`: the first element whose attributes are
     /// all present counts. Requests that fit no element count as one shared caller. `[]` counts all requests together.
-    #[schemars(with = "Vec<schema::KeyAlternative>", length(max = ATTRIBUTES_MAX))]
+    #[schemars(with = "Vec<schema::KeyAlternative>", length(max = MAX_ATTRIBUTES))]
     pub(super) key: Vec<Spanned<OneOrMany>>,
     /// The attributes by which lists, exports and events name a caller. Their values are kept in the store, cut at 256
     /// bytes.
     #[serde(default)]
-    #[schemars(with = "Vec<schema::Attribute>", length(max = SHOW_MAX), extend("uniqueItems" = true))]
-    pub(super) show: Vec<Text>,
+    #[schemars(with = "Vec<schema::Attribute>", length(max = MAX_LABELS), extend("uniqueItems" = true))]
+    pub(super) labels: Vec<Text>,
     /// What happens to checks while the store is unavailable. `degrade` limits by the last known counts, `open` admits,
     /// and `closed` denies. `strict` limits always deny then, so `open` is an error with them.
     #[schemars(with = "schema::OnStoreFailure", default, extend("default" = "degrade"))]
@@ -80,26 +80,23 @@ pub(super) struct PolicyTable {
     /// Counts requests and never denies them. Responses and metrics show what would be denied.
     #[serde(default)]
     pub(super) shadow: bool,
-    /// With `full`, a reservation holds its whole cost. There is no other value.
-    #[schemars(with = "String", default, extend("enum" = ["full"]), extend("default" = "full"))]
-    pub(super) reserve: Option<Text>,
-    /// The most that a caller's reservations may hold in one region, of each limit's quantity or burst. By default,
+    /// The most that a caller's reservations may hold in one region, of each limit's quota or burst. By default,
     /// they may hold all of it.
     #[schemars(with = "schema::Percentage", default)]
-    pub(super) reserve_max: Option<Text>,
+    pub(super) max_reserve: Option<Text>,
     /// Accepts limits that come with a request. The node needs `listen.token_file` for that.
     #[serde(default)]
     pub(super) request_limits: bool,
     /// The limits, each as `[[policy.limit]]`. Only a policy with `request_limits` may have none. A request must fit
     /// all of them. All policies that apply to one request may have 16 limits together.
-    #[schemars(with = "Vec<LimitTable>", default, length(min = 1, max = LIMITS_MAX))]
+    #[schemars(with = "Vec<LimitTable>", default, length(min = 1, max = MAX_LIMITS))]
     pub(super) limit: Option<Spanned<Vec<Spanned<LimitTable>>>>,
-    /// Other quantities for requests whose attribute `tier` has a certain value, each as `[policy.tier.NAME]`. An empty
-    /// or unknown tier has the limits' own quantities.
+    /// Other quotas for requests whose attribute `tier` has a certain value, each as `[policy.tier.NAME]`. An empty
+    /// or unknown tier has the limits' own quotas.
     #[schemars(with = "BTreeMap<String, TierTable>", default, extend("maxProperties" = MAX_TIERS))]
     pub(super) tier: Option<Map<TierTable>>,
-    /// Other quantities for some callers, each as `[[policy.override]]`. Only the first that fits a request counts. For
-    /// limits that it does not name, the tier's quantity counts, or else the limit's.
+    /// Other quotas for some callers, each as `[[policy.override]]`. Only the first that fits a request counts. For
+    /// limits that it does not name, the tier's quota counts, or else the limit's.
     #[serde(default)]
     #[schemars(with = "Vec<OverrideTable>", length(max = MAX_OVERRIDES))]
     pub(super) r#override: Vec<Spanned<OverrideTable>>,
@@ -122,8 +119,8 @@ pub(super) struct LimitTable {
     pub(super) id: Option<Text>,
     /// How many units a caller may use in each window. A request uses its cost, which is 1 by default. `sliding-log`
     /// and `concurrency` allow at most 1,000.
-    #[schemars(with = "schema::Quantity")]
-    pub(super) quantity: Spanned<u64>,
+    #[schemars(with = "schema::Quota")]
+    pub(super) quota: Spanned<u64>,
     /// Charges the limit what a request's `costs` has for this unit, such as `tokens`, instead of its `cost`. A request
     /// without the unit is charged 0. The limits of one request have at most 4 units.
     #[schemars(with = "schema::Name", default)]
@@ -142,9 +139,9 @@ pub(super) struct LimitTable {
     /// How use is counted. Calendar windows support only `fixed-window`. Another algorithm starts the counts at zero.
     #[schemars(with = "schema::Algorithm", default, extend("default" = "fixed-window"))]
     pub(super) algorithm: Option<Text>,
-    /// How many units a `token-bucket` or `leaky-bucket` holds at a time. The default is the quantity. Only buckets
+    /// How many units a `token-bucket` or `leaky-bucket` holds at a time. The default is the quota. Only buckets
     /// have it.
-    #[schemars(with = "schema::Quantity", default)]
+    #[schemars(with = "schema::Quota", default)]
     pub(super) burst: Option<Spanned<u64>>,
     /// Tells each admitted request how long to wait (`delay_ms`), so that requests go on at a steady rate. Only a
     /// regional `leaky-bucket` has it.
@@ -167,7 +164,7 @@ pub(super) struct LimitTable {
     /// 16 limits. `concurrency` limits cannot have it.
     #[schemars(with = "schema::Duration", default)]
     pub(super) ban: Option<Text>,
-    /// Sends an event to the node's `notify.url` when a caller has used so much of its quantity, such as `["80%",
+    /// Sends an event to the node's `notify.url` when a caller has used so much of its quota, such as `["80%",
     /// "100%"]`. `concurrency` limits cannot have it.
     #[schemars(with = "Vec<schema::Percentage>", default, length(max = MAX_THRESHOLDS))]
     pub(super) notify: Option<Spanned<Vec<Text>>>,
@@ -176,10 +173,10 @@ pub(super) struct LimitTable {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table under [policy.tier.NAME]")]
 pub(super) struct TierTable {
-    /// The tier's quantities by the names of limits, such as `{ hourly = 50_000 }`. `"unlimited"` lifts a limit, and 0
+    /// The tier's quotas by the names of limits, such as `{ hourly = 50_000 }`. `"unlimited"` lifts a limit, and 0
     /// denies every request.
-    #[schemars(with = "schema::Quantities", default)]
-    pub(super) quantity: Option<Map<Value>>,
+    #[schemars(with = "schema::Quotas", default)]
+    pub(super) quota: Option<Map<Value>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -189,10 +186,10 @@ pub(super) struct OverrideTable {
     /// `route` or `method`.
     #[schemars(with = "schema::Conditions")]
     pub(super) r#match: Map<Matcher>,
-    /// The quantities of each caller by the names of limits, such as `{ hourly = 10_000 }`. `"unlimited"` lifts a
+    /// The quotas of each caller by the names of limits, such as `{ hourly = 10_000 }`. `"unlimited"` lifts a
     /// limit, and 0 denies every request.
-    #[schemars(with = "schema::Quantities")]
-    pub(super) quantity: Map<Value>,
+    #[schemars(with = "schema::Quotas")]
+    pub(super) quota: Map<Value>,
     /// When the override ends: a time with an offset, in quotes, such as `"2027-03-01T00:00:00Z"`. Nodes follow it
     /// without a reload.
     #[schemars(with = "schema::Timestamp", default)]

@@ -10,7 +10,7 @@ use super::{
     diagnostics::{Invalid, invalid},
 };
 use crate::{
-    ATTRIBUTE_BYTES_MAX, Consistency, OnStoreFailure, QUANTITY_MAX, Scope,
+    Consistency, MAX_ATTRIBUTE_BYTES, MAX_QUOTA, OnStoreFailure, Scope,
     error::QuotedText,
     suggest::unknown_value,
     syntax::{check_name, parse_percent},
@@ -28,21 +28,21 @@ pub(super) fn name(text: &Text) -> Result<Box<str>, Invalid> {
 
 pub(super) fn attribute(text: &Text) -> Result<Box<str>, Invalid> {
     let name = text.get_ref().as_str();
-    if (1..=ATTRIBUTE_BYTES_MAX).contains(&name.len()) {
+    if (1..=MAX_ATTRIBUTE_BYTES).contains(&name.len()) {
         return Ok(name.into());
     }
     let message = format!(
-        "{} is not the name of an attribute: it has {} bytes, not 1 to {ATTRIBUTE_BYTES_MAX}",
+        "{} is not the name of an attribute: it has {} bytes, not 1 to {MAX_ATTRIBUTE_BYTES}",
         QuotedText(name),
         name.len()
     );
     Err(invalid(text, message))
 }
 
-pub(super) fn quantity(number: &Spanned<u64>) -> Result<u64, Invalid> {
+pub(super) fn quota(number: &Spanned<u64>) -> Result<u64, Invalid> {
     match *number.get_ref() {
-        quantity @ 1..=QUANTITY_MAX => Ok(quantity),
-        _ => Err(invalid(number, format!("must be a whole number from 1 to {QUANTITY_MAX}"))),
+        quota @ 1..=MAX_QUOTA => Ok(quota),
+        _ => Err(invalid(number, format!("must be a whole number from 1 to {MAX_QUOTA}"))),
     }
 }
 

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::{ChaosTest, traffic};
 use crate::scenario::{
-    Scenario, ScenarioError, Variant, Variants, folder_of, parse_policies, policy_text, read,
+    Scenario, ScenarioError, Variant, Variants, parent_dir, parse_policies, policy_text, read,
     read_policies, settings::error_at,
 };
 
@@ -43,7 +43,7 @@ impl ChaosTest {
             let variants = Variants::load(path)?;
             return Ok(Self::new(variants.name, variants.all));
         }
-        let (policies, _) = policy_text(source, &location, &folder_of(path))?;
+        let (policies, _) = policy_text(source, &location, &parent_dir(path))?;
         Self::with_alternatives(&Scenario::load(path)?, &policies)
     }
 

@@ -10,14 +10,14 @@ use tidegate_core::{
     time::{Micros, WindowId},
 };
 
-use super::{Book, Charge, Checker, Observation, RunFacts, Violations};
+use super::{Charge, Checker, History, Observation, RunMetadata, Violations};
 use crate::queue::SimTime;
 
 /// How long requests may be refused without a violation.
 const LONG: Micros = Micros::from_secs(5);
 
 /// After a longer gap between requests, the time of refusals starts anew.
-const REQUEST_GAP_MAX: Micros = Micros::from_millis(500);
+const MAX_REQUEST_GAP: Micros = Micros::from_millis(500);
 
 /// Requests of one cost, of one key, in one region: region, key and cost.
 type RequestClass = (usize, usize, u64);
@@ -26,51 +26,51 @@ type RequestClass = (usize, usize, u64);
 #[derive(Debug, Default)]
 pub(crate) struct Availability {
     /// When requests of a class were first and last refused in a window, although there was room.
-    refused: BTreeMap<RequestClass, (WindowId, SimTime, SimTime)>,
+    denied: BTreeMap<RequestClass, (WindowId, SimTime, SimTime)>,
     violations: Violations,
 }
 
 /// Whether the stores' records leave room for a charge. They also count charges whose replies were lost.
-fn stores_have_room(book: &Book, charge: &Charge) -> bool {
-    let Some(window) = book.window(charge.key, charge.window_id) else { return true };
+fn stores_have_capacity(history: &History, charge: &Charge) -> bool {
+    let Some(window) = history.window(charge.key, charge.window_id) else { return true };
     let usage = window.entries.iter().filter(|entry| entry.id.recipient.is_none());
     let newest =
         usage.map(|entry| entry.stored.iter().copied().fold(Counts::default(), Counts::max));
     let stored = newest.fold(Counts::default(), Counts::plus).net();
 
     // The denial was reported with a margin for units in transit, which lost replies may have used up.
-    let requests = if stored > window.net_admitted { book.regions as u64 } else { 1 };
-    stored + requests * charge.cost <= book.keys[charge.key].min_quantity(charge.window_id)
+    let requests = if stored > window.net_admitted { history.regions as u64 } else { 1 };
+    stored + requests * charge.cost <= history.keys[charge.key].min_quota(charge.window_id)
 }
 
 /// Whether the regions' shares add up to the quota. They may not in a window that started while weights were changing.
-fn is_fully_allocated(book: &Book, at: SimTime, charge: &Charge) -> bool {
-    let RunFacts { schedule, weights, .. } = &book.facts;
-    let start = book.keys[charge.key].window.start(charge.window_id);
+fn is_fully_allocated(history: &History, at: SimTime, charge: &Charge) -> bool {
+    let RunMetadata { schedule, weights, .. } = &history.metadata;
+    let start = history.keys[charge.key].window.start(charge.window_id);
     let age = schedule.cluster_time(at).since(start);
 
-    let is_settled = start < schedule.epoch || book.healthy_for(at) > age + LONG;
-    let has_all_regions = (0..book.regions).all(|region| book.facts.is_permanent(region));
+    let is_settled = start < schedule.epoch || history.healthy_for(at) > age + LONG;
+    let has_all_regions = (0..history.regions).all(|region| history.metadata.is_permanent(region));
     weights.len() == 1 || (is_settled && has_all_regions)
 }
 
 impl Availability {
-    fn check_denial(&mut self, book: &Book, at: SimTime, region: usize, charge: &Charge) {
+    fn check_denial(&mut self, history: &History, at: SimTime, region: usize, charge: &Charge) {
         let first_denial = (charge.window_id, at, at);
-        let streak = self.refused.entry((region, charge.key, charge.cost)).or_insert(first_denial);
+        let streak = self.denied.entry((region, charge.key, charge.cost)).or_insert(first_denial);
         // There may have been no requests in between.
-        if streak.0 != charge.window_id || at.since(streak.2) > REQUEST_GAP_MAX {
+        if streak.0 != charge.window_id || at.since(streak.2) > MAX_REQUEST_GAP {
             *streak = first_denial;
         }
         streak.2 = at;
 
         let denied_for = at.since(streak.1);
         if denied_for > LONG
-            && book.healthy_for(at) > LONG
-            && is_fully_allocated(book, at, charge)
-            && stores_have_room(book, charge)
+            && history.healthy_for(at) > LONG
+            && is_fully_allocated(history, at, charge)
+            && stores_have_capacity(history, charge)
         {
-            let window = book.keys[charge.key].show(charge.window_id);
+            let window = history.keys[charge.key].show(charge.window_id);
             let millis = denied_for.as_millis();
             let message = format_args!(
                 "{window}: {} units fit, but were denied for {millis} ms",
@@ -82,21 +82,27 @@ impl Availability {
 }
 
 impl Checker for Availability {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         // Wrong clocks suspend `strict` on purpose.
-        if book.facts.has_wrong_clocks {
+        if history.metadata.has_wrong_clocks {
             return;
         }
         match *seen {
-            Observation::Answered { life, allowed: true, charges, .. } => {
-                let region = book.lives[life].region;
+            Observation::Answered { incarnation, allowed: true, charges, .. } => {
+                let region = history.incarnations[incarnation].region;
                 for charge in charges {
-                    self.refused.remove(&(region, charge.key, charge.cost));
+                    self.denied.remove(&(region, charge.key, charge.cost));
                 }
             }
-            Observation::NeedlessRefusal { life, charges } => {
-                for charge in charges.iter().filter(|charge| charge.key < book.facts.followed) {
-                    self.check_denial(book, at, book.lives[life].region, charge);
+            Observation::NeedlessDenial { incarnation, charges } => {
+                for charge in charges.iter().filter(|charge| charge.key < history.metadata.followed)
+                {
+                    self.check_denial(
+                        history,
+                        at,
+                        history.incarnations[incarnation].region,
+                        charge,
+                    );
                 }
             }
             _ => {}
@@ -114,21 +120,21 @@ mod tests {
 
     #[test]
     fn a_client_that_is_refused_for_long_without_need_is_reported() {
-        let refuse = |bench: &mut CheckerBench<Availability>, ms| {
+        let deny = |bench: &mut CheckerBench<Availability>, ms| {
             let charges = [Charge { key: 0, window_id: WINDOW_ID, cost: 3 }];
             bench.observe_at(
                 AT + Micros::from_millis(ms),
-                Observation::NeedlessRefusal { life: 0, charges: &charges },
+                Observation::NeedlessDenial { incarnation: 0, charges: &charges },
             );
         };
-        let mut bench = CheckerBench::new(book(), Availability::default());
-        (0..12).for_each(|n| refuse(&mut bench, n * 400));
+        let mut bench = CheckerBench::new(history(), Availability::default());
+        (0..12).for_each(|n| deny(&mut bench, n * 400));
         bench.admit(0, 3);
-        (12..25).for_each(|n| refuse(&mut bench, n * 400));
+        (12..25).for_each(|n| deny(&mut bench, n * 400));
         assert_eq!(bench.checker.violations().count, 0, "one passed meanwhile");
-        refuse(&mut bench, 10_000);
+        deny(&mut bench, 10_000);
         assert_eq!(bench.checker.violations().count, 1);
-        refuse(&mut bench, 20_000);
+        deny(&mut bench, 20_000);
         assert_eq!(bench.checker.violations().count, 1, "nobody asked for long");
     }
 }

@@ -16,17 +16,17 @@ use tidegate_core::{
     time::Micros,
 };
 
-use super::{Book, Checker, Observation, Violations};
+use super::{Checker, History, Observation, Violations};
 use crate::queue::SimTime;
 
 /// Failures in a row open a breaker only when they last this long.
-const ROW_MIN: Micros = Micros::from_millis(100);
+const MIN_ROW: Micros = Micros::from_millis(100);
 /// Calls that may always wait for a store, however late its answers are.
-const WAIT_LEAST: u32 = 64;
+const MIN_WAIT: u32 = 64;
 /// Breakers measure by clocks that drift by one part in this number at most.
 const DRIFT: u64 = 100;
 /// Outcomes that are kept per life: more than any scenario has in a window.
-const NOTED_MAX: usize = 1 << 17;
+const MAX_NOTED: usize = 1 << 17;
 
 /// The outcome of one call.
 #[derive(Debug, Clone, Copy)]
@@ -52,37 +52,39 @@ struct ObservedBreaker {
     probes: u32,
     well: u32,
     /// Outcomes of calls since it last opened or closed.
-    noted: VecDeque<ObservedCall>,
+    recorded: VecDeque<ObservedCall>,
 }
 
 impl ObservedBreaker {
     /// The current streak of failures: how many, and for how long.
     fn failure_streak(&self) -> (usize, Micros) {
-        let row = || self.noted.iter().rev().take_while(|noted| noted.failed);
+        let row = || self.recorded.iter().rev().take_while(|recorded| recorded.failed);
         let span = row().next().zip(row().last()).map(|(last, first)| last.at.since(first.at));
         (row().count(), span.unwrap_or_default())
     }
 
     fn is_due_to_open(&self, settings: &BreakerSettings) -> bool {
         let (row, lasted) = self.failure_streak();
-        row >= settings.in_a_row as usize && lasted >= ROW_MIN + slack(lasted)
+        row >= settings.consecutive_failures as usize && lasted >= MIN_ROW + slack(lasted)
     }
 
     /// Whether the outcomes of calls are a reason to open.
     fn justifies(&self, settings: &BreakerSettings, cause: TripReason, at: SimTime) -> bool {
         // The window is divided, and its oldest part drops out as a whole: it may be longer by one part.
         let window = settings.window + settings.window.divided_by(10);
-        let recent = || self.noted.iter().filter(|n| at.since(n.at) <= window + slack(window));
+        let recent = || self.recorded.iter().filter(|n| at.since(n.at) <= window + slack(window));
         let count = |test: fn(&ObservedCall) -> bool| recent().filter(|n| test(n)).count() as u64;
         let calls = u64::from(settings.calls_min);
         match cause {
-            TripReason::InARow => self.failure_streak().0 >= settings.in_a_row as usize,
+            TripReason::ConsecutiveFailures => {
+                self.failure_streak().0 >= settings.consecutive_failures as usize
+            }
             TripReason::Failures => {
                 count(|n| n.failed) * 100 >= calls * u64::from(settings.failures_percent)
             }
             TripReason::Slow => count(|n| n.slow) * 20 > calls,
             TripReason::Unreachable => !self.reachable,
-            TripReason::Probe => self.noted.back().is_some_and(|n| n.failed || n.slow),
+            TripReason::Probe => self.recorded.back().is_some_and(|n| n.failed || n.slow),
         }
     }
 }
@@ -95,18 +97,19 @@ fn slack(span: Micros) -> Micros {
 /// Checks the circuit breakers.
 #[derive(Debug, Default)]
 pub(crate) struct BreakerChecker {
-    lives: Vec<ObservedBreaker>,
+    incarnations: Vec<ObservedBreaker>,
     violations: Violations,
 }
 
 impl BreakerChecker {
-    fn call(&mut self, book: &Book, at: SimTime, life: usize) {
-        let (known, store) = (&mut self.lives[life], &book.facts.store);
+    fn call(&mut self, history: &History, at: SimTime, incarnation: usize) {
+        let known = &mut self.incarnations[incarnation];
+        let store = &history.metadata.store;
         known.calls += 1;
         known.waiting += 1;
         let mut wrong = Vec::new();
-        if known.waiting > store.calls_max {
-            wrong.push(format!("{} calls wait; at most {} may", known.waiting, store.calls_max));
+        if known.waiting > store.max_calls {
+            wrong.push(format!("{} calls wait; at most {} may", known.waiting, store.max_calls));
         }
         if known.closed {
             if known.is_due_to_open(&store.breaker) {
@@ -123,36 +126,50 @@ impl BreakerChecker {
             if due.is_none_or(|due| at < due) {
                 wrong.push("called the store while its breaker was open".to_owned());
             }
-            let (made, most) = (known.probes, store.breaker.probes);
-            if made > most {
-                wrong
-                    .push(format!("made {made} calls while half open; at most {most} are allowed"));
+            let made = known.probes;
+            let max = store.breaker.probes;
+            if made > max {
+                wrong.push(format!("made {made} calls while half open; at most {max} are allowed"));
             }
         }
-        self.note(book, at, life, &wrong);
+        self.note(history, at, incarnation, &wrong);
     }
 
-    fn end(&mut self, book: &Book, life: usize, at: SimTime, call: u64, outcome: CallOutcome) {
-        let known = &mut self.lives[life];
+    fn end(
+        &mut self,
+        history: &History,
+        incarnation: usize,
+        at: SimTime,
+        call: u64,
+        outcome: CallOutcome,
+    ) {
+        let known = &mut self.incarnations[incarnation];
         known.waiting = known.waiting.saturating_sub(1);
         if call <= known.before || outcome == CallOutcome::NotSent {
             return; // it says nothing of the store as it is now
         }
         let failed = matches!(outcome, CallOutcome::TimedOut | CallOutcome::Failed);
-        let slow = book.facts.store.breaker.p95.is_some_and(|p95| match outcome {
+        let slow = history.metadata.store.breaker.p95.is_some_and(|p95| match outcome {
             CallOutcome::Answered(took) => took > p95,
             CallOutcome::TimedOut => true,
             CallOutcome::Failed | CallOutcome::NotSent => false,
         });
         known.well += u32::from(!failed && !slow);
-        known.noted.push_back(ObservedCall { at, failed, slow });
-        if known.noted.len() > NOTED_MAX {
-            known.noted.pop_front();
+        known.recorded.push_back(ObservedCall { at, failed, slow });
+        if known.recorded.len() > MAX_NOTED {
+            known.recorded.pop_front();
         }
     }
 
-    fn change(&mut self, book: &Book, at: SimTime, life: usize, change: BreakerTransition) {
-        let (known, settings) = (&mut self.lives[life], &book.facts.store.breaker);
+    fn change(
+        &mut self,
+        history: &History,
+        at: SimTime,
+        incarnation: usize,
+        change: BreakerTransition,
+    ) {
+        let known = &mut self.incarnations[incarnation];
+        let settings = &history.metadata.store.breaker;
         let mut wrong = Vec::new();
         match change {
             BreakerTransition::Opened { cause, wait } => {
@@ -171,21 +188,21 @@ impl BreakerChecker {
         known.closed = change == BreakerTransition::Closed;
         known.before = known.calls;
         (known.probes, known.well) = (0, 0);
-        known.noted.clear();
-        self.note(book, at, life, &wrong);
+        known.recorded.clear();
+        self.note(history, at, incarnation, &wrong);
     }
 
     /// Without a connection an open breaker stays open until there is one, whatever its back-off was.
-    fn connection(&mut self, at: SimTime, life: usize, reachable: bool) {
-        let known = &mut self.lives[life];
+    fn connection(&mut self, at: SimTime, incarnation: usize, reachable: bool) {
+        let known = &mut self.incarnations[incarnation];
         known.reachable = reachable;
         if !reachable && !known.closed {
             known.opened = Some((at, None));
         }
     }
 
-    fn note(&mut self, book: &Book, at: SimTime, life: usize, wrong: &[String]) {
-        let node = book.lives[life].node;
+    fn note(&mut self, history: &History, at: SimTime, incarnation: usize, wrong: &[String]) {
+        let node = history.incarnations[incarnation].node;
         for what in wrong {
             self.violations.record(at, format_args!("node {node}: {what}"));
         }
@@ -193,20 +210,24 @@ impl BreakerChecker {
 }
 
 impl Checker for BreakerChecker {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
-            Observation::Started(_) => self.lives.push(ObservedBreaker::default()),
-            Observation::CallStarted { life } => self.call(book, at, life),
-            Observation::CallEnded { life, call, outcome } => {
-                self.end(book, life, at, call, outcome);
+            Observation::Started(_) => self.incarnations.push(ObservedBreaker::default()),
+            Observation::CallStarted { incarnation } => self.call(history, at, incarnation),
+            Observation::CallEnded { incarnation, call, outcome } => {
+                self.end(history, incarnation, at, call, outcome);
             }
-            Observation::BreakerChanged { life, change } => self.change(book, at, life, change),
-            Observation::Connection { life, reachable } => self.connection(at, life, reachable),
-            Observation::Shed { life } => {
-                let waiting = self.lives[life].waiting;
-                if waiting < WAIT_LEAST.min(book.facts.store.calls_max) {
+            Observation::BreakerChanged { incarnation, change } => {
+                self.change(history, at, incarnation, change)
+            }
+            Observation::Connection { incarnation, reachable } => {
+                self.connection(at, incarnation, reachable)
+            }
+            Observation::Shed { incarnation } => {
+                let waiting = self.incarnations[incarnation].waiting;
+                if waiting < MIN_WAIT.min(history.metadata.store.max_calls) {
                     let what = format!("a call was shed while {waiting} waited");
-                    self.note(book, at, life, &[what]);
+                    self.note(history, at, incarnation, &[what]);
                 }
             }
             _ => {}
@@ -222,7 +243,7 @@ impl Checker for BreakerChecker {
 mod tests {
     use super::{super::testing::*, *};
 
-    const OPENED: BreakerTransition = opened(TripReason::InARow, 200);
+    const OPENED: BreakerTransition = opened(TripReason::ConsecutiveFailures, 200);
 
     const fn opened(cause: TripReason, wait: u64) -> BreakerTransition {
         BreakerTransition::Opened { cause, wait: Some(Micros::from_millis(wait)) }
@@ -230,7 +251,7 @@ mod tests {
 
     /// A bench whose life 0 has a closed breaker.
     fn bench() -> CheckerBench<BreakerChecker> {
-        let mut bench = CheckerBench::new(book(), BreakerChecker::default());
+        let mut bench = CheckerBench::new(history(), BreakerChecker::default());
         connection(&mut bench, 0, true);
         change(&mut bench, 0, BreakerTransition::Closed);
         bench
@@ -241,16 +262,16 @@ mod tests {
     }
 
     fn change(bench: &mut CheckerBench<BreakerChecker>, at: u64, change: BreakerTransition) {
-        bench.observe_at(ms(at), Observation::BreakerChanged { life: 0, change });
+        bench.observe_at(ms(at), Observation::BreakerChanged { incarnation: 0, change });
     }
 
     fn connection(bench: &mut CheckerBench<BreakerChecker>, at: u64, reachable: bool) {
-        bench.observe_at(ms(at), Observation::Connection { life: 0, reachable });
+        bench.observe_at(ms(at), Observation::Connection { incarnation: 0, reachable });
     }
 
     fn call(bench: &mut CheckerBench<BreakerChecker>, at: u64, call: u64, outcome: CallOutcome) {
-        bench.observe_at(ms(at), Observation::CallStarted { life: 0 });
-        bench.observe_at(ms(at), Observation::CallEnded { life: 0, call, outcome });
+        bench.observe_at(ms(at), Observation::CallStarted { incarnation: 0 });
+        bench.observe_at(ms(at), Observation::CallEnded { incarnation: 0, call, outcome });
     }
 
     /// Failures every 30 ms, numbered from 1.
@@ -293,7 +314,8 @@ mod tests {
         let mut bench = bench();
         failures(&mut bench, 5);
         change(&mut bench, 120, OPENED);
-        (6..10).for_each(|_| bench.observe_at(ms(330), Observation::CallStarted { life: 0 }));
+        (6..10)
+            .for_each(|_| bench.observe_at(ms(330), Observation::CallStarted { incarnation: 0 }));
         assert_eq!(bench.finish(), 1);
     }
 
@@ -307,7 +329,7 @@ mod tests {
         };
         assert_eq!(opens(GOOD, 100, TripReason::Slow), 1);
         assert_eq!(opens(CallOutcome::Answered(Micros::from_millis(51)), 3, TripReason::Slow), 0);
-        assert_eq!(opens(CallOutcome::Failed, 4, TripReason::InARow), 1);
+        assert_eq!(opens(CallOutcome::Failed, 4, TripReason::ConsecutiveFailures), 1);
         assert_eq!(opens(CallOutcome::Failed, 24, TripReason::Failures), 1);
         assert_eq!(opens(CallOutcome::Failed, 25, TripReason::Failures), 0);
         assert_eq!(
@@ -345,12 +367,12 @@ mod tests {
     #[test]
     fn too_many_that_wait_and_too_few_that_wait_are_found() {
         let mut bench = bench();
-        bench.book.facts.store.calls_max = 2;
-        bench.observe(Observation::CallStarted { life: 0 });
-        bench.observe(Observation::Shed { life: 0 });
-        bench.observe(Observation::CallStarted { life: 0 });
-        bench.observe(Observation::Shed { life: 0 });
-        bench.observe(Observation::CallStarted { life: 0 });
+        bench.history.metadata.store.max_calls = 2;
+        bench.observe(Observation::CallStarted { incarnation: 0 });
+        bench.observe(Observation::Shed { incarnation: 0 });
+        bench.observe(Observation::CallStarted { incarnation: 0 });
+        bench.observe(Observation::Shed { incarnation: 0 });
+        bench.observe(Observation::CallStarted { incarnation: 0 });
         assert_eq!(bench.finish(), 2, "shed beside one that waited, and three that wait");
     }
 }

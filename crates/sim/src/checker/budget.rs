@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::WindowId;
 
-use super::{Book, Checker, Observation, Violations, strict_bound::lossless_bound};
+use super::{Checker, History, Observation, Violations, strict_bound::lossless_bound};
 use crate::queue::SimTime;
 
 /// Use that nodes have confirmed to the gateways of one region.
 #[derive(Debug, Clone, Copy, Default)]
-struct ConfirmedUse {
+struct ConfirmedUsage {
     now: u64,
     at_last_admission: u64,
 }
@@ -23,38 +23,38 @@ struct ConfirmedUse {
 pub(crate) struct BudgetChecker {
     violations: Violations,
     /// By key and window, and by region.
-    confirmed: BTreeMap<(usize, WindowId), Vec<ConfirmedUse>>,
+    confirmed: BTreeMap<(usize, WindowId), Vec<ConfirmedUsage>>,
 }
 
 impl BudgetChecker {
-    fn of(&mut self, book: &Book, key: usize, window_id: WindowId) -> &mut [ConfirmedUse] {
+    fn of(&mut self, history: &History, key: usize, window_id: WindowId) -> &mut [ConfirmedUsage] {
         self.confirmed
             .entry((key, window_id))
-            .or_insert_with(|| vec![ConfirmedUse::default(); book.regions])
+            .or_insert_with(|| vec![ConfirmedUsage::default(); history.regions])
     }
 }
 
 impl Checker for BudgetChecker {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::UseConfirmed { region, charge } => {
-                self.of(book, charge.key, charge.window_id)[region].now += charge.cost;
+                self.of(history, charge.key, charge.window_id)[region].now += charge.cost;
             }
             Observation::StreamAdmitted { region, key, window_id } => {
-                let regions = self.of(book, key, window_id);
+                let regions = self.of(history, key, window_id);
                 regions[region].at_last_admission = regions[region].now;
                 let used: u64 = regions.iter().map(|region| region.at_last_admission).sum();
-                let exceeded =
-                    lossless_bound(book, &book.keys[key], window_id).filter(|bound| used > *bound);
-                if let Some(bound) = exceeded.filter(|_| !book.may_lack_writes()) {
-                    let of = book.keys[key].show(window_id);
+                let exceeded = lossless_bound(history, &history.keys[key], window_id)
+                    .filter(|bound| used > *bound);
+                if let Some(bound) = exceeded.filter(|_| !history.may_lack_writes()) {
+                    let of = history.keys[key].show(window_id);
                     let what =
                         format_args!("{of}: admitted after {used} were used; the bound is {bound}");
                     self.violations.record(at, what);
                 }
             }
             Observation::StreamsEnded { used, stored } if used.cost != stored => {
-                let of = book.keys[used.key].show(used.window_id);
+                let of = history.keys[used.key].show(used.window_id);
                 let what =
                     format_args!("{of}: streams used {}, but stores have {stored}", used.cost);
                 self.violations.record(at, what);
@@ -73,18 +73,20 @@ mod tests {
     use tidegate_core::policy::Consistency;
 
     use super::{
-        super::{Charge, testing::book},
+        super::{Charge, testing::history},
         *,
     };
 
     #[test]
     fn only_use_before_an_admission_counts_against_the_bound() {
-        let (mut book, mut checker) = (book(), BudgetChecker::default());
-        book.keys[0].consistency = Consistency::Strict;
-        let (key, window_id) = (0, WindowId(1));
+        let mut history = history();
+        let mut checker = BudgetChecker::default();
+        history.keys[0].consistency = Consistency::Strict;
+        let key = 0;
+        let window_id = WindowId(1);
         let charge = Charge { key, window_id, cost: 6 };
         let mut violations_after = |seen| {
-            checker.observe(&book, SimTime(0), &seen);
+            checker.observe(&history, SimTime(0), &seen);
             checker.violations.count
         };
         for (region, expected) in [(0, 0), (1, 1)] {

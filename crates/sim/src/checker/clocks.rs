@@ -10,7 +10,7 @@ use crate::{queue::SimTime, scenario::RunSchedule};
 /// Clocks that differ by less agree: window bounds tolerate as much.
 const SKEW_TOLERANCE: Micros = Micros::from_millis(500);
 /// Periods of clock skew that are kept; beyond that, the oldest are merged.
-const TIMES_MAX: usize = 4_096;
+const MAX_TIMES: usize = 4_096;
 
 /// A period in which clocks differed.
 #[derive(Debug, Clone, Copy)]
@@ -35,13 +35,14 @@ pub(crate) struct ObservedClocks {
 impl ObservedClocks {
     pub(super) fn note(
         &mut self,
-        life: usize,
+        incarnation: usize,
         truth: &RunSchedule,
         at: SimTime,
         shows: ClusterTime,
     ) {
         let new = shows.0 as i64 - truth.cluster_time(at).0 as i64;
-        if let Some(old) = super::book::at_least(&mut self.offsets, life).replace(new) {
+        if let Some(old) = super::history::get_or_grow(&mut self.offsets, incarnation).replace(new)
+        {
             self.stepped = self.stepped.max(Micros(new.abs_diff(old)));
         }
     }
@@ -57,7 +58,7 @@ impl ObservedClocks {
     /// All living nodes' clocks were sampled: compares them.
     pub(super) fn compare(&mut self, alive: &[bool], at: SimTime) {
         let range = self.offsets(alive).min().zip(self.offsets(alive).max());
-        let by = Micros(range.map_or(0, |(least, most)| most.abs_diff(least)));
+        let by = Micros(range.map_or(0, |(min, max)| max.abs_diff(min)));
         let by = by.max(std::mem::take(&mut self.stepped));
         let from = std::mem::replace(&mut self.looked, at);
         // A smaller difference matters to no window: the shortest is a few milliseconds long.
@@ -70,7 +71,7 @@ impl ObservedClocks {
             }
             _ => self.apart.push_back(SkewPeriod { from, to: at, by }),
         }
-        if self.apart.len() > TIMES_MAX
+        if self.apart.len() > MAX_TIMES
             && let Some(oldest) = self.apart.pop_front()
             && let Some(next) = self.apart.front_mut()
         {
@@ -80,11 +81,11 @@ impl ObservedClocks {
 
     /// Whether clocks agreed on a window's number from one instant to another.
     pub(crate) fn agree(&self, window: Window, from: SimTime, to: SimTime) -> bool {
-        let most = SKEW_TOLERANCE.min(window.usual_length().divided_by(2));
+        let max = SKEW_TOLERANCE.min(window.nominal_length().divided_by(2));
         // Clocks that differed at the last sample are assumed to differ still.
         let meets =
             |apart: &&SkewPeriod| apart.from <= to && (from <= apart.to || apart.to == self.looked);
-        self.apart.iter().filter(meets).all(|apart| apart.by <= most)
+        self.apart.iter().filter(meets).all(|apart| apart.by <= max)
     }
 
     /// The clock that is furthest ahead, extrapolated from the last samples; true time without a living node.
@@ -96,20 +97,20 @@ impl ObservedClocks {
 
     /// The clock that was furthest behind at the last sample.
     pub(super) fn earliest(&self, alive: &[bool], truth: &RunSchedule) -> Option<ClusterTime> {
-        let least = self.offsets(alive).min()?;
-        Some(ClusterTime(truth.cluster_time(self.looked).0.saturating_add_signed(least)))
+        let min = self.offsets(alive).min()?;
+        Some(ClusterTime(truth.cluster_time(self.looked).0.saturating_add_signed(min)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::testing::book, *};
+    use super::{super::testing::history, *};
 
     const SECOND: u64 = 1_000_000;
 
     /// Samples the clocks of nodes, second by second; each differs by this number of milliseconds.
     fn clocks(apart: &[u64]) -> (ObservedClocks, RunSchedule) {
-        let truth = book().facts.schedule;
+        let truth = history().metadata.schedule;
         let mut clocks = ObservedClocks::default();
         for (n, ms) in apart.iter().enumerate() {
             let at = SimTime(n as u64 * SECOND);
@@ -135,8 +136,8 @@ mod tests {
     fn clocks_that_step_together_were_apart_for_a_moment() {
         let (mut clocks, truth) = clocks(&[0, 0]);
         let at = SimTime(2 * SECOND);
-        for life in 0..2 {
-            clocks.note(life, &truth, at, truth.cluster_time(at) + Micros::from_secs(30));
+        for incarnation in 0..2 {
+            clocks.note(incarnation, &truth, at, truth.cluster_time(at) + Micros::from_secs(30));
         }
         clocks.compare(&[true, true], at);
         let window = Window::new(Micros::from_secs(60)).expect("in range");

@@ -12,7 +12,7 @@
 //!
 //! The sums of a bucket drain while they wait, so only its entries are checked.
 
-use super::{Book, Checker, Observation, Violations, WindowBook};
+use super::{Checker, History, Observation, Violations, WindowHistory};
 use crate::{meter::MeterKind, queue::SimTime};
 
 /// Checks that every admission is counted exactly once.
@@ -22,37 +22,42 @@ pub(crate) struct Conservation {
 }
 
 /// Whether a node writes all that it has admitted of a key without its store, each unit in its own window.
-pub(super) fn has_exact_sums(book: &Book, key: usize) -> bool {
-    let facts = &book.keys[key];
-    !facts.is_strict() && facts.meters.first().is_none_or(|meter| meter.kind != MeterKind::Bucket)
+pub(super) fn has_exact_sums(history: &History, key: usize) -> bool {
+    let metadata = &history.keys[key];
+    !metadata.is_strict()
+        && metadata.meters.first().is_none_or(|meter| meter.kind != MeterKind::Bucket)
 }
 
 impl Conservation {
-    fn judge_end(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
-        let of = || book.keys[window.key].show(window.window_id);
-        for (life, known) in window.lives.iter().enumerate() {
+    fn check_window_end(&mut self, history: &History, at: SimTime, window: &WindowHistory) {
+        let of = || history.keys[window.key].show(window.window_id);
+        for (incarnation, known) in window.incarnations.iter().enumerate() {
             let units = known.unwritten();
-            if units > 0 && book.alive[life] && has_exact_sums(book, window.key) {
+            if units > 0 && history.alive[incarnation] && has_exact_sums(history, window.key) {
                 let what = format_args!(
-                    "{}: session {life} has not written {units} units that it admitted",
+                    "{}: session {incarnation} has not written {units} units that it admitted",
                     of()
                 );
                 self.violations.record(at, what);
             }
 
-            let region = book.lives[life].region;
+            let region = history.incarnations[incarnation].region;
             let units = known.overcharged.saturating_sub(window.stored_in(region).refunded);
-            let can_refund = book.alive[life] && book.losses[region].last_loss.is_none();
-            if units > 0 && can_refund && book.keys[window.key].enforced {
-                let what =
-                    format_args!("{}: session {life} left {units} denied units charged", of());
+            let can_refund =
+                history.alive[incarnation] && history.losses[region].last_loss.is_none();
+            if units > 0 && can_refund && history.keys[window.key].enforced {
+                let what = format_args!(
+                    "{}: session {incarnation} left {units} denied units charged",
+                    of()
+                );
                 self.violations.record(at, what);
             }
         }
-        for entry in window.entries.iter().filter(|_| book.facts.caches_all) {
-            let cached = entry.cached.iter().zip(&book.alive).filter(|(_, alive)| **alive);
+        for entry in window.entries.iter().filter(|_| history.metadata.caches_all) {
+            let cached = entry.cached.iter().zip(&history.alive).filter(|(_, alive)| **alive);
             let cached = cached.map(|(used, _)| *used).max().unwrap_or(0);
-            let (region, stored) = (entry.id.region, entry.stored[entry.id.region].used);
+            let region = entry.id.region;
+            let stored = entry.stored[entry.id.region].used;
             if stored < cached {
                 let what = format_args!(
                     "{}: store {region} has {stored} of an entry, and a node has {cached}",
@@ -65,22 +70,20 @@ impl Conservation {
 }
 
 impl Checker for Conservation {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::CorruptFrameAccepted { to } => {
-                let node = book.lives[to].node;
+                let node = history.incarnations[to].node;
                 self.violations.record(at, format_args!("node {node} accepted a corrupt frame"));
             }
             Observation::Stored { region, key, entries, .. } => {
                 for entry in entries {
-                    let Some(window) = book.window(key, entry.window_id) else { continue };
+                    let Some(window) = history.window(key, entry.window_id) else { continue };
                     let charged = window.entry(entry.id).map_or(0, |known| known.charged);
                     if entry.counts.used > charged && !window.has_lies {
-                        let (of, origin, used) = (
-                            book.keys[key].show(entry.window_id),
-                            entry.id.region,
-                            entry.counts.used,
-                        );
+                        let of = history.keys[key].show(entry.window_id);
+                        let origin = entry.id.region;
+                        let used = entry.counts.used;
                         let what = format_args!(
                             "{of}: store {origin} has charged {charged}, but store {region} has {used}"
                         );
@@ -88,18 +91,21 @@ impl Checker for Conservation {
                     }
                 }
             }
-            Observation::SumWritten { life, charge, .. } if has_exact_sums(book, charge.key) => {
-                let Some(window) = book.window(charge.key, charge.window_id) else { return };
-                let known = window.lives[life];
+            Observation::SumWritten { incarnation, charge, .. }
+                if has_exact_sums(history, charge.key) =>
+            {
+                let Some(window) = history.window(charge.key, charge.window_id) else { return };
+                let known = window.incarnations[incarnation];
                 // A store may lose the idempotency key of a batch, and get its charge back from elsewhere.
                 let may_forget =
-                    book.losses[book.lives[life].region].last_loss.is_some() || window.may_expire;
+                    history.losses[history.incarnations[incarnation].region].last_loss.is_some()
+                        || window.may_expire;
                 let admitted = known.without_store.saturating_sub(known.charged_late);
                 let written = known.written;
                 if written > admitted + if may_forget { known.unanswered } else { 0 } {
-                    let of = book.keys[charge.key].show(charge.window_id);
+                    let of = history.keys[charge.key].show(charge.window_id);
                     let what = format_args!(
-                        "{of}: session {life} admitted {admitted} without its store, but wrote {written}"
+                        "{of}: session {incarnation} admitted {admitted} without its store, but wrote {written}"
                     );
                     self.violations.record(at, what);
                 }
@@ -113,9 +119,9 @@ impl Checker for Conservation {
         }
     }
 
-    fn finish(&mut self, book: &Book, at: SimTime) {
-        for window in book.windows().filter(|window| book.is_live(window, at)) {
-            self.judge_end(book, at, window);
+    fn finish(&mut self, history: &History, at: SimTime) {
+        for window in history.windows().filter(|window| history.is_live(window, at)) {
+            self.check_window_end(history, at, window);
         }
     }
 
@@ -132,12 +138,12 @@ mod tests {
     };
 
     fn bench() -> CheckerBench<Conservation> {
-        CheckerBench::new(book(), Conservation::default())
+        CheckerBench::new(history(), Conservation::default())
     }
 
     fn write(bench: &mut CheckerBench<Conservation>, cost: u64, is_answered: bool) {
         let charge = Charge { key: 0, window_id: WINDOW_ID, cost };
-        bench.observe(Observation::SumWritten { life: 0, charge, is_answered });
+        bench.observe(Observation::SumWritten { incarnation: 0, charge, is_answered });
     }
 
     #[test]
@@ -166,7 +172,7 @@ mod tests {
             let mut bench = bench();
             bench.admit_without_store(0, 3);
             let charge = Charge { key: 0, window_id: WINDOW_ID, cost: 3 };
-            bench.observe(Observation::ChargedLate { life: 0, allowed, charge });
+            bench.observe(Observation::ChargedLate { incarnation: 0, allowed, charge });
             write(&mut bench, written, true);
             assert_eq!(bench.finish(), violations, "{allowed}, {written}");
         }
@@ -195,7 +201,7 @@ mod tests {
             bench.admit(0, 3);
             bench.observe(Observation::StoreLost { region: 0 });
             if is_killed {
-                bench.observe(Observation::Stopped { life: 0 });
+                bench.observe(Observation::Stopped { incarnation: 0 });
             }
             bench.store(AT, 0, [restored, 0]);
             assert_eq!(bench.finish(), violations);
@@ -206,7 +212,7 @@ mod tests {
     fn an_answer_against_the_store_and_a_corrupt_frame_are_found() {
         let mut bench = bench();
         bench.observe(Observation::Answered {
-            life: 0,
+            incarnation: 0,
             store: Some(false),
             allowed: true,
             is_named: false,

@@ -9,11 +9,13 @@ use tidegate_core::{
     time::{Micros, WindowId},
 };
 
-use super::{Book, Checker, Observation, Violations, WindowBook, conservation::has_exact_sums};
+use super::{
+    Checker, History, Observation, Violations, WindowHistory, conservation::has_exact_sums,
+};
 use crate::queue::SimTime;
 
 /// Changes of a window this long arrive in time, however far apart regions are.
-const LENGTH_MIN: Micros = Micros::from_secs(1);
+const MIN_LENGTH: Micros = Micros::from_secs(1);
 
 /// Counts of live windows that stores lack at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -47,66 +49,67 @@ impl Convergence {
         Some(self.since?.since(self.quiet?))
     }
 
-    fn count_losses(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
-        if has_exact_sums(book, window.key) {
-            self.losses.lost += window.lives.iter().map(|life| life.unwritten()).sum::<u64>();
+    fn count_losses(&mut self, history: &History, at: SimTime, window: &WindowHistory) {
+        if has_exact_sums(history, window.key) {
+            self.losses.lost +=
+                window.incarnations.iter().map(|incarnation| incarnation.unwritten()).sum::<u64>();
         }
         for entry in window.entries.iter().filter(|entry| entry.id.recipient.is_none()) {
             let used = |region: usize| entry.stored[region].used;
-            let least = book.stores_of(window.key).map(used).min().unwrap_or(entry.charged);
-            let most = book.stores_of(window.key).map(used).max().unwrap_or(0);
-            if book.may_hold_back(window, entry.id.region, at) {
-                self.losses.held_back += most.saturating_sub(least);
-                self.losses.lost += entry.charged.saturating_sub(most);
+            let min = history.stores_of(window.key).map(used).min().unwrap_or(entry.charged);
+            let max = history.stores_of(window.key).map(used).max().unwrap_or(0);
+            if history.may_hold_back(window, entry.id.region, at) {
+                self.losses.held_back += max.saturating_sub(min);
+                self.losses.lost += entry.charged.saturating_sub(max);
                 continue;
             }
 
-            self.losses.lost += entry.charged.saturating_sub(least);
-            if book.must_converge(window, at) {
-                self.losses.though_known += most - least.min(most);
+            self.losses.lost += entry.charged.saturating_sub(min);
+            if history.must_converge(window, at) {
+                self.losses.though_known += max - min.min(max);
             }
         }
     }
 
-    fn report(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
+    fn report(&mut self, history: &History, at: SimTime, window: &WindowHistory) {
         let totals: Vec<_> =
-            book.stores_of(window.key).map(|region| window.stored_in(region)).collect();
-        let of = book.keys[window.key].show(window.window_id);
+            history.stores_of(window.key).map(|region| window.stored_in(region)).collect();
+        let of = history.keys[window.key].show(window.window_id);
         self.violations.record(at, format_args!("{of}: the stores have {totals:?}"));
     }
 }
 
 /// Whether all stores of a window have some part of the largest copy of each entry that must be replicated.
 fn agree<T: PartialEq>(
-    book: &Book,
-    window: &WindowBook,
+    history: &History,
+    window: &WindowHistory,
     at: SimTime,
     part: impl Fn(Counts) -> T,
 ) -> bool {
     window.entries.iter().all(|entry| {
-        let copies = book.stores_of(window.key).map(|region| entry.stored[region]);
+        let copies = history.stores_of(window.key).map(|region| entry.stored[region]);
         let largest = part(copies.fold(Counts::default(), Counts::max));
-        book.stores_of(window.key).all(|region| part(entry.stored[region]) == largest)
-            || book.may_hold_back(window, entry.id.region, at)
+        history.stores_of(window.key).all(|region| part(entry.stored[region]) == largest)
+            || history.may_hold_back(window, entry.id.region, at)
     })
 }
 
-fn is_equal(book: &Book, window: &WindowBook, at: SimTime) -> bool {
-    agree(book, window, at, |counts| counts)
+fn is_equal(history: &History, window: &WindowHistory, at: SimTime) -> bool {
+    agree(history, window, at, |counts| counts)
 }
 
 impl Checker for Convergence {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Quiet => {
                 self.quiet = Some(at);
-                let live = book.windows().filter(|window| book.is_live(window, at));
+                let live = history.windows().filter(|window| history.is_live(window, at));
                 self.judged = live.map(|window| (window.key, window.window_id)).collect();
             }
             Observation::Sampled { .. } if self.quiet.is_some() && self.since.is_none() => {
                 let is_done = |(key, window_id): &&(usize, WindowId)| {
-                    book.window(*key, *window_id).is_none_or(|window| {
-                        is_equal(book, window, at) || !book.must_converge(window, at)
+                    history.window(*key, *window_id).is_none_or(|window| {
+                        is_equal(history, window, at) || !history.must_converge(window, at)
                     })
                 };
                 self.equal += self.judged[self.equal..].iter().take_while(is_done).count();
@@ -116,25 +119,28 @@ impl Checker for Convergence {
         }
     }
 
-    fn close(&mut self, book: &Book, at: SimTime, window: &WindowBook) {
-        let length = book.keys[window.key].window.usual_length();
-        let is_calm = book.facts.roomy
-            && !(book.facts.may_overflow || window.has_lost || window.has_lies)
-            && length >= LENGTH_MIN.min(book.facts.schedule.converge_within())
-            && book.undisturbed(window)
-            && book.is_outside(window, &book.facts.store_failures);
+    fn close(&mut self, history: &History, at: SimTime, window: &WindowHistory) {
+        let length = history.keys[window.key].window.nominal_length();
+        let is_calm = history.metadata.roomy
+            && !(history.metadata.may_overflow || window.has_lost || window.has_lies)
+            && length >= MIN_LENGTH.min(history.metadata.schedule.converge_within())
+            && history.undisturbed(window)
+            && history.is_outside(window, &history.metadata.store_failures);
         // A refund after the window's end affects no decision.
-        if is_calm && !book.is_live(window, at) && !agree(book, window, at, |counts| counts.used) {
-            self.report(book, at, window);
+        if is_calm
+            && !history.is_live(window, at)
+            && !agree(history, window, at, |counts| counts.used)
+        {
+            self.report(history, at, window);
         }
     }
 
-    fn finish(&mut self, book: &Book, at: SimTime) {
-        for window in book.windows().filter(|window| book.is_live(window, at)) {
-            self.count_losses(book, at, window);
-            if book.must_converge(window, at) && !is_equal(book, window, at) {
+    fn finish(&mut self, history: &History, at: SimTime) {
+        for window in history.windows().filter(|window| history.is_live(window, at)) {
+            self.count_losses(history, at, window);
+            if history.must_converge(window, at) && !is_equal(history, window, at) {
                 self.since = None;
-                self.report(book, at, window);
+                self.report(history, at, window);
             }
         }
     }
@@ -150,7 +156,7 @@ mod tests {
 
     /// The regions have admitted 3 and 4 units, and the second store has both.
     fn bench() -> CheckerBench<Convergence> {
-        let mut bench = CheckerBench::new(book(), Convergence::default());
+        let mut bench = CheckerBench::new(history(), Convergence::default());
         bench.admit(0, 3);
         bench.admit(1, 4);
         bench.store(AT, 1, [3, 4]);
@@ -173,9 +179,9 @@ mod tests {
     #[test]
     fn a_store_that_lacks_a_count_is_found_whatever_has_failed() {
         let mut bench = bench();
-        bench.book.facts.disturbed.push((SimTime(0), AT + Micros(1)));
+        bench.history.metadata.disturbed.push((SimTime(0), AT + Micros(1)));
         bench.store(AT, 0, [3, 3]);
-        bench.checker.finish(&bench.book, AT);
+        bench.checker.finish(&bench.history, AT);
         assert_eq!(bench.checker.losses, Losses { lost: 1, though_known: 1, held_back: 0 });
         assert_eq!(bench.checker.violations().count, 1);
     }
@@ -183,7 +189,7 @@ mod tests {
     #[test]
     fn only_a_busy_region_may_hold_back_and_only_up_to_the_threshold() {
         for (is_busy, usage, violations) in [(true, 2, 0), (true, 3, 1), (false, 1, 1)] {
-            let mut bench = CheckerBench::new(book(), Convergence::default());
+            let mut bench = CheckerBench::new(history(), Convergence::default());
             if is_busy {
                 bench.make_busy();
             }
@@ -194,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_change_from_another_region_must_release_held_back_usage() {
-        let mut bench = CheckerBench::new(book(), Convergence::default());
+        let mut bench = CheckerBench::new(history(), Convergence::default());
         bench.make_busy();
         bench.admit(0, 1);
         bench.admit(1, 1);
@@ -205,7 +211,7 @@ mod tests {
     #[test]
     fn a_region_without_nodes_cannot_talk() {
         let mut bench = bench();
-        bench.observe(Observation::Stopped { life: 0 });
+        bench.observe(Observation::Stopped { incarnation: 0 });
         assert_eq!(bench.finish(), 0);
     }
 
@@ -214,8 +220,8 @@ mod tests {
         for (is_disturbed, violations) in [(false, 1), (true, 0)] {
             let mut bench = bench();
             bench
-                .book
-                .facts
+                .history
+                .metadata
                 .store_failures
                 .extend(is_disturbed.then_some((SimTime(0), AT + Micros(1))));
             assert_eq!(bench.finish_at(AT + Micros::from_secs(1)), violations);

@@ -3,7 +3,7 @@
 //! No number of an entry falls while its window counts, whatever happens to nodes, links and other stores. Only a fault
 //! that takes the store's own memory may lower it. Convergence then checks that the other stores bring it back.
 
-use super::{Book, Checker, FallenEntry, Observation, Violations};
+use super::{Checker, FallenEntry, History, Observation, Violations};
 use crate::{queue::SimTime, store::ServerChoice};
 
 /// Checks that no entry of a store ever falls.
@@ -13,12 +13,14 @@ pub(crate) struct Durability {
 }
 
 impl Checker for Durability {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         let Observation::Stored { region, key, server: ServerChoice::Current, .. } = *seen else {
             return;
         };
-        for FallenEntry { entry, before } in &book.fallen {
-            let (of, origin, now) = (book.keys[key].show(entry.window_id), entry.id, entry.counts);
+        for FallenEntry { entry, before } in &history.fallen {
+            let of = history.keys[key].show(entry.window_id);
+            let origin = entry.id;
+            let now = entry.counts;
             let what = format_args!(
                 "{of}: store {region} had {before:?} of {origin}, and now has {now:?}"
             );
@@ -39,7 +41,7 @@ mod tests {
 
     /// Both stores have 5 units of region 0.
     fn bench() -> CheckerBench<Durability> {
-        let mut bench = CheckerBench::new(book(), Durability::default());
+        let mut bench = CheckerBench::new(history(), Durability::default());
         bench.admit(0, 5);
         bench.store(AT, 1, [5, 0]);
         bench

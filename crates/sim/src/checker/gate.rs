@@ -1,13 +1,13 @@
 //! The gate: no single decision admits more than the counts at hand allow, in fixed windows that are not `strict`.
 //!
-//! After a step that admits a request, all entries of the store's record together are within the quantity. So a window
+//! After a step that admits a request, all entries of the store's record together are within the quota. So a window
 //! exceeds its limit only by late or lost counts, and by admissions without a store.
 //!
-//! Without the store, `closed` admits nothing. `degrade` stays within the quantity by what its node has cached.
+//! Without the store, `closed` admits nothing. `degrade` stays within the quota by what its node has cached.
 
 use tidegate_core::{policy::OnStoreFailure, time::WindowId};
 
-use super::{Book, Charge, Checker, Observation, Violations};
+use super::{Charge, Checker, History, Observation, Violations};
 use crate::queue::SimTime;
 
 /// Checks each admission against the counts that its store or its node had.
@@ -21,39 +21,52 @@ pub(crate) struct GateChecker {
 impl GateChecker {
     fn judge(
         &mut self,
-        book: &Book,
+        history: &History,
         at: SimTime,
         key: usize,
         window_id: WindowId,
         total: u64,
         by: &str,
     ) {
-        let facts = &book.keys[key];
-        let quantity = facts.max_quantity(window_id);
-        if total > quantity && facts.enforced && facts.is_fixed() && !facts.is_strict() {
-            self.excess += total - quantity;
-            let of = facts.show(window_id);
-            let what = format_args!("{of}: a {by} admitted up to {total}; the limit is {quantity}");
+        let metadata = &history.keys[key];
+        let quota = metadata.max_quota(window_id);
+        if total > quota && metadata.enforced && metadata.is_fixed() && !metadata.is_strict() {
+            self.excess += total - quota;
+            let of = metadata.show(window_id);
+            let what = format_args!("{of}: a {by} admitted up to {total}; the limit is {quota}");
             self.violations.record(at, what);
         }
     }
 
-    fn judge_without_store(&mut self, book: &Book, at: SimTime, life: usize, charge: &Charge) {
+    fn check_without_store(
+        &mut self,
+        history: &History,
+        at: SimTime,
+        incarnation: usize,
+        charge: &Charge,
+    ) {
         let Charge { key, window_id, cost } = *charge;
-        let facts = &book.keys[key];
-        match facts.on_store_failure {
-            OnStoreFailure::Closed if facts.enforced => {
+        let metadata = &history.keys[key];
+        match metadata.on_store_failure {
+            OnStoreFailure::Closed if metadata.enforced => {
                 self.excess += cost;
-                let of = facts.show(window_id);
+                let of = metadata.show(window_id);
                 self.violations.record(at, format_args!("{of}: admitted without the store"));
             }
-            OnStoreFailure::Degrade if book.facts.caches_all => {
-                let window = book.window(key, window_id);
+            OnStoreFailure::Degrade if history.metadata.caches_all => {
+                let window = history.window(key, window_id);
                 if let Some(window) =
-                    window.filter(|window| !window.has_refunds && book.is_live(window, at))
+                    window.filter(|window| !window.has_refunds && history.is_live(window, at))
                 {
-                    let known = window.lives[life];
-                    self.judge(book, at, key, window_id, known.total + known.unwritten(), "node");
+                    let known = window.incarnations[incarnation];
+                    self.judge(
+                        history,
+                        at,
+                        key,
+                        window_id,
+                        known.total + known.unwritten(),
+                        "node",
+                    );
                 }
             }
             _ => {}
@@ -62,15 +75,17 @@ impl GateChecker {
 }
 
 impl Checker for GateChecker {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Stored { key, entries, spent_in: Some(window_id), .. } => {
                 let of_window = entries.iter().filter(|entry| entry.window_id == window_id);
                 let total = of_window.map(|entry| entry.counts.net()).sum();
-                self.judge(book, at, key, window_id, total, "store");
+                self.judge(history, at, key, window_id, total, "store");
             }
-            Observation::Answered { life, store: None, allowed: true, charges, .. } => {
-                charges.iter().for_each(|charge| self.judge_without_store(book, at, life, charge));
+            Observation::Answered { incarnation, store: None, allowed: true, charges, .. } => {
+                charges
+                    .iter()
+                    .for_each(|charge| self.check_without_store(history, at, incarnation, charge));
             }
             _ => {}
         }
@@ -86,7 +101,7 @@ mod tests {
     use super::{super::testing::*, *};
 
     fn bench() -> CheckerBench<GateChecker> {
-        CheckerBench::new(book(), GateChecker::default())
+        CheckerBench::new(history(), GateChecker::default())
     }
 
     #[test]
@@ -105,7 +120,7 @@ mod tests {
     fn an_answer_without_the_store_is_held_to_its_policy() {
         let admitted = |on_store_failure, cost| {
             let mut bench = bench();
-            bench.book.keys[0].on_store_failure = on_store_failure;
+            bench.history.keys[0].on_store_failure = on_store_failure;
             bench.admit(0, 6);
             bench.admit_without_store(0, cost);
             bench.finish()

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::Micros;
 
-use super::{Book, Observation};
+use super::{History, Observation};
 use crate::queue::SimTime;
 
 /// Measures how soon regions exchange counts again after the last fault.
@@ -23,11 +23,11 @@ pub(crate) struct HealTime {
 }
 
 impl HealTime {
-    pub(super) fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
-        let region = |life: usize| book.lives[life].region;
+    pub(super) fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
+        let region = |incarnation: usize| history.incarnations[incarnation].region;
         match (*seen, self.since) {
-            (Observation::Healed, _) if book.facts.faulty => self.since = Some(at),
-            (Observation::PeersConnected { lives: [a, b] }, Some(_)) => {
+            (Observation::Healed, _) if history.metadata.faulty => self.since = Some(at),
+            (Observation::PeersConnected { incarnations: [a, b] }, Some(_)) => {
                 for pair in [(region(a), region(b)), (region(b), region(a))] {
                     self.linked.entry(pair).or_insert(at);
                 }
@@ -43,9 +43,9 @@ impl HealTime {
     }
 
     /// The longest time of any two; `None` if nothing has healed, or some have not exchanged counts.
-    pub(crate) fn after(&self, book: &Book) -> Option<Micros> {
+    pub(crate) fn after(&self, history: &History) -> Option<Micros> {
         self.since?;
-        let regions = || book.living_regions();
+        let regions = || history.living_regions();
         let mut pairs =
             regions().flat_map(|a| regions().map(move |b| (a, b))).filter(|(a, b)| a != b);
         pairs.try_fold(Micros::ZERO, |longest, pair| Some(longest.max(*self.received.get(&pair)?)))
@@ -55,23 +55,24 @@ impl HealTime {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{LifeFacts, testing::*},
+        super::{IncarnationMetadata, testing::*},
         *,
     };
 
     #[test]
     fn both_regions_must_receive_and_a_new_connection_starts_the_time() {
-        let (mut book, mut heal) = (book(), HealTime::default());
-        book.facts.faulty = true;
+        let mut history = history();
+        let mut heal = HealTime::default();
+        history.metadata.faulty = true;
         for region in 0..2 {
-            book.record(AT, &Observation::Started(LifeFacts { node: region, region }));
+            history.record(AT, &Observation::Started(IncarnationMetadata { node: region, region }));
         }
         let mut after = |ms, seen| {
-            heal.observe(&book, AT + Micros::from_millis(ms), &seen);
-            heal.after(&book).map(Micros::as_millis)
+            heal.observe(&history, AT + Micros::from_millis(ms), &seen);
+            heal.after(&history).map(Micros::as_millis)
         };
         assert_eq!(after(0, Observation::Healed), None);
-        assert_eq!(after(500, Observation::PeersConnected { lives: [0, 1] }), None);
+        assert_eq!(after(500, Observation::PeersConnected { incarnations: [0, 1] }), None);
         assert_eq!(after(520, Observation::Delivered { from: 1, to: 0 }), None);
         assert_eq!(after(540, Observation::Delivered { from: 0, to: 1 }), Some(40));
         assert_eq!(after(590, Observation::Delivered { from: 0, to: 1 }), Some(40));

@@ -3,7 +3,7 @@
 //! Debug builds of the engine panic at the first. Other builds count them and answer like a failed store, which no
 //! other checker would notice.
 
-use super::{Book, Checker, Observation, Violations};
+use super::{Checker, History, Observation, Violations};
 use crate::queue::SimTime;
 
 /// Checks that no engine has counted a broken invariant.
@@ -13,17 +13,18 @@ pub(crate) struct Invariants {
 }
 
 impl Checker for Invariants {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
-            Observation::InvariantBroken { life, invariant, times } => {
-                let node = book.lives[life].node;
+            Observation::InvariantBroken { incarnation, invariant, times } => {
+                let node = history.incarnations[incarnation].node;
                 for _ in 0..times {
                     self.violations
                         .record(at, format_args!("{invariant} was broken on node {node}"));
                 }
             }
-            Observation::Quarantined { life, peer } => {
-                let [node, peer] = [life, peer].map(|life| book.lives[life].node);
+            Observation::Quarantined { incarnation, peer } => {
+                let [node, peer] =
+                    [incarnation, peer].map(|incarnation| history.incarnations[incarnation].node);
                 let what =
                     format_args!("node {node} quarantined node {peer}, which sent no false counts");
                 self.violations.record(at, what);
@@ -45,9 +46,9 @@ mod tests {
 
     #[test]
     fn every_broken_invariant_is_found() {
-        let mut bench = CheckerBench::new(book(), Invariants::default());
+        let mut bench = CheckerBench::new(history(), Invariants::default());
         bench.observe(Observation::InvariantBroken {
-            life: 1,
+            incarnation: 1,
             invariant: Invariant::ALL[0],
             times: 3,
         });
@@ -56,13 +57,13 @@ mod tests {
 
     #[test]
     fn an_honest_peer_is_not_quarantined() {
-        let mut bench = CheckerBench::new(book(), Invariants::default());
-        bench.observe(Observation::Quarantined { life: 1, peer: 0 });
+        let mut bench = CheckerBench::new(history(), Invariants::default());
+        bench.observe(Observation::Quarantined { incarnation: 1, peer: 0 });
         assert_eq!(bench.finish(), 1);
     }
 
     #[test]
     fn none_is_none() {
-        assert_eq!(CheckerBench::new(book(), Invariants::default()).finish(), 0);
+        assert_eq!(CheckerBench::new(history(), Invariants::default()).finish(), 0);
     }
 }

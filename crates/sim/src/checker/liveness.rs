@@ -10,7 +10,7 @@ use tidegate_core::{
     time::{Micros, WindowId},
 };
 
-use super::{Book, Checker, Observation, Violations, WindowBook};
+use super::{Checker, History, Observation, Violations, WindowHistory};
 use crate::queue::SimTime;
 
 /// A count that some store had when the last fault ended, and another one still lacks.
@@ -38,28 +38,28 @@ pub(crate) struct Liveness {
 
 impl Liveness {
     /// From the last fault's end until everything was normal.
-    pub(crate) fn normal_after(&self, book: &Book) -> Option<Micros> {
-        let normal = book.facts.faulty && self.healed && self.backlog.is_empty();
-        let last = self.last_bad.unwrap_or(book.facts.healed);
-        normal.then(|| last.since(book.facts.healed))
+    pub(crate) fn normal_after(&self, history: &History) -> Option<Micros> {
+        let normal = history.metadata.faulty && self.healed && self.backlog.is_empty();
+        let last = self.last_bad.unwrap_or(history.metadata.healed);
+        normal.then(|| last.since(history.metadata.healed))
     }
 
     /// Records that something is wrong.
-    fn bad(&mut self, book: &Book, at: SimTime, what: &str) {
+    fn bad(&mut self, history: &History, at: SimTime, what: &str) {
         if !self.healed {
             return;
         }
         self.last_bad = Some(at);
-        if at > book.facts.recovered() {
-            let after = at.since(book.facts.healed).as_millis();
+        if at > history.metadata.recovered() {
+            let after = at.since(history.metadata.healed).as_millis();
             self.violations.record(at, format_args!("{after} ms after the last fault {what}"));
         }
     }
 
-    fn remember(&mut self, book: &Book) {
-        for window @ &WindowBook { key, window_id, .. } in book.windows() {
+    fn remember(&mut self, history: &History) {
+        for window @ &WindowHistory { key, window_id, .. } in history.windows() {
             for (entry, known) in window.entries.iter().enumerate() {
-                let counts = book
+                let counts = history
                     .stores_of(key)
                     .map(|region| known.stored[region])
                     .fold(Counts::default(), Counts::max);
@@ -69,9 +69,9 @@ impl Liveness {
     }
 
     /// Removes counts that have reached every store that needs them.
-    fn drop_delivered(&mut self, book: &Book, at: SimTime) {
+    fn drop_delivered(&mut self, history: &History, at: SimTime) {
         let before = self.backlog.len();
-        self.backlog.retain(|item| find_uninformed(book, at, item).is_some());
+        self.backlog.retain(|item| find_uninformed(history, at, item).is_some());
         if self.backlog.len() < before {
             self.last_bad = self.last_bad.max(Some(at));
         }
@@ -79,47 +79,50 @@ impl Liveness {
 }
 
 /// Finds a store that must have a count and lacks it.
-fn find_uninformed(book: &Book, at: SimTime, item: &UndeliveredCount) -> Option<usize> {
-    let window =
-        book.window(item.key, item.window_id).filter(|window| book.must_converge(window, at))?;
+fn find_uninformed(history: &History, at: SimTime, item: &UndeliveredCount) -> Option<usize> {
+    let window = history
+        .window(item.key, item.window_id)
+        .filter(|window| history.must_converge(window, at))?;
     let entry = &window.entries[item.entry];
-    book.stores_of(item.key)
+    history
+        .stores_of(item.key)
         .find(|region| entry.stored[*region].max(item.counts) != entry.stored[*region])
-        .filter(|_| !book.may_hold_back(window, entry.id.region, at))
+        .filter(|_| !history.may_hold_back(window, entry.id.region, at))
 }
 
 impl Checker for Liveness {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Healed => {
                 self.healed = true;
-                self.remember(book);
-                self.drop_delivered(book, at);
+                self.remember(history);
+                self.drop_delivered(history, at);
                 self.last_bad = None;
             }
-            Observation::Answered { store: None, .. } if book.facts.roomy => {
-                self.bad(book, at, "a request was answered without the store");
+            Observation::Answered { store: None, .. } if history.metadata.roomy => {
+                self.bad(history, at, "a request was answered without the store");
             }
             Observation::Unanswered { region } => {
-                self.bad(book, at, &format!("region {region} has no node that answers"));
+                self.bad(history, at, &format!("region {region} has no node that answers"));
             }
             Observation::Sampled { unfit } if self.healed => {
-                self.drop_delivered(book, at);
+                self.drop_delivered(history, at);
                 if unfit > 0 {
                     self.last_bad = Some(at);
                 }
-                if at <= book.facts.recovered() || self.judged {
+                if at <= history.metadata.recovered() || self.judged {
                     return;
                 }
                 self.judged = true;
                 if unfit > 0 {
-                    self.bad(book, at, &format!("{unfit} nodes or links do not work"));
+                    self.bad(history, at, &format!("{unfit} nodes or links do not work"));
                 }
                 for item in std::mem::take(&mut self.backlog) {
-                    let Some(region) = find_uninformed(book, at, &item) else { continue };
-                    let (of, counts) = (book.keys[item.key].show(item.window_id), item.counts);
+                    let Some(region) = find_uninformed(history, at, &item) else { continue };
+                    let of = history.keys[item.key].show(item.window_id);
+                    let counts = item.counts;
                     let what = format!("{of}: store {region} has not received {counts:?}");
-                    self.bad(book, at, &what);
+                    self.bad(history, at, &what);
                 }
             }
             _ => {}
@@ -137,11 +140,11 @@ mod tests {
 
     /// The last fault ends at 2.5 s; by 2.9 s everything must be normal.
     fn bench() -> CheckerBench<Liveness> {
-        let mut book = book();
-        book.facts.faulty = true;
-        book.facts.healed = AT;
-        book.facts.recover_within = Micros::from_millis(400);
-        CheckerBench::new(book, Liveness::default())
+        let mut history = history();
+        history.metadata.faulty = true;
+        history.metadata.healed = AT;
+        history.metadata.recover_within = Micros::from_millis(400);
+        CheckerBench::new(history, Liveness::default())
     }
 
     fn ms(after: u64) -> SimTime {
@@ -152,9 +155,14 @@ mod tests {
         bench.observe_at(ms(after), Observation::Sampled { unfit });
     }
 
-    fn answer(bench: &mut CheckerBench<Liveness>, after: u64, store: Option<bool>) {
-        let seen =
-            Observation::Answered { life: 0, store, is_named: false, allowed: false, charges: &[] };
+    fn respond(bench: &mut CheckerBench<Liveness>, after: u64, store: Option<bool>) {
+        let seen = Observation::Answered {
+            incarnation: 0,
+            store,
+            is_named: false,
+            allowed: false,
+            charges: &[],
+        };
         bench.observe_at(ms(after), seen);
     }
 
@@ -162,15 +170,15 @@ mod tests {
     fn the_time_to_normal_is_that_of_the_last_that_was_not() {
         let mut bench = bench();
         bench.admit(0, 3);
-        answer(&mut bench, 0, None);
+        respond(&mut bench, 0, None);
         bench.observe(Observation::Healed);
-        answer(&mut bench, 100, None);
+        respond(&mut bench, 100, None);
         sample(&mut bench, 150, 1);
-        answer(&mut bench, 160, Some(true));
+        respond(&mut bench, 160, Some(true));
         bench.store(ms(170), 1, [3, 0]);
         sample(&mut bench, 200, 0);
         sample(&mut bench, 500, 0);
-        assert_eq!(bench.checker.normal_after(&bench.book), Some(Micros::from_millis(200)));
+        assert_eq!(bench.checker.normal_after(&bench.history), Some(Micros::from_millis(200)));
         assert_eq!(bench.finish(), 0);
     }
 
@@ -178,7 +186,7 @@ mod tests {
     fn an_answer_without_the_store_is_found_when_it_should_be_back() {
         let mut bench = bench();
         bench.observe(Observation::Healed);
-        answer(&mut bench, 401, None);
+        respond(&mut bench, 401, None);
         assert_eq!(bench.finish(), 1);
     }
 
@@ -213,7 +221,7 @@ mod tests {
     fn counts_of_a_region_without_nodes_need_not_arrive() {
         let mut bench = bench();
         bench.admit(0, 3);
-        bench.observe(Observation::Stopped { life: 0 });
+        bench.observe(Observation::Stopped { incarnation: 0 });
         bench.observe(Observation::Healed);
         sample(&mut bench, 450, 0);
         assert_eq!(bench.finish(), 0);
@@ -222,9 +230,9 @@ mod tests {
     #[test]
     fn without_a_fault_there_is_no_time_to_normal() {
         let mut bench = bench();
-        bench.book.facts.faulty = false;
+        bench.history.metadata.faulty = false;
         bench.observe(Observation::Healed);
         sample(&mut bench, 450, 0);
-        assert_eq!(bench.checker.normal_after(&bench.book), None);
+        assert_eq!(bench.checker.normal_after(&bench.history), None);
     }
 }

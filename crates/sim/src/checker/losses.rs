@@ -2,7 +2,7 @@
 
 use tidegate_core::time::Micros;
 
-use super::{LifeFacts, Observation, RunFacts};
+use super::{IncarnationMetadata, Observation, RunMetadata};
 use crate::{queue::SimTime, store::ServerChoice};
 
 /// The earliest that a recovery may time out: 25 s, less a margin for clock drift.
@@ -44,8 +44,8 @@ impl RegionLosses {
 /// Applies an observation to the history of the region that it concerns.
 pub(super) fn track(
     regions: &mut [RegionLosses],
-    lives: &[LifeFacts],
-    run: &RunFacts,
+    incarnations: &[IncarnationMetadata],
+    run: &RunMetadata,
     at: SimTime,
     seen: &Observation<'_>,
 ) {
@@ -57,11 +57,11 @@ pub(super) fn track(
             losses.has_cache_gaps |= !run.caches_all;
         }
         Observation::RecoveryFinished { region, .. } => regions[region].is_recovered = true,
-        Observation::Stopped { life }
-        | Observation::SiblingLost { life }
-        | Observation::TransferUnacknowledged { life }
-        | Observation::StoreExecuted { life, server: ServerChoice::Replaced, .. } => {
-            regions[lives[life].region].has_cache_gaps = true;
+        Observation::Stopped { incarnation }
+        | Observation::SiblingLost { incarnation }
+        | Observation::TransferUnacknowledged { incarnation }
+        | Observation::StoreExecuted { incarnation, server: ServerChoice::Replaced, .. } => {
+            regions[incarnations[incarnation].region].has_cache_gaps = true;
         }
         _ => {}
     }

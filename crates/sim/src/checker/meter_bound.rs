@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use tidegate_core::time::{ClusterTime, Micros, WindowId};
 
-use super::{Book, Charge, Checker, Observation, Violations};
+use super::{Charge, Checker, History, Observation, Violations};
 use crate::{
     meter::{IdealMeter, MeterKind, MeterSpec, ROUNDING},
     queue::SimTime,
@@ -25,7 +25,7 @@ struct KeyAudit {
     credit: f64,
     /// Admissions that other nodes may not know yet, and their sum.
     recent: VecDeque<(SimTime, u64)>,
-    under_way: u64,
+    in_flight: u64,
 }
 
 /// Checks that no bucket, sliding window or log exceeds its bound.
@@ -41,28 +41,36 @@ pub(crate) struct MeterBound {
 
 impl MeterBound {
     /// Notes the cluster time that a node shows.
-    pub(super) fn note_clock(&mut self, book: &Book, at: SimTime, shows: ClusterTime) {
-        let lead = shows.since(book.facts.schedule.cluster_time(at));
+    pub(super) fn record_clock(&mut self, history: &History, at: SimTime, shows: ClusterTime) {
+        let lead = shows.since(history.metadata.schedule.cluster_time(at));
         self.clock_lead = self.clock_lead.max(lead.min(CLOCK_ERROR));
     }
 
-    fn check_admission(&mut self, book: &Book, at: SimTime, life: usize, charge: &Charge) {
-        let (facts, audit, run) = (&book.keys[charge.key], &mut self.keys[charge.key], &book.facts);
+    fn check_admission(
+        &mut self,
+        history: &History,
+        at: SimTime,
+        incarnation: usize,
+        charge: &Charge,
+    ) {
+        let metadata = &history.keys[charge.key];
+        let audit = &mut self.keys[charge.key];
+        let run = &history.metadata;
         let is_calm = run.steady && run.roomy && !run.faulty && run.disturbed.is_empty();
-        let Some(spec) = facts.steady_meter().filter(|_| is_calm) else {
+        let Some(spec) = metadata.steady_meter().filter(|_| is_calm) else {
             return;
         };
-        let unknown_for = match facts.region {
+        let unknown_for = match metadata.region {
             Some(_) => CLOCK_ERROR + run.store.timeout,
             None => run.schedule.converge_within(),
         };
         audit.recent.push_back((at, charge.cost));
-        audit.under_way += charge.cost;
+        audit.in_flight += charge.cost;
         while let Some((_, cost)) =
             audit.recent.front().copied().filter(|(then, _)| at.since(*then) > unknown_for)
         {
             audit.recent.pop_front();
-            audit.under_way -= cost;
+            audit.in_flight -= cost;
         }
         let now = run.schedule.cluster_time(at);
         audit.meter.level(&spec, now);
@@ -72,17 +80,25 @@ impl MeterBound {
         // The window before fades by the node's clock. Jitter may put that a few milliseconds ahead.
         let is_fading = spec.kind == MeterKind::SlidingWindow;
         let by_clocks = if is_fading { spec.units_in(self.clock_lead) } else { 0.0 };
-        let other_regions = (0..book.regions).filter(|region| *region != book.lives[life].region);
+        let other_regions = (0..history.regions)
+            .filter(|region| *region != history.incarnations[incarnation].region);
         let held_back: u64 =
-            other_regions.map(|region| book.max_held_back(charge.key, region)).sum();
-        let beyond = audit.excuse(&spec, over - by_clocks - (audit.under_way + held_back) as f64);
-        self.report(book, at, charge.key, charge.window_id, beyond);
+            other_regions.map(|region| history.max_held_back(charge.key, region)).sum();
+        let beyond = audit.excuse(&spec, over - by_clocks - (audit.in_flight + held_back) as f64);
+        self.report(history, at, charge.key, charge.window_id, beyond);
     }
 
-    fn report(&mut self, book: &Book, at: SimTime, key: usize, window_id: WindowId, beyond: f64) {
-        if beyond > ROUNDING && book.keys[key].enforced {
+    fn report(
+        &mut self,
+        history: &History,
+        at: SimTime,
+        key: usize,
+        window_id: WindowId,
+        beyond: f64,
+    ) {
+        if beyond > ROUNDING && history.keys[key].enforced {
             self.excess += libm::ceil(beyond) as u64;
-            let of = book.keys[key].show(window_id);
+            let of = history.keys[key].show(window_id);
             self.violations.record(at, format_args!("{of}: {beyond:.2} units beyond the bound"));
         }
     }
@@ -102,11 +118,13 @@ impl KeyAudit {
 }
 
 impl Checker for MeterBound {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
-        self.keys.resize_with(book.keys.len(), KeyAudit::default);
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
+        self.keys.resize_with(history.keys.len(), KeyAudit::default);
         match *seen {
-            Observation::Answered { life, store: Some(true), charges, .. } => {
-                charges.iter().for_each(|charge| self.check_admission(book, at, life, charge));
+            Observation::Answered { incarnation, store: Some(true), charges, .. } => {
+                charges
+                    .iter()
+                    .for_each(|charge| self.check_admission(history, at, incarnation, charge));
             }
             Observation::Refunded { charges } => {
                 charges
@@ -125,7 +143,7 @@ impl Checker for MeterBound {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::testing::{AT, CheckerBench, WINDOW_ID, book};
+    use crate::checker::testing::{AT, CheckerBench, WINDOW_ID, history};
 
     #[test]
     fn reports_a_bucket_that_ignores_replicated_usage() {
@@ -133,11 +151,11 @@ mod tests {
         for (is_busy, first_cost, violations) in
             [(false, 15, 0), (false, 16, 1), (true, 17, 0), (true, 18, 1)]
         {
-            let mut book = book();
-            let window = book.keys[0].window;
-            book.keys[0].meters =
-                vec![MeterSpec { kind: MeterKind::Bucket, window, quantity: 10, capacity: 10 }];
-            let mut bench = CheckerBench::new(book, MeterBound::default());
+            let mut history = history();
+            let window = history.keys[0].window;
+            history.keys[0].meters =
+                vec![MeterSpec { kind: MeterKind::Bucket, window, quota: 10, capacity: 10 }];
+            let mut bench = CheckerBench::new(history, MeterBound::default());
             if is_busy {
                 bench.make_busy();
             }
@@ -145,7 +163,7 @@ mod tests {
             bench.admit(0, first_cost);
             let charges = &[Charge { key: 0, window_id: WINDOW_ID.next(), cost: 1 }];
             let admission = Observation::Answered {
-                life: 1,
+                incarnation: 1,
                 store: Some(true),
                 allowed: true,
                 is_named: false,

@@ -12,10 +12,9 @@ use tidegate_core::{
     time::{ClusterTime, WindowId},
 };
 
-pub(crate) use book::{Book, LifeFacts, RunFacts};
+pub(crate) use history::{History, IncarnationMetadata, RunMetadata};
 
 use availability::Availability;
-use book::{FallenEntry, WindowBook};
 use breaker::BreakerChecker;
 use budget::BudgetChecker;
 use conservation::Conservation;
@@ -23,6 +22,7 @@ use convergence::Convergence;
 use durability::Durability;
 use gate::GateChecker;
 use heal_time::HealTime;
+use history::{FallenEntry, WindowHistory};
 use invariants::Invariants;
 use liveness::Liveness;
 use meter_bound::MeterBound;
@@ -32,7 +32,6 @@ use strict_bound::StrictBound;
 use crate::{queue::SimTime, store::ServerChoice};
 
 mod availability;
-mod book;
 mod breaker;
 mod budget;
 mod clocks;
@@ -41,6 +40,7 @@ mod convergence;
 mod durability;
 mod gate;
 mod heal_time;
+mod history;
 mod invariants;
 mod liveness;
 mod losses;
@@ -52,7 +52,7 @@ mod strict_bound;
 mod testing;
 
 /// Violations that are described; all are counted.
-const VIOLATIONS_SHOWN_MAX: usize = 5;
+const MAX_VIOLATIONS_SHOWN: usize = 5;
 
 /// Units of one key taken in one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,20 +112,20 @@ pub(crate) struct StoredEntry {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Observation<'a> {
     /// A node started. Lives start in the order of their numbers.
-    Started(LifeFacts),
+    Started(IncarnationMetadata),
     /// A node died.
-    Stopped { life: usize },
+    Stopped { incarnation: usize },
     /// A node lost its connection to another node of its region.
-    SiblingLost { life: usize },
+    SiblingLost { incarnation: usize },
     /// A store transferred units, but its reply did not reach the node.
-    TransferUnacknowledged { life: usize },
+    TransferUnacknowledged { incarnation: usize },
     /// A store lost its memory, or a part of it. Its records are read next.
     StoreLost { region: usize },
     /// A node finished its store's recovery before the deadline.
     RecoveryFinished {
         region: usize,
         /// That node and the siblings connected to it.
-        lives: &'a [usize],
+        incarnations: &'a [usize],
         /// The regions that it had to wait for.
         peers: &'a [usize],
     },
@@ -144,22 +144,22 @@ pub(crate) enum Observation<'a> {
         spent_in: Option<WindowId>,
     },
     /// A node received the reply to an admission or a transfer: the local `entry`, and the net usage of all entries.
-    Cached { life: usize, key: usize, entry: StoredEntry, total: u64 },
+    Cached { incarnation: usize, key: usize, entry: StoredEntry, total: u64 },
     /// A store charged a sum that a node had admitted without it. The reply may not have reached the node.
-    SumWritten { life: usize, charge: Charge, is_answered: bool },
+    SumWritten { incarnation: usize, charge: Charge, is_answered: bool },
     /// A node sent false counts.
     Lied { key: usize, window_id: WindowId },
     /// One life received a frame with changes from another.
     Delivered { from: usize, to: usize },
     /// A node quarantined the life of an honest peer.
-    Quarantined { life: usize, peer: usize },
+    Quarantined { incarnation: usize, peer: usize },
     /// A life accepted a frame whose bytes had changed on the way.
     CorruptFrameAccepted { to: usize },
     /// A store carried out a life's command, with these charges.
-    StoreExecuted { life: usize, server: ServerChoice, steps: &'a [StepOperation] },
+    StoreExecuted { incarnation: usize, server: ServerChoice, steps: &'a [StepOperation] },
     /// A request was answered.
     Answered {
-        life: usize,
+        incarnation: usize,
         /// The store's decision, if it was queried and answered in time.
         store: Option<bool>,
         allowed: bool,
@@ -168,10 +168,10 @@ pub(crate) enum Observation<'a> {
         charges: &'a [Charge],
     },
     /// The store has charged a check that was decided without it or, if it was `allowed`, may have.
-    ChargedLate { life: usize, allowed: bool, charge: Charge },
+    ChargedLate { incarnation: usize, allowed: bool, charge: Charge },
     /// A request was refused although all regions together had enough quota for it. `charges` are what the limits
     /// without room would have charged, as far as they are `strict`.
-    NeedlessRefusal { life: usize, charges: &'a [Charge] },
+    NeedlessDenial { incarnation: usize, charges: &'a [Charge] },
     /// A client's refund was carried out, or may have been.
     Refunded { charges: &'a [Charge] },
     /// A region admitted a request whose cost is not known yet. This is observed for each of its keys.
@@ -181,23 +181,23 @@ pub(crate) enum Observation<'a> {
     /// All streams of a key have ended, and no store or node has lost anything. `stored` is the sum of all stores.
     StreamsEnded { used: Charge, stored: u64 },
     /// A node's cluster time, which determines its windows.
-    Clock { life: usize, shows: ClusterTime },
+    Clock { incarnation: usize, shows: ClusterTime },
     /// A node's guard admitted a call to the store. A life's calls are numbered from 1.
-    CallStarted { life: usize },
+    CallStarted { incarnation: usize },
     /// A node's guard shed a call, because too many were waiting.
-    Shed { life: usize },
+    Shed { incarnation: usize },
     /// The call with this number has ended, and the breaker has received its outcome.
-    CallEnded { life: usize, call: u64, outcome: CallOutcome },
+    CallEnded { incarnation: usize, call: u64, outcome: CallOutcome },
     /// A node gained or lost its connection to the store.
-    Connection { life: usize, reachable: bool },
+    Connection { incarnation: usize, reachable: bool },
     /// A node's breaker opened or closed.
-    BreakerChanged { life: usize, change: BreakerTransition },
+    BreakerChanged { incarnation: usize, change: BreakerTransition },
     /// Two nodes are connected, perhaps again.
-    PeersConnected { lives: [usize; 2] },
+    PeersConnected { incarnations: [usize; 2] },
     /// A request came to a region without a living node.
     Unanswered { region: usize },
     /// A broken invariant of an engine, as counted by the end of its life.
-    InvariantBroken { life: usize, invariant: Invariant, times: u64 },
+    InvariantBroken { incarnation: usize, invariant: Invariant, times: u64 },
     /// The last fault has ended.
     Healed,
     /// The load has ended, and no fault is active.
@@ -218,7 +218,7 @@ pub(crate) struct Violations {
 impl Violations {
     fn record(&mut self, at: SimTime, what: impl Display) {
         self.count += 1;
-        if self.messages.len() < VIOLATIONS_SHOWN_MAX {
+        if self.messages.len() < MAX_VIOLATIONS_SHOWN {
             self.messages.push(format!("at {:.3} s: {what}", at.0 as f64 / 1e6));
         }
     }
@@ -226,14 +226,14 @@ impl Violations {
 
 /// Checks one property.
 pub(crate) trait Checker {
-    /// Handles an observation; `book` includes it already.
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>);
+    /// Handles an observation; `history` includes it already.
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>);
 
     /// A window is over for good: nothing more will be admitted in it.
-    fn close(&mut self, _book: &Book, _at: SimTime, _window: &WindowBook) {}
+    fn close(&mut self, _history: &History, _at: SimTime, _window: &WindowHistory) {}
 
     /// The run is over; windows are closed after this.
-    fn finish(&mut self, _book: &Book, _at: SimTime) {}
+    fn finish(&mut self, _history: &History, _at: SimTime) {}
 
     /// The violations so far.
     fn violations(&self) -> &Violations;
@@ -242,7 +242,7 @@ pub(crate) trait Checker {
 /// All checkers of a run, and the book that they share.
 #[derive(Default)]
 pub(crate) struct Checkers {
-    pub book: Book,
+    pub history: History,
     durability: Durability,
     conservation: Conservation,
     gate: GateChecker,
@@ -260,8 +260,8 @@ pub(crate) struct Checkers {
 
 impl Checkers {
     /// All checkers, with an empty book.
-    pub(crate) fn new(book: Book) -> Self {
-        Self { book, ..Self::default() }
+    pub(crate) fn new(history: History) -> Self {
+        Self { history, ..Self::default() }
     }
 
     /// Units admitted beyond what the limit's mode allows.
@@ -270,7 +270,7 @@ impl Checkers {
     }
 
     /// The book, and every checker with its name, in the order of reports.
-    pub(crate) fn all(&mut self) -> (&mut Book, [(&'static str, &mut dyn Checker); 12]) {
+    pub(crate) fn all(&mut self) -> (&mut History, [(&'static str, &mut dyn Checker); 12]) {
         let checkers: [(_, &mut dyn Checker); 12] = [
             ("durability", &mut self.durability),
             ("conservation", &mut self.conservation),
@@ -285,68 +285,68 @@ impl Checkers {
             ("breaker", &mut self.breaker),
             ("budget", &mut self.budget),
         ];
-        (&mut self.book, checkers)
+        (&mut self.history, checkers)
     }
 
     /// Records an observation and passes it to every checker.
     pub(crate) fn observe(&mut self, at: SimTime, seen: &Observation<'_>) {
-        let (book, checkers) = self.all();
-        let closed = book.record(at, seen);
+        let (history, checkers) = self.all();
+        let closed = history.record(at, seen);
         if !closed.is_empty() {
             for (_, checker) in checkers {
-                closed.iter().for_each(|window| checker.close(book, at, window));
+                closed.iter().for_each(|window| checker.close(history, at, window));
             }
         }
         // Frequent observations are passed only to the checkers that use them.
-        let book = &self.book;
+        let history = &self.history;
         match seen {
             Observation::Clock { shows, .. } => {
-                return self.meter_bound.note_clock(book, at, *shows);
+                return self.meter_bound.record_clock(history, at, *shows);
             }
             Observation::Cached { .. } | Observation::StoreExecuted { .. } => return,
             Observation::StreamAdmitted { .. } | Observation::UseConfirmed { .. } => {
-                return self.budget.observe(book, at, seen);
+                return self.budget.observe(history, at, seen);
             }
             Observation::Refunded { .. } => {
-                self.strict_bound.observe(book, at, seen);
-                return self.meter_bound.observe(book, at, seen);
+                self.strict_bound.observe(history, at, seen);
+                return self.meter_bound.observe(history, at, seen);
             }
-            Observation::Delivered { .. } => return self.heal_time.observe(book, at, seen),
+            Observation::Delivered { .. } => return self.heal_time.observe(history, at, seen),
             Observation::Stored { .. } => {
-                self.durability.observe(book, at, seen);
-                self.conservation.observe(book, at, seen);
-                self.strict_bound.observe(book, at, seen);
-                self.recovery.observe(book, at, seen);
-                return self.gate.observe(book, at, seen);
+                self.durability.observe(history, at, seen);
+                self.conservation.observe(history, at, seen);
+                self.strict_bound.observe(history, at, seen);
+                self.recovery.observe(history, at, seen);
+                return self.gate.observe(history, at, seen);
             }
             Observation::CallStarted { .. } | Observation::CallEnded { .. } => {
-                return self.breaker.observe(book, at, seen);
+                return self.breaker.observe(history, at, seen);
             }
-            Observation::NeedlessRefusal { .. } => {
-                return self.availability.observe(book, at, seen);
+            Observation::NeedlessDenial { .. } => {
+                return self.availability.observe(history, at, seen);
             }
             Observation::Answered { .. } => {
-                self.availability.observe(book, at, seen);
-                self.conservation.observe(book, at, seen);
-                self.gate.observe(book, at, seen);
-                self.meter_bound.observe(book, at, seen);
-                self.strict_bound.observe(book, at, seen);
-                return self.liveness.observe(book, at, seen);
+                self.availability.observe(history, at, seen);
+                self.conservation.observe(history, at, seen);
+                self.gate.observe(history, at, seen);
+                self.meter_bound.observe(history, at, seen);
+                self.strict_bound.observe(history, at, seen);
+                return self.liveness.observe(history, at, seen);
             }
             _ => {}
         }
-        self.heal_time.observe(book, at, seen);
-        let (book, checkers) = self.all();
-        checkers.into_iter().for_each(|(_, checker)| checker.observe(book, at, seen));
+        self.heal_time.observe(history, at, seen);
+        let (history, checkers) = self.all();
+        checkers.into_iter().for_each(|(_, checker)| checker.observe(history, at, seen));
     }
 
     /// Ends the run: finishes every checker and closes every window.
     pub(crate) fn finish(&mut self, at: SimTime) {
-        let (book, mut checkers) = self.all();
-        checkers.iter_mut().for_each(|(_, checker)| checker.finish(book, at));
-        let closed = book.close_all();
+        let (history, mut checkers) = self.all();
+        checkers.iter_mut().for_each(|(_, checker)| checker.finish(history, at));
+        let closed = history.close_all();
         for (_, checker) in checkers {
-            closed.iter().for_each(|window| checker.close(book, at, window));
+            closed.iter().for_each(|window| checker.close(history, at, window));
         }
     }
 }

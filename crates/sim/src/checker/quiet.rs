@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tidegate_core::time::Micros;
 
-use super::{Book, WindowBook};
+use super::{History, WindowHistory};
 use crate::queue::SimTime;
 
 /// A node that admits fewer charges than this in every [`BUSY_INTERVAL`] must replicate all of them.
@@ -26,8 +26,8 @@ pub(super) struct BusyRegions {
 }
 
 impl BusyRegions {
-    pub(super) fn record_charge(&mut self, at: SimTime, life: usize, region: usize) {
-        let recent = super::book::at_least(&mut self.recent, life);
+    pub(super) fn record_charge(&mut self, at: SimTime, incarnation: usize, region: usize) {
+        let recent = super::history::get_or_grow(&mut self.recent, incarnation);
         recent.push_back(at);
         if recent.len() == BUSY_CHARGES
             && recent.pop_front().is_some_and(|oldest| at.since(oldest) <= BUSY_INTERVAL)
@@ -37,25 +37,25 @@ impl BusyRegions {
     }
 }
 
-impl Book {
+impl History {
     /// The maximum units of a key that a region may hold back.
     pub(super) fn max_held_back(&self, key: usize, region: usize) -> u64 {
         let key = &self.keys[key];
-        let length = key.window.usual_length();
+        let length = key.window.nominal_length();
         let is_exempt =
             key.is_strict() || key.region.is_some() || key.is_reported || length > MAX_WINDOW;
         if is_exempt || !self.busy.regions.contains(&region) {
             return 0;
         }
 
-        let quota = key.later.iter().map(|(.., quota)| *quota).fold(key.quantity, u64::max);
+        let quota = key.later.iter().map(|(.., quota)| *quota).fold(key.quota, u64::max);
         let burst = key.meters.iter().map(|meter| meter.capacity).max().unwrap_or(quota);
         let by_quota = quota.min(burst) / self.regions.max(5) as u64;
         by_quota.min(2 * length.as_millis() / 1_000)
     }
 
     /// Whether other stores may lack a region's usage in a window.
-    pub(super) fn may_hold_back(&self, window: &WindowBook, region: usize, at: SimTime) -> bool {
+    pub(super) fn may_hold_back(&self, window: &WindowHistory, region: usize, at: SimTime) -> bool {
         let mut local_usage = 0;
         let mut knows_other_regions = false;
         for entry in &window.entries {
@@ -73,7 +73,7 @@ impl Book {
 
         // Read repair compares sums over two windows, so the sender's unsent previous window can mask this usage.
         let key = &self.keys[window.key];
-        let may_be_masked = !key.is_fixed() && key.window.usual_length() <= SHORT_WINDOW;
+        let may_be_masked = !key.is_fixed() && key.window.nominal_length() <= SHORT_WINDOW;
 
         // A change that arrives after its window has ended releases nothing.
         let must_release = knows_other_regions && !may_be_masked && self.is_live(window, at);

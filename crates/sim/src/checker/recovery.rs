@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use tidegate_core::time::{Micros, WindowId};
 
-use super::{Book, Checker, EntryId, Observation, Violations, WindowBook};
+use super::{Checker, EntryId, History, Observation, Violations, WindowHistory};
 use crate::{queue::SimTime, store::ServerChoice};
 
 /// How long `strict` may stay unavailable in a healthy cluster.
@@ -36,20 +36,20 @@ pub(crate) struct RecoveryChecker {
     violations: Violations,
 }
 
-fn strict_windows(book: &Book) -> impl Iterator<Item = &WindowBook> {
-    book.windows().filter(|window| book.keys[window.key].is_strict() && !window.has_lies)
+fn strict_windows(history: &History) -> impl Iterator<Item = &WindowHistory> {
+    history.windows().filter(|window| history.keys[window.key].is_strict() && !window.has_lies)
 }
 
 impl RecoveryChecker {
-    fn track_loss(&mut self, book: &Book, region: usize) {
+    fn track_loss(&mut self, history: &History, region: usize) {
         self.resumed.remove(&region);
         self.copies.retain(|copy| copy.holder != region && copy.id.region != region);
 
-        for window @ &WindowBook { key, window_id, .. } in strict_windows(book) {
+        for window @ &WindowHistory { key, window_id, .. } in strict_windows(history) {
             for entry in window.entries.iter().filter(|entry| entry.id.region == region) {
                 // A recovery that relies on caches alone cannot know of writes whose replies were lost.
                 let acknowledged = entry.cached.iter().copied().max().unwrap_or(0);
-                for holder in (0..book.regions).filter(|holder| *holder != region) {
+                for holder in (0..history.regions).filter(|holder| *holder != region) {
                     let units = entry.stored[holder].used.min(acknowledged);
                     self.copies.push(RemoteCopy { key, window_id, id: entry.id, holder, units });
                 }
@@ -57,23 +57,32 @@ impl RecoveryChecker {
         }
     }
 
-    fn check_caches(&mut self, book: &Book, at: SimTime, region: usize, lives: &[usize]) {
-        for window in strict_windows(book).filter(|window| book.is_live(window, at)) {
+    fn check_caches(
+        &mut self,
+        history: &History,
+        at: SimTime,
+        region: usize,
+        incarnations: &[usize],
+    ) {
+        for window in strict_windows(history).filter(|window| history.is_live(window, at)) {
             for entry in window.entries.iter().filter(|entry| entry.id.region == region) {
-                let cached = lives.iter().filter_map(|life| entry.cached.get(*life)).max();
+                let cached = incarnations
+                    .iter()
+                    .filter_map(|incarnation| entry.cached.get(*incarnation))
+                    .max();
                 let cached = cached.copied().unwrap_or(0);
-                self.require(book, at, window, entry.id, cached, "a connected node");
+                self.require(history, at, window, entry.id, cached, "a connected node");
             }
         }
     }
 
-    fn check_peers(&mut self, book: &Book, at: SimTime, region: usize, peers: &[usize]) {
+    fn check_peers(&mut self, history: &History, at: SimTime, region: usize, peers: &[usize]) {
         let copies: Vec<_> = self.copies.extract_if(.., |copy| copy.id.region == region).collect();
         for copy in copies.iter().filter(|copy| peers.contains(&copy.holder)) {
-            if let Some(window) = book.window(copy.key, copy.window_id)
-                && book.is_live(window, at)
+            if let Some(window) = history.window(copy.key, copy.window_id)
+                && history.is_live(window, at)
             {
-                self.require(book, at, window, copy.id, copy.units, "another region");
+                self.require(history, at, window, copy.id, copy.units, "another region");
             }
         }
     }
@@ -81,16 +90,16 @@ impl RecoveryChecker {
     /// Reports an entry of which its own store has recovered fewer than the `units` that `holder` has.
     fn require(
         &mut self,
-        book: &Book,
+        history: &History,
         at: SimTime,
-        window: &WindowBook,
+        window: &WindowHistory,
         id: EntryId,
         units: u64,
         holder: &str,
     ) {
         let stored = window.entry(id).map_or(0, |entry| entry.stored[id.region].used);
         if stored < units {
-            let window = book.keys[window.key].show(window.window_id);
+            let window = history.keys[window.key].show(window.window_id);
             let message = format_args!(
                 "{window}: recovery finished with {stored} units of {id}, but {holder} has {units}"
             );
@@ -98,14 +107,14 @@ impl RecoveryChecker {
         }
     }
 
-    fn check_denial(&mut self, book: &Book, at: SimTime, region: usize, is_recovering: bool) {
+    fn check_denial(&mut self, history: &History, at: SimTime, region: usize, is_recovering: bool) {
         // A new cluster recovers like a wiped one.
-        let since_loss = at.since(book.losses[region].last_loss.unwrap_or(SimTime(0)));
+        let since_loss = at.since(history.losses[region].last_loss.unwrap_or(SimTime(0)));
         // A node that reloads changed weights briefly denies for the same reason.
         let is_overdue =
             is_recovering && since_loss > MAX_RECOVERY && !self.resumed.contains(&region);
 
-        if is_overdue || book.healthy_for(at) > MAX_HEALTHY_RECOVERY {
+        if is_overdue || history.healthy_for(at) > MAX_HEALTHY_RECOVERY {
             let state = if is_recovering { "recovering" } else { "suspended" };
             self.violations.record(at, format_args!("region {region} is still {state}"));
         }
@@ -113,18 +122,18 @@ impl RecoveryChecker {
 }
 
 impl Checker for RecoveryChecker {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         // The deadline runs on the store's clock, and a wrong clock suspends `strict` for as long as it is wrong.
-        if book.facts.has_wrong_clocks {
+        if history.metadata.has_wrong_clocks {
             return;
         }
         match *seen {
-            Observation::StoreLost { region } => self.track_loss(book, region),
-            Observation::RecoveryFinished { region, lives, peers } => {
-                if book.facts.caches_all {
-                    self.check_caches(book, at, region, lives);
+            Observation::StoreLost { region } => self.track_loss(history, region),
+            Observation::RecoveryFinished { region, incarnations, peers } => {
+                if history.metadata.caches_all {
+                    self.check_caches(history, at, region, incarnations);
                 }
-                self.check_peers(book, at, region, peers);
+                self.check_peers(history, at, region, peers);
             }
             Observation::Stored {
                 region,
@@ -132,9 +141,9 @@ impl Checker for RecoveryChecker {
                 key,
                 spent_in: Some(window_id),
                 ..
-            } if book.keys[key].is_strict() => {
-                if book.losses[region].is_recovering(at) {
-                    let window = book.keys[key].show(window_id);
+            } if history.keys[key].is_strict() => {
+                if history.losses[region].is_recovering(at) {
+                    let window = history.keys[key].show(window_id);
                     let message =
                         format_args!("{window}: store {region} spent units while recovering");
                     self.violations.record(at, message);
@@ -143,7 +152,7 @@ impl Checker for RecoveryChecker {
                 }
             }
             Observation::StrictUnavailable { region, is_recovering } => {
-                self.check_denial(book, at, region, is_recovering);
+                self.check_denial(history, at, region, is_recovering);
             }
             _ => {}
         }
@@ -160,7 +169,7 @@ mod tests {
 
     /// Region 0 has lost 5 units. Its node has cached all of them, and region 1 has received 3.
     fn after_loss() -> CheckerBench<RecoveryChecker> {
-        let mut bench = CheckerBench::new(strict_book(), RecoveryChecker::default());
+        let mut bench = CheckerBench::new(strict_history(), RecoveryChecker::default());
         bench.admit(0, 5);
         bench.store(AT, 1, [3, 0]);
         bench.observe(Observation::StoreLost { region: 0 });
@@ -169,10 +178,10 @@ mod tests {
 
     #[test]
     fn reports_a_recovery_that_leaves_surviving_writes_behind() {
-        let violations = |restored, lives: &[usize], peers: &[usize]| {
+        let violations = |restored, incarnations: &[usize], peers: &[usize]| {
             let mut bench = after_loss();
             bench.store(AT, 0, [restored, 0]);
-            bench.observe(Observation::RecoveryFinished { region: 0, lives, peers });
+            bench.observe(Observation::RecoveryFinished { region: 0, incarnations, peers });
             bench.finish()
         };
         assert_eq!(violations(5, &[0], &[1]), 0);
@@ -194,7 +203,7 @@ mod tests {
         for (partition_s, denied_s, violations) in [(0, 5, 0), (0, 6, 1), (60, 30, 0), (60, 31, 1)]
         {
             let mut bench = after_loss();
-            bench.book.facts.fault_periods.push((AT, AT + Micros::from_secs(partition_s)));
+            bench.history.metadata.fault_periods.push((AT, AT + Micros::from_secs(partition_s)));
             let denial = Observation::StrictUnavailable { region: 0, is_recovering: true };
             bench.observe_at(AT + Micros::from_secs(denied_s), denial);
             assert_eq!(bench.finish(), violations);

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::WindowId;
 
-use super::{Book, Charge, Checker, Observation, StoredEntry, Violations, WindowBook};
+use super::{Charge, Checker, History, Observation, StoredEntry, Violations, WindowHistory};
 use crate::{queue::SimTime, subjects::CountedKey};
 
 /// Checks that no `strict` limit exceeds its bound.
@@ -29,18 +29,22 @@ pub(crate) struct StrictBound {
 }
 
 /// The most that a window may admit if no writes are lost; `None` unless its limit is `strict` and enforced.
-pub(super) fn lossless_bound(book: &Book, key: &CountedKey, window_id: WindowId) -> Option<u64> {
+pub(super) fn lossless_bound(
+    history: &History,
+    key: &CountedKey,
+    window_id: WindowId,
+) -> Option<u64> {
     if !(key.enforced && key.is_strict()) {
         return None;
     }
-    let quota = key.max_quantity(window_id);
+    let quota = key.max_quota(window_id);
     // Regions may apply different quotas for a moment, whose shares are rounded separately.
-    let rounding = if key.min_quantity(window_id) == quota { 0 } else { book.regions as u64 - 1 };
+    let rounding = if key.min_quota(window_id) == quota { 0 } else { history.regions as u64 - 1 };
     Some(quota + rounding)
 }
 
 /// The units that a region has spent or given in a window, and that are missing from `visible`.
-fn unrecovered(window: &WindowBook, region: usize, visible: &[StoredEntry]) -> u64 {
+fn unrecovered(window: &WindowHistory, region: usize, visible: &[StoredEntry]) -> u64 {
     let local = window.entries.iter().filter(|entry| entry.id.region == region);
     let written: u64 = local.map(|entry| entry.charged).sum();
     let stored: u64 = visible
@@ -52,16 +56,16 @@ fn unrecovered(window: &WindowBook, region: usize, visible: &[StoredEntry]) -> u
 }
 
 /// The most that a region gains by falling back on outdated weights, if no peer could tell it the current ones.
-fn outdated_share(book: &Book, at: SimTime, window: &WindowBook, region: usize) -> u64 {
-    let history = &book.facts.weights;
-    let has_informed_peer = (0..book.regions)
-        .any(|peer| !book.losses[peer].may_lack_writes() && book.facts.is_permanent(peer));
-    if history.len() == 1 || (has_informed_peer && !book.losses[region].has_timed_out(at)) {
+fn outdated_share(history: &History, at: SimTime, window: &WindowHistory, region: usize) -> u64 {
+    let past = &history.metadata.weights;
+    let has_informed_peer = (0..history.regions)
+        .any(|peer| !history.losses[peer].may_lack_writes() && history.metadata.is_permanent(peer));
+    if past.len() == 1 || (has_informed_peer && !history.losses[region].has_timed_out(at)) {
         return 0;
     }
 
-    let quota = u128::from(book.keys[window.key].max_quantity(window.window_id));
-    let shares = history.iter().map(|weights| {
+    let quota = u128::from(history.keys[window.key].max_quota(window.window_id));
+    let shares = past.iter().map(|weights| {
         let total: u128 = weights.iter().copied().map(u128::from).sum();
         (quota * u128::from(weights[region]) / total) as u64
     });
@@ -70,7 +74,7 @@ fn outdated_share(book: &Book, at: SimTime, window: &WindowBook, region: usize) 
 }
 
 /// Whether a lying peer has invented transfers, which the guarantee excludes.
-fn has_forged_transfers(window: &WindowBook) -> bool {
+fn has_forged_transfers(window: &WindowHistory) -> bool {
     let mut transfers = window.entries.iter().filter(|entry| entry.id.recipient.is_some());
     window.has_lies
         && transfers.any(|entry| entry.stored.iter().any(|copy| copy.used > entry.charged))
@@ -80,29 +84,29 @@ impl StrictBound {
     /// Updates a region's allowance after its store has spent or given units, seeing only `visible`.
     fn track_spending(
         &mut self,
-        book: &Book,
+        history: &History,
         at: SimTime,
-        window: &WindowBook,
+        window: &WindowHistory,
         region: usize,
         visible: &[StoredEntry],
     ) {
-        let allowance = if book.losses[region].may_lack_writes() {
-            unrecovered(window, region, visible) + outdated_share(book, at, window, region)
-        } else if book.may_expire_early(window) {
+        let allowance = if history.losses[region].may_lack_writes() {
+            unrecovered(window, region, visible) + outdated_share(history, at, window, region)
+        } else if history.may_expire_early(window) {
             unrecovered(window, region, visible)
         } else {
             return;
         };
         let by_region = self.allowances.entry((window.key, window.window_id));
-        by_region.or_insert_with(|| vec![0; book.regions])[region] = allowance;
+        by_region.or_insert_with(|| vec![0; history.regions])[region] = allowance;
     }
 
     /// The net usage in the window of a charge, if its key is `strict` and the book does not follow it.
-    fn unfollowed_usage(&mut self, book: &Book, charge: &Charge) -> Option<&mut u64> {
-        if charge.key < book.facts.followed || !book.keys[charge.key].is_strict() {
+    fn unfollowed_usage(&mut self, history: &History, charge: &Charge) -> Option<&mut u64> {
+        if charge.key < history.metadata.followed || !history.keys[charge.key].is_strict() {
             return None;
         }
-        self.unfollowed.resize(book.keys.len(), Default::default());
+        self.unfollowed.resize(history.keys.len(), Default::default());
         let entry = &mut self.unfollowed[charge.key][charge.window_id.0 as usize % 2];
         if entry.0 < charge.window_id {
             *entry = (charge.window_id, 0);
@@ -111,22 +115,22 @@ impl StrictBound {
     }
 
     /// The net usage of a window after an admission; `None` if the window cannot be checked.
-    fn usage_after(&mut self, book: &Book, charge: &Charge) -> Option<u64> {
-        if let Some(window) = book.window(charge.key, charge.window_id) {
+    fn usage_after(&mut self, history: &History, charge: &Charge) -> Option<u64> {
+        if let Some(window) = history.window(charge.key, charge.window_id) {
             // Units admitted without a store have been reported already.
             let usage = window.net_admitted.saturating_sub(window.without_store());
             return (!has_forged_transfers(window)).then_some(usage);
         }
-        let usage = self.unfollowed_usage(book, charge)?;
+        let usage = self.unfollowed_usage(history, charge)?;
         *usage += charge.cost;
         // The lost writes of such keys are unknown.
-        (!book.may_lack_writes()).then_some(*usage)
+        (!history.may_lack_writes()).then_some(*usage)
     }
 
-    fn check_admission(&mut self, book: &Book, at: SimTime, charge: &Charge) {
-        let key = &book.keys[charge.key];
-        let Some(quota) = lossless_bound(book, key, charge.window_id) else { return };
-        let Some(admitted) = self.usage_after(book, charge) else { return };
+    fn check_admission(&mut self, history: &History, at: SimTime, charge: &Charge) {
+        let key = &history.keys[charge.key];
+        let Some(quota) = lossless_bound(history, key, charge.window_id) else { return };
+        let Some(admitted) = self.usage_after(history, charge) else { return };
         let allowances = self.allowances.get(&(charge.key, charge.window_id));
         let lost: u64 = allowances.into_iter().flatten().sum();
 
@@ -140,8 +144,8 @@ impl StrictBound {
         }
     }
 
-    fn check_admission_without_store(&mut self, book: &Book, at: SimTime, charge: &Charge) {
-        let key = &book.keys[charge.key];
+    fn check_admission_without_store(&mut self, history: &History, at: SimTime, charge: &Charge) {
+        let key = &history.keys[charge.key];
         if key.enforced && key.is_strict() {
             self.excess += charge.cost;
             let window = key.show(charge.window_id);
@@ -152,28 +156,28 @@ impl StrictBound {
 }
 
 impl Checker for StrictBound {
-    fn observe(&mut self, book: &Book, at: SimTime, seen: &Observation<'_>) {
+    fn observe(&mut self, history: &History, at: SimTime, seen: &Observation<'_>) {
         match *seen {
             Observation::Stored { region, key, entries, spent_in: Some(window_id), .. }
-                if book.keys[key].is_strict() =>
+                if history.keys[key].is_strict() =>
             {
-                if let Some(window) = book.window(key, window_id) {
-                    self.track_spending(book, at, window, region, entries);
+                if let Some(window) = history.window(key, window_id) {
+                    self.track_spending(history, at, window, region, entries);
                 }
             }
             Observation::Answered { store: Some(true), charges, .. } => {
                 for charge in charges {
-                    self.check_admission(book, at, charge);
+                    self.check_admission(history, at, charge);
                 }
             }
             Observation::Answered { store: None, allowed: true, charges, .. } => {
                 for charge in charges {
-                    self.check_admission_without_store(book, at, charge);
+                    self.check_admission_without_store(history, at, charge);
                 }
             }
             Observation::Refunded { charges } => {
                 for charge in charges {
-                    if let Some(usage) = self.unfollowed_usage(book, charge) {
+                    if let Some(usage) = self.unfollowed_usage(history, charge) {
                         *usage = usage.saturating_sub(charge.cost);
                     }
                 }
@@ -182,7 +186,7 @@ impl Checker for StrictBound {
         }
     }
 
-    fn close(&mut self, _book: &Book, _at: SimTime, window: &WindowBook) {
+    fn close(&mut self, _history: &History, _at: SimTime, window: &WindowHistory) {
         self.allowances.remove(&(window.key, window.window_id));
     }
 
@@ -196,7 +200,7 @@ mod tests {
     use super::{super::testing::*, *};
 
     fn bench() -> CheckerBench<StrictBound> {
-        CheckerBench::new(strict_book(), StrictBound::default())
+        CheckerBench::new(strict_history(), StrictBound::default())
     }
 
     #[test]
@@ -222,7 +226,7 @@ mod tests {
         for (cost, violations) in [(3, 0), (4, 1)] {
             let mut bench = bench();
             bench.admit(0, 10);
-            bench.observe(Observation::SiblingLost { life: 0 });
+            bench.observe(Observation::SiblingLost { incarnation: 0 });
             bench.observe(Observation::StoreLost { region: 0 });
             bench.store(AT, 0, [7, 0]);
             bench.admit(0, cost);
@@ -232,7 +236,9 @@ mod tests {
 
     #[test]
     fn allows_no_excess_if_either_the_store_or_all_nodes_survive() {
-        for fault in [Observation::StoreLost { region: 0 }, Observation::SiblingLost { life: 0 }] {
+        for fault in
+            [Observation::StoreLost { region: 0 }, Observation::SiblingLost { incarnation: 0 }]
+        {
             let mut bench = bench();
             bench.admit(0, 10);
             bench.observe(fault);
@@ -252,10 +258,10 @@ mod tests {
 
     #[test]
     fn ignores_eventual_and_shadow_limits() {
-        let mut shadow = strict_book();
+        let mut shadow = strict_history();
         shadow.keys[0].enforced = false;
-        for book in [book(), shadow] {
-            let mut bench = CheckerBench::new(book, StrictBound::default());
+        for history in [history(), shadow] {
+            let mut bench = CheckerBench::new(history, StrictBound::default());
             bench.admit(0, 11);
             bench.admit_without_store(0, 5);
             assert_eq!(bench.finish(), 0);

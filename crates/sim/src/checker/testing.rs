@@ -8,7 +8,8 @@ use tidegate_core::{
 };
 
 use super::{
-    Book, Charge, Checker, EntryId, LifeFacts, Observation, RunFacts, StepOperation, StoredEntry,
+    Charge, Checker, EntryId, History, IncarnationMetadata, Observation, RunMetadata,
+    StepOperation, StoredEntry,
 };
 use crate::{
     queue::SimTime,
@@ -18,18 +19,18 @@ use crate::{
 };
 
 pub(super) const AT: SimTime = SimTime(2_500_000);
-const QUANTITY: u64 = 10;
+const QUOTA: u64 = 10;
 
 /// The window that is current at [`AT`].
 pub(super) const WINDOW_ID: WindowId = WindowId(102);
 
-pub(super) fn book() -> Book {
+pub(super) fn history() -> History {
     let window = Window::new(Micros::from_secs(1)).expect("in range");
     let key = CountedKey {
         key: Key { caller: Caller([1, 2]), limit: LimitId(3) },
         limit: "api/second".into(),
         caller: "everyone".into(),
-        quantity: QUANTITY,
+        quota: QUOTA,
         later: Vec::new(),
         credits: Vec::new(),
         ban: None,
@@ -49,7 +50,7 @@ pub(super) fn book() -> Book {
         end: SimTime(3_900_000),
         epoch: ClusterTime(100_000_000),
     };
-    let facts = RunFacts {
+    let metadata = RunMetadata {
         schedule,
         disturbed: Vec::new(),
         store_failures: Vec::new(),
@@ -66,29 +67,29 @@ pub(super) fn book() -> Book {
         fault_periods: Vec::new(),
         has_wrong_clocks: false,
     };
-    Book::new(vec![key], 2, facts)
+    History::new(vec![key], 2, metadata)
 }
 
-/// Like [`book`], with a `strict` limit.
-pub(super) fn strict_book() -> Book {
-    let mut book = book();
-    book.keys[0].consistency = Consistency::Strict;
-    book
+/// Like [`history`], with a `strict` limit.
+pub(super) fn strict_history() -> History {
+    let mut history = history();
+    history.keys[0].consistency = Consistency::Strict;
+    history
 }
 
 /// Feeds a checker as in a real run, from two lives that have started.
 pub(super) struct CheckerBench<C> {
-    pub(super) book: Book,
+    pub(super) history: History,
     pub(super) checker: C,
     /// The use of each region, by store.
     stored: [[u64; 2]; 2],
 }
 
 impl<C: Checker> CheckerBench<C> {
-    pub(super) fn new(book: Book, checker: C) -> Self {
-        let mut bench = Self { book, checker, stored: [[0; 2]; 2] };
-        bench.observe(Observation::Started(LifeFacts { node: 0, region: 0 }));
-        bench.observe(Observation::Started(LifeFacts { node: 1, region: 1 }));
+    pub(super) fn new(history: History, checker: C) -> Self {
+        let mut bench = Self { history, checker, stored: [[0; 2]; 2] };
+        bench.observe(Observation::Started(IncarnationMetadata { node: 0, region: 0 }));
+        bench.observe(Observation::Started(IncarnationMetadata { node: 1, region: 1 }));
         bench
     }
 
@@ -97,42 +98,42 @@ impl<C: Checker> CheckerBench<C> {
     }
 
     pub(super) fn observe_at(&mut self, at: SimTime, seen: Observation<'_>) {
-        for window in self.book.record(at, &seen) {
-            self.checker.close(&self.book, at, &window);
+        for window in self.history.record(at, &seen) {
+            self.checker.close(&self.history, at, &window);
         }
-        self.checker.observe(&self.book, at, &seen);
+        self.checker.observe(&self.history, at, &seen);
     }
 
     /// Makes the first region busy, so that it may hold back 2 units.
     pub(super) fn make_busy(&mut self) {
         for _ in 0..1_000 {
-            self.book.busy.record_charge(AT, 0, 0);
+            self.history.busy.record_charge(AT, 0, 0);
         }
     }
 
     /// A node admits by its store's decision.
-    pub(super) fn admit(&mut self, life: usize, cost: u64) {
-        self.step(life, cost);
-        let region = self.book.lives[life].region;
+    pub(super) fn admit(&mut self, incarnation: usize, cost: u64) {
+        self.step(incarnation, cost);
+        let region = self.history.incarnations[incarnation].region;
         let used = self.stored[region];
         self.observe(Observation::Cached {
-            life,
+            incarnation,
             key: 0,
             entry: entry(region, used[region]),
             total: used[0] + used[1],
         });
-        self.answer(life, Some(true), cost);
+        self.respond(incarnation, Some(true), cost);
     }
 
     /// A node admits without its store.
-    pub(super) fn admit_without_store(&mut self, life: usize, cost: u64) {
-        self.answer(life, None, cost);
+    pub(super) fn admit_without_store(&mut self, incarnation: usize, cost: u64) {
+        self.respond(incarnation, None, cost);
     }
 
-    fn answer(&mut self, life: usize, store: Option<bool>, cost: u64) {
+    fn respond(&mut self, incarnation: usize, store: Option<bool>, cost: u64) {
         let charges = &[Charge { key: 0, window_id: WINDOW_ID, cost }];
         self.observe(Observation::Answered {
-            life,
+            incarnation,
             store,
             allowed: true,
             is_named: false,
@@ -141,15 +142,19 @@ impl<C: Checker> CheckerBench<C> {
     }
 
     /// A store charges a request.
-    pub(super) fn step(&mut self, life: usize, cost: u64) {
-        let region = self.book.lives[life].region;
+    pub(super) fn step(&mut self, incarnation: usize, cost: u64) {
+        let region = self.history.incarnations[incarnation].region;
         let steps = &[StepOperation {
             key: 0,
             window_id: WINDOW_ID,
             id: EntryId::usage(region, EPOCH),
             cost,
         }];
-        self.observe(Observation::StoreExecuted { life, server: ServerChoice::Current, steps });
+        self.observe(Observation::StoreExecuted {
+            incarnation,
+            server: ServerChoice::Current,
+            steps,
+        });
         self.stored[region][region] += cost;
         self.read(AT, region, Some(WINDOW_ID));
     }
@@ -181,9 +186,9 @@ impl<C: Checker> CheckerBench<C> {
     }
 
     pub(super) fn finish_at(mut self, end: SimTime) -> u64 {
-        self.checker.finish(&self.book, end);
-        for window in self.book.close_all() {
-            self.checker.close(&self.book, end, &window);
+        self.checker.finish(&self.history, end);
+        for window in self.history.close_all() {
+            self.checker.close(&self.history, end, &window);
         }
         self.checker.violations().count
     }

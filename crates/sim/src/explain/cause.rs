@@ -53,7 +53,7 @@ impl Cause {
     );
     const COST_EXCEEDS_LIMIT: Self = Self::new(
         "cost_exceeds_limit",
-        "Denied: the cost alone exceeds the quota or `reserve_max`.",
+        "Denied: the cost alone exceeds the quota or `max_reserve`.",
     );
     const RESERVATIONS: Self = Self::new(
         "reservations",
@@ -119,7 +119,7 @@ impl Cause {
                 }
             }
             Reason::CostExceedsLimit => Self::COST_EXCEEDS_LIMIT,
-            Reason::ReserveMax | Reason::TooManyReservations => Self::RESERVATIONS,
+            Reason::MaxReserve | Reason::TooManyReservations => Self::RESERVATIONS,
             Reason::Blocked => Self::BLOCKED,
             Reason::Banned => Self::BANNED,
             Reason::StoreUnavailable | Reason::Overload => Self::STORE_UNAVAILABLE,

@@ -7,11 +7,11 @@ use serde::Serialize;
 use crate::{
     queue::SimTime,
     scenario::Scenario,
-    topology::{LinkCut, NodeSelector},
+    topology::{LinkPartition, NodeSelector},
 };
 
 /// Faults that are shown, at most: a link that flaps has thousands.
-const BANDS_MAX: usize = 100;
+const MAX_BANDS: usize = 100;
 
 /// A fault and its time.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -27,16 +27,17 @@ pub struct FaultBand {
 /// The faults of links, nodes and stores, in the order of their beginnings.
 pub(crate) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     let Scenario { topology, faults, schedule, .. } = scenario;
-    let (regions, nodes) = (topology.region_names(), topology.nodes());
+    let regions = topology.region_names();
+    let nodes = topology.nodes();
     let node = |at: usize| format!("{}-{}", regions[nodes[at].0], at % topology.regions[0].nodes);
     let mut all: Vec<(SimTime, SimTime, String)> = Vec::new();
 
     // One table of the file is a cut for each pair of ends.
-    let mut cuts: BTreeMap<_, Vec<&LinkCut>> = BTreeMap::new();
-    for cut in &topology.cuts {
-        cuts.entry((cut.start, cut.end)).or_default().push(cut);
+    let mut partitions: BTreeMap<_, Vec<&LinkPartition>> = BTreeMap::new();
+    for partition in &topology.partitions {
+        partitions.entry((partition.start, partition.end)).or_default().push(partition);
     }
-    for ((start, end), same) in cuts {
+    for ((start, end), same) in partitions {
         let is_in_all =
             |target: &NodeSelector| same.iter().all(|c| c.from == *target || c.to == *target);
         let target = [same[0].from, same[0].to].into_iter().find(is_in_all);
@@ -49,7 +50,7 @@ pub(crate) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
     }
     all.extend(topology.link_faults.iter().map(|f| (f.start, f.end, "bad link".into())));
     all.extend(
-        faults.pauses.iter().map(|f| (f.at, f.at + f.lasts, format!("{} paused", node(f.node)))),
+        faults.pauses.iter().map(|f| (f.at, f.at + f.duration, format!("{} paused", node(f.node)))),
     );
     all.extend(faults.lies.iter().map(|f| (f.start, f.end, format!("{} lies", node(f.node)))));
     for restart in &faults.restarts {
@@ -69,5 +70,5 @@ pub(crate) fn bands(scenario: &Scenario) -> Vec<FaultBand> {
         start_s: schedule.seconds_of_load(start),
         end_s: schedule.seconds_of_load(end),
     };
-    all.into_iter().take(BANDS_MAX).map(band).collect()
+    all.into_iter().take(MAX_BANDS).map(band).collect()
 }

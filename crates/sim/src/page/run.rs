@@ -61,7 +61,7 @@ fn regions(report: &RunReport) -> Block {
             name,
             region.offered.to_string(),
             region.admitted.to_string(),
-            region.refused.to_string(),
+            region.denied.to_string(),
             region.without_store.to_string(),
             region.unanswered.to_string(),
         ]

@@ -43,7 +43,7 @@ pub struct NodePause {
     /// From this instant on …
     pub at: SimTime,
     /// … for so long.
-    pub lasts: Micros,
+    pub duration: Micros,
 }
 
 /// The false claims that a lying node adds to its frames.
@@ -93,7 +93,7 @@ pub struct StoreFault {
     /// Share of calls that cannot be sent: the node notices at once.
     pub gone: f64,
     /// Share of calls that the store refuses: read-only, or out of memory.
-    pub refuse: f64,
+    pub reject: f64,
 }
 
 /// A store loses its memory while its region's nodes live.
@@ -224,16 +224,16 @@ impl ScenarioFaults {
     /// it; one that steps is a new fault.
     fn spans(&self) -> impl Iterator<Item = (SimTime, SimTime)> {
         let restarts = self.restarts.iter().map(|r| (r.at, r.over()));
-        let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.lasts));
+        let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.duration));
         let lies = self.lies.iter().map(|l| (l.start, l.end));
         restarts.chain(pauses).chain(lies).chain(self.store_failures())
     }
 
     /// When the last fault ends, those of links included; `None` if there is none that ends.
     pub fn healed(&self, topology: &Topology) -> Option<SimTime> {
-        let cuts = topology.cuts.iter().map(|cut| cut.end);
+        let partitions = topology.partitions.iter().map(|partition| partition.end);
         let links = topology.link_faults.iter().map(|fault| fault.end);
-        self.spans().map(|(_, end)| end).chain(cuts).chain(links).max()
+        self.spans().map(|(_, end)| end).chain(partitions).chain(links).max()
     }
 
     /// Times in which a store fails, loses its memory, or has its clock set.
@@ -250,11 +250,12 @@ impl ScenarioFaults {
     /// Times in which counts may not be replicated as usual, faults of links included.
     pub fn delays(&self, topology: &Topology) -> Vec<(SimTime, SimTime)> {
         let restarts = self.restarts.iter().map(|r| (r.at, r.over()));
-        let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.lasts));
-        let cuts = topology.cuts.iter().map(|cut| (cut.start, cut.end));
+        let pauses = self.pauses.iter().map(|p| (p.at, p.at + p.duration));
+        let partitions =
+            topology.partitions.iter().map(|partition| (partition.start, partition.end));
         let links = topology.link_faults.iter().filter(|fault| fault.delays());
         let links = links.map(|fault| (fault.start, fault.end));
-        restarts.chain(pauses).chain(cuts).chain(links).collect()
+        restarts.chain(pauses).chain(partitions).chain(links).collect()
     }
 }
 

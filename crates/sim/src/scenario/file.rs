@@ -9,7 +9,7 @@ use super::{
     Expectations, NodeSettings, Refunds, RetryTiming, ScenarioError, StoreSettings,
     credits::CreditTable,
     file_faults::{
-        ClockFaultTable, CutTable, LieTable, LinkFaultTable, PauseTable, RegionChangeTable,
+        ClockFaultTable, LieTable, LinkFaultTable, PartitionTable, PauseTable, RegionChangeTable,
         RestartTable, StoreFaultTable, StoreLossTable,
     },
     file_load::LoadTable,
@@ -55,8 +55,8 @@ pub(super) struct ScenarioFile {
     pub(super) duration: Option<DurationText>,
     pub(super) date: Option<Date>,
     pub(super) begin: Option<DurationText>,
-    #[serde(default = "gossip")]
-    pub(super) gossip: DurationText,
+    #[serde(default = "gossip_interval")]
+    pub(super) gossip_interval: DurationText,
     #[serde(default = "reclaim_after")]
     pub(super) reclaim_after: DurationText,
     pub(super) tail: Option<DurationText>,
@@ -71,7 +71,7 @@ pub(super) struct ScenarioFile {
     #[serde(default)]
     pub(super) load: Vec<LoadTable>,
     pub(super) refunds: Option<Refunds>,
-    /// Changes of quantities, in order.
+    /// Changes of quotas, in order.
     #[serde(default)]
     pub(super) reload: Vec<ReloadTable>,
     #[serde(default)]
@@ -81,8 +81,8 @@ pub(super) struct ScenarioFile {
     pub(super) retry: Option<RetryTiming>,
     #[serde(default = "recover_within")]
     pub(super) recover_within: DurationText,
-    #[serde(default)]
-    pub(super) cut: Vec<CutTable>,
+    #[serde(default, alias = "cut")]
+    pub(super) partition: Vec<PartitionTable>,
     #[serde(default)]
     pub(super) link_fault: Vec<LinkFaultTable>,
     #[serde(default)]
@@ -146,7 +146,7 @@ pub(crate) fn one<T: From<u8>>() -> T {
 fn recover_within() -> DurationText {
     DurationText(Micros::from_secs(8))
 }
-fn gossip() -> DurationText {
+fn gossip_interval() -> DurationText {
     DurationText(Micros::from_millis(50))
 }
 fn reclaim_after() -> DurationText {

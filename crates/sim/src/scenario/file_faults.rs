@@ -9,7 +9,7 @@ use crate::duration::DurationText;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct CutTable {
+pub(super) struct PartitionTable {
     pub(super) from: String,
     pub(super) to: String,
     #[serde(default)]
@@ -72,7 +72,7 @@ pub(super) struct RestartTable {
 pub(super) struct PauseTable {
     pub(super) node: String,
     pub(super) at: DurationText,
-    pub(super) lasts: DurationText,
+    pub(super) duration: DurationText,
 }
 
 #[derive(Debug, Deserialize)]
@@ -103,7 +103,7 @@ pub(super) struct StoreFaultTable {
     #[serde(default)]
     pub(super) gone: f64,
     #[serde(default)]
-    pub(super) refuse: f64,
+    pub(super) reject: f64,
 }
 
 #[derive(Debug, Deserialize)]

@@ -51,7 +51,7 @@ pub(super) struct LoadTable {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StreamsTable {
-    pub(super) lasts: DurationText,
+    pub(super) duration: DurationText,
     pub(super) reserve: Option<u64>,
     pub(super) update_every: Option<DurationText>,
 }
@@ -67,7 +67,7 @@ pub(super) struct SplitTable {
     pub(super) base: Option<f64>,
     pub(super) add: Option<f64>,
     pub(super) every: Option<DurationText>,
-    pub(super) lasts: Option<DurationText>,
+    pub(super) duration: Option<DurationText>,
 }
 
 fn name_or_table<'de, D: Deserializer<'de>>(
@@ -108,8 +108,8 @@ pub(super) enum CostValue {
 pub(super) struct Pareto {
     pub(super) shape: f64,
     #[serde(default = "one")]
-    pub(super) least: u64,
-    pub(super) most: u64,
+    pub(super) min: u64,
+    pub(super) max: u64,
 }
 
 fn number_or_table<'de, D: Deserializer<'de>>(input: D) -> Result<Option<CostValue>, D::Error> {

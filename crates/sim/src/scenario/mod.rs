@@ -45,15 +45,15 @@ mod variants;
 /// Virtual time before the load begins: links come up, and clocks are compared.
 pub const LEAD_IN: Micros = Micros::from_secs(2);
 /// Regions, at most.
-pub const REGIONS_MAX: usize = 32;
+pub const MAX_REGIONS: usize = 32;
 /// Nodes in one region, at most.
-pub const NODES_MAX: usize = 16;
+pub const MAX_NODES: usize = 16;
 /// Callers over all loads, at most.
-pub const CALLERS_MAX: u64 = 100_000;
+pub const MAX_CALLERS: u64 = 100_000;
 /// Windows, at most, warm-up included.
-pub const WINDOWS_MAX: u64 = 100_000;
+pub const MAX_WINDOWS: u64 = 100_000;
 /// Bytes of a scenario file, at most; its policies have a bound of their own.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The mistakes in a scenario, one line for each.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,7 +99,7 @@ pub struct StoreSettings {
     /// Calls that it carries out in a second, one after the other; `None`: as many as come.
     pub per_second: Option<u32>,
     /// Calls of a node that may wait for it at a time, at most; fewer while answers are late.
-    pub calls_max: u32,
+    pub max_calls: u32,
     /// Settings of the circuit breaker.
     #[serde(with = "BreakerTable")]
     pub breaker: BreakerSettings,
@@ -114,13 +114,13 @@ struct BreakerTable {
     #[serde(deserialize_with = "duration::or_off")]
     p95: Option<Micros>,
     calls_min: u32,
-    in_a_row: u32,
+    consecutive_failures: u32,
     #[serde(with = "duration")]
     window: Micros,
     #[serde(with = "duration")]
     backoff: Micros,
     #[serde(with = "duration")]
-    backoff_max: Micros,
+    max_backoff: Micros,
     probes: u32,
 }
 
@@ -132,7 +132,7 @@ impl Default for StoreSettings {
             timeout: Micros::from_millis(30),
             records: 1_000_000,
             per_second: None,
-            calls_max: 8_192,
+            max_calls: 8_192,
             breaker: BreakerSettings::default(),
         }
     }
@@ -143,14 +143,14 @@ impl Default for StoreSettings {
 #[serde(deny_unknown_fields, default)]
 pub struct NodeSettings {
     /// The most records in its cache.
-    pub cached_max: usize,
+    pub max_cached: usize,
     /// The most changes that wait for one other region.
-    pub outbox_max: usize,
+    pub max_outbox: usize,
 }
 
 impl Default for NodeSettings {
     fn default() -> Self {
-        Self { cached_max: 262_144, outbox_max: 65_536 }
+        Self { max_cached: 262_144, max_outbox: 65_536 }
     }
 }
 
@@ -201,7 +201,7 @@ pub struct Scenario {
     /// Regions, nodes and links.
     pub topology: Topology,
     /// The gossip interval, at which nodes replicate changes.
-    pub gossip: Micros,
+    pub gossip_interval: Micros,
     /// After this time without messages from a node, forecasts consider it dead.
     pub reclaim_after: Micros,
     /// Settings of the stores.
@@ -212,7 +212,7 @@ pub struct Scenario {
     pub loads: Vec<ScenarioLoad>,
     /// Refunds of admitted requests.
     pub refunds: Option<Refunds>,
-    /// Changes of quantities, in order.
+    /// Changes of quotas, in order.
     pub reloads: Vec<Reload>,
     /// Credits that an operator grants.
     pub credits: Vec<ScenarioCredit>,
@@ -229,7 +229,7 @@ pub struct Scenario {
     /// Thresholds that a run must keep.
     pub expect: Expectations,
     /// Whether a run records every answer.
-    pub has_answers: bool,
+    pub records_responses: bool,
 }
 
 impl Scenario {
@@ -242,37 +242,38 @@ impl Scenario {
 
     /// Reads a scenario file. Paths in it are relative to its directory.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
-        Self::parse(&read(path)?, &path.display().to_string(), &folder_of(path))
+        Self::parse(&read(path)?, &path.display().to_string(), &parent_dir(path))
     }
 
-    /// Parses a scenario. `name` is its name in errors; `folder` is the directory of its paths.
-    pub fn parse(text: &str, name: &str, folder: &Path) -> Result<Self, ScenarioError> {
+    /// Parses a scenario. `name` is its name in errors; `dir` is the directory of its paths.
+    pub fn parse(text: &str, name: &str, dir: &Path) -> Result<Self, ScenarioError> {
         let file = file::parse(text, name)?;
         if !file.variant.is_empty() {
             let message = "it has variants, which `tidegate-sim chaos` runs side by side";
             return Err(error_at(name, message));
         }
-        let (policies, called) = policy_text(&file.policies, name, folder)?;
+        let (policies, called) = policy_text(&file.policies, name, dir)?;
         let policies = parse_policies(&policies, &called)?;
-        build::build(file, policies, name, folder)
+        build::build(file, policies, name, dir)
     }
 }
 
-pub(crate) fn folder_of(path: &Path) -> PathBuf {
+pub(crate) fn parent_dir(path: &Path) -> PathBuf {
     path.parent().map(PathBuf::from).unwrap_or_default()
 }
 
 /// Reads a scenario file, or a file of the same size at most.
 pub fn read(path: &Path) -> Result<String, ScenarioError> {
-    read_at_most(path, FILE_BYTES_MAX).map_err(|why| error_at(&path.display().to_string(), &why))
+    read_at_most(path, MAX_FILE_BYTES)
+        .map_err(|reason| error_at(&path.display().to_string(), &reason))
 }
 
-fn read_at_most(path: &Path, most: u64) -> io::Result<String> {
+fn read_at_most(path: &Path, max: u64) -> io::Result<String> {
     let length = fs::metadata(path)?.len();
-    if length > most {
+    if length > max {
         return Err(io::Error::new(
             io::ErrorKind::FileTooLarge,
-            format!("{length} bytes; at most {most} are read"),
+            format!("{length} bytes; at most {max} are read"),
         ));
     }
     fs::read_to_string(path)

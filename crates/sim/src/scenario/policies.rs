@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tidegate_core::policy::{FILE_BYTES_MAX, Policy, PolicySet, Until};
+use tidegate_core::policy::{MAX_FILE_BYTES, Policy, PolicySet, Until};
 
 use super::{Scenario, ScenarioError, read_at_most, settings::error_at};
 use crate::workload::borrowed;
@@ -21,20 +21,20 @@ fn read_text(path: &Path) -> Result<String, ScenarioError> {
             "Envoy descriptor files cannot be simulated; write their limits as a TOML policy file";
         return Err(error_at(&name, message));
     }
-    read_at_most(path, FILE_BYTES_MAX as u64).map_err(|cause| error_at(&name, &cause))
+    read_at_most(path, MAX_FILE_BYTES as u64).map_err(|cause| error_at(&name, &cause))
 }
 
 /// Resolves a scenario's `policies`, which is a path unless it has several lines. Returns the text and its name in errors.
 pub(crate) fn policy_text(
     source: &str,
     name: &str,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<(String, String), ScenarioError> {
     let location = format!("{name}: policies");
     if source.contains('\n') {
         return Ok((source.to_owned(), location));
     }
-    let path = folder.join(source);
+    let path = dir.join(source);
     let text = read_text(&path).map_err(|error| error_at(&location, &error.to_string()))?;
     Ok((text, path.display().to_string()))
 }

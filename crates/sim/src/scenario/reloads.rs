@@ -1,4 +1,4 @@
-//! Changes of quantities while policies are in use: nodes reload their policies one after the other.
+//! Changes of quotas while policies are in use: nodes reload their policies one after the other.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub struct Reload {
     pub at: SimTime,
     /// How much later the last node reloads.
     pub over: Micros,
-    /// The new policies; only quantities differ.
+    /// The new policies; only quotas differ.
     pub policies: PolicySet,
 }
 
@@ -34,19 +34,19 @@ impl Reload {
     }
 }
 
-/// Whether two policy sets differ in quantities only: any other change makes another limit, or another caller.
-pub(super) fn differ_in_quantities(a: &PolicySet, b: &PolicySet) -> bool {
+/// Whether two policy sets differ in quotas only: any other change makes another limit, or another caller.
+pub(super) fn differ_in_quotas(a: &PolicySet, b: &PolicySet) -> bool {
     let alike = |a: &Arc<Policy>, b: &Arc<Policy>| {
         let ids = |policy: &Policy| policy.limits.iter().map(|limit| limit.id).collect::<Vec<_>>();
         let same_requests = a.name == b.name && a.matches == b.matches && a.key == b.key;
-        let same_answers = a.shadow == b.shadow && a.on_store_failure == b.on_store_failure;
+        let same_decisions = a.shadow == b.shadow && a.on_store_failure == b.on_store_failure;
         let modes = |policy: &Policy| {
             let limits = policy.limits.iter();
             limits
                 .map(|limit| (limit.consistency, limit.unit.clone(), limit.ban))
                 .collect::<Vec<_>>()
         };
-        same_requests && same_answers && ids(a) == ids(b) && modes(a) == modes(b)
+        same_requests && same_decisions && ids(a) == ids(b) && modes(a) == modes(b)
     };
     a.policies.len() == b.policies.len()
         && a.policies.iter().zip(&b.policies).all(|(a, b)| alike(a, b))
@@ -64,16 +64,16 @@ mod tests {
     }
 
     #[test]
-    fn only_quantities_may_differ() {
-        let first = policies("quantity = 10\nwindow = \"1s\"");
-        assert!(differ_in_quantities(&first, &policies("quantity = 7\nwindow = \"1s\"")));
-        assert!(!differ_in_quantities(&first, &policies("quantity = 10\nwindow = \"2s\"")));
-        assert!(!differ_in_quantities(&first, &PolicySet::default()));
+    fn only_quotas_may_differ() {
+        let first = policies("quota = 10\nwindow = \"1s\"");
+        assert!(differ_in_quotas(&first, &policies("quota = 7\nwindow = \"1s\"")));
+        assert!(!differ_in_quotas(&first, &policies("quota = 10\nwindow = \"2s\"")));
+        assert!(!differ_in_quotas(&first, &PolicySet::default()));
     }
 
     #[test]
     fn nodes_read_them_one_after_the_other() {
-        let policies = policies("quantity = 7\nwindow = \"1s\"");
+        let policies = policies("quota = 7\nwindow = \"1s\"");
         let reloads = [Reload { at: SimTime(100), over: Micros(40), policies }];
         let has = |node, now| Reload::of(&reloads, node, 3, SimTime(now)).is_some();
         assert_eq!([has(0, 99), has(0, 100), has(1, 119), has(1, 120)], [false, true, false, true]);

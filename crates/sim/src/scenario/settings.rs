@@ -9,8 +9,8 @@ use toml::{Table, Value};
 use super::{Scenario, ScenarioError, build, file, parse_policies, policy_text};
 
 /// An error with one mistake.
-pub fn error_at(location: &str, mistake: &(impl std::fmt::Display + ?Sized)) -> ScenarioError {
-    ScenarioError(vec![format!("{location}: {mistake}")])
+pub fn error_at(location: &str, error: &(impl std::fmt::Display + ?Sized)) -> ScenarioError {
+    ScenarioError(vec![format!("{location}: {error}")])
 }
 
 /// Merges `given` into a table: tables key by key, all else as a whole.
@@ -30,21 +30,21 @@ pub fn scenario(
     table: Table,
     limits: &Table,
     location: &str,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Scenario, ScenarioError> {
     let file = file::ScenarioFile::deserialize(Value::Table(table))
         .map_err(|error| error_at(location, error.message()))?;
-    let (text, called) = policy_text(&file.policies, location, folder)?;
+    let (text, called) = policy_text(&file.policies, location, dir)?;
     let mut policies = parse_policies(&text, &called)?;
     if !limits.is_empty() {
         let changed = change_limits(&text, limits, location)?;
         // The line numbers match no file now; only the changed settings can be wrong.
-        policies = PolicySet::parse(&changed).map_err(|mistakes| {
+        policies = PolicySet::parse(&changed).map_err(|errors| {
             let line = |m: &PolicyError| format!("{location}: {}: {}", m.location, m.message);
-            ScenarioError(mistakes.iter().map(line).collect())
+            ScenarioError(errors.iter().map(line).collect())
         })?;
     }
-    build::build(file, policies, location, folder)
+    build::build(file, policies, location, dir)
 }
 
 /// A scenario's table with its policies inline, and `limits` applied to them: it needs no other file.
@@ -52,10 +52,10 @@ pub fn with_inline_policies(
     mut table: Table,
     limits: &Table,
     location: &str,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Table, ScenarioError> {
     let given = table.get("policies").and_then(Value::as_str).unwrap_or_default();
-    let (mut text, _) = policy_text(given, location, folder)?;
+    let (mut text, _) = policy_text(given, location, dir)?;
     if !limits.is_empty() {
         text = change_limits(&text, limits, location)?;
     }

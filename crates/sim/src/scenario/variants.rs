@@ -8,17 +8,17 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::{
-    Scenario, ScenarioError, file, folder_of, read,
+    Scenario, ScenarioError, file, parent_dir, read,
     settings::{self, error_at, merge},
 };
 
 /// Variants in one file, at most: their reports are all kept.
-const VARIANTS_MAX: usize = 16;
+const MAX_VARIANTS: usize = 16;
 /// Keys that no variant may set: the requests and their times.
-const SAME_FOR_ALL: [&str; 8] =
+const SHARED_KEYS: [&str; 8] =
     ["seed", "load", "windows", "duration", "begin", "warm_up", "tail", "variant"];
 /// Keys of a variant that change every global limit.
-const OF_LIMITS: [&str; 3] = ["consistency", "algorithm", "burst"];
+const LIMIT_KEYS: [&str; 3] = ["consistency", "algorithm", "burst"];
 
 /// One variant of a scenario.
 #[derive(Debug, Clone)]
@@ -43,11 +43,11 @@ pub struct Variants {
 impl Variants {
     /// Reads a scenario file with variants. Paths in it are relative to its directory.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
-        Self::parse(&read(path)?, &path.display().to_string(), &folder_of(path))
+        Self::parse(&read(path)?, &path.display().to_string(), &parent_dir(path))
     }
 
-    /// Parses a scenario with variants. `name` is its name in errors; `folder` is the directory of its paths.
-    pub fn parse(text: &str, name: &str, folder: &Path) -> Result<Self, ScenarioError> {
+    /// Parses a scenario with variants. `name` is its name in errors; `dir` is the directory of its paths.
+    pub fn parse(text: &str, name: &str, dir: &Path) -> Result<Self, ScenarioError> {
         // Mistakes in the shared part are reported with their lines.
         let file = file::parse(text, name)?;
         let mut base: Table =
@@ -59,43 +59,43 @@ impl Variants {
                 "there is nothing to compare; add a [[variant]] with a `name` and the settings that it changes",
             ));
         }
-        if file.variant.len() > VARIANTS_MAX {
+        if file.variant.len() > MAX_VARIANTS {
             let n = file.variant.len();
             return Err(error_at(
                 name,
-                &format!("{n} variants; at most {VARIANTS_MAX} are compared"),
+                &format!("{n} variants; at most {MAX_VARIANTS} are compared"),
             ));
         }
-        let (mut all, mut mistakes): (Vec<Variant>, Vec<String>) = (Vec::new(), Vec::new());
+        let (mut all, mut errors): (Vec<Variant>, Vec<String>) = (Vec::new(), Vec::new());
         for (n, given) in file.variant.into_iter().enumerate() {
             let called = match given.get("name") {
                 Some(Value::String(called)) if !called.is_empty() => called.clone(),
                 _ => {
-                    mistakes.push(format!("{name}: variant {}: it has no `name`", n + 1));
+                    errors.push(format!("{name}: variant {}: it has no `name`", n + 1));
                     continue;
                 }
             };
             let location = format!("{name}: variant \"{called}\"");
             if all.iter().any(|other| other.name == called) {
-                mistakes.push(format!("{location}: another variant has the same name"));
+                errors.push(format!("{location}: another variant has the same name"));
             }
-            match variant(&base, given, &location, folder) {
+            match variant(&base, given, &location, dir) {
                 Ok(scenario) => all.push(Variant { name: called, configured: true, scenario }),
-                Err(error) => mistakes.extend(error.0),
+                Err(error) => errors.extend(error.0),
             }
         }
         if let Some(first) = all.first() {
             let others =
                 all.iter().filter(|other| !sees_the_same(&first.scenario, &other.scenario));
-            mistakes.extend(others.map(|other| format!(
-                "{name}: variant \"{}\": its requests would differ from those in \"{}\", since `multiple` and `windows` depend on the limits; give the loads `per_second` and the run a `duration`, or keep quantities, windows and regions",
+            errors.extend(others.map(|other| format!(
+                "{name}: variant \"{}\": its requests would differ from those in \"{}\", since `multiple` and `windows` depend on the limits; give the loads `per_second` and the run a `duration`, or keep quotas, windows and regions",
                 other.name, first.name
             )));
         }
-        if mistakes.is_empty() {
+        if errors.is_empty() {
             Ok(Self { name: file.name, all })
         } else {
-            Err(ScenarioError(mistakes))
+            Err(ScenarioError(errors))
         }
     }
 }
@@ -117,10 +117,10 @@ fn variant(
     base: &Table,
     mut given: Table,
     location: &str,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Scenario, ScenarioError> {
     given.remove("name");
-    let fixed = SAME_FOR_ALL.iter().filter(|key| given.contains_key(**key));
+    let fixed = SHARED_KEYS.iter().filter(|key| given.contains_key(**key));
     let fixed: Vec<_> = fixed
         .map(|key| {
             format!("{location}: `{key}` is the same for all variants, so that they receive the same requests")
@@ -130,10 +130,10 @@ fn variant(
         return Err(ScenarioError(fixed));
     }
     let mut limits = Table::new();
-    for key in OF_LIMITS {
+    for key in LIMIT_KEYS {
         limits.extend(given.remove(key).map(|value| (key.to_owned(), value)));
     }
     let mut table = base.clone();
     merge(&mut table, given);
-    settings::scenario(table, &limits, location, folder)
+    settings::scenario(table, &limits, location, dir)
 }

@@ -1,14 +1,14 @@
 //! A call to a region's store: admitted by its node's guard, carried out, and answered or timed out.
 
 use tidegate_core::{
-    check::{CheckTicket, Decision, EarlyAnswer},
+    check::{Decision, PendingCheck, TimeoutRace},
     engine::{Completion, StoreResult},
-    store::{Basis, StoreCommand, StoreReply, Work},
+    store::{LimitKind, OpKind, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::Micros,
 };
 
-use super::{CallInFlight, PendingCheck, Request, SimEvent, Simulation};
+use super::{CallInFlight, InFlightCheck, Request, SimEvent, Simulation};
 use crate::{
     checker::{Charge, EntryId, Observation, StoredEntry},
     guard::SimCallPermit,
@@ -27,23 +27,25 @@ impl Simulation<'_> {
     ) -> Result<SimCallPermit, StoreFailure> {
         let region = self.nodes[node].region;
         let reachable = self.stores[region].is_reachable(now);
-        let Some(life) = &mut self.nodes[node].life else {
+        let Some(incarnation) = &mut self.nodes[node].incarnation else {
             return Err(StoreFailure::Unreachable);
         };
-        let (mono, number) = (life.mono(now), life.number);
-        let has_changed = life.guard.calls.is_reachable() != reachable;
-        let change = life.guard.calls.set_reachable(mono, reachable);
-        let admitted = life.guard.admit(mono);
+        let mono = incarnation.mono(now);
+        let number = incarnation.number;
+        let has_changed = incarnation.guard.calls.is_reachable() != reachable;
+        let change = incarnation.guard.calls.set_reachable(mono, reachable);
+        let admitted = incarnation.guard.admit(mono);
         if has_changed {
-            self.panel.observe(now, &Observation::Connection { life: number, reachable });
+            self.checkers.observe(now, &Observation::Connection { incarnation: number, reachable });
         }
         if let Some(change) = change {
-            self.panel.observe(now, &Observation::BreakerChanged { life: number, change });
+            self.checkers
+                .observe(now, &Observation::BreakerChanged { incarnation: number, change });
         }
         match &admitted {
-            Ok(_) => self.panel.observe(now, &Observation::CallStarted { life: number }),
+            Ok(_) => self.checkers.observe(now, &Observation::CallStarted { incarnation: number }),
             Err(StoreFailure::Overload) => {
-                self.panel.observe(now, &Observation::Shed { life: number });
+                self.checkers.observe(now, &Observation::Shed { incarnation: number });
             }
             Err(_) => {}
         }
@@ -53,14 +55,16 @@ impl Simulation<'_> {
 
     /// Returns a permit to a node's guard.
     pub(super) fn end_call(&mut self, now: SimTime, node: usize, permit: &SimCallPermit) {
-        let Some(life) = &mut self.nodes[node].life else { return };
-        let number = life.number;
-        let change = life.guard.calls.end(life.mono(now), permit.call);
-        let (call, outcome) = (permit.number, permit.call.outcome());
-        self.panel.observe(now, &Observation::CallEnded { life: number, call, outcome });
+        let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
+        let number = incarnation.number;
+        let change = incarnation.guard.calls.end(incarnation.mono(now), permit.call);
+        let call = permit.number;
+        let outcome = permit.call.outcome();
+        self.checkers.observe(now, &Observation::CallEnded { incarnation: number, call, outcome });
         if let Some(change) = change {
             self.trace_event(16, node as u64, number as u64);
-            self.panel.observe(now, &Observation::BreakerChanged { life: number, change });
+            self.checkers
+                .observe(now, &Observation::BreakerChanged { incarnation: number, change });
         }
     }
 
@@ -70,35 +74,35 @@ impl Simulation<'_> {
         now: SimTime,
         request: Request,
         command: StoreCommand,
-        pending: PendingCheck,
+        pending: InFlightCheck,
     ) {
         let again = (request.spec.idempotency_key > 0).then(|| command.clone());
-        let pending = PendingCheck { called_at: now, again, ..pending };
+        let pending = InFlightCheck { called_at: now, again, ..pending };
         let fate = self.stores[request.region].draw_timing(now);
-        if fate.refused == Some(Micros::ZERO) {
+        if fate.rejected == Some(Micros::ZERO) {
             return self.complete(now, request, pending, Err(StoreFailure::Unreachable));
         }
-        if fate.answers == [Some(Micros::ZERO), None] && fate.step == Some(Micros::ZERO) {
-            let answer = self.apply(now, request, &command);
-            return self.complete(now, request, pending, answer);
+        if fate.responses == [Some(Micros::ZERO), None] && fate.step == Some(Micros::ZERO) {
+            let response = self.apply(now, request, &command);
+            return self.complete(now, request, pending, response);
         }
         let timeout = self.scenario.store.timeout;
         // A refusal is an answer to a call that was not carried out.
-        let first = fate.answers[0].or(fate.refused);
+        let first = fate.responses[0].or(fate.rejected);
         let in_time = first.is_some_and(|after| after <= timeout);
         let call = self.calls.vacant_key();
         let due = [
             fate.step.map(|after| (after, SimEvent::Step { call })),
-            first.map(|after| (after, SimEvent::Answer { call })),
-            fate.answers[1].map(|after| (after, SimEvent::Answer { call })),
+            first.map(|after| (after, SimEvent::ScriptResponse { call })),
+            fate.responses[1].map(|after| (after, SimEvent::ScriptResponse { call })),
             (!in_time).then_some((timeout, SimEvent::Deadline { call })),
         ];
         let events = due.iter().flatten().count() as u8;
-        let answer = fate.refused.map(|_| Err(StoreFailure::Refused));
+        let response = fate.rejected.map(|_| Err(StoreFailure::Rejected));
         let gets_reply = first.is_some_and(|after| after <= MAX_REPLY_DELAY);
         let pending = Some(pending);
         let call =
-            CallInFlight { request, command, pending, gets_reply, late: None, answer, events };
+            CallInFlight { request, command, pending, gets_reply, late: None, response, events };
         self.calls.insert(call);
         for (after, event) in due.into_iter().flatten() {
             self.queue.push(now + after, event);
@@ -107,13 +111,16 @@ impl Simulation<'_> {
 
     /// Carries out the command of a check that has arrived at the store.
     fn apply(&mut self, now: SimTime, request: Request, command: &StoreCommand) -> StoreResult {
-        let reply = self.run_step(now, request.life, command).map_err(|_| StoreFailure::Full)?;
+        let reply =
+            self.run_step(now, request.incarnation, command).map_err(|_| StoreFailure::Full)?;
         if let StoreReply::Done { admitted, .. } = reply {
             self.trace_event(2, request.spec.subject() as u64, u64::from(admitted));
-            let mut counted =
-                command.operations.iter().filter(|operation| operation.basis != Basis::Places);
-            let hold = counted.find_map(|operation| match operation.work {
-                Work::Charge { hold, .. } => hold,
+            let mut counted = command
+                .operations
+                .iter()
+                .filter(|operation| operation.limit_kind != LimitKind::Concurrency);
+            let hold = counted.find_map(|operation| match operation.op_kind {
+                OpKind::Charge { hold, .. } => hold,
                 _ => None,
             });
             if let Some(hold) = hold.filter(|_| admitted) {
@@ -122,7 +129,7 @@ impl Simulation<'_> {
                     window_id: step.window_id,
                     cost: step.cost,
                 });
-                self.track_hold(now, request.life, hold, charged.collect());
+                self.track_hold(now, request.incarnation, hold, charged.collect());
             }
         }
         Ok(reply)
@@ -142,25 +149,25 @@ impl Simulation<'_> {
         if let Some(CallInFlight { request, command, .. }) = self.calls.get_mut(call) {
             let request = *request;
             let command = std::mem::take(command);
-            let answer = self.apply(now, request, &command);
+            let response = self.apply(now, request, &command);
             if let Some(call) = self.calls.get_mut(call) {
-                call.answer = Some(answer);
+                call.response = Some(response);
             }
         }
         self.release(call);
     }
 
-    pub(super) fn answer(&mut self, now: SimTime, call: usize) {
+    pub(super) fn respond(&mut self, now: SimTime, call: usize) {
         // A duplicate reply, or one to a call that was given up, finds no check and is ignored.
         if let Some(call) = self.calls.get_mut(call)
-            && let Some(result) = call.answer.take()
+            && let Some(result) = call.response.take()
         {
             let request = call.request;
             if let Some(pending) = call.pending.take() {
                 self.complete(now, request, pending, result);
             } else if let Some(late) = call.late.take() {
-                let (ticket, decision) = *late;
-                self.complete_late(now, request, ticket, &decision, result);
+                let (pending_check, decision) = *late;
+                self.complete_late(now, request, pending_check, &decision, result);
             }
         }
         self.release(call);
@@ -172,7 +179,7 @@ impl Simulation<'_> {
         {
             let request = call.request;
             if call.gets_reply {
-                self.answer_early(now, id, request, pending);
+                self.decide_early(now, id, request, pending);
             } else {
                 self.complete(now, request, pending, Err(StoreFailure::Timeout));
             }
@@ -181,23 +188,29 @@ impl Simulation<'_> {
     }
 
     /// Responds to the client without the store, and leaves the call pending.
-    fn answer_early(&mut self, now: SimTime, call: usize, request: Request, pending: PendingCheck) {
-        let PendingCheck { mut ticket, mut permit, called_at, .. } = pending;
-        let Some(life) = self.nodes[request.node].living(request.life) else {
+    fn decide_early(
+        &mut self,
+        now: SimTime,
+        call: usize,
+        request: Request,
+        pending: InFlightCheck,
+    ) {
+        let InFlightCheck { mut pending_check, mut permit, called_at, .. } = pending;
+        let Some(incarnation) = self.nodes[request.node].living(request.incarnation) else {
             return self.drop_request(now, &request);
         };
-        let mono = life.mono(now);
-        permit.note(mono.since(life.mono(called_at)), &Err(StoreFailure::Timeout));
+        let mono = incarnation.mono(now);
+        permit.record(mono.since(incarnation.mono(called_at)), &Err(StoreFailure::Timeout));
 
-        let early = EarlyAnswer::default();
-        ticket.allow_early_answer(early.clone());
-        let Some(decision) = life.engine.answer_early(mono, &ticket, &early) else {
+        let early = TimeoutRace::default();
+        pending_check.allow_early_decision(early.clone());
+        let Some(decision) = incarnation.engine.decide_early(mono, &pending_check, &early) else {
             unreachable!("the store has not replied")
         };
         self.decide(now, request, None, true, &decision);
         self.end_call(now, request.node, &permit);
         if let Some(call) = self.calls.get_mut(call) {
-            call.late = Some(Box::new((ticket, decision)));
+            call.late = Some(Box::new((pending_check, decision)));
         }
     }
 
@@ -206,13 +219,15 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         request: Request,
-        ticket: CheckTicket,
+        pending_check: PendingCheck,
         decision: &Decision,
         result: StoreResult,
     ) {
-        let Some(life) = self.nodes[request.node].living(request.life) else { return };
+        let Some(incarnation) = self.nodes[request.node].living(request.incarnation) else {
+            return;
+        };
         let is_charged = matches!(result, Ok(StoreReply::Done { admitted: true, .. }));
-        life.engine.complete(life.mono(now), ticket, result);
+        incarnation.engine.complete(incarnation.mono(now), pending_check, result);
         if is_charged {
             self.show_late_charge(now, &request, decision);
         }
@@ -230,9 +245,9 @@ impl Simulation<'_> {
         for (key, verdict) in keys.zip(&decision.limits) {
             if self.subjects.keys[key].has_counts() && (verdict.allowed || !allowed) {
                 let charge = Charge { key, window_id: verdict.window_id, cost: verdict.cost };
-                self.panel.observe(
+                self.checkers.observe(
                     now,
-                    &Observation::ChargedLate { life: request.life, allowed, charge },
+                    &Observation::ChargedLate { incarnation: request.incarnation, allowed, charge },
                 );
             }
         }
@@ -240,7 +255,8 @@ impl Simulation<'_> {
 
     /// Shows the checkers the counts that a node has cached from the reply to an admitted request.
     fn show_cached(&mut self, now: SimTime, request: &Request, decision: &Decision) {
-        let (life, region) = (request.life, request.region);
+        let incarnation = request.incarnation;
+        let region = request.region;
         let is_admitted = decision.allowed && !decision.degraded;
         let keys = self.subjects.keys_of(request.spec.subject(), region).zip(&decision.limits);
         for ((key, verdict), &(epoch, counts, total)) in keys.zip(&self.replies) {
@@ -250,7 +266,7 @@ impl Simulation<'_> {
                     id: EntryId::usage(region, epoch),
                     counts,
                 };
-                self.panel.observe(now, &Observation::Cached { life, key, entry, total });
+                self.checkers.observe(now, &Observation::Cached { incarnation, key, entry, total });
             }
         }
     }
@@ -261,40 +277,40 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         request: Request,
-        pending: PendingCheck,
-        answer: StoreResult,
+        pending: InFlightCheck,
+        response: StoreResult,
     ) {
-        let PendingCheck { mut ticket, mut permit, called_at, again } = pending;
-        let Some(life) = self.nodes[request.node].living(request.life) else {
+        let InFlightCheck { mut pending_check, mut permit, called_at, again } = pending;
+        let Some(incarnation) = self.nodes[request.node].living(request.incarnation) else {
             // The node died during the call: the client receives no answer.
             return self.drop_request(now, &request);
         };
-        let mono = life.mono(now);
-        permit.note(mono.since(life.mono(called_at)), &answer);
+        let mono = incarnation.mono(now);
+        permit.record(mono.since(incarnation.mono(called_at)), &response);
         let nonce = again.as_ref().and_then(|command| Some(command.idempotency?.nonce));
         // As a node does: a check with an idempotency key is sent once more if its result is unknown.
-        let is_unknown = answer.as_ref().is_err_and(|failure| !failure.was_not_applied());
+        let is_unknown = response.as_ref().is_err_and(|failure| !failure.was_not_applied());
         if let Some(command) = again.filter(|_| is_unknown)
-            && ticket.try_resend()
+            && pending_check.try_resend()
         {
-            let pending = PendingCheck { ticket, permit, called_at, again: None };
+            let pending = InFlightCheck { pending_check, permit, called_at, again: None };
             return self.submit(now, request, command, pending);
         }
-        let (store, is_charged) = match &answer {
+        let (store, is_charged) = match &response {
             Ok(StoreReply::Done { admitted, .. }) => (Some(*admitted), true),
             // Charged the first time, and counted then, unless that answer was to this very command and got lost.
             Ok(StoreReply::Repeated { first, .. }) => {
-                (Some(first.answer.admitted), nonce == Some(first.nonce))
+                (Some(first.response.admitted), nonce == Some(first.nonce))
             }
             _ => (None, true),
         };
         self.replies.clear();
-        if let Ok(StoreReply::Done { operations, .. }) = &answer {
+        if let Ok(StoreReply::Done { operations, .. }) = &response {
             self.replies
                 .extend(operations.iter().map(|reply| (reply.epoch, reply.counts, reply.total())));
         }
-        let is_uncertain = is_unknown && !ticket.is_refunded_on_expiry();
-        match life.engine.complete(mono, ticket, answer) {
+        let is_uncertain = is_unknown && !pending_check.is_refunded_on_expiry();
+        match incarnation.engine.complete(mono, pending_check, response) {
             Completion::Decided(decision) => {
                 self.show_cached(now, &request, &decision);
                 self.decide(now, request, store, is_charged, &decision);
@@ -303,8 +319,8 @@ impl Simulation<'_> {
                 }
                 self.end_call(now, request.node, &permit);
             }
-            Completion::Retry(command, ticket) => {
-                let pending = PendingCheck { ticket, permit, called_at, again: None };
+            Completion::Retry(command, pending_check) => {
+                let pending = InFlightCheck { pending_check, permit, called_at, again: None };
                 self.submit(now, request, command, pending);
             }
             Completion::IdempotencyMismatch => unreachable!("a key is used for one request"),

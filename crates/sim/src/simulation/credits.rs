@@ -15,7 +15,8 @@ impl Simulation<'_> {
     pub(super) fn add_credit(&mut self, now: SimTime, credit: usize) {
         let is_added = self.try_credit(now, credit).is_some();
         // The checkers expect it in the window of its first try.
-        let (first, next) = (self.scenario.credits[credit].at, now + RETRY_AFTER);
+        let first = self.scenario.credits[credit].at;
+        let next = now + RETRY_AFTER;
         let [first, later] = [first, next].map(|at| self.scenario.schedule.cluster_time(at));
         let mut credited =
             self.subjects.keys.iter().filter(|key| key.credits.iter().any(|(at, _)| *at == first));
@@ -38,12 +39,14 @@ impl Simulation<'_> {
             &CheckOptions::default(),
         );
         let credit = Credit { limit: written.limit, amount: written.amount, number: number as u32 };
-        let life = self.nodes[node].life.as_ref()?;
-        let mut step = life.engine.credits().add(life.mono(now), &limits.ok()?, credit);
-        while let CreditStep::Send(command, ticket) = step {
+        let incarnation = self.nodes[node].incarnation.as_ref()?;
+        let mut step =
+            incarnation.engine.credits().add(incarnation.mono(now), &limits.ok()?, credit);
+        while let CreditStep::Send(command, pending_check) = step {
             let result = self.run_command(now, node, &command);
-            let life = self.nodes[node].life.as_ref()?;
-            step = life.engine.credits().handle(life.mono(now), ticket, &result);
+            let incarnation = self.nodes[node].incarnation.as_ref()?;
+            step =
+                incarnation.engine.credits().handle(incarnation.mono(now), pending_check, &result);
         }
         self.schedule_wake(now, node);
         matches!(step, CreditStep::Done(Ok(_))).then_some(())

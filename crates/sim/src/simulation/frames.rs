@@ -1,7 +1,7 @@
 //! The path of a frame: a node's timer, the link, the engine at the other end.
 
 use tidegate_core::{
-    ids::Session,
+    ids::Incarnation,
     store::{EpochTag, Records},
 };
 
@@ -18,20 +18,21 @@ impl Simulation<'_> {
     /// Sets a node's timer to its engine's next deadline.
     pub(super) fn schedule_wake(&mut self, now: SimTime, node: usize) {
         let reachable = self.stores[self.nodes[node].region].is_reachable(now);
-        let Some(life) = &mut self.nodes[node].life else { return };
+        let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
         // Something has happened to the node, perhaps to its clock, and perhaps for a moment only.
-        let shows = life.engine.cluster_time(life.mono(now));
-        self.panel.observe(now, &Observation::Clock { life: life.number, shows });
+        let shows = incarnation.engine.cluster_time(incarnation.mono(now));
+        self.checkers.observe(now, &Observation::Clock { incarnation: incarnation.number, shows });
         // A timer that rang in a pause would be ignored after it.
-        let at = life.next_wake(now, reachable).max(life.paused_until);
-        if at < life.wake_at {
-            life.wake_at = at;
-            self.queue.push(at, SimEvent::Wake { node, life: life.number });
+        let at = incarnation.next_wake(now, reachable).max(incarnation.paused_until);
+        if at < incarnation.wake_at {
+            incarnation.wake_at = at;
+            self.queue.push(at, SimEvent::Wake { node, incarnation: incarnation.number });
         }
     }
 
-    pub(super) fn wake(&mut self, now: SimTime, node: usize, life: usize) {
-        let Some(awake) = self.nodes[node].life.as_mut().filter(|l| l.number == life) else {
+    pub(super) fn wake(&mut self, now: SimTime, node: usize, incarnation: usize) {
+        let Some(awake) = self.nodes[node].incarnation.as_mut().filter(|l| l.number == incarnation)
+        else {
             return;
         };
         if awake.wake_at != now {
@@ -40,8 +41,8 @@ impl Simulation<'_> {
         awake.wake_at = SimTime(u64::MAX);
         let mono = awake.mono(now);
         awake.engine.handle_timeout(mono);
-        while let Some(life) = &self.nodes[node].life
-            && let Some((to, bytes)) = life.engine.poll_frame(mono)
+        while let Some(incarnation) = &self.nodes[node].incarnation
+            && let Some((to, bytes)) = incarnation.engine.poll_frame(mono)
         {
             self.send(now, node, &to, bytes);
         }
@@ -51,13 +52,16 @@ impl Simulation<'_> {
         self.schedule_wake(now, node);
     }
 
-    fn send(&mut self, now: SimTime, node: usize, to: &Session, bytes: Vec<u8>) {
+    fn send(&mut self, now: SimTime, node: usize, to: &Incarnation, bytes: Vec<u8>) {
         self.trace_event(4, node as u64, bytes.len() as u64);
         self.trace.bytes(&bytes);
         let Some(peer) = self.nodes.iter().position(|other| other.id == to.id) else { return };
         let link = self.network.between(node, peer);
         // A frame for a session that has ended is dropped.
-        let current = self.nodes[peer].life.as_ref().is_some_and(|life| life.session == *to);
+        let current = self.nodes[peer]
+            .incarnation
+            .as_ref()
+            .is_some_and(|incarnation| incarnation.identity == *to);
         if self.network.link(link).up && current {
             let lies = self.forge_frames(now, node, peer, &bytes);
             for bytes in [bytes].into_iter().chain(lies) {
@@ -95,7 +99,9 @@ impl Simulation<'_> {
         peer: usize,
         honest: &[u8],
     ) -> Vec<Vec<u8>> {
-        let (from, to, mut forged) = (self.nodes[node].region, self.nodes[peer].region, Vec::new());
+        let from = self.nodes[node].region;
+        let to = self.nodes[peer].region;
+        let mut forged = Vec::new();
         for claims in self.scenario.faults.claims(node, now).filter(|_| from != to) {
             let Some(honest) = frames::outline(honest).filter(|honest| honest.has_changes) else {
                 break;
@@ -108,13 +114,14 @@ impl Simulation<'_> {
                 to: self.region_numbers[to],
                 regions: &self.region_numbers,
             };
-            for (key, facts) in self.subjects.keys[..self.panel.book.followed()].iter().enumerate()
+            for (key, metadata) in
+                self.subjects.keys[..self.checkers.history.followed()].iter().enumerate()
             {
-                let is_global = facts.region.is_none() && facts.has_counts();
-                if is_global && (claims == Claims::Used || facts.is_strict()) {
-                    let window_id = facts.window.id_at(self.scenario.schedule.cluster_time(now));
-                    forged.push(forgery.frame(claims, facts, window_id));
-                    self.panel.observe(now, &Observation::Lied { key, window_id });
+                let is_global = metadata.region.is_none() && metadata.has_counts();
+                if is_global && (claims == Claims::Used || metadata.is_strict()) {
+                    let window_id = metadata.window.id_at(self.scenario.schedule.cluster_time(now));
+                    forged.push(forgery.frame(claims, metadata, window_id));
+                    self.checkers.observe(now, &Observation::Lied { key, window_id });
                 }
             }
         }
@@ -128,24 +135,28 @@ impl Simulation<'_> {
         if !link.up || link.epoch != flight.epoch {
             return;
         }
-        let (Some(from), Some(to)) = (&self.nodes[flight.from].life, &self.nodes[flight.to].life)
+        let (Some(from), Some(to)) =
+            (&self.nodes[flight.from].incarnation, &self.nodes[flight.to].incarnation)
         else {
             return;
         };
         // An honest peer did not send the corrupt bytes: they must not count against it.
-        let sent_by = if flight.corrupt { &self.unknown_session } else { &from.session };
+        let sent_by = if flight.corrupt { &self.unknown_incarnation } else { &from.identity };
         let is_taken = to.engine.handle_frame(to.mono(now), sent_by, &flight.bytes).is_ok();
         while let Some(notice) = to.engine.poll_quarantine() {
-            if notice.session != self.unknown_session {
-                self.panel
-                    .observe(now, &Observation::Quarantined { life: to.number, peer: from.number });
+            if notice.incarnation != self.unknown_incarnation {
+                self.checkers.observe(
+                    now,
+                    &Observation::Quarantined { incarnation: to.number, peer: from.number },
+                );
             }
         }
         if is_taken && flight.corrupt {
-            self.panel.observe(now, &Observation::CorruptFrameAccepted { to: to.number });
+            self.checkers.observe(now, &Observation::CorruptFrameAccepted { to: to.number });
         } else if is_taken && frames::outline(&flight.bytes).is_some_and(|frame| frame.has_changes)
         {
-            self.panel.observe(now, &Observation::Delivered { from: from.number, to: to.number });
+            self.checkers
+                .observe(now, &Observation::Delivered { from: from.number, to: to.number });
         }
         self.trace_event(6, u64::from(is_taken), 0);
         self.serve_store(now, flight.to);

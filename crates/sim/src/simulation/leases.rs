@@ -17,7 +17,7 @@ use tidegate_lease::{DURATION_DEFAULT, Headroom, LeaseHolder, LeaseRequest, Limi
 
 use super::{
     RequestSpec, SimEvent, Simulation,
-    reservations::{ClientSettlement, LAST_BEFORE_END},
+    reservations::{ClientSettlement, RESERVATION_CUTOFF},
 };
 use crate::{checker::Charge, queue::SimTime, rng::RandomStream, workload::LeasingClients};
 
@@ -89,7 +89,7 @@ impl SimClients {
         let LeaseRequest { ttl, charge_on_expiry, .. } = self.requests[request as usize];
         let id = new_id();
         self.holds.insert(id);
-        Some(ReservationTerms { id, lasts: Micros(ttl.as_micros() as u64), charge_on_expiry })
+        Some(ReservationTerms { id, ttl: Micros(ttl.as_micros() as u64), charge_on_expiry })
     }
 
     pub(super) fn is_lease(&self, id: HoldId) -> bool {
@@ -113,8 +113,10 @@ impl Simulation<'_> {
         let SimClients { all, newest, random, .. } = &mut self.clients;
         let index = (region, subject, random.below(clients.into()));
         if newest.get(&index).is_none_or(|client| all[*client].killed_at <= now) {
-            let lives = lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
-            let killed_at = lives.map_or(SimTime(u64::MAX), |lives| now + lives);
+            let incarnations =
+                lifetime.map(|mean| Micros(random.exponential(mean.0 as f64) as u64));
+            let killed_at =
+                incarnations.map_or(SimTime(u64::MAX), |incarnations| now + incarnations);
             newest.insert(index, all.len());
             let leases = LeaseHolder::new(DURATION_DEFAULT);
             all.push(SimClient { region, subject, killed_at, leases });
@@ -148,7 +150,7 @@ impl Simulation<'_> {
             self.clients.admitted += 1;
         }
         self.settle_leases(now, client);
-        if now + LAST_BEFORE_END < self.scenario.schedule.load_end {
+        if now + RESERVATION_CUTOFF < self.scenario.schedule.load_end {
             self.request_lease(now, client);
         }
         is_admitted
@@ -157,17 +159,18 @@ impl Simulation<'_> {
     fn request_lease(&mut self, now: SimTime, client: usize) {
         let SimClient { region, subject, ref mut leases, .. } = self.clients.all[client];
         let Some(request) = leases.poll_request(client_time(now)) else { return };
-        let Some((node, life)) = self.draw_node(region) else { return };
+        let Some((node, incarnation)) = self.draw_node(region) else { return };
         let number = self.clients.requests.len() as u32;
         let call = ClientCall::Lease { client: client as u32, request: number };
         self.clients.requests.push(request);
-        let (subject, cost) = (subject as u32, request.units as u32);
+        let subject = subject as u32;
+        let cost = request.units as u32;
         let spec = RequestSpec { subject, cost, client: Some(call), ..RequestSpec::default() };
-        self.queue.push(now, SimEvent::Check { node, life, spec });
+        self.queue.push(now, SimEvent::Check { node, incarnation, spec });
     }
 
     /// Passes the decision of a node to the client that has called it.
-    pub(super) fn answer_client(
+    pub(super) fn respond_to_client(
         &mut self,
         now: SimTime,
         call: ClientCall,
@@ -181,9 +184,10 @@ impl Simulation<'_> {
             }
             ClientCall::Lease { client, request } => {
                 let Some(reservation) = decision.reservation.as_deref().cloned() else { return };
-                let (client, request) = (client as usize, self.clients.requests[request as usize]);
-                let (headroom, lease) =
-                    (headroom(request.sent, decision), SimLease { by, reservation });
+                let client = client as usize;
+                let request = self.clients.requests[request as usize];
+                let headroom = headroom(request.sent, decision);
+                let lease = SimLease { by, reservation };
                 let ends = self.clients.all[client].leases.handle_lease(request, headroom, lease);
                 let ends = SimTime(ends.as_nanos().div_ceil(1_000) as u64);
                 self.queue.push(ends.max(now), SimEvent::LeaseEnds { client });

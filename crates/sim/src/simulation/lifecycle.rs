@@ -4,8 +4,8 @@ use tidegate_core::time::{ClusterTime, Micros};
 
 use super::{SimEvent, Simulation};
 use crate::{
-    checker::{LifeFacts, Observation},
-    node::{NodeLife, StartClocks, StopStage},
+    checker::{IncarnationMetadata, Observation},
+    node::{NodeIncarnation, StartClocks, StopStage},
     queue::SimTime,
     rare::RareState,
     scenario::{ClockFault, Restart, StoreFate},
@@ -16,20 +16,20 @@ use crate::{
 const SWEEP: Micros = Micros::from_millis(100);
 const SWEEP_BUDGET: usize = 256;
 /// How long an orderly stop may take.
-const STOP_MAX: Micros = Micros::from_secs(5);
+const MAX_STOP: Micros = Micros::from_secs(5);
 /// How long the last frames of an orderly stop have to arrive.
-const CLOSING: Micros = Micros::from_millis(20);
+const FLUSH_GRACE: Micros = Micros::from_millis(20);
 
 impl Simulation<'_> {
     pub(super) fn start(&mut self, now: SimTime, node: usize) {
-        let number = self.panel.book.lives.len();
+        let number = self.checkers.history.incarnations.len();
         self.trace_event(10, node as u64, number as u64);
         let clocks = self.clocks_of(node, now);
         let started = &mut self.nodes[node];
         let region = started.region;
-        let session = started.start(number, self.scenario, now, clocks, self.seed);
-        self.sessions.insert(session, number);
-        self.panel.observe(now, &Observation::Started(LifeFacts { node, region }));
+        let identity = started.start(number, self.scenario, now, clocks, self.seed);
+        self.incarnations.insert(identity, number);
+        self.checkers.observe(now, &Observation::Started(IncarnationMetadata { node, region }));
         for link in self.network.of_node(node) {
             self.queue.push(now, SimEvent::Dial { link });
         }
@@ -40,7 +40,8 @@ impl Simulation<'_> {
     /// A node's clocks if it starts now.
     fn clocks_of(&self, node: usize, now: SimTime) -> StartClocks {
         let faults = &self.scenario.faults;
-        let (mut offset, mut drift_ppm) = (0, 0);
+        let mut offset = 0;
+        let mut drift_ppm = 0;
         for fault in &faults.clocks {
             if let ClockFault::Node { node: whose, offset: off, drift_ppm: drift } = *fault
                 && whose == node
@@ -60,12 +61,15 @@ impl Simulation<'_> {
     /// Pauses a node's process.
     pub(super) fn pause(&mut self, now: SimTime, pause: usize) {
         let pause = self.scenario.faults.pauses[pause];
-        self.trace_event(12, pause.node as u64, pause.lasts.0);
-        let Some(life) = &mut self.nodes[pause.node].life else { return };
-        life.paused_until = now + pause.lasts;
+        self.trace_event(12, pause.node as u64, pause.duration.0);
+        let Some(incarnation) = &mut self.nodes[pause.node].incarnation else { return };
+        incarnation.paused_until = now + pause.duration;
         // Its timer fires as soon as it can.
-        life.wake_at = life.paused_until;
-        self.queue.push(life.wake_at, SimEvent::Wake { node: pause.node, life: life.number });
+        incarnation.wake_at = incarnation.paused_until;
+        self.queue.push(
+            incarnation.wake_at,
+            SimEvent::Wake { node: pause.node, incarnation: incarnation.number },
+        );
         for link in self.network.of_node(pause.node) {
             self.expect_silence(now, link);
         }
@@ -80,14 +84,14 @@ impl Simulation<'_> {
 
     /// A store loses its memory while its nodes go on.
     pub(super) fn lose_store(&mut self, now: SimTime, loss: usize) {
-        let facts = self.scenario.faults.store_losses[loss];
-        let kept = facts.back.map(|_| loss);
-        self.trace_event(14, facts.region as u64, loss as u64);
-        let time = self.store_time(facts.region, now);
-        let lingers = (facts.lingers > Micros::ZERO).then(|| now + facts.lingers);
-        self.stores[facts.region].lose_memory(kept, time, lingers);
-        self.panel.observe(now, &Observation::StoreLost { region: facts.region });
-        self.show_store(now, facts.region);
+        let metadata = self.scenario.faults.store_losses[loss];
+        let kept = metadata.back.map(|_| loss);
+        self.trace_event(14, metadata.region as u64, loss as u64);
+        let time = self.store_time(metadata.region, now);
+        let lingers = (metadata.lingers > Micros::ZERO).then(|| now + metadata.lingers);
+        self.stores[metadata.region].lose_memory(kept, time, lingers);
+        self.checkers.observe(now, &Observation::StoreLost { region: metadata.region });
+        self.show_store(now, metadata.region);
     }
 
     /// Which of its region's servers a node uses: the first node of a region is the last to notice a replacement.
@@ -100,12 +104,13 @@ impl Simulation<'_> {
     /// Kills a node, or begins its orderly stop.
     pub(super) fn stop(&mut self, now: SimTime, restart: usize) {
         let Restart { node, down, store, is_orderly, .. } = self.scenario.faults.restarts[restart];
-        let Some(life) = &mut self.nodes[node].life else { return };
-        let number = life.number;
+        let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
+        let number = incarnation.number;
         if is_orderly {
-            life.stop = Some(StopStage::Draining(now + self.scenario.store.timeout.times(2)));
-            let deadline = now + down.map_or(STOP_MAX, |down| down.min(STOP_MAX));
-            self.queue.push(deadline, SimEvent::End { node, life: number });
+            incarnation.stop =
+                Some(StopStage::Draining(now + self.scenario.store.timeout.times(2)));
+            let deadline = now + down.map_or(MAX_STOP, |down| down.min(MAX_STOP));
+            self.queue.push(deadline, SimEvent::End { node, incarnation: number });
         } else {
             self.end(now, node, number);
         }
@@ -113,7 +118,7 @@ impl Simulation<'_> {
             let region = self.nodes[node].region;
             let time = self.store_time(region, now);
             self.stores[region].lose_memory(None, time, None);
-            self.panel.observe(now, &Observation::StoreLost { region });
+            self.checkers.observe(now, &Observation::StoreLost { region });
         }
         if let Some(down) = down {
             self.queue.push(now + down, SimEvent::Start { node });
@@ -122,28 +127,36 @@ impl Simulation<'_> {
 
     /// Moves an orderly stop to its next stage, as a server does.
     pub(super) fn hand_over(&mut self, now: SimTime, node: usize) {
-        let Some(life) = &mut self.nodes[node].life else { return };
-        match life.stop {
+        let Some(incarnation) = &mut self.nodes[node].incarnation else { return };
+        match incarnation.stop {
             Some(StopStage::Draining(until))
-                if until <= now && !life.engine.status(life.mono(now)).has_unwritten =>
+                if until <= now
+                    && !incarnation.engine.status(incarnation.mono(now)).has_unwritten =>
             {
-                life.engine.leave();
-                life.stop = Some(StopStage::HandingOver);
+                incarnation.engine.leave();
+                incarnation.stop = Some(StopStage::HandingOver);
             }
-            Some(StopStage::HandingOver) if life.engine.has_handed_over() => {
-                life.stop = Some(StopStage::Closing);
-                self.queue.push(now + CLOSING, SimEvent::End { node, life: life.number });
+            Some(StopStage::HandingOver) if incarnation.engine.has_handed_over() => {
+                incarnation.stop = Some(StopStage::Closing);
+                self.queue.push(
+                    now + FLUSH_GRACE,
+                    SimEvent::End { node, incarnation: incarnation.number },
+                );
             }
             _ => {}
         }
     }
 
     /// Ends a life, unless it has ended already. After an orderly stop, its peers notice that at once.
-    pub(super) fn end(&mut self, now: SimTime, node: usize, life: usize) {
-        let Some(life) = self.nodes[node].life.take_if(|here| here.number == life) else { return };
-        self.trace_event(11, node as u64, life.number as u64);
+    pub(super) fn end(&mut self, now: SimTime, node: usize, incarnation: usize) {
+        let Some(incarnation) =
+            self.nodes[node].incarnation.take_if(|here| here.number == incarnation)
+        else {
+            return;
+        };
+        self.trace_event(11, node as u64, incarnation.number as u64);
         for at in self.network.of_node(node) {
-            let is_closed = life.stop.is_some() && self.network.is_whole(at, now);
+            let is_closed = incarnation.stop.is_some() && self.network.is_whole(at, now);
             self.network.break_link(at);
             let link = self.network.link(at);
             let side = usize::from(link.ends[1] == node);
@@ -154,24 +167,25 @@ impl Simulation<'_> {
                 self.expect_silence(now, at);
             }
         }
-        self.examine(now, &life);
-        self.panel.observe(now, &Observation::Stopped { life: life.number });
+        self.examine(now, &incarnation);
+        self.checkers.observe(now, &Observation::Stopped { incarnation: incarnation.number });
     }
 
     /// At the end of a life: reports its engine's broken invariants, and adds up what it has counted.
-    pub(super) fn examine(&mut self, now: SimTime, life: &NodeLife) {
-        let opened = life.guard.calls.state(life.mono(now)).opened;
+    pub(super) fn examine(&mut self, now: SimTime, incarnation: &NodeIncarnation) {
+        let opened = incarnation.guard.calls.state(incarnation.mono(now)).opened;
         for (sum, (_, times)) in self.opened.iter_mut().zip(opened) {
             *sum += times;
         }
-        let (status, replication) =
-            (life.engine.status(life.mono(now)), life.engine.stats().replication);
+        let status = incarnation.engine.status(incarnation.mono(now));
+        let replication = incarnation.engine.stats().replication;
         self.count_rare(RareState::Sweep, replication.swept);
         self.count_rare(RareState::ReadRepair, status.merges.repairs);
         self.count_rare(RareState::OutboxOverflow, replication.overflowed);
         for (invariant, times) in status.broken {
-            let seen = Observation::InvariantBroken { life: life.number, invariant, times };
-            self.panel.observe(now, &seen);
+            let seen =
+                Observation::InvariantBroken { incarnation: incarnation.number, invariant, times };
+            self.checkers.observe(now, &seen);
         }
     }
 

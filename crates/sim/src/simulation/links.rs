@@ -1,11 +1,11 @@
 //! Links are connected, cut and given up.
 
-use tidegate_core::ids::Session;
+use tidegate_core::ids::Incarnation;
 
 use super::{SimEvent, Simulation};
 use crate::{
     checker::Observation,
-    network::{REDIAL, SILENCE_MAX},
+    network::{MAX_SILENCE, REDIAL},
     queue::SimTime,
 };
 
@@ -15,8 +15,8 @@ impl Simulation<'_> {
         if self.network.link(link).up {
             return;
         }
-        let alive = ends.iter().all(|end| self.nodes[*end].life.is_some());
-        if alive && self.can_meet(now, link) {
+        let alive = ends.iter().all(|end| self.nodes[*end].incarnation.is_some());
+        if alive && self.can_connect(now, link) {
             // A handshake takes a round trip and a half.
             let trip = self.network.round_trip(link);
             let epoch = self.network.link(link).epoch;
@@ -29,10 +29,13 @@ impl Simulation<'_> {
     }
 
     /// Whether a handshake can succeed now: the path is whole and neither end is paused.
-    fn can_meet(&mut self, now: SimTime, link: usize) -> bool {
+    fn can_connect(&mut self, now: SimTime, link: usize) -> bool {
         let ends = self.network.link(link).ends;
         let awake = |end: &usize| {
-            self.nodes[*end].life.as_ref().is_none_or(|life| life.paused_until <= now)
+            self.nodes[*end]
+                .incarnation
+                .as_ref()
+                .is_none_or(|incarnation| incarnation.paused_until <= now)
         };
         ends.iter().all(awake) && self.network.is_whole(link, now)
     }
@@ -42,7 +45,7 @@ impl Simulation<'_> {
         if link.up || link.epoch != epoch {
             return;
         }
-        if !self.can_meet(now, at) {
+        if !self.can_connect(now, at) {
             self.queue.push(now + REDIAL, SimEvent::Dial { link: at });
             return;
         }
@@ -50,40 +53,47 @@ impl Simulation<'_> {
         let link = self.network.link(at);
         link.up = true;
         link.epoch += 1;
-        let (ends, believes) = (link.ends, link.believes);
+        let ends = link.ends;
+        let believes = link.believes;
         for (side, (end, other)) in [(ends[0], ends[1]), (ends[1], ends[0])].into_iter().enumerate()
         {
-            let (Some(life), Some(peer)) = (&self.nodes[end].life, &self.nodes[other].life) else {
+            let (Some(incarnation), Some(peer)) =
+                (&self.nodes[end].incarnation, &self.nodes[other].incarnation)
+            else {
                 continue;
             };
-            let mono = life.mono(now);
+            let mono = incarnation.mono(now);
             if believes[side].is_some_and(|believed| believed != peer.number)
-                && let Some(session) = self.session_of(believes[side])
+                && let Some(identity) = self.incarnation_of(believes[side])
             {
-                life.engine.handle_disconnected(mono, session);
+                incarnation.engine.handle_disconnected(mono, identity);
             }
             // A refused session exchanges no counts: the checkers will notice.
-            let taken = life.engine.handle_connected(mono, &peer.session);
+            let taken = incarnation.engine.handle_connected(mono, &peer.identity);
             let number = peer.number;
             self.trace_event(8, end as u64, u64::from(taken.is_ok()));
             self.network.link(at).believes[side] = Some(number);
             self.schedule_wake(now, end);
         }
-        let number = |end: usize| self.nodes[end].life.as_ref().map(|life| life.number);
+        let number =
+            |end: usize| self.nodes[end].incarnation.as_ref().map(|incarnation| incarnation.number);
         if let (Some(a), Some(b)) = (number(ends[0]), number(ends[1])) {
-            self.panel.observe(now, &Observation::PeersConnected { lives: [a, b] });
+            self.checkers.observe(now, &Observation::PeersConnected { incarnations: [a, b] });
         }
     }
 
-    pub(super) fn session_of(&self, life: Option<usize>) -> Option<&Session> {
-        self.sessions.iter().find(|(_, number)| Some(**number) == life).map(|(session, _)| session)
+    pub(super) fn incarnation_of(&self, incarnation: Option<usize>) -> Option<&Incarnation> {
+        self.incarnations
+            .iter()
+            .find(|(_, number)| Some(**number) == incarnation)
+            .map(|(identity, _)| identity)
     }
 
-    pub(super) fn begin_cut(&mut self, now: SimTime, cut: usize) {
-        let cut = self.scenario.topology.cuts[cut];
+    pub(super) fn begin_partition(&mut self, now: SimTime, partition: usize) {
+        let partition = self.scenario.topology.partitions[partition];
         for link in 0..self.network.len() {
             let [a, b] = self.network.ends(link);
-            if cut.concerns(a, b) || cut.concerns(b, a) {
+            if partition.concerns(a, b) || partition.concerns(b, a) {
                 self.expect_silence(now, link);
             }
         }
@@ -92,26 +102,26 @@ impl Simulation<'_> {
     /// Schedules the check of a link when its ends would give it up, if they receive nothing from now on.
     pub(super) fn expect_silence(&mut self, now: SimTime, link: usize) {
         let epoch = self.network.link(link).epoch;
-        self.queue.push(now + SILENCE_MAX, SimEvent::LinkTimeout { link, epoch, since: now });
+        self.queue.push(now + MAX_SILENCE, SimEvent::LinkTimeout { link, epoch, since: now });
     }
 
     /// Breaks a link over which nothing can have passed since `since`, in at least one direction.
     pub(super) fn time_out_link(&mut self, now: SimTime, at: usize, epoch: u64, since: SimTime) {
         let [a, b] = self.network.ends(at);
-        let cut = self.scenario.topology.cuts.iter().any(|cut| {
-            let here = cut.concerns(a, b) || cut.concerns(b, a);
-            here && cut.start <= since && now < cut.end
+        let partition = self.scenario.topology.partitions.iter().any(|partition| {
+            let here = partition.concerns(a, b) || partition.concerns(b, a);
+            here && partition.start <= since && now < partition.end
         });
         let paused = self.scenario.faults.pauses.iter().any(|pause| {
             let here = pause.node == a.0 || pause.node == b.0;
-            here && pause.at <= since && now < pause.at + pause.lasts
+            here && pause.at <= since && now < pause.at + pause.duration
         });
-        let lasts = cut || paused;
+        let is_silent = partition || paused;
         let link = self.network.link(at);
         if link.epoch != epoch {
             return; // another connection by now
         }
-        if link.up && lasts {
+        if link.up && is_silent {
             self.network.break_link(at);
             self.forget_peers(now, at);
             self.queue.push(now + REDIAL, SimEvent::Dial { link: at });
@@ -124,26 +134,27 @@ impl Simulation<'_> {
     pub(super) fn forget_peers(&mut self, now: SimTime, at: usize) {
         self.trace_event(9, at as u64, 0);
         let link = self.network.link(at);
-        let (ends, believes) = (link.ends, std::mem::take(&mut link.believes));
+        let ends = link.ends;
+        let believes = std::mem::take(&mut link.believes);
         for (end, believed) in ends.into_iter().zip(believes) {
-            if let (Some(life), Some(peer)) = (&self.nodes[end].life, believed) {
-                self.lose_peer(now, end, life.number, peer);
+            if let (Some(incarnation), Some(peer)) = (&self.nodes[end].incarnation, believed) {
+                self.lose_peer(now, end, incarnation.number, peer);
             }
         }
     }
 
     /// Reports to a node that a peer's session is gone, once it can receive that.
-    pub(super) fn lose_peer(&mut self, now: SimTime, node: usize, life: usize, peer: usize) {
-        let Some(here) = self.nodes[node].living(life) else { return };
-        if self.panel.book.lives[peer].region == self.nodes[node].region {
-            self.panel.observe(now, &Observation::SiblingLost { life });
+    pub(super) fn lose_peer(&mut self, now: SimTime, node: usize, incarnation: usize, peer: usize) {
+        let Some(here) = self.nodes[node].living(incarnation) else { return };
+        if self.checkers.history.incarnations[peer].region == self.nodes[node].region {
+            self.checkers.observe(now, &Observation::SiblingLost { incarnation });
         }
         if now < here.paused_until {
-            self.queue.push(here.paused_until, SimEvent::PeerLost { node, life, peer });
+            self.queue.push(here.paused_until, SimEvent::PeerLost { node, incarnation, peer });
             return;
         }
-        if let Some(session) = self.session_of(Some(peer)) {
-            here.engine.handle_disconnected(here.mono(now), session);
+        if let Some(identity) = self.incarnation_of(Some(peer)) {
+            here.engine.handle_disconnected(here.mono(now), identity);
             self.schedule_wake(now, node);
         }
     }

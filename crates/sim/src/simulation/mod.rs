@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slab::Slab;
 use tidegate_core::{
-    check::{CheckTicket, Decision, Waiter},
+    check::{Decision, PendingCheck, Waiter},
     engine::StoreResult,
-    ids::{Boot, HoldId, NodeId, RegionNumber, Session},
+    ids::{Boot, HoldId, Incarnation, NodeId, RegionNumber},
     policy::PolicySet,
     store::{Counts, EpochTag, StoreCommand},
     store_guard::breaker::TripReason,
@@ -15,7 +15,7 @@ use tidegate_core::{
 
 use crate::{
     central::CentralLimiter,
-    checker::{Book, Charge, Checkers, Observation, RunFacts, StepOperation, StoredEntry},
+    checker::{Charge, Checkers, History, Observation, RunMetadata, StepOperation, StoredEntry},
     cost::StoreWork,
     explain::CallerRecorder,
     guard::SimCallPermit,
@@ -25,7 +25,7 @@ use crate::{
     outcomes::CallerOutcomes,
     queue::{EventQueue, SimTime},
     rare::RareState,
-    report::{Answer, RegionReport, RunReport},
+    report::{RegionReport, RunReport, ScriptResponse},
     rng::RandomStream,
     scenario::{ClockFault, Reload, Scenario},
     store::SimStore,
@@ -62,9 +62,9 @@ mod waits;
 const RECOVERY: Micros = Micros::from_secs(4);
 
 /// Room for the idempotency keys of any run that is judged by how much its stores can hold.
-const IDEMPOTENCY_KEYS_MAX: usize = 500_000;
+const MAX_IDEMPOTENCY_KEYS: usize = 500_000;
 /// Room for the batches of sums in such a run. A full store refuses a batch, and its units are lost.
-const SUM_BATCHES_MAX: usize = 10_000;
+const MAX_SUM_BATCHES: usize = 10_000;
 
 /// Following a key through every step costs more than simulating it. A run with more requests than this follows only
 /// some keys. Accuracy, and the bounds of `strict` limits, are always measured for all.
@@ -75,9 +75,9 @@ const FOLLOWED_IN_LARGE_RUN: usize = 64;
 #[derive(Debug, Clone, Copy)]
 enum SimEvent {
     Arrival { source: usize },
-    Check { node: usize, life: usize, spec: RequestSpec },
+    Check { node: usize, incarnation: usize, spec: RequestSpec },
     Step { call: usize },
-    Answer { call: usize },
+    ScriptResponse { call: usize },
     Deadline { call: usize },
     Refund { refund: usize },
     Credit { credit: usize },
@@ -86,15 +86,15 @@ enum SimEvent {
     HoldExpires { id: HoldId },
     Stream { stream: usize },
     LeaseEnds { client: usize },
-    Wake { node: usize, life: usize },
+    Wake { node: usize, incarnation: usize },
     Frame { frame: usize },
     Dial { link: usize },
     Connected { link: usize, epoch: u64 },
-    CutBegins { cut: usize },
+    PartitionBegins { partition: usize },
     LinkTimeout { link: usize, epoch: u64, since: SimTime },
-    PeerLost { node: usize, life: usize, peer: usize },
+    PeerLost { node: usize, incarnation: usize, peer: usize },
     Stop { restart: usize },
-    End { node: usize, life: usize },
+    End { node: usize, incarnation: usize },
     Start { node: usize },
     Pause { pause: usize },
     StoreSaved { loss: usize },
@@ -146,7 +146,7 @@ impl RequestSpec {
 struct Request {
     spec: RequestSpec,
     node: usize,
-    life: usize,
+    incarnation: usize,
     region: usize,
 }
 
@@ -160,8 +160,8 @@ struct Refund {
 }
 
 /// A check that waits for its store's answer.
-struct PendingCheck {
-    ticket: CheckTicket,
+struct InFlightCheck {
+    pending_check: PendingCheck,
     permit: SimCallPermit,
     /// When the store was last called.
     called_at: SimTime,
@@ -174,12 +174,12 @@ struct CallInFlight {
     request: Request,
     command: StoreCommand,
     /// Taken by the first answer, or by the deadline.
-    pending: Option<PendingCheck>,
+    pending: Option<InFlightCheck>,
     /// Whether the reply arrives before the node gives up its connection.
     gets_reply: bool,
     /// After the deadline: the ticket that waits for the reply, and the decision that the client got.
-    late: Option<Box<(CheckTicket, Decision)>>,
-    answer: Option<StoreResult>,
+    late: Option<Box<(PendingCheck, Decision)>>,
+    response: Option<StoreResult>,
     /// The number of events that still refer to it.
     events: u8,
 }
@@ -214,7 +214,7 @@ pub struct Simulation<'a> {
     ledger: AdmissionLedger,
     outcomes: CallerOutcomes,
     explained: Option<CallerRecorder<'a>>,
-    panel: Checkers,
+    checkers: Checkers,
     calls: Slab<CallInFlight>,
     flights: Slab<FrameInFlight>,
     refunds: Slab<Refund>,
@@ -228,19 +228,19 @@ pub struct Simulation<'a> {
     /// Idempotency keys so far.
     idempotency_keys: u32,
     /// Idempotency keys that a life has admitted without its store.
-    local_answers: BTreeSet<(u32, usize)>,
+    local_decisions: BTreeSet<(u32, usize)>,
     /// Draws which requests reserve their cost, and how they are settled.
     reserving: RandomStream,
     settlements: Slab<ClientSettlement>,
     /// Reservations in stores.
     holds: BTreeMap<HoldId, OpenHold>,
     waiters: Slab<Waiter>,
-    answers: Vec<Answer>,
+    responses: Vec<ScriptResponse>,
     clients: SimClients,
     streams: SimStreams,
-    sessions: BTreeMap<Session, usize>,
+    incarnations: BTreeMap<Incarnation, usize>,
     /// The apparent sender of corrupt frames.
-    unknown_session: Session,
+    unknown_incarnation: Incarnation,
     counts: Vec<RegionReport>,
     /// How often circuit breakers of former lives opened, by cause.
     opened: [u64; TripReason::ALL.len()],
@@ -282,7 +282,7 @@ impl<'a> Simulation<'a> {
             let time = StoreTime(schedule.cluster_time(SimTime(0)).0.saturating_add_signed(error));
             SimStore::new(scenario.store, faults.collect(), time, random)
         });
-        let book = Book::new(subjects.keys.clone(), regions, facts(scenario, &subjects));
+        let history = History::new(subjects.keys.clone(), regions, metadata(scenario, &subjects));
         let region_numbers = topology.regions.iter().map(|r| RegionNumber::of(&r.name));
         let mut world = Self {
             scenario,
@@ -300,7 +300,7 @@ impl<'a> Simulation<'a> {
             ledger,
             outcomes: CallerOutcomes::new(&subjects, schedule),
             explained: None,
-            panel: Checkers::new(book),
+            checkers: Checkers::new(history),
             calls: Slab::default(),
             flights: Slab::default(),
             refunds: Slab::default(),
@@ -309,16 +309,16 @@ impl<'a> Simulation<'a> {
             refunds_lost: 0,
             repeating: RandomStream::new(seed, "repeats", 0),
             idempotency_keys: 0,
-            local_answers: BTreeSet::new(),
+            local_decisions: BTreeSet::new(),
             reserving: RandomStream::new(seed, "reservations", 0),
             settlements: Slab::default(),
             holds: BTreeMap::new(),
             waiters: Slab::default(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             clients: SimClients::new(seed),
             streams: SimStreams::default(),
-            sessions: BTreeMap::new(),
-            unknown_session: unknown_session(),
+            incarnations: BTreeMap::new(),
+            unknown_incarnation: unknown_incarnation(),
             counts: vec![RegionReport::default(); regions],
             opened: [0; TripReason::ALL.len()],
             rare_states: BTreeMap::new(),
@@ -348,28 +348,28 @@ impl<'a> Simulation<'a> {
         for source in 0..self.sources.len() {
             self.next_arrival(source);
         }
-        for (cut, facts) in self.scenario.topology.cuts.iter().enumerate() {
-            self.queue.push(facts.start, SimEvent::CutBegins { cut });
+        for (partition, metadata) in self.scenario.topology.partitions.iter().enumerate() {
+            self.queue.push(metadata.start, SimEvent::PartitionBegins { partition });
         }
-        for (credit, facts) in self.scenario.credits.iter().enumerate() {
-            self.queue.push(facts.at, SimEvent::Credit { credit });
+        for (credit, metadata) in self.scenario.credits.iter().enumerate() {
+            self.queue.push(metadata.at, SimEvent::Credit { credit });
         }
         let faults = &self.scenario.faults;
-        for (change, facts) in faults.configs.iter().enumerate() {
-            self.queue.push(facts.at, SimEvent::ChangeRegions { change });
+        for (change, metadata) in faults.configs.iter().enumerate() {
+            self.queue.push(metadata.at, SimEvent::ChangeRegions { change });
         }
-        for (restart, facts) in faults.restarts.iter().enumerate() {
-            self.queue.push(facts.at, SimEvent::Stop { restart });
+        for (restart, metadata) in faults.restarts.iter().enumerate() {
+            self.queue.push(metadata.at, SimEvent::Stop { restart });
         }
-        for (pause, facts) in faults.pauses.iter().enumerate() {
-            self.queue.push(facts.at, SimEvent::Pause { pause });
+        for (pause, metadata) in faults.pauses.iter().enumerate() {
+            self.queue.push(metadata.at, SimEvent::Pause { pause });
         }
-        for (loss, facts) in faults.store_losses.iter().enumerate() {
-            if let Some(back) = facts.back {
-                let saved = SimTime(facts.at.0.saturating_sub(back.0));
+        for (loss, metadata) in faults.store_losses.iter().enumerate() {
+            if let Some(back) = metadata.back {
+                let saved = SimTime(metadata.at.0.saturating_sub(back.0));
                 self.queue.push(saved, SimEvent::StoreSaved { loss });
             }
-            self.queue.push(facts.at, SimEvent::StoreLost { loss });
+            self.queue.push(metadata.at, SimEvent::StoreLost { loss });
         }
         for fault in &faults.clocks {
             let ClockFault::Store { region, at, offset, .. } = *fault else { continue };
@@ -385,7 +385,7 @@ impl<'a> Simulation<'a> {
                 self.queue.push(at, SimEvent::RecordsExpire { until });
             }
         }
-        self.queue.push(self.panel.book.facts.healed, SimEvent::Healed);
+        self.queue.push(self.checkers.history.metadata.healed, SimEvent::Healed);
         self.queue.push(SimTime(0), SimEvent::Sweep);
         self.queue.push(schedule.load_start, SimEvent::LoadBegins);
         self.queue.push(schedule.load_start, SimEvent::Sample);
@@ -408,11 +408,11 @@ impl<'a> Simulation<'a> {
         self.audit_streams(end);
         (0..self.stores.len()).for_each(|region| self.show_store(end, region));
         for node in 0..self.nodes.len() {
-            if let Some(life) = self.nodes[node].life.take() {
-                self.examine(end, &life);
+            if let Some(incarnation) = self.nodes[node].incarnation.take() {
+                self.examine(end, &incarnation);
             }
         }
-        self.panel.finish(end);
+        self.checkers.finish(end);
         self.report()
     }
 
@@ -422,10 +422,10 @@ impl<'a> Simulation<'a> {
             return;
         }
         match event {
-            SimEvent::Check { node, life, spec } => self.check(now, node, life, spec),
+            SimEvent::Check { node, incarnation, spec } => self.check(now, node, incarnation, spec),
             SimEvent::Arrival { source } => self.arrive(now, source),
             SimEvent::Step { call } => self.step(now, call),
-            SimEvent::Answer { call } => self.answer(now, call),
+            SimEvent::ScriptResponse { call } => self.respond(now, call),
             SimEvent::Deadline { call } => self.time_out(now, call),
             SimEvent::Refund { refund } => self.refund(now, refund),
             SimEvent::Credit { credit } => self.add_credit(now, credit),
@@ -434,25 +434,27 @@ impl<'a> Simulation<'a> {
             SimEvent::HoldExpires { id } => self.expire_hold(now, id),
             SimEvent::Stream { stream } => self.update_stream(now, stream),
             SimEvent::LeaseEnds { client } => self.settle_leases(now, client),
-            SimEvent::Wake { node, life } => self.wake(now, node, life),
+            SimEvent::Wake { node, incarnation } => self.wake(now, node, incarnation),
             SimEvent::Frame { frame } => self.deliver(now, frame),
             SimEvent::Dial { link } => self.dial(now, link),
             SimEvent::Connected { link, epoch } => self.connect(now, link, epoch),
-            SimEvent::CutBegins { cut } => self.begin_cut(now, cut),
+            SimEvent::PartitionBegins { partition } => self.begin_partition(now, partition),
             SimEvent::LinkTimeout { link, epoch, since } => {
                 self.time_out_link(now, link, epoch, since);
             }
-            SimEvent::PeerLost { node, life, peer } => self.lose_peer(now, node, life, peer),
+            SimEvent::PeerLost { node, incarnation, peer } => {
+                self.lose_peer(now, node, incarnation, peer)
+            }
             SimEvent::Stop { restart } => self.stop(now, restart),
-            SimEvent::End { node, life } => self.end(now, node, life),
+            SimEvent::End { node, incarnation } => self.end(now, node, incarnation),
             SimEvent::Pause { pause } => self.pause(now, pause),
             SimEvent::StoreSaved { loss } => self.save_store(loss),
             SimEvent::StoreLost { loss } => self.lose_store(now, loss),
             SimEvent::StoreSetForward { region } => self.expire_holds_of(now, region),
             SimEvent::RecordsExpire { until } => {
-                self.panel.observe(now, &Observation::StoreExpired { until });
+                self.checkers.observe(now, &Observation::StoreExpired { until });
             }
-            SimEvent::Healed => self.panel.observe(now, &Observation::Healed),
+            SimEvent::Healed => self.checkers.observe(now, &Observation::Healed),
             SimEvent::LoadBegins => self.bytes_before_load = self.network.bytes_between_regions,
             SimEvent::Start { node } => self.start(now, node),
             SimEvent::Sweep => self.sweep(now),
@@ -460,7 +462,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Quiet => {
                 self.quiet = true;
                 self.bytes_under_load = self.network.bytes_between_regions - self.bytes_before_load;
-                self.panel.observe(now, &Observation::Quiet);
+                self.checkers.observe(now, &Observation::Quiet);
                 self.sample(now);
             }
         }
@@ -475,22 +477,24 @@ impl<'a> Simulation<'a> {
 
     /// Until when an event must wait because its process is paused.
     fn paused_until(&mut self, now: SimTime, event: SimEvent) -> Option<SimTime> {
-        let (node, life) = match event {
-            SimEvent::Wake { node, life } | SimEvent::Check { node, life, .. } => (node, life),
-            SimEvent::Answer { call } | SimEvent::Deadline { call } => {
+        let (node, incarnation) = match event {
+            SimEvent::Wake { node, incarnation } | SimEvent::Check { node, incarnation, .. } => {
+                (node, incarnation)
+            }
+            SimEvent::ScriptResponse { call } | SimEvent::Deadline { call } => {
                 let request = self.calls.get_mut(call)?.request;
-                (request.node, request.life)
+                (request.node, request.incarnation)
             }
             SimEvent::Refund { refund } => self.refunds.get_mut(refund)?.by?,
             SimEvent::Settle { settlement } => self.settlements.get_mut(settlement)?.by,
             SimEvent::Frame { frame } => {
                 let node = self.flights.get_mut(frame)?.to;
-                (node, self.nodes[node].life.as_ref()?.number)
+                (node, self.nodes[node].incarnation.as_ref()?.number)
             }
             _ => return None,
         };
-        let life = self.nodes[node].living(life)?;
-        (now < life.paused_until).then_some(life.paused_until)
+        let incarnation = self.nodes[node].living(incarnation)?;
+        (now < incarnation.paused_until).then_some(incarnation.paused_until)
     }
 
     /// The current policies of a node.
@@ -507,13 +511,13 @@ impl<'a> Simulation<'a> {
 }
 
 /// A session that belongs to no node.
-fn unknown_session() -> Session {
+fn unknown_incarnation() -> Incarnation {
     let id = NodeId::new("nowhere", "nobody").expect("names");
-    Session { id, boot: Boot(0) }
+    Incarnation { id, boot: Boot(0) }
 }
 
 /// The facts of a scenario that the checkers need.
-fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
+fn metadata(scenario: &Scenario, subjects: &Subjects) -> RunMetadata {
     let Scenario { schedule, faults, topology, .. } = scenario;
     // Where frames are lost at random, no window's counts are certain to arrive soon.
     let mut disturbed: Vec<_> = if topology.weather.loss > 0.0 {
@@ -540,12 +544,12 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
     // It stores idempotency keys too: those of clients, and one for each batch of sums.
     let has_streams = scenario.loads.iter().any(|load| load.streams.is_some());
     let has_keys = has_streams || scenario.loads.iter().any(|load| load.retries > 0.0);
-    let reserved = if has_keys { IDEMPOTENCY_KEYS_MAX } else { SUM_BATCHES_MAX };
+    let reserved = if has_keys { MAX_IDEMPOTENCY_KEYS } else { MAX_SUM_BATCHES };
     let room = scenario.store.records.saturating_sub(reserved);
     let roomy = (0..topology.regions.len()).all(|region| held(region) <= room);
     let seconds = schedule.seconds_of_load(schedule.load_end);
     let requests: f64 = scenario.loads.iter().map(|load| load.per_second() * seconds).sum();
-    RunFacts {
+    RunMetadata {
         // Streams have a checker of their own.
         followed: if has_streams {
             0
@@ -566,8 +570,8 @@ fn facts(scenario: &Scenario, subjects: &Subjects) -> RunFacts {
             && faults.store_losses.iter().all(|loss| loss.lingers == Micros::ZERO),
         roomy,
         // Shards do not fill evenly.
-        caches_all: scenario.node.cached_max >= 2 * subjects.keys.len(),
-        may_overflow: scenario.node.cached_max.min(scenario.node.outbox_max)
+        caches_all: scenario.node.max_cached >= 2 * subjects.keys.len(),
+        may_overflow: scenario.node.max_cached.min(scenario.node.max_outbox)
             < 2 * subjects.keys.len(),
         store: scenario.store,
         weights: weights_of(scenario),

@@ -2,7 +2,7 @@
 
 use tidegate_core::{
     check::{Decision, Reason},
-    store::{Operation, Work},
+    store::{OpKind, Operation},
 };
 
 use super::Simulation;
@@ -30,7 +30,7 @@ impl Simulation<'_> {
     pub(super) fn count_store_call(&mut self, now: SimTime, operations: &[Operation]) {
         if now >= self.scenario.schedule.load_start && !self.quiet {
             let merges =
-                operations.iter().filter(|operation| matches!(operation.work, Work::Merge));
+                operations.iter().filter(|operation| matches!(operation.op_kind, OpKind::Merge));
             self.store_work.calls += 1;
             self.store_work.merges += merges.count() as u64;
         }
@@ -41,9 +41,9 @@ impl Simulation<'_> {
         let is_recovering = decision.reason == Some(Reason::StoreRecovering);
         // A region that has been removed is suspended on purpose.
         let is_suspended = decision.reason == Some(Reason::StoreUnavailable)
-            && self.panel.book.facts.is_permanent(region);
+            && self.checkers.history.metadata.is_permanent(region);
         if is_recovering || is_suspended {
-            self.panel.observe(now, &Observation::StrictUnavailable { region, is_recovering });
+            self.checkers.observe(now, &Observation::StrictUnavailable { region, is_recovering });
         }
     }
 

@@ -3,14 +3,14 @@
 use tidegate_core::{
     ids::{Key, RegionNumber},
     store::{
-        Counts, Entry, EpochTag, Operation, Records, StoreCommand, StoreReply, TableFull, Work,
+        Counts, Entry, EpochTag, OpKind, Operation, Records, StoreCommand, StoreReply, TableFull,
     },
     time::WindowId,
 };
 
 use super::Simulation;
 use crate::{
-    checker::{EntryId, LifeFacts, Observation, StepOperation, StoredEntry},
+    checker::{EntryId, IncarnationMetadata, Observation, StepOperation, StoredEntry},
     queue::SimTime,
     store::ServerChoice,
 };
@@ -20,16 +20,19 @@ impl Simulation<'_> {
     pub(super) fn run_step(
         &mut self,
         now: SimTime,
-        life: usize,
+        incarnation: usize,
         command: &StoreCommand,
     ) -> Result<StoreReply, TableFull> {
-        let LifeFacts { node, region, .. } = self.panel.book.lives[life];
+        let IncarnationMetadata { node, region, .. } =
+            self.checkers.history.incarnations[incarnation];
         // A store without a delay works within the event that may have stepped the node's clock into a new window.
-        if let Some(life) = &self.nodes[node].life {
-            let shows = life.engine.cluster_time(life.mono(now));
-            self.panel.observe(now, &Observation::Clock { life: life.number, shows });
+        if let Some(incarnation) = &self.nodes[node].incarnation {
+            let shows = incarnation.engine.cluster_time(incarnation.mono(now));
+            self.checkers
+                .observe(now, &Observation::Clock { incarnation: incarnation.number, shows });
         }
-        let (server, time) = (self.server_of(now, node), self.store_time(region, now));
+        let server = self.server_of(now, node);
+        let time = self.store_time(region, now);
         self.by_replaced += u64::from(server == ServerChoice::Replaced);
         self.count_store_call(now, &command.operations);
         let transfers = self.pending_transfers(now, node, command);
@@ -43,15 +46,16 @@ impl Simulation<'_> {
             let Some(key) = key.filter(|key| self.subjects.keys[*key].has_counts()) else {
                 continue;
             };
-            let (window_id, mut spent_in) = (operation.window_id, None);
-            if let Work::Charge { cost: cost @ 1.., .. } | Work::Report { cost: cost @ 1.. } =
-                operation.work
+            let window_id = operation.window_id;
+            let mut spent_in = None;
+            if let OpKind::Charge { cost: cost @ 1.., .. } | OpKind::Report { cost: cost @ 1.. } =
+                operation.op_kind
                 && *admitted
                 && reply.passes
             {
                 let id = EntryId::usage(region, reply.epoch);
                 self.steps.push(StepOperation { key, window_id, id, cost });
-                spent_in = matches!(operation.work, Work::Charge { .. }).then_some(window_id);
+                spent_in = matches!(operation.op_kind, OpKind::Charge { .. }).then_some(window_id);
             }
             records.push((key, spent_in));
         }
@@ -64,8 +68,10 @@ impl Simulation<'_> {
             }
         }
         if !self.steps.is_empty() {
-            self.panel
-                .observe(now, &Observation::StoreExecuted { life, server, steps: &self.steps });
+            self.checkers.observe(
+                now,
+                &Observation::StoreExecuted { incarnation, server, steps: &self.steps },
+            );
         }
         for (key, spent_in) in records.drain(..) {
             self.show_record(now, region, server, key, spent_in);
@@ -99,7 +105,7 @@ impl Simulation<'_> {
         node: usize,
         operation: &Operation,
     ) -> Option<StepOperation> {
-        let Work::Transfer { to, .. } = operation.work else { return None };
+        let OpKind::Transfer { to, .. } = operation.op_kind else { return None };
         let region = self.nodes[node].region;
         let key = self.subjects.key_index(&operation.key, region)?;
         let window_id = operation.window_id;
@@ -116,19 +122,19 @@ impl Simulation<'_> {
     }
 
     /// Shows the checkers that a life has received the reply to the transfers of the last step.
-    pub(super) fn show_cached_transfers(&mut self, now: SimTime, life: usize) {
+    pub(super) fn show_cached_transfers(&mut self, now: SimTime, incarnation: usize) {
         let transfers = self.steps.iter().filter(|step| step.id.recipient.is_some());
         for &StepOperation { key, window_id, id, .. } in transfers {
-            let window = self.panel.book.window(key, window_id);
+            let window = self.checkers.history.window(key, window_id);
             let Some(known) = window.and_then(|window| window.entry(id)) else { continue };
             let entry = StoredEntry { window_id, id, counts: known.stored[id.region] };
-            self.panel.observe(now, &Observation::Cached { life, key, entry, total: 0 });
+            self.checkers.observe(now, &Observation::Cached { incarnation, key, entry, total: 0 });
         }
     }
 
     /// Shows the checkers all records of a region's store that they follow.
     pub(super) fn show_store(&mut self, now: SimTime, region: usize) {
-        for key in 0..self.panel.book.followed() {
+        for key in 0..self.checkers.history.followed() {
             self.show_record(now, region, ServerChoice::Current, key, None);
         }
     }
@@ -142,16 +148,16 @@ impl Simulation<'_> {
         key: usize,
         spent_in: Option<WindowId>,
     ) {
-        let facts = &self.subjects.keys[key];
-        if key >= self.panel.book.followed()
-            || !facts.has_counts()
-            || facts.region.is_some_and(|only| only != region)
+        let metadata = &self.subjects.keys[key];
+        if key >= self.checkers.history.followed()
+            || !metadata.has_counts()
+            || metadata.region.is_some_and(|only| only != region)
         {
             return;
         }
         self.read_entries(now, region, server, key);
         let entries = &self.entries;
-        self.panel.observe(now, &Observation::Stored { region, server, key, entries, spent_in });
+        self.checkers.observe(now, &Observation::Stored { region, server, key, entries, spent_in });
     }
 
     /// Reads the usage and transfers in a server's record into `self.entries`.
@@ -160,7 +166,7 @@ impl Simulation<'_> {
         let Self { stores, entries, region_numbers, subjects, .. } = self;
         let index_of = |number: RegionNumber| {
             let index = region_numbers.iter().position(|known| *known == number);
-            let index = index.or((number == RegionNumber::OWN).then_some(region));
+            let index = index.or((number == RegionNumber::LOCAL).then_some(region));
             index.expect("only regions of the scenario count")
         };
         let convert = |entry: &Entry| {
@@ -176,7 +182,7 @@ impl Simulation<'_> {
 
         entries.clear();
         stores[region].read(server, &subjects.keys[key].key, time, |record| {
-            let local = record.own_entries();
+            let local = record.local_entries();
             let all = local.iter().chain(record.entries.all()).filter(|entry| entry.has_region());
             entries.extend(all.map(convert).filter(|entry| entry.counts.used > 0));
         });
@@ -189,14 +195,15 @@ impl Simulation<'_> {
         node: usize,
         records: &[(Key, WindowId)],
     ) -> Vec<u64> {
-        let (region, server) = (self.nodes[node].region, self.server_of(now, node));
+        let region = self.nodes[node].region;
+        let server = self.server_of(now, node);
         let time = self.store_time(region, now);
         let refunded = |(key, window_id): &(Key, WindowId)| {
             self.stores[region].read(server, key, time, |record| {
-                let own = record.own_entries();
+                let own = record.local_entries();
                 let entries = own.iter().chain(record.entries.all());
                 entries
-                    .filter(|entry| entry.is_own() && entry.window_id == *window_id)
+                    .filter(|entry| entry.is_local() && entry.window_id == *window_id)
                     .map(|entry| entry.counts.refunded)
                     .sum()
             })

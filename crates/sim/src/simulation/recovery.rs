@@ -1,7 +1,7 @@
 //! Carries out calls on a store's shard state, and shows the checkers when one ends a recovery.
 
 use tidegate_core::{
-    engine::StoreAnswer,
+    engine::StoreResponse,
     store::{Records, ShardCall},
     store_guard::StoreFailure,
 };
@@ -15,18 +15,19 @@ impl Simulation<'_> {
         now: SimTime,
         node: usize,
         call: &ShardCall,
-    ) -> Result<StoreAnswer, StoreFailure> {
+    ) -> Result<StoreResponse, StoreFailure> {
         let region = self.nodes[node].region;
         let time = self.store_time(region, now);
 
         let was_recovering = self.is_recovering(now, region);
         let result = self
-            .call_unguarded(now, node, |table| StoreAnswer::Shard(table.call_shard(call, time)));
+            .call_unguarded(now, node, |table| StoreResponse::Shard(table.call_shard(call, time)));
 
         if was_recovering && !self.is_recovering(now, region) {
-            let lives = &self.connected_lives(node);
+            let incarnations = &self.connected_incarnations(node);
             let peers = &self.required_peers(region);
-            self.panel.observe(now, &Observation::RecoveryFinished { region, lives, peers });
+            self.checkers
+                .observe(now, &Observation::RecoveryFinished { region, incarnations, peers });
         }
         result
     }
@@ -37,20 +38,21 @@ impl Simulation<'_> {
     }
 
     /// The lives of a node and of the siblings that it is connected to.
-    fn connected_lives(&mut self, node: usize) -> Vec<usize> {
+    fn connected_incarnations(&mut self, node: usize) -> Vec<usize> {
         let region = self.nodes[node].region;
-        let mut lives = Vec::new();
+        let mut incarnations = Vec::new();
         for (other, sibling) in self.nodes.iter().enumerate().filter(|(_, n)| n.region == region) {
             if other == node || self.network.link(self.network.between(node, other)).up {
-                lives.extend(sibling.life.as_ref().map(|life| life.number));
+                incarnations
+                    .extend(sibling.incarnation.as_ref().map(|incarnation| incarnation.number));
             }
         }
-        lives
+        incarnations
     }
 
     /// The regions that a recovery must wait for: those that share limits, even if their store is down.
     fn required_peers(&self, region: usize) -> Vec<usize> {
         let others = (0..self.stores.len()).filter(|peer| *peer != region);
-        others.filter(|peer| self.panel.book.facts.is_permanent(*peer)).collect()
+        others.filter(|peer| self.checkers.history.metadata.is_permanent(*peer)).collect()
     }
 }

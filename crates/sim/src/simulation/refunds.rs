@@ -44,7 +44,7 @@ impl Simulation<'_> {
 
     pub(super) fn refund(&mut self, now: SimTime, refund: usize) {
         let Some(Refund { by, subject, charges }) = self.refunds.try_remove(refund) else { return };
-        let Some((node, life)) = by else {
+        let Some((node, incarnation)) = by else {
             let true_time = self.scenario.schedule.cluster_time(now);
             for charge in &charges {
                 self.central.refund(&self.subjects, true_time, charge);
@@ -58,7 +58,7 @@ impl Simulation<'_> {
         windows.sort_unstable();
         windows.dedup();
         for (window_id, cost) in windows {
-            self.refund_window(now, node, life, subject, window_id, cost);
+            self.refund_window(now, node, incarnation, subject, window_id, cost);
         }
         self.schedule_wake(now, node);
     }
@@ -68,26 +68,27 @@ impl Simulation<'_> {
         &mut self,
         now: SimTime,
         node: usize,
-        life: usize,
+        incarnation: usize,
         subject: usize,
         window_id: WindowId,
         cost: u64,
     ) {
         // Admissions of a dead node are never refunded.
-        let Some(here) = self.nodes[node].serving(life) else { return };
+        let Some(here) = self.nodes[node].serving(incarnation) else { return };
         let attributes = borrowed(&self.subjects.all[subject].attributes);
         let request = CheckSubject { attributes: &attributes, cost };
-        let (policies, mono) = (self.policies(now, node), here.mono(now));
+        let policies = self.policies(now, node);
+        let mono = here.mono(now);
         let options = CheckOptions::default();
         let planned =
             here.engine.plan_caller_refund(policies, &SECRET, mono, &request, window_id, &options);
-        let Some((command, ticket)) = planned else { return };
+        let Some((command, pending_check)) = planned else { return };
         let records: Vec<_> =
             command.operations.iter().map(|operation| (operation.key, window_id)).collect();
         let before = self.stored_refunds(now, node, &records);
         let result = self.run_command(now, node, &command);
-        let Some(here) = &self.nodes[node].life else { return };
-        here.engine.handle_caller_refund(mono, ticket, &result);
+        let Some(here) = &self.nodes[node].incarnation else { return };
+        here.engine.handle_caller_refund(mono, pending_check, &result);
         let after = self.stored_refunds(now, node, &records);
         // Without an answer, the store may have refunded all of it.
         let by_store = |at: usize| match &result {
@@ -125,6 +126,6 @@ impl Simulation<'_> {
             self.refunded += refund.cost;
             self.refunds_lost += uncounted;
         }
-        self.panel.observe(now, &Observation::Refunded { charges: &charges });
+        self.checkers.observe(now, &Observation::Refunded { charges: &charges });
     }
 }

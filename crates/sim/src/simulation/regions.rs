@@ -15,10 +15,10 @@ impl Simulation<'_> {
     pub(super) fn change_regions(&mut self, now: SimTime, index: usize) {
         let change = &self.scenario.faults.configs[index];
         let mut is_made = false;
-        for life in self.nodes.iter().filter_map(|node| node.life.as_ref()) {
-            let weights = life.engine.weights();
-            let at = life.mono(now);
-            if now < life.paused_until {
+        for incarnation in self.nodes.iter().filter_map(|node| node.incarnation.as_ref()) {
+            let weights = incarnation.engine.weights();
+            let at = incarnation.mono(now);
+            if now < incarnation.paused_until {
                 continue;
             }
             weights.declare_gone(at, &change.gone);

@@ -23,16 +23,16 @@ impl Simulation<'_> {
     /// From the end of the last fault until every region had received changes of every other again; `None` if there was
     /// no fault, or some had not.
     pub fn heal_time(&self) -> Option<Micros> {
-        self.panel.heal_time.after(&self.panel.book)
+        self.checkers.heal_time.after(&self.checkers.history)
     }
 
     pub(super) fn report(&mut self) -> RunReport {
-        let checkers = self.panel.all().1.map(|(name, checker)| {
+        let checker_reports = self.checkers.all().1.map(|(name, checker)| {
             let found = checker.violations();
             CheckerReport { name, violations: found.count, messages: found.messages.clone() }
         });
-        let answers = std::mem::take(&mut self.answers);
-        let Self { scenario, subjects, ledger, panel, .. } = &*self;
+        let responses = std::mem::take(&mut self.responses);
+        let Self { scenario, subjects, ledger, checkers, .. } = &*self;
         let keys = &subjects.keys;
         let mut limits = Vec::new();
         for policy in &scenario.policies.policies {
@@ -49,12 +49,14 @@ impl Simulation<'_> {
 
         let Accuracy { over, under, .. } = ledger.accuracy(subjects, |key| keys[key].enforced);
         let groups = self.outcomes.groups(scenario, subjects);
-        let wrongful_denials_pct = honest_requests(&groups).falsely_refused_pct();
+        let wrongful_denials_pct = honest_requests(&groups).falsely_denied_pct();
         let offered = self.counts.iter().map(|count| count.offered).sum();
         let admitted: u64 = self.counts.iter().map(|count| count.admitted).sum();
-        let (bytes, losses) = (self.bytes_under_load as f64, panel.convergence.losses);
+        let bytes = self.bytes_under_load as f64;
+        let losses = checkers.convergence.losses;
         let bytes_per_admitted = if admitted == 0 { 0.0 } else { bytes / admitted as f64 };
-        let (order, causes) = (scenario.topology.region_names(), TripReason::ALL);
+        let order = scenario.topology.region_names();
+        let causes = TripReason::ALL;
         let millis = |span: Micros| span.0 as f64 / 1e3;
         let report = RunReport {
             name: scenario.name.clone(),
@@ -70,16 +72,17 @@ impl Simulation<'_> {
             groups,
             missed: Vec::new(),
             warnings,
-            answers,
+            responses,
             fairness_points: ledger.spread(),
             latency: ledger.latency(),
-            followed: Some(panel.book.facts.followed).filter(|followed| *followed < keys.len()),
+            followed: Some(checkers.history.metadata.followed)
+                .filter(|followed| *followed < keys.len()),
             regions: order.iter().cloned().zip(self.counts.iter().copied()).collect(),
             breaker_opened: causes.map(TripReason::name).into_iter().zip(self.opened).collect(),
             rare_states: self.rare_states.clone(),
-            convergence_ms: panel.convergence.after().map(millis),
-            normal_ms: panel.liveness.normal_after(&panel.book).map(millis),
-            wrong_admits: panel.wrongly_admitted(),
+            convergence_ms: checkers.convergence.after().map(millis),
+            normal_ms: checkers.liveness.normal_after(&checkers.history).map(millis),
+            wrong_admits: checkers.wrongly_admitted(),
             refunded: self.refunded,
             leased: self.clients.admitted,
             by_replaced: self.by_replaced,
@@ -88,7 +91,7 @@ impl Simulation<'_> {
             held_back: losses.held_back,
             bytes_per_admitted,
             cost: self.store_work.per_check(self.bytes_under_load, offered),
-            checkers: checkers.into(),
+            checkers: checker_reports.into(),
             limits,
             order,
         };
@@ -105,7 +108,7 @@ impl Simulation<'_> {
         let reached_quota = self.central.reached_quota(subjects, limit.id);
         let (honest, most_denied) = self.outcomes.honest_under(subjects, limit.id);
         let is_charged = accuracy.charged > 0;
-        let is_tested = is_charged || honest.falsely_refused > 0;
+        let is_tested = is_charged || honest.falsely_denied > 0;
         LimitReport {
             name: format!("{}/{}", policy.name, limit.name),
             unit: limit.unit.as_deref().map(str::to_owned),
@@ -118,8 +121,8 @@ impl Simulation<'_> {
             most_denied: most_denied.map(|subject| subject_name(subjects, subject)),
             over_admission_pct: is_charged.then_some(accuracy.over.worst_pct),
             honest_requests: honest.offered,
-            wrongful_denials: honest.falsely_refused,
-            wrongful_denials_pct: honest.falsely_refused_pct().filter(|_| is_tested),
+            wrongful_denials: honest.falsely_denied,
+            wrongful_denials_pct: honest.falsely_denied_pct().filter(|_| is_tested),
             accuracy,
         }
     }

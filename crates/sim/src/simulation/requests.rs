@@ -8,7 +8,7 @@ use tidegate_core::{
 };
 
 use super::{
-    PendingCheck, Refund, Request, RequestSpec, SimEvent, Simulation,
+    InFlightCheck, Refund, Request, RequestSpec, SimEvent, Simulation,
     leases::ClientCall,
     reservations::{RESERVATION_TTL, ReservationPlan},
 };
@@ -17,13 +17,13 @@ use crate::{
     explain::Cause,
     node::SimNode,
     queue::SimTime,
-    report::Answer,
+    report::ScriptResponse,
     scenario::RetryTiming,
     workload::Arrival,
 };
 
 /// The longest wait of clients that retry only if they may do so soon.
-const RETRY_MAX: Micros = Micros::from_secs(2);
+const MAX_RETRY: Micros = Micros::from_secs(2);
 /// Mean time in microseconds until a request is sent again with the same idempotency key.
 const REPEATED_AFTER: f64 = 100_000.0;
 /// How long idempotency keys are remembered, as by a server.
@@ -64,12 +64,12 @@ impl Simulation<'_> {
         let idempotency_key = self.draw_idempotency_key(subject);
         let reserve =
             if idempotency_key == 0 { self.draw_reservation(now, subject, cost) } else { None };
-        let refund_after = reserve.map_or(refunded, |plan| plan.lasts().0 as u32);
+        let refund_after = reserve.map_or(refunded, |plan| plan.ttl().0 as u32);
         let refunded = if reserve.is_some() { 0 } else { refunded };
         let Self { central, subjects, ledger, .. } = self;
         let measured = ledger.record_request(region, now);
         let mut charged = Vec::new();
-        let held = reserve.map(ReservationPlan::lasts);
+        let held = reserve.map(ReservationPlan::ttl);
         let record = |key, window_id, cost| {
             ledger.record_central_admission(key, window_id, cost);
             let cost = reserve
@@ -87,8 +87,8 @@ impl Simulation<'_> {
             return self.explain_unchecked(now, region, subject, Cause::LEASED);
         }
         *target = target.or_else(|| self.draw_node(region));
-        let Some((node, life)) = *target else {
-            return self.record_unanswered(now, region, subject);
+        let Some((node, incarnation)) = *target else {
+            return self.record_no_response(now, region, subject);
         };
         let spec = RequestSpec {
             // A subject and a cost fit: a scenario bounds both.
@@ -103,7 +103,7 @@ impl Simulation<'_> {
             client: client.map(|client| ClientCall::check(client, now)),
             waiter: None,
         };
-        self.handle(now, SimEvent::Check { node, life, spec });
+        self.handle(now, SimEvent::Check { node, incarnation, spec });
         if idempotency_key > 0 {
             self.repeat_later(now, region, spec);
         }
@@ -112,14 +112,15 @@ impl Simulation<'_> {
     /// Draws a living node of a region, with its life. A paused one receives requests all the same, and answers later.
     pub(super) fn draw_node(&mut self, region: usize) -> Option<(usize, usize)> {
         let alive = |node: &&SimNode| {
-            node.region == region && node.life.as_ref().is_some_and(|life| life.stop.is_none())
+            node.region == region
+                && node.incarnation.as_ref().is_some_and(|incarnation| incarnation.stop.is_none())
         };
         let count = self.nodes.iter().filter(alive).count();
         // One draw per request, so that a node's death does not change which node gets later ones.
         let drawn = self.balance.below(count.max(1) as u64) as usize;
         let (at, node) =
             self.nodes.iter().enumerate().filter(|(_, node)| alive(node)).nth(drawn)?;
-        Some((at, node.life.as_ref()?.number))
+        Some((at, node.incarnation.as_ref()?.number))
     }
 
     /// Draws whether a request is sent twice with the same idempotency key. Returns the key's number; 0: none.
@@ -136,65 +137,83 @@ impl Simulation<'_> {
     fn repeat_later(&mut self, now: SimTime, region: usize, first: RequestSpec) {
         let after = self.repeating.exponential(REPEATED_AFTER) as u64;
         let nodes = self.nodes.iter().enumerate().filter(|(_, node)| node.region == region);
-        let alive = nodes.filter_map(|(at, node)| Some((at, node.life.as_ref()?.number)));
+        let alive = nodes.filter_map(|(at, node)| Some((at, node.incarnation.as_ref()?.number)));
         let alive: Vec<_> = alive.collect();
         let drawn = self.repeating.below(alive.len().max(1) as u64) as usize;
         let at = SimTime(now.0 + 1 + after);
-        if let Some((node, life)) = alive.get(drawn).copied()
+        if let Some((node, incarnation)) = alive.get(drawn).copied()
             && at < self.scenario.schedule.load_end
         {
             let spec = RequestSpec { measured: false, refunded: 0, ..first };
-            self.queue.push(at, SimEvent::Check { node, life, spec });
+            self.queue.push(at, SimEvent::Check { node, incarnation, spec });
         }
     }
 
     /// Records a request without a living node to answer it.
-    pub(super) fn record_unanswered(&mut self, now: SimTime, region: usize, subject: usize) {
+    pub(super) fn record_no_response(&mut self, now: SimTime, region: usize, subject: usize) {
         self.counts[region].unanswered += 1;
         self.explain_unchecked(now, region, subject, Cause::NO_RESPONSE);
-        self.panel.observe(now, &Observation::Unanswered { region });
+        self.checkers.observe(now, &Observation::Unanswered { region });
     }
 
     /// Drops a request whose node has stopped. A lease request has no caller waiting for it.
     pub(super) fn drop_request(&mut self, now: SimTime, request: &Request) {
         if !request.spec.client.is_some_and(ClientCall::is_lease) {
-            self.record_unanswered(now, request.region, request.spec.subject());
+            self.record_no_response(now, request.region, request.spec.subject());
         }
     }
 
-    pub(super) fn check(&mut self, now: SimTime, node: usize, life: usize, spec: RequestSpec) {
+    pub(super) fn check(
+        &mut self,
+        now: SimTime,
+        node: usize,
+        incarnation: usize,
+        spec: RequestSpec,
+    ) {
         let policies = self.policies(now, node);
         let region = self.nodes[node].region;
-        let request = Request { spec, node, life, region };
-        let Some(life) = self.nodes[node].serving(life) else {
+        let request = Request { spec, node, incarnation, region };
+        let Some(incarnation) = self.nodes[node].serving(incarnation) else {
             return self.drop_request(now, &request);
         };
         let key = (spec.idempotency_key > 0).then(|| format!("request-{}", spec.idempotency_key));
-        let new_id = || life.engine.hold_id();
+        let new_id = || incarnation.engine.hold_id();
         let reserve = match spec.reserve {
             Some(_) => Some(ReservationTerms {
                 id: new_id(),
-                lasts: RESERVATION_TTL,
+                ttl: RESERVATION_TTL,
                 charge_on_expiry: false,
             }),
             None => spec.client.and_then(|call| self.clients.lease_terms(call, new_id)),
         };
         let idempotency_key = key.as_deref().map(|key| (key, KEYS_REMEMBERED));
         let options = CheckOptions { idempotency_key, reserve, ..CheckOptions::default() };
-        match life.plan(policies, &self.subjects.all[spec.subject()], spec.cost(), now, &options) {
+        match incarnation.plan(
+            policies,
+            &self.subjects.all[spec.subject()],
+            spec.cost(),
+            now,
+            &options,
+        ) {
             CheckPlan::Unmatched | CheckPlan::Unlimited => {
                 self.explain_unchecked(now, region, spec.subject(), Cause::ADMITTED);
-                self.count_answer(&request, true);
+                self.count_response(&request, true);
             }
-            CheckPlan::Send(command, ticket) => match self.admit(now, node) {
+            CheckPlan::Send(command, pending_check) => match self.admit(now, node) {
                 Ok(permit) => {
-                    let pending = PendingCheck { ticket, permit, called_at: now, again: None };
+                    let pending =
+                        InFlightCheck { pending_check, permit, called_at: now, again: None };
                     self.submit(now, request, command, pending);
                 }
-                Err(why) => {
-                    self.counts[region].shed += u64::from(why == StoreFailure::Overload);
-                    let life = self.nodes[node].life.as_ref().expect("the node is serving");
-                    match life.engine.complete(life.mono(now), ticket, Err(why)) {
+                Err(reason) => {
+                    self.counts[region].shed += u64::from(reason == StoreFailure::Overload);
+                    let incarnation =
+                        self.nodes[node].incarnation.as_ref().expect("the node is serving");
+                    match incarnation.engine.complete(
+                        incarnation.mono(now),
+                        pending_check,
+                        Err(reason),
+                    ) {
                         Completion::Decided(decision) => {
                             self.decide(now, request, None, true, &decision);
                         }
@@ -207,7 +226,7 @@ impl Simulation<'_> {
                 if !self.wait_for_units(now, &request, &decision) {
                     let arrival = Arrival { region, subject: spec.subject(), cost: spec.cost() };
                     self.explain_decision(now, arrival, &decision);
-                    self.count_answer(&request, decision.allowed);
+                    self.count_response(&request, decision.allowed);
                 }
             }
             CheckPlan::IdempotencyMismatch => unreachable!("a key is used for one request"),
@@ -222,8 +241,9 @@ impl Simulation<'_> {
         is_charged: bool,
         decision: &Decision,
     ) {
-        let Request { spec, life, region, node, .. } = request;
-        let (subject, idempotency_key) = (spec.subject(), spec.idempotency_key);
+        let Request { spec, incarnation, region, node, .. } = request;
+        let subject = spec.subject();
+        let idempotency_key = spec.idempotency_key;
         // A node that has restored its store uses no answer of an older epoch.
         let is_too_old = !decision.allowed
             && matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::StoreRecovering));
@@ -233,7 +253,7 @@ impl Simulation<'_> {
             && (idempotency_key == 0
                 || store.is_some()
                 || !decision.allowed
-                || self.local_answers.insert((idempotency_key, life)));
+                || self.local_decisions.insert((idempotency_key, incarnation)));
         let verdicts = self.subjects.keys_of(subject, region).zip(&decision.limits);
         let charged = verdicts
             .filter(|(_, verdict)| is_charged && decision.allowed && verdict.allowed)
@@ -246,19 +266,19 @@ impl Simulation<'_> {
         // A lease admits no request yet.
         if !waits && !spec.client.is_some_and(ClientCall::is_lease) {
             let true_time = self.scenario.schedule.cluster_time(now);
-            let held = spec.reserve.map(ReservationPlan::lasts);
+            let held = spec.reserve.map(ReservationPlan::ttl);
             for charge in &charges {
                 self.ledger.record_charge(&self.subjects.keys[charge.key], true_time, charge, held);
                 self.explain_charge(charge);
             }
             self.record_decision(now, Arrival { region, subject, cost: spec.cost() }, decision);
             if !decision.allowed && decision.reason != Some(Reason::Banned) {
-                self.audit_refusal(now, &request, decision);
+                self.audit_denial(now, &request, decision);
             }
             match self.retry_at(now, &request, decision) {
                 Some(at) => {
                     let spec = RequestSpec { again: spec.again + 1, waiter: None, ..spec };
-                    self.queue.push(at, SimEvent::Check { node, life, spec });
+                    self.queue.push(at, SimEvent::Check { node, incarnation, spec });
                 }
                 None if spec.measured => {
                     self.ledger.record_latency(now.since(spec.arrived));
@@ -266,8 +286,8 @@ impl Simulation<'_> {
                 }
                 None => {}
             }
-            self.count_answer(&request, decision.allowed);
-            self.record_answer(&request, decision);
+            self.count_response(&request, decision.allowed);
+            self.record_response(&request, decision);
             self.counts[region].without_store += u64::from(store.is_none());
         }
         charges.retain(|charge| self.subjects.keys[charge.key].has_counts());
@@ -276,36 +296,38 @@ impl Simulation<'_> {
         if store == Some(false) {
             self.show_unavailability(now, region, decision);
         }
-        let seen = Observation::Answered { life, store, allowed, is_named, charges: &charges };
-        self.panel.observe(now, &seen);
+        let seen =
+            Observation::Answered { incarnation, store, allowed, is_named, charges: &charges };
+        self.checkers.observe(now, &seen);
         if spec.refunded > 0 {
-            let refund = Refund { by: Some((node, life)), subject, charges: charges.clone() };
+            let refund =
+                Refund { by: Some((node, incarnation)), subject, charges: charges.clone() };
             self.refund_later(now, spec.refunded, refund);
         }
         charges.clear();
         self.charges = charges;
         if let (Some(plan), Some(reservation)) = (spec.reserve, decision.reservation.as_deref()) {
-            self.settle_later(now, (node, life), subject, plan, reservation.clone());
+            self.settle_later(now, (node, incarnation), subject, plan, reservation.clone());
         }
         if let Some(call) = spec.client.filter(|_| !waits) {
-            self.answer_client(now, call, (node, life), decision);
+            self.respond_to_client(now, call, (node, incarnation), decision);
         }
         self.schedule_wake(now, node);
     }
 
-    fn count_answer(&mut self, request: &Request, allowed: bool) {
+    fn count_response(&mut self, request: &Request, allowed: bool) {
         let count = &mut self.counts[request.region];
         count.admitted += u64::from(allowed);
-        count.refused += u64::from(!allowed);
+        count.denied += u64::from(!allowed);
         if allowed && request.spec.measured {
             self.ledger.record_passed(request.region);
             self.outcomes.record_admission(request.spec.subject(), request.spec.arrived);
         }
     }
 
-    fn record_answer(&mut self, request: &Request, decision: &Decision) {
-        if self.scenario.has_answers {
-            self.answers.push(Answer {
+    fn record_response(&mut self, request: &Request, decision: &Decision) {
+        if self.scenario.records_responses {
+            self.responses.push(ScriptResponse {
                 sent: request.spec.arrived.since(self.scenario.schedule.load_start),
                 cost: request.spec.cost(),
                 is_retry: request.spec.again > 0,
@@ -322,7 +344,7 @@ impl Simulation<'_> {
         }
         let wait = decision.limits.iter().filter_map(|limit| limit.retry_after).max();
         let wait = match self.scenario.retry {
-            RetryTiming::IfSoon => wait.filter(|wait| *wait <= RETRY_MAX)?,
+            RetryTiming::IfSoon => wait.filter(|wait| *wait <= MAX_RETRY)?,
             RetryTiming::RetryAfter => Micros::from_secs(wait?.as_secs_ceil().max(1)),
             RetryTiming::AtOnce => Micros::ZERO,
         };
@@ -331,34 +353,36 @@ impl Simulation<'_> {
     }
 
     /// Shows a refusal to the checkers if one store for all regions would have admitted the request.
-    fn audit_refusal(&mut self, now: SimTime, request: &Request, decision: &Decision) {
-        let Self { subjects, ledger, panel, refunds_lost, scenario, .. } = self;
-        let life = request.life;
+    fn audit_denial(&mut self, now: SimTime, request: &Request, decision: &Decision) {
+        let Self { subjects, ledger, checkers, refunds_lost, scenario, .. } = self;
+        let incarnation = request.incarnation;
         let verdicts =
             subjects.keys_of(request.spec.subject(), request.region).zip(&decision.limits);
         let enforced = verdicts.filter(|(key, _)| subjects.keys[*key].enforced);
         let true_time = scenario.schedule.cluster_time(now);
-        let has_room = |(key, verdict): (usize, &LimitVerdict)| {
+        let has_capacity = |(key, verdict): (usize, &LimitVerdict)| {
             let room = ledger.room(key, &subjects.keys[key], true_time, verdict.window_id);
             // For a window that is not measured the node's own decision counts.
             room.map_or(verdict.allowed, |room| verdict.cost.max(1) <= room)
         };
-        if !enforced.clone().all(has_room) {
+        if !enforced.clone().all(has_capacity) {
             return;
         }
         // Regions that refuse the last request transfer its units among each other, until its client retries.
-        let requests = if scenario.retries > 0 { 1 } else { panel.book.regions as u64 };
+        let requests = if scenario.retries > 0 { 1 } else { checkers.history.regions as u64 };
         // Leases may hold the units that are left.
         let has_leases = scenario.loads.iter().any(|load| load.leases.is_some());
         let mut strict_charges = Vec::new();
         for (key, verdict) in enforced.filter(|(_, verdict)| !verdict.allowed) {
-            let (facts, window_id) = (&subjects.keys[key], verdict.window_id);
-            let room = ledger.room(key, facts, true_time, window_id).unwrap_or_default();
+            let metadata = &subjects.keys[key];
+            let window_id = verdict.window_id;
+            let room = ledger.room(key, metadata, true_time, window_id).unwrap_or_default();
             let cost = verdict.cost.max(1);
-            if facts.is_strict() && *refunds_lost + requests * cost <= room && !has_leases {
+            if metadata.is_strict() && *refunds_lost + requests * cost <= room && !has_leases {
                 strict_charges.push(Charge { key, window_id, cost });
             }
         }
-        panel.observe(now, &Observation::NeedlessRefusal { life, charges: &strict_charges });
+        checkers
+            .observe(now, &Observation::NeedlessDenial { incarnation, charges: &strict_charges });
     }
 }

@@ -18,7 +18,7 @@ const SETTLED_AFTER: f64 = 300_000.0;
 /// The share of reservations that are never settled.
 const NEVER_SETTLED: f64 = 0.2;
 /// No reservation is made so shortly before the load ends: it must have expired by then, and its node have counted that.
-pub(super) const LAST_BEFORE_END: Micros = Micros::from_secs(6);
+pub(super) const RESERVATION_CUTOFF: Micros = Micros::from_secs(6);
 
 /// How a client uses its reservation. It is drawn beforehand, so that the central limiter does the same.
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +31,7 @@ pub(super) struct ReservationPlan {
 
 impl ReservationPlan {
     /// How long the reservation lasts.
-    pub(super) fn lasts(self) -> Micros {
+    pub(super) fn ttl(self) -> Micros {
         if self.settled_after == 0 { RESERVATION_TTL } else { Micros(self.settled_after.into()) }
     }
 
@@ -55,7 +55,7 @@ pub(super) struct ClientSettlement {
 
 /// A hold in a store.
 pub(super) struct OpenHold {
-    life: usize,
+    incarnation: usize,
     /// What it refunds when it expires.
     charges: Vec<Charge>,
 }
@@ -69,7 +69,7 @@ impl Simulation<'_> {
         cost: u64,
     ) -> Option<ReservationPlan> {
         let share = self.scenario.loads[self.subjects.load_of(subject)].reserve;
-        let is_late = now + LAST_BEFORE_END >= self.scenario.schedule.load_end;
+        let is_late = now + RESERVATION_CUTOFF >= self.scenario.schedule.load_end;
         if share == 0.0 || !self.reserving.chance(share) || is_late {
             return None;
         }
@@ -83,16 +83,16 @@ impl Simulation<'_> {
     pub(super) fn track_hold(
         &mut self,
         now: SimTime,
-        life: usize,
-        HoldTerms { id, lasts, on_expiry }: HoldTerms,
+        incarnation: usize,
+        HoldTerms { id, ttl, on_expiry }: HoldTerms,
         charges: Vec<Charge>,
     ) {
         if on_expiry == OnExpiry::Charge {
             return;
         }
-        self.holds.insert(id, OpenHold { life, charges });
+        self.holds.insert(id, OpenHold { incarnation, charges });
         // The store refunds it in the first step after that, and its clock may run a little fast.
-        let expires = now + lasts.times(99).divided_by(100);
+        let expires = now + ttl.times(99).divided_by(100);
         self.queue.push(expires, SimEvent::HoldExpires { id });
     }
 
@@ -115,8 +115,9 @@ impl Simulation<'_> {
 
     /// A store's clock was set forward: all of its holds expire.
     pub(super) fn expire_holds_of(&mut self, now: SimTime, region: usize) {
-        let lives = &self.panel.book.lives;
-        let of_region = self.holds.iter().filter(|(_, hold)| lives[hold.life].region == region);
+        let incarnations = &self.checkers.history.incarnations;
+        let of_region =
+            self.holds.iter().filter(|(_, hold)| incarnations[hold.incarnation].region == region);
         let expired: Vec<_> = of_region.map(|(id, _)| *id).collect();
         for id in expired {
             self.expire_hold(now, id);
@@ -151,28 +152,29 @@ impl Simulation<'_> {
     ) -> Amounts {
         let (cost, costs) = self.subjects.all[subject].costs.request(amount);
         reservation
-            .use_of(&self.scenario.policies, Some(cost), &costs, true)
+            .usage_of(&self.scenario.policies, Some(cost), &costs, true)
             .expect("the scenario's units were validated")
     }
 
     /// Settles a reservation through the node that made it. If that has stopped, the reservation expires.
     pub(super) fn settle(&mut self, now: SimTime, settlement: usize) {
         let Some(settlement) = self.settlements.try_remove(settlement) else { return };
-        let ClientSettlement { by: (node, life), reservation, actual } = settlement;
-        let Some(here) = self.nodes[node].serving(life) else { return };
-        let (id, mono) = (reservation.id, here.mono(now));
+        let ClientSettlement { by: (node, incarnation), reservation, actual } = settlement;
+        let Some(here) = self.nodes[node].serving(incarnation) else { return };
+        let id = reservation.id;
+        let mono = here.mono(now);
         let charged = reservation.charged.clone();
         let records: Vec<_> =
             charged.iter().map(|charged| (charged.key, charged.window_id)).collect();
         let policies = self.policies(now, node);
         let first = here.engine.settle(policies, mono, reservation, actual, true);
         let before = self.stored_refunds(now, node, &records);
-        let answer = self.run_update(now, node, first).and_then(Result::ok);
+        let response = self.run_update(now, node, first).and_then(Result::ok);
         let after = self.stored_refunds(now, node, &records);
-        let is_written = answer.as_ref().is_some_and(|answer| !answer.decision.degraded);
+        let is_written = response.as_ref().is_some_and(|response| !response.decision.degraded);
         self.trace_event(26, node as u64, u64::from(is_written));
         // A queued settlement may refund the unused part at any time.
-        let may_be_refunded = answer.is_some();
+        let may_be_refunded = response.is_some();
         let mut refunds = Vec::new();
         for (at, charged) in charged.iter().enumerate() {
             let key = self.subjects.key_index(&charged.key, self.nodes[node].region);
@@ -209,13 +211,13 @@ impl Simulation<'_> {
         mut step: UpdateStep,
     ) -> Option<Result<Box<Settlement>, UpdateError>> {
         loop {
-            let (command, ticket) = match step {
-                UpdateStep::Send(command, ticket) => (command, ticket),
-                UpdateStep::Done(answer) => return Some(answer),
+            let (command, pending_check) = match step {
+                UpdateStep::Send(command, pending_check) => (command, pending_check),
+                UpdateStep::Done(response) => return Some(response),
             };
             let result = self.run_command(now, node, &command);
-            let life = self.nodes[node].life.as_ref()?;
-            step = life.engine.handle_update(life.mono(now), ticket, &result);
+            let incarnation = self.nodes[node].incarnation.as_ref()?;
+            step = incarnation.engine.handle_update(incarnation.mono(now), pending_check, &result);
         }
     }
 }

@@ -6,25 +6,25 @@ use super::{SimEvent, Simulation};
 use crate::{checker::Observation, queue::SimTime, store::ServerChoice};
 
 /// How many keys are read at a time. Steps show every change of a record, but not that it has expired.
-const READ_AT_A_TIME: usize = 4;
+const READ_BATCH_SIZE: usize = 4;
 /// How often stores are compared once the load has ended, until they agree.
 const QUIET_SAMPLE: Micros = Micros::from_millis(1);
 
 impl Simulation<'_> {
     /// Samples all clocks, and the records of the next few keys.
     pub(super) fn sample(&mut self, now: SimTime) {
-        self.look_at_clocks(now);
+        self.sample_clocks(now);
         let unfit = self.unfit(now);
-        self.panel.observe(now, &Observation::Sampled { unfit });
-        let followed = self.panel.book.followed();
-        for _ in 0..followed.min(READ_AT_A_TIME) {
+        self.checkers.observe(now, &Observation::Sampled { unfit });
+        let followed = self.checkers.history.followed();
+        for _ in 0..followed.min(READ_BATCH_SIZE) {
             self.next_read = (self.next_read + 1) % followed;
             for region in 0..self.stores.len() {
                 self.show_record(now, region, ServerChoice::Current, self.next_read, None);
             }
         }
-        let impatient = self.quiet && self.panel.convergence.after().is_none();
-        let pause = if impatient { QUIET_SAMPLE } else { self.scenario.gossip };
+        let impatient = self.quiet && self.checkers.convergence.after().is_none();
+        let pause = if impatient { QUIET_SAMPLE } else { self.scenario.gossip_interval };
         if self.quiet || now + pause < self.scenario.schedule.load_end {
             self.queue.push(now + pause, SimEvent::Sample);
         }
@@ -36,7 +36,10 @@ impl Simulation<'_> {
         let faults = &self.scenario.faults;
         let mut unfit = 0;
         for (at, node) in self.nodes.iter().enumerate() {
-            let fit = node.life.as_ref().is_some_and(|life| life.paused_until <= now);
+            let fit = node
+                .incarnation
+                .as_ref()
+                .is_some_and(|incarnation| incarnation.paused_until <= now);
             unfit += usize::from(!fit && !faults.is_gone(at, now));
         }
         for at in 0..self.network.len() {
@@ -48,10 +51,11 @@ impl Simulation<'_> {
     }
 
     /// Samples every node's clock.
-    fn look_at_clocks(&mut self, now: SimTime) {
-        for life in self.nodes.iter().filter_map(|node| node.life.as_ref()) {
-            let shows = life.engine.cluster_time(life.mono(now));
-            self.panel.observe(now, &Observation::Clock { life: life.number, shows });
+    fn sample_clocks(&mut self, now: SimTime) {
+        for incarnation in self.nodes.iter().filter_map(|node| node.incarnation.as_ref()) {
+            let shows = incarnation.engine.cluster_time(incarnation.mono(now));
+            self.checkers
+                .observe(now, &Observation::Clock { incarnation: incarnation.number, shows });
         }
     }
 }

@@ -8,7 +8,7 @@ use tidegate_core::{
     check::{CheckOptions, CheckSubject, Decision, Reservation, ReservationTerms},
     engine::{CheckPlan, Completion, UpdateError, UpdateStep},
     ids::Key,
-    store::{Basis, Operation, StoreCommand, StoreReply, Work},
+    store::{LimitKind, OpKind, Operation, StoreCommand, StoreReply},
     time::Micros,
 };
 
@@ -58,7 +58,7 @@ impl Simulation<'_> {
         settings: StreamSettings,
     ) {
         let Arrival { region, subject, .. } = arrival;
-        if now + settings.lasts + settings.time_to_live() >= self.scenario.schedule.load_end {
+        if now + settings.duration + settings.time_to_live() >= self.scenario.schedule.load_end {
             return;
         }
         self.counts[region].offered += 1;
@@ -73,18 +73,19 @@ impl Simulation<'_> {
         let node = self.draw_running_node(now, region);
         let Some(decision) = node.and_then(|node| self.check_stream(now, node, subject, settings))
         else {
-            return self.record_unanswered(now, region, subject);
+            return self.record_no_response(now, region, subject);
         };
         self.counts[region].admitted += u64::from(decision.allowed);
-        self.counts[region].refused += u64::from(!decision.allowed);
+        self.counts[region].denied += u64::from(!decision.allowed);
         let mut charges = Vec::new();
         for ((key, cost), verdict) in self.subjects.costs_of(arrival).zip(&decision.limits) {
             let window_id = verdict.window_id;
-            let (facts, charge) = (&self.subjects.keys[key], Charge { key, window_id, cost });
+            let metadata = &self.subjects.keys[key];
+            let charge = Charge { key, window_id, cost };
             // A shadow limit is measured by the requests that it would have admitted.
             if decision.allowed && verdict.allowed {
-                self.ledger.record_charge(facts, true_time, &charge, None);
-                self.panel.observe(now, &Observation::StreamAdmitted { region, key, window_id });
+                self.ledger.record_charge(metadata, true_time, &charge, None);
+                self.checkers.observe(now, &Observation::StreamAdmitted { region, key, window_id });
                 let in_store = Key { caller: verdict.caller, limit: verdict.limit().id };
                 let totals = self.streams.totals.entry(key);
                 let (_, total) = totals.or_insert((in_store, Charge { cost: 0, ..charge }));
@@ -112,8 +113,8 @@ impl Simulation<'_> {
         // A reservation that was admitted without the store stays charged in full.
         let accepted =
             if decision.reservation.is_none() { settings.reserve.unwrap_or(0) } else { 0 };
-        let (number, reservation) =
-            (self.streams.started, decision.reservation.map(|boxed| *boxed));
+        let number = self.streams.started;
+        let reservation = decision.reservation.map(|boxed| *boxed);
         let open = OpenStream {
             number,
             arrival,
@@ -130,7 +131,11 @@ impl Simulation<'_> {
 
     fn draw_running_node(&mut self, now: SimTime, region: usize) -> Option<usize> {
         let (node, _) = self.draw_node(region)?;
-        self.nodes[node].life.as_ref().filter(|life| life.paused_until <= now).map(|_| node)
+        self.nodes[node]
+            .incarnation
+            .as_ref()
+            .filter(|incarnation| incarnation.paused_until <= now)
+            .map(|_| node)
     }
 
     /// Has a node decide whether a stream may begin.
@@ -142,31 +147,38 @@ impl Simulation<'_> {
         settings: StreamSettings,
     ) -> Option<Decision> {
         let policies = self.policies(now, node);
-        let life = self.nodes[node].life.as_ref()?;
-        let (id, lasts) = (life.engine.hold_id(), settings.time_to_live());
-        let reserve =
-            settings.reserve.map(|_| ReservationTerms { id, lasts, charge_on_expiry: false });
+        let incarnation = self.nodes[node].incarnation.as_ref()?;
+        let id = incarnation.engine.hold_id();
+        let duration = settings.time_to_live();
+        let reserve = settings.reserve.map(|_| ReservationTerms {
+            id,
+            ttl: duration,
+            charge_on_expiry: false,
+        });
         let options = CheckOptions { reserve, ..CheckOptions::default() };
-        let (subject, cost) = (&self.subjects.all[subject], settings.reserve.unwrap_or(0));
-        let mut next = match life.plan(policies, subject, cost, now, &options) {
-            CheckPlan::Send(command, ticket) => Completion::Retry(command, ticket),
+        let subject = &self.subjects.all[subject];
+        let cost = settings.reserve.unwrap_or(0);
+        let mut next = match incarnation.plan(policies, subject, cost, now, &options) {
+            CheckPlan::Send(command, pending_check) => Completion::Retry(command, pending_check),
             _ => return None,
         };
         // A store refuses suspended limits itself, although the answer is degraded.
-        let mut has_store_refused = false;
-        while let Completion::Retry(command, ticket) = next {
+        let mut has_store_rejected = false;
+        while let Completion::Retry(command, pending_check) = next {
             let result = self.run_command(now, node, &command);
-            has_store_refused = matches!(result, Ok(StoreReply::Done { admitted: false, .. }));
-            let life = self.nodes[node].life.as_ref()?;
-            next = life.engine.complete(life.mono(now), ticket, result);
+            has_store_rejected = matches!(result, Ok(StoreReply::Done { admitted: false, .. }));
+            let incarnation = self.nodes[node].incarnation.as_ref()?;
+            next = incarnation.engine.complete(incarnation.mono(now), pending_check, result);
         }
         let Completion::Decided(decision) = next else { return None };
-        let (life, allowed) = (self.nodes[node].life.as_ref()?.number, decision.allowed);
-        let store = (!decision.degraded || has_store_refused).then_some(allowed);
+        let incarnation = self.nodes[node].incarnation.as_ref()?.number;
+        let allowed = decision.allowed;
+        let store = (!decision.degraded || has_store_rejected).then_some(allowed);
         self.counts[self.nodes[node].region].without_store += u64::from(store.is_none());
-        let seen = Observation::Answered { life, store, allowed, is_named: false, charges: &[] };
-        self.panel.observe(now, &seen);
-        if has_store_refused {
+        let seen =
+            Observation::Answered { incarnation, store, allowed, is_named: false, charges: &[] };
+        self.checkers.observe(now, &seen);
+        if has_store_rejected {
             self.show_unavailability(now, self.nodes[node].region, &decision);
         }
         self.trace_event(27, node as u64, allowed.into());
@@ -177,19 +189,19 @@ impl Simulation<'_> {
     /// Has a gateway send what a stream has used so far.
     pub(super) fn update_stream(&mut self, now: SimTime, stream: usize) {
         let Some(mut open) = self.streams.open.try_remove(stream) else { return };
-        let StreamSettings { lasts, update_every, .. } = open.settings;
-        let age = now.since(open.began).min(lasts);
-        let used = open.arrival.cost * age.0 / lasts.0;
-        let is_accepted = self.send_use(now, &mut open, used, age == lasts).is_some();
+        let StreamSettings { duration, update_every, .. } = open.settings;
+        let age = now.since(open.began).min(duration);
+        let used = open.arrival.cost * age.0 / duration.0;
+        let is_accepted = self.report_usage(now, &mut open, used, age == duration).is_some();
         if is_accepted {
             if self.repeating.chance(REPEATED) {
-                self.send_use(now, &mut open, used, age == lasts);
+                self.report_usage(now, &mut open, used, age == duration);
             }
             open.accepted = open.accepted.max(used);
         }
-        if !is_accepted || age < lasts {
+        if !is_accepted || age < duration {
             let next = if is_accepted {
-                (now + update_every).min(open.began + lasts)
+                (now + update_every).min(open.began + duration)
             } else {
                 now + RETRY_AFTER
             };
@@ -199,7 +211,7 @@ impl Simulation<'_> {
     }
 
     /// Sends one settlement or report. `None` if no node has accepted it.
-    fn send_use(
+    fn report_usage(
         &mut self,
         now: SimTime,
         open: &mut OpenStream,
@@ -209,13 +221,13 @@ impl Simulation<'_> {
         let region = open.arrival.region;
         let node = self.draw_running_node(now, region)?;
         let first = self.begin_stream_update(now, node, open, used, is_final)?;
-        let answer = self.run_update(now, node, first)?;
+        let response = self.run_update(now, node, first)?;
         self.schedule_wake(now, node);
-        if answer == Err(UpdateError::Expired) {
+        if response == Err(UpdateError::Expired) {
             // The rest is reported.
             open.reservation = None;
         }
-        let decision = answer.ok()?.decision;
+        let decision = response.ok()?.decision;
         if !decision.degraded {
             // A report confirms only itself.
             let before = if open.reservation.is_some() {
@@ -229,7 +241,7 @@ impl Simulation<'_> {
                     limit.limit().id == key.limit && limit.window_id == charge.window_id
                 }) {
                     let charge = Charge { cost: used.saturating_sub(before), ..*charge };
-                    self.panel.observe(now, &Observation::UseConfirmed { region, charge });
+                    self.checkers.observe(now, &Observation::UseConfirmed { region, charge });
                 }
             }
             open.confirmed = used;
@@ -246,10 +258,17 @@ impl Simulation<'_> {
         used: u64,
         is_final: bool,
     ) -> Option<UpdateStep> {
-        let (life, policies) = (self.nodes[node].life.as_ref()?, self.policies(now, node));
+        let incarnation = self.nodes[node].incarnation.as_ref()?;
+        let policies = self.policies(now, node);
         if let Some(reservation) = open.reservation.clone() {
             let used = self.settled_amounts(open.arrival.subject, &reservation, used);
-            return Some(life.engine.settle(policies, life.mono(now), reservation, used, is_final));
+            return Some(incarnation.engine.settle(
+                policies,
+                incarnation.mono(now),
+                reservation,
+                used,
+                is_final,
+            ));
         }
         let caller = &self.subjects.all[open.arrival.subject];
         let amount = used.saturating_sub(open.accepted);
@@ -260,7 +279,7 @@ impl Simulation<'_> {
         let idempotency_key = Some((key.as_str(), KEYS_REMEMBERED));
         let options =
             CheckOptions { idempotency_key, costs: in_unit.as_slice(), ..CheckOptions::default() };
-        life.engine.report(policies, &SECRET, life.mono(now), subject, &options).ok()
+        incarnation.engine.report(policies, &SECRET, incarnation.mono(now), subject, &options).ok()
     }
 
     /// Shows the checkers what the stores have counted, of budgets whose window covers a run without losses.
@@ -269,17 +288,17 @@ impl Simulation<'_> {
         let may_lose = !(faults.store_losses.is_empty()
             && faults.restarts.is_empty()
             && faults.clocks.is_empty());
-        if may_lose || !faults.configs.is_empty() || !self.panel.book.facts.roomy {
+        if may_lose || !faults.configs.is_empty() || !self.checkers.history.metadata.roomy {
             return;
         }
         for (key, used) in std::mem::take(&mut self.streams.totals).into_values() {
-            let facts = &self.subjects.keys[used.key];
+            let metadata = &self.subjects.keys[used.key];
             let is_current =
-                facts.window.id_at(self.scenario.schedule.cluster_time(now)) == used.window_id;
-            if !(is_current && facts.is_strict() && facts.enforced) {
+                metadata.window.id_at(self.scenario.schedule.cluster_time(now)) == used.window_id;
+            if !(is_current && metadata.is_strict() && metadata.enforced) {
                 continue;
             }
-            let peek = Operation::new(key, used.window_id, Basis::Count, Work::Peek);
+            let peek = Operation::new(key, used.window_id, LimitKind::Count, OpKind::Peek);
             let peek = StoreCommand::new(vec![peek]);
             let mut stored = 0;
             for region in 0..self.stores.len() {
@@ -290,7 +309,7 @@ impl Simulation<'_> {
                     stored += operations[0].counts.net();
                 }
             }
-            self.panel.observe(now, &Observation::StreamsEnded { used, stored });
+            self.checkers.observe(now, &Observation::StreamsEnded { used, stored });
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Checks that wait for units from another region.
 
 use tidegate_core::{
-    check::{Decision, WAIT_MAX},
+    check::{Decision, MAX_WAIT},
     time::Micros,
 };
 
@@ -19,14 +19,14 @@ impl Simulation<'_> {
         if request.spec.waiter.is_none() && !decision.may_wait() {
             return false;
         }
-        let Some(life) = &mut self.nodes[request.node].life else { return false };
-        let mono = life.mono(now);
+        let Some(incarnation) = &mut self.nodes[request.node].incarnation else { return false };
+        let mono = incarnation.mono(now);
         let next =
             match request.spec.waiter.and_then(|index| self.waiters.try_remove(index as usize)) {
-                None => life.waiting.enter(decision, mono, WAIT_MAX),
+                None => incarnation.waiting.enter(decision, mono, MAX_WAIT),
                 Some(waiter) => {
                     let Some(pause) = waiter.pause(decision, mono) else {
-                        life.waiting.leave(waiter);
+                        incarnation.waiting.leave(waiter);
                         return false;
                     };
                     Some((waiter, pause))
@@ -36,13 +36,16 @@ impl Simulation<'_> {
         // Counts cannot converge while requests go on.
         let at = now + pause.max(Micros(1));
         if at >= self.scenario.schedule.load_end {
-            life.waiting.leave(waiter);
+            incarnation.waiting.leave(waiter);
             return false;
         }
         self.count_rare(RareState::Wait, request.spec.waiter.is_none().into());
         let waiter = Some(self.waiters.insert(waiter) as u32);
         let spec = RequestSpec { waiter, ..request.spec };
-        self.queue.push(at, SimEvent::Check { node: request.node, life: request.life, spec });
+        self.queue.push(
+            at,
+            SimEvent::Check { node: request.node, incarnation: request.incarnation, spec },
+        );
         true
     }
 }

@@ -8,9 +8,13 @@ use serde::Deserialize;
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
     /// Nothing passes between a region and the others, both ways.
-    Cut,
+    #[serde(alias = "cut")]
+    #[value(alias = "cut")]
+    Partition,
     /// Nothing passes in one direction, between regions or single nodes.
-    OneWayCut,
+    #[serde(alias = "one-way-cut")]
+    #[value(alias = "one-way-cut")]
+    OneWayPartition,
     /// A link is cut and whole in turn.
     Flap,
     /// Frames are lost.
@@ -44,7 +48,7 @@ pub enum FaultKind {
     /// A store cannot be reached.
     StoreGone,
     /// A store refuses to carry out anything.
-    StoreRefuse,
+    StoreReject,
     /// A store is empty from one moment to the next.
     StoreWipe,
     /// A store returns to an earlier state.
@@ -73,6 +77,16 @@ impl FaultKind {
     /// Its name in files.
     pub fn name(self) -> String {
         self.to_possible_value().expect("no kind is skipped").get_name().to_owned()
+    }
+
+    /// The label of this kind's random stream. It survives renames, so that a seed keeps producing the same faults.
+    pub(super) fn stream_label(self) -> String {
+        match self {
+            Self::Partition => "cut".into(),
+            Self::OneWayPartition => "one-way-cut".into(),
+            Self::StoreReject => "store-refuse".into(),
+            _ => self.name(),
+        }
     }
 }
 

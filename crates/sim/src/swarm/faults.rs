@@ -4,15 +4,15 @@ use std::fmt::Write;
 
 use tidegate_core::time::Micros;
 
-use super::{FAULT_MIN, FaultKind};
+use super::{FaultKind, MIN_FAULT};
 use crate::rng::RandomStream;
 
 /// How far a node's wall clock is off, in milliseconds. A node that never reaches its store keeps this offset, and
 /// accepts no counts of windows that begin later than its next one.
-const NODE_CLOCK_MAX: u64 = 400;
+const MAX_NODE_CLOCK: u64 = 400;
 
 /// A replaced server goes on for less than this, in milliseconds.
-const LINGERS_MAX: u64 = 550;
+const MAX_LINGERS: u64 = 550;
 
 /// All faults of these kinds, as tables of a scenario file. They end within `safety` of the load's beginning.
 pub(super) fn draw(
@@ -22,9 +22,11 @@ pub(super) fn draw(
     nodes: u64,
     kinds: &[FaultKind],
 ) -> String {
-    let (mut text, mut down, safety) = (String::new(), Vec::new(), safety.as_millis());
+    let mut text = String::new();
+    let mut down = Vec::new();
+    let safety = safety.as_millis();
     for kind in kinds {
-        let random = RandomStream::new(seed, &kind.name(), 0);
+        let random = RandomStream::new(seed, &kind.stream_label(), 0);
         FaultWriter { safety, regions, nodes, random, text: &mut text, down: &mut down }
             .write(*kind);
     }
@@ -32,7 +34,7 @@ pub(super) fn draw(
 }
 
 /// A time in which a node is down, in milliseconds.
-struct Down {
+struct Downtime {
     node: String,
     from: u64,
     to: u64,
@@ -48,7 +50,7 @@ struct FaultWriter<'a> {
     random: RandomStream,
     text: &'a mut String,
     /// Nodes that are down already, and when.
-    down: &'a mut Vec<Down>,
+    down: &'a mut Vec<Downtime>,
 }
 
 impl<'a> FaultWriter<'a> {
@@ -69,10 +71,10 @@ impl<'a> FaultWriter<'a> {
         format!("{region}-{}", self.pick(self.nodes))
     }
 
-    /// A random period, in milliseconds: at least the shortest time, and `most` at most.
-    fn time(&mut self, most: u64) -> (u64, u64) {
-        let least = FAULT_MIN.as_millis();
-        let length = least + self.pick(most.min(self.safety - 1) - least);
+    /// A random period, in milliseconds: at least the shortest time, and `max` at most.
+    fn time(&mut self, max: u64) -> (u64, u64) {
+        let min = MIN_FAULT.as_millis();
+        let length = min + self.pick(max.min(self.safety - 1) - min);
         let start = self.pick(self.safety - length);
         (start, start + length)
     }
@@ -107,19 +109,20 @@ impl<'a> FaultWriter<'a> {
         for round in 0..=self.pick(2) {
             match kind {
                 FaultKind::Reconfigure => self.reconfigure(round),
-                FaultKind::Cut => {
+                FaultKind::Partition => {
                     let (from, (start, end)) = (self.region(), self.time(6_000));
-                    self.line(format_args!("[[cut]]\nfrom = {from:?}\nto = \"*\"\nboth_ways = true\nstart = \"{start}ms\"\nend = \"{end}ms\""));
+                    self.line(format_args!("[[partition]]\nfrom = {from:?}\nto = \"*\"\nboth_ways = true\nstart = \"{start}ms\"\nend = \"{end}ms\""));
                 }
-                FaultKind::OneWayCut => {
+                FaultKind::OneWayPartition => {
                     let ((from, to), (start, end)) = (self.ends(), self.time(6_000));
-                    self.line(format_args!("[[cut]]\nfrom = {from:?}\nto = {to:?}\nstart = \"{start}ms\"\nend = \"{end}ms\""));
+                    self.line(format_args!("[[partition]]\nfrom = {from:?}\nto = {to:?}\nstart = \"{start}ms\"\nend = \"{end}ms\""));
                 }
                 FaultKind::Flap => {
                     let ((from, to), (start, end)) = (self.ends(), self.time(6_000));
-                    let (on, off) = (20 + self.pick(800), 20 + self.pick(800));
+                    let on = 20 + self.pick(800);
+                    let off = 20 + self.pick(800);
                     let both = self.pick(2) == 1;
-                    self.line(format_args!("[[cut]]\nfrom = {from:?}\nto = {to:?}\nboth_ways = {both}\nstart = \"{start}ms\"\nend = \"{end}ms\"\non = \"{on}ms\"\noff = \"{off}ms\""));
+                    self.line(format_args!("[[partition]]\nfrom = {from:?}\nto = {to:?}\nboth_ways = {both}\nstart = \"{start}ms\"\nend = \"{end}ms\"\non = \"{on}ms\"\noff = \"{off}ms\""));
                 }
                 FaultKind::Loss => {
                     let share = self.one_of(&[0.02, 0.1, 0.3, 0.6]);
@@ -130,7 +133,8 @@ impl<'a> FaultWriter<'a> {
                     self.link_fault(format_args!("duplication = {share}"));
                 }
                 FaultKind::Reorder => {
-                    let (share, by) = (self.share(), 50 + self.pick(2_000));
+                    let share = self.share();
+                    let by = 50 + self.pick(2_000);
                     self.link_fault(format_args!("reorder = {share}\nreorder_by = \"{by}ms\""));
                 }
                 FaultKind::Corrupt => {
@@ -146,9 +150,9 @@ impl<'a> FaultWriter<'a> {
                     // Pauses of one node do not overlap.
                     let name = format!("pause of {node}");
                     if self.is_free(&name, at, end) {
-                        let lasts = end - at;
+                        let duration = end - at;
                         self.line(format_args!(
-                            "[[pause]]\nnode = {node:?}\nat = \"{at}ms\"\nlasts = \"{lasts}ms\""
+                            "[[pause]]\nnode = {node:?}\nat = \"{at}ms\"\nduration = \"{duration}ms\""
                         ));
                     }
                 }
@@ -160,7 +164,7 @@ impl<'a> FaultWriter<'a> {
                     let cached = self.one_of(&[2, 16, 100, 10_000]);
                     // Most worlds have few keys, which overflow only the smallest outbox.
                     let outbox = self.one_of(&[10_000, 16, 1, 1]);
-                    self.line(format_args!("[node]\ncached_max = {cached}\noutbox_max = {outbox}"));
+                    self.line(format_args!("[node]\nmax_cached = {cached}\nmax_outbox = {outbox}"));
                 }
                 FaultKind::OlderClock => {
                     let back = 1 + self.pick(600);
@@ -175,7 +179,8 @@ impl<'a> FaultWriter<'a> {
                 }
                 FaultKind::NodeGone => {
                     // The first node of a region stays, so that requests there are answered.
-                    let (region, at) = (self.region(), self.pick(self.safety));
+                    let region = self.region();
+                    let at = self.pick(self.safety);
                     let k = self.pick(self.nodes);
                     let node = format!("{region}-{k}");
                     if k > 0 && self.is_free(&node, at, u64::MAX) {
@@ -185,23 +190,27 @@ impl<'a> FaultWriter<'a> {
                     }
                 }
                 FaultKind::StoreLate => {
-                    let (share, by) = (self.share(), 10 + self.pick(300));
+                    let share = self.share();
+                    let by = 10 + self.pick(300);
                     self.store_fault(format_args!("late = {share}\nlate_by = \"{by}ms\""));
                 }
                 FaultKind::StoreTwice => self.store_share("twice"),
                 FaultKind::StoreNever => self.store_share("never"),
                 FaultKind::StoreSlow => {
-                    let (share, by) = (self.share(), 5 + self.pick(100));
+                    let share = self.share();
+                    let by = 5 + self.pick(100);
                     self.store_fault(format_args!("slow = {share}\nslow_by = \"{by}ms\""));
                 }
                 FaultKind::StoreGone => self.store_share("gone"),
-                FaultKind::StoreRefuse => self.store_share("refuse"),
+                FaultKind::StoreReject => self.store_share("reject"),
                 FaultKind::StoreWipe => {
-                    let (region, at) = (self.region(), self.pick(self.safety));
+                    let region = self.region();
+                    let at = self.pick(self.safety);
                     self.line(format_args!("[[store_loss]]\nregion = {region:?}\nat = \"{at}ms\""));
                 }
                 FaultKind::StoreRollback => {
-                    let (region, at) = (self.region(), self.pick(self.safety));
+                    let region = self.region();
+                    let at = self.pick(self.safety);
                     // A lagging replica, or a dump from any time in the run.
                     let max_age = if round == 0 { 2_000 } else { 2_000 + at };
                     let back = 1 + self.pick(max_age);
@@ -210,8 +219,9 @@ impl<'a> FaultWriter<'a> {
                     ));
                 }
                 FaultKind::StoreSplit => {
-                    let (region, (at, end)) = (self.region(), self.time(LINGERS_MAX));
-                    let (lingers, back) = (end - at, self.pick(2_000).min(at));
+                    let (region, (at, end)) = (self.region(), self.time(MAX_LINGERS));
+                    let lingers = end - at;
+                    let back = self.pick(2_000).min(at);
                     self.line(format_args!("[[store_loss]]\nregion = {region:?}\nat = \"{at}ms\"\nlingers = \"{lingers}ms\""));
                     if self.pick(2) == 1 && back > 0 {
                         self.line(format_args!("back = \"{back}ms\""));
@@ -225,7 +235,7 @@ impl<'a> FaultWriter<'a> {
                 }
                 FaultKind::NodeClock => {
                     let node = self.node();
-                    self.wrong_clock("node", &node, NODE_CLOCK_MAX, 500);
+                    self.wrong_clock("node", &node, MAX_NODE_CLOCK, 500);
                 }
                 FaultKind::ClockStep => {
                     // Forward and, mostly, back again.
@@ -264,7 +274,8 @@ impl<'a> FaultWriter<'a> {
 
     /// A clock that is off by up to `offset_ms`, and drifts by up to `drift_ppm`. `owner` is `node` or `store`.
     fn wrong_clock(&mut self, owner: &str, name: &str, offset_ms: u64, drift_ppm: u64) {
-        let (by, side) = (1 + self.pick(offset_ms), self.one_of(&["ahead", "behind"]));
+        let by = 1 + self.pick(offset_ms);
+        let side = self.one_of(&["ahead", "behind"]);
         let drift = self.pick(2 * drift_ppm) as i64 - drift_ppm as i64;
         self.line(format_args!(
             "[[clock]]\n{owner} = {name:?}\n{side} = \"{by}ms\"\ndrift_ppm = {drift}"
@@ -312,7 +323,7 @@ impl<'a> FaultWriter<'a> {
     fn is_free(&mut self, name: &str, from: u64, to: u64) -> bool {
         let free = !self.down.iter().any(|d| d.node == name && from <= d.to && d.from <= to);
         if free {
-            self.down.push(Down { node: name.to_owned(), from, to });
+            self.down.push(Downtime { node: name.to_owned(), from, to });
         }
         free
     }

@@ -18,24 +18,24 @@ use tidegate_core::time::Micros;
 use crate::{
     duration,
     rng::RandomStream,
-    scenario::{REGIONS_MAX, one},
+    scenario::{MAX_REGIONS, one},
 };
 
 pub use fault_kind::{FaultKind, names};
 
 mod fault_kind;
 mod faults;
-mod world;
+mod generate;
 
 /// How long the load goes on after the recovery time, so that the recovery can be observed.
-const AFTERWARDS: Micros = Micros::from_secs(1);
+const OBSERVATION_TIME: Micros = Micros::from_secs(1);
 /// Every fault that lasts does so for at least this long.
-const FAULT_MIN: Micros = Micros::from_millis(300);
+const MIN_FAULT: Micros = Micros::from_millis(300);
 /// Nodes in a region, at most: a swarm needs many worlds, not large ones.
-const NODES_MAX: u64 = 4;
-const PER_SECOND_MAX: u64 = 5_000;
+const MAX_NODES: u64 = 4;
+const MAX_PER_SECOND: u64 = 5_000;
 /// The longest phase.
-const PHASE_MAX: Micros = Micros::from_secs(600);
+const MAX_PHASE: Micros = Micros::from_secs(600);
 
 /// A mode of global limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -124,33 +124,33 @@ impl Swarm {
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
         let swarm: Self =
             toml::from_str(text).map_err(|error| vec![error.to_string().trim().to_owned()])?;
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         let settings = &swarm.ranges;
-        let mut range = |name: &str, [least, most]: [u64; 2], from: u64, to: u64| {
-            if least < from || most > to || least > most {
-                mistakes.push(format!(
-                    "swarm.{name}: [{least}, {most}]; must be least and most, from {from} to {to}"
+        let mut range = |name: &str, [min, max]: [u64; 2], from: u64, to: u64| {
+            if min < from || max > to || min > max {
+                errors.push(format!(
+                    "swarm.{name}: [{min}, {max}]; must be least and most, from {from} to {to}"
                 ));
             }
         };
-        range("regions", settings.regions, 1, REGIONS_MAX as u64);
-        range("nodes_per_region", settings.nodes_per_region, 1, NODES_MAX);
-        range("per_second", settings.per_second, 1, PER_SECOND_MAX);
+        range("regions", settings.regions, 1, MAX_REGIONS as u64);
+        range("nodes_per_region", settings.nodes_per_region, 1, MAX_NODES);
+        range("per_second", settings.per_second, 1, MAX_PER_SECOND);
         let lengths = [
             ("safety", settings.safety, Micros::from_secs(2)),
             ("recover_within", settings.recover_within, Micros::from_millis(1)),
             ("converge_within", settings.converge_within, Micros::from_millis(1)),
         ];
-        for (name, length, least) in lengths {
-            if length < least || length > PHASE_MAX {
-                let [ms, least, most] = [length, least, PHASE_MAX].map(Micros::as_millis);
-                mistakes.push(format!("swarm.{name}: {ms} ms; must be {least} to {most} ms"));
+        for (name, length, min) in lengths {
+            if length < min || length > MAX_PHASE {
+                let [ms, min, max] = [length, min, MAX_PHASE].map(Micros::as_millis);
+                errors.push(format!("swarm.{name}: {ms} ms; must be {min} to {max} ms"));
             }
         }
         if settings.modes.is_empty() {
-            mistakes.push("swarm.modes: there must be one".into());
+            errors.push("swarm.modes: there must be one".into());
         }
-        if mistakes.is_empty() { Ok(swarm) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(swarm) } else { Err(errors) }
     }
 
     /// Draws which kinds of faults a world has: none, one, a few, or each with some chance.
@@ -180,7 +180,7 @@ impl Swarm {
 
     /// Draws a seed's world with these kinds of faults instead of its own.
     pub fn draw_with(&self, seed: u64, kinds: &[FaultKind]) -> String {
-        world::draw(&self.name, &self.ranges, seed, kinds)
+        generate::draw(&self.name, &self.ranges, seed, kinds)
     }
 }
 
@@ -241,9 +241,9 @@ mod tests {
     #[test]
     fn leaving_a_kind_out_leaves_the_others_as_they_were() {
         let swarm = swarm("");
-        let both = swarm.draw_with(3, &[FaultKind::Cut, FaultKind::StoreSlow]);
+        let both = swarm.draw_with(3, &[FaultKind::Partition, FaultKind::StoreSlow]);
         let one = swarm.draw_with(3, &[FaultKind::StoreSlow]);
-        assert!(both.contains("[[cut]]") && !one.contains("[[cut]]"));
+        assert!(both.contains("[[partition]]") && !one.contains("[[partition]]"));
         let part = |text: &str| text.split("[[store_fault]]").nth(1).expect("a fault").to_owned();
         assert_eq!(part(&both), part(&one));
     }

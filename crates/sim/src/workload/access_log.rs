@@ -17,9 +17,9 @@ use super::{
 };
 
 /// Bytes of one line, at most.
-const LINE_BYTES_MAX: u64 = 1 << 20;
+const MAX_LINE_BYTES: u64 = 1 << 20;
 /// Lines of one file, at most, whether they are requests or not.
-const LINES_MAX: usize = 10_000_000;
+const MAX_LINES: usize = 10_000_000;
 
 /// A load's table `log`: the files, their format, and the columns that matter.
 #[derive(Debug, Deserialize)]
@@ -38,8 +38,8 @@ pub struct AccessLog {
 }
 
 impl AccessLog {
-    /// Reads the files, which are relative to `folder`. The recording begins with the first request of any of them.
-    pub fn read(&self, folder: &Path, regions: &[&str]) -> Result<Recording, RecordingError> {
+    /// Reads the files, which are relative to `dir`. The recording begins with the first request of any of them.
+    pub fn read(&self, dir: &Path, regions: &[&str]) -> Result<Recording, RecordingError> {
         let format: LogFormat = self.format.parse().map_err(RecordingError::Format)?;
         let files: Vec<(Option<&str>, &String)> = match (&self.file, &self.region) {
             (Some(file), Some(_)) if self.files.is_empty() => vec![(None, file)],
@@ -51,7 +51,7 @@ impl AccessLog {
         let mut reader = RecordingReader::new(regions);
         let time_column = self.time.as_deref().unwrap_or(format.time_column());
         for (region, file) in files {
-            let path = folder.join(file);
+            let path = dir.join(file);
             let in_file =
                 |error| RecordingError::InFile { path: path.clone(), error: Box::new(error) };
             let mut tally = LineTally::default();
@@ -126,21 +126,22 @@ fn read_lines(
     mut take: impl FnMut(usize, &str) -> Result<(), RecordingError>,
 ) -> Result<(), RecordingError> {
     let mut file = BufReader::new(File::open(path)?);
-    let (mut bytes, mut number) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut number = 0;
     loop {
         bytes.clear();
-        let read = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes);
+        let read = (&mut file).take(MAX_LINE_BYTES).read_until(b'\n', &mut bytes);
         if read? == 0 {
             return Ok(());
         }
         number += 1;
-        if number > LINES_MAX {
-            return Err(RecordingError::TooManyLines(LINES_MAX));
+        if number > MAX_LINES {
+            return Err(RecordingError::TooManyLines(MAX_LINES));
         }
         let line = String::from_utf8_lossy(&bytes);
         if !line.trim().is_empty() {
             take(number, line.trim_end())
-                .map_err(|why| RecordingError::AtLine { number, error: Box::new(why) })?;
+                .map_err(|reason| RecordingError::AtLine { number, error: Box::new(reason) })?;
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::rng::RandomStream;
 /// The rates of the quiet and the busy state, as multiples of the load's mean rate.
 const FACTORS: [f64; 2] = [1.0 / 3.0, 3.0];
 /// The mean duration of each state, in microseconds. Durations are exponentially distributed.
-const STAYS: [f64; 2] = [3e6, 1e6];
+const MEAN_DWELL_MICROS: [f64; 2] = [3e6, 1e6];
 
 /// One region's states over time.
 #[derive(Debug)]
@@ -20,8 +20,11 @@ impl Burstiness {
     /// Starts at a time in microseconds, as if the states had been going on for ever.
     pub(super) fn new(seed: u64, index: u64, start: f64) -> Self {
         let mut random = RandomStream::new(seed, "bursts", index);
-        let state = usize::from(random.fraction() * (STAYS[0] + STAYS[1]) >= STAYS[0]);
-        let until = start + random.exponential(STAYS[state]);
+        let state = usize::from(
+            random.fraction() * (MEAN_DWELL_MICROS[0] + MEAN_DWELL_MICROS[1])
+                >= MEAN_DWELL_MICROS[0],
+        );
+        let until = start + random.exponential(MEAN_DWELL_MICROS[state]);
         Self { state, until, random }
     }
 
@@ -29,7 +32,7 @@ impl Burstiness {
     pub(super) fn at(&mut self, time: f64) -> (f64, f64) {
         while self.until <= time {
             self.state = 1 - self.state;
-            self.until += self.random.exponential(STAYS[self.state]);
+            self.until += self.random.exponential(MEAN_DWELL_MICROS[self.state]);
         }
         (FACTORS[self.state], self.until)
     }
@@ -42,7 +45,9 @@ mod tests {
     #[test]
     fn states_last_as_long_as_they_should() {
         let mut states = Burstiness::new(7, 1, 0.0);
-        let (mut time, mut busy, mut changes) = (0.0, 0.0, 0);
+        let mut time = 0.0;
+        let mut busy = 0.0;
+        let mut changes = 0;
         while time < 40_000e6 {
             let (pattern, until) = states.at(time);
             assert!(until > time);

@@ -3,9 +3,9 @@
 use crate::rng::RandomStream;
 
 /// No request may cost more, as in the server's interface.
-pub const COST_MAX: u64 = 1_000_000;
+pub const MAX_COST: u64 = 1_000_000;
 
-/// A cost, or how it is distributed. All costs are from 1 to [`COST_MAX`].
+/// A cost, or how it is distributed. All costs are from 1 to [`MAX_COST`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cost {
     /// Always this.
@@ -13,18 +13,18 @@ pub enum Cost {
     /// Every whole number from the least to the most, equally likely.
     Uniform {
         /// The least.
-        least: u64,
+        min: u64,
         /// The most.
-        most: u64,
+        max: u64,
     },
     /// A Pareto distribution, cut off at the most and rounded down: mostly near the least, and now and then far more.
     Pareto {
         /// How steeply larger costs become rare: the smaller, the heavier the tail.
         shape: f64,
         /// The least.
-        least: u64,
+        min: u64,
         /// The most.
-        most: u64,
+        max: u64,
     },
     /// A list of costs. Each has the cumulative chance that it or one before it is drawn; the last chance is 1.
     List(Vec<(u64, f64)>),
@@ -46,11 +46,11 @@ impl Cost {
     pub fn mean(&self) -> f64 {
         match self {
             Self::Constant(cost) => *cost as f64,
-            Self::Uniform { least, most } => (*least + *most) as f64 / 2.0,
+            Self::Uniform { min, max } => (*min + *max) as f64 / 2.0,
             // The sum over all costs of the chance that one is reached.
-            Self::Pareto { shape, least, most } => {
-                let beyond = |cost| 1.0 - pareto_below(*shape, *least, *most, cost);
-                *least as f64 + (*least + 1..=*most).map(beyond).sum::<f64>()
+            Self::Pareto { shape, min, max } => {
+                let beyond = |cost| 1.0 - pareto_below(*shape, *min, *max, cost);
+                *min as f64 + (*min + 1..=*max).map(beyond).sum::<f64>()
             }
             Self::List(list) => {
                 let mut below = 0.0;
@@ -67,12 +67,12 @@ impl Cost {
     pub fn draw(&self, random: &mut RandomStream) -> u64 {
         match self {
             Self::Constant(cost) => *cost,
-            Self::Uniform { least, most } => least + random.below(most - least + 1),
-            Self::Pareto { shape, least, most } => {
-                let (low, high) = (*least as f64, *most as f64 + 1.0);
+            Self::Uniform { min, max } => min + random.below(max - min + 1),
+            Self::Pareto { shape, min, max } => {
+                let (low, high) = (*min as f64, *max as f64 + 1.0);
                 let tail = 1.0 - libm::pow(low / high, *shape);
                 let drawn = low / libm::pow(1.0 - random.fraction() * tail, 1.0 / shape);
-                (drawn as u64).clamp(*least, *most)
+                (drawn as u64).clamp(*min, *max)
             }
             Self::List(list) => {
                 let drawn = random.fraction();
@@ -84,8 +84,10 @@ impl Cost {
 }
 
 /// The chance of a number below `cost`, of a Pareto distribution from the least to just above the most.
-fn pareto_below(shape: f64, least: u64, most: u64, cost: u64) -> f64 {
-    let (low, high, at) = (least as f64, most as f64 + 1.0, cost as f64);
+fn pareto_below(shape: f64, min: u64, max: u64, cost: u64) -> f64 {
+    let low = min as f64;
+    let high = max as f64 + 1.0;
+    let at = cost as f64;
     (1.0 - libm::pow(low / at, shape)) / (1.0 - libm::pow(low / high, shape))
 }
 
@@ -96,22 +98,22 @@ mod tests {
     fn all() -> Vec<(Cost, u64, u64)> {
         vec![
             (Cost::Constant(7), 7, 7),
-            (Cost::Uniform { least: 3, most: 11 }, 3, 11),
-            (Cost::Pareto { shape: 1.5, least: 2, most: 400 }, 2, 400),
-            (Cost::Pareto { shape: 1.0, least: 1, most: 1_000 }, 1, 1_000),
+            (Cost::Uniform { min: 3, max: 11 }, 3, 11),
+            (Cost::Pareto { shape: 1.5, min: 2, max: 400 }, 2, 400),
+            (Cost::Pareto { shape: 1.0, min: 1, max: 1_000 }, 1, 1_000),
             (Cost::list(&[(1, 6.0), (10, 3.0), (100, 1.0)]), 1, 100),
         ]
     }
 
     #[test]
     fn what_is_drawn_has_the_mean_and_keeps_the_bounds() {
-        for (cost, least, most) in all() {
+        for (cost, min, max) in all() {
             let mut random = RandomStream::new(7, "cost", 0);
             let drawn: Vec<u64> = (0..400_000).map(|_| cost.draw(&mut random)).collect();
             let mean = drawn.iter().sum::<u64>() as f64 / drawn.len() as f64;
             assert!((mean / cost.mean() - 1.0).abs() < 0.02, "{cost:?}: {mean}, {}", cost.mean());
-            assert!(drawn.iter().all(|n| (least..=most).contains(n)), "{cost:?}");
-            assert!(drawn.contains(&least), "{cost:?}");
+            assert!(drawn.iter().all(|n| (min..=max).contains(n)), "{cost:?}");
+            assert!(drawn.contains(&min), "{cost:?}");
         }
     }
 
@@ -130,7 +132,7 @@ mod tests {
     #[test]
     fn a_heavy_tail_is_heavy() {
         let mut random = RandomStream::new(7, "cost", 0);
-        let cost = Cost::Pareto { shape: 1.0, least: 1, most: 1_000 };
+        let cost = Cost::Pareto { shape: 1.0, min: 1, max: 1_000 };
         let large = (0..100_000).filter(|_| cost.draw(&mut random) >= 100).count();
         // 1/100 less 1/1001, of all but 1/1001.
         assert!((800..1_000).contains(&large), "{large}");

@@ -73,10 +73,10 @@ impl LoadCosts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
     /// How long a request lasts.
-    pub lasts: Micros,
+    pub duration: Micros,
     /// Units that a gateway reserves; `None`: it checks with a cost of 0, and reports.
     pub reserve: Option<u64>,
-    /// How often it settles or reports, up to `lasts`.
+    /// How often it settles or reports, up to `duration`.
     pub update_every: Micros,
 }
 

@@ -7,14 +7,14 @@
 use tidegate_core::time::Micros;
 
 pub use access_log::AccessLog;
-pub use cost::{COST_MAX, Cost};
+pub use cost::{Cost, MAX_COST};
 pub(crate) use limits::{SECRET, applicable_limits};
 pub(crate) use load::borrowed;
 pub use load::{
     LeasingClients, LoadCallers, LoadCosts, RandomTraffic, RequestSource, ScenarioLoad,
     StreamSettings,
 };
-pub use recording::{BYTES_MAX, RecordedRequest, Recording, RecordingError};
+pub use recording::{MAX_BYTES, RecordedRequest, Recording, RecordingError};
 pub use shape::TrafficShape;
 
 use crate::{queue::SimTime, rng::RandomStream};

@@ -9,18 +9,18 @@ use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
 use tidegate_access_log::LogError;
 
-use super::{Arrival, COST_MAX, ScenarioLoad};
+use super::{Arrival, MAX_COST, ScenarioLoad};
 
 /// Bytes of a file, at most …
-pub const BYTES_MAX: u64 = 64 << 20;
+pub const MAX_BYTES: u64 = 64 << 20;
 /// … and requests in it.
-const REQUESTS_MAX: usize = 1_000_000;
+const MAX_REQUESTS: usize = 1_000_000;
 /// Bytes of a caller's name, at most: a server accepts no longer value either.
-const CALLER_BYTES_MAX: usize = 512;
+const MAX_CALLER_BYTES: usize = 512;
 /// Mistakes that are reported: the first ones.
-const MISTAKES_SHOWN_MAX: usize = 5;
+const MAX_ERRORS_SHOWN: usize = 5;
 /// The latest time of a request, in microseconds: 400 days.
-const TIME_MAX: u64 = 400 * 86_400 * 1_000_000;
+const MAX_TIME: u64 = 400 * 86_400 * 1_000_000;
 const HEADER_HINT: &str = "the first line names the columns, such as time,region,caller,cost";
 
 /// A CSV trace or an access log could not be read.
@@ -41,13 +41,13 @@ pub enum RecordingError {
     OutOfOrder { time: String, last: f64 },
     #[error("no region is called `{name}`; there are {known}")]
     UnknownRegion { name: String, known: String },
-    #[error("more than {REQUESTS_MAX} requests, which is the most that a trace may have")]
+    #[error("more than {MAX_REQUESTS} requests, which is the most that a trace may have")]
     TooManyRequests,
-    #[error("a caller of {0} bytes; must be 1 to {CALLER_BYTES_MAX}")]
+    #[error("a caller of {0} bytes; must be 1 to {MAX_CALLER_BYTES}")]
     CallerLength(usize),
     #[error("time `{0}`; write seconds since the load began, such as 12.0153")]
     InvalidTime(String),
-    #[error("cost `{0}`; must be 1 to {COST_MAX}")]
+    #[error("cost `{0}`; must be 1 to {MAX_COST}")]
     InvalidCost(String),
     #[error("`format`: {0}")]
     Format(LogError),
@@ -119,8 +119,10 @@ impl Columns {
         let column = |name: &str| {
             found.get(name).copied().ok_or_else(|| RecordingError::MissingColumn(name.into()))
         };
-        let (time, region) = (column("time")?, column("region")?);
-        let (caller, cost) = (found.get("caller").copied(), found.get("cost").copied());
+        let time = column("time")?;
+        let region = column("region")?;
+        let caller = found.get("caller").copied();
+        let cost = found.get("cost").copied();
         Ok(Self { time, region, caller, cost, count: names.len() })
     }
 }
@@ -168,7 +170,7 @@ impl<'a> RecordingReader<'a> {
     }
 
     pub(super) fn push(&mut self, request: RecordedRequest) -> Result<(), RecordingError> {
-        if self.recording.requests.len() == REQUESTS_MAX {
+        if self.recording.requests.len() == MAX_REQUESTS {
             return Err(RecordingError::TooManyRequests);
         }
         self.recording.requests.push(request);
@@ -179,7 +181,7 @@ impl<'a> RecordingReader<'a> {
         if let Some(index) = self.callers.get(name) {
             return Ok(*index);
         }
-        if name.is_empty() || name.len() > CALLER_BYTES_MAX {
+        if name.is_empty() || name.len() > MAX_CALLER_BYTES {
             return Err(RecordingError::CallerLength(name.len()));
         }
         let index = self.recording.callers.len() as u32;
@@ -193,11 +195,11 @@ fn microseconds(field: &str) -> Result<u64, RecordingError> {
     let wrong = || RecordingError::InvalidTime(field.into());
     let seconds: f64 = field.parse().map_err(|_| wrong())?;
     let micros = libm::round(seconds * 1e6);
-    if (0.0..=TIME_MAX as f64).contains(&micros) { Ok(micros as u64) } else { Err(wrong()) }
+    if (0.0..=MAX_TIME as f64).contains(&micros) { Ok(micros as u64) } else { Err(wrong()) }
 }
 
 pub(super) fn cost(field: &str) -> Result<u64, RecordingError> {
-    let cost = field.parse().ok().filter(|cost| (1..=COST_MAX).contains(cost));
+    let cost = field.parse().ok().filter(|cost| (1..=MAX_COST).contains(cost));
     cost.ok_or_else(|| RecordingError::InvalidCost(field.into()))
 }
 
@@ -208,21 +210,21 @@ impl Recording {
         let mut lines =
             text.lines().enumerate().map(|(n, line)| (n + 1, line)).filter(|(_, l)| contains(l));
         let (n, head) = lines.next().unwrap_or((1, ""));
-        let columns = Columns::read(head).map_err(|why| vec![format!("line {n}: {why}")])?;
+        let columns = Columns::read(head).map_err(|reason| vec![format!("line {n}: {reason}")])?;
         let mut reader = RecordingReader::new(regions);
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         for (n, line) in lines {
-            if let Err(why) = reader.take(&columns, line) {
-                mistakes.push(format!("line {n}: {why}"));
-                if mistakes.len() == MISTAKES_SHOWN_MAX {
+            if let Err(reason) = reader.take(&columns, line) {
+                errors.push(format!("line {n}: {reason}"));
+                if errors.len() == MAX_ERRORS_SHOWN {
                     break;
                 }
             }
         }
-        if mistakes.is_empty() && reader.recording.requests.is_empty() {
-            mistakes.push("there is no request in the trace".to_owned());
+        if errors.is_empty() && reader.recording.requests.is_empty() {
+            errors.push("there is no request in the trace".to_owned());
         }
-        if mistakes.is_empty() { Ok(reader.recording) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(reader.recording) } else { Err(errors) }
     }
 
     /// Requests per second, from the beginning of the load to the last request.
@@ -314,7 +316,7 @@ mod tests {
         for (line, expected) in message.iter().zip(expected) {
             assert!(line.starts_with(expected), "{line}");
         }
-        assert_eq!(message.len(), MISTAKES_SHOWN_MAX, "and no more: {message:?}");
+        assert_eq!(message.len(), MAX_ERRORS_SHOWN, "and no more: {message:?}");
         assert!(message[3].contains("cost `0`") && message[4].contains("2 fields"), "{message:?}");
         for (text, part) in [
             ("time,region,caller\n0,eu,\"a\"\n", "quotes"),
@@ -335,9 +337,9 @@ mod tests {
 
     #[test]
     fn no_more_requests_than_the_bound_are_held() {
-        let text = format!("time,region\n{}", "0,eu\n".repeat(REQUESTS_MAX));
-        assert_eq!(parse(&text).expect("just enough").requests.len(), REQUESTS_MAX);
+        let text = format!("time,region\n{}", "0,eu\n".repeat(MAX_REQUESTS));
+        assert_eq!(parse(&text).expect("just enough").requests.len(), MAX_REQUESTS);
         let message = parse(&(text + "0,eu\n")).expect_err("one too many").join("\n");
-        assert!(message.contains(&format!("line {}", REQUESTS_MAX + 2)), "{message}");
+        assert!(message.contains(&format!("line {}", MAX_REQUESTS + 2)), "{message}");
     }
 }

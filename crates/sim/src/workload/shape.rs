@@ -45,7 +45,7 @@ pub enum TrafficShape {
         /// From one end of a flash to the next …
         every: Micros,
         /// … and how long each lasts; it is the last part of that.
-        lasts: Micros,
+        duration: Micros,
     },
 }
 
@@ -93,16 +93,18 @@ impl TrafficShape {
             }
             Self::Sine { regions, period, swing } => {
                 let within = u128::from(now % period.0);
-                let (steps, length) = (u128::from(STEPS), u128::from(period.0));
+                let steps = u128::from(STEPS);
+                let length = u128::from(period.0);
                 let step = within * steps / length;
                 let until = now - within as u64 + ((step + 1) * length).div_ceil(steps) as u64;
                 let day = (step as f64 + 0.5) / STEPS as f64 - region as f64 / regions as f64;
                 let wave = libm::cos(std::f64::consts::TAU * day);
                 ((1.0 + swing * wave) / regions as f64, until as f64)
             }
-            Self::Flash { regions, base, more, region: hot, every, lasts } => {
+            Self::Flash { regions, base, more, region: hot, every, duration } => {
                 let begun = now / every.0 * every.0;
-                let (flash, end) = (begun + every.0 - lasts.0, begun + every.0);
+                let flash = begun + every.0 - duration.0;
+                let end = begun + every.0;
                 let even = base / regions as f64;
                 if now < flash {
                     (even, flash as f64)
@@ -120,7 +122,8 @@ mod tests {
 
     /// The total of a region from the beginning to a time, at a mean rate of 1 per microsecond.
     fn total(shape: &TrafficShape, region: usize, end: u64) -> f64 {
-        let (mut time, mut sum) = (0.0, 0.0);
+        let mut time = 0.0;
+        let mut sum = 0.0;
         while time < end as f64 {
             let (share, until) = shape.share_at(region, time);
             assert!(until > time, "{shape:?} stands still at {time}");
@@ -142,7 +145,7 @@ mod tests {
                 more: 2.45,
                 region: 2,
                 every: Micros(7 * period.0),
-                lasts: Micros(2 * period.0),
+                duration: Micros(2 * period.0),
             },
             TrafficShape::Flash {
                 regions: 3,
@@ -150,7 +153,7 @@ mod tests {
                 more: 3.5,
                 region: 0,
                 every: Micros(7 * period.0),
-                lasts: Micros(2 * period.0),
+                duration: Micros(2 * period.0),
             },
         ]
     }
@@ -179,17 +182,18 @@ mod tests {
     fn a_sine_has_its_noon_in_one_region_after_the_other() {
         let shape = TrafficShape::Sine { regions: 4, period: Micros(1_000), swing: 0.8 };
         for (region, noon) in [(0, 0.0), (1, 250.0), (2, 500.0), (3, 750.0)] {
-            let (high, low) =
-                (shape.share_at(region, noon).0, shape.share_at(region, noon + 500.0).0);
+            let high = shape.share_at(region, noon).0;
+            let low = shape.share_at(region, noon + 500.0).0;
             assert!((high - 1.8 / 4.0).abs() < 0.001 && (low - 0.2 / 4.0).abs() < 0.001);
         }
     }
 
     #[test]
     fn a_flash_is_the_last_part_of_its_period_in_one_region() {
-        let (every, lasts) = (Micros(700), Micros(200));
+        let every = Micros(700);
+        let duration = Micros(200);
         let shape =
-            TrafficShape::Flash { regions: 2, base: 0.3, more: 2.45, region: 1, every, lasts };
+            TrafficShape::Flash { regions: 2, base: 0.3, more: 2.45, region: 1, every, duration };
         assert_eq!(shape.share_at(1, 499.0), (0.15, 500.0));
         assert_eq!(shape.share_at(1, 500.0), (0.15 + 2.45, 700.0));
         assert_eq!(shape.share_at(0, 500.0), (0.15, 700.0));

@@ -86,11 +86,13 @@ fn every_shape_has_the_mean_that_was_asked_for_and_its_own_ups_and_downs() {
     let second = Micros::from_secs(1);
     let moving = TrafficShape::Moving { regions: 3, period: second.times(5), share: 0.9 };
     let sine = TrafficShape::Sine { regions: 3, period: second.times(30), swing: 0.9 };
-    let (every, lasts) = (second.times(7), second.times(2));
+    let every = second.times(7);
+    let duration = second.times(2);
     // 0.5 of the limit always, 10 more in a flash, at a mean of 0.5 + 10 * 2/7.
     let mean = 0.5 + 20.0 / 7.0;
-    let (base, more) = (0.5 / mean, 10.0 / mean);
-    let flash = TrafficShape::Flash { regions: 3, base, more, region: 1, every, lasts };
+    let base = 0.5 / mean;
+    let more = 10.0 / mean;
+    let flash = TrafficShape::Flash { regions: 3, base, more, region: 1, every, duration };
     let one = TrafficShape::Still(vec![0.0, 1.0, 0.0]);
     // For each: region 1's share of all, and the part of that in the two seconds from second 5 on.
     for (shape, here, then) in [
@@ -152,7 +154,7 @@ fn requests(source: &mut ArrivalSource) -> Vec<(SimTime, Arrival)> {
 
 #[test]
 fn one_more_load_changes_none_before_it() {
-    let cost = Cost::Uniform { least: 1, most: 5 };
+    let cost = Cost::Uniform { min: 1, max: 5 };
     let first = load(RandomTraffic { cost, bursty: true, ..traffic(100.0, even()) }, 5);
     let more = load(RandomTraffic { bursty: true, ..traffic(500.0, even()) }, 1);
     let alone = ArrivalSource::all(std::slice::from_ref(&first), &[0], 7, Micros::from_secs(20));
@@ -168,7 +170,7 @@ fn one_more_load_changes_none_before_it() {
 #[test]
 fn costs_shift_no_arrival() {
     let times_of = |cost| times(load(RandomTraffic { cost, ..traffic(300.0, even()) }, 5), 10);
-    assert_eq!(times_of(Cost::Constant(1)), times_of(Cost::Uniform { least: 1, most: 9 }));
+    assert_eq!(times_of(Cost::Constant(1)), times_of(Cost::Uniform { min: 1, max: 9 }));
 }
 
 #[test]

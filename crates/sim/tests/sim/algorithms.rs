@@ -20,7 +20,7 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "second"
-quantity = 300
+quota = 300
 window = "1s"
 algorithm = "{algorithm}"
 {scope}
@@ -60,9 +60,9 @@ fn a_global_bucket_repays_what_regions_have_spent_twice() {
 
 #[test]
 fn an_eventual_bucket_leaves_a_region_that_is_cut_off_its_part_of_the_rate() {
-    let cut = "duration = '30s'\nload = [{ caller = 'user', multiple = 3.0 }]\n\
-               cut = [{ from = 'ap', to = '*', both_ways = true, start = '5s', end = '20s' }]";
-    let eventual = simulate("token-bucket", "eventual", cut);
+    let partition = "duration = '30s'\nload = [{ caller = 'user', multiple = 3.0 }]\n\
+               partition = [{ from = 'ap', to = '*', both_ways = true, start = '5s', end = '20s' }]";
+    let eventual = simulate("token-bucket", "eventual", partition);
     // Each side has kept to its rate, so the bucket is empty at the heal. That is one more burst. Another passes
     // while the backlog is forgiven, and a third of one before the cut is noticed.
     assert!(eventual.admitted.abs_diff(31 * 300) < 700, "{eventual}");
@@ -74,7 +74,7 @@ fn light_use_moves_no_shares_and_is_never_refused() {
     let loads = "duration = '25s'\nload = [\
                  { caller = 'user', per_second = 30.0, weights = { eu = 1.0 } },\
                  { caller = 'user', per_second = 60.0, weights = { ap = 1.0 }, start = '10s', end = '15s' }]\n\
-                 cut = [{ from = 'ap', to = '*', both_ways = true, start = '9s', end = '15s' }]";
+                 partition = [{ from = 'ap', to = '*', both_ways = true, start = '9s', end = '15s' }]";
     let report = simulate("fixed-window", "strict", loads);
     assert_eq!(report.admitted, report.offered, "{report}");
 }
@@ -112,14 +112,14 @@ fn batches_keep_the_rate_and_wait_for_the_store_once() {
 
 #[test]
 fn with_zipf_the_first_callers_reach_their_limit() {
-    let refused = |zipf: f64| {
+    let denied = |zipf: f64| {
         let load = format!(
             "duration = '10s'\nload = [{{ caller = 'user', callers = 100, per_second = 1000.0, zipf = {zipf:?} }}]"
         );
         let report = simulate("fixed-window", "strict", &load);
         report.offered - report.admitted
     };
-    assert_eq!(refused(0.0), 0);
+    assert_eq!(denied(0.0), 0);
     // The first caller has 61 % of the requests.
-    assert!(refused(2.0).abs_diff(3_100) < 400, "{}", refused(2.0));
+    assert!(denied(2.0).abs_diff(3_100) < 400, "{}", denied(2.0));
 }

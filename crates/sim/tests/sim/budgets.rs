@@ -20,10 +20,10 @@ policies = """
 [[policy]]
 name = "tokens"
 key = []
-limit = [{{ name = "l", quantity = 100000, window = "10s", algorithm = "{algorithm}", scope = "global", consistency = "{consistency}" }}]
+limit = [{{ name = "l", quota = 100000, window = "10s", algorithm = "{algorithm}", scope = "global", consistency = "{consistency}" }}]
 """
 topology.regions = ["eu", "us", "ap"]
-load = [{{ multiple = 2.0, split = "80/20", cost = {{ uniform = [100, 900] }}, streams = {{ lasts = "200ms" }} }}]
+load = [{{ multiple = 2.0, split = "80/20", cost = {{ uniform = [100, 900] }}, streams = {{ duration = "200ms" }} }}]
 "#
         );
         let report = run(&Scenario::parse(&text, "s.toml", Path::new(".")).unwrap(), 1).unwrap();

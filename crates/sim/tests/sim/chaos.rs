@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 use serde_json::Value;
 
-use crate::{documents::split, scratch::folder};
+use crate::{documents::split, scratch::dir};
 
 /// A token budget that is global and `eventual` by default.
 const POLICIES: &str = "[[policy]]\nname = 'llm'\nkey = ['user']\non_store_failure = 'open'\n\
-    limit = [{ name = 'budget', unit = 'tokens', quantity = 100, window = 'day' }]\n";
+    limit = [{ name = 'budget', unit = 'tokens', quota = 100, window = 'day' }]\n";
 const SCENARIO: &str = "name = 'mine'\nduration = '3s'\npolicies = 'policies.toml'\n\
     topology.regions = ['eu', 'us']\nload = [{ caller = 'user', unit = 'tokens', per_second = 5.0 }]\n";
 
@@ -18,7 +18,7 @@ fn shell(test: &str, command: &str, code: i32) -> String {
     let programs =
         Path::new(env!("CARGO_BIN_EXE_tidegate-sim")).parent().expect("a target directory");
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", command]).env("PATH", programs).current_dir(folder(test));
+    shell.args(["-c", command]).env("PATH", programs).current_dir(dir(test));
 
     let output = shell.output().expect("a shell");
     let stdout = String::from_utf8(output.stdout).expect("UTF-8 output");
@@ -33,7 +33,7 @@ fn json(test: &str, command: &str, code: i32) -> Value {
 }
 
 fn write(test: &str, name: &str, text: &str) {
-    fs::write(folder(test).join(name), text).expect("a writable folder");
+    fs::write(dir(test).join(name), text).expect("a writable folder");
 }
 
 fn cases(report: &Value) -> &[Value] {
@@ -50,7 +50,7 @@ fn a_failure_prints_the_command_that_reproduces_and_explains_it() {
     write(test, "our team's.toml", POLICIES);
     let command = r#"tidegate-sim chaos "our team's.toml" --regions eu,us --seed 40 --seeds 2 --expect over_admission=0%"#;
     let report = json(test, &format!("{command} --report out.md"), 1);
-    let text = fs::read_to_string(folder(test).join("out.md")).unwrap();
+    let text = fs::read_to_string(dir(test).join("out.md")).unwrap();
     assert_eq!(report["passed"], false);
 
     let is_printed = |case: &&Value| text.contains(case["command"].as_str().unwrap());
@@ -97,7 +97,7 @@ fn every_fault_hits_every_region_and_only_the_configured_variant_decides() {
 fn a_slow_limit_has_honest_requests_during_the_outage_of_each_region() {
     let test = "chaos-slow";
     let login = "[[policy]]\nname = 'login'\nkey = ['user']\n\
-        limit = [{ name = 'tries', quantity = 3, window = '15m', consistency = 'strict' }]";
+        limit = [{ name = 'tries', quota = 3, window = '15m', consistency = 'strict' }]";
     write(test, "p.toml", login);
     let command = "tidegate-sim chaos p.toml --regions eu,us --variant configured --fault store-loss \
         --expect wrongful_denials=0% --explain";
@@ -123,15 +123,15 @@ fn an_unreached_quota_fails_unless_another_limit_denied_its_abuser() {
     let policies = |rate: u32, loose: &str| {
         format!(
             "[[policy]]\nname = 'api'\nkey = ['user']\nlimit = [\
-             {{ name = 'rate', quantity = {rate}, window = '1m' }}, {{ name = 'loose', window = '1m', {loose} }}]"
+             {{ name = 'rate', quota = {rate}, window = '1m' }}, {{ name = 'loose', window = '1m', {loose} }}]"
         )
     };
 
-    write(test, "p.toml", &policies(10, "quantity = 1_000"));
+    write(test, "p.toml", &policies(10, "quota = 1_000"));
     shell(test, command, 0);
 
     // Here the rate limit only denies its own abuser.
-    write(test, "p.toml", &policies(100_000, "unit = 'bytes', quantity = 200_000_000_000_000"));
+    write(test, "p.toml", &policies(100_000, "unit = 'bytes', quota = 200_000_000_000_000"));
     assert!(shell(test, command, 1).contains("cannot be measured for api/loose"));
 }
 
@@ -178,7 +178,7 @@ fn the_documented_ci_job_passes_and_catches_a_regression() {
 
     write(test, "policies.toml", policies);
     shell(test, command, 0);
-    fs::remove_file(folder(test).join("chaos.html")).expect("the job uploads this report");
+    fs::remove_file(dir(test).join("chaos.html")).expect("the job uploads this report");
 
     write(test, "policies.toml", &policies.replace("key =", "on_store_failure = 'closed'\nkey ="));
     assert!(shell(test, command, 1).contains("wrongful_denials"));

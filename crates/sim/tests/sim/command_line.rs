@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use crate::scratch::folder;
+use crate::scratch::dir;
 
 const QUICK: &str = r#"
 name = "quick"
@@ -18,7 +18,7 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "second"
-quantity = 100
+quota = 100
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
@@ -32,7 +32,7 @@ multiple = 2.0
 "#;
 
 fn scenario(test: &str, text: &str) -> PathBuf {
-    let path = folder(test).join("scenario.toml");
+    let path = dir(test).join("scenario.toml");
     fs::write(&path, text).expect("a writable folder");
     path
 }
@@ -69,7 +69,8 @@ fn json_stands_alone_on_stdout_with_the_promised_fields() {
 #[test]
 fn a_table_is_for_people_and_files_get_what_is_asked_for() {
     let path = scenario("table", QUICK);
-    let (report, json) = (folder("table").join("r.md"), folder("table").join("r.json"));
+    let report = dir("table").join("r.md");
+    let json = dir("table").join("r.json");
     let output = simulate(&[
         "run",
         &path.display().to_string(),
@@ -101,7 +102,7 @@ fn a_violated_checker_is_exit_one() {
 
 /// A swarm whose counts would have to reach another continent in ten milliseconds: most of its worlds fail.
 const HASTY: &str = "name = \"hasty\"\n[swarm]\nregions = [2, 2]\nnodes_per_region = [1, 1]\n\
-    safety = \"2s\"\nrecover_within = \"5s\"\nconverge_within = \"10ms\"\nfaults = [\"store-slow\", \"cut\"]";
+    safety = \"2s\"\nrecover_within = \"5s\"\nconverge_within = \"10ms\"\nfaults = [\"store-slow\", \"partition\"]";
 
 #[test]
 fn a_seed_that_fails_is_reported_with_the_command_that_runs_it_again() {
@@ -143,8 +144,8 @@ fn a_seed_that_fails_is_reported_with_the_command_that_runs_it_again() {
 #[test]
 fn what_a_swarm_draws_is_a_scenario_that_runs_alike() {
     let path = scenario("drawn", HASTY).display().to_string();
-    let drawn = folder("drawn").join("world.toml").display().to_string();
-    let run = simulate(&["run", &path, "--seed", "5", "--json", "--drawn", &drawn]);
+    let drawn = dir("drawn").join("world.toml").display().to_string();
+    let run = simulate(&["run", &path, "--seed", "5", "--json", "--save-scenario", &drawn]);
     let same = simulate(&["run", &drawn, "--json"]);
     assert_eq!(text(&run.stdout), text(&same.stdout));
 }
@@ -181,7 +182,7 @@ fn mistakes_are_exit_two_and_reported_on_stderr() {
         (&["explore", &bad, "--seeds", "9..1"], "no seed"),
         (&["explore", &bad, "--seeds", "9"], "0..200"),
         (&["explore", &bad, "--seeds", "1..9", "--jobs", "0"], "--jobs"),
-        (&["run", &quick, "--drawn", "x.toml"], "--drawn"),
+        (&["run", &quick, "--save-scenario", "x.toml"], "--save-scenario"),
     ] {
         let output = simulate(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");

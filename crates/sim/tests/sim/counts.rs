@@ -13,19 +13,18 @@ use tidegate_sim::{
 
 use crate::documents::assert_documented;
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/counts")
 }
 
 /// Runs a shipped scenario with some of its text replaced.
 fn simulate(name: &str, changes: &[(&str, &str)]) -> RunReport {
-    let mut text = fs::read_to_string(folder().join(name)).expect("it is shipped");
+    let mut text = fs::read_to_string(dir().join(name)).expect("it is shipped");
     for (from, to) in changes {
         assert!(text.contains(from), "{name} no longer says {from:?}");
         text = text.replace(from, to);
     }
-    let scenario =
-        Scenario::parse(&text, name, &folder()).unwrap_or_else(|error| panic!("{error}"));
+    let scenario = Scenario::parse(&text, name, &dir()).unwrap_or_else(|error| panic!("{error}"));
     run(&scenario, 1).expect("little to measure")
 }
 
@@ -86,7 +85,7 @@ fn use_without_the_store_is_counted_once() {
 fn holding_back_quiet_callers_stays_within_its_bound() {
     // 20 greedy callers, for each of which two other regions hold back up to 10 units.
     const MAX_EXTRA_ADMISSIONS: u64 = 20 * 2 * 10;
-    let exportable = ("name = \"greedy\"", "name = 'greedy'\nshow = ['user']");
+    let exportable = ("name = \"greedy\"", "name = 'greedy'\nlabels = ['user']");
 
     let mut table =
         "| algorithm | denied, always replicated | denied, held back |\n|---|--:|--:|\n".to_owned();
@@ -156,7 +155,7 @@ fn a_lost_region_loses_exactly_what_it_held_back() {
 
 #[test]
 fn more_nodes_add_few_bytes_and_the_table_shows_what_is_printed() {
-    let variants = Variants::load(&folder().join("bytes.toml")).expect("a good scenario");
+    let variants = Variants::load(&dir().join("bytes.toml")).expect("a good scenario");
     let reports: Vec<_> =
         variants.all.iter().map(|variant| run(&variant.scenario, 1).unwrap()).collect();
     let [one, _, eight] = &reports[..] else { panic!("three variants") };

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use crate::scratch::folder;
+use crate::scratch::dir;
 use tidegate_sim::scenario::{RequestSource, Scenario};
 
 /// Ten a second. Two callers stay within that, and one asks for three times as much.
@@ -16,7 +16,7 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "second"
-quantity = 10
+quota = 10
 window = "1s"
 scope = "global"
 consistency = "strict"
@@ -36,9 +36,9 @@ multiple = 3.0
 
 /// Runs the executable in the folder of a test, with this text as `s.toml`. Returns the exit code and all output.
 fn simulate(test: &str, text: &str, arguments: &str) -> (Option<i32>, String) {
-    fs::write(folder(test).join("s.toml"), text).expect("a writable folder");
+    fs::write(dir(test).join("s.toml"), text).expect("a writable folder");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate-sim"));
-    let output = command.current_dir(folder(test)).args(arguments.split(' ')).output();
+    let output = command.current_dir(dir(test)).args(arguments.split(' ')).output();
     let output = output.expect("it can be run");
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
@@ -46,11 +46,11 @@ fn simulate(test: &str, text: &str, arguments: &str) -> (Option<i32>, String) {
 #[test]
 fn unreadable_log_lines_produce_a_warning() {
     let log = "1000 eu ann 1\n\n1100 us bob 0\n1200 us eve 2\n1300 e\n1600 eu ann 1\n";
-    fs::write(folder("log-warning").join("access.log"), log).unwrap();
+    fs::write(dir("log-warning").join("access.log"), log).unwrap();
     let load = "name = 'gateway'\nlog = { format = '$time $at $who $n', file = 'access.log', \
                 region = 'at', caller = 'who', cost = 'n' }";
     let text = format!("{}[[load]]\ncaller = 'user'\n{load}", SECOND.replace("20s", "11m"));
-    let scenario = Scenario::parse(&text, "s.toml", &folder("log-warning")).unwrap();
+    let scenario = Scenario::parse(&text, "s.toml", &dir("log-warning")).unwrap();
     let RequestSource::Recorded(recording) = &scenario.loads[2].requests else { panic!() };
     assert_eq!(recording.requests.len(), 3);
     let warnings = recording.warnings.concat();
@@ -82,7 +82,7 @@ fn an_expectation_that_cannot_be_measured_is_missed() {
 
 #[test]
 fn access_logs_of_several_regions_become_one_recording() {
-    let home = folder("logs");
+    let home = dir("logs");
     let line = |ip, second| {
         format!(
             "{ip} - - [28/Mar/2027:10:00:0{second} +0000] \"GET / HTTP/1.1\" 200 1 \"-\" \"curl\"\n"

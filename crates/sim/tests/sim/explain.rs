@@ -20,7 +20,7 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "rate"
-quantity = 100
+quota = 100
 window = "10s"
 algorithm = "fixed-window"
 consistency = "eventual"
@@ -38,7 +38,7 @@ attributes = { user = "scraper", route = "/search" }
 multiple = 3.0
 "#;
 const PARTITION: &str =
-    "[[cut]]\nfrom = 'us'\nto = '*'\nboth_ways = true\nstart = '0s'\nend = '9s'\n";
+    "[[partition]]\nfrom = 'us'\nto = '*'\nboth_ways = true\nstart = '0s'\nend = '9s'\n";
 const OUTAGE: &str = "[[store_fault]]\nregion = 'us'\nstart = '5s'\nend = '9s'\ngone = 1.0\n";
 
 fn scenario(text: &str) -> Scenario {
@@ -94,7 +94,7 @@ fn distinguishes_an_exhausted_quota_from_an_unreachable_allocation() {
 fn a_denial_names_the_limit_that_denied_it() {
     // A regional limit keeps each region below the global quota, which they exceed together.
     let regional =
-        "[[policy.limit]]\nname = 'regional'\nquantity = 10\nwindow = '1s'\nscope = 'region'\n";
+        "[[policy.limit]]\nname = 'regional'\nquota = 10\nwindow = '1s'\nscope = 'region'\n";
     let text = BASE.replace("\"eventual\"\n", &format!("'eventual'\n{regional}"));
     let text = text.replace("multiple = 3.0", "per_second = 60.0") + PARTITION;
     let timeline = timeline(&text, Some("scraper"));

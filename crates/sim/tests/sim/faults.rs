@@ -19,7 +19,7 @@ const HEAD: &str = "\
 |---|---:|---:|---:|---:|---:|---:|---:|---:|---:|
 ";
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios/faults")
 }
 
@@ -52,13 +52,13 @@ fn line(name: &str, report: &RunReport) -> String {
 #[test]
 fn every_fault_by_itself_holds_and_is_felt() {
     // By name: the effect that the report must show, so that no fault is one in name only.
-    type Felt = fn(&RunReport) -> bool;
-    let without_store: Felt = |r| r.regions["us-east"].without_store > 20;
-    let normal: Felt = |r| r.normal_ms.is_some();
-    let slow: Felt = |r| r.normal_ms.is_some_and(|ms| ms > 100.0);
-    let unanswered: Felt = |r| r.regions["us-east"].unanswered > 0;
-    let any: Felt = |_| true;
-    let expected: [(&str, Felt); 48] = [
+    type FaultEffect = fn(&RunReport) -> bool;
+    let without_store: FaultEffect = |r| r.regions["us-east"].without_store > 20;
+    let normal: FaultEffect = |r| r.normal_ms.is_some();
+    let slow: FaultEffect = |r| r.normal_ms.is_some_and(|ms| ms > 100.0);
+    let unanswered: FaultEffect = |r| r.regions["us-east"].unanswered > 0;
+    let any: FaultEffect = |_| true;
+    let expected: [(&str, FaultEffect); 48] = [
         ("answers-after-loss", |r| {
             r.over.worst_pct == 0.0 && r.regions["us-east"].without_store > 0
         }),
@@ -67,7 +67,8 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // Of 13 units one for each of four other regions, and under `eventual` one more that was under way.
         ("leftovers", |r| {
             let of = |name| r.limits.iter().find(|l| l.name == name).map(|l| l.accuracy);
-            let (about, exact) = (of("about/budget"), of("exact/budget"));
+            let about = of("about/budget");
+            let exact = of("exact/budget");
             about.is_some_and(|a| a.over.worst_pct <= 38.5 && a.under.worst_pct <= 30.8)
                 && exact.is_some_and(|a| a.over.worst_pct == 0.0 && a.under.worst_pct <= 30.8)
         }),
@@ -103,7 +104,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // A third is left to it until it is considered dead; without that the third would be lost to the end.
         ("region-gone-eventual", |r| r.under.mean_pct < 8.0 && r.under.worst_pct > 25.0),
         // Each side of the cut spends only its own share.
-        ("region-joins", |r| r.over.mean_pct < 1.0 && r.regions["eu-west"].refused > 2_000),
+        ("region-joins", |r| r.over.mean_pct < 1.0 && r.regions["eu-west"].denied > 2_000),
         // The quota of 400, and the region's share once more.
         ("region-wiped-partitioned", |r| r.admitted == 600),
         ("reservations", |r| r.refunded > 2_000 && r.normal_ms.is_some()),
@@ -112,9 +113,9 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("store-clock-steps", normal),
         // Nothing is spent while the clocks disagree, and by both regions before and after.
         ("store-clock-strict", |r| {
-            r.regions.values().all(|of| of.refused > 1_000 && of.admitted > 200)
+            r.regions.values().all(|of| of.denied > 1_000 && of.admitted > 200)
         }),
-        ("store-failing", |r| opened(r, "in_a_row") > 0 && opened(r, "probe") > 0),
+        ("store-failing", |r| opened(r, "consecutive_failures") > 0 && opened(r, "probe") > 0),
         ("store-full", without_store),
         ("store-gone", |r| {
             r.regions["us-east"].without_store > 20 && opened(r, "unreachable") == 2
@@ -123,10 +124,12 @@ fn every_fault_by_itself_holds_and_is_felt() {
         ("store-old-dump", |r| r.admitted == 400 && r.regions["us-east"].admitted == 0),
         ("store-overloaded", |r| r.regions["us-east"].shed > 1_000),
         ("store-refusing", |r| {
-            r.regions["us-east"].without_store > 20 && opened(r, "in_a_row") > 0
+            r.regions["us-east"].without_store > 20 && opened(r, "consecutive_failures") > 0
         }),
         ("store-rolled-back", normal),
-        ("store-silent", |r| r.regions["us-east"].without_store > 20 && opened(r, "in_a_row") > 0),
+        ("store-silent", |r| {
+            r.regions["us-east"].without_store > 20 && opened(r, "consecutive_failures") > 0
+        }),
         ("store-slow", without_store),
         // Both servers receive calls, and together admit no more than one may.
         ("store-split", |r| r.by_replaced > 5 && r.over.worst_pct == 0.0),
@@ -136,30 +139,31 @@ fn every_fault_by_itself_holds_and_is_felt() {
         // Without recovery it would refuse everything after the first third.
         ("store-wiped-long-window", |r| {
             let there = &r.regions["us-east"];
-            there.refused > 0 && there.admitted * 100 > there.offered * 99
+            there.denied > 0 && there.admitted * 100 > there.offered * 99
         }),
         // The run covers 40 minutes of a day, in which all stores lose their memory. What fits is admitted, at the
         // second attempt at least.
-        ("stores-restarted", |r| r.over.worst_pct == 0.0 && r.regions["us-east"].refused > 0),
+        ("stores-restarted", |r| r.over.worst_pct == 0.0 && r.regions["us-east"].denied > 0),
         // Both regions spend all that they have: the bugs of `scripts/internal/mutations` would give them more.
         ("transfers-reported-late", |r| {
-            r.regions["us-west"].refused > 1_000 && r.regions["us-east"].refused > 1_000
+            r.regions["us-west"].denied > 1_000 && r.regions["us-east"].denied > 1_000
         }),
         // For a moment each region has the smaller of its two shares.
         ("weights-changed", |r| r.under.mean_pct < 5.0 && r.over.worst_pct == 0.0),
     ];
-    let folder = folder();
+    let dir = dir();
     let mut names = Vec::new();
-    for entry in fs::read_dir(&folder).expect("scenarios are shipped") {
+    for entry in fs::read_dir(&dir).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
         names.push(path.file_stem().expect("a file").to_string_lossy().into_owned());
     }
     names.sort();
     assert_eq!(names, expected.map(|(name, _)| name));
-    let calm = result(&Scenario::load(&folder.join("store-full.toml")).expect("good"), 1);
-    let (mut table, mut unexpected) = (HEAD.to_owned(), String::new());
+    let calm = result(&Scenario::load(&dir.join("store-full.toml")).expect("good"), 1);
+    let mut table = HEAD.to_owned();
+    let mut unexpected = String::new();
     for (name, felt) in expected {
-        let path = folder.join(format!("{name}.toml"));
+        let path = dir.join(format!("{name}.toml"));
         let scenario = Scenario::load(&path).unwrap_or_else(|error| panic!("{error}"));
         let report = result(&scenario, 1);
         assert!(report.holds() && report.convergence_ms.is_some(), "{report}");
@@ -212,7 +216,7 @@ fn every_fault_by_itself_holds_and_is_felt() {
 #[test]
 fn every_fault_holds_under_strict() {
     let mut looked_at = 0;
-    for entry in fs::read_dir(folder()).expect("scenarios are shipped") {
+    for entry in fs::read_dir(dir()).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
         let text = fs::read_to_string(&path).expect("a readable file");
         let eventual = "consistency = \"eventual\"";
@@ -222,7 +226,7 @@ fn every_fault_holds_under_strict() {
                 .replace(eventual, "consistency = \"strict\"")
                 .replace("on_store_failure = \"open\"", "on_store_failure = \"closed\"");
             let name = format!("{} under strict", path.display());
-            let scenario = Scenario::parse(&text, &name, &folder());
+            let scenario = Scenario::parse(&text, &name, &dir());
             let scenario = scenario.unwrap_or_else(|error| panic!("{error}"));
             let report = result(&scenario, 1);
             let lost = (report.wrong_admits, report.lost_though_known);

@@ -11,7 +11,7 @@ use tidegate_sim::{
     workload::{Arrival, ArrivalSource},
 };
 
-use crate::scratch::folder;
+use crate::scratch::dir;
 
 /// A limit of 200 per second in three regions; each test replaces `LOAD`.
 const TEXT: &str = r#"
@@ -23,7 +23,7 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "second"
-quantity = 200
+quota = 200
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
@@ -36,8 +36,8 @@ caller = "user"
 LOAD
 "#;
 
-fn parse_in(folder: &str, load: &str) -> Result<Scenario, ScenarioError> {
-    Scenario::parse(&TEXT.replace("LOAD", load), "s.toml", &self::folder(folder))
+fn parse_in(dir: &str, load: &str) -> Result<Scenario, ScenarioError> {
+    Scenario::parse(&TEXT.replace("LOAD", load), "s.toml", &self::dir(dir))
 }
 
 #[track_caller]
@@ -61,7 +61,8 @@ fn requests(scenario: &Scenario, seconds: u64) -> Vec<(SimTime, Arrival)> {
 /// Requests per second by region, and their cost per second, over 840 seconds: whole periods of all varying loads.
 fn rates(load: &str) -> ([f64; 3], f64) {
     const SECONDS: u64 = 840;
-    let (mut regions, mut units) = ([0.0; 3], 0.0);
+    let mut regions = [0.0; 3];
+    let mut units = 0.0;
     for (_, arrival) in requests(&parse(load), SECONDS) {
         regions[arrival.region] += 1.0 / SECONDS as f64;
         units += arrival.cost as f64 / SECONDS as f64;
@@ -85,7 +86,7 @@ fn the_mean_of_every_load_is_the_multiple_that_it_states() {
         // 0.5 always and evenly, the other 2.5 in flashes from one region.
         ("split = \"flash\"", [500.0 + 100.0 / 3.0, 100.0 / 3.0, 100.0 / 3.0]),
         (
-            "split = { shape = \"flash\", base = 1.5, region = \"us\", every = \"4s\", lasts = \"1s\" }",
+            "split = { shape = \"flash\", base = 1.5, region = \"us\", every = \"4s\", duration = \"1s\" }",
             [100.0, 400.0, 100.0],
         ),
         ("bursty = true", third),
@@ -118,7 +119,7 @@ fn a_multiple_counts_what_requests_cost() {
     for cost in [
         "cost = 4",
         "cost = { uniform = [1, 9] }",
-        "cost = { pareto = { shape = 1.5, most = 100 } }",
+        "cost = { pareto = { shape = 1.5, max = 100 } }",
         "cost = { list = [[1, 9], [31, 1]] }",
     ] {
         let (regions, units) = rates(&format!("multiple = 3.0\n{cost}"));
@@ -144,7 +145,7 @@ fn runs_with_every_load_hold() {
         "multiple = 1.5\nsplit = \"sine\"\ncost = { uniform = [1, 5] }",
         "split = { shape = \"flash\", add = 10.0 }",
         "multiple = 2.0\nbursty = true",
-        "callers = 5\nmultiple = 2.0\ncost = { pareto = { shape = 1.2, most = 50 } }",
+        "callers = 5\nmultiple = 2.0\ncost = { pareto = { shape = 1.2, max = 50 } }",
     ] {
         let report = result(load);
         assert_eq!(report, run(&parse(load), 3).expect("little"), "{load}: it repeats");
@@ -164,7 +165,7 @@ fn what_a_dead_store_refuses_is_lost_by_honest_callers() {
     let text = TEXT
         .replace("key = [\"user\"]", "key = [\"user\"]\non_store_failure = \"closed\"")
         .replace("LOAD", "multiple = 0.5\n[[store_fault]]\nregion = \"us\"\nstart = \"3s\"\nend = \"9s\"\ngone = 1.0");
-    let scenario = Scenario::parse(&text, "s.toml", &folder("loads")).expect("good");
+    let scenario = Scenario::parse(&text, "s.toml", &dir("loads")).expect("good");
     let report = run(&scenario, 3).expect("little");
     // A third of the requests comes to a region that refuses all of it, in six windows of the ten measured.
     assert!((17.0..23.0).contains(&report.wrongful_denials_pct.unwrap()), "{report}");
@@ -178,7 +179,7 @@ fn a_trace_is_what_comes() {
         let region = ["eu", "us", "us", "ap"][n % 4];
         text += &format!("{:.4},{region},who-{},{}\n", n as f64 / 200.0, n % 3, 1 + n % 2);
     }
-    fs::write(folder("trace").join("t.csv"), &text).expect("a writable folder");
+    fs::write(dir("trace").join("t.csv"), &text).expect("a writable folder");
     let scenario = parse_in("trace", "trace = \"t.csv\"").unwrap_or_else(|error| panic!("{error}"));
     let report = run(&scenario, 1).expect("little");
     assert!(report.holds(), "{report}");
@@ -193,7 +194,7 @@ fn a_trace_is_what_comes() {
 #[test]
 fn mistakes_in_a_trace_are_reported_with_file_and_line() {
     let file = |name: &str, text: &str| {
-        fs::write(folder("bad-trace").join(name), text).expect("a writable folder");
+        fs::write(dir("bad-trace").join(name), text).expect("a writable folder");
     };
     file("mars.csv", "time,region\n1,eu\n2,mars\n0.5,eu\n");
     file("long.csv", "time,region\n1,eu\n900,eu\n");
@@ -224,7 +225,7 @@ fn mistakes_in_a_trace_are_reported_with_file_and_line() {
     }
     let text = TEXT
         .replace("caller = \"user\"\nLOAD", "trace = \"named.csv\"\nattributes = { user = \"x\" }");
-    let message = Scenario::parse(&text, "s.toml", &folder("bad-trace")).expect_err("whose?");
+    let message = Scenario::parse(&text, "s.toml", &dir("bad-trace")).expect_err("whose?");
     assert!(message.to_string().contains("its trace names callers"), "{message}");
 }
 
@@ -259,7 +260,7 @@ fn mistakes_in_loads_are_reported_all_at_once() {
         ("multiple = 3.0\ncost = \"dear\"", &["{ uniform = [1, 10] }"]),
         ("multiple = 3.0\ncost = { uniform = [9, 1] }", &["the least first"]),
         (
-            "multiple = 3.0\ncost = { pareto = { shape = 0.0, most = 2000000 } }",
+            "multiple = 3.0\ncost = { pareto = { shape = 0.0, max = 2000000 } }",
             &["pareto.shape", "1000000"],
         ),
         ("multiple = 3.0\ncost = { list = [[1, 0.0]] }", &["weights must be above 0"]),

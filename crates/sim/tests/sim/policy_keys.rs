@@ -8,11 +8,11 @@ use tidegate_sim::{
     scenario::{Scenario, ScenarioError, read_policies, settings},
 };
 
-const DAILY: &str = "{ name = 'daily', quantity = 100, window = 'day' }";
-const TOKENS: &str = "{ name = 'tokens', quantity = 5000, window = 'day', unit = 'tokens' }";
+const DAILY: &str = "{ name = 'daily', quota = 100, window = 'day' }";
+const TOKENS: &str = "{ name = 'tokens', quota = 5000, window = 'day', unit = 'tokens' }";
 const EXPECT: &str = "expect = { over_admission = '50%', wrongful_denials = '50%' }";
 const PARTITION: &str =
-    "cut = [{ from = 'eu', to = 'us', both_ways = true, start = '20s', end = '29s' }]";
+    "partition = [{ from = 'eu', to = 'us', both_ways = true, start = '20s', end = '29s' }]";
 const OUTAGE: &str = "store_fault = [{ region = 'eu', gone = 1.0, start = '5s', end = '15s' }]";
 
 /// About 600 requests of one caller in two regions. The arguments are additional lines of each table.
@@ -41,8 +41,8 @@ fn each_limit_is_charged_in_its_own_unit() {
     for load in [
         "costs = { tokens = 100 }",
         "unit = 'tokens'\ncost = 100",
-        "unit = 'tokens'\ncost = 100\nstreams = { lasts = '50ms' }",
-        "unit = 'tokens'\ncost = 100\nstreams = { lasts = '50ms', reserve = 20 }",
+        "unit = 'tokens'\ncost = 100\nstreams = { duration = '50ms' }",
+        "unit = 'tokens'\ncost = 100\nstreams = { duration = '50ms', reserve = 20 }",
     ] {
         let report = simulate("", &format!("limit = [{DAILY}, {TOKENS}]"), load);
         assert!((48..=55).contains(&report.admitted), "{load}: {}", report.admitted);
@@ -62,7 +62,7 @@ fn settlements_refund_tokens_but_not_requests() {
 
 #[test]
 fn shadow_limits_are_measured_as_if_enforced() {
-    for load in ["", "streams = { lasts = '10ms' }"] {
+    for load in ["", "streams = { duration = '10ms' }"] {
         let report = simulate("", &format!("shadow = true\nlimit = [{DAILY}]"), load);
         assert_eq!(report.admitted, report.offered);
         assert!(report.limits[0].over_admission_pct.unwrap() <= 5.0, "{load}: {:?}", report.limits);
@@ -80,22 +80,22 @@ fn regional_limits_agree_with_the_ideal_limiter() {
         "algorithm = 'leaky-bucket', shaper = true",
         "ban = '12s', notify = ['50%'], id = 'old'",
     ] {
-        let limit = "quantity = 20, window = '5s', scope = 'region'";
+        let limit = "quota = 20, window = '5s', scope = 'region'";
         let policy =
             format!("limit = [{{ name = 'a', {limit} }}, {{ name = 'b', {limit}, {keys} }}]");
         let report = simulate(PARTITION, &policy, "");
         assert!((80..=240).contains(&report.admitted), "{keys}: {}", report.admitted);
         assert_eq!(report.over.worst_pct, 0.0, "{keys}");
-        assert_eq!(report.groups[0].requests.falsely_refused, 0, "{keys}");
+        assert_eq!(report.groups[0].requests.falsely_denied, 0, "{keys}");
     }
 }
 
 #[test]
 fn tiers_overrides_and_anchors_apply() {
-    let policy = "limit = [{ name = 'a', quantity = 10, window = 'month', time_zone = 'Asia/Tokyo', anchor = 'since', scope = 'region' }]
-        tier.pro.quantity.a = 20
-        tier.blocked.quantity.a = 0
-        override = [{ match.org = 'acme', quantity.a = 30, until = '2030-01-01T00:00:00Z' }]";
+    let policy = "limit = [{ name = 'a', quota = 10, window = 'month', time_zone = 'Asia/Tokyo', anchor = 'since', scope = 'region' }]
+        tier.pro.quota.a = 20
+        tier.blocked.quota.a = 0
+        override = [{ match.org = 'acme', quota.a = 30, until = '2030-01-01T00:00:00Z' }]";
     for (year, attributes, quota) in [
         (2029, "tier = 'unknown', since = '2026-03-17'", 10),
         (2029, "tier = 'pro'", 20),
@@ -127,7 +127,7 @@ fn wrongful_denials_are_attributed_to_the_limit_that_denied() {
 
 #[test]
 fn over_admission_in_an_unfinished_window_counts() {
-    let policy = "limit = [{ name = 'a', quantity = 40, window = '20s' }]";
+    let policy = "limit = [{ name = 'a', quota = 40, window = '20s' }]";
     let report = simulate(PARTITION, policy, "start = '21s'");
     assert!(report.limits[0].over_admission_pct > Some(20.0), "{:?}", report.limits);
 }
@@ -150,8 +150,8 @@ fn nothing_unmeasured_satisfies_an_expectation() {
 #[test]
 fn variants_use_the_default_scope_of_a_node() {
     let policy = "limit = [
-        { name = 'log', quantity = 9, window = '1m', algorithm = 'sliding-log' },
-        { name = 'exact', quantity = 9, window = '1m', consistency = 'strict', wait = '1s' }]";
+        { name = 'log', quota = 9, window = '1m', algorithm = 'sliding-log' },
+        { name = 'exact', quota = 9, window = '1m', consistency = 'strict', wait = '1s' }]";
     let table = text("", policy, "").parse().unwrap();
     let change = "consistency = 'eventual'".parse().unwrap();
     let scenario = settings::scenario(table, &change, "test", Path::new("")).unwrap();
@@ -163,12 +163,12 @@ fn rejects_what_it_cannot_simulate() {
     let daily = |keys: &str| format!("limit = [{DAILY}]\n{keys}");
     let second_tier = "[[load]]\ncaller = 'user'\nper_second = 1\nattributes.tier = 'pro'";
     let expiring =
-        "override = [{ match.org = 'a', quantity.daily = 1, until = '2030-01-01T00:00:10Z' }]";
+        "override = [{ match.org = 'a', quota.daily = 1, until = '2030-01-01T00:00:10Z' }]";
     for (policy, load, expected) in [
         (format!("limit = [{TOKENS}]"), "cost = 100", "add `unit = \"tokens\"`"),
         (daily(""), "unit = 'tokens'", "no limit has the unit"),
-        (daily("reserve_max = '50%'"), "reserve = 0.5", "has `reserve_max`"),
-        (daily("tier.pro.quantity.daily = 5"), second_tier, "different quotas"),
+        (daily("max_reserve = '50%'"), "reserve = 0.5", "has `max_reserve`"),
+        (daily("tier.pro.quota.daily = 5"), second_tier, "different quotas"),
         (daily(expiring), "", "an override expires"),
         ("request_limits = true".to_owned(), "", "only `request_limits`"),
     ] {

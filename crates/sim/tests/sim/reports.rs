@@ -8,7 +8,7 @@ use tidegate_sim::{
     scenario::Scenario,
 };
 
-use crate::scratch::folder;
+use crate::scratch::dir;
 
 const SCENARIO: &str = r#"
 name = "<script>"
@@ -24,18 +24,17 @@ policies = """
 [[policy]]
 name = "api"
 key = ["user"]
-limit = [{ name = "second", quantity = 10, window = "1s", consistency = "strict" }]
+limit = [{ name = "second", quota = 10, window = "1s", consistency = "strict" }]
 [[policy]]
 name = "other"
 match = { route = "/other" }
 key = ["user"]
-limit = [{ name = "unused", quantity = 5, window = "1s" }]
+limit = [{ name = "unused", quota = 5, window = "1s" }]
 """
 "#;
 
 fn simulate() -> RunReport {
-    let scenario =
-        Scenario::parse(SCENARIO, "s.toml", &folder("reports")).expect("a valid scenario");
+    let scenario = Scenario::parse(SCENARIO, "s.toml", &dir("reports")).expect("a valid scenario");
     run(&scenario, 1).expect("a small run")
 }
 

@@ -13,18 +13,18 @@ use tidegate_sim::{
     source::ScenarioSource,
 };
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios")
 }
 
 /// A shipped scenario with some of its text replaced.
 fn shipped(name: &str, changes: &[(&str, &str)]) -> Scenario {
-    let mut text = fs::read_to_string(folder().join(name)).expect("it is shipped");
+    let mut text = fs::read_to_string(dir().join(name)).expect("it is shipped");
     for (from, to) in changes {
         assert!(text.contains(from), "{name} no longer says {from:?}");
         text = text.replace(from, to);
     }
-    Scenario::parse(&text, name, &folder()).expect("a good scenario")
+    Scenario::parse(&text, name, &dir()).expect("a good scenario")
 }
 
 fn result(scenario: &Scenario, seed: u64) -> RunReport {
@@ -39,7 +39,9 @@ fn assert_holds(report: &RunReport) {
 #[test]
 fn one_seed_is_one_run_and_another_seed_another() {
     let faulty = shipped("store-faults.toml", &[("windows = 30", "windows = 17")]);
-    let (first, again, other) = (result(&faulty, 7), result(&faulty, 7), result(&faulty, 8));
+    let first = result(&faulty, 7);
+    let again = result(&faulty, 7);
+    let other = result(&faulty, 8);
     assert_eq!(first, again);
     assert_eq!(json_line(&first), json_line(&again));
     assert_ne!(first.trace_hash, other.trace_hash);
@@ -50,7 +52,7 @@ fn one_seed_is_one_run_and_another_seed_another() {
 fn what_is_offered_is_admitted_refused_or_unanswered() {
     let report = result(&shipped("restart.toml", &[]), 5);
     for region in report.regions.values() {
-        let answered = region.admitted + region.refused;
+        let answered = region.admitted + region.denied;
         assert_eq!(region.offered, answered + region.unanswered);
     }
     assert!(report.regions["eu-west"].unanswered > 0, "{report}");
@@ -71,7 +73,7 @@ fn a_cut_is_paid_for_and_heals() {
 fn what_was_sent_into_a_cut_is_sent_again_after_it() {
     // Callers so rare that most counts lost in the cut do not change again by themselves.
     let changes = [
-        ("quantity = 6000", "quantity = 6"),
+        ("quota = 6000", "quota = 6"),
         ("caller = \"api_key\"", "caller = \"api_key\"\ncallers = 300"),
     ];
     assert_holds(&result(&shipped("cut-and-heal.toml", &changes), 5));
@@ -98,14 +100,14 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "all"
-quantity = 200
+quota = 200
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
 consistency = "eventual"
 [[policy.limit]]
 name = "here"
-quantity = 120
+quota = 120
 window = "1s"
 algorithm = "fixed-window"
 scope = "region"
@@ -143,7 +145,7 @@ fn lost_frames_are_sent_again() {
 
 #[test]
 fn killed_clients_with_leases_exceed_only_limits_without_a_bound() {
-    let cut = "[[cut]]\nfrom = \"eu\"\nto = \"*\"\nboth_ways = true\nstart = \"15s\"\nend = \"27s\"\n[[load]]";
+    let partition = "[[partition]]\nfrom = \"eu\"\nto = \"*\"\nboth_ways = true\nstart = \"15s\"\nend = \"27s\"\n[[load]]";
     let run = |changes: &[_]| {
         let report = result(&shipped("leases.toml", changes), 1);
         assert_holds(&report);
@@ -151,7 +153,7 @@ fn killed_clients_with_leases_exceed_only_limits_without_a_bound() {
         report
     };
     let killed_often = ("\"20s\"", "\"3s\"");
-    let strict = run(&[killed_often, ("[[load]]", cut)]);
+    let strict = run(&[killed_often, ("[[load]]", partition)]);
     assert!(strict.over.worst_pct == 0.0 && strict.under.mean_pct > 1.0, "{strict}");
     let eventual = run(&[killed_often, ("\"strict\"", "\"eventual\"")]);
     assert!(eventual.over.worst_pct > 0.5, "{eventual}");
@@ -162,7 +164,7 @@ fn killed_clients_with_leases_exceed_only_limits_without_a_bound() {
 #[test]
 fn every_shipped_scenario_is_good() {
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder()).expect("scenarios are shipped") {
+    for entry in fs::read_dir(dir()).expect("scenarios are shipped") {
         let path = entry.expect("a readable folder").path();
         let name = path.file_name().expect("a file").to_string_lossy().into_owned();
         if ["compare.toml", "customers.toml"].contains(&&*name) {
@@ -209,7 +211,8 @@ fn days_of_a_time_zone_end_where_its_clocks_say() {
     let at = |zone, date, begin| {
         [("Asia/Beirut", zone), ("date = \"2027-03-26\"", date), ("begin = \"86392s\"", begin)]
     };
-    let (left_out, apia) = ("date = \"2011-12-29\"", "begin = \"86392s\"");
+    let left_out = "date = \"2011-12-29\"";
+    let apia = "begin = \"86392s\"";
     for changes in [
         // No midnight.
         &[][..],
@@ -260,7 +263,8 @@ fn a_billing_month_ends_on_its_callers_own_day() {
 fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
     let slow =
         |changes: &[(&str, &str)]| result(&shipped("faults/store-too-slow.toml", changes), 1);
-    let (with, without) = (slow(&[]), slow(&[("p95 = \"50ms\"", "p95 = \"off\"")]));
+    let with = slow(&[]);
+    let without = slow(&[("p95 = \"50ms\"", "p95 = \"off\"")]);
     assert_eq!(without.breaker_opened.values().sum::<u64>(), 0, "{without}");
     assert_eq!(without.regions["us-east"].without_store, 0, "its answers are in time: {without}");
     for (region, counts) in &with.regions {
@@ -279,23 +283,23 @@ fn a_store_that_is_too_slow_is_left_alone_while_the_policies_answer() {
                 .to_vec();
         let changes: Vec<_> = changes.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect();
         // With room in the limit, only the policy decides.
-        let roomy =
-            [("quantity = 110", "quantity = 100000"), ("quantity = 40", "quantity = 40000")];
+        let roomy = [("quota = 110", "quota = 100000"), ("quota = 40", "quota = 40000")];
         let report = slow(&[changes.as_slice(), &roomy].concat());
         assert_holds(&report);
         let us_east = &report.regions["us-east"];
-        let refused = if only == "closed" { us_east.without_store } else { 0 };
-        assert_eq!(us_east.refused, refused, "{report}");
+        let denied = if only == "closed" { us_east.without_store } else { 0 };
+        assert_eq!(us_east.denied, denied, "{report}");
     }
 }
 
 #[test]
 fn what_a_store_cannot_carry_out_is_shed_before_a_queue_grows() {
-    let surge = |calls_max: &str| {
-        let changes = [("calls_max = 8192", calls_max)];
+    let surge = |max_calls: &str| {
+        let changes = [("max_calls = 8192", max_calls)];
         result(&shipped("faults/store-overloaded.toml", &changes), 2)
     };
-    let (found, few) = (surge("calls_max = 8192"), surge("calls_max = 64"));
+    let found = surge("max_calls = 8192");
+    let few = surge("max_calls = 64");
     // With a small enough bound from the beginning no call waits in vain, and no breaker needs to open.
     assert_eq!(few.breaker_opened.values().sum::<u64>(), 0, "{few}");
     assert_eq!(few.regions["us-east"].without_store, few.regions["us-east"].shed, "{few}");
@@ -321,7 +325,7 @@ fn a_month_that_the_run_cuts_off_is_measured() {
             key = ["user"]
             [[policy.limit]]
             name = "monthly"
-            quantity = 1000
+            quota = 1000
             window = "month"
             scope = "global"
             consistency = "eventual"
@@ -332,14 +336,14 @@ fn a_month_that_the_run_cuts_off_is_measured() {
         attributes = { route = "/" }
         caller = "user"
         per_second = 400.0
-        [[cut]]
+        [[partition]]
         from = "us-east"
         to = "*"
         both_ways = true
         start = "0s"
         end = "10s"
     "#;
-    let scenario = Scenario::parse(text, "month.toml", &folder()).expect("a good scenario");
+    let scenario = Scenario::parse(text, "month.toml", &dir()).expect("a good scenario");
     let report = result(&scenario, 1);
     assert_eq!((report.admitted, report.over.worst_pct), (2_000, 100.0), "{report}");
     assert!(report.to_string().contains("1 cut off"), "{report}");

@@ -16,7 +16,7 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "second"
-quantity = 100
+quota = 100
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
@@ -35,14 +35,14 @@ fn parse(text: &str) -> Result<Scenario, ScenarioError> {
 
 /// The errors of the good scenario with one change.
 #[track_caller]
-fn mistakes(from: &str, to: &str) -> String {
+fn errors(from: &str, to: &str) -> String {
     assert!(GOOD.contains(from), "{from:?}");
     parse(&GOOD.replace(from, to)).expect_err("it is bad").to_string()
 }
 
 #[track_caller]
-fn assert_mistake(from: &str, to: &str, parts: &[&str]) {
-    let message = mistakes(from, to);
+fn assert_error(from: &str, to: &str, parts: &[&str]) {
+    let message = errors(from, to);
     for part in parts.iter().chain(&["s.toml"]) {
         assert!(message.contains(part), "{part:?} is not in {message:?}");
     }
@@ -65,15 +65,15 @@ fn the_good_one_is_good() {
 
 #[test]
 fn unknown_fields_and_bad_spans_are_reported_with_their_line() {
-    assert_mistake("windows = 5", "windows = 5\nwindoes = 6", &["line 4", "windoes"]);
-    assert_mistake("windows = 5", "windows = 5\ngossip = \"fast\"", &["line 4", "250ms"]);
-    assert_mistake("windows = 5", "", &["windows"]);
+    assert_error("windows = 5", "windows = 5\nwindoes = 6", &["line 4", "windoes"]);
+    assert_error("windows = 5", "windows = 5\ngossip_interval = \"fast\"", &["line 4", "250ms"]);
+    assert_error("windows = 5", "", &["windows"]);
 }
 
 #[test]
 fn a_day_is_no_length_to_count_windows_by() {
     let day = "window = \"day\"\ntime_zone = \"Europe/Zurich\"";
-    assert_mistake("window = \"1s\"", day, &["windows", "give `duration`"]);
+    assert_error("window = \"1s\"", day, &["windows", "give `duration`"]);
     let text = GOOD.replace("window = \"1s\"", day).replace("windows = 5", "duration = \"5s\"");
     assert!(parse(&text).is_ok());
     let dated = |line: &str| parse(&text.replace("policies =", &format!("{line}\npolicies =")));
@@ -100,8 +100,8 @@ fn a_day_is_no_length_to_count_windows_by() {
 
 #[test]
 fn mistakes_in_policies_are_reported_with_their_line() {
-    assert_mistake("quantity = 100", "quantity = 0", &["policies:6", "quantity"]);
-    assert_mistake("scope = \"global\"", "scope = \"galactic\"", &["policies:9", "galactic"]);
+    assert_error("quota = 100", "quota = 0", &["policies:6", "quota"]);
+    assert_error("scope = \"global\"", "scope = \"galactic\"", &["policies:9", "galactic"]);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_policy_file_that_is_not_there_is_named() {
 #[test]
 fn all_mistakes_are_reported_at_once() {
     let text = GOOD.replace("multiple = 2.0", "multiple = 2.0\nper_second = 5.0\nsplit = \"odd\"")
-        + "[[cut]]\nfrom = \"eu\"\nto = \"mars\"\nstart = \"3s\"\nend = \"2s\"\n"
+        + "[[partition]]\nfrom = \"eu\"\nto = \"mars\"\nstart = \"3s\"\nend = \"2s\"\n"
         + "[[restart]]\nnode = \"eu-7\"\nat = \"1s\"\ndown = \"90s\"\nstore = \"kept\"\n"
         + "[[store_fault]]\nregion = \"eu\"\nstart = \"1s\"\nend = \"2s\"\nlate = 0.7\nnever = 0.7\n";
     let message = parse(&text).expect_err("bad").to_string();
@@ -137,46 +137,42 @@ fn all_mistakes_are_reported_at_once() {
 #[test]
 fn what_stands_before_a_store_is_set_as_on_a_server() {
     let store = |lines: &str| GOOD.replace("[[load]]", &format!("[store]\n{lines}\n[[load]]"));
-    let good = "calls_max = 5\nper_second = 9000\n[store.breaker]\np95 = \"off\"\nwindow = \"2s\"";
+    let good = "max_calls = 5\nper_second = 9000\n[store.breaker]\np95 = \"off\"\nwindow = \"2s\"";
     let scenario = parse(&store(good)).expect("good");
-    assert_eq!((scenario.store.calls_max, scenario.store.per_second), (5, Some(9_000)));
+    assert_eq!((scenario.store.max_calls, scenario.store.per_second), (5, Some(9_000)));
     assert_eq!(scenario.store.breaker.p95, None);
-    let bad = "calls_max = 0\nper_second = 0\n[store.breaker]\nfailures = 101\nwindow = \"1ms\"\nbackoff = \"6s\"";
+    let bad = "max_calls = 0\nper_second = 0\n[store.breaker]\nfailures = 101\nwindow = \"1ms\"\nbackoff = \"6s\"";
     let message = parse(&store(bad)).expect_err("bad").to_string();
-    for part in ["store.calls_max", "store.per_second", "failures", "window", "backoff_max"] {
+    for part in ["store.max_calls", "store.per_second", "failures", "window", "max_backoff"] {
         assert!(message.contains(part), "{part:?} is not in {message}");
     }
 }
 
 #[test]
 fn what_cannot_be_simulated_is_refused() {
-    assert_mistake("windows = 5", "windows = 2", &["warm_up", "none to measure"]);
-    assert_mistake(
+    assert_error("windows = 5", "windows = 2", &["warm_up", "none to measure"]);
+    assert_error(
         "window = \"1s\"",
         "window = \"100ms\"",
         &["converge_within", "lengthen the window"],
     );
-    assert_mistake("windows = 5", "windows = 5\ntail = \"1s\"", &["tail", "shorter than a window"]);
-    assert_mistake("[\"eu\", \"us\"]", "[]", &["topology.regions"]);
-    assert_mistake("[\"eu\", \"us\"]", "[\"eu\", \"eu\"]", &["is listed twice"]);
-    assert_mistake(
+    assert_error("windows = 5", "windows = 5\ntail = \"1s\"", &["tail", "shorter than a window"]);
+    assert_error("[\"eu\", \"us\"]", "[]", &["topology.regions"]);
+    assert_error("[\"eu\", \"us\"]", "[\"eu\", \"eu\"]", &["is listed twice"]);
+    assert_error(
         "[\"eu\", \"us\"]",
         "[\"eu\", \"us\"]\njitter = 1.5",
         &["topology.jitter", "0 to 1"],
     );
-    assert_mistake("multiple = 2.0", "multiple = -2.0", &["load 1", "above 0"]);
-    assert_mistake("caller = \"user\"", "callers = 3", &["load 1", "`caller`"]);
-    assert_mistake(
-        "multiple = 2.0",
-        "multiple = 2.0\nweights = { mars = 1.0 }",
-        &["mars", "eu, us"],
-    );
-    assert_mistake(
+    assert_error("multiple = 2.0", "multiple = -2.0", &["load 1", "above 0"]);
+    assert_error("caller = \"user\"", "callers = 3", &["load 1", "`caller`"]);
+    assert_error("multiple = 2.0", "multiple = 2.0\nweights = { mars = 1.0 }", &["mars", "eu, us"]);
+    assert_error(
         "multiple = 2.0",
         "multiple = 2.0\nstart = \"2s\"\nend = \"1s\"",
         &["load 1", "`end`"],
     );
-    assert_mistake(
+    assert_error(
         "multiple = 2.0",
         "multiple = 2.0\nstart = \"90s\"",
         &["load 1", "after all load"],

@@ -3,8 +3,8 @@
 use std::{fs, path::PathBuf};
 
 /// A folder of this test's own.
-pub(crate) fn folder(test: &str) -> PathBuf {
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(test);
-    fs::create_dir_all(&folder).expect("a writable folder");
-    folder
+pub(crate) fn dir(test: &str) -> PathBuf {
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(test);
+    fs::create_dir_all(&dir).expect("a writable folder");
+    dir
 }

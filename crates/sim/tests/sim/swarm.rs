@@ -11,7 +11,7 @@ use tidegate_sim::{
 };
 
 /// Runs these seeds of a swarm in `config/scenarios`. All must hold.
-fn worlds_hold(file: &str, seeds: Range<u64>) -> Exploration {
+fn assert_scenarios_pass(file: &str, seeds: Range<u64>) -> Exploration {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config/scenarios").join(file);
     let swarm = ScenarioSource::load(&path).unwrap_or_else(|error| panic!("{error}"));
     let replay = |seed| format!("tidegate-sim run config/scenarios/{file} --seed {seed}");
@@ -22,7 +22,7 @@ fn worlds_hold(file: &str, seeds: Range<u64>) -> Exploration {
 
 #[test]
 fn the_first_fifty_worlds_hold() {
-    let result = worlds_hold("swarm.toml", 0..50);
+    let result = assert_scenarios_pass("swarm.toml", 0..50);
     assert_eq!(result.seeds, 50);
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
     // Without faults they would hold easily.
@@ -67,14 +67,14 @@ fn worlds_that_once_failed_hold() {
         // A record was evicted with its change, and cached again. No sweep followed.
         ("swarm.toml", 17_987_236_432_417),
     ] {
-        worlds_hold(file, seed..seed + 1);
+        assert_scenarios_pass(file, seed..seed + 1);
     }
 }
 
 /// Worlds of `strict` limits alone keep the bound and recover in time, whatever happens to stores and weights.
 #[test]
 fn fifty_strict_worlds_hold() {
-    let result = worlds_hold("strict.toml", 150..200);
+    let result = assert_scenarios_pass("strict.toml", 150..200);
     assert_eq!((result.wrong_admits, result.lost_though_known), (0, 0));
     assert_eq!(result.never_reached(), [], "{result}");
     assert!(result.worlds.values().all(|n| *n > 5), "{result}");
@@ -82,7 +82,7 @@ fn fifty_strict_worlds_hold() {
 
 #[test]
 fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
-    let result = worlds_hold("swarm-meters.toml", 50..100);
+    let result = assert_scenarios_pass("swarm-meters.toml", 50..100);
     let strict_only = [RareState::Wait, RareState::Recovery];
     assert_eq!(result.never_reached(), strict_only, "{result}");
     assert!(result.without_store > 50, "{result}");
@@ -90,7 +90,7 @@ fn fifty_worlds_of_buckets_and_sliding_windows_hold() {
 
 #[test]
 fn forty_worlds_of_streams_hold() {
-    let result = worlds_hold("swarm-streams.toml", 0..40);
+    let result = assert_scenarios_pass("swarm-streams.toml", 0..40);
     assert_eq!(result.never_reached(), [RareState::Wait], "streams never wait: {result}");
     assert!(result.without_store > 50, "{result}");
 }

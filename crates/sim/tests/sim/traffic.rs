@@ -72,8 +72,8 @@ fn monthly_quota_behind_a_rate_limit_runs_out_during_the_faults() {
         match = { route = "/v?/*/orders/**", ip = "10.0.0.0/8", method = { not = "GET" } }
         key = ["ip"]
         limit = [
-            { name = "second", quantity = 10, window = "1s" },
-            { name = "month", quantity = 20_000_000, window = "month" },
+            { name = "second", quota = 10, window = "1s" },
+            { name = "month", quota = 20_000_000, window = "month" },
         ]"#;
     let mut scenario = scenario(policies, "monthly");
     assert_exercised(&run(&scenario, 1).unwrap(), "monthly");
@@ -92,8 +92,8 @@ fn limit_behind_a_tighter_one_is_reported_as_untested() {
         name = "api"
         key = ["user"]
         limit = [
-            { name = "tight", quantity = 10, window = "1m" },
-            { name = "loose", quantity = 1_000, window = "1m" },
+            { name = "tight", quota = 10, window = "1m" },
+            { name = "loose", quota = 1_000, window = "1m" },
         ]"#;
     let scenario = scenario(policies, "hidden");
 

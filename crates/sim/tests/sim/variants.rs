@@ -10,7 +10,7 @@ use tidegate_sim::{
     workload::ArrivalSource,
 };
 
-use crate::scratch::folder;
+use crate::scratch::dir;
 
 const BASE: &str = r#"
 name = "quick"
@@ -22,14 +22,14 @@ name = "api"
 key = ["user"]
 [[policy.limit]]
 name = "second"
-quantity = 200
+quota = 200
 window = "1s"
 algorithm = "fixed-window"
 scope = "global"
 consistency = "eventual"
 [[policy.limit]]
 name = "here"
-quantity = 5000
+quota = 5000
 window = "1s"
 algorithm = "fixed-window"
 scope = "region"
@@ -44,7 +44,7 @@ cost = { uniform = [1, 3] }
 "#;
 
 fn parse(variants: &str) -> Result<Variants, ScenarioError> {
-    Variants::parse(&format!("{BASE}{variants}"), "s.toml", &folder("variants"))
+    Variants::parse(&format!("{BASE}{variants}"), "s.toml", &dir("variants"))
 }
 
 #[track_caller]
@@ -58,7 +58,7 @@ fn result(variants: &str) -> Vec<RunReport> {
 }
 
 const TWO: &str =
-    "[[variant]]\nname = \"eventual\"\n[[variant]]\nname = \"slow\"\ngossip = \"250ms\"\n";
+    "[[variant]]\nname = \"eventual\"\n[[variant]]\nname = \"slow\"\ngossip_interval = \"250ms\"\n";
 
 #[test]
 fn all_variants_see_the_same_requests() {
@@ -100,15 +100,15 @@ fn a_variant_differs_in_what_it_names_and_repeats() {
     assert!(slow.bytes_per_admitted < 0.7 * eventual.bytes_per_admitted, "{eventual}{slow}");
     // By itself it is the same run.
     let alone = BASE.to_owned();
-    let scenario = Scenario::parse(&alone, "s.toml", &folder("variants")).expect("good");
+    let scenario = Scenario::parse(&alone, "s.toml", &dir("variants")).expect("good");
     assert_eq!(tidegate_sim::run(&scenario, 7).expect("little"), *eventual);
 }
 
 #[test]
 fn policies_may_differ_in_place_and_in_a_file() {
-    let wider = "[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquantity = 200\n\
+    let wider = "[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquota = 200\n\
         window = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"global\"\nconsistency = \"eventual\"\n";
-    fs::write(folder("variants").join("wider.toml"), wider).expect("a writable folder");
+    fs::write(dir("variants").join("wider.toml"), wider).expect("a writable folder");
     let reports = result(&format!(
         "{TWO}[[variant]]\nname = \"file\"\npolicies = \"wider.toml\"\n[[variant]]\nname = \"here\"\npolicies = '''\n{wider}'''\n"
     ));
@@ -136,14 +136,14 @@ fn mistakes_are_reported_with_the_variant() {
     let variant = |lines: &str| format!("[[variant]]\nname = \"v\"\n{lines}\n");
     for (variants, parts) in [
         (String::new(), &["nothing to compare", "[[variant]]"] as &[&str]),
-        ("[[variant]]\ngossip = \"1s\"\n".into(), &["variant 1: it has no `name`"]),
+        ("[[variant]]\ngossip_interval = \"1s\"\n".into(), &["variant 1: it has no `name`"]),
         (
             TWO.replace("slow", "eventual"),
             &["variant \"eventual\"", "another variant has the same name"],
         ),
         (variant("gosip = \"1s\""), &["variant \"v\"", "gosip"]),
         (
-            variant("gossip = \"0ms\"\ntopology.loss = 7.0"),
+            variant("gossip_interval = \"0ms\"\ntopology.loss = 7.0"),
             &["variant \"v\": gossip", "topology.loss: 7"],
         ),
         (
@@ -156,7 +156,7 @@ fn mistakes_are_reported_with_the_variant() {
         (variant("variant = 3"), &["`variant`"]),
         (
             format!(
-                "{TWO}[[variant]]\nname = \"wider\"\npolicies = '''\n[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquantity = 300\nwindow = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"region\"\n'''\n"
+                "{TWO}[[variant]]\nname = \"wider\"\npolicies = '''\n[[policy]]\nname = \"api\"\nkey = [\"user\"]\n[[policy.limit]]\nname = \"second\"\nquota = 300\nwindow = \"1s\"\nalgorithm = \"fixed-window\"\nscope = \"region\"\n'''\n"
             ),
             &[
                 "variant \"wider\": its requests would differ from those in \"eventual\"",
@@ -176,8 +176,7 @@ fn mistakes_are_reported_with_the_variant() {
     let many: String = (0..17).map(|n| format!("[[variant]]\nname = \"{n}\"\n")).collect();
     assert!(parse(&many).expect_err("many").to_string().contains("at most 16"));
     // Mistakes in the shared part are reported with their line.
-    let message =
-        Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &folder("variants"));
+    let message = Variants::parse(&format!("gosip = 3\n{BASE}{TWO}"), "s.toml", &dir("variants"));
     assert!(message.expect_err("unknown").to_string().contains("line 1"));
 }
 
@@ -190,7 +189,7 @@ fn simulate(arguments: &[&str]) -> (Option<i32>, String, String) {
 
 #[test]
 fn chaos_runs_all_variants_and_each_one_decides_the_exit_code() {
-    let path = folder("command").join("compare.toml");
+    let path = dir("command").join("compare.toml");
     fs::write(&path, format!("{BASE}{TWO}")).expect("a writable folder");
     let path = path.display().to_string();
     let (code, json, _) = simulate(&["chaos", &path, "--fault=none", "--seed=7", "--json"]);
@@ -203,7 +202,7 @@ fn chaos_runs_all_variants_and_each_one_decides_the_exit_code() {
 
     // Counts cannot reach another continent in five milliseconds.
     let hasty = format!("{BASE}{TWO}converge_within = '5ms'");
-    let hasty_path = folder("command").join("hasty.toml").display().to_string();
+    let hasty_path = dir("command").join("hasty.toml").display().to_string();
     fs::write(&hasty_path, hasty).expect("a writable folder");
     let (code, table, _) = simulate(&["chaos", &hasty_path, "--fault=none"]);
     assert_eq!(code, Some(1), "{table}");

@@ -14,19 +14,21 @@ use tidegate_core::{
 };
 use tidegate_system::clock::SystemClock;
 
-use super::{CallerSlice, EVENTS_MAX, LeasedEvent, MARKS, NewEvent, Note, RANKED_MAX, Scoring};
+use super::{
+    Annotation, CallerSlice, LeasedEvent, MARKS, MAX_EVENTS, MAX_RANKED, NewEvent, Scoring,
+};
 use crate::StoreError;
 
 /// In a snapshot, the queued events are notes with this number.
 const QUEUE: LimitId = LimitId(2);
 
 /// The notes of one slice, each with its expiry.
-type NoteTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
+type AnnotationTable = HashMap<Key, (StoreTime, Arc<[u8]>)>;
 
 #[derive(Debug)]
 pub(crate) struct MemoryDirectory {
-    notes: Box<[Mutex<NoteTable>]>,
-    notes_per_slice: usize,
+    annotations: Box<[Mutex<AnnotationTable>]>,
+    annotations_per_slice: usize,
     /// Makes a compare-and-swap atomic.
     swapping: Mutex<()>,
     rankings: Mutex<HashMap<String, MemoryRanking>>,
@@ -44,10 +46,10 @@ struct MemoryRanking {
 
 impl MemoryDirectory {
     /// An empty directory with room for a name and a mark for each record of its store.
-    pub(crate) fn new(records_max: usize, clock: SystemClock) -> Self {
+    pub(crate) fn new(max_records: usize, clock: SystemClock) -> Self {
         Self {
-            notes: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect(),
-            notes_per_slice: 2 * records_max.div_ceil(CallerSlice::COUNT),
+            annotations: (0..CallerSlice::COUNT).map(|_| Mutex::default()).collect(),
+            annotations_per_slice: 2 * max_records.div_ceil(CallerSlice::COUNT),
             swapping: Mutex::default(),
             rankings: Mutex::default(),
             events: Mutex::default(),
@@ -57,42 +59,46 @@ impl MemoryDirectory {
 
     /// Stores a note, and returns whether there was room.
     fn put(&self, key: Key, expires: StoreTime, bytes: Arc<[u8]>) -> bool {
-        let mut table = self.notes[CallerSlice::of(key.caller).0].lock();
+        let mut table = self.annotations[CallerSlice::of(key.caller).0].lock();
         let before = table.get(&key).map(|(expires, _)| *expires);
-        let has_room = before.is_some() || table.len() < self.notes_per_slice;
-        if has_room {
+        let has_capacity = before.is_some() || table.len() < self.annotations_per_slice;
+        if has_capacity {
             table.insert(key, (expires.max(before.unwrap_or_default()), bytes));
         }
-        has_room
+        has_capacity
     }
 
-    pub(crate) fn write_notes(&self, notes: &[Note]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
+    pub(crate) fn write_annotations(
+        &self,
+        annotations: &[Annotation],
+    ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         let _guard = self.swapping.lock();
         let now = self.clock.store_time();
-        let mut conflicts = Vec::with_capacity(notes.len());
+        let mut conflicts = Vec::with_capacity(annotations.len());
         let mut is_full = false;
-        for note in notes {
-            let stored = self.note(&note.key).unwrap_or_default();
-            let matches = stored == note.replaces;
-            is_full |= matches && !self.put(note.key, now + note.lasts, Arc::clone(&note.bytes));
+        for annotation in annotations {
+            let stored = self.annotation(&annotation.key).unwrap_or_default();
+            let matches = stored == annotation.replaces;
+            is_full |= matches
+                && !self.put(annotation.key, now + annotation.ttl, Arc::clone(&annotation.bytes));
             conflicts.push((!matches).then_some(stored));
         }
         if is_full { Err(StoreFailure::Full.into()) } else { Ok(conflicts) }
     }
 
-    pub(crate) fn note(&self, key: &Key) -> Option<Vec<u8>> {
-        let table = self.notes[CallerSlice::of(key.caller).0].lock();
+    pub(crate) fn annotation(&self, key: &Key) -> Option<Vec<u8>> {
+        let table = self.annotations[CallerSlice::of(key.caller).0].lock();
         let (expires, bytes) = table.get(key)?;
         (*expires > self.clock.store_time()).then(|| bytes.to_vec())
     }
 
-    pub(crate) fn find_notes(
+    pub(crate) fn find_annotations(
         &self,
         limit: LimitId,
         slice: CallerSlice,
         text: &[u8],
     ) -> Vec<(Caller, Vec<u8>)> {
-        let (now, table) = (self.clock.store_time(), self.notes[slice.0].lock());
+        let (now, table) = (self.clock.store_time(), self.annotations[slice.0].lock());
         let has_text = |bytes: &[u8]| {
             text.is_empty() || bytes.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
         };
@@ -107,18 +113,18 @@ impl MemoryDirectory {
         name: &str,
         scoring: Scoring,
         scores: &[(Caller, u64)],
-        lasts: Micros,
+        ttl: Micros,
     ) -> u64 {
-        let mut all: HashMap<_, _> = self.ranking(name, RANKED_MAX).into_iter().collect();
+        let mut all: HashMap<_, _> = self.ranking(name, MAX_RANKED).into_iter().collect();
         for (caller, score) in scores {
             let own = all.entry(*caller).or_default();
             *own = if scoring == Scoring::Add { own.saturating_add(*score) } else { *score };
         }
         let mut scores: Vec<_> = all.into_iter().collect();
         scores.sort_unstable_by_key(|(caller, score)| (Reverse(*score), caller.to_bytes()));
-        scores.truncate(RANKED_MAX);
-        let lowest = scores.get(RANKED_MAX - 1).map_or(0, |(_, score)| *score);
-        let expires = self.clock.store_time() + lasts;
+        scores.truncate(MAX_RANKED);
+        let lowest = scores.get(MAX_RANKED - 1).map_or(0, |(_, score)| *score);
+        let expires = self.clock.store_time() + ttl;
         self.rankings.lock().insert(name.to_owned(), MemoryRanking { scores, expires });
         lowest
     }
@@ -133,18 +139,18 @@ impl MemoryDirectory {
         let (now, mut queue) = (self.clock.store_time(), self.events.lock());
         let raise = |event: &&NewEvent| {
             let mark = Key { caller: event.id, limit: MARKS };
-            self.note(&mark).is_some()
-                || queue.len() < EVENTS_MAX
+            self.annotation(&mark).is_some()
+                || queue.len() < MAX_EVENTS
                     && self.put(mark, now + event.remember, [0].into())
                     && queue.insert(LeasedEvent { until: now, bytes: event.bytes.clone() })
         };
         events.iter().take_while(raise).count()
     }
 
-    pub(crate) fn lease_events(&self, count: usize, lasts: Micros) -> (Vec<LeasedEvent>, usize) {
+    pub(crate) fn lease_events(&self, count: usize, ttl: Micros) -> (Vec<LeasedEvent>, usize) {
         let (now, mut queue) = (self.clock.store_time(), self.events.lock());
         let due = queue.iter().take(count).take_while(|event| event.until <= now).count();
-        let renew = |_| queue.pop_first().map(|event| LeasedEvent { until: now + lasts, ..event });
+        let renew = |_| queue.pop_first().map(|event| LeasedEvent { until: now + ttl, ..event });
         let leased: Vec<_> = (0..due).filter_map(renew).collect();
         queue.extend(leased.iter().cloned());
         (leased, queue.len())
@@ -160,7 +166,7 @@ impl MemoryDirectory {
     /// Removes what has expired of the rankings, and of the notes of one slice.
     pub(crate) fn sweep(&self, slice: CallerSlice) {
         let now = self.clock.store_time();
-        self.notes[slice.0].lock().retain(|_, (expires, _)| *expires > now);
+        self.annotations[slice.0].lock().retain(|_, (expires, _)| *expires > now);
         self.rankings.lock().retain(|_, ranking| ranking.expires > now);
     }
 
@@ -170,7 +176,7 @@ impl MemoryDirectory {
         mut write: impl FnMut(&Key, StoreTime, &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         // Marks come first. An event that is raised meanwhile is then sent twice at worst, and not lost.
-        for slice in &self.notes {
+        for slice in &self.annotations {
             let table = slice.lock().clone();
             table.iter().try_for_each(|(key, (expires, bytes))| write(key, *expires, bytes))?;
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
-    store::CallerBucket,
+    store::StoreShard,
     time::{Micros, StoreTime},
 };
 
@@ -16,9 +16,9 @@ pub(crate) use memory::MemoryDirectory;
 mod memory;
 
 /// The most callers of a ranking.
-pub const RANKED_MAX: usize = 512;
+pub const MAX_RANKED: usize = 512;
 /// The most events that wait in a region.
-pub const EVENTS_MAX: usize = 100_000;
+pub const MAX_EVENTS: usize = 100_000;
 /// The notes that show which events were raised.
 pub(crate) const MARKS: LimitId = LimitId(1);
 
@@ -37,7 +37,7 @@ impl CallerSlice {
 
     /// The slice that has a caller.
     pub const fn of(caller: Caller) -> Self {
-        Self(CallerBucket::of(caller, Self::COUNT).index())
+        Self(StoreShard::of(caller, Self::COUNT).index())
     }
 
     /// Its index, below [`COUNT`](Self::COUNT).
@@ -48,11 +48,11 @@ impl CallerSlice {
 
 /// Bytes to store under a key. They replace earlier ones, and last as long as those would have at least.
 #[derive(Debug, Clone)]
-pub struct Note {
+pub struct Annotation {
     /// Its `limit` is a number that no real limit has.
     pub key: Key,
     /// How long it is stored at least.
-    pub lasts: Micros,
+    pub ttl: Micros,
     /// 1 byte to 64 KiB.
     pub bytes: Arc<[u8]>,
     /// The bytes that must be stored for the write to succeed. Empty if the key must have no note.

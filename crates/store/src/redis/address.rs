@@ -15,9 +15,9 @@ use super::{
 };
 
 /// Characters of a host's name, at most.
-const HOST_CHARS_MAX: usize = 253;
+const MAX_HOST_CHARS: usize = 253;
 /// How long one sentinel may take to connect, and to answer.
-const QUERY_MAX: Duration = Duration::from_millis(500);
+const MAX_QUERY: Duration = Duration::from_millis(500);
 
 /// How to find the server.
 pub(super) enum ServerLocator {
@@ -116,9 +116,9 @@ impl Sentinels {
     /// was cut off still names the old primary.
     async fn primary(&self) -> Result<SentinelReply, StoreError> {
         let name = &self.name;
-        let answers = self.endpoints.iter().map(async |sentinel| {
+        let responses = self.endpoints.iter().map(async |sentinel| {
             query(sentinel, name).await.map_err(|mut error| {
-                if error.kind == StoreFailure::Refused {
+                if error.kind == StoreFailure::Rejected {
                     const SETTING: &str = "`store.sentinel_password_file`";
                     let detail = if error.detail == WANTS_PASSWORD {
                         format!("it requires a password: set {SETTING}")
@@ -137,7 +137,7 @@ impl Sentinels {
             })
         });
         let (known, errors): (Vec<_>, Vec<_>) =
-            join_all(answers).await.into_iter().partition(Result::is_ok);
+            join_all(responses).await.into_iter().partition(Result::is_ok);
         let newest = known.into_iter().flatten().max_by_key(|known| known.failover);
         newest.ok_or_else(|| {
             StoreError::without_connection(errors.into_iter().filter_map(Result::err))
@@ -155,10 +155,11 @@ struct SentinelReply {
 
 /// Queries a sentinel for the address of a primary.
 async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, StoreError> {
-    let mut sentinel = sentinel.connect(0, QUERY_MAX).await?;
+    let mut sentinel = sentinel.connect(0, MAX_QUERY).await?;
     let mut question = redis::cmd("SENTINEL");
-    let answer = question.arg("master").arg(name).query_async(&mut sentinel).await;
-    let fields: HashMap<String, String> = answer.map_err(|error| StoreError::from_redis(&error))?;
+    let response = question.arg("master").arg(name).query_async(&mut sentinel).await;
+    let fields: HashMap<String, String> =
+        response.map_err(|error| StoreError::from_redis(&error))?;
     let number = |field: &str| fields.get(field).and_then(|number| number.parse::<u64>().ok());
 
     // `SENTINEL master` names the old primary until all replicas are reconfigured, whereas this command names the new
@@ -182,5 +183,5 @@ async fn query(sentinel: &RedisEndpoint, name: &str) -> Result<SentinelReply, St
 pub(super) fn is_host(text: &str) -> bool {
     let may_stand =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':' | b'%');
-    (1..=HOST_CHARS_MAX).contains(&text.len()) && text.bytes().all(may_stand)
+    (1..=MAX_HOST_CHARS).contains(&text.len()) && text.bytes().all(may_stand)
 }

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, future, panic::AssertUnwindSafe, sync::Arc, tim
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tidegate_core::{
-    store::{CallerBucket, StoreCommand},
+    store::{StoreCommand, StoreShard},
     store_guard::StoreFailure,
 };
 use tokio::{
@@ -21,7 +21,7 @@ use super::{RedisStore, call::StepResults};
 use crate::CallStatus;
 
 /// The most operations of a batch. Other clients wait for Redis meanwhile, for about half a millisecond.
-const OPERATIONS_MAX: usize = 64;
+const MAX_OPERATIONS: usize = 64;
 /// A distant server gets one more call for each such part of its round trip. A command waits about this long at most.
 const ROUND_TRIP_PER_CALL: Duration = Duration::from_micros(250);
 
@@ -44,7 +44,7 @@ struct QueueState {
 struct WaitingCommand {
     command: StoreCommand,
     until: Instant,
-    answer: oneshot::Sender<CallStatus>,
+    response: oneshot::Sender<CallStatus>,
 }
 
 impl CommandQueue {
@@ -57,7 +57,7 @@ impl CommandQueue {
     }
 
     /// Records how long a probe took. Load makes that longer, so the estimate rises only slowly.
-    pub(super) fn note_round_trip(&self, took: Duration) {
+    pub(super) fn track_round_trip(&self, took: Duration) {
         let round_trip = &mut self.0.lock().round_trip;
         *round_trip = Some(round_trip.map_or(took, |known| took.min(known + known / 256)));
     }
@@ -80,9 +80,9 @@ impl CommandQueue {
         queue.is_sender_starting &= !is_first;
         let mut operations = 0;
         let fitting = queue.waiting.iter().take_while(|waiting| {
-            let has_room = operations < OPERATIONS_MAX;
+            let has_capacity = operations < MAX_OPERATIONS;
             operations += waiting.command.operations.len();
-            has_room
+            has_capacity
         });
         let count = fitting.count();
         queue.senders -= usize::from(count == 0);
@@ -94,46 +94,46 @@ impl RedisStore {
     /// Carries out a command in the next batch of its bucket. If that is not sent within `within`, the command is not.
     pub(super) async fn step_in_batch(
         self: &Arc<Self>,
-        bucket: CallerBucket,
+        shard: StoreShard,
         command: &StoreCommand,
         within: Duration,
     ) -> CallStatus {
-        let (answer, answered) = oneshot::channel();
+        let (response, answered) = oneshot::channel();
         let waiting =
-            WaitingCommand { command: command.clone(), until: Instant::now() + within, answer };
-        if self.buckets[bucket.index()].queue.push(waiting) {
-            tokio::spawn(Arc::clone(self).send_batches(bucket));
+            WaitingCommand { command: command.clone(), until: Instant::now() + within, response };
+        if self.shards[shard.index()].queue.push(waiting) {
+            tokio::spawn(Arc::clone(self).send_batches(shard));
         }
         // The sender is dropped when the runtime shuts down.
         answered.await.unwrap_or(CallStatus::Finished(Err(StoreFailure::Broken.into())))
     }
 
     /// Sends batches until no command waits.
-    async fn send_batches(self: Arc<Self>, bucket: CallerBucket) {
+    async fn send_batches(self: Arc<Self>, shard: StoreShard) {
         for turn in 0_u64.. {
             // The tasks that are ready run first, since they may add commands.
             task::yield_now().await;
-            let batch = self.buckets[bucket.index()].queue.take(turn == 0);
+            let batch = self.shards[shard.index()].queue.take(turn == 0);
             if batch.is_empty() {
                 return;
             }
-            self.send_batch(bucket, batch).await;
+            self.send_batch(shard, batch).await;
         }
     }
 
     /// Sends a batch, and waits until its timeout. After that, the call lives on in its commands' late replies.
-    async fn send_batch(self: &Arc<Self>, bucket: CallerBucket, mut batch: Vec<WaitingCommand>) {
+    async fn send_batch(self: &Arc<Self>, shard: StoreShard, mut batch: Vec<WaitingCommand>) {
         let now = Instant::now();
         for expired in batch.extract_if(.., |waiting| waiting.until <= now) {
             // The circuit breaker sees a timeout, and the engine learns that nothing was sent.
             let unsent = future::ready(Err(StoreFailure::Overload.into()));
-            let _ = expired.answer.send(CallStatus::TimedOut(unsent.boxed()));
+            let _ = expired.response.send(CallStatus::TimedOut(unsent.boxed()));
         }
         let Some(until) = batch.iter().map(|waiting| waiting.until).max() else { return };
 
         let (commands, waiters): (Vec<_>, Vec<_>) =
-            batch.into_iter().map(|waiting| (waiting.command, waiting.answer)).unzip();
-        let mut call = Arc::clone(self).run_batch(bucket, commands, until).boxed();
+            batch.into_iter().map(|waiting| (waiting.command, waiting.response)).unzip();
+        let mut call = Arc::clone(self).run_batch(shard, commands, until).boxed();
         if let Ok(results) = timeout_at(until, &mut call).await {
             for (waiter, result) in waiters.into_iter().zip(results) {
                 // Its check may have been cancelled.
@@ -151,13 +151,13 @@ impl RedisStore {
 
     async fn run_batch(
         self: Arc<Self>,
-        bucket: CallerBucket,
+        shard: StoreShard,
         commands: Vec<StoreCommand>,
         until: Instant,
     ) -> StepResults {
         let commands: Vec<_> = commands.iter().collect();
         // A panic fails only its batch. It must not end the sender uncounted, or the bucket would have none left.
-        let results = AssertUnwindSafe(self.steps(bucket, &commands, until)).catch_unwind().await;
+        let results = AssertUnwindSafe(self.steps(shard, &commands, until)).catch_unwind().await;
         let results = results.unwrap_or(Err(StoreFailure::Broken.into()));
         results.unwrap_or_else(|error| vec![Err(error); commands.len()])
     }

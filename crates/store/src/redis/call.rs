@@ -3,13 +3,13 @@
 use redis::{Cmd, Value};
 use tidegate_core::{
     ids::{Key, StoreEpoch},
-    store::{Operation, StoreCommand, StoreReply, Work},
+    store::{OpKind, Operation, StoreCommand, StoreReply},
     store_guard::StoreFailure,
     time::StoreTime,
 };
 
 use super::{
-    StoreError,
+    StoreError, fast_path,
     link::RedisLink,
     marker::Marker,
     names::{KeyNames, PartNumber},
@@ -17,7 +17,6 @@ use super::{
     protocol::{pack_command, read_reply},
     record::read_record,
     scripts::{FIRST_HASH, STEP},
-    usual,
 };
 use crate::StoreClaim;
 
@@ -62,7 +61,7 @@ pub(super) struct StepReply {
 
 /// Whether a command is one of merges.
 pub(super) fn has_merges(command: &StoreCommand) -> bool {
-    command.operations.first().is_some_and(|first| first.work == Work::Merge)
+    command.operations.first().is_some_and(|first| first.op_kind == OpKind::Merge)
 }
 
 impl<'a> StepCall<'a> {
@@ -71,7 +70,7 @@ impl<'a> StepCall<'a> {
             // A command without operations is one of no merges, which costs the script nothing.
             if has_merges(command) || command.operations.is_empty() {
                 Path::Merges
-            } else if usual::has_usual_charges(command) {
+            } else if fast_path::has_fast_path_charges(command) {
                 Path::Charges
             } else {
                 Path::General
@@ -101,17 +100,17 @@ impl<'a> StepCall<'a> {
         rest.bytes(sender.claim.as_bytes());
         rest.numbers(&[u64::from(sender.may_claim)]);
         rest.list(self.commands.iter().filter(|(path, ..)| *path == Path::General).count());
-        let (mut charges, mut merges) =
-            (Packer::with_capacity(operations * OPERATION_BYTES), Packer::with_capacity(0));
+        let mut charges = Packer::with_capacity(operations * OPERATION_BYTES);
+        let mut merges = Packer::with_capacity(0);
         let mut keys = Vec::with_capacity(operations);
         let hash_of = |key: &Key| names.part(PartNumber::of(key));
         for (path, _, command) in &self.commands {
             let first = FIRST_HASH + keys.len() as u64;
             match path {
-                Path::Charges => usual::pack_charges(&mut charges, &command.operations),
+                Path::Charges => fast_path::pack_charges(&mut charges, &command.operations),
                 Path::Merges => {
                     for (index, operation) in (first..).zip(&command.operations) {
-                        usual::pack_any_merge(&mut merges, index, operation);
+                        fast_path::pack_any_merge(&mut merges, index, operation);
                     }
                 }
                 Path::General => {
@@ -136,8 +135,8 @@ impl<'a> StepCall<'a> {
     }
 
     /// Parses the answer. The results are in the order in which the commands were given.
-    pub(super) fn read(&self, answer: &Value) -> Result<StepReply, StoreError> {
-        let reply = match answer {
+    pub(super) fn read(&self, response: &Value) -> Result<StepReply, StoreError> {
+        let reply = match response {
             Value::BulkString(bytes) => self.read_values(&mut Unpacker(bytes)),
             _ => None,
         };
@@ -148,8 +147,9 @@ impl<'a> StepCall<'a> {
 
     fn read_values(&self, values: &mut Unpacker<'_>) -> Option<StepReply> {
         values.list()?;
-        let (calls, now, epoch) =
-            (values.number()?, StoreTime(values.number()?), StoreEpoch(values.number()?));
+        let calls = values.number()?;
+        let now = StoreTime(values.number()?);
+        let epoch = StoreEpoch(values.number()?);
         let mut reader = ResultReader { values, now, epoch };
         let mut results = Vec::with_capacity(self.commands.len());
         for (path, at, command) in &self.commands {
@@ -191,7 +191,8 @@ impl ResultReader<'_, '_> {
 
     /// The script carries out each merge by itself. If one fails, the others may be done, but a merge can be repeated.
     fn merges(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
-        let (mut operations, mut failure) = (Vec::with_capacity(command.operations.len()), None);
+        let mut operations = Vec::with_capacity(command.operations.len());
+        let mut failure = None;
         for operation in command.operations.chunks(1) {
             let result = if self.values.is_at_list() {
                 self.general(operation)?
@@ -204,13 +205,15 @@ impl ResultReader<'_, '_> {
                 Err(error) => failure = Some(error),
             }
         }
-        let (now, epoch) = (self.now, self.epoch);
+        let now = self.now;
+        let epoch = self.epoch;
         Some(failure.map_or(Ok(StoreReply::Done { admitted: true, now, epoch, operations }), Err))
     }
 
     /// Reads a command's records as the script has found them, and runs the core's step on these.
     fn replay(&mut self, command: &StoreCommand) -> Option<Result<StoreReply, StoreError>> {
-        let (mut found, mut is_sound) = (Vec::with_capacity(command.operations.len()), true);
+        let mut found = Vec::with_capacity(command.operations.len());
+        let mut is_sound = true;
         for operation in &command.operations {
             let bytes = self.values.bytes()?;
             if !bytes.is_empty() {
@@ -219,7 +222,7 @@ impl ResultReader<'_, '_> {
                 found.extend(record.map(|record| (operation.key, record)));
             }
         }
-        let reply = is_sound.then(|| usual::replay(command, found, self.now, self.epoch));
+        let reply = is_sound.then(|| fast_path::replay(command, found, self.now, self.epoch));
         Some(reply.flatten().ok_or_else(damaged))
     }
 
@@ -247,16 +250,16 @@ impl ResultReader<'_, '_> {
 pub fn fuzz_reply(bytes: &[u8]) {
     use tidegate_core::{
         ids::{Caller, LimitId},
-        store::Basis,
+        store::LimitKind,
         time::WindowId,
     };
 
     read_record(bytes);
     let Ok(value) = redis::parse_redis_value(bytes) else { return };
     let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };
-    for work in [Work::Peek, Work::Charge { cost: 1, hold: None }, Work::Merge] {
+    for op_kind in [OpKind::Peek, OpKind::Charge { cost: 1, hold: None }, OpKind::Merge] {
         for expected in 0..3 {
-            let operation = Operation::new(key, WindowId(1), Basis::Count, work);
+            let operation = Operation::new(key, WindowId(1), LimitKind::Count, op_kind);
             let command = StoreCommand::new(vec![operation; expected]);
             let results = StepCall::new(&[&command]).read(&value).map(|reply| reply.results);
             if let Ok([Ok(StoreReply::Done { operations, .. })]) = results.as_deref() {
@@ -270,7 +273,7 @@ pub fn fuzz_reply(bytes: &[u8]) {
 mod tests {
     use tidegate_core::{
         ids::{Caller, LimitId},
-        store::Basis,
+        store::LimitKind,
         time::WindowId,
     };
 
@@ -278,11 +281,12 @@ mod tests {
 
     #[test]
     fn a_damaged_record_fails_only_its_own_command() {
-        let command = |work| {
+        let command = |op_kind| {
             let key = Key { caller: Caller([0, 0]), limit: LimitId(0) };
-            StoreCommand::new(vec![Operation::new(key, WindowId(1), Basis::Count, work)])
+            StoreCommand::new(vec![Operation::new(key, WindowId(1), LimitKind::Count, op_kind)])
         };
-        let (charge, peek) = (command(Work::Charge { cost: 1, hold: None }), command(Work::Peek));
+        let charge = command(OpKind::Charge { cost: 1, hold: None });
+        let peek = command(OpKind::Peek);
         let mut reply = Packer::with_capacity(0);
         reply.list(8);
         // The head, and two refusals. The second has found no record.
@@ -294,8 +298,8 @@ mod tests {
         reply.list_of(&[1, 1, 0]);
         reply.list(1);
         reply.bytes(b"damaged");
-        let answer = Value::BulkString(reply.into_bytes());
-        let results = StepCall::new(&[&peek, &charge, &charge]).read(&answer).unwrap().results;
+        let response = Value::BulkString(reply.into_bytes());
+        let results = StepCall::new(&[&peek, &charge, &charge]).read(&response).unwrap().results;
         let failures: Vec<_> = results.iter().map(|one| Some(one.as_ref().err()?.kind)).collect();
         assert_eq!(failures, [Some(StoreFailure::Record), Some(StoreFailure::Record), None]);
     }

@@ -6,7 +6,7 @@
 
 use futures_util::future::join_all;
 use redis::RedisError;
-use tidegate_core::store::CallerBucket;
+use tidegate_core::store::StoreShard;
 use tracing::error;
 
 use super::{RedisStore, StoreError, names::KeyNames};
@@ -29,7 +29,7 @@ impl StoreError {
             let stored = StoreClaim::from_stored(stored.as_bytes());
             StoreClaim::from_stored(local.as_bytes()).check_redis(&stored).err()
         });
-        conflict.unwrap_or_else(|| Self::refused(UNCLAIMED.into()))
+        conflict.unwrap_or_else(|| Self::rejected(UNCLAIMED.into()))
     }
 }
 
@@ -41,7 +41,7 @@ impl StoreClaim {
     /// If the region or the cluster secret differs. The error says how to fix that.
     pub fn check_redis(&self, stored: &Self) -> Result<(), StoreError> {
         match self.conflict_with(stored) {
-            Some(conflict) => Err(StoreError::refused(format!("{conflict}. {REMEDY}"))),
+            Some(conflict) => Err(StoreError::rejected(format!("{conflict}. {REMEDY}"))),
             None => Ok(()),
         }
     }
@@ -53,7 +53,7 @@ impl RedisStore {
         self.rejections.lock().values().next().cloned()
     }
 
-    pub(super) fn rejection_of(&self, shard: CallerBucket) -> Option<StoreError> {
+    pub(super) fn rejection_of(&self, shard: StoreShard) -> Option<StoreError> {
         self.rejections.lock().get(&shard).cloned()
     }
 
@@ -66,7 +66,7 @@ impl RedisStore {
     }
 
     /// Converts the error of a probe, and records it if the shard has a foreign claim.
-    pub(super) fn handle_probe_error(&self, shard: CallerBucket, error: &RedisError) -> StoreError {
+    pub(super) fn handle_probe_error(&self, shard: StoreShard, error: &RedisError) -> StoreError {
         let reason = StoreError::from_redis(error);
         if error.code() == Some(WRONG_STORE) {
             let mut rejections = self.rejections.lock();
@@ -89,6 +89,6 @@ impl RedisStore {
             let stored: Option<Vec<u8>> = self.upkeep(shard, &keys, "read_claim").await?;
             Ok(stored.as_deref().map(StoreClaim::from_stored))
         };
-        join_all(self.all_buckets().map(read)).await
+        join_all(self.all_shards().map(read)).await
     }
 }

@@ -8,8 +8,8 @@ if string.sub(KEYS[#KEYS], -5) == 'clock' then
   local left = redis.call('PTTL', KEYS[#KEYS])
   -- A key that moves to another server keeps its time to live, and not its instant. So it is set again now and then.
   if left < 0 or left % 128 == 0 then
-    local answer = redis.pcall('SET', KEYS[#KEYS], '', 'PXAT', '4398046511104')
-    if left < 0 and answer.err then return answer end
+    local reply = redis.pcall('SET', KEYS[#KEYS], '', 'PXAT', '4398046511104')
+    if left < 0 and reply.err then return reply end
     left = redis.call('PTTL', KEYS[#KEYS])
   end
   now = (YEAR_2109 - left) * 1000

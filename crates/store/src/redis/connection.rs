@@ -29,9 +29,9 @@ use super::{
 /// The size limit of a response, in bytes. The largest has a batch of records with transfers between all regions.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// Bytes of the answer to the first command, at most. It is one word, or an error.
-const GREETING_BYTES_MAX: u64 = 16 << 10;
+const MAX_GREETING_BYTES: u64 = 16 << 10;
 /// Addresses of one host that are tried at a time.
-const ADDRESSES_MAX: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// The error if a server requires a password that a node does not have.
 pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `store.url` has none: \
@@ -39,7 +39,7 @@ pub(super) const WANTS_PASSWORD: &str = "the server requires a password, and `st
     redis://user:password@host:port, or set `store.password_file`";
 
 /// What is wrong with user or password, if that is why a server refused.
-pub(super) fn login_mistake(error: &RedisError) -> Option<&'static str> {
+pub(super) fn login_error(error: &RedisError) -> Option<&'static str> {
     // Proxies use the words of Redis 5.
     let contains = |words: &str| error.to_string().contains(words);
     if error.code() == Some("NOAUTH") {
@@ -67,7 +67,7 @@ pub(super) struct RedisEndpoint {
     pub(super) login: RedisLogin,
     choice: AddressChoice,
     tls: Option<RedisTlsConnector>,
-    answer_bytes_max: usize,
+    max_answer_bytes: usize,
 }
 
 /// Which address a connection goes to.
@@ -104,7 +104,7 @@ impl RedisEndpoint {
         tls: Option<RedisTlsConnector>,
     ) -> Self {
         let choice = AddressChoice::Any;
-        Self { host: host.into(), port, login, choice, tls, answer_bytes_max: MAX_RESPONSE_BYTES }
+        Self { host: host.into(), port, login, choice, tls, max_answer_bytes: MAX_RESPONSE_BYTES }
     }
 
     /// The primary among the addresses of a host.
@@ -129,8 +129,8 @@ impl RedisEndpoint {
     }
 
     /// Sets another bound on the size of answers.
-    pub(super) fn with_answers_of(self, answer_bytes_max: usize) -> Self {
-        Self { answer_bytes_max, ..self }
+    pub(super) fn with_response_limit(self, max_answer_bytes: usize) -> Self {
+        Self { max_answer_bytes, ..self }
     }
 
     /// Connects, logs in, and selects a database. `within` bounds each step of that, and later each answer.
@@ -152,7 +152,7 @@ impl RedisEndpoint {
                 connection
             }
             // The file may be half written, or ahead of the server.
-            Err(error) if error.kind == StoreFailure::Refused && credentials != last_good => {
+            Err(error) if error.kind == StoreFailure::Rejected && credentials != last_good => {
                 let fallback =
                     self.connect_as(ConnectOptions { credentials: &last_good, ..options });
                 let Ok(connection) = Box::pin(fallback).await else { return Err(error) };
@@ -175,7 +175,7 @@ impl RedisEndpoint {
             return self.open(&SocketAddress::Unix(path.clone()), options).await;
         }
         let found = self.in_time(options.within, lookup_host((&*self.host, self.port))).await?;
-        let addresses: Vec<_> = found.take(ADDRESSES_MAX).collect();
+        let addresses: Vec<_> = found.take(MAX_ADDRESSES).collect();
         if matches!(self.choice, AddressChoice::Primary) && addresses.len() > 1 {
             return connect_to_primary(self, &addresses, options).await;
         }
@@ -247,7 +247,7 @@ impl RedisEndpoint {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         // The library sends nothing itself: it does not report why a login failed, and proxies lack `CLIENT SETINFO`.
         let silent = RedisConnectionInfo::default().set_skip_set_lib_name();
-        let budget = ReadBudget::new(self.answer_bytes_max);
+        let budget = ReadBudget::new(self.max_answer_bytes);
         let stream = RedisStream::new(stream, Arc::clone(&budget));
         let made = MultiplexedConnection::new_with_config(&silent, stream, config).await;
         let (calls, driver) = made.map_err(|error| StoreError::from_redis(&error))?;
@@ -262,7 +262,7 @@ impl RedisEndpoint {
             let selected = select.arg(database).query_async::<Value>(&mut connection).await;
             let remedy =
                 "if it is a proxy, it has only database 0: leave the database out of `store.url`";
-            selected.map_err(|error| no_answer(&error, "SELECT", remedy))?;
+            selected.map_err(|error| no_response(&error, "SELECT", remedy))?;
         }
         Ok(connection)
     }
@@ -285,10 +285,10 @@ impl RedisEndpoint {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => StoreFailure::Unreachable,
             _ => StoreFailure::Broken,
         };
-        let why = sanitize(&error.to_string());
+        let reason = sanitize(&error.to_string());
         let detail = match self.choice {
-            AddressChoice::Socket(_) => format!("{}: {why}", self.host),
-            _ => format!("{}:{}: {why}", self.host, self.port),
+            AddressChoice::Socket(_) => format!("{}: {reason}", self.host),
+            _ => format!("{}:{}: {reason}", self.host, self.port),
         };
         StoreError::new(kind, detail)
     }
@@ -305,7 +305,7 @@ impl RedisEndpoint {
                 speaks_tls(&self.host, TcpStream::connect(*address).await.ok()?).await.then_some(())
             };
             if time::timeout(within, test).await == Ok(Some(())) {
-                return StoreError::refused(
+                return StoreError::rejected(
                     "the server speaks TLS: begin `store.url` with rediss://, rediss-proxy://, rediss-sentinel:// or \
                      rediss-cluster://"
                         .into(),
@@ -318,24 +318,24 @@ impl RedisEndpoint {
             Some(_) => "it may be a proxy that reaches no server, or it may require `store.cert`",
             None => "it may be a proxy that reaches no server, or no Redis at all",
         };
-        no_answer(error, "the first command", remedy)
+        no_response(error, "the first command", remedy)
     }
 
     /// Why the server did not accept the login. An unknown message is not repeated: a server that lacks the command
     /// puts the password into it.
     fn no_login(&self, error: &RedisError) -> StoreError {
         if error.code().is_none() {
-            return no_answer(
+            return no_response(
                 error,
                 "AUTH",
                 "if it is a proxy such as twemproxy, leave the user out of `store.url`",
             );
         }
-        let mistake = login_mistake(error).unwrap_or(
+        let problem = login_error(error).unwrap_or(
             "the server answers AUTH with an error, which may contain the password and is not shown: does it support \
              the user and password in `store.url`?",
         );
-        StoreError::refused(mistake.replace("store.url", self.login.setting()))
+        StoreError::rejected(problem.replace("store.url", self.login.setting()))
     }
 }
 
@@ -351,12 +351,14 @@ fn is_turned_away(error: &RedisError, credentials: &Credentials) -> bool {
 }
 
 /// Why the server did not answer a command of the login as it should. `remedy` is for a closed connection.
-fn no_answer(error: &RedisError, command: &str, remedy: &str) -> StoreError {
+fn no_response(error: &RedisError, command: &str, remedy: &str) -> StoreError {
     if error.is_timeout() || !error.is_io_error() {
         return StoreError::from_redis(error);
     }
-    let why = sanitize(&error.to_string());
-    StoreError::refused(format!("the server closed the connection at {command} ({why}): {remedy}"))
+    let reason = sanitize(&error.to_string());
+    StoreError::rejected(format!(
+        "the server closed the connection at {command} ({reason}): {remedy}"
+    ))
 }
 
 /// Connects to the first address that answers: the others may be of servers that are gone.
@@ -377,39 +379,39 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> RedisResul
         stream.flush().await
     };
     let sent = sent.await;
-    let mut stream = stream.take(GREETING_BYTES_MAX);
-    let answer = FramedRead::new(&mut stream, ValueCodec::default()).next().await;
-    let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why).into();
-    match answer {
+    let mut stream = stream.take(MAX_GREETING_BYTES);
+    let response = FramedRead::new(&mut stream, ValueCodec::default()).next().await;
+    let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason).into();
+    match response {
         None | Some(Err(_)) if stream.limit() == 0 => {
-            Err(invalid(&format!("its answer has more than {GREETING_BYTES_MAX} bytes")))
+            Err(invalid(&format!("its answer has more than {MAX_GREETING_BYTES} bytes")))
         }
         Some(Err(error)) if error.kind() == ErrorKind::Parse => {
             Err(invalid("its answer is not one of a Redis server"))
         }
-        Some(answer) => answer?.extract_error(),
+        Some(response) => response?.extract_error(),
         None => Err(sent.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()).into()),
     }
 }
 
-fn no_tls(why: &str) -> StoreError {
-    let remedy = if why.contains("not valid for name") {
+fn no_tls(reason: &str) -> StoreError {
+    let remedy = if reason.contains("not valid for name") {
         "write the host in `store.url` as the server's certificate names it, or set `store.tls_name` to that name. \
          The common name (CN) counts only if the certificate has no subject alternative names, and `store.ca` holds \
          either its CA (without name constraints) or the certificate itself"
-    } else if why.contains("UnsupportedCertVersion") {
+    } else if reason.contains("UnsupportedCertVersion") {
         "reissue the server's certificate as X.509 version 3, with a subject alternative name"
-    } else if why.contains("Expired") || why.contains("expired") {
+    } else if reason.contains("Expired") || reason.contains("expired") {
         "renew the server's certificate"
-    } else if why.contains("invalid peer certificate") {
+    } else if reason.contains("invalid peer certificate") {
         "set `store.ca` to the authority that signed the server's certificate, or to that certificate itself"
-    } else if why.contains("alert") {
+    } else if reason.contains("alert") {
         "check `store.cert` and `store.key`"
     } else {
         "if the server speaks no TLS, begin `store.url` with redis:// or another scheme without rediss; if it is a \
          proxy, it may reach no server"
     };
-    StoreError::refused(format!("TLS with the server failed ({}): {remedy}", sanitize(why)))
+    StoreError::rejected(format!("TLS with the server failed ({}): {remedy}", sanitize(reason)))
 }
 
 /// A connection that many calls share (multiplexed). It closes with its last clone.
@@ -434,9 +436,9 @@ impl RedisConnection {
 
     /// Sends a command, and waits for its answer without a timeout. The caller must have a deadline.
     pub(super) async fn send_without_timeout(&mut self, command: &Cmd) -> RedisResult<Value> {
-        let answer = self.calls.req_packed_command(command).await?;
+        let response = self.calls.req_packed_command(command).await?;
         self.budget.renew();
-        answer.extract_error()
+        response.extract_error()
     }
 }
 
@@ -473,7 +475,7 @@ impl ConnectionLike for RedisConnection {
 
 #[cfg(test)]
 mod tests {
-    use tidegate_core::region_weights::REGIONS_MAX;
+    use tidegate_core::region_weights::MAX_REGIONS;
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
@@ -490,7 +492,7 @@ mod tests {
     /// Connects to a server that gives this answer to a command of this name, and `+OK` to others.
     async fn connect_to(
         name: &'static str,
-        answer: &'static str,
+        response: &'static str,
         hangs_up: bool,
     ) -> Result<RedisConnection, StoreError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -504,8 +506,8 @@ mod tests {
             while let Some(Ok(command)) = commands.next().await {
                 let words: Vec<String> = redis::from_redis_value(command).unwrap();
                 let is_named = words[0] == name;
-                let answer = if is_named { answer } else { "+OK\r\n" };
-                write.write_all(answer.as_bytes()).await.unwrap();
+                let response = if is_named { response } else { "+OK\r\n" };
+                write.write_all(response.as_bytes()).await.unwrap();
                 if is_named && hangs_up {
                     drop(listener);
                     return;
@@ -524,18 +526,19 @@ mod tests {
         const OPERATIONS: usize = 128;
         const WINDOWS: usize = 2;
         const TRANSFER_BYTES: usize = 30;
-        let record_bytes = WINDOWS * REGIONS_MAX * REGIONS_MAX * TRANSFER_BYTES;
+        let record_bytes = WINDOWS * MAX_REGIONS * MAX_REGIONS * TRANSFER_BYTES;
         assert!(OPERATIONS * record_bytes < MAX_RESPONSE_BYTES);
     }
 
     #[tokio::test]
     async fn many_long_answers_pass_and_an_endless_one_is_not_read() {
-        const BYTES_MAX: usize = 10_000;
+        const MAX_BYTES: usize = 10_000;
         let server = RedisEndpoint::new("unused", 0, RedisLogin::default(), None);
-        let server = server.with_answers_of(BYTES_MAX);
+        let server = server.with_response_limit(MAX_BYTES);
         let (stream, far_end) = tokio::io::duplex(1_024);
         let (read, mut write) = tokio::io::split(far_end);
-        let (text, mut endless_bytes) = ("x".repeat(BYTES_MAX - 100), 0);
+        let text = "x".repeat(MAX_BYTES - 100);
+        let mut endless_bytes = 0;
         let serve = async {
             let mut commands = FramedRead::new(read, ValueCodec::default());
             // One `PING`, and ten other commands.
@@ -550,7 +553,8 @@ mod tests {
             }
         };
         let calls = async {
-            let (address, no_login) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let address = SocketAddress::Unix(PathBuf::new());
+            let no_login = Credentials::default();
             let options = ConnectOptions { credentials: &no_login, database: 0, within: SOON };
             let mut connection = server.log_in(stream, address, options).await.unwrap();
             let get = redis::cmd("GET");
@@ -563,17 +567,17 @@ mod tests {
             assert!(get.exec_async(&mut connection).await.unwrap_err().is_timeout());
         };
         tokio::join!(serve, calls);
-        assert!(endless_bytes < 2 * BYTES_MAX, "{endless_bytes}");
+        assert!(endless_bytes < 2 * MAX_BYTES, "{endless_bytes}");
     }
 
     #[tokio::test]
     async fn a_server_that_hangs_up_is_quoted() {
-        for answer in [
+        for response in [
             "-ERR max number of clients reached\r\n",
             "-DENIED Redis is running in protected mode\r\n",
         ] {
-            let error = connect_to("PING", answer, true).await.err().expect("refused");
-            let words = answer.trim_end().split_once(' ').unwrap().1;
+            let error = connect_to("PING", response, true).await.err().expect("refused");
+            let words = response.trim_end().split_once(' ').unwrap().1;
             assert!(error.to_string().contains(words), "{error}");
         }
     }
@@ -588,15 +592,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_cannot_write_is_connected_to() {
-        let answer = "-MISCONF Redis is configured to save RDB snapshots\r\n";
-        assert!(connect_to("PING", answer, false).await.is_ok());
+        let response = "-MISCONF Redis is configured to save RDB snapshots\r\n";
+        assert!(connect_to("PING", response, false).await.is_ok());
     }
 
     #[tokio::test]
     async fn a_server_that_repeats_the_password_is_not_quoted() {
-        let answer = "-ERR unknown command 'AUTH', with args beginning with: 'correct-horse' \r\n";
-        let error = connect_to("AUTH", answer, false).await.err().expect("refused");
-        assert!(error.kind == StoreFailure::Refused, "{error:?}");
+        let response =
+            "-ERR unknown command 'AUTH', with args beginning with: 'correct-horse' \r\n";
+        let error = connect_to("AUTH", response, false).await.err().expect("refused");
+        assert!(error.kind == StoreFailure::Rejected, "{error:?}");
         assert!(!error.to_string().contains(PASSWORD), "{error}");
     }
 
@@ -615,14 +620,15 @@ mod tests {
             }
         };
         let calls = async {
-            let (address, no_login) = (SocketAddress::Unix(PathBuf::new()), Credentials::default());
+            let address = SocketAddress::Unix(PathBuf::new());
+            let no_login = Credentials::default();
             let options = ConnectOptions { credentials: &no_login, database: 0, within: SOON };
             let mut connection = server.log_in(stream, address, options).await.unwrap();
             assert_eq!(connection.within, SOON);
             connection.within = Duration::from_millis(10);
             let alone = redis::cmd("GET").exec_async(&mut connection).await;
             let together = redis::pipe().cmd("GET").exec_async(&mut connection).await;
-            [alone, together].map(|answer| StoreError::from_redis(&answer.unwrap_err()).kind)
+            [alone, together].map(|response| StoreError::from_redis(&response.unwrap_err()).kind)
         };
         tokio::select! {
             () = answer_all_but_get => panic!("the connection has ended"),

@@ -4,74 +4,74 @@
 -- A note lies in a hash like a record, and is deleted like one: its kind and its expiry in seconds, then its bytes.
 -- A ranking is a sorted set with negative scores, so that the highest comes first.
 -- The queue is a sorted set of events, by the time at which each is due.
-local NOTE_HEAD, NOTE_START = '>BI4', 6
+local ANNOTATION_HEAD, ANNOTATION_START = '>BI4', 6
 local now_ms, operations = floor(now / 1000), {}
 
 local function whole(number) return string.format('%.0f', number) end
 
 -- The bytes of a stored note; false if it has expired.
 local function bytes_of(value)
-  return value and (expiry_of(value) or 0) * 1000 > now_ms and string.sub(value, NOTE_START)
+  return value and (expiry_of(value) or 0) * 1000 > now_ms and string.sub(value, ANNOTATION_START)
 end
 
 -- Compare-and-swap. Returns the stored bytes if they differ from `replaces`.
-local function write_note(hash, caller, lasts, bytes, replaces)
+local function write_annotation(hash, caller, ttl, bytes, replaces)
   local found = redis.call('HGET', hash, caller)
   local stored = bytes_of(found) or ''
   if stored ~= replaces then return stored end
 
   local stored_expiry = found and expiry_of(found) or 0
-  local expiry = max(ceil((now_ms + lasts) / 1000), stored_expiry)
-  redis.call('HSET', hash, caller, struct.pack(NOTE_HEAD, NOTE, expiry) .. bytes)
+  local expiry = max(ceil((now_ms + ttl) / 1000), stored_expiry)
+  redis.call('HSET', hash, caller, struct.pack(ANNOTATION_HEAD, ANNOTATION, expiry) .. bytes)
   local period = ceil(expiry / PERIOD_SECONDS)
   if period > ceil(stored_expiry / PERIOD_SECONDS) then keep_part(hash, caller, period * PERIOD_SECONDS, expiry) end
 end
 
 -- Each note is four values in MessagePack: caller, TTL, bytes, and the bytes it replaces. Its hash is the next key.
-function operations.write_notes(stream)
+function operations.write_annotations(stream)
   local offset, conflicts = 0, {}
   while offset >= 0 do
-    local caller, lasts, bytes, replaces
-    offset, caller, lasts, bytes, replaces = cmsgpack.unpack_limit(stream, 4, offset)
+    local caller, ttl, bytes, replaces
+    offset, caller, ttl, bytes, replaces = cmsgpack.unpack_limit(stream, 4, offset)
     local index = #conflicts + 1
-    conflicts[index] = write_note(KEYS[1 + index], caller, lasts, bytes, replaces) or false
+    conflicts[index] = write_annotation(KEYS[1 + index], caller, ttl, bytes, replaces) or false
   end
   return conflicts
 end
 
-function operations.read_notes(...)
-  local notes = {}
-  for i, caller in ipairs({...}) do notes[i] = bytes_of(redis.call('HGET', KEYS[1 + i], caller)) end
-  return notes
+function operations.read_annotations(...)
+  local annotations = {}
+  for i, caller in ipairs({...}) do annotations[i] = bytes_of(redis.call('HGET', KEYS[1 + i], caller)) end
+  return annotations
 end
 
 -- Reads `count` hashes, the first from `cursor` on, until it has seen `wanted` notes. Returns {how many hashes it has
 -- finished, the cursor in the next one, {caller and bytes of each note with the text}}. The text is in lower case.
-function operations.find_notes(count, cursor, wanted, text)
-  local notes, finished, left = {}, 0, tonumber(wanted)
+function operations.find_annotations(count, cursor, wanted, text)
+  local annotations, finished, left = {}, 0, tonumber(wanted)
   while finished < tonumber(count) and left > 0 do
     local found = redis.call('HSCAN', KEYS[2 + finished], cursor, 'COUNT', 64)
-    local fields, known = found[2], #notes
+    local fields, known = found[2], #annotations
     for i = 1, #fields, 2 do
       local value = fields[i + 1]
-      local bytes = (text == '' or string.find(string.lower(value), text, NOTE_START, true))
+      local bytes = (text == '' or string.find(string.lower(value), text, ANNOTATION_START, true))
         and #fields[i] == CALLER_BYTES and bytes_of(value)
       if bytes then
-        local last = #notes
-        notes[last + 1], notes[last + 2] = fields[i], bytes
+        local last = #annotations
+        annotations[last + 1], annotations[last + 2] = fields[i], bytes
       end
     end
     -- An export takes every live note. So if it has left out more than the header, some have expired.
-    if text == '' and #notes - known + 2 < #fields then purge(KEYS[2 + finished], fields) end
+    if text == '' and #annotations - known + 2 < #fields then purge(KEYS[2 + finished], fields) end
     cursor, left = found[1], left - #fields / 2
     if cursor == '0' then finished = finished + 1 end
     if not fields[1] then finished = finished + count_missing(2 + finished, 1 + count) end
   end
-  return {finished, cursor, notes}
+  return {finished, cursor, annotations}
 end
 
 -- The further arguments are a negative score and its caller, in turn.
-function operations.rank(adds, lasts, ...)
+function operations.rank(adds, ttl, ...)
   local ranking = KEYS[2]
   if adds == '1' then
     local scores = {...}
@@ -79,10 +79,10 @@ function operations.rank(adds, lasts, ...)
   else
     redis.call('ZADD', ranking, ...)
   end
-  redis.call('EXPIRE', ranking, whole(ceil(lasts / 1000)))
-  local beyond = redis.call('ZRANGEBYSCORE', ranking, '-inf', '+inf', 'LIMIT', RANKED_MAX, RANKED_MAX)
+  redis.call('EXPIRE', ranking, whole(ceil(ttl / 1000)))
+  local beyond = redis.call('ZRANGEBYSCORE', ranking, '-inf', '+inf', 'LIMIT', MAX_RANKED, MAX_RANKED)
   if beyond[1] then redis.call('ZREM', ranking, unpack(beyond)) end
-  return redis.call('ZRANGEBYSCORE', ranking, '-inf', '+inf', 'WITHSCORES', 'LIMIT', RANKED_MAX - 1, 1)[2] or '0'
+  return redis.call('ZRANGEBYSCORE', ranking, '-inf', '+inf', 'WITHSCORES', 'LIMIT', MAX_RANKED - 1, 1)[2] or '0'
 end
 
 function operations.read_ranking(count)
@@ -92,13 +92,13 @@ end
 -- Each event is three arguments: its ID, how long that is remembered, and its bytes. The hash of its mark is the next key.
 function operations.raise_events(...)
   local queue, events = KEYS[2], {...}
-  local room = EVENTS_MAX - redis.call('ZCARD', queue)
+  local headroom = MAX_EVENTS - redis.call('ZCARD', queue)
   for i = 1, #events / 3 do
     local marks, id, remember, bytes = KEYS[2 + i], unpack(events, 3 * i - 2, 3 * i)
     if not bytes_of(redis.call('HGET', marks, id)) then
-      if room <= 0 then return i - 1 end
-      room = room - redis.call('ZADD', queue, whole(now_ms), bytes)
-      write_note(marks, id, remember, '-', '')
+      if headroom <= 0 then return i - 1 end
+      headroom = headroom - redis.call('ZADD', queue, whole(now_ms), bytes)
+      write_annotation(marks, id, remember, '-', '')
       -- Without a node that delivers them, events must not stay for good.
       redis.call('EXPIRE', queue, QUEUE_SECONDS)
     end
@@ -106,9 +106,9 @@ function operations.raise_events(...)
   return #events / 3
 end
 
-function operations.lease_events(count, lasts)
+function operations.lease_events(count, ttl)
   local due = redis.call('ZRANGEBYSCORE', KEYS[2], '-inf', whole(now_ms), 'LIMIT', 0, count)
-  for _, event in ipairs(due) do redis.call('ZADD', KEYS[2], whole(now_ms + lasts), event) end
+  for _, event in ipairs(due) do redis.call('ZADD', KEYS[2], whole(now_ms + ttl), event) end
   return {due, redis.call('ZCARD', KEYS[2])}
 end
 
@@ -118,12 +118,12 @@ function operations.finish_event(event, retry)
 end
 
 -- The list of nodes is a sorted set of addresses, by the time at which each entry expires.
-function operations.announce_node(address, lasts, count)
+function operations.announce_node(address, ttl, count)
   local nodes = KEYS[2]
   local expired = redis.call('ZRANGEBYSCORE', nodes, '-inf', whole(now_ms), 'LIMIT', 0, count)
   if expired[1] then redis.call('ZREM', nodes, unpack(expired)) end
-  redis.call('ZADD', nodes, whole(now_ms + lasts), address)
-  redis.call('EXPIRE', nodes, whole(ceil(lasts / 1000)))
+  redis.call('ZADD', nodes, whole(now_ms + ttl), address)
+  redis.call('EXPIRE', nodes, whole(ceil(ttl / 1000)))
   return redis.call('ZRANGEBYSCORE', nodes, whole(now_ms), '+inf', 'LIMIT', 0, count)
 end
 

@@ -6,26 +6,26 @@ use futures_util::future::try_join_all;
 use redis::{FromRedisValue, ToRedisArgs};
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
-    store::{BUCKETS, CallerBucket, Record, RecordPage},
+    store::{Record, RecordPage, STORE_SHARDS, StoreShard},
     time::{Micros, StoreTime},
 };
 
 use super::{
-    RedisStore, StoreError, names::PartNumber, pack::Packer, page::PARTS_MAX, scripts::DIRECTORY,
+    RedisStore, StoreError, names::PartNumber, pack::Packer, page::MAX_PARTS, scripts::DIRECTORY,
 };
-use crate::directory::{CallerSlice, LeasedEvent, MARKS, NewEvent, Note, Scoring};
+use crate::directory::{Annotation, CallerSlice, LeasedEvent, MARKS, NewEvent, Scoring};
 
 /// The most notes of one call.
-const NOTES_MAX: usize = 128;
+const MAX_ANNOTATIONS: usize = 128;
 
 /// The most addresses of nodes that a call reads. Gossip brings the others.
-const NODES_MAX: usize = 256;
+const MAX_NODES: usize = 256;
 
 /// The pause after a large page of a slice. Redis takes about half a millisecond for such a page.
 const PAGE_PAUSE: Duration = Duration::from_millis(2);
 
 /// A field of a hash of notes, and its bytes.
-type NoteField = (Vec<u8>, Vec<u8>);
+type AnnotationField = (Vec<u8>, Vec<u8>);
 
 /// Reads the caller in a field or a member, unless Tidegate did not write it.
 fn caller_of(bytes: &[u8]) -> Option<Caller> {
@@ -34,7 +34,7 @@ fn caller_of(bytes: &[u8]) -> Option<Caller> {
 
 /// How many hashes the next call names, after one that has finished this many. Redis takes time for each name.
 fn next_width(finished: usize) -> usize {
-    (2 * finished).clamp(2, PARTS_MAX)
+    (2 * finished).clamp(2, MAX_PARTS)
 }
 
 /// Pauses after a page of this many records or notes. So most checks do not wait behind an export.
@@ -47,35 +47,32 @@ async fn pause_after(page: usize) {
 impl RedisStore {
     /// The key of an event's mark. It is in the first bucket, so that one script writes it and the queue.
     pub(crate) const fn mark_of(Caller([low, high]): Caller) -> Key {
-        Key { caller: Caller([low & !((BUCKETS as u64 - 1) << 32), high]), limit: MARKS }
+        Key { caller: Caller([low & !((STORE_SHARDS as u64 - 1) << 32), high]), limit: MARKS }
     }
 
     async fn in_directory<T: FromRedisValue>(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        Box::pin(self.run(&DIRECTORY, bucket, keys, arguments)).await
+        Box::pin(self.run(&DIRECTORY, shard, keys, arguments)).await
     }
 
-    fn bucket_of_slice(&self, slice: CallerSlice) -> CallerBucket {
-        CallerBucket((slice.index() % self.buckets.len()) as u16)
+    fn shard_of_slice(&self, slice: CallerSlice) -> StoreShard {
+        StoreShard((slice.index() % self.shards.len()) as u16)
     }
 
     fn hash_of(&self, key: &Key) -> Vec<u8> {
-        let bucket = CallerBucket::of(key.caller, self.buckets.len());
-        self.buckets[bucket.index()].names.part(PartNumber::of(key))
+        let shard = StoreShard::of(key.caller, self.shards.len());
+        self.shards[shard.index()].names.part(PartNumber::of(key))
     }
 
     /// The indices of keys, for each bucket that has any.
-    fn by_bucket<'a>(
-        &self,
-        keys: impl Iterator<Item = &'a Key>,
-    ) -> Vec<(CallerBucket, Vec<usize>)> {
-        let mut groups: Vec<_> = self.all_buckets().map(|bucket| (bucket, Vec::new())).collect();
+    fn by_shard<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> Vec<(StoreShard, Vec<usize>)> {
+        let mut groups: Vec<_> = self.all_shards().map(|shard| (shard, Vec::new())).collect();
         for (index, key) in keys.enumerate() {
-            groups[CallerBucket::of(key.caller, self.buckets.len()).index()].1.push(index);
+            groups[StoreShard::of(key.caller, self.shards.len()).index()].1.push(index);
         }
         groups.retain(|(_, indices)| !indices.is_empty());
         groups
@@ -86,12 +83,15 @@ impl RedisStore {
         limit: LimitId,
         slice: CallerSlice,
     ) -> Result<Vec<(Caller, Record)>, StoreError> {
-        let bucket = self.bucket_of_slice(slice);
-        let parts = Box::pin(self.slice_parts(bucket, limit, slice)).await?;
-        let (mut rest, mut within, mut width, mut records) = (&*parts, 0, PARTS_MAX, Vec::new());
+        let shard = self.shard_of_slice(slice);
+        let parts = Box::pin(self.slice_parts(shard, limit, slice)).await?;
+        let mut rest = &*parts;
+        let mut within = 0;
+        let mut width = MAX_PARTS;
+        let mut records = Vec::new();
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
-            let read = Box::pin(self.read_parts(bucket, some, within, false)).await?;
+            let read = Box::pin(self.read_parts(shard, some, within, false)).await?;
             let load = read.records.iter().map(|(_, record)| record.entries.load()).sum();
             pause_after(load).await;
             records.extend(read.records.into_iter().map(|(key, record)| (key.caller, record)));
@@ -101,68 +101,74 @@ impl RedisStore {
         Ok(records)
     }
 
-    pub(crate) async fn find_notes(
+    pub(crate) async fn find_annotations(
         &self,
         limit: LimitId,
         slice: CallerSlice,
         text: &[u8],
     ) -> Result<Vec<(Caller, Vec<u8>)>, StoreError> {
-        let (bucket, text) = (self.bucket_of_slice(slice), text.to_ascii_lowercase());
-        let names = &self.buckets[bucket.index()].names;
+        let shard = self.shard_of_slice(slice);
+        let text = text.to_ascii_lowercase();
+        let names = &self.shards[shard.index()].names;
         let hashes: Vec<_> =
             PartNumber::of_slice(limit, slice).into_iter().map(|part| names.part(part)).collect();
-        let (mut rest, mut within, mut width, mut notes) = (&*hashes, 0, PARTS_MAX, Vec::new());
+        let mut rest = &*hashes;
+        let mut within = 0;
+        let mut width = MAX_PARTS;
+        let mut annotations = Vec::new();
         while !rest.is_empty() {
             let some = &rest[..width.min(rest.len())];
-            let arguments = ("find_notes", some.len(), within, RecordPage::KEYS, &text);
-            let (finished, next, found): (usize, u64, Vec<NoteField>) =
-                self.in_directory(bucket, some, arguments).await?;
+            let arguments = ("find_annotations", some.len(), within, RecordPage::KEYS, &text);
+            let (finished, next, found): (usize, u64, Vec<AnnotationField>) =
+                self.in_directory(shard, some, arguments).await?;
             pause_after(found.len()).await;
-            notes
+            annotations
                 .extend(found.into_iter().filter_map(|(id, bytes)| Some((caller_of(&id)?, bytes))));
             rest = &rest[finished.min(some.len())..];
             (within, width) = (next, next_width(finished));
         }
-        Ok(notes)
+        Ok(annotations)
     }
 
-    pub(crate) async fn write_notes(
+    pub(crate) async fn write_annotations(
         &self,
-        notes: &[Note],
+        annotations: &[Annotation],
     ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        let write = async |(bucket, indices): (CallerBucket, Vec<usize>)| {
+        let write = async |(shard, indices): (StoreShard, Vec<usize>)| {
             let mut conflicts = Vec::new();
-            for some in indices.chunks(NOTES_MAX) {
-                let (mut stream, mut hashes) = (Packer::with_capacity(96 * some.len()), Vec::new());
-                for Note { key, lasts, bytes, replaces } in some.iter().map(|index| &notes[*index])
+            for some in indices.chunks(MAX_ANNOTATIONS) {
+                let mut stream = Packer::with_capacity(96 * some.len());
+                let mut hashes = Vec::new();
+                for Annotation { key, ttl, bytes, replaces } in
+                    some.iter().map(|index| &annotations[*index])
                 {
                     hashes.push(self.hash_of(key));
                     stream.bytes(&key.caller.to_bytes());
-                    stream.numbers(&[lasts.as_millis_ceil()]);
+                    stream.numbers(&[ttl.as_millis_ceil()]);
                     stream.bytes(bytes);
                     stream.bytes(replaces);
                 }
-                let arguments = ("write_notes", stream.into_bytes());
+                let arguments = ("write_annotations", stream.into_bytes());
                 let found: Vec<Option<Vec<u8>>> =
-                    self.in_directory(bucket, &hashes, arguments).await?;
+                    self.in_directory(shard, &hashes, arguments).await?;
                 conflicts.extend(some.iter().copied().zip(found));
             }
             Ok::<_, StoreError>(conflicts)
         };
-        let groups = self.by_bucket(notes.iter().map(|note| &note.key));
+        let groups = self.by_shard(annotations.iter().map(|annotation| &annotation.key));
         let found = try_join_all(groups.into_iter().map(write)).await?;
-        let mut conflicts = vec![None; notes.len()];
+        let mut conflicts = vec![None; annotations.len()];
         found.into_iter().flatten().for_each(|(index, stored)| conflicts[index] = stored);
         Ok(conflicts)
     }
 
-    pub(crate) async fn read_notes(
+    pub(crate) async fn read_annotations(
         &self,
         keys: &[Key],
     ) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        let read = async |(bucket, indices): (CallerBucket, Vec<usize>)| {
-            let mut notes = Vec::new();
-            for some in indices.chunks(NOTES_MAX) {
+        let read = async |(shard, indices): (StoreShard, Vec<usize>)| {
+            let mut annotations = Vec::new();
+            for some in indices.chunks(MAX_ANNOTATIONS) {
                 let (hashes, callers): (Vec<_>, Vec<_>) = some
                     .iter()
                     .map(|index| {
@@ -170,26 +176,26 @@ impl RedisStore {
                     })
                     .unzip();
                 let found: Vec<Option<Vec<u8>>> =
-                    self.in_directory(bucket, &hashes, ("read_notes", callers)).await?;
+                    self.in_directory(shard, &hashes, ("read_annotations", callers)).await?;
                 pause_after(found.len()).await;
-                notes.extend(some.iter().copied().zip(found));
+                annotations.extend(some.iter().copied().zip(found));
             }
-            Ok::<_, StoreError>(notes)
+            Ok::<_, StoreError>(annotations)
         };
-        let mut notes = vec![None; keys.len()];
-        let found = try_join_all(self.by_bucket(keys.iter()).into_iter().map(read)).await?;
-        found.into_iter().flatten().for_each(|(index, note)| notes[index] = note);
-        Ok(notes)
+        let mut annotations = vec![None; keys.len()];
+        let found = try_join_all(self.by_shard(keys.iter()).into_iter().map(read)).await?;
+        found.into_iter().flatten().for_each(|(index, annotation)| annotations[index] = annotation);
+        Ok(annotations)
     }
 
     pub(crate) async fn announce_node(
         &self,
         address: SocketAddr,
-        lasts: Micros,
+        ttl: Micros,
     ) -> Result<Vec<SocketAddr>, StoreError> {
-        let arguments = ("announce_node", address.to_string(), lasts.as_millis_ceil(), NODES_MAX);
-        let keys = [self.buckets[0].names.nodes()];
-        let nodes: Vec<String> = self.in_directory(CallerBucket::ALL, &keys, arguments).await?;
+        let arguments = ("announce_node", address.to_string(), ttl.as_millis_ceil(), MAX_NODES);
+        let keys = [self.shards[0].names.nodes()];
+        let nodes: Vec<String> = self.in_directory(StoreShard::ALL, &keys, arguments).await?;
         Ok(nodes.iter().filter_map(|node| node.parse().ok()).collect())
     }
 
@@ -198,14 +204,14 @@ impl RedisStore {
         ranking: &str,
         scoring: Scoring,
         scores: &[(Caller, u64)],
-        lasts: Micros,
+        ttl: Micros,
     ) -> Result<u64, StoreError> {
         let member =
             |(caller, score): &(Caller, u64)| (-(*score as i64), caller.to_bytes().to_vec());
         let members: Vec<_> = scores.iter().map(member).collect();
-        let arguments = ("rank", scoring == Scoring::Add, lasts.as_millis_ceil(), members);
-        let keys = [self.buckets[0].names.ranking(ranking)];
-        let lowest: f64 = self.in_directory(CallerBucket::ALL, &keys, arguments).await?;
+        let arguments = ("rank", scoring == Scoring::Add, ttl.as_millis_ceil(), members);
+        let keys = [self.shards[0].names.ranking(ranking)];
+        let lowest: f64 = self.in_directory(StoreShard::ALL, &keys, arguments).await?;
         Ok(-lowest as u64)
     }
 
@@ -214,31 +220,32 @@ impl RedisStore {
         ranking: &str,
         count: usize,
     ) -> Result<Vec<(Caller, u64)>, StoreError> {
-        let keys = [self.buckets[0].names.ranking(ranking)];
+        let keys = [self.shards[0].names.ranking(ranking)];
         let scores: Vec<(Vec<u8>, f64)> =
-            self.in_directory(CallerBucket::ALL, &keys, ("read_ranking", count)).await?;
+            self.in_directory(StoreShard::ALL, &keys, ("read_ranking", count)).await?;
         Ok(scores.iter().filter_map(|(id, score)| Some((caller_of(id)?, -score as u64))).collect())
     }
 
     pub(crate) async fn raise_events(&self, events: &[NewEvent]) -> Result<usize, StoreError> {
-        let (mut keys, mut arguments) = (vec![self.buckets[0].names.events()], Vec::new());
+        let mut keys = vec![self.shards[0].names.events()];
+        let mut arguments = Vec::new();
         for NewEvent { id, remember, bytes } in events {
             let mark = Self::mark_of(*id);
             keys.push(self.hash_of(&mark));
             arguments.push((mark.caller.to_bytes().to_vec(), remember.as_millis_ceil(), bytes));
         }
-        self.in_directory(CallerBucket::ALL, &keys, ("raise_events", arguments)).await
+        self.in_directory(StoreShard::ALL, &keys, ("raise_events", arguments)).await
     }
 
     pub(crate) async fn lease_events(
         &self,
         count: usize,
-        lasts: Micros,
+        ttl: Micros,
     ) -> Result<(Vec<LeasedEvent>, usize), StoreError> {
-        let (keys, arguments) =
-            ([self.buckets[0].names.events()], ("lease_events", count, lasts.as_millis_ceil()));
+        let keys = [self.shards[0].names.events()];
+        let arguments = ("lease_events", count, ttl.as_millis_ceil());
         let (due, waiting): (Vec<Vec<u8>>, _) =
-            self.in_directory(CallerBucket::ALL, &keys, arguments).await?;
+            self.in_directory(StoreShard::ALL, &keys, arguments).await?;
         // Redis finds an event by its bytes alone.
         let leased = due.into_iter().map(|bytes| LeasedEvent { until: StoreTime(0), bytes });
         Ok((leased.collect(), waiting))
@@ -250,7 +257,7 @@ impl RedisStore {
         retry: Option<Micros>,
     ) -> Result<(), StoreError> {
         let arguments = ("finish_event", &event.bytes, retry.map(Micros::as_millis_ceil));
-        let keys = [self.buckets[0].names.events()];
-        self.in_directory::<u64>(CallerBucket::ALL, &keys, arguments).await.map(drop)
+        let keys = [self.shards[0].names.events()];
+        self.in_directory::<u64>(StoreShard::ALL, &keys, arguments).await.map(drop)
     }
 }

@@ -4,7 +4,7 @@ use redis::{ErrorKind, RedisError};
 use tidegate_core::store_guard::StoreFailure;
 use tidegate_system::sanitize::sanitize;
 
-use super::{StoreError, claim::WRONG_STORE, connection::login_mistake};
+use super::{StoreError, claim::WRONG_STORE, connection::login_error};
 
 /// Messages of Redis and the script for a record that cannot be used, since its key holds something else. Older servers
 /// put other words in front, and the client library separates the first word.
@@ -79,8 +79,8 @@ impl StoreError {
             }
             _ if is_permission_denied(error) => Self::without_permission(&message),
             _ if error.code() == Some("READONLY") => Self::of_replica(),
-            _ => match login_mistake(error) {
-                Some(mistake) => Self::refused(mistake.into()),
+            _ => match login_error(error) {
+                Some(problem) => Self::rejected(problem.into()),
                 None => Self::of_message(&message),
             },
         }
@@ -99,36 +99,36 @@ impl StoreError {
         } else if message.contains("request limits have filled") {
             Self::new(StoreFailure::Full, clean)
         } else if message.contains("OOM") {
-            Self::refused(format!("{FULL}: {clean}"))
+            Self::rejected(format!("{FULL}: {clean}"))
         } else if is_of_a_proxy(message) {
             let reason = format!("the proxy of `store.url` has no answer from its server: {clean}");
             Self::new(StoreFailure::Broken, reason)
         } else {
-            Self::refused(clean)
+            Self::rejected(clean)
         }
     }
 
     fn without_permission(message: &str) -> Self {
         let clean = sanitize(message);
-        Self::refused(format!("the user of `store.url` lacks a permission, see its ACL: {clean}"))
+        Self::rejected(format!("the user of `store.url` lacks a permission, see its ACL: {clean}"))
     }
 
     /// The server is a replica.
     pub(super) fn of_replica() -> Self {
         let reason =
             "the server is a read-only replica: name the primary in `store.url`, or its sentinels";
-        Self::refused(reason.into())
+        Self::rejected(reason.into())
     }
 
     /// The server is part of a cluster, and `store.url` does not say so.
     pub(super) fn of_cluster() -> Self {
         let reason = "the server is part of a Redis Cluster: write `store.url` as redis-cluster://host:port,host:port";
-        Self::refused(reason.into())
+        Self::rejected(reason.into())
     }
 
     /// Whether the server rejects this node's settings, as opposed to being down or temporarily unable to serve.
     pub fn is_misconfiguration(&self) -> bool {
-        self.kind == StoreFailure::Refused && !has_any(&self.detail, &TRANSIENT)
+        self.kind == StoreFailure::Rejected && !has_any(&self.detail, &TRANSIENT)
     }
 
     /// Whether the next call needs another connection.
@@ -151,6 +151,6 @@ mod tests {
         for line in ["ERR unknown", "ERR Connection reset by peer", "upstream failure"] {
             assert_eq!(kind(line), StoreFailure::Broken, "{line}");
         }
-        assert_eq!(kind("ERR unknown command 'EVALSHA'"), StoreFailure::Refused);
+        assert_eq!(kind("ERR unknown command 'EVALSHA'"), StoreFailure::Rejected);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use tidegate_core::{store::CallerBucket, time::Micros};
+use tidegate_core::{store::StoreShard, time::Micros};
 use tidegate_system::clock;
 use tokio::time::{self, Instant};
 
@@ -21,25 +21,25 @@ const IDLE_INTERVAL: Micros = Micros::from_secs(10);
 
 impl RedisStore {
     /// Whether the next probe of a shard should count as a write.
-    pub(super) fn is_heartbeat_due(&self, bucket: CallerBucket, link: &RedisLink) -> bool {
-        let idle_time = self.buckets[bucket.index()].ledger.idle_time(self.clock.now());
+    pub(super) fn is_heartbeat_due(&self, shard: StoreShard, link: &RedisLink) -> bool {
+        let idle_time = self.shards[shard.index()].ledger.idle_time(self.clock.now());
         !self.is_passive && (link.run_id.load().is_empty() || idle_time >= IDLE_INTERVAL)
     }
 
     /// Waits until a running node confirms a shard's marker, or else makes the next call start an epoch.
     pub(super) async fn confirm_marker(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         link: &RedisLink,
     ) -> Result<(), StoreError> {
-        let ledger = &self.buckets[bucket.index()].ledger;
+        let ledger = &self.shards[shard.index()].ledger;
         let [_, own_calls] = ledger.progress(self.clock.now());
         let can_detect_loss = own_calls > 0 || !link.run_id.load().is_empty();
         if can_detect_loss || self.is_passive {
             return Ok(());
         }
 
-        let first = self.peek_marker(bucket, link).await?;
+        let first = self.peek_marker(shard, link).await?;
         // The next call replaces a missing marker, and reports a malformed one.
         let Some(marker) = first.parse() else { return Ok(()) };
 
@@ -47,7 +47,7 @@ impl RedisStore {
         let deadline = Instant::now() + HEARTBEAT_TIMEOUT.saturating_sub(silence);
         while Instant::now() < deadline {
             time::sleep(POLL_INTERVAL).await;
-            if self.peek_marker(bucket, link).await?.last_write > first.last_write {
+            if self.peek_marker(shard, link).await?.last_write > first.last_write {
                 return Ok(());
             }
         }
@@ -59,12 +59,12 @@ impl RedisStore {
     /// Reads a marker over a link that is not yet open to other calls.
     async fn peek_marker(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         link: &RedisLink,
     ) -> Result<StoredMarker, StoreError> {
-        let call = self.script_call(&UPKEEP, bucket, &[], &"read_marker", link);
+        let call = self.script_call(&UPKEEP, shard, &[], &"read_marker", link);
         let response = UPKEEP.send(&link.connection, &call, false).await;
         let marker = response.and_then(|value| Ok(redis::from_redis_value(value)?));
-        marker.map_err(|error| self.handle_probe_error(bucket, &error))
+        marker.map_err(|error| self.handle_probe_error(shard, &error))
     }
 }

@@ -4,7 +4,7 @@ local errors = {}
 for i, command in ipairs(ARGV) do
   local words = {}
   for word in string.gmatch(command, '%S+') do words[#words + 1] = word == 'KEY' and KEYS[2] or word end
-  local is_called, answer = pcall(redis.pcall, unpack(words))
-  errors[i] = not is_called and tostring(answer) or type(answer) == 'table' and answer.err or ''
+  local is_called, reply = pcall(redis.pcall, unpack(words))
+  errors[i] = not is_called and tostring(reply) or type(reply) == 'table' and reply.err or ''
 end
 return errors

@@ -83,7 +83,7 @@ pub(super) async fn connect(
             Err(error) if !is_forbidden(&error.to_string()) => {
                 return Err(StoreError::from_redis(&error));
             }
-            answer => info = answer.ok(),
+            response => info = response.ok(),
         }
         break;
     }
@@ -109,7 +109,8 @@ pub(super) async fn connect(
 
 /// Connects, and selects the database of `store.url`.
 async fn open(server: &RedisEndpoint, within: Duration) -> Result<RedisConnection, StoreError> {
-    let (mut connection, database) = (server.connect(0, within).await?, server.database());
+    let mut connection = server.connect(0, within).await?;
+    let database = server.database();
     if database == 0 {
         return Ok(connection);
     }
@@ -117,7 +118,7 @@ async fn open(server: &RedisEndpoint, within: Duration) -> Result<RedisConnectio
         Ok(()) => Ok(connection),
         Err(error) if is_permission_denied(&error) => Err(lacks(&["+select".into()])),
         Err(error) if error.is_timeout() => Err(StoreFailure::Timeout.into()),
-        Err(error) => Err(StoreError::refused(format!(
+        Err(error) => Err(StoreError::rejected(format!(
             "database {database} of `store.url` cannot be selected ({}): proxies and many hosted services have only \
              database 0",
             sanitize(&error.to_string())
@@ -142,20 +143,20 @@ async fn try_commands(
     let mut missing = Vec::new();
     if role == ServerRole::InCluster {
         for words in [&["CLUSTER", "NODES"][..], &["CLUSTER", "INFO"], &["ASKING"]] {
-            let answer = redis::cmd(words[0]).arg(&words[1..]).exec_async(connection).await;
-            if answer.is_err_and(|error| is_permission_denied(&error)) {
+            let response = redis::cmd(words[0]).arg(&words[1..]).exec_async(connection).await;
+            if response.is_err_and(|error| is_permission_denied(&error)) {
                 missing.push(format!("+{}", words.join("|").to_lowercase()));
             }
         }
     }
-    let answer = match run_inspection(connection, names).await {
+    let response = match run_inspection(connection, names).await {
         // The bucket is moving, or the cluster is down. Its calls will show a missing permission.
         Err(error) if role == ServerRole::InCluster && is_redirect(&error) => {
             run_inspection(connection, None).await
         }
-        answer => answer,
+        response => response,
     };
-    let errors = answer.map_err(|error| no_scripts(&error, names))?;
+    let errors = response.map_err(|error| no_scripts(&error, names))?;
     let Some((time, errors)) = errors.split_first() else {
         return Err(StoreError::unreadable("a script returned nothing".into()));
     };
@@ -165,7 +166,7 @@ async fn try_commands(
         } else if command.contains("PXAT") && error.contains("syntax error") {
             let reason =
                 "the server of `store.url` does not know `SET … PXAT`: use Redis 6.2 or later";
-            return Err(StoreError::refused(reason.into()));
+            return Err(StoreError::rejected(reason.into()));
         } else if is_forbidden(error) {
             // Other errors, such as that of a full server, are not about permissions.
             missing
@@ -198,7 +199,7 @@ fn no_scripts(error: &RedisError, names: Option<&KeyNames>) -> StoreError {
         let on_keys = keys.map(|(namespace, _)| format!(" on keys ~{namespace}:*"));
         lacks(&[format!("+eval and +evalsha{}", on_keys.unwrap_or_default())])
     } else if is_forbidden(&message) {
-        StoreError::refused(format!(
+        StoreError::rejected(format!(
             "the server of `store.url` runs no Lua scripts (EVAL and EVALSHA), which every check needs: {}. \
              If it is a sentinel, write redis-sentinel://",
             sanitize(message.split(", with args").next().unwrap_or_default())
@@ -222,7 +223,7 @@ fn is_forbidden(message: &str) -> bool {
 }
 
 fn lacks(permissions: &[String]) -> StoreError {
-    StoreError::refused(format!(
+    StoreError::rejected(format!(
         "the user of `store.url` lacks the permissions {}: grant them with ACL SETUSER",
         permissions.join(", ")
     ))

@@ -6,14 +6,14 @@
 use parking_lot::Mutex;
 use tidegate_core::{
     ids::StoreEpoch,
-    store::COUNT_MAX,
+    store::MAX_COUNT,
     time::{Micros, MonoTime},
 };
 
-use super::scripts::CALLS_KEPT;
+use super::scripts::CALL_RETENTION;
 
 /// A node forgets its count well before the marker may.
-const REMEMBERED: Micros = Micros(CALLS_KEPT / 2);
+const REMEMBERED: Micros = Micros(CALL_RETENTION / 2);
 
 /// The replies that one node has received from one bucket.
 #[derive(Debug, Default)]
@@ -53,11 +53,11 @@ impl CallLedger {
     /// only one between them.
     pub(super) fn distrust(&self, now: MonoTime, epoch: StoreEpoch) {
         // No marker has this many calls.
-        self.note(now, epoch, COUNT_MAX);
+        self.record(now, epoch, MAX_COUNT);
     }
 
     /// Records a reply. Its `count` is 0 if the call has written nothing.
-    pub(super) fn note(&self, now: MonoTime, epoch: StoreEpoch, count: u64) {
+    pub(super) fn record(&self, now: MonoTime, epoch: StoreEpoch, count: u64) {
         let mut counts = self.0.lock();
         if epoch.0 > counts.epoch {
             *counts = ReceivedCounts { epoch: epoch.0, ..ReceivedCounts::default() };
@@ -78,7 +78,7 @@ impl CallLedger {
         } else {
             // Calls that were under way have made up for the lost ones, so the count alone would not show the loss.
             // No marker has this many, so the next call begins an epoch.
-            counts.highest = COUNT_MAX;
+            counts.highest = MAX_COUNT;
         }
     }
 }
@@ -90,7 +90,7 @@ mod tests {
     fn after(replies: &[(u64, u64)]) -> CallLedger {
         let ledger = CallLedger::default();
         for (epoch, count) in replies {
-            ledger.note(MonoTime(0), StoreEpoch(*epoch), *count);
+            ledger.record(MonoTime(0), StoreEpoch(*epoch), *count);
         }
         ledger
     }
@@ -104,16 +104,17 @@ mod tests {
     #[test]
     fn a_count_that_repeats_demands_a_new_epoch_once() {
         let lost = [(7, 1), (7, 2), (7, 3), (7, 2), (7, 4)];
-        assert_eq!(after(&lost).progress(MonoTime(0)), [7, COUNT_MAX]);
+        assert_eq!(after(&lost).progress(MonoTime(0)), [7, MAX_COUNT]);
         let healed = [&lost[..], &[(8, 1), (7, 5), (7, 1)]].concat();
         assert_eq!(after(&healed).progress(MonoTime(0)), [8, 1]);
     }
 
     #[test]
     fn an_idle_node_forgets_its_count_before_the_marker_does() {
-        let (ledger, later) = (after(&[(7, 1)]), MonoTime(CALLS_KEPT * 3 / 4));
+        let ledger = after(&[(7, 1)]);
+        let later = MonoTime(CALL_RETENTION * 3 / 4);
         assert_eq!(ledger.progress(later), [7, 0]);
-        ledger.note(later, StoreEpoch(7), 1);
+        ledger.record(later, StoreEpoch(7), 1);
         assert_eq!(ledger.progress(later), [7, 1]);
     }
 }

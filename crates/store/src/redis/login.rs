@@ -19,7 +19,7 @@ use super::{
 };
 
 /// Bytes of a file with a URL or a password, at most. Redis accepts no longer password.
-const FILE_BYTES_MAX: usize = 16_384;
+const MAX_FILE_BYTES: usize = 16_384;
 
 /// The reason that Redis credentials cannot be loaded. Messages never contain them.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum LoginFileError {
     #[error("cannot be read: {0}")]
     Read(io::Error),
     /// The file exceeds 16 KiB.
-    #[error("has more than {FILE_BYTES_MAX} bytes")]
+    #[error("has more than {MAX_FILE_BYTES} bytes")]
     TooLarge,
     /// The file contains only whitespace.
     #[error("is empty")]
@@ -267,9 +267,9 @@ fn read_url(file: &Path) -> Result<RedisUrl, LoginError> {
 fn read_text(file: &Path) -> Result<String, LoginFileError> {
     let mut bytes = Vec::new();
     File::open(file)
-        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
         .map_err(LoginFileError::Read)?;
-    if bytes.len() > FILE_BYTES_MAX {
+    if bytes.len() > MAX_FILE_BYTES {
         return Err(LoginFileError::TooLarge);
     }
     match std::str::from_utf8(bytes.trim_ascii()) {

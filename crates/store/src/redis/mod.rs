@@ -20,7 +20,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use redis::{Cmd, FromRedisValue, RedisResult, ToRedisArgs, Value};
 use tidegate_core::{
     ids::{Caller, StoreEpoch},
-    store::{BUCKETS, CallerBucket, StoreCommand, StoreReply},
+    store::{STORE_SHARDS, StoreCommand, StoreReply, StoreShard},
     store_guard::{CallAdmissionSettings, CallAdmissionStatus, StoreFailure},
     time::{MonoTime, StoreTime},
 };
@@ -64,6 +64,7 @@ mod cluster;
 mod connection;
 mod directory;
 mod error;
+mod fast_path;
 mod heartbeat;
 mod info;
 mod inspect;
@@ -89,7 +90,6 @@ mod stream;
 mod tls;
 mod two_phase;
 mod url;
-mod usual;
 
 /// Where Redis is, and how it is used.
 #[derive(Clone)]
@@ -111,8 +111,8 @@ impl RedisSettings {
     }
 
     /// How many buckets the callers are divided into.
-    const fn buckets(&self) -> usize {
-        if self.url.is_spread() { BUCKETS } else { 1 }
+    const fn shards(&self) -> usize {
+        if self.url.is_spread() { STORE_SHARDS } else { 1 }
     }
 
     /// Creates the circuit breaker and the concurrency limit of one server.
@@ -146,9 +146,8 @@ impl Topology {
     fn new(settings: &RedisSettings, clock: SystemClock) -> Self {
         let (RedisUrl { servers, login }, tls) = (settings.url.clone(), settings.tls.clone());
         let new_server = |_| Arc::new(Server::new(settings.new_guard(clock)));
-        let found_by = |locator| {
-            Self::At(Box::new(locator), (0..settings.buckets()).map(new_server).collect())
-        };
+        let found_by =
+            |locator| Self::At(Box::new(locator), (0..settings.shards()).map(new_server).collect());
         let at = |server| found_by(ServerLocator::At(server));
         match servers {
             RedisServers::Server { host, port } => {
@@ -172,9 +171,9 @@ pub struct RedisStore {
     settings: RedisSettings,
     claim: StoreClaim,
     /// The shards in which probes have found a foreign claim.
-    rejections: Mutex<BTreeMap<CallerBucket, StoreError>>,
+    rejections: Mutex<BTreeMap<StoreShard, StoreError>>,
     topology: Topology,
-    buckets: Box<[Bucket]>,
+    shards: Box<[RedisShard]>,
     /// Names this run of the node in markers.
     node: [u8; NODE_BYTES as usize],
     has_worked: AtomicBool,
@@ -193,7 +192,7 @@ enum Topology {
 }
 
 /// A part of the callers whose keys are on one server.
-struct Bucket {
+struct RedisShard {
     names: KeyNames,
     /// Its slot in a Redis Cluster.
     slot: u16,
@@ -236,17 +235,17 @@ impl ScriptCall<'_> {
 
 impl RedisStore {
     fn new(settings: RedisSettings, claim: StoreClaim, clock: SystemClock) -> Self {
-        let bucket = |number| {
-            let names = KeyNames::new(&settings.namespace, CallerBucket(number as u16));
-            Bucket {
+        let shard = |number| {
+            let names = KeyNames::new(&settings.namespace, StoreShard(number as u16));
+            RedisShard {
                 slot: cluster::slot_of(&names.marker),
                 names,
                 ledger: CallLedger::default(),
-                queue: CommandQueue::new(settings.buckets()),
+                queue: CommandQueue::new(settings.shards()),
             }
         };
         Self {
-            buckets: (0..settings.buckets()).map(bucket).collect(),
+            shards: (0..settings.shards()).map(shard).collect(),
             topology: Topology::new(&settings, clock),
             settings,
             claim,
@@ -279,54 +278,53 @@ impl RedisStore {
     /// Carries out one command. Callers must bound how many run at a time, by [`Store::admit`]. A command over several
     /// buckets passes the servers' guards by itself.
     pub async fn call(self: &Arc<Self>, command: &StoreCommand) -> CallStatus {
-        match self.bucket_of(command) {
+        match self.store_shard_of(command) {
             // Checks must not wait for merges, and a reading of the clock not for checks.
-            Some(bucket) if call::has_merges(command) || command.operations.is_empty() => {
-                CallStatus::Finished(Box::pin(self.step(bucket, command)).await)
+            Some(shard) if call::has_merges(command) || command.operations.is_empty() => {
+                CallStatus::Finished(Box::pin(self.step(shard, command)).await)
             }
-            Some(bucket) => self.step_in_batch(bucket, command, self.settings.timeout()).await,
+            Some(shard) => self.step_in_batch(shard, command, self.settings.timeout()).await,
             None => CallStatus::Finished(Box::pin(self.apply_two_phase(command)).await),
         }
     }
 
     /// The clock of the first server that answers its probes.
     pub async fn read_clock(&self) -> Result<StoreTime, StoreError> {
-        let is_up = |bucket: &_| self.server_of(*bucket).is_ok_and(|server| server.is_reachable());
-        let bucket = self.all_buckets().find(is_up).unwrap_or_default();
-        Ok(self.empty_step(bucket).await?.now())
+        let is_up = |shard: &_| self.server_of(*shard).is_ok_and(|server| server.is_reachable());
+        let shard = self.all_shards().find(is_up).unwrap_or_default();
+        Ok(self.empty_step(shard).await?.now())
     }
 
     /// Carries out a command in a call of its own.
     async fn step(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
         let until = Instant::now() + self.settings.timeout();
-        let results = time::timeout_at(until, self.steps(bucket, &[command], until)).await;
+        let results = time::timeout_at(until, self.steps(shard, &[command], until)).await;
         results.map_err(|_| StoreFailure::Timeout)??.swap_remove(0)
     }
 
     /// Carries out commands in one call, on the server that has their bucket.
     async fn steps(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         commands: &[&StoreCommand],
         until: Instant,
     ) -> Result<StepResults, StoreError> {
         let steps = StepCall::new(commands);
-        let call =
-            ScriptCall { script: &STEP, build: &|link| self.step_call(bucket, &steps, link) };
-        let results = self.read_steps(bucket, &steps, &self.send(bucket, &call, until).await?)?;
+        let call = ScriptCall { script: &STEP, build: &|link| self.step_call(shard, &steps, link) };
+        let results = self.read_steps(shard, &steps, &self.send(shard, &call, until).await?)?;
         // A command's own error may show that the server has become a replica.
         if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
-            self.server_of(bucket).iter().for_each(|server| server.handle_command_failure(error));
+            self.server_of(shard).iter().for_each(|server| server.handle_command_failure(error));
         }
         Ok(results)
     }
 
-    fn step_call(&self, bucket: CallerBucket, steps: &StepCall<'_>, link: &RedisLink) -> Cmd {
-        let Bucket { names, ledger, .. } = &self.buckets[bucket.index()];
+    fn step_call(&self, shard: StoreShard, steps: &StepCall<'_>, link: &RedisLink) -> Cmd {
+        let RedisShard { names, ledger, .. } = &self.shards[shard.index()];
         let progress @ [newest_epoch, _] = ledger.progress(self.clock.now());
         let sender = Sender {
             node: &self.node,
@@ -336,7 +334,7 @@ impl RedisStore {
         };
 
         let mut call = steps.build(names, link, &sender);
-        if steps.is_empty() && self.is_heartbeat_due(bucket, link) {
+        if steps.is_empty() && self.is_heartbeat_due(shard, link) {
             call.arg("heartbeat");
         }
         call
@@ -344,37 +342,38 @@ impl RedisStore {
 
     fn read_steps(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         steps: &StepCall<'_>,
-        answer: &Value,
+        response: &Value,
     ) -> Result<StepResults, StoreError> {
-        let reply = steps.read(answer)?;
-        self.buckets[bucket.index()].ledger.note(self.clock.now(), reply.epoch, reply.calls);
+        let reply = steps.read(response)?;
+        self.shards[shard.index()].ledger.record(self.clock.now(), reply.epoch, reply.calls);
         Ok(reply.results)
     }
 
     /// Runs an operation of `upkeep.lua` on the server that has a bucket. `keys` follow the marker.
     async fn upkeep<T: FromRedisValue>(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        self.run(&UPKEEP, bucket, keys, arguments).await
+        self.run(&UPKEEP, shard, keys, arguments).await
     }
 
     /// Runs a script other than the step on the server that has a bucket. `keys` follow the marker.
     async fn run<T: FromRedisValue>(
         &self,
         script: &LuaScript,
-        bucket: CallerBucket,
+        shard: StoreShard,
         keys: &[Vec<u8>],
         arguments: impl ToRedisArgs + Sync,
     ) -> Result<T, StoreError> {
-        let build = |link: &RedisLink| self.script_call(script, bucket, keys, &arguments, link);
-        let (call, within) = (ScriptCall { script, build: &build }, self.settings.timeout());
+        let build = |link: &RedisLink| self.script_call(script, shard, keys, &arguments, link);
+        let call = ScriptCall { script, build: &build };
+        let within = self.settings.timeout();
         let until = Instant::now() + PROBE_TIMEOUT.max(within);
-        let response = time::timeout_at(until, self.send(bucket, &call, until)).await;
+        let response = time::timeout_at(until, self.send(shard, &call, until)).await;
         let response = response.map_err(|_| StoreFailure::Timeout)??;
         T::from_redis_value(response).map_err(|error| StoreError::from_redis(&error.into()))
     }
@@ -382,12 +381,12 @@ impl RedisStore {
     fn script_call(
         &self,
         script: &LuaScript,
-        bucket: CallerBucket,
+        shard: StoreShard,
         keys: &[Vec<u8>],
         arguments: &impl ToRedisArgs,
         link: &RedisLink,
     ) -> Cmd {
-        let names = &self.buckets[bucket.index()].names;
+        let names = &self.shards[shard.index()].names;
         let mut call = script.call(1 + keys.len() + usize::from(!link.has_time), 0);
         call.arg(&names.marker).arg(keys).arg((!link.has_time).then_some(&names.clock));
         call.arg(self.claim.as_bytes()).arg(arguments);
@@ -397,40 +396,40 @@ impl RedisStore {
     /// Sends a call to the server that has a bucket, no later than `until`. The wait for the reply is unbounded.
     async fn send(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         call: &ScriptCall<'_>,
         until: Instant,
     ) -> Result<Value, StoreError> {
         match &self.topology {
             Topology::At(_, servers) => {
-                let answer = call.send(&servers[bucket.index()], false, until).await?;
-                answer.map_err(|_| StoreError::of_cluster())
+                let response = call.send(&servers[shard.index()], false, until).await?;
+                response.map_err(|_| StoreError::of_cluster())
             }
             // Boxed, since it would make the future of every call large.
             Topology::Cluster(cluster) => {
-                Box::pin(cluster.send(self.buckets[bucket.index()].slot, call, until)).await
+                Box::pin(cluster.send(self.shards[shard.index()].slot, call, until)).await
             }
         }
     }
 
     // -- buckets and servers
 
-    fn all_buckets(&self) -> impl Iterator<Item = CallerBucket> + use<> {
-        (0..self.buckets.len() as u16).map(CallerBucket)
+    fn all_shards(&self) -> impl Iterator<Item = StoreShard> + use<> {
+        (0..self.shards.len() as u16).map(StoreShard)
     }
 
     /// The bucket of all callers of a command; `None` if there are several.
-    fn bucket_of(&self, command: &StoreCommand) -> Option<CallerBucket> {
-        let count = self.buckets.len();
-        let mut buckets = command.operations.iter().map(|o| CallerBucket::of(o.key.caller, count));
-        let first = buckets.next().unwrap_or_default();
-        buckets.all(|bucket| bucket == first).then_some(first)
+    fn store_shard_of(&self, command: &StoreCommand) -> Option<StoreShard> {
+        let count = self.shards.len();
+        let mut shards = command.operations.iter().map(|o| StoreShard::of(o.key.caller, count));
+        let first = shards.next().unwrap_or_default();
+        shards.all(|shard| shard == first).then_some(first)
     }
 
-    fn server_of(&self, bucket: CallerBucket) -> Result<Arc<Server>, StoreError> {
+    fn server_of(&self, shard: StoreShard) -> Result<Arc<Server>, StoreError> {
         match &self.topology {
-            Topology::At(_, servers) => Ok(Arc::clone(&servers[bucket.index()])),
-            Topology::Cluster(cluster) => cluster.owner(self.buckets[bucket.index()].slot),
+            Topology::At(_, servers) => Ok(Arc::clone(&servers[shard.index()])),
+            Topology::Cluster(cluster) => cluster.owner(self.shards[shard.index()].slot),
         }
     }
 
@@ -457,12 +456,12 @@ impl RedisStore {
     ///
     /// Why the command cannot be sent to any server.
     pub(super) fn access(&self, command: &StoreCommand) -> Result<Option<StoreAccess>, StoreError> {
-        self.bucket_of(command).map(|bucket| Ok(self.server_of(bucket)?.access())).transpose()
+        self.store_shard_of(command).map(|shard| Ok(self.server_of(shard)?.access())).transpose()
     }
 
     /// The guard of the server that has a caller's records.
     pub(super) fn access_of(&self, caller: Caller) -> Result<StoreAccess, StoreError> {
-        Ok(self.server_of(CallerBucket::of(caller, self.buckets.len()))?.access())
+        Ok(self.server_of(StoreShard::of(caller, self.shards.len()))?.access())
     }
 
     /// The state of all guards together: open if one is, and the sums of their counts.
@@ -498,10 +497,11 @@ impl RedisStore {
             Topology::At(_, servers) => servers,
             Topology::Cluster(cluster) => return cluster.unavailable(),
         };
-        let (down, all) = (servers.iter().filter(|s| !s.is_reachable()).count(), servers.len());
+        let down = servers.iter().filter(|s| !s.is_reachable()).count();
+        let all = servers.len();
         let summary = (down > 0 && all > 1).then(|| {
-            let why = self.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
-            format!("{down} of {all} buckets of callers behind the proxy cannot be used: {why}")
+            let reason = self.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
+            format!("{down} of {all} buckets of callers behind the proxy cannot be used: {reason}")
         });
         summary.into_iter().collect()
     }
@@ -522,16 +522,16 @@ impl RedisStore {
     }
 
     /// The newest epochs of its buckets, as far as servers have answered.
-    pub fn epochs(&self) -> impl Iterator<Item = (CallerBucket, StoreEpoch)> {
-        let buckets = self.all_buckets().zip(&self.buckets);
-        buckets.filter_map(|(number, bucket)| Some((number, bucket.ledger.epoch()?)))
+    pub fn epochs(&self) -> impl Iterator<Item = (StoreShard, StoreEpoch)> {
+        let shards = self.all_shards().zip(&self.shards);
+        shards.filter_map(|(number, shard)| Some((number, shard.ledger.epoch()?)))
     }
 
     /// Identifies the store by the epoch of its first bucket, which is the microsecond in which that began. `None` while
     /// its server cannot be reached.
     pub fn identity(&self) -> Option<String> {
-        self.server_of(CallerBucket::ALL).ok().filter(|server| server.is_reachable())?;
-        let epoch = self.buckets[0].ledger.epoch()?;
+        self.server_of(StoreShard::ALL).ok().filter(|server| server.is_reachable())?;
+        let epoch = self.shards[0].ledger.epoch()?;
         Some(identity_of(&[&self.settings.namespace, &epoch.0.to_string()]))
     }
 

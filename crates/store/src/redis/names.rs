@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use tidegate_core::{
     ids::{Key, LimitId},
-    store::{BUCKETS, CallerBucket, RequestId},
+    store::{RequestId, STORE_SHARDS, StoreShard},
 };
 
 use crate::directory::CallerSlice;
@@ -25,7 +25,7 @@ impl PartNumber {
 
     /// The hash that has a key's record.
     pub(super) fn of(key: &Key) -> Self {
-        let part = CallerBucket::of(key.caller, 1 << PART_BITS);
+        let part = StoreShard::of(key.caller, 1 << PART_BITS);
         Self(u64::from(key.limit.0) << PART_BITS | u64::from(part.0))
     }
 
@@ -51,7 +51,7 @@ impl PartNumber {
 ///
 /// Their slots are about evenly spaced, which balances a cluster whose primaries own equal slot ranges. They also
 /// balance the example proxies in `config/`. Version 0.2 used all of them, so every shard detects data in that format.
-const HASH_TAGS: [&str; BUCKETS] = [
+const HASH_TAGS: [&str; STORE_SHARDS] = [
     "0", "30-part", "4-part", "20-part", "24-part", "22-part", "23-part", "17-part", "13-part",
     "10-part", "14-part", "45-part", "44-part", "42-part", "46-part", "2-part",
 ];
@@ -60,9 +60,9 @@ const HASH_TAGS: [&str; BUCKETS] = [
 ///
 /// # Panics
 ///
-/// If the shard's index is not below [`BUCKETS`].
-pub const fn hash_tag(bucket: CallerBucket) -> &'static str {
-    HASH_TAGS[bucket.index()]
+/// If the shard's index is not below [`STORE_SHARDS`].
+pub const fn hash_tag(shard: StoreShard) -> &'static str {
+    HASH_TAGS[shard.index()]
 }
 
 /// Builds the names of one bucket's keys.
@@ -78,8 +78,8 @@ pub(super) struct KeyNames {
 }
 
 impl KeyNames {
-    pub(super) fn new(namespace: &str, bucket: CallerBucket) -> Self {
-        let prefix = format!("{namespace}:{{{}}}", hash_tag(bucket));
+    pub(super) fn new(namespace: &str, shard: StoreShard) -> Self {
+        let prefix = format!("{namespace}:{{{}}}", hash_tag(shard));
         let [marker, parts, clock] = ["epoch", "parts", "clock"].map(|end| prefix.clone() + end);
         Self { prefix, marker, parts, clock }
     }
@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn the_keys_of_a_bucket_have_one_tag() {
         let key = Key { caller: Caller([0x1_8002 << 32, 2]), limit: LimitId(3) };
-        let (names, part) = (KeyNames::new("a", CallerBucket::ALL), PartNumber::of(&key));
+        let names = KeyNames::new("a", StoreShard::ALL);
+        let part = PartNumber::of(&key);
         assert_eq!((&*names.marker, &*names.parts), ("a:{0}epoch", "a:{0}parts"));
         assert_eq!((&*names.part(part), part.limit()), (&b"a:{0}000000018002"[..], key.limit));
         assert!(names.request(&key, &RequestId([5, 6])).starts_with("a:{0}"));
@@ -139,14 +140,14 @@ mod tests {
 
     #[test]
     fn servers_with_equal_ranges_of_slots_get_equal_parts() {
-        for servers in 2..=BUCKETS {
-            let mut buckets = vec![0_usize; servers];
-            for bucket in 0..BUCKETS {
-                let marker = KeyNames::new("a", CallerBucket(bucket as u16)).marker;
-                buckets[usize::from(slot_of(&marker)) * servers / SLOTS] += 1;
+        for servers in 2..=STORE_SHARDS {
+            let mut shards = vec![0_usize; servers];
+            for shard in 0..STORE_SHARDS {
+                let marker = KeyNames::new("a", StoreShard(shard as u16)).marker;
+                shards[usize::from(slot_of(&marker)) * servers / SLOTS] += 1;
             }
-            let max = BUCKETS.div_ceil(servers);
-            assert!(buckets.iter().all(|count| *count <= max), "{buckets:?}");
+            let max = STORE_SHARDS.div_ceil(servers);
+            assert!(shards.iter().all(|count| *count <= max), "{shards:?}");
         }
     }
 }

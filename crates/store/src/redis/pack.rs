@@ -4,7 +4,7 @@ use rmp::{
     Marker, decode,
     encode::{self, ByteBuf},
 };
-use tidegate_core::store::COUNT_MAX;
+use tidegate_core::store::MAX_COUNT;
 
 /// Writes values one after the other.
 pub(super) struct Packer(ByteBuf);
@@ -25,10 +25,10 @@ impl Packer {
         self.0.as_mut_vec().extend_from_slice(bytes);
     }
 
-    /// Writes numbers, each at most [`COUNT_MAX`]: Lua has no larger whole numbers.
+    /// Writes numbers, each at most [`MAX_COUNT`]: Lua has no larger whole numbers.
     pub(super) fn numbers(&mut self, numbers: &[u64]) {
         for number in numbers {
-            let Ok(_) = encode::write_uint(&mut self.0, COUNT_MAX.min(*number));
+            let Ok(_) = encode::write_uint(&mut self.0, MAX_COUNT.min(*number));
         }
     }
 

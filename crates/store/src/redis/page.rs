@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::Value;
 use tidegate_core::{
     ids::{Caller, Key, LimitId},
-    store::{CallerBucket, PageRequest, Record, RecordPage},
+    store::{PageRequest, Record, RecordPage, StoreShard},
 };
 use tokio::time;
 
@@ -13,7 +13,7 @@ use super::{RedisStore, StoreError, names::PartNumber, record::read_record};
 use crate::{StoreWarning, directory::CallerSlice};
 
 /// The most hashes of one page.
-pub(super) const PARTS_MAX: usize = 128;
+pub(super) const MAX_PARTS: usize = 128;
 /// Beyond this many hashes of a limit, filtering their list costs more than trying every hash of a slice.
 const MAX_FILTERED_PARTS: usize = 1_024;
 /// A cursor is the number of a hash, and in this many further bits the cursor of `HSCAN` within it.
@@ -39,22 +39,22 @@ impl RedisStore {
     pub async fn read_page(&self, request: PageRequest) -> Result<RecordPage, StoreError> {
         let PageRequest { cursor, limit } = request;
         let mut page = RecordPage { records: Vec::new(), next: Some(cursor) };
-        let mut bucket = (cursor >> WITHIN_BITS) as usize % self.buckets.len();
+        let mut shard = (cursor >> WITHIN_BITS) as usize % self.shards.len();
         let mut seen = 0;
         while let Some(from) = page.next {
-            let found = match Box::pin(self.scan(CallerBucket(bucket as u16), from, limit)).await {
+            let found = match Box::pin(self.scan(StoreShard(shard as u16), from, limit)).await {
                 Ok(found) => found,
                 Err(error) if from == cursor => return Err(error),
                 Err(_) => break,
             };
             seen += found.records.len();
-            page.records.extend(found.records.into_iter().filter(|(_, r)| r.quantity > 0));
-            bucket += 1;
-            let next_bucket =
-                (bucket < self.buckets.len()).then_some((bucket as u64) << WITHIN_BITS);
-            page.next = found.next.or(next_bucket);
+            page.records.extend(found.records.into_iter().filter(|(_, r)| r.quota > 0));
+            shard += 1;
+            let following_shard =
+                (shard < self.shards.len()).then_some((shard as u64) << WITHIN_BITS);
+            page.next = found.next.or(following_shard);
             // Small buckets share a page, since a slow sweep pauses after each.
-            if found.next.is_some() || seen >= PARTS_MAX {
+            if found.next.is_some() || seen >= MAX_PARTS {
                 break;
             }
         }
@@ -66,22 +66,22 @@ impl RedisStore {
     /// A record with many holds or a long log has only the hold that ends first, and the latest use.
     async fn scan(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         cursor: u64,
         limit: Option<LimitId>,
     ) -> Result<RecordPage, StoreError> {
         let first = PartNumber(cursor >> WITHIN_BITS);
-        let parts = self.list_parts(bucket, first, limit).await?;
+        let parts = self.list_parts(shard, first, limit).await?;
         let Some(last) = parts.last() else { return Ok(RecordPage::default()) };
         let within = if parts[0] == first { cursor % (1 << WITHIN_BITS) } else { 0 };
         let PartRecords { records, finished, within } =
-            self.read_parts(bucket, &parts, within, true).await?;
+            self.read_parts(shard, &parts, within, true).await?;
         let next = match parts.get(finished) {
             Some(_) if within >= 1 << WITHIN_BITS => return Err(unreadable()),
             Some(part) => Some(part.0 << WITHIN_BITS | within),
-            None if parts.len() < PARTS_MAX => None,
+            None if parts.len() < MAX_PARTS => None,
             // The next number of the same bucket.
-            None => (last.0 + self.buckets.len() as u64).checked_mul(1 << WITHIN_BITS),
+            None => (last.0 + self.shards.len() as u64).checked_mul(1 << WITHIN_BITS),
         };
         Ok(RecordPage { records, next })
     }
@@ -91,14 +91,13 @@ impl RedisStore {
     /// If the hashes `are_listed`, those that are missing leave the bucket's list.
     pub(super) async fn read_parts(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         parts: &[PartNumber],
         within: u64,
         are_listed: bool,
     ) -> Result<PartRecords, StoreError> {
         let arguments = ("read_parts", parts.len(), within, RecordPage::KEYS, are_listed);
-        let reply: Vec<Value> =
-            self.upkeep(bucket, &self.keys_of(bucket, parts), arguments).await?;
+        let reply: Vec<Value> = self.upkeep(shard, &self.keys_of(shard, parts), arguments).await?;
         let [Value::Int(finished), within, found @ ..] = &*reply else { return Err(unreadable()) };
         let mut records = Vec::with_capacity(found.len() / 3);
         for triple in found.chunks(3) {
@@ -119,14 +118,14 @@ impl RedisStore {
     /// The numbers of a bucket's next hashes, from `first` on.
     async fn list_parts(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         first: PartNumber,
         limit: Option<LimitId>,
     ) -> Result<Vec<PartNumber>, StoreError> {
         // The list is sorted by limit, so other limits' hashes cost nothing.
         let range = PartNumber::range(limit);
-        let arguments = ("list_parts", first.0.max(range.start), range.end - 1, PARTS_MAX);
-        let numbers: Vec<u64> = self.upkeep(bucket, &self.keys_of(bucket, &[]), arguments).await?;
+        let arguments = ("list_parts", first.0.max(range.start), range.end - 1, MAX_PARTS);
+        let numbers: Vec<u64> = self.upkeep(shard, &self.keys_of(shard, &[]), arguments).await?;
         let is_sound = numbers.iter().all(|number| range.contains(number));
         is_sound.then(|| numbers.into_iter().map(PartNumber).collect()).ok_or_else(unreadable)
     }
@@ -134,7 +133,7 @@ impl RedisStore {
     /// The hashes that may hold a limit's records in a slice.
     pub(super) async fn slice_parts(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         limit: LimitId,
         slice: CallerSlice,
     ) -> Result<Vec<PartNumber>, StoreError> {
@@ -148,7 +147,7 @@ impl RedisStore {
         let last = PartNumber::range(Some(limit)).end - 1;
         let arguments = ("list_slice", parts[0].0, last, CallerSlice::COUNT, MAX_FILTERED_PARTS);
         let listed: Option<Vec<u64>> =
-            self.upkeep(bucket, &self.keys_of(bucket, &[]), arguments).await?;
+            self.upkeep(shard, &self.keys_of(shard, &[]), arguments).await?;
         if let Some(listed) = listed {
             parts.retain(|part| listed.contains(&part.0));
         }
@@ -156,8 +155,8 @@ impl RedisStore {
     }
 
     /// The names of a bucket's list of hashes, and of some hashes.
-    fn keys_of(&self, bucket: CallerBucket, parts: &[PartNumber]) -> Vec<Vec<u8>> {
-        let names = &self.buckets[bucket.index()].names;
+    fn keys_of(&self, shard: StoreShard, parts: &[PartNumber]) -> Vec<Vec<u8>> {
+        let names = &self.shards[shard.index()].names;
         let hashes = parts.iter().map(|part| names.part(*part));
         [names.parts.clone().into_bytes()].into_iter().chain(hashes).collect()
     }
@@ -182,18 +181,18 @@ impl RedisStore {
     ///
     /// The first failure. The keys of other buckets are deleted all the same.
     pub async fn remove_keys(&self) -> Result<(), StoreError> {
-        let remove = async |bucket: CallerBucket| {
+        let remove = async |shard: StoreShard| {
             let mut first = PartNumber(0);
             loop {
-                let parts = self.list_parts(bucket, first, None).await?;
+                let parts = self.list_parts(shard, first, None).await?;
                 let Some(last) = parts.last() else { break };
                 first = PartNumber(last.0 + 1);
-                self.upkeep::<u64>(bucket, &self.keys_of(bucket, &parts), ("remove", 2)).await?;
+                self.upkeep::<u64>(shard, &self.keys_of(shard, &parts), ("remove", 2)).await?;
             }
-            let names = &self.buckets[bucket.index()].names;
+            let names = &self.shards[shard.index()].names;
             let rest = [names.secret(), names.parts.clone()].map(String::into_bytes);
-            self.upkeep::<u64>(bucket, &rest, ("remove", 0)).await.map(drop)
+            self.upkeep::<u64>(shard, &rest, ("remove", 0)).await.map(drop)
         };
-        futures_util::future::join_all(self.all_buckets().map(remove)).await.into_iter().collect()
+        futures_util::future::join_all(self.all_shards().map(remove)).await.into_iter().collect()
     }
 }

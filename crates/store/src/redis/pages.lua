@@ -7,7 +7,7 @@ local LOG_SHIFT, LOG_PAGES = 3, 4
 -- begins with a byte that is rare.
 local HOLDS_LETTER, HOLD_FIELDS, HOLD_BYTES = 'h', '<I7I7I7I7I7BI7', 43
 -- A use in a log: time, amount.
-local LOG_LETTER, USE_FIELDS, USE_BYTES = 'l', '<I7I7', 14
+local LOG_LETTER, USAGE_FIELDS, USAGE_BYTES = 'l', '<I7I7', 14
 
 -- The field of a page, in the hash of its record.
 local function page_field(caller, letter, number)

@@ -8,7 +8,7 @@ end
 -- When a record expires, in seconds since 1970; nil if these bytes are no record of this version.
 local function expiry_of(value)
   local kind = #value > 5 and string.byte(value)
-  if kind == PLAIN or kind == PLAIN_BUCKET or kind == NOTE then
+  if kind == COMPACT or kind == COMPACT_BUCKET or kind == ANNOTATION then
     return (struct.unpack('>I4', value, 2))
   end
   local is_parsed, _, version, seconds = pcall(cmsgpack.unpack_limit, value, 2)

@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::{join_all, try_join_all};
 use tidegate_core::{
-    store::{CallerBucket, StoreCommand},
+    store::{StoreCommand, StoreShard},
     store_guard::StoreFailure,
     time::Micros,
 };
@@ -31,11 +31,11 @@ pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
 /// How long a connection or a probe may take.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to connect, to inspect the server and to probe it for the first time: about ten round trips.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const MAX_CONNECT: Duration = Duration::from_secs(10);
 /// Probes between two readings of the server's memory and settings: about two seconds.
-const PROBES_PER_LOOK: u32 = 8;
+const PROBES_PER_INSPECTION: u32 = 8;
 /// Probes between two queries of the sentinels: about a second.
-const PROBES_PER_QUESTION: u32 = 4;
+const PROBES_PER_QUERY: u32 = 4;
 /// The buckets behind a proxy fail and return together. For this long, one line in the log stands for all.
 const ONE_LINE_FOR: Micros = Micros::from_secs(2);
 
@@ -44,7 +44,7 @@ const ONE_LINE_FOR: Micros = Micros::from_secs(2);
 struct ProbeState {
     probes: u32,
     /// The `run_id` under which each of its buckets was last read.
-    read_under: BTreeMap<CallerBucket, Arc<String>>,
+    read_under: BTreeMap<StoreShard, Arc<String>>,
 }
 
 impl RedisStore {
@@ -57,7 +57,8 @@ impl RedisStore {
     ) {
         let mut every = time::interval(PROBE_EVERY);
         every.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
-        let (mut state, mut logged) = (ProbeState::default(), None);
+        let mut state = ProbeState::default();
+        let mut logged = None;
         loop {
             tokio::select! {
                 () = server.wake.notified() => {}
@@ -67,12 +68,12 @@ impl RedisStore {
                 return;
             }
             // A probe of an open connection is up to four calls.
-            let usual = PROBE_TIMEOUT.max(4 * self.settings.timeout());
-            let most = if server.is_reachable() { usual } else { CONNECT_MAX };
-            let probe = time::timeout(most, Box::pin(self.probe(server, locator, &mut state)));
+            let fast_path = PROBE_TIMEOUT.max(4 * self.settings.timeout());
+            let max = if server.is_reachable() { fast_path } else { MAX_CONNECT };
+            let probe = time::timeout(max, Box::pin(self.probe(server, locator, &mut state)));
             let mut result = probe.await.unwrap_or(Err(StoreFailure::Timeout.into()));
             if let Ok(manager) = &result
-                && state.probes.is_multiple_of(PROBES_PER_QUESTION)
+                && state.probes.is_multiple_of(PROBES_PER_QUERY)
                 && Box::pin(locator.has_moved(&manager.server)).await
             {
                 result = Err(primary_moved());
@@ -96,21 +97,21 @@ impl RedisStore {
         locator: &ServerLocator,
         state: &mut ProbeState,
     ) -> Result<Arc<ConnectionManager>, StoreError> {
-        let is_here = |bucket: &CallerBucket| {
-            self.server_of(*bucket).is_ok_and(|owner| Arc::ptr_eq(&owner, server))
+        let is_here = |shard: &StoreShard| {
+            self.server_of(*shard).is_ok_and(|owner| Arc::ptr_eq(&owner, server))
         };
-        let buckets: Vec<_> = self.all_buckets().filter(is_here).collect();
+        let shards: Vec<_> = self.all_shards().filter(is_here).collect();
         let manager = if let Ok(manager) = server.manager() {
             manager
         } else {
             state.probes = 0;
-            Arc::new(Box::pin(self.connect(locator, &buckets)).await?)
+            Arc::new(Box::pin(self.connect(locator, &shards)).await?)
         };
         let link = manager.link().await?;
 
         // A demotion must be noticed at once, whereas settings and memory can wait.
         let findings = &manager.findings;
-        if state.probes.is_multiple_of(PROBES_PER_LOOK) {
+        if state.probes.is_multiple_of(PROBES_PER_INSPECTION) {
             let info = if findings.has_info { link.read_info().await? } else { String::new() };
             *server.status.lock() = ServerStatus::parse(&info);
         } else if findings.has_run_id {
@@ -118,7 +119,7 @@ impl RedisStore {
         }
 
         if !server.is_reachable() {
-            try_join_all(buckets.iter().map(|bucket| self.confirm_marker(*bucket, &link))).await?;
+            try_join_all(shards.iter().map(|shard| self.confirm_marker(*shard, &link))).await?;
         }
 
         state.probes = state.probes.wrapping_add(1);
@@ -128,19 +129,19 @@ impl RedisStore {
             // A shard's own probes are rare, and its first one queues behind those of the other shards. Alone, they
             // would overestimate the round trip, which allows more calls in flight and so shrinks the batches.
             let round_trip = sent_at.elapsed();
-            for bucket in &buckets {
-                self.buckets[bucket.index()].queue.note_round_trip(round_trip);
+            for shard in &shards {
+                self.shards[shard.index()].queue.track_round_trip(round_trip);
             }
 
-            self.read_epochs(&buckets, &link, state).await;
-            if let Some(rejection) = buckets.iter().find_map(|bucket| self.rejection_of(*bucket)) {
+            self.read_epochs(&shards, &link, state).await;
+            if let Some(rejection) = shards.iter().find_map(|shard| self.rejection_of(*shard)) {
                 // The server's other shards are suspect too, so the next probe reads them all.
                 state.read_under.clear();
                 return Err(rejection);
             }
         } else {
-            for bucket in buckets {
-                self.read_epoch(bucket, &link).await?;
+            for shard in shards {
+                self.read_epoch(shard, &link).await?;
             }
         }
         Ok(manager)
@@ -150,11 +151,11 @@ impl RedisStore {
     async fn connect(
         &self,
         locator: &ServerLocator,
-        buckets: &[CallerBucket],
+        shards: &[StoreShard],
     ) -> Result<ConnectionManager, StoreError> {
         // Calls have a deadline of their own; this one only cleans up after a dropped call.
         let within = PROBE_TIMEOUT.max(self.settings.timeout());
-        let names = buckets.first().map(|bucket| &self.buckets[bucket.index()].names);
+        let names = shards.first().map(|shard| &self.shards[shard.index()].names);
         let endpoint = locator.server().await?;
 
         // Waiting for an unresponsive primary must not delay the switch to its successor.
@@ -168,45 +169,42 @@ impl RedisStore {
     /// Each probe also reads one bucket in turn, since a wiped server keeps its ID but loses all markers.
     ///
     /// A bucket that fails may be moving. That says nothing about the server, and the next probe tries again.
-    async fn read_epochs(
-        &self,
-        buckets: &[CallerBucket],
-        link: &RedisLink,
-        state: &mut ProbeState,
-    ) {
-        let Some(turn) = (state.probes as usize).checked_rem(buckets.len()) else { return };
-        let (run_id, ledger) =
-            (link.run_id.load_full(), &self.buckets[buckets[turn].index()].ledger);
+    async fn read_epochs(&self, shards: &[StoreShard], link: &RedisLink, state: &mut ProbeState) {
+        let Some(turn) = (state.probes as usize).checked_rem(shards.len()) else { return };
+        let run_id = link.run_id.load_full();
+        let ledger = &self.shards[shards[turn].index()].ledger;
         let before = ledger.epoch();
         let has_begun =
-            self.read_epoch(buckets[turn], link).await.is_ok() && ledger.epoch() != before;
-        state.read_under.retain(|bucket, under| {
-            !has_begun && !run_id.is_empty() && *under == run_id && buckets.contains(bucket)
+            self.read_epoch(shards[turn], link).await.is_ok() && ledger.epoch() != before;
+        state.read_under.retain(|shard, under| {
+            !has_begun && !run_id.is_empty() && *under == run_id && shards.contains(shard)
         });
-        let unread = buckets.iter().filter(|bucket| !state.read_under.contains_key(bucket));
-        let read = join_all(unread.map(async |bucket| {
-            self.read_epoch(*bucket, link).await.map(|()| (*bucket, Arc::clone(&run_id)))
+        let unread = shards.iter().filter(|shard| !state.read_under.contains_key(shard));
+        let read = join_all(unread.map(async |shard| {
+            self.read_epoch(*shard, link).await.map(|()| (*shard, Arc::clone(&run_id)))
         }));
         let read = read.await;
         state.read_under.extend(read.into_iter().flatten());
     }
 
     /// Runs an empty step, which begins an epoch if the bucket has lost anything.
-    async fn read_epoch(&self, bucket: CallerBucket, link: &RedisLink) -> Result<(), StoreError> {
-        let (command, sent_at) = (StoreCommand::default(), time::Instant::now());
+    async fn read_epoch(&self, shard: StoreShard, link: &RedisLink) -> Result<(), StoreError> {
+        let command = StoreCommand::default();
+        let sent_at = time::Instant::now();
         let steps = StepCall::new(&[&command]);
-        let call = self.step_call(bucket, &steps, link);
-        let answer = STEP.send(&link.connection, &call, false).await;
-        let answer = answer.map_err(|error| self.handle_probe_error(bucket, &error))?;
-        self.read_steps(bucket, &steps, &answer)?;
-        self.rejections.lock().remove(&bucket);
-        self.buckets[bucket.index()].queue.note_round_trip(sent_at.elapsed());
+        let call = self.step_call(shard, &steps, link);
+        let response = STEP.send(&link.connection, &call, false).await;
+        let response = response.map_err(|error| self.handle_probe_error(shard, &error))?;
+        self.read_steps(shard, &steps, &response)?;
+        self.rejections.lock().remove(&shard);
+        self.shards[shard.index()].queue.track_round_trip(sent_at.elapsed());
         Ok(())
     }
 
     fn log_state(&self, server: Option<&str>, error: Option<StoreError>) {
         if self.role() == ServerRole::Proxy {
-            let (now, kind) = (self.clock.now(), error.as_ref().map(|error| error.kind));
+            let now = self.clock.now();
+            let kind = error.as_ref().map(|error| error.kind);
             let mut last = self.last_logged.lock();
             if last.is_some_and(|(at, logged)| logged == kind && now.since(at) < ONE_LINE_FOR) {
                 return;

@@ -4,9 +4,9 @@ use tidegate_core::{
     algorithm::{Bucket, Level, LimitStatus, Rule},
     ids::{Key, StoreEpoch},
     store::{
-        Access, AllocationRequest, AllocationState, Amounts, Basis, CommandAnswer, Counts,
-        EpochTag, HoldStatus, HoldTerms, Idempotency, IdempotencyRecord, OnExpiry, Operation,
-        OperationReply, Progress, Record, StoreCommand, StoreReply, Work,
+        Access, AllocationRequest, AllocationState, Amounts, Counts, EpochTag, HoldStatus,
+        HoldTerms, Idempotency, IdempotencyRecord, LimitKind, OnExpiry, OpKind, Operation,
+        OperationReply, Progress, Record, SavedOutcome, StoreCommand, StoreReply,
     },
     time::{Micros, StoreTime, WindowId},
 };
@@ -56,9 +56,9 @@ fn pack_idempotency(
         idempotency.ttl.as_millis_ceil(),
         idempotency.fingerprint,
         idempotency.nonce,
-        idempotency.refusals.into(),
+        idempotency.denials.into(),
     ]);
-    list.list_of(&command.answer.as_deref().map_or_else(Vec::new, answer_numbers));
+    list.list_of(&command.response.as_deref().map_or_else(Vec::new, outcome_numbers));
     let change = command.progress.as_deref();
     for progress in [change.map(|change| change.to), change.and_then(|change| change.from)] {
         list.list_of(&progress.map_or_else(Vec::new, progress_numbers));
@@ -66,56 +66,55 @@ fn pack_idempotency(
 }
 
 /// Begins the list of an operation or a merge, whose hash is at `index` in the script's keys. `more` values follow.
-fn pack_head(list: &mut Packer, index: u64, work: u64, operation: &Operation, more: usize) {
+fn pack_head(list: &mut Packer, index: u64, op_kind: u64, operation: &Operation, more: usize) {
     list.list(6 + more);
-    list.numbers(&[index, work, operation.window_id.0, operation.expires.0]);
+    list.numbers(&[index, op_kind, operation.window_id.0, operation.expires.0]);
     list.bytes(&operation.key.caller.to_bytes());
-    list.numbers(&[operation.quantity]);
+    list.numbers(&[operation.quota]);
 }
 
 fn pack_operation(list: &mut Packer, index: u64, operation: &Operation) {
-    let (work, amount) = match operation.work {
-        Work::Peek => (PEEK, 0),
-        Work::Charge { cost, .. } => (CHARGE, cost),
-        Work::Report { cost } => (REPORT, cost),
-        Work::Extend { keep, .. } => (EXTEND, keep),
-        Work::Transfer { total, .. } => (TRANSFER, total),
-        Work::Refund { amount } => (REFUND, amount),
-        Work::Settle { keep, .. } => (SETTLE, keep),
-        Work::Restore { amount, .. } => (RESTORE, amount),
-        Work::Confirm { .. } => (CONFIRM, 0),
-        Work::Merge => (MERGE, 0),
-        Work::Refresh => (REFRESH, 0),
+    let (op_kind, amount) = match operation.op_kind {
+        OpKind::Peek => (PEEK, 0),
+        OpKind::Charge { cost, .. } => (CHARGE, cost),
+        OpKind::Report { cost } => (REPORT, cost),
+        OpKind::Extend { keep, .. } => (EXTEND, keep),
+        OpKind::Transfer { total, .. } => (TRANSFER, total),
+        OpKind::Refund { amount } => (REFUND, amount),
+        OpKind::Settle { keep, .. } => (SETTLE, keep),
+        OpKind::Restore { amount, .. } => (RESTORE, amount),
+        OpKind::Confirm { .. } => (CONFIRM, 0),
+        OpKind::Merge => (MERGE, 0),
+        OpKind::Refresh => (REFRESH, 0),
     };
-    let max_used = match operation.work {
-        Work::Transfer { to, .. } => u64::from(to.0),
+    let max_used = match operation.op_kind {
+        OpKind::Transfer { to, .. } => u64::from(to.0),
         _ => operation.max_used,
     };
-    let Operation { not_before, not_after, enforce, refused, shares_last, .. } = *operation;
-    let tail =
-        [amount, not_before.0, not_after.0, max_used, enforce.into(), refused, shares_last.0];
-    let hold = operation.work.hold();
-    let has_basis = hold.is_some() || operation.basis != Basis::Count;
-    let more = tail.len() + 2 * usize::from(has_basis) + usize::from(hold.is_some());
-    pack_head(list, index, work, operation, more);
+    let Operation { not_before, not_after, enforce, denied, shares_last, .. } = *operation;
+    let tail = [amount, not_before.0, not_after.0, max_used, enforce.into(), denied, shares_last.0];
+    let hold = operation.op_kind.hold();
+    let has_limit_kind = hold.is_some() || operation.limit_kind != LimitKind::Count;
+    let more = tail.len() + 2 * usize::from(has_limit_kind) + usize::from(hold.is_some());
+    pack_head(list, index, op_kind, operation, more);
     list.numbers(&tail);
-    if has_basis {
-        pack_basis(list, operation);
+    if has_limit_kind {
+        pack_limit_kind(list, operation);
     }
-    if let Some(HoldTerms { id, lasts, on_expiry }) = hold {
+    if let Some(HoldTerms { id, ttl, on_expiry }) = hold {
         let on_expiry = match on_expiry {
             OnExpiry::Refund => EXPIRY_REFUND,
             OnExpiry::Rollback => EXPIRY_ROLLBACK,
             OnExpiry::Charge => EXPIRY_CHARGE,
         };
-        list.list_of(&[id.0, lasts.0, on_expiry, operation.max_held]);
+        list.list_of(&[id.0, ttl.0, on_expiry, operation.max_held]);
     }
 }
 
 /// Writes a merge whose hash is at `index` in the script's keys.
 pub(super) fn pack_merge(list: &mut Packer, index: u64, operation: &Operation) {
     let merge = operation.merge.as_deref();
-    let has_meter = matches!(operation.basis, Basis::Meter(rule) if rule.has_meter());
+    let has_meter = matches!(operation.limit_kind, LimitKind::Meter(rule) if rule.has_meter());
     let level = level_numbers(operation).filter(|_| has_meter);
     let more = 1 + 2 * usize::from(has_meter) + usize::from(level.is_some());
     pack_head(list, index, MERGE, operation, more);
@@ -126,7 +125,7 @@ pub(super) fn pack_merge(list: &mut Packer, index: u64, operation: &Operation) {
         list.list_of(&numbers[..count]);
     }
     if has_meter {
-        pack_basis(list, operation);
+        pack_limit_kind(list, operation);
     }
     if let Some(level) = level {
         list.list_of(&level);
@@ -141,34 +140,34 @@ pub(super) fn level_numbers(operation: &Operation) -> Option<[u64; 4]> {
 }
 
 /// Writes two values: the number of an operation's basis, and the list of its parameters.
-fn pack_basis(list: &mut Packer, operation: &Operation) {
-    basis_of(operation, |basis, parameters| {
-        list.numbers(&[basis]);
+fn pack_limit_kind(list: &mut Packer, operation: &Operation) {
+    limit_kind_of(operation, |limit_kind, parameters| {
+        list.numbers(&[limit_kind]);
         list.list_of(parameters);
     });
 }
 
 /// Passes the number of an operation's basis and its parameters to `write`.
-pub(super) fn basis_of(operation: &Operation, write: impl FnOnce(u64, &[u64])) {
-    let (basis, parameters): (u64, &[u64]) = match operation.basis {
-        Basis::Count => (COUNT, &[]),
-        Basis::Places => (PLACES, &[]),
-        Basis::Strict(AllocationRequest { quota, base, config, window_start }) => {
+pub(super) fn limit_kind_of(operation: &Operation, write: impl FnOnce(u64, &[u64])) {
+    let (limit_kind, parameters): (u64, &[u64]) = match operation.limit_kind {
+        LimitKind::Count => (COUNT, &[]),
+        LimitKind::Concurrency => (CONCURRENCY, &[]),
+        LimitKind::Strict(AllocationRequest { quota, base, config, window_start }) => {
             (STRICT, &[quota, base, config.0, window_start.0])
         }
-        Basis::Meter(Rule::SlidingWindow(at)) => (SLIDING_WINDOW, &[at.starts.0, at.length.0]),
-        Basis::Meter(Rule::SlidingLog(at)) => (SLIDING_LOG, &[at.starts.0, at.length.0]),
-        Basis::Meter(Rule::Bucket(at, Bucket { capacity, unit, drain, tick, shapes })) => {
+        LimitKind::Meter(Rule::SlidingWindow(at)) => (SLIDING_WINDOW, &[at.starts.0, at.length.0]),
+        LimitKind::Meter(Rule::SlidingLog(at)) => (SLIDING_LOG, &[at.starts.0, at.length.0]),
+        LimitKind::Meter(Rule::Bucket(at, Bucket { capacity, unit, drain, tick, shapes })) => {
             (BUCKET, &[at.starts.0, at.length.0, capacity, unit, drain, tick, shapes.into()])
         }
     };
-    write(basis, parameters);
+    write(limit_kind, parameters);
 }
 
 /// Encodes the answer that an idempotency record keeps, as the numbers that the script reads.
-fn answer_numbers(answer: &CommandAnswer) -> Vec<u64> {
-    let mut numbers = vec![u64::from(answer.admitted)];
-    for (window_id, reply) in &answer.operations {
+fn outcome_numbers(response: &SavedOutcome) -> Vec<u64> {
+    let mut numbers = vec![u64::from(response.admitted)];
+    for (window_id, reply) in &response.operations {
         let (passes, Counts { used, refunded }) =
             (u64::from(reply.passes) + reply.refund, reply.counts);
         numbers.extend([window_id.0, passes, used, refunded, reply.epoch.0.into(), reply.others]);
@@ -237,13 +236,15 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
                     Some(unit) => of_units.get(2 * unit + offset).copied().unwrap_or(0),
                 })
             };
-            let (used, kept) = (amounts(used, 0), amounts(kept, 1));
+            let used = amounts(used, 0);
+            let kept = amounts(kept, 1);
             (Some(Progress { used, kept, is_final: is_final == 1, writer }), rest)
         }
         _ => return None,
     };
     let [nonce, at, admitted @ (0 | 1), ref rest @ ..] = *rest else { return None };
-    let (mut rest, mut operations) = (rest, Vec::new());
+    let mut rest = rest;
+    let mut operations = Vec::new();
     while !rest.is_empty() {
         let &[window_id, passes, used, refunded, epoch, others] = rest.split_off(..6)? else {
             return None;
@@ -254,9 +255,9 @@ fn read_first(numbers: &[u64]) -> Option<IdempotencyRecord> {
         let refund = passes.saturating_sub(1);
         operations.push((WindowId(window_id), OperationReply { others, refund, ..reply }));
     }
-    let answer = CommandAnswer { admitted: admitted == 1, operations };
+    let response = SavedOutcome { admitted: admitted == 1, operations };
     // The reply does not repeat the fingerprint: it is that of the command.
-    Some(IdempotencyRecord { fingerprint: 0, nonce, at: StoreTime(at), answer, progress })
+    Some(IdempotencyRecord { fingerprint: 0, nonce, at: StoreTime(at), response, progress })
 }
 
 /// Adds the numbers at the end of a reply to their operations: the reservations in the way of refused charges.
@@ -307,7 +308,10 @@ fn read_operation(
     reply.refund = passes.saturating_sub(1);
     read_detail(numbers, &mut reply)?;
 
-    if record.is_some() && operation.work != Work::Merge && operation.basis.allocation().is_some() {
+    if record.is_some()
+        && operation.op_kind != OpKind::Merge
+        && operation.limit_kind.allocation().is_some()
+    {
         reply.allocation = Some(AllocationState { epoch, access: read_access(numbers)? });
     }
     Some(reply)
@@ -323,12 +327,12 @@ mod tests {
 
     use super::*;
 
-    /// Expiry 100, window 5, epoch 9, used 3 and before that 2, the quantity 10, and region 8 with 6 in window 4.
+    /// Expiry 100, window 5, epoch 9, used 3 and before that 2, the quota 10, and region 8 with 6 in window 4.
     const RECORD: &[u8] = b"\x0e\x64\x05\x09\x03\x02\x0a\x91\x94\xff\x08\x01\x06";
 
     fn read(numbers: &[u8], record: &[u8]) -> Option<StoreReply> {
         let key = Key { caller: Caller([1, 2]), limit: LimitId(4) };
-        let peek = Operation::new(key, WindowId(4), Basis::Count, Work::Peek);
+        let peek = Operation::new(key, WindowId(4), LimitKind::Count, OpKind::Peek);
         let heads = ([0x90 | numbers.len() as u8], [0x91, 0xd9, record.len() as u8]);
         let bytes = [&heads.0, numbers, &heads.1, record].concat();
         read_reply(&mut Unpacker(&bytes), &[peek], StoreTime(20), StoreEpoch(30))
@@ -343,7 +347,7 @@ mod tests {
         let expected = Record {
             current: used(3),
             previous: used(2),
-            quantity: 10,
+            quota: 10,
             entries: [entry].into_iter().collect(),
             ..Record::fresh(WindowId(5), StoreTime(100_000_000), EpochTag(9))
         };
@@ -360,7 +364,7 @@ mod tests {
         let reply = read(&numbers, RECORD);
         let Some(StoreReply::Done { operations, .. }) = reply else { panic!("{reply:?}") };
         assert_eq!((operations[0].counts.used, operations[0].total()), (2, 8));
-        for (mistake, numbers, record) in [
+        for (error, numbers, record) in [
             ("too few numbers", &numbers[..2], RECORD),
             ("too many numbers", &[1, 1, 0, 0], RECORD),
             ("a negative number", &[1, 0xff, 0], RECORD),
@@ -368,7 +372,7 @@ mod tests {
             ("another version", &numbers, b"\x06\x05"),
             ("more refunded than used", &numbers, b"\x0e\x64\x05\x09\x03\0\0\0\x04"),
         ] {
-            assert_eq!(read(numbers, record), None, "{mistake}");
+            assert_eq!(read(numbers, record), None, "{error}");
         }
     }
 

@@ -1,19 +1,19 @@
-//! Reads a record as the script writes it. `step/plain.lua` and `step/general/records.lua` describe its bytes.
+//! Reads a record as the script writes it. `step/compact.lua` and `step/general/records.lua` describe its bytes.
 //!
 //! The pages of holds and logs stay in Redis. A reply has neither, and a sweep gets what `upkeep.lua` shows of them.
 
 use tidegate_core::{
     algorithm::{Level, Meter, MeterState, SlidingLog},
     ids::RegionNumber,
-    store::{COUNT_MAX, Counts, Entries, Entry, EpochTag, Hold, HoldId, Holds, OnExpiry, Record},
+    store::{Counts, Entries, Entry, EpochTag, Hold, HoldId, Holds, MAX_COUNT, OnExpiry, Record},
     time::{ClusterTime, Micros, StoreTime, WindowId},
 };
 
 use super::{
     pack::Unpacker,
     scripts::{
-        BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK, PLAIN, PLAIN_BUCKET,
-        PLAIN_COUNT_MAX, PLAIN_WINDOW_ID_MAX, RECORD_VERSION, SLIDING_LOG,
+        BUCKET, COMPACT, COMPACT_BUCKET, EXPIRY_CHARGE, EXPIRY_REFUND, EXPIRY_ROLLBACK,
+        MAX_COMPACT_COUNT, MAX_COMPACT_WINDOW_ID, RECORD_VERSION, SLIDING_LOG,
     },
 };
 
@@ -24,31 +24,31 @@ const RECIPIENT: usize = ENTRY_NUMBERS - 1;
 
 /// The numbers of an entry in the script's order, and how many remain without the zeros at the end.
 pub(super) fn entry_numbers(entry: &Entry) -> ([u64; ENTRY_NUMBERS], usize) {
-    let Entry { region, epoch, recipient, window_id, counts, refused, at, given } = *entry;
+    let Entry { region, epoch, recipient, window_id, counts, denied, at, given } = *entry;
     let Counts { used, refunded } = counts;
     let [region, epoch, recipient] = [region.0, epoch.0, recipient.0].map(u64::from);
-    let numbers = [window_id.0, region, epoch, used, refunded, refused, at.0, given, recipient];
+    let numbers = [window_id.0, region, epoch, used, refunded, denied, at.0, given, recipient];
     if entry.is_transfer() {
         return (numbers, ENTRY_NUMBERS);
     }
 
     let zeros =
-        numbers[PLAIN_FIELDS..RECIPIENT].iter().rev().take_while(|number| **number == 0).count();
+        numbers[COMPACT_FIELDS..RECIPIENT].iter().rev().take_while(|number| **number == 0).count();
     (numbers, RECIPIENT - zeros)
 }
 
 /// The sizes of the fields of a plain record's entry, in bytes: window ID, region, epoch tag and used.
-const PLAIN_ENTRY: [usize; PLAIN_FIELDS] = [5, 4, 4, 3];
-const PLAIN_FIELDS: usize = 4;
+const COMPACT_ENTRY: [usize; COMPACT_FIELDS] = [5, 4, 4, 3];
+const COMPACT_FIELDS: usize = 4;
 
 /// The bytes of an entry in a plain record; `None` if it has more than a small count.
-pub(super) fn plain_entry(entry: &Entry) -> Option<[u8; 16]> {
-    let ([window_id, region, epoch, used, ..], PLAIN_FIELDS) = entry_numbers(entry) else {
+pub(super) fn compact_entry(entry: &Entry) -> Option<[u8; 16]> {
+    let ([window_id, region, epoch, used, ..], COMPACT_FIELDS) = entry_numbers(entry) else {
         return None;
     };
     let number =
         u128::from(window_id) << 88 | u128::from(region) << 56 | u128::from(epoch << 24 | used);
-    (window_id <= PLAIN_WINDOW_ID_MAX && used <= PLAIN_COUNT_MAX).then(|| number.to_be_bytes())
+    (window_id <= MAX_COMPACT_WINDOW_ID && used <= MAX_COMPACT_COUNT).then(|| number.to_be_bytes())
 }
 
 /// Reads big-endian numbers of these sizes from the front of `bytes`.
@@ -61,24 +61,25 @@ fn read_fields<const N: usize>(bytes: &mut &[u8], sizes: [usize; N]) -> Option<[
     Some(numbers)
 }
 
-fn read_plain(mut bytes: &[u8]) -> Option<Record> {
+fn read_compact(mut bytes: &[u8]) -> Option<Record> {
     let bytes = &mut bytes;
-    let [kind, expiry, window_id, epoch, used, previous, quantity] =
+    let [kind, expiry, window_id, epoch, used, previous, quota] =
         read_fields(bytes, [1, 4, 5, 4, 3, 3, 4])?;
     let mut record =
         Record::fresh(WindowId(window_id), StoreTime(expiry * 1_000_000), EpochTag(epoch as u32));
-    (record.current.used, record.previous.used, record.quantity) = (used, previous, quantity);
+    (record.current.used, record.previous.used, record.quota) = (used, previous, quota);
     match kind {
-        PLAIN => {}
-        PLAIN_BUCKET => {
+        COMPACT => {}
+        COMPACT_BUCKET => {
             let [at, unit, units] = read_fields(bytes, [7; 3])?;
             record.meter = Some(Box::new(read_meter(&[BUCKET, at, unit, units])?));
         }
         _ => return None,
     }
     while !bytes.is_empty() {
-        let [window_id, region, epoch, used] = read_fields(bytes, PLAIN_ENTRY)?;
-        let (region, epoch) = (RegionNumber(region as u32), EpochTag(epoch as u32));
+        let [window_id, region, epoch, used] = read_fields(bytes, COMPACT_ENTRY)?;
+        let region = RegionNumber(region as u32);
+        let epoch = EpochTag(epoch as u32);
         record.entries.merge(Entry::new(
             region,
             epoch,
@@ -93,35 +94,35 @@ fn read_plain(mut bytes: &[u8]) -> Option<Record> {
 pub(super) fn read_record(bytes: &[u8]) -> Option<Record> {
     let values = &mut Unpacker(bytes);
     if values.number()? != RECORD_VERSION {
-        return read_plain(bytes);
+        return read_compact(bytes);
     }
     let expires = StoreTime(field(values)?.saturating_mul(1_000_000));
     let window_id = WindowId(field(values)?);
     let epoch = EpochTag(field(values)?.try_into().ok()?);
     let mut record = Record::fresh(window_id, expires, epoch);
     (record.current.used, record.previous.used) = (field(values)?, field(values)?);
-    record.quantity = field(values)?;
+    record.quota = field(values)?;
     if has_list(values)? {
         record.entries = read_entries(values, window_id)?;
     }
     (record.current.refunded, record.previous.refunded) = (field(values)?, field(values)?);
-    record.refused = field(values)?;
+    record.denied = field(values)?;
     if has_list(values)? {
         record.meter = Some(Box::new(read_meter(&values.list_of_numbers()?)?));
     }
     if has_list(values)? {
         record.holds = Some(Box::new(read_holds(&values.list_of_numbers()?)?));
     }
-    (record.previous_refused, record.shares_end) = (field(values)?, StoreTime(field(values)?));
+    (record.previous_denied, record.shares_end) = (field(values)?, StoreTime(field(values)?));
     if let Some(holds) = &mut record.holds {
         holds.recovered_refunds = [field(values)?, field(values)?];
     }
-    record.own_entries().iter().all(Entry::is_sound).then_some(record)
+    record.local_entries().iter().all(Entry::is_sound).then_some(record)
 }
 
 /// The next number of a record. Zeros at its end are left out.
 fn field(values: &mut Unpacker<'_>) -> Option<u64> {
-    if values.is_at_end() { Some(0) } else { values.number().filter(|number| *number <= COUNT_MAX) }
+    if values.is_at_end() { Some(0) } else { values.number().filter(|number| *number <= MAX_COUNT) }
 }
 
 /// Whether a list follows. Otherwise it reads the zero that stands for a missing list.
@@ -138,16 +139,17 @@ fn read_entries(values: &mut Unpacker<'_>, mut window_id: WindowId) -> Option<En
         window_id.0 = window_id
             .0
             .checked_add_signed(values.signed()?)
-            .filter(|window_id| *window_id <= COUNT_MAX)?;
+            .filter(|window_id| *window_id <= MAX_COUNT)?;
         for number in present {
             *number = values.number()?;
         }
-        let [_, region, epoch, used, refunded, refused, at, given, recipient] = numbers;
-        let (region, epoch) =
-            (RegionNumber(region.try_into().ok()?), EpochTag(epoch.try_into().ok()?));
-        let (counts, at) = (Counts { used, refunded }, ClusterTime(at));
+        let [_, region, epoch, used, refunded, denied, at, given, recipient] = numbers;
+        let region = RegionNumber(region.try_into().ok()?);
+        let epoch = EpochTag(epoch.try_into().ok()?);
+        let counts = Counts { used, refunded };
+        let at = ClusterTime(at);
         let recipient = RegionNumber(recipient.try_into().ok()?);
-        let entry = Entry { region, epoch, recipient, window_id, counts, refused, at, given };
+        let entry = Entry { region, epoch, recipient, window_id, counts, denied, at, given };
         entries.merge(entry.is_sound().then_some(entry)?);
     }
     Some(entries)
@@ -155,7 +157,7 @@ fn read_entries(values: &mut Unpacker<'_>, mut window_id: WindowId) -> Option<En
 
 fn read_meter(numbers: &[u64]) -> Option<Meter> {
     let (at, held) = match *numbers {
-        _ if numbers.iter().any(|number| *number > COUNT_MAX) => return None,
+        _ if numbers.iter().any(|number| *number > MAX_COUNT) => return None,
         [BUCKET, at, unit, units, ref debt @ ..] if unit > 0 => {
             let debt = debt.first().copied().unwrap_or(0);
             (at, MeterState::Level(Level { units, unit, debt }))
@@ -179,7 +181,8 @@ fn read_holds(numbers: &[u64]) -> Option<Holds> {
             EXPIRY_CHARGE => OnExpiry::Charge,
             _ => return None,
         };
-        let (ends, made) = (StoreTime(ends), StoreTime(made));
+        let ends = StoreTime(ends);
+        let made = StoreTime(made);
         Some(Hold {
             ends,
             id: HoldId(id),

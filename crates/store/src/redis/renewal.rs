@@ -13,7 +13,7 @@ use super::{
 /// How often the files are read.
 const READ_EVERY: Duration = Duration::from_millis(500);
 /// Readings between two attempts with a password that the server rejects, at most. The server may get it later.
-const READINGS_PER_ATTEMPT_MAX: u32 = 16;
+const MAX_READINGS_PER_ATTEMPT: u32 = 16;
 
 /// Keeps the login of a connection equal to the files, until the connection ends.
 pub(super) async fn renew_login(
@@ -21,14 +21,15 @@ pub(super) async fn renew_login(
     mut connection: RedisConnection,
     mut in_use: Credentials,
 ) {
-    let (mut latest, mut readings) = (in_use.clone(), 0_u32);
+    let mut latest = in_use.clone();
+    let mut readings = 0_u32;
     while !connection.has_ended() {
         time::sleep(READ_EVERY).await;
         let current = server.login.current().await;
         readings = if current == latest { readings.saturating_add(1) } else { 1 };
         latest = current;
         let is_due =
-            readings.is_power_of_two() || readings.is_multiple_of(READINGS_PER_ATTEMPT_MAX);
+            readings.is_power_of_two() || readings.is_multiple_of(MAX_READINGS_PER_ATTEMPT);
         if latest == in_use || !is_due {
             continue;
         }

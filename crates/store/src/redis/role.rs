@@ -30,7 +30,8 @@ pub(super) async fn connect_to_primary(
         }
     };
     let mut attempts: FuturesUnordered<_> = addresses.iter().copied().map(attempt).collect();
-    let (mut replicas, mut errors) = (0, Vec::new());
+    let mut replicas = 0;
+    let mut errors = Vec::new();
     while let Some(attempt) = attempts.next().await {
         match attempt {
             Ok(Some(connection)) => return Ok(connection),
@@ -39,10 +40,10 @@ pub(super) async fn connect_to_primary(
         }
     }
     // A server's refusal explains more than another one's silence.
-    let error = errors.into_iter().max_by_key(|error| error.kind == StoreFailure::Refused);
+    let error = errors.into_iter().max_by_key(|error| error.kind == StoreFailure::Rejected);
     Err(match error {
-        Some(error) if replicas == 0 || error.kind == StoreFailure::Refused => error,
-        _ => StoreError::refused(format!(
+        Some(error) if replicas == 0 || error.kind == StoreFailure::Rejected => error,
+        _ => StoreError::rejected(format!(
             "{replicas} of the {} addresses of `{}` lead to a replica, and none to a primary: promote one, or write \
              the primary's name in `store.url`",
             addresses.len(),
@@ -86,12 +87,12 @@ mod tests {
                 let mut commands = FramedRead::new(read, ValueCodec::default());
                 while let Some(Ok(command)) = commands.next().await {
                     let words: Vec<String> = redis::from_redis_value(command).unwrap();
-                    let answer = match &*words[0] {
+                    let response = match &*words[0] {
                         "INFO" => info,
                         "ROLE" => role,
                         _ => "+OK\r\n",
                     };
-                    if answer.is_empty() || write.write_all(answer.as_bytes()).await.is_err() {
+                    if response.is_empty() || write.write_all(response.as_bytes()).await.is_err() {
                         break;
                     }
                 }
@@ -102,7 +103,8 @@ mod tests {
 
     async fn choose(addresses: &[SocketAddr]) -> Result<SocketAddr, StoreError> {
         let server = RedisEndpoint::new("name", 1, RedisLogin::default(), None);
-        let (no_login, long) = (Credentials::default(), Duration::from_secs(3_600));
+        let no_login = Credentials::default();
+        let long = Duration::from_secs(3_600);
         let options = ConnectOptions { credentials: &no_login, database: 0, within: long };
         let chosen = connect_to_primary(&server, addresses, options);
         let mut connection = time::timeout(Duration::from_secs(10), chosen).await.unwrap()?;

@@ -41,7 +41,7 @@ impl LuaScript {
             Err(error) if error.kind() == ErrorKind::Server(ServerErrorKind::NoScript) => {
                 Box::pin(self.send_text(connection, call, asking)).await
             }
-            answer => answer,
+            response => response,
         }
     }
 
@@ -75,6 +75,6 @@ async fn send_once(
     // In one pipeline, so that no other command comes between the two.
     let mut both = redis::pipe();
     both.cmd("ASKING").add_command(command.clone());
-    let mut answers = connection.req_packed_commands(&both, 0, 2).await?;
-    answers.pop().unwrap_or(Value::Nil).extract_error()
+    let mut responses = connection.req_packed_commands(&both, 0, 2).await?;
+    responses.pop().unwrap_or(Value::Nil).extract_error()
 }

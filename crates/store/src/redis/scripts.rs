@@ -24,7 +24,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/epoch.lua"),
     include_str!("part.lua"),
     include_str!("step/parts.lua"),
-    include_str!("step/plain.lua"),
+    include_str!("step/compact.lua"),
     include_str!("step/sliding_window.lua"),
     "local function make_general()\n",
     include_str!("step/general/bucket.lua"),
@@ -41,7 +41,7 @@ pub(super) const STEP_SCRIPT: &str = concat!(
     include_str!("step/general/merge.lua"),
     include_str!("step/general/reservations.lua"),
     include_str!("step/general/escrow.lua"),
-    include_str!("step/general/drafts.lua"),
+    include_str!("step/general/staged_writes.lua"),
     include_str!("step/general/idempotency.lua"),
     include_str!("step/general/operations.lua"),
     include_str!("step/general/from_stream.lua"),
@@ -119,7 +119,7 @@ numbers_of_the_script! {
     SLIDING_WINDOW = 1;
     SLIDING_LOG = 2;
     BUCKET = 3;
-    PLACES = 4;
+    CONCURRENCY = 4;
     STRICT = 5;
 
     // How a hold ends that is not settled; also in records.
@@ -141,13 +141,13 @@ numbers_of_the_script! {
 
     // A record's first byte. It is the version of a general record, or the kind of a plain one.
     RECORD_VERSION = 14;
-    PLAIN = 9;
-    PLAIN_BUCKET = 10;
-    NOTE = 12;
-    // The largest count of a plain record, its largest quantity and expiry, and its largest window ID.
-    PLAIN_COUNT_MAX = 16_777_215;
-    PLAIN_NUMBER_MAX = 4_294_967_295;
-    PLAIN_WINDOW_ID_MAX = 1_099_511_627_775;
+    COMPACT = 9;
+    COMPACT_BUCKET = 10;
+    ANNOTATION = 12;
+    // The largest count of a plain record, its largest quota and expiry, and its largest window ID.
+    MAX_COMPACT_COUNT = 16_777_215;
+    MAX_COMPACT_NUMBER = 4_294_967_295;
+    MAX_COMPACT_WINDOW_ID = 1_099_511_627_775;
     // The sizes of a plain record's head, level and entry, and of an entry's name.
     HEAD_BYTES = 24;
     LEVEL_BYTES = 21;
@@ -161,43 +161,43 @@ numbers_of_the_script! {
     /// The index of the first hash in the step's keys.
     FIRST_HASH = 3;
     /// How long a marker keeps the count of a node that does not write: two hours, in microseconds.
-    CALLS_KEPT = 7_200_000_000;
+    CALL_RETENTION = 7_200_000_000;
     // The sizes of a node's field in the marker: of its name, and of its call count and time.
     NODE_BYTES = 8;
     CALLS_BYTES = 16;
 
     // The bounds of the directory, and how long its queue outlasts the last event: four days.
-    RANKED_MAX = 512;
-    EVENTS_MAX = 100_000;
+    MAX_RANKED = 512;
+    MAX_EVENTS = 100_000;
     QUEUE_SECONDS = 345_600;
 
     // Constants of the core.
-    OWN_REGION = 0;
+    LOCAL_REGION = 0;
     NO_REGION = 4_294_967_295;
     RECOVERY_TIMEOUT = 25_000_000;
     MAX_ENTRIES = 16_384;
-    HOLDS_MAX = 1_000;
-    ENDED_HOLDS_MAX = 16;
-    COUNT_MAX = 9_007_199_254_740_991;
-    TICKS_MAX = 1_048_576;
-    EPOCHS_APART = 1;
-    DRAINS_MAX = 345_600_000_000_000;
-    LOG_ENTRIES_MAX = 1_000;
+    MAX_HOLDS = 1_000;
+    MAX_ENDED_HOLDS = 16;
+    MAX_COUNT = 9_007_199_254_740_991;
+    MAX_TICKS = 1_048_576;
+    EPOCH_GAP = 1;
+    MAX_DRAINS = 345_600_000_000_000;
+    MAX_LOG_ENTRIES = 1_000;
 }
 
 const _: () = assert!(
     CALLER_BYTES == size_of::<Caller>() as u64
-        && RANKED_MAX == crate::directory::RANKED_MAX as u64
-        && EVENTS_MAX == crate::directory::EVENTS_MAX as u64
-        && OWN_REGION == RegionNumber::OWN.0 as u64
+        && MAX_RANKED == crate::directory::MAX_RANKED as u64
+        && MAX_EVENTS == crate::directory::MAX_EVENTS as u64
+        && LOCAL_REGION == RegionNumber::LOCAL.0 as u64
         && NO_REGION == RegionNumber::NONE.0 as u64
         && RECOVERY_TIMEOUT == store::RECOVERY_TIMEOUT.0
         && MAX_ENTRIES == store::MAX_ENTRIES as u64
-        && HOLDS_MAX == store::HOLDS_MAX as u64
-        && ENDED_HOLDS_MAX == store::ENDED_HOLDS_MAX as u64
-        && COUNT_MAX == store::COUNT_MAX
-        && EPOCHS_APART == StoreEpoch::APART
-        && DRAINS_MAX == algorithm::DRAINS_MAX.0
-        && LOG_ENTRIES_MAX == algorithm::LOG_QUANTITY_MAX,
+        && MAX_HOLDS == store::MAX_HOLDS as u64
+        && MAX_ENDED_HOLDS == store::MAX_ENDED_HOLDS as u64
+        && MAX_COUNT == store::MAX_COUNT
+        && EPOCH_GAP == StoreEpoch::APART
+        && MAX_DRAINS == algorithm::MAX_DRAINS.0
+        && MAX_LOG_ENTRIES == algorithm::MAX_LOG_QUOTA,
     "the script has other constants than the core"
 );

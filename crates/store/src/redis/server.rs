@@ -58,7 +58,8 @@ impl Server {
 
     /// Its guard, and whether it accepts calls.
     pub(super) fn access(&self) -> StoreAccess {
-        let (guard, reachable) = (Arc::clone(&self.guard), self.is_reachable());
+        let guard = Arc::clone(&self.guard);
+        let reachable = self.is_reachable();
         StoreAccess { guard, reachable, last_error: self.last_error() }
     }
 

@@ -2,7 +2,7 @@
 //! compare-and-set.
 
 use futures_util::future::try_join_all;
-use tidegate_core::store::{CallerBucket, ShardCall, ShardReply, StoreCommand, StoreReply};
+use tidegate_core::store::{ShardCall, ShardReply, StoreCommand, StoreReply, StoreShard};
 
 use super::{RedisStore, StoreError, marker::StoredMarker};
 
@@ -17,18 +17,18 @@ impl RedisStore {
     /// If its server does not respond, or its marker is damaged.
     pub async fn call_shard(
         &self,
-        bucket: CallerBucket,
+        shard: StoreShard,
         call: &ShardCall,
     ) -> Result<ShardReply, StoreError> {
-        let key = &self.buckets[bucket.index()].names.marker;
+        let key = &self.shards[shard.index()].names.marker;
         for _ in 0..MAX_ATTEMPTS {
-            let epoch = self.empty_step(bucket).await?.epoch();
-            let stored: StoredMarker = self.upkeep(bucket, &[], "read_marker").await?;
+            let epoch = self.empty_step(shard).await?.epoch();
+            let stored: StoredMarker = self.upkeep(shard, &[], "read_marker").await?;
             let mut marker = match stored.parse() {
                 Some(marker) if marker.epoch == epoch => marker,
                 None if !stored.text.is_empty() => {
                     let reason = format!("the marker {key} was not written by Tidegate: remove it");
-                    return Err(StoreError::refused(reason));
+                    return Err(StoreError::rejected(reason));
                 }
                 // The shard lost data between the two calls.
                 _ => continue,
@@ -41,19 +41,19 @@ impl RedisStore {
             // The next round reads the result. Its heartbeat follows this write, so a server without a `run_id` cannot
             // lose the change unnoticed.
             let change = ("change_marker", stored.text, stored.regions, marker.encode());
-            self.upkeep::<()>(bucket, &[], change).await?;
+            self.upkeep::<()>(shard, &[], change).await?;
         }
-        Err(StoreError::refused(format!(
+        Err(StoreError::rejected(format!(
             "other nodes changed the marker {key} during each of {MAX_ATTEMPTS} attempts"
         )))
     }
 
     pub(crate) async fn refresh_epochs(&self) -> Result<(), StoreError> {
-        try_join_all(self.all_buckets().map(|bucket| self.empty_step(bucket))).await.map(drop)
+        try_join_all(self.all_shards().map(|shard| self.empty_step(shard))).await.map(drop)
     }
 
     /// Runs an empty step, which starts a new epoch if necessary. Its reply has the epoch and the time.
-    pub(super) async fn empty_step(&self, bucket: CallerBucket) -> Result<StoreReply, StoreError> {
-        self.step(bucket, &StoreCommand::default()).await
+    pub(super) async fn empty_step(&self, shard: StoreShard) -> Result<StoreReply, StoreError> {
+        self.step(shard, &StoreCommand::default()).await
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use redis::{FromRedisValue, ToRedisArgs};
-use tidegate_core::{store::CallerBucket, store_guard::StoreFailure};
+use tidegate_core::{store::StoreShard, store_guard::StoreFailure};
 use tokio::{sync::Mutex, time};
 
 use super::{
@@ -14,11 +14,11 @@ use super::{
 };
 
 /// How long a call may take, with a new connection and a write to the server's disk.
-const CALL_MAX: Duration = Duration::from_secs(5);
+const MAX_CALL: Duration = Duration::from_secs(5);
 
 /// It follows the store to its current server.
 pub struct SideConnection {
-    answer_bytes_max: usize,
+    max_answer_bytes: usize,
     /// The connection, and the store's own at the time when it was opened.
     current: Mutex<Option<(Weak<ConnectionManager>, RedisConnection)>>,
 }
@@ -30,8 +30,8 @@ impl SideConnection {
     }
 
     /// A connection whose answers have at most this size. It connects at its first call.
-    pub fn new(answer_bytes_max: usize) -> Self {
-        Self { answer_bytes_max, current: Mutex::default() }
+    pub fn new(max_answer_bytes: usize) -> Self {
+        Self { max_answer_bytes, current: Mutex::default() }
     }
 
     /// Runs a [`script`](Self::script). After an error, it may have run or not.
@@ -43,26 +43,26 @@ impl SideConnection {
         arguments: impl ToRedisArgs,
     ) -> Result<T, StoreError> {
         let call = async {
-            let manager = store.server_of(CallerBucket::ALL)?.manager()?;
-            let clock = (!manager.findings.has_time).then_some(&store.buckets[0].names.clock);
+            let manager = store.server_of(StoreShard::ALL)?.manager()?;
+            let clock = (!manager.findings.has_time).then_some(&store.shards[0].names.clock);
             let mut call = script.call(keys.len() + usize::from(clock.is_some()), 0);
             call.arg(keys).arg(clock).arg(arguments);
-            let answer = script.send(&self.connection(&manager).await?, &call, false).await;
-            let answer = answer.and_then(|value| Ok(redis::from_redis_value(value)?));
-            answer.map_err(|error| StoreError::from_redis(&error))
+            let response = script.send(&self.connection(&manager).await?, &call, false).await;
+            let response = response.and_then(|value| Ok(redis::from_redis_value(value)?));
+            response.map_err(|error| StoreError::from_redis(&error))
         };
-        let answer = time::timeout(CALL_MAX, Box::pin(call))
+        let response = time::timeout(MAX_CALL, Box::pin(call))
             .await
             .unwrap_or(Err(StoreFailure::Timeout.into()));
         // A connection that the network has lost never ends by itself.
-        if answer
+        if response
             .as_ref()
             .is_err_and(|error| error.kind == StoreFailure::Timeout || error.ends_connection())
             && let Ok(mut current) = self.current.try_lock()
         {
             *current = None;
         }
-        answer
+        response
     }
 
     async fn connection(
@@ -77,8 +77,8 @@ impl SideConnection {
         {
             return Ok(connection.clone());
         }
-        let server = manager.server.clone().with_answers_of(self.answer_bytes_max);
-        let connection = server.connect(server.database(), CALL_MAX).await?;
+        let server = manager.server.clone().with_response_limit(self.max_answer_bytes);
+        let connection = server.connect(server.database(), MAX_CALL).await?;
         *current = Some((of_store, connection.clone()));
         Ok(connection)
     }

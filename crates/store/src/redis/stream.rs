@@ -21,14 +21,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// An endless answer completes no call, so reading stops. Then the calls time out, and the connection is replaced.
 #[derive(Default)]
 pub(super) struct ReadBudget {
-    bytes_max: usize,
+    max_bytes: usize,
     read: AtomicUsize,
     reader: AtomicWaker,
 }
 
 impl ReadBudget {
-    pub(super) fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, ..Self::default() })
+    pub(super) fn new(max_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { max_bytes, ..Self::default() })
     }
 
     /// Records that a call has its answer.
@@ -38,7 +38,7 @@ impl ReadBudget {
     }
 
     fn is_used_up(&self) -> bool {
-        self.read.load(Relaxed) >= self.bytes_max
+        self.read.load(Relaxed) >= self.max_bytes
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tidegate_core::{
     ids::Key,
     store::{
-        BUCKETS, CallerBucket, HoldId, StoreCommand, StoreReply, TwoPhaseCommit, TwoPhaseStep,
+        HoldId, STORE_SHARDS, StoreCommand, StoreReply, StoreShard, TwoPhaseCommit, TwoPhaseStep,
     },
     store_guard::{CallPriority, StoreFailure},
 };
@@ -26,11 +26,11 @@ impl RedisStore {
         self: &Arc<Self>,
         command: &StoreCommand,
     ) -> Result<StoreReply, StoreError> {
-        let server = |key: &Key| u64::from(CallerBucket::of(key.caller, BUCKETS).0);
+        let server = |key: &Key| u64::from(StoreShard::of(key.caller, STORE_SHARDS).0);
         let id = HoldId((rand::random::<u64>() >> 11).max(1));
         let Some(mut commit) = TwoPhaseCommit::new(command, server, id) else {
             // The command has one bucket, and was sent there.
-            return Err(StoreError::refused("a command without places".into()));
+            return Err(StoreError::rejected("a command without places".into()));
         };
         let within = self.settings.timeout();
         let until = Instant::now() + within;
@@ -60,8 +60,8 @@ impl RedisStore {
                     }
                 }
                 TwoPhaseStep::SendAll(commands) => {
-                    let answers = self.apply_to_each(&commands, within).await;
-                    commit.handle_all(answers)
+                    let responses = self.apply_to_each(&commands, within).await;
+                    commit.handle_all(responses)
                 }
                 // A hold that is not rolled back expires by itself.
                 TwoPhaseStep::Done(reply, undo) => {
@@ -103,12 +103,12 @@ impl RedisStore {
         command: &StoreCommand,
         within: Duration,
     ) -> Result<StoreReply, StoreError> {
-        let bucket = CallerBucket::of(key.caller, BUCKETS);
+        let shard = StoreShard::of(key.caller, STORE_SHARDS);
         // A part that is shed would waste the calls of the other parts.
-        let mut permit = self.server_of(bucket)?.access().admit(CallPriority::FailsClosed, None)?;
+        let mut permit = self.server_of(shard)?.access().admit(CallPriority::FailsClosed, None)?;
         let sent_at = clock::instant();
-        let answer = self.step_in_batch(bucket, command, within).await.into_result();
-        permit.note(clock::span(sent_at.elapsed()), answer.as_ref().err());
-        answer
+        let response = self.step_in_batch(shard, command, within).await.into_result();
+        permit.record(clock::span(sent_at.elapsed()), response.as_ref().err());
+        response
     }
 }

@@ -74,7 +74,7 @@ local function shortened(hash, caller, value, needs_windows)
   if log then fields[METER] = {SLIDING_LOG, meter[2]} end
   if log and log[1] then
     local bytes = bytes_of(LOG_LETTER, log[#log])
-    local time, amount = struct.unpack(USE_FIELDS, bytes, #bytes - USE_BYTES + 1)
+    local time, amount = struct.unpack(USAGE_FIELDS, bytes, #bytes - USAGE_BYTES + 1)
     fields[METER] = {SLIDING_LOG, meter[2], meter[2] + meter[LOG_SHIFT] - time, amount}
   end
   return cmsgpack.pack(unpack(fields))

@@ -11,7 +11,7 @@
 //! | 16 | only without a cluster: the secret |
 //! | 8 | when an unfinished recovery started, or 0 |
 //! | 4, and its bytes | the text of the region weights; empty if there are none |
-//! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, refused, quantity, tag of its epoch; then its meter: |
+//! | 89 each | 1, caller, limit, window, used, refunded, previous used, previous refunded, expires, refused, quota, tag of its epoch; then its meter: |
 //! | 1 or 9 | 0: none; 1: a level, 2: a log; and its latest time, unless there is none |
 //! | 16 | of a level: units, and units of a token |
 //! | 8 | of a level with a debt (kind 3): the debt |
@@ -35,7 +35,7 @@ use tidegate_core::{
     ids::{Caller, Key, LimitId, RegionNumber, Secret, StoreEpoch},
     region_weights::Regions,
     store::{
-        COUNT_MAX, Counts, Entries, Entry, EpochTag, HOLDS_MAX, Hold, HoldId, Holds, OnExpiry,
+        Counts, Entries, Entry, EpochTag, Hold, HoldId, Holds, MAX_COUNT, MAX_HOLDS, OnExpiry,
         Record, Recovery, ShardState,
     },
     time::{ClusterTime, StoreTime, WindowId},
@@ -47,9 +47,9 @@ const MAGIC: [u8; 8] = *b"TGSNAP\r\n";
 const VERSION: u32 = 9;
 const CHECKSUM_BYTES: usize = 16;
 /// Entries of a log or of a record, at most; no record has as many.
-const ENTRIES_MAX: usize = 1 << 20;
+const MAX_ENTRIES: usize = 1 << 20;
 /// Bytes of a note, at most.
-const NOTE_BYTES_MAX: usize = 1 << 16;
+const MAX_ANNOTATION_BYTES: usize = 1 << 16;
 const MAX_CLAIM_BYTES: usize = 128;
 const MAX_REGIONS_BYTES: usize = 1 << 20;
 /// The kinds of meters.
@@ -107,18 +107,18 @@ impl<W: Write> SnapshotWriter<W> {
             current,
             previous,
             epoch,
-            refused,
+            denied,
             // Shares by demand are an estimate, and the next window has them again.
-            previous_refused: _,
+            previous_denied: _,
             shares_end: _,
             entries,
-            quantity,
+            quota,
             expires,
             meter,
             holds,
         } = record;
         self.numbers(&[window_id.0, current.used, current.refunded])?;
-        self.numbers(&[previous.used, previous.refunded, expires.0, *refused, *quantity])?;
+        self.numbers(&[previous.used, previous.refunded, expires.0, *denied, *quota])?;
         self.write(&epoch.0.to_le_bytes())?;
         self.meter(meter.as_deref())?;
         self.holds(holds.as_ref().map_or(&[], |holds| holds.all()))?;
@@ -130,11 +130,11 @@ impl<W: Write> SnapshotWriter<W> {
 
     fn entries(&mut self, entries: &[Entry]) -> io::Result<()> {
         self.count(entries.len())?;
-        for &Entry { region, epoch, recipient, window_id, counts, refused, at, given } in entries {
+        for &Entry { region, epoch, recipient, window_id, counts, denied, at, given } in entries {
             self.write(&region.0.to_le_bytes())?;
             self.write(&epoch.0.to_le_bytes())?;
             self.write(&recipient.0.to_le_bytes())?;
-            self.numbers(&[window_id.0, counts.used, counts.refunded, refused, at.0, given])?;
+            self.numbers(&[window_id.0, counts.used, counts.refunded, denied, at.0, given])?;
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ impl<W: Write> SnapshotWriter<W> {
     }
 
     /// Ends the records, and writes the notes of a directory.
-    pub(super) fn notes(&mut self, directory: &MemoryDirectory) -> io::Result<()> {
+    pub(super) fn annotations(&mut self, directory: &MemoryDirectory) -> io::Result<()> {
         self.write(&[0])?;
         directory.copy(|key, expires, bytes| {
             self.key(key)?;
@@ -283,10 +283,10 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// Reads the notes that follow the records into a directory.
-    pub(super) fn notes(&mut self, directory: &MemoryDirectory) -> Result<(), SnapshotError> {
+    pub(super) fn annotations(&mut self, directory: &MemoryDirectory) -> Result<(), SnapshotError> {
         while let Some(key) = self.key()? {
             let expires = StoreTime(self.number()?);
-            let bytes = self.bytes(NOTE_BYTES_MAX, "an impossible note")?;
+            let bytes = self.bytes(MAX_ANNOTATION_BYTES, "an impossible note")?;
             directory.restore(key, expires, bytes);
         }
         Ok(())
@@ -295,21 +295,25 @@ impl<R: Read> SnapshotReader<R> {
     /// The next record, if there is one more.
     pub(super) fn record(&mut self) -> Result<Option<(Key, Record)>, SnapshotError> {
         let Some(key) = self.key()? else { return Ok(None) };
-        let (window_id, current, previous) =
-            (WindowId(self.number()?), self.counts()?, self.counts()?);
-        let (expires, refused, quantity) = (self.number()?, self.number()?, self.number()?);
+        let window_id = WindowId(self.number()?);
+        let current = self.counts()?;
+        let previous = self.counts()?;
+        let expires = self.number()?;
+        let denied = self.number()?;
+        let quota = self.number()?;
         let epoch = EpochTag(u32::from_le_bytes(self.read()?));
-        let (meter, holds) = (self.meter()?.map(Box::new), self.holds()?.map(Box::new));
+        let meter = self.meter()?.map(Box::new);
+        let holds = self.holds()?.map(Box::new);
         let record = Record {
             window_id,
             current,
             previous,
             epoch,
-            refused: refused.min(COUNT_MAX),
-            previous_refused: 0,
+            denied: denied.min(MAX_COUNT),
+            previous_denied: 0,
             shares_end: StoreTime(0),
             entries: self.entries()?,
-            quantity: quantity.min(COUNT_MAX),
+            quota: quota.min(MAX_COUNT),
             expires: StoreTime(expires),
             meter,
             holds,
@@ -319,14 +323,14 @@ impl<R: Read> SnapshotReader<R> {
 
     fn entries(&mut self) -> Result<Entries, SnapshotError> {
         let mut entries = Entries::new();
-        for _ in 0..self.count(ENTRIES_MAX, "too many entries")? {
+        for _ in 0..self.count(MAX_ENTRIES, "too many entries")? {
             let entry = Entry {
                 region: RegionNumber(u32::from_le_bytes(self.read()?)),
                 epoch: EpochTag(u32::from_le_bytes(self.read()?)),
                 recipient: RegionNumber(u32::from_le_bytes(self.read()?)),
                 window_id: WindowId(self.number()?),
                 counts: Counts { used: self.number()?, refunded: self.number()? },
-                refused: self.number()?,
+                denied: self.number()?,
                 at: ClusterTime(self.number()?),
                 given: self.number()?,
             };
@@ -346,16 +350,17 @@ impl<R: Read> SnapshotReader<R> {
         let at = StoreTime(self.number()?);
         let held = match kind {
             LEVEL | LEVEL_IN_DEBT => {
-                let (units, unit) = (self.number()?, self.number()?);
+                let units = self.number()?;
+                let unit = self.number()?;
                 let debt = if kind == LEVEL_IN_DEBT { self.number()? } else { 0 };
-                if units.max(debt) > COUNT_MAX || !(1..=COUNT_MAX).contains(&unit) {
+                if units.max(debt) > MAX_COUNT || !(1..=MAX_COUNT).contains(&unit) {
                     return Err(SnapshotError::Damaged("an impossible level"));
                 }
                 MeterState::Level(Level { units, unit, debt })
             }
             LOG => {
                 let mut entries = Vec::new();
-                for _ in 0..self.count(ENTRIES_MAX, "an impossible log")? {
+                for _ in 0..self.count(MAX_ENTRIES, "an impossible log")? {
                     entries.push((StoreTime(self.number()?), self.number()?));
                 }
                 if !entries.is_sorted() {
@@ -370,9 +375,11 @@ impl<R: Read> SnapshotReader<R> {
 
     fn holds(&mut self) -> Result<Option<Holds>, SnapshotError> {
         let mut holds = Vec::new();
-        for _ in 0..self.count(HOLDS_MAX, "too many holds")? {
-            let (ends, id) = (StoreTime(self.number()?), HoldId(self.number()?));
-            let (made, window_id) = (StoreTime(self.number()?), WindowId(self.number()?));
+        for _ in 0..self.count(MAX_HOLDS, "too many holds")? {
+            let ends = StoreTime(self.number()?);
+            let id = HoldId(self.number()?);
+            let made = StoreTime(self.number()?);
+            let window_id = WindowId(self.number()?);
             let amount = self.number()?;
             let position = self.number()?;
             let on_expiry = match self.read()? {
@@ -383,7 +390,7 @@ impl<R: Read> SnapshotReader<R> {
             };
             holds.push(Hold { ends, id, made, window_id, amount, on_expiry, position });
         }
-        let sound = holds.is_sorted() && holds.iter().all(|hold| hold.amount <= COUNT_MAX);
+        let sound = holds.is_sorted() && holds.iter().all(|hold| hold.amount <= MAX_COUNT);
         if !sound {
             return Err(SnapshotError::Damaged("impossible holds"));
         }
@@ -392,13 +399,13 @@ impl<R: Read> SnapshotReader<R> {
         }
 
         let mut holds = Holds::from_sorted(holds);
-        holds.recovered_refunds = [self.number()?, self.number()?].map(|n| n.min(COUNT_MAX));
+        holds.recovered_refunds = [self.number()?, self.number()?].map(|n| n.min(MAX_COUNT));
         Ok(Some(holds))
     }
 
     fn counts(&mut self) -> Result<Counts, SnapshotError> {
         let counts = Counts { used: self.number()?, refunded: self.number()? };
-        let is_sound = counts.refunded <= counts.used && counts.used <= COUNT_MAX;
+        let is_sound = counts.refunded <= counts.used && counts.used <= MAX_COUNT;
         is_sound.then_some(counts).ok_or(SnapshotError::Damaged("an impossible count"))
     }
 

@@ -73,7 +73,7 @@ pub enum LoadedSnapshot {
 pub fn load(
     path: &Path,
     claim: &StoreClaim,
-    records_max: usize,
+    max_records: usize,
     clock: SystemClock,
 ) -> io::Result<LoadedSnapshot> {
     let completed = take_completed_epoch(path)?;
@@ -84,7 +84,7 @@ pub fn load(
         }
         Err(error) => return Err(error),
     };
-    let reason = match read(&file, claim, records_max, clock, completed) {
+    let reason = match read(&file, claim, max_records, clock, completed) {
         Ok(loaded) => return Ok(loaded),
         Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             SnapshotError::Damaged("it ends too early").to_string()
@@ -109,7 +109,7 @@ fn put_aside(path: &Path) -> Option<PathBuf> {
 fn read(
     file: &File,
     claim: &StoreClaim,
-    records_max: usize,
+    max_records: usize,
     clock: SystemClock,
     completed: Option<StoreEpoch>,
 ) -> Result<LoadedSnapshot, SnapshotError> {
@@ -123,13 +123,14 @@ fn read(
         state.begin_epoch(now, None);
     }
 
-    let store = MemoryStore::in_epoch(epoch, &state, records_max, clock);
-    let (mut live, mut left_out) = (0, 0_u64);
+    let store = MemoryStore::in_epoch(epoch, &state, max_records, clock);
+    let mut live = 0;
+    let mut left_out = 0_u64;
     while let Some((key, record)) = reader.record()? {
         live += u64::from(record.expires > clock.store_time());
         left_out += u64::from(!store.restore(&key, record));
     }
-    reader.notes(&store.directory)?;
+    reader.annotations(&store.directory)?;
     reader.finish()?;
 
     // Only the checksum can tell a foreign claim from a damaged one.
@@ -188,7 +189,7 @@ fn write(file: File, claim: &StoreClaim, secret: Secret, store: &MemoryStore) ->
         records += 1;
         writer.record(key, record)
     })?;
-    writer.notes(&store.directory)?;
+    writer.annotations(&store.directory)?;
     let file = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
     file.sync_all()?;
     Ok(records)

@@ -9,8 +9,8 @@ use tidegate_core::{
     ids::{Caller, Key, LimitId, RegionName, RegionNumber, StoreEpoch},
     region_weights::{RegionWeights, Regions},
     store::{
-        Basis, Counts, Entry, EpochTag, Merge, Operation, PageRequest, ShardCall, ShardChange,
-        ShardState, StoreCommand, StoreReply, Work,
+        Counts, Entry, EpochTag, LimitKind, Merge, OpKind, Operation, PageRequest, ShardCall,
+        ShardChange, ShardState, StoreCommand, StoreReply,
     },
     time::{ClusterTime, Micros, StoreTime, Window, WindowId},
 };
@@ -64,7 +64,7 @@ impl SnapshotDirectory {
         }
     }
 
-    fn refused(&self, cluster: Option<Secret>) -> String {
+    fn denied(&self, cluster: Option<Secret>) -> String {
         match self.load(cluster) {
             LoadedSnapshot::Unusable { reason, kept } => {
                 assert_eq!(kept, Some(beside(&self.file(), "unusable")));
@@ -86,12 +86,12 @@ impl SnapshotDirectory {
 
 fn operation(now: StoreTime, cost: u64, lives: Micros) -> Operation {
     let key = Key { caller: Caller([0, 0]), limit: LimitId(3) };
-    let work = Work::Charge { cost, hold: None };
+    let op_kind = OpKind::Charge { cost, hold: None };
     Operation {
         not_after: now + Micros::from_secs(60),
         max_used: u64::MAX,
         expires: now + lives,
-        ..Operation::new(key, WindowId(5), Basis::Count, work)
+        ..Operation::new(key, WindowId(5), LimitKind::Count, op_kind)
     }
 }
 
@@ -117,12 +117,12 @@ fn entries_and_what_the_sweep_needs_come_back() {
     let charge = operation(directory.clock.store_time(), 1, Micros::from_secs(60));
     let counts = Counts { used: 4, refunded: 3 };
     let entry = Entry::new(RegionNumber(1), EpochTag(2), charge.window_id, counts);
-    let entry = Entry { refused: 6, at: ClusterTime(7), ..entry };
+    let entry = Entry { denied: 6, at: ClusterTime(7), ..entry };
     let transfer =
-        Entry::transfer(entry.region, entry.epoch, RegionNumber::OWN, entry.window_id, 8);
+        Entry::transfer(entry.region, entry.epoch, RegionNumber::LOCAL, entry.window_id, 8);
     let merge =
         charge.clone().merging(Merge { entries: vec![transfer, entry], ..Merge::default() });
-    for operation in [merge, Operation { quantity: 11, refused: 12, ..charge }] {
+    for operation in [merge, Operation { quota: 11, denied: 12, ..charge }] {
         store.apply(&StoreCommand::new(vec![operation])).unwrap();
     }
     save(&directory.file(), &claim(None), OURS, &store).unwrap();
@@ -177,9 +177,9 @@ fn meters_come_back() {
     ];
     let charge = |store: &MemoryStore, n: usize, cost: u64| {
         let key = Key { caller: Caller([n as u64, 0]), limit: LimitId(4) };
-        let basis = Basis::Meter(rules[n]);
+        let limit_kind = LimitKind::Meter(rules[n]);
         let charge = operation(now, cost, Micros::from_secs(60));
-        let operation = Operation { key, basis, max_used: 10, ..charge };
+        let operation = Operation { key, limit_kind, max_used: 10, ..charge };
         match store.apply(&StoreCommand::new(vec![operation])).unwrap() {
             StoreReply::Done { admitted, .. } => admitted,
             other => panic!("{other:?}"),
@@ -290,7 +290,7 @@ fn what_was_put_aside_last_and_before_is_kept() {
     let directory = SnapshotDirectory::new();
     for text in ["first", "second", "third"] {
         fs::write(directory.file(), text).unwrap();
-        directory.refused(None);
+        directory.denied(None);
     }
     let kept = |extension| fs::read_to_string(beside(&directory.file(), extension)).unwrap();
     assert_eq!((&*kept("unusable"), &*kept("unusable.1")), ("third", "second"));
@@ -330,7 +330,7 @@ fn what_is_not_a_snapshot_reports_it() {
         (&newer, "version 10"),
     ] {
         fs::write(directory.file(), bytes).unwrap();
-        let reason = directory.refused(None);
+        let reason = directory.denied(None);
         assert!(reason.contains(expected), "{reason}, expected {expected}");
     }
 }

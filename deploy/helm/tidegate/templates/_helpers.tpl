@@ -60,8 +60,8 @@ spec:
 {{- /* On `listen.http`, /readyz stays 200 while the store is down. Otherwise all pods would leave the Service. */ -}}
 {{- $listen := dict "http" "0.0.0.0:8080" "admin" "0.0.0.0:9090" "health" true "drain" (printf "%ds" (int $values.drainSeconds)) -}}
 {{- if $values.grpc.enabled }}{{ $_ := set $listen "grpc" "0.0.0.0:8081" }}{{ end -}}
-{{- if $values.tokens.operators.existingSecret }}{{ $_ := set $listen "admin_token_file" "admin-token" }}{{ end -}}
-{{- if $values.tokens.gateways.existingSecret }}{{ $_ := set $listen "token_file" "token" }}{{ end -}}
+{{- if $values.tokens.admin.existingSecret }}{{ $_ := set $listen "admin_token_file" "admin-token" }}{{ end -}}
+{{- if $values.tokens.service.existingSecret }}{{ $_ := set $listen "token_file" "token" }}{{ end -}}
 {{- /* The only node of a memory store keeps its name, so that other regions recognise it after a restart. */ -}}
 {{- $node := ternary "${POD_NAME}" (include "tidegate.fullname" .) (empty (include "tidegate.inMemory" .)) -}}
 {{- $settings := dict "region" $values.region "node" $node "policies" "policies.toml" "listen" $listen "store" $store -}}

@@ -69,7 +69,7 @@ func answerOf(result tidegate.Result) map[string]any {
 		}
 		return map[string]any{"outcome": outcome, "degraded": false, "reason": result.Err.Error()}
 	}
-	answer := map[string]any{"outcome": "refused", "degraded": decision.Degraded, "reason": nil}
+	answer := map[string]any{"outcome": "denied", "degraded": decision.Degraded, "reason": nil}
 	if decision.Allowed {
 		answer["outcome"] = "admitted"
 	}

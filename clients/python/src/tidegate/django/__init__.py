@@ -1,7 +1,7 @@
 """A middleware and a decorator for Django. Both read the setting `TIDEGATE`."""
 
 from ._decorator import ALL, UNSAFE, ratelimit
-from ._guard import refusal
+from ._guard import denial
 from ._middleware import RateLimitMiddleware
 
-__all__ = ["ALL", "UNSAFE", "RateLimitMiddleware", "ratelimit", "refusal"]
+__all__ = ["ALL", "UNSAFE", "RateLimitMiddleware", "denial", "ratelimit"]

@@ -10,7 +10,7 @@ from .._client import OnFailure
 from .._decision import Decision
 from .._errors import NotAllowedError
 from .._proxies import address_error, parse_address
-from ._guard import client_address, refusal, with_headers
+from ._guard import client_address, denial, with_headers
 from ._settings import current_settings, load_function
 
 UNSUPPORTED_SETTINGS = ("RATELIMIT_USE_CACHE", "RATELIMIT_HASH_ALGORITHM")
@@ -60,9 +60,9 @@ def client_network(request: HttpRequest) -> str:
 
 
 def deny(request: HttpRequest, decision: Decision) -> HttpResponseBase:
-    if decision.outcome == "refused":
+    if decision.outcome == "denied":
         if exception_class := getattr(settings, "RATELIMIT_EXCEPTION_CLASS", None):
             raise load_function(exception_class)()
         if view := getattr(settings, "RATELIMIT_VIEW", None):
             return with_headers(load_function(view)(request, NotAllowedError(decision)), decision)
-    return refusal(request, decision)
+    return denial(request, decision)

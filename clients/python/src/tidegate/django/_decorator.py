@@ -23,7 +23,7 @@ ALL = (None,)
 UNSAFE = ("DELETE", "PATCH", "POST", "PUT")
 UNIT_SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 RATE_PATTERN = re.compile(r"(\d+)/(?=.)(\d*)([smhd]?|(?:sec|second|min|minute|hr|hour|day)s?)")
-BLOCKED = Decision("refused", 429, answer={"allowed": False, "reason": "blocked", "limits": []})
+BLOCKED = Decision("denied", 429, body={"allowed": False, "reason": "blocked", "limits": []})
 
 V = TypeVar("V", bound=View)
 KeyFunction = Callable[[str, HttpRequest], Key]
@@ -142,10 +142,10 @@ def _rate_function(rate: RateValue | RateFunction) -> RateFunction:
 def _parse_rate(rate: RateValue) -> Rate | None:
     """Returns `None` for a rate of 0, which denies every request."""
     if isinstance(rate, tuple):
-        quantity, seconds = rate
+        quota, seconds = rate
     elif isinstance(rate, str) and (parts := RATE_PATTERN.fullmatch(rate.lower())):
-        quantity = int(parts[1])
+        quota = int(parts[1])
         seconds = int(parts[2] or 1) * UNIT_SECONDS[parts[3][:1]]
     else:
         raise ImproperlyConfigured(f'rate must look like "5/m" or "100/10s", not {rate!r}')
-    return Rate(quantity, seconds) if quantity else None
+    return Rate(quota, seconds) if quota else None

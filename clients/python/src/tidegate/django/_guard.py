@@ -62,7 +62,7 @@ def attributes_of(request: HttpRequest, key: Key) -> dict[str, str]:
     return request_attributes(request.path_info, request.method or "", client_address(request), key)
 
 
-def refusal(request: HttpRequest, decision: Decision) -> HttpResponseBase:
+def denial(request: HttpRequest, decision: Decision) -> HttpResponseBase:
     """Returns the response to a request that is not allowed, by the option `handler`."""
     return with_headers(current_settings().handler(request, decision), decision)
 
@@ -72,7 +72,7 @@ def guard(
     plan: Callable[[HttpRequest], Plan],
     *,
     block: bool = True,
-    deny: Callable[[HttpRequest, Decision], HttpResponseBase] = refusal,
+    deny: Callable[[HttpRequest, Decision], HttpResponseBase] = denial,
 ) -> View:
     """Wraps a view in the check that `plan` returns for each request."""
 

@@ -6,7 +6,7 @@ from django.utils.decorators import sync_and_async_middleware
 from .._attributes import key_attributes
 from .._errors import NotAllowedError
 from .._log import ThrottledLog
-from ._guard import Check, View, attributes_of, guard, refusal
+from ._guard import Check, View, attributes_of, denial, guard
 from ._settings import current_settings
 
 _log = ThrottledLog()
@@ -22,7 +22,7 @@ def RateLimitMiddleware(get_response: View) -> View:
 
 
 def _process_exception(request: HttpRequest, error: Exception) -> HttpResponseBase | None:
-    return refusal(request, error.decision) if isinstance(error, NotAllowedError) else None
+    return denial(request, error.decision) if isinstance(error, NotAllowedError) else None
 
 
 def _plan(request: HttpRequest) -> Check | None:

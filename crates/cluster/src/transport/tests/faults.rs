@@ -5,8 +5,8 @@ use tokio::time::Instant;
 use super::{rotation::until, *};
 use crate::faults::{Baseline, FaultsRequest};
 
-fn cut(faults: &FaultInjector, cut: bool) {
-    faults.set(&FaultsRequest { to: "*".into(), cut, ..FaultsRequest::default() }).unwrap();
+fn partition(faults: &FaultInjector, partition: bool) {
+    faults.set(&FaultsRequest { to: "*".into(), partition, ..FaultsRequest::default() }).unwrap();
 }
 
 /// Faults that delay every path by `delay` and up to a fifth more.
@@ -28,7 +28,7 @@ async fn received(node: &mut TransportNode, text: &str) {
 }
 
 /// Sends `text` every 20 ms, connected or not.
-async fn call(from: Transport, to: Session, text: &'static str) {
+async fn call(from: Transport, to: Incarnation, text: &'static str) {
     let mut interval = tokio::time::interval(Duration::from_millis(20));
     loop {
         interval.tick().await;
@@ -39,37 +39,38 @@ async fn call(from: Transport, to: Session, text: &'static str) {
 /// Cuts two nodes apart both ways for `span`, under traffic that fills every window; returns how
 /// long after the heal frames flow both ways. `delay` is that of each way.
 async fn heal_time(span: Duration, delay: Duration) -> Duration {
-    let authority = Authority::generate().unwrap();
-    let (eu_faults, us_faults) = (slow("eu", delay), slow("us", delay));
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu_faults = slow("eu", delay);
+    let us_faults = slow("us", delay);
     let with = |region, faults: &Arc<FaultInjector>| {
         TransportNode::start(TransportSettings {
             faults: Some(faults.clone()),
-            ..config(&authority, region, 1)
+            ..config(&ca, region, 1)
         })
     };
     let (mut eu, mut us) = (with("eu", &eu_faults), with("us", &us_faults));
     connect(&mut eu, &mut us).await;
 
-    cut(&eu_faults, true);
-    cut(&us_faults, true);
+    partition(&eu_faults, true);
+    partition(&us_faults, true);
     let filler = Bytes::from(vec![0; 10_000]);
     let until = Instant::now() + span;
     while Instant::now() < until {
         // These are lost, and their bytes in the windows must not delay later frames.
-        let _ = eu.transport.send(&us.session(), filler.clone());
-        let _ = us.transport.send(&eu.session(), filler.clone());
+        let _ = eu.transport.send(&us.incarnation(), filler.clone());
+        let _ = us.transport.send(&eu.incarnation(), filler.clone());
         tokio::time::sleep(Duration::from_millis(20)).await;
         while eu.events.try_recv().is_ok() {}
         while us.events.try_recv().is_ok() {}
     }
 
     let callers = [
-        tokio::spawn(call(eu.transport.clone(), us.session(), "from eu")),
-        tokio::spawn(call(us.transport.clone(), eu.session(), "from us")),
+        tokio::spawn(call(eu.transport.clone(), us.incarnation(), "from eu")),
+        tokio::spawn(call(us.transport.clone(), eu.incarnation(), "from us")),
     ];
     let healed = Instant::now();
-    cut(&eu_faults, false);
-    cut(&us_faults, false);
+    partition(&eu_faults, false);
+    partition(&us_faults, false);
     tokio::join!(received(&mut eu, "from us"), received(&mut us, "from eu"));
     let took = healed.elapsed();
     callers.iter().for_each(|caller| caller.abort());
@@ -77,12 +78,12 @@ async fn heal_time(span: Duration, delay: Duration) -> Duration {
 }
 
 /// Frames must flow again this soon after a cut.
-const HEAL_MAX: Duration = Duration::from_secs(1);
+const MAX_HEAL: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 async fn a_short_cut_heals_at_once() {
     // Shorter than the idle timeout: the connections still stand, with doubled pauses.
-    assert_fastest_below(HEAL_MAX, async || {
+    assert_fastest_below(MAX_HEAL, async || {
         heal_time(Duration::from_millis(2500), Duration::ZERO).await
     })
     .await;
@@ -90,7 +91,7 @@ async fn a_short_cut_heals_at_once() {
 
 #[tokio::test]
 async fn a_long_cut_heals_at_once() {
-    assert_fastest_below(HEAL_MAX, async || {
+    assert_fastest_below(MAX_HEAL, async || {
         heal_time(Duration::from_secs(10), Duration::ZERO).await
     })
     .await;
@@ -99,7 +100,7 @@ async fn a_long_cut_heals_at_once() {
 #[tokio::test]
 async fn a_cut_across_the_world_heals_within_a_few_round_trips() {
     let delay = Duration::from_millis(90);
-    assert_fastest_below(HEAL_MAX + 6 * delay, async || {
+    assert_fastest_below(MAX_HEAL + 6 * delay, async || {
         heal_time(Duration::from_secs(5), delay).await
     })
     .await;
@@ -107,30 +108,28 @@ async fn a_cut_across_the_world_heals_within_a_few_round_trips() {
 
 #[tokio::test]
 async fn a_cut_is_reported_to_both_and_so_is_its_end() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     let faults = no_faults("eu");
-    let with_faults =
-        TransportSettings { faults: Some(faults.clone()), ..config(&authority, "eu", 1) };
+    let with_faults = TransportSettings { faults: Some(faults.clone()), ..config(&ca, "eu", 1) };
     let mut eu = TransportNode::start(with_faults);
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     // One way is enough.
-    cut(&faults, true);
-    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.session()));
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
+    partition(&faults, true);
+    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.incarnation()));
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
     faults.clear();
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
 }
 
 #[tokio::test]
 async fn delay_is_felt() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     let faults = no_faults("eu");
-    let with_faults =
-        TransportSettings { faults: Some(faults.clone()), ..config(&authority, "eu", 1) };
+    let with_faults = TransportSettings { faults: Some(faults.clone()), ..config(&ca, "eu", 1) };
     let mut eu = TransportNode::start(with_faults);
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     let delay = Duration::from_millis(300);
     let request = FaultsRequest {
@@ -159,7 +158,7 @@ async fn delay_is_felt() {
 
 #[tokio::test]
 async fn nodes_connect_and_talk_over_a_wide_and_lossy_way() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     let wide = FaultsRequest {
         to: "*".into(),
         delay_ms: Some(90.0),
@@ -170,10 +169,7 @@ async fn nodes_connect_and_talk_over_a_wide_and_lossy_way() {
     let with_faults = |region| {
         let faults = no_faults(region);
         faults.set(&wide).unwrap();
-        TransportNode::start(TransportSettings {
-            faults: Some(faults),
-            ..config(&authority, region, 1)
-        })
+        TransportNode::start(TransportSettings { faults: Some(faults), ..config(&ca, region, 1) })
     };
     let (mut eu, mut us) = (with_faults("eu"), with_faults("us"));
     connect(&mut eu, &mut us).await;

@@ -3,16 +3,16 @@
 use futures_util::FutureExt as _;
 use quinn::{Connection, SendStream};
 
-use super::{refusals::RawQuicClient, rotation::until, *};
+use super::{rejections::RawQuicClient, rotation::until, *};
 use crate::transport::{
-    EVENTS_MAX, FRAME_BYTES_MAX, STREAMS_MAX,
-    received::{MESSAGE_BYTES_MAX, RECEIVED_BYTES_MAX},
+    MAX_EVENTS, MAX_FRAME_BYTES, MAX_STREAMS,
+    received::{MAX_MESSAGE_BYTES, MAX_RECEIVED_BYTES},
 };
 
 /// As many messages as a peer may have under way, each begun and not ended.
 async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
     let mut streams = Vec::new();
-    for _ in 0..STREAMS_MAX {
+    for _ in 0..MAX_STREAMS {
         let mut stream = connection.open_uni().await.unwrap();
         stream.write_all(b"\x01").await.unwrap();
         streams.push(stream);
@@ -22,11 +22,11 @@ async fn begin_all_streams(connection: &Connection) -> Vec<SendStream> {
 
 #[tokio::test]
 async fn streams_that_do_not_end_are_bounded_and_end_their_connection() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
-    let raw = RawQuicClient::with_certificate(&authority, "ap");
+    let raw = RawQuicClient::with_certificate(&ca, "ap");
     let (connection, _hello) = raw.introduced(&eu, "ap").await;
     assert!(matches!(eu.next().await, TransportEvent::Connected(_)));
 
@@ -44,9 +44,9 @@ async fn streams_that_do_not_end_are_bounded_and_end_their_connection() {
 #[tokio::test]
 async fn whole_messages_that_are_not_taken_are_bounded_and_none_is_lost() {
     const SENT: u64 = 5_000;
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let raw = RawQuicClient::with_certificate(&authority, "ap");
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let raw = RawQuicClient::with_certificate(&ca, "ap");
     let (connection, _hello) = raw.introduced(&eu, "ap").await;
     let sending = tokio::spawn(async move {
         for _ in 0..SENT {
@@ -57,14 +57,14 @@ async fn whole_messages_that_are_not_taken_are_bounded_and_none_is_lost() {
         connection
     });
     let held = || eu.transport.stats().frames_received;
-    until(|| held() >= EVENTS_MAX as u64).await;
+    until(|| held() >= MAX_EVENTS as u64).await;
     // Once nothing has moved for a while, no more is accepted.
     let mut before = 0;
     while held() != before {
         before = held();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    let bound = EVENTS_MAX as u64 + u64::from(STREAMS_MAX);
+    let bound = MAX_EVENTS as u64 + u64::from(MAX_STREAMS);
     assert!(held() <= bound, "{} of {bound} are held", held());
     assert!(!sending.is_finished());
     assert_eq!(eu.transport.stats().received_bytes, 100 * held(), "each with its first byte");
@@ -78,23 +78,23 @@ async fn whole_messages_that_are_not_taken_are_bounded_and_none_is_lost() {
 
 #[tokio::test]
 async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_received() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
-    // One such peer takes room for `STREAMS_MAX` of the longest messages at most.
-    let peers = RECEIVED_BYTES_MAX / MESSAGE_BYTES_MAX / STREAMS_MAX as usize + 1;
+    // One such peer takes room for `MAX_STREAMS` of the longest messages at most.
+    let peers = MAX_RECEIVED_BYTES / MAX_MESSAGE_BYTES / MAX_STREAMS as usize + 1;
     let mut kept = Vec::new();
     for n in 0..peers {
         let region = format!("ap-{n}");
-        let raw = RawQuicClient::with_certificate(&authority, &region);
+        let raw = RawQuicClient::with_certificate(&ca, &region);
         let (connection, hello) = raw.introduced(&eu, &region).await;
         assert!(matches!(eu.next().await, TransportEvent::Connected(_)));
         let streams = begin_all_streams(&connection).await;
         kept.push((raw, connection, hello, streams));
     }
     // One byte of each that is read.
-    let read = (RECEIVED_BYTES_MAX / MESSAGE_BYTES_MAX) as u64;
+    let read = (MAX_RECEIVED_BYTES / MAX_MESSAGE_BYTES) as u64;
     until(|| eu.transport.stats().received_bytes >= read).await;
     // Before the first of these peers times out, which would be an event.
     for n in 0..10 {
@@ -106,14 +106,14 @@ async fn peers_that_take_all_room_for_what_is_received_keep_no_other_from_being_
 
 #[tokio::test]
 async fn a_message_that_is_too_long_is_reported_as_unreadable() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let (connection, _hello) =
-        RawQuicClient::with_certificate(&authority, "us").introduced(&eu, "us").await;
+        RawQuicClient::with_certificate(&ca, "us").introduced(&eu, "us").await;
     let TransportEvent::Connected(us) = eu.next().await else { panic!("not connected") };
     for (bytes, readable) in [
-        (vec![1; 1 + FRAME_BYTES_MAX], true),
-        (vec![1; 2 + FRAME_BYTES_MAX], false),
+        (vec![1; 1 + MAX_FRAME_BYTES], true),
+        (vec![1; 2 + MAX_FRAME_BYTES], false),
         (vec![], false),
         (vec![9], false),
     ] {
@@ -130,29 +130,29 @@ async fn a_message_that_is_too_long_is_reported_as_unreadable() {
 
 #[tokio::test]
 async fn a_peer_that_is_not_taken_is_closed_after_a_pause_and_connects_again() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     let asked = tokio::time::Instant::now();
-    eu.transport.close_after(&us.session(), Duration::from_millis(300), "no room");
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
+    eu.transport.close_after(&us.incarnation(), Duration::from_millis(300), "no room");
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
     assert!(asked.elapsed() >= Duration::from_millis(300));
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
 }
 
 #[tokio::test]
 async fn a_quarantined_node_is_closed_and_refused_until_its_time_is_over() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     eu.transport.quarantine(&id("us"), Duration::from_secs(5));
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
-    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.session()));
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.incarnation()));
     // Once when the connection was closed, and then at each attempt, whichever node dials.
-    until(|| eu.refused("quarantined") >= 2).await;
+    until(|| eu.rejected("quarantined") >= 2).await;
     assert!(eu.events.try_recv().is_err());
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
 }

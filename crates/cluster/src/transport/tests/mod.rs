@@ -3,7 +3,7 @@
 mod faults;
 mod floods;
 mod peers;
-mod refusals;
+mod rejections;
 mod rotation;
 
 use std::{
@@ -15,8 +15,8 @@ use std::{
 
 use bytes::Bytes;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
-use tidegate_core::ids::{Boot, NodeId, Secret, Session};
-use tidegate_system::certs::Authority;
+use tidegate_core::ids::{Boot, Incarnation, NodeId, Secret};
+use tidegate_system::certs::CertificateAuthority;
 
 use super::{Inbox, Transport, TransportEvent, TransportSettings};
 use crate::faults::FaultInjector;
@@ -59,9 +59,9 @@ pub(crate) fn no_faults(region: &str) -> Arc<FaultInjector> {
     Arc::new(FaultInjector::new(id(region).region, BTreeMap::new(), rng))
 }
 
-pub(crate) fn config(authority: &Authority, region: &str, boot: u64) -> TransportSettings {
+pub(crate) fn config(ca: &CertificateAuthority, region: &str, boot: u64) -> TransportSettings {
     let identity = id(region);
-    let cert = authority.sign(&identity).unwrap();
+    let cert = ca.sign(&identity).unwrap();
     let socket = free_socket();
     TransportSettings {
         advertise: socket.local_addr().unwrap(),
@@ -69,7 +69,7 @@ pub(crate) fn config(authority: &Authority, region: &str, boot: u64) -> Transpor
         boot: Boot(boot),
         secret: SECRET,
         socket,
-        ca_pem: authority.cert_pem().into(),
+        ca_pem: ca.cert_pem().into(),
         cert_pem: cert.cert_pem.into(),
         key_pem: cert.key_pem.into(),
         faults: None,
@@ -82,8 +82,8 @@ impl TransportNode {
         Self { transport, events }
     }
 
-    pub(crate) fn session(&self) -> Session {
-        self.transport.inner.session.clone()
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.transport.inner.incarnation.clone()
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -111,12 +111,12 @@ impl TransportNode {
     }
 
     async fn send(&self, to: &TransportNode, text: &str) {
-        self.transport.send(&to.session(), Bytes::from(text.to_owned())).unwrap();
+        self.transport.send(&to.incarnation(), Bytes::from(text.to_owned())).unwrap();
     }
 
-    fn refused(&self, reason: &str) -> u64 {
+    fn rejected(&self, reason: &str) -> u64 {
         let stats = self.transport.stats();
-        stats.refused.iter().find(|(name, _)| *name == reason).expect("a known reason").1
+        stats.rejected.iter().find(|(name, _)| *name == reason).expect("a known reason").1
     }
 }
 
@@ -124,6 +124,6 @@ impl TransportNode {
 async fn connect(a: &mut TransportNode, b: &mut TransportNode) {
     a.keep(&[b]);
     b.keep(&[a]);
-    assert_eq!(a.next().await, TransportEvent::Connected(b.session()));
-    assert_eq!(b.next().await, TransportEvent::Connected(a.session()));
+    assert_eq!(a.next().await, TransportEvent::Connected(b.incarnation()));
+    assert_eq!(b.next().await, TransportEvent::Connected(a.incarnation()));
 }

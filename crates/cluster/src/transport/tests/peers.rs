@@ -2,30 +2,33 @@
 
 use super::{rotation::until, *};
 use crate::transport::{
-    FRAME_BYTES_MAX, SendError,
-    connection::{self, QUEUE_MESSAGES_MAX},
+    MAX_FRAME_BYTES, SendError,
+    connection::{self, MAX_QUEUE_MESSAGES},
 };
 
 #[tokio::test]
 async fn two_nodes_send_each_other_frames() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
 
-    let large = Bytes::from(vec![7; FRAME_BYTES_MAX]);
-    eu.transport.send(&us.session(), large.clone()).unwrap();
-    assert_eq!(us.next().await, TransportEvent::Frame { from: eu.session(), bytes: large });
-    us.transport.send(&eu.session(), Bytes::new()).unwrap();
-    assert_eq!(eu.next().await, TransportEvent::Frame { from: us.session(), bytes: Bytes::new() });
+    let large = Bytes::from(vec![7; MAX_FRAME_BYTES]);
+    eu.transport.send(&us.incarnation(), large.clone()).unwrap();
+    assert_eq!(us.next().await, TransportEvent::Frame { from: eu.incarnation(), bytes: large });
+    us.transport.send(&eu.incarnation(), Bytes::new()).unwrap();
+    assert_eq!(
+        eu.next().await,
+        TransportEvent::Frame { from: us.incarnation(), bytes: Bytes::new() }
+    );
 
-    let too_long = Bytes::from(vec![7; FRAME_BYTES_MAX + 1]);
+    let too_long = Bytes::from(vec![7; MAX_FRAME_BYTES + 1]);
     let length = too_long.len();
-    let refused = eu.transport.send(&us.session(), too_long);
-    assert_eq!(refused, Err(SendError::TooLong { length }));
-    let other_run = Session { boot: Boot(2), ..us.session() };
-    let refused = eu.transport.send(&other_run, Bytes::new());
-    assert_eq!(refused, Err(SendError::NotConnected), "frames are for one run of a node");
+    let rejected = eu.transport.send(&us.incarnation(), too_long);
+    assert_eq!(rejected, Err(SendError::TooLong { length }));
+    let other_run = Incarnation { boot: Boot(2), ..us.incarnation() };
+    let rejected = eu.transport.send(&other_run, Bytes::new());
+    assert_eq!(rejected, Err(SendError::NotConnected), "frames are for one run of a node");
     let stats = eu.transport.stats();
     assert_eq!((stats.frames_sent, stats.frames_received), (1, 1));
     assert_eq!(eu.transport.connections()[0].address, us.address());
@@ -33,18 +36,16 @@ async fn two_nodes_send_each_other_frames() {
 
 #[tokio::test]
 async fn a_peer_of_another_region_is_not_known_by_the_address_that_it_advertises() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
     // As behind a NAT: dialled at one address, advertised at another.
     let elsewhere = free_socket().local_addr().unwrap();
-    let mut us = TransportNode::start(TransportSettings {
-        advertise: elsewhere,
-        ..config(&authority, "us", 1)
-    });
+    let mut us =
+        TransportNode::start(TransportSettings { advertise: elsewhere, ..config(&ca, "us", 1) });
     eu.keep(&[&us]);
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
-    assert_eq!(eu.transport.peer_at(us.address()), Some(us.session()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
+    assert_eq!(eu.transport.peer_at(us.address()), Some(us.incarnation()));
     assert_eq!(eu.transport.peer_at(elsewhere), None, "a sibling may have that address");
     assert_eq!(eu.transport.peer_at(eu.address()), None);
     assert_eq!(eu.transport.connections().len(), 1);
@@ -52,9 +53,9 @@ async fn a_peer_of_another_region_is_not_known_by_the_address_that_it_advertises
 
 #[tokio::test]
 async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     let mut messages = us.transport.membership_messages();
     let [in_us, in_ap] = ["us", "ap"].map(|region| NodeId::new(region, "other").unwrap());
@@ -62,19 +63,20 @@ async fn gossip_for_an_unconnected_node_goes_to_another_node_of_its_region() {
     assert_eq!(eu.transport.send_membership(&in_ap, "ap".into()), Err(SendError::NotConnected));
     eu.transport.send_membership(&in_us, "us".into()).unwrap();
     let message = tokio::time::timeout(TIMEOUT, messages.recv()).await.unwrap().unwrap();
-    assert_eq!((message.from, message.bytes), (eu.session(), "us".into()));
+    assert_eq!((message.from, message.bytes), (eu.incarnation(), "us".into()));
 }
 
 #[tokio::test]
 async fn nodes_that_dial_each_other_settle_on_one_connection_without_a_break() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     for _ in 0..20 {
-        let mut eu = TransportNode::start(config(&authority, "eu", 1));
-        let mut us = TransportNode::start(config(&authority, "us", 1));
+        let mut eu = TransportNode::start(config(&ca, "eu", 1));
+        let mut us = TransportNode::start(config(&ca, "us", 1));
         connect(&mut eu, &mut us).await;
         // No frame is lost, and no disconnect is reported.
         for round in 0..20 {
-            let (there, back) = (format!("to us {round}"), format!("to eu {round}"));
+            let there = format!("to us {round}");
+            let back = format!("to eu {round}");
             eu.send(&us, &there).await;
             us.send(&eu, &back).await;
             assert_eq!(us.next_frame().await, there);
@@ -87,20 +89,20 @@ async fn nodes_that_dial_each_other_settle_on_one_connection_without_a_break() {
 
 #[tokio::test]
 async fn a_goodbye_is_seen_at_once() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     let start = tokio::time::Instant::now();
     us.transport.close().await;
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
     assert!(start.elapsed() < Duration::from_secs(2), "not found out by silence");
 }
 
 #[test]
 fn a_killed_and_restarted_node_is_seen_as_another_session() {
-    let refused = kill_and_restart(1, 2, RestartAddress::Same);
-    assert_eq!(refused, 0, "its former run cannot have its address any more");
+    let rejected = kill_and_restart(1, 2, RestartAddress::Same);
+    assert_eq!(rejected, 0, "its former run cannot have its address any more");
 }
 
 #[test]
@@ -123,9 +125,9 @@ enum RestartAddress {
 
 /// Kills a run of `us`, and starts another that dials `eu`; returns how often `eu` has refused it.
 fn kill_and_restart(first_boot: u64, second_boot: u64, address: RestartAddress) -> u64 {
-    let authority = Authority::generate().unwrap();
-    let mut first = config(&authority, "us", first_boot);
-    let mut second = config(&authority, "us", second_boot);
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut first = config(&ca, "us", first_boot);
+    let mut second = config(&ca, "us", second_boot);
     if let RestartAddress::Same = address {
         second.advertise = first.advertise;
         second.socket = first.socket.try_clone().unwrap();
@@ -138,96 +140,96 @@ fn kill_and_restart(first_boot: u64, second_boot: u64, address: RestartAddress) 
         TransportNode::start(first)
     });
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut eu = TransportNode::start(config(&authority, "eu", 1));
+        let mut eu = TransportNode::start(config(&ca, "eu", 1));
         eu.keep(&[&us]);
-        let old = us.session();
+        let old = us.incarnation();
         assert_eq!(eu.next().await, TransportEvent::Connected(old.clone()));
-        assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+        assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
 
         drop(us);
         killed.shutdown_background();
         let mut us = TransportNode::start(second);
         us.keep(&[&eu]);
         assert_eq!(eu.next().await, TransportEvent::Disconnected(old));
-        assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-        assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+        assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
+        assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
         eu.send(&us, "again").await;
         assert_eq!(us.next_frame().await, "again");
-        eu.refused("duplicate_name")
+        eu.rejected("duplicate_name")
     })
 }
 
 #[tokio::test]
 async fn of_two_live_runs_the_one_that_is_there_stays_whichever_is_newer() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     for (first, second) in [(5, 6), (6, 5)] {
-        let mut eu = TransportNode::start(config(&authority, "eu", 1));
-        let mut us = TransportNode::start(config(&authority, "us", first));
+        let mut eu = TransportNode::start(config(&ca, "eu", 1));
+        let mut us = TransportNode::start(config(&ca, "us", first));
         us.keep(&[&eu]);
-        assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-        assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+        assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
+        assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
 
         // The copy tries again and again, is refused, and changes nothing.
-        let copy = TransportNode::start(config(&authority, "us", second));
+        let copy = TransportNode::start(config(&ca, "us", second));
         copy.keep(&[&eu]);
-        until(|| eu.refused("duplicate_name") >= 3).await;
-        until(|| copy.transport.refused_as_duplicate() == Some(eu.address())).await;
-        assert_eq!(us.transport.refused_as_duplicate(), None);
+        until(|| eu.rejected("duplicate_name") >= 3).await;
+        until(|| copy.transport.rejected_as_duplicate() == Some(eu.address())).await;
+        assert_eq!(us.transport.rejected_as_duplicate(), None);
         us.send(&eu, "undisturbed").await;
         assert_eq!(eu.next_frame().await, "undisturbed");
         assert!(us.events.try_recv().is_err(), "no break");
 
         // When the first process is gone, the copy is accepted.
         us.transport.close().await;
-        assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
-        assert_eq!(eu.next().await, TransportEvent::Connected(copy.session()));
+        assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
+        assert_eq!(eu.next().await, TransportEvent::Connected(copy.incarnation()));
     }
 }
 
 #[tokio::test]
 async fn a_full_queue_drops_the_newest_and_counts() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
 
     // Nothing else runs on this thread between these calls.
-    let send = |n: usize| eu.transport.send(&us.session(), n.to_string().into());
-    let results: Vec<_> = (0..QUEUE_MESSAGES_MAX + 3).map(send).collect();
-    assert!(results[..QUEUE_MESSAGES_MAX].iter().all(Result::is_ok));
-    assert_eq!(results[QUEUE_MESSAGES_MAX..], [Err(SendError::QueueFull); 3]);
+    let send = |n: usize| eu.transport.send(&us.incarnation(), n.to_string().into());
+    let results: Vec<_> = (0..MAX_QUEUE_MESSAGES + 3).map(send).collect();
+    assert!(results[..MAX_QUEUE_MESSAGES].iter().all(Result::is_ok));
+    assert_eq!(results[MAX_QUEUE_MESSAGES..], [Err(SendError::QueueFull); 3]);
     assert_eq!(eu.transport.stats().dropped_queue_full, 3);
 
     let mut received: Vec<usize> = Vec::new();
-    for _ in 0..QUEUE_MESSAGES_MAX {
+    for _ in 0..MAX_QUEUE_MESSAGES {
         let bytes = us.next_frame().await;
         received.push(String::from_utf8(bytes.to_vec()).unwrap().parse().unwrap());
     }
     received.sort_unstable();
-    assert!(received.into_iter().eq(0..QUEUE_MESSAGES_MAX), "the older ones arrive");
+    assert!(received.into_iter().eq(0..MAX_QUEUE_MESSAGES), "the older ones arrive");
 
     // Bytes are bounded too: 8 MiB are fewer than 1024 of the longest messages.
-    let long = Bytes::from(vec![0; FRAME_BYTES_MAX]);
-    let taken = (0..QUEUE_MESSAGES_MAX)
-        .take_while(|_| eu.transport.send(&us.session(), long.clone()).is_ok())
+    let long = Bytes::from(vec![0; MAX_FRAME_BYTES]);
+    let taken = (0..MAX_QUEUE_MESSAGES)
+        .take_while(|_| eu.transport.send(&us.incarnation(), long.clone()).is_ok())
         .count();
-    assert_eq!(taken, 8 * 1024 * 1024 / FRAME_BYTES_MAX);
+    assert_eq!(taken, 8 * 1024 * 1024 / MAX_FRAME_BYTES);
 }
 
 #[tokio::test]
 async fn a_connection_whose_task_panics_is_closed_reported_and_made_anew() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 1));
     connect(&mut eu, &mut us).await;
     let inner = eu.transport.inner.clone();
     let broken = inner.registry.of_node(&id("us")).unwrap();
     connection::supervise(&inner, &broken, async { panic!("for the test") }).await;
     let end = broken.connection.close_reason().expect("closed").to_string();
     assert!(end.contains("closed"), "{end}");
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
-    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.session()));
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
     us.send(&eu, "here").await;
     loop {
         // Here the other task still ran, and may have reported the end once more.

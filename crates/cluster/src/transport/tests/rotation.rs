@@ -10,9 +10,9 @@ struct Files {
     key: String,
 }
 
-fn files(region: &str, signer: &Authority, believed: &[&Authority]) -> Files {
+fn files(region: &str, signer: &CertificateAuthority, trusted: &[&CertificateAuthority]) -> Files {
     let made = signer.sign(&id(region)).unwrap();
-    let ca = believed.iter().map(|authority| authority.cert_pem()).collect();
+    let ca = trusted.iter().map(|issuer| issuer.cert_pem()).collect();
     Files { ca, cert: made.cert_pem, key: made.key_pem }
 }
 
@@ -30,16 +30,17 @@ pub(super) async fn until(what: impl Fn() -> bool) {
     tokio::time::timeout(TIMEOUT, holds).await.expect("it comes about in time");
 }
 
-async fn pair(authority: &Authority) -> (TransportNode, TransportNode) {
-    let mut eu = TransportNode::start(config(authority, "eu", 1));
-    let mut us = TransportNode::start(config(authority, "us", 1));
+async fn pair(ca: &CertificateAuthority) -> (TransportNode, TransportNode) {
+    let mut eu = TransportNode::start(config(ca, "eu", 1));
+    let mut us = TransportNode::start(config(ca, "us", 1));
     connect(&mut eu, &mut us).await;
     (eu, us)
 }
 
 #[tokio::test]
 async fn an_authority_is_rotated_step_by_step_without_a_restart() {
-    let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+    let (old, new) =
+        (CertificateAuthority::generate().unwrap(), CertificateAuthority::generate().unwrap());
     let (mut eu, mut us) = pair(&old).await;
     let given = files("eu", &old, &[&old]);
     assert!(replace(&eu, &given).unwrap(), "another certificate of the same authority");
@@ -53,10 +54,10 @@ async fn an_authority_is_rotated_step_by_step_without_a_restart() {
     }
     // The old authority is removed: its connections are made anew.
     replace(&eu, &files("eu", &new, &[&new])).unwrap();
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
-    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.session()));
-    assert_eq!(us.next().await, TransportEvent::Connected(eu.session()));
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Disconnected(eu.incarnation()));
+    assert_eq!(us.next().await, TransportEvent::Connected(eu.incarnation()));
     replace(&us, &files("us", &new, &[&new])).unwrap();
     us.send(&eu, "here").await;
     assert_eq!(eu.next_frame().await, "here");
@@ -64,12 +65,13 @@ async fn an_authority_is_rotated_step_by_step_without_a_restart() {
 
 #[tokio::test]
 async fn whom_no_authority_vouches_for_any_more_is_closed_and_stays_out() {
-    let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+    let (old, new) =
+        (CertificateAuthority::generate().unwrap(), CertificateAuthority::generate().unwrap());
     let (mut eu, us) = pair(&old).await;
     replace(&eu, &files("eu", &new, &[&new])).unwrap();
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
     // `eu` counts the close first, and then each retry; `us` does not trust `eu` either.
-    until(|| eu.refused("foreign_certificate") >= 2 && us.refused("foreign_certificate") >= 1)
+    until(|| eu.rejected("foreign_certificate") >= 2 && us.rejected("foreign_certificate") >= 1)
         .await;
     assert!(eu.events.try_recv().is_err());
     assert_eq!(eu.transport.connections(), []);
@@ -77,26 +79,27 @@ async fn whom_no_authority_vouches_for_any_more_is_closed_and_stays_out() {
 
 #[tokio::test]
 async fn an_expired_certificate_ends_its_connection() {
-    let authority = Authority::generate().unwrap();
-    let mut short = config(&authority, "us", 1);
-    let made = authority.sign_for(&id("us"), time::Duration::seconds(3)).unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut short = config(&ca, "us", 1);
+    let made = ca.sign_for(&id("us"), time::Duration::seconds(3)).unwrap();
     (short.cert_pem, short.key_pem) = (made.cert_pem.into(), made.key_pem.into());
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let mut us = TransportNode::start(short);
     connect(&mut eu, &mut us).await;
     eu.keep(&[]);
-    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.session()));
-    until(|| eu.refused("foreign_certificate") >= 2).await;
+    assert_eq!(eu.next().await, TransportEvent::Disconnected(us.incarnation()));
+    until(|| eu.rejected("foreign_certificate") >= 2).await;
     assert!(eu.events.try_recv().is_err());
 
     // It is admitted again with a new one.
-    replace(&us, &files("us", &authority, &[&authority])).unwrap();
-    assert_eq!(eu.next().await, TransportEvent::Connected(us.session()));
+    replace(&us, &files("us", &ca, &[&ca])).unwrap();
+    assert_eq!(eu.next().await, TransportEvent::Connected(us.incarnation()));
 }
 
 #[tokio::test]
 async fn files_that_are_wrong_change_nothing() {
-    let (ours, foreign) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+    let ours = CertificateAuthority::generate().unwrap();
+    let foreign = CertificateAuthority::generate().unwrap();
     let (eu, mut us) = pair(&ours).await;
     let before = eu.transport.validity();
     let good = || files("eu", &ours, &[&ours]);

@@ -54,7 +54,9 @@ fn find(
     tree: &[FileNode],
     descriptor: &CallDescriptor<'_>,
 ) -> Option<(FileLimit, Vec<(String, String)>)> {
-    let (mut level, mut limit, mut caller) = (tree, None, Vec::new());
+    let mut level = tree;
+    let mut limit = None;
+    let mut caller = Vec::new();
     for (key, value) in &descriptor.entries {
         let value = str::from_utf8(value).expect("it is text");
         if descriptor.limit.is_some() {
@@ -86,7 +88,9 @@ fn reference(
     if counters.iter().enumerate().any(|(at, counter)| counters[..at].contains(counter)) {
         return None;
     }
-    let (mut is_refused, mut quotas, mut statuses) = (false, Vec::new(), Vec::new());
+    let mut is_denied = false;
+    let mut quotas = Vec::new();
+    let mut statuses = Vec::new();
     for (descriptor, one) in call.iter().zip(&found) {
         let Some((limit @ FileLimit { rate: Some(rate), .. }, caller)) = one else {
             statuses.push(one.as_ref().map(|_| (None, false, 0)));
@@ -96,9 +100,9 @@ fn reference(
             statuses.push(None);
             continue;
         }
-        let (count, quantity) =
-            (counts.entry((caller.clone(), rate.unit)).or_default(), u64::from(rate.quantity));
-        let is_over = !descriptor.is_refund && *count + descriptor.cost.max(1) > quantity;
+        let count = counts.entry((caller.clone(), rate.unit)).or_default();
+        let quota = u64::from(rate.quota);
+        let is_over = !descriptor.is_refund && *count + descriptor.cost.max(1) > quota;
         if descriptor.is_refund {
             *count = count.saturating_sub(descriptor.cost);
         } else if !(is_over && descriptor.cost == 1) {
@@ -107,11 +111,11 @@ fn reference(
         if limit.is_quota {
             quotas.push(is_over && !limit.is_shadow);
         } else {
-            is_refused |= is_over && !limit.is_shadow;
+            is_denied |= is_over && !limit.is_shadow;
         }
-        statuses.push(Some((Some(*rate), is_over, quantity.saturating_sub(*count))));
+        statuses.push(Some((Some(*rate), is_over, quota.saturating_sub(*count))));
     }
-    Some((is_refused || !quotas.is_empty() && !quotas.contains(&false), statuses))
+    Some((is_denied || !quotas.is_empty() && !quotas.contains(&false), statuses))
 }
 
 struct RandomDescriptors(Xoshiro256PlusPlus);
@@ -122,13 +126,15 @@ impl RandomDescriptors {
     }
 
     fn rate(&mut self) -> Rate {
-        Rate { unit: self.pick(&UNITS), multiplier: 1, quantity: self.0.random_range(0..7) }
+        Rate { unit: self.pick(&UNITS), multiplier: 1, quota: self.0.random_range(0..7) }
     }
 
     fn level(&mut self, depth: u32) -> Vec<FileNode> {
         let mut level: Vec<FileNode> = Vec::new();
         for _ in 0..self.0.random_range(0..=2 * depth) {
-            let (key, value, name) = (self.pick(&KEYS), self.pick(&PATTERNS), self.pick(&NAMES));
+            let key = self.pick(&KEYS);
+            let value = self.pick(&PATTERNS);
+            let name = self.pick(&NAMES);
             let limit = self.0.random_bool(0.8).then(|| FileLimit {
                 rate: self.0.random_bool(0.9).then(|| self.rate()),
                 name,
@@ -167,7 +173,7 @@ impl RandomDescriptors {
 fn yaml(level: &[FileNode]) -> String {
     let node = |FileNode { key, value, limit, is_shared, children }: &FileNode| {
         let limit = limit.map_or(String::new(), |FileLimit { rate, name, replaces, is_shadow, is_quota }| {
-            let rate = rate.map_or("unlimited: true".into(), |rate| format!("unit: {}, requests_per_unit: {}", rate.unit.as_str(), rate.quantity));
+            let rate = rate.map_or("unlimited: true".into(), |rate| format!("unit: {}, requests_per_unit: {}", rate.unit.as_str(), rate.quota));
             let replaces = if replaces.is_empty() { String::new() } else { format!("{{name: {replaces}}}") };
             format!(", shadow_mode: {is_shadow}, quota_mode: {is_quota}, rate_limit: {{{rate}, name: '{name}', replaces: [{replaces}]}}")
         });
@@ -200,59 +206,62 @@ impl CheckHarness {
     fn call_with(
         &mut self,
         descriptors: &[CallDescriptor<'_>],
-        count_refused: bool,
+        count_denied: bool,
     ) -> (bool, Vec<VisibleStatus>) {
-        let (policies, now) = (self.policies.clone(), MonoTime(0));
+        let policies = self.policies.clone();
+        let now = MonoTime(0);
         let call = DescriptorCall::new(&policies.descriptors.domains()[0], &SECRET, descriptors)
             .expect("valid");
         if !call.refunds().is_empty() {
-            let (command, ticket) = self.engine.plan_matched_refund(now, call.refunds());
+            let (command, pending) = self.engine.plan_matched_refund(now, call.refunds());
             self.engine.handle_caller_refund(
                 now,
-                ticket,
+                pending,
                 &Ok(self.store.apply(&command, NOW).expect("room")),
             );
         }
         let options = CheckOptions { matched: call.charges(), ..CheckOptions::default() };
         let decision =
             match self.engine.plan_with(&policies, &SECRET, now, &[], Purpose::Charge, &options) {
-                Ok(CheckPlan::Send(command, ticket)) => {
+                Ok(CheckPlan::Send(command, pending)) => {
                     let reply = self.store.apply(&command, NOW).expect("room");
-                    self.complete(ticket, Ok(reply))
+                    self.complete(pending, Ok(reply))
                 }
                 _ => plan::decision(true, Vec::new(), None),
             };
-        for limit in uncharged_limits(call.charges(), &decision, count_refused) {
+        for limit in uncharged_limits(call.charges(), &decision, count_denied) {
             let mut step =
                 self.engine.report_matched(now, core::slice::from_ref(&limit), limit.cost);
-            while let UpdateStep::Send(command, ticket) = step {
+            while let UpdateStep::Send(command, pending) = step {
                 step = self.engine.handle_update(
                     now,
-                    ticket,
+                    pending,
                     &Ok(self.store.apply(&command, NOW).expect("room")),
                 );
             }
         }
-        let answer = call.answer(&decision, count_refused);
-        let visible = answer.statuses.into_iter().map(|status| match status {
+        let response = call.respond(&decision, count_denied);
+        let visible = response.statuses.into_iter().map(|status| match status {
             DescriptorStatus::NoLimit => None,
             DescriptorStatus::Unlimited => Some((None, false, 0)),
             DescriptorStatus::Limited(state) => {
                 Some((Some(state.rate), state.is_over, state.remaining))
             }
         });
-        (answer.is_over, visible.collect())
+        (response.is_over, visible.collect())
     }
 }
 
 #[test]
 fn random_trees_decide_as_the_reference_does() {
     let trees: usize = std::env::var("RANDOM_TREES").map_or(300, |count| count.parse().unwrap());
-    let (mut refused, mut limited) = (0, 0);
+    let mut denied = 0;
+    let mut limited = 0;
     for seed in 0..trees as u64 {
         let mut random = RandomDescriptors(Xoshiro256PlusPlus::seed_from_u64(seed));
         let tree = random.level(3);
-        let (mut harness, mut counts) = (CheckHarness::with_tree(&yaml(&tree)), BTreeMap::new());
+        let mut harness = CheckHarness::with_tree(&yaml(&tree));
+        let mut counts = BTreeMap::new();
         // Few descriptors, so that calls meet the same counters again.
         let usual: Vec<_> = (0..6).map(|_| random.descriptor()).collect();
         for _ in 0..12 {
@@ -263,11 +272,11 @@ fn random_trees_decide_as_the_reference_does() {
             let call = [next(), next(), next()];
             let Some(expected) = reference(&tree, &mut counts, &call) else { continue };
             assert_eq!(harness.call(&call), expected, "seed {seed}: {call:?} in {}", yaml(&tree));
-            refused += usize::from(expected.0);
+            denied += usize::from(expected.0);
             limited += expected.1.iter().flatten().count();
         }
     }
-    assert!(refused > trees && limited > 5 * trees, "{refused} refused, {limited} limited");
+    assert!(denied > trees && limited > 5 * trees, "{denied} refused, {limited} limited");
 }
 
 /// A descriptor with one entry.
@@ -276,8 +285,8 @@ fn hit(key: &'static str, cost: u64) -> CallDescriptor<'static> {
 }
 
 /// Whether a call is refused, and the status and remaining units of each descriptor.
-fn outcome(answer: (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
-    let (is_over, statuses) = answer;
+fn outcome(response: (bool, Vec<VisibleStatus>)) -> (bool, Vec<(bool, u64)>) {
+    let (is_over, statuses) = response;
     (is_over, statuses.into_iter().flatten().map(|(_, is_over, left)| (is_over, left)).collect())
 }
 
@@ -291,8 +300,8 @@ fn a_refused_cost_always_counts_on_the_limit_that_it_exceeds() {
         (7, true, [(true, 0), (false, 8)]),
         (0, true, [(true, 0), (false, 8)]),
     ] {
-        let answer = harness.call_with(&[hit("tokens", cost), hit("user", 2)], false);
-        assert_eq!(outcome(answer), (is_over, expected.to_vec()), "a cost of {cost}");
+        let response = harness.call_with(&[hit("tokens", cost), hit("user", 2)], false);
+        assert_eq!(outcome(response), (is_over, expected.to_vec()), "a cost of {cost}");
     }
 }
 
@@ -317,11 +326,11 @@ fn descriptors_that_share_a_counter_add_their_costs() {
 }
 
 #[test]
-fn each_descriptor_of_a_shared_counter_has_its_own_quantity() {
+fn each_descriptor_of_a_shared_counter_has_its_own_quota() {
     let mut harness =
         CheckHarness::with_tree("[{key: user, rate_limit: {unit: hour, requests_per_unit: 3}}]");
-    let own = Rate { unit: TimeUnit::Hour, multiplier: 1, quantity: 10 };
-    let call = [CallDescriptor { limit: Some(own), ..hit("user", 1) }, hit("user", 1)];
+    let local = Rate { unit: TimeUnit::Hour, multiplier: 1, quota: 10 };
+    let call = [CallDescriptor { limit: Some(local), ..hit("user", 1) }, hit("user", 1)];
     for (is_over, expected) in [(false, [(false, 9), (false, 1)]), (true, [(false, 7), (true, 0)])]
     {
         assert_eq!(outcome(harness.call(&call)), (is_over, expected.to_vec()));

@@ -8,15 +8,15 @@ use crate::{
     policy::{CheckBudget, PolicySet},
 };
 
-/// `count` policies with `each` patterns. `#` in `shape` stands for the number of a pattern.
-fn policies(count: usize, shape: &str, each: usize, shadow: bool) -> String {
+/// `count` policies with `each` patterns. `#` in `spec` stands for the number of a pattern.
+fn policies(count: usize, spec: &str, each: usize, shadow: bool) -> String {
     let policy = |number: usize| {
-        let pattern = |at| format!("'{}'", shape.replace('#', &format!("{at}")));
+        let pattern = |at| format!("'{}'", spec.replace('#', &format!("{at}")));
         let patterns: Vec<_> = (number * each..(number + 1) * each).map(pattern).collect();
         format!(
             "[[policy]]\nname = 'p{number}-{shadow}'\nkey = []\nshadow = {shadow}\n\
              match = {{ route = {{ in = [{}] }} }}\n\
-             limit = [{{ name = 'l', quantity = 1, window = '1h' }}]\n",
+             limit = [{{ name = 'l', quota = 1, window = '1h' }}]\n",
             patterns.join(", ")
         )
     };
@@ -28,7 +28,8 @@ fn check(file: &str, route: &str) -> (Result<usize, PlanError>, u64) {
     let policies = PolicySet::parse(file).expect("a policy file");
     let attributes = [("route", route)];
     let subjects = [CheckSubject { attributes: &attributes, cost: 1 }];
-    let (options, mut budget) = (CheckOptions::default(), CheckBudget::default());
+    let options = CheckOptions::default();
+    let mut budget = CheckBudget::default();
     let found =
         CheckLimits::find_within(&policies, &Secret([0; 16]), &subjects, &options, &mut budget);
     (found.map(|found| found.keys().count()), budget.steps_taken())
@@ -38,16 +39,16 @@ fn check(file: &str, route: &str) -> (Result<usize, PlanError>, u64) {
 fn a_path_of_200_bytes_fits_a_thousand_route_policies() {
     let flat = format!("/api/{}/r999/x", "a".repeat(188));
     let deep = format!("/api{}/r999/x", "/0123456789abcdef".repeat(11));
-    for (shape, route, steps_max) in [
+    for (spec, route, max_steps) in [
         ("/api/*/r#/**", &flat, 20_000),
         ("/api/*/r#/*", &flat, 20_000),
         ("**/r#/x", &deep, 2_000),
         // Each pattern reads the whole path, at 7 steps for each segment.
         ("/**/r#/**", &deep, 110_000),
     ] {
-        let (found, steps) = check(&policies(1_000, shape, 1, false), route);
-        assert_eq!(found, Ok(1), "{shape}");
-        assert!(steps <= steps_max, "{shape}: {steps}");
+        let (found, steps) = check(&policies(1_000, spec, 1, false), route);
+        assert_eq!(found, Ok(1), "{spec}");
+        assert!(steps <= max_steps, "{spec}: {steps}");
     }
 }
 

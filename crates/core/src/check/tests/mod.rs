@@ -7,10 +7,10 @@ use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use super::*;
 use crate::{
     engine::{
-        CheckPlan, Completion, Engine, EngineSettings, StoreAnswer, StoreRequest, StoreResult,
+        CheckPlan, Completion, Engine, EngineSettings, StoreRequest, StoreResponse, StoreResult,
     },
     guard::OneThread,
-    ids::{Boot, NodeId, Secret, Session, StoreEpoch},
+    ids::{Boot, Incarnation, NodeId, Secret, StoreEpoch},
     policy::PolicySet,
     store::{RecordTable, StoreReply},
     store_guard::StoreFailure,
@@ -32,19 +32,20 @@ struct CheckHarness {
 }
 
 /// A policy of one limit per hour.
-fn policy(name: &str, quantity: u64, more: &str) -> String {
+fn policy(name: &str, quota: u64, more: &str) -> String {
     format!(
         "[[policy]]\nname = \"{name}\"\nkey = [\"user\"]\nmatch = {{ {name} = \"*\" }}\n{more}\n\
-         [[policy.limit]]\nname = \"hourly\"\nquantity = {quantity}\nwindow = \"1h\"\n"
+         [[policy.limit]]\nname = \"hourly\"\nquota = {quota}\nwindow = \"1h\"\n"
     )
 }
 
 impl CheckHarness {
     fn new(policies: &[String]) -> Self {
-        let session = Session { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(1) };
+        let incarnation =
+            Incarnation { id: NodeId::new("eu", "eu-0").expect("names"), boot: Boot(1) };
         let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(1));
         Self {
-            engine: Engine::new(EngineSettings::new(session), MonoTime(0), START, random)
+            engine: Engine::new(EngineSettings::new(incarnation), MonoTime(0), START, random)
                 .expect("valid settings"),
             store: RecordTable::new(100, StoreEpoch(1)),
             policies: PolicySet::parse(&policies.concat()).expect("the policies are right"),
@@ -68,20 +69,20 @@ impl CheckHarness {
 
     /// Checks subjects, each a user, the policies that apply, and a cost.
     fn ask(&mut self, subjects: &[(&str, &[&str], u64)]) -> Decision {
-        let Ok(CheckPlan::Send(command, ticket)) = self.plan(subjects) else {
+        let Ok(CheckPlan::Send(command, pending)) = self.plan(subjects) else {
             panic!("not planned")
         };
         let reply = self.store.apply(&command, NOW).expect("room");
-        self.complete(ticket, Ok(reply))
+        self.complete(pending, Ok(reply))
     }
 
     fn fail(&self, subjects: &[(&str, &[&str], u64)], outcome: StoreResult) -> Decision {
-        let Ok(CheckPlan::Send(_, ticket)) = self.plan(subjects) else { panic!("not planned") };
-        self.complete(ticket, outcome)
+        let Ok(CheckPlan::Send(_, pending)) = self.plan(subjects) else { panic!("not planned") };
+        self.complete(pending, outcome)
     }
 
-    fn complete(&self, ticket: CheckTicket, outcome: StoreResult) -> Decision {
-        match self.engine.complete(MonoTime(0), ticket, outcome) {
+    fn complete(&self, pending: PendingCheck, outcome: StoreResult) -> Decision {
+        match self.engine.complete(MonoTime(0), pending, outcome) {
             Completion::Decided(decision) => decision,
             other => panic!("the clocks agree, and it has no name: {other:?}"),
         }
@@ -96,14 +97,14 @@ fn used(decision: &Decision) -> Vec<u64> {
 fn several_subjects_are_one_step_that_charges_all_or_nothing() {
     let mut bench = CheckHarness::new(&[policy("api", 10, "")]);
     assert!(bench.ask(&[("ann", &["api"], 6), ("ben", &["api"], 9)]).allowed);
-    let refused = bench.ask(&[("ann", &["api"], 4), ("ben", &["api"], 2)]);
-    assert!(!refused.allowed);
-    assert_eq!((used(&refused), refused.binding), (Vec::from([6, 9]), Some(1)));
+    let denied = bench.ask(&[("ann", &["api"], 4), ("ben", &["api"], 2)]);
+    assert!(!denied.allowed);
+    assert_eq!((used(&denied), denied.binding), (Vec::from([6, 9]), Some(1)));
 }
 
 #[test]
 fn subjects_of_one_caller_are_charged_once_in_any_order() {
-    let premium = "override = [{ match = { premium = \"x\" }, quantity = { hourly = 100 } }]";
+    let premium = "override = [{ match = { premium = \"x\" }, quota = { hourly = 100 } }]";
     let mut subjects: [(_, &[_], _); 3] =
         [("ann", &["api"], 0), ("ben", &[], 1), ("ann", &["api", "premium"], 10)];
     for _ in 0..2 {
@@ -130,10 +131,10 @@ fn more_limits_than_one_check_may_weigh_are_an_error() {
 
 #[test]
 fn values_that_are_too_long_for_the_patterns_are_an_error() {
-    let limit = "key = []\nlimit = [{ name = 'l', quantity = 1, window = '1h' }]";
+    let limit = "key = []\nlimit = [{ name = 'l', quota = 1, window = '1h' }]";
     let table = |n: usize| format!("match = {{ route = '/api/*/r{n}/**' }}");
     let as_policy = |n| format!("[[policy]]\nname = 'p{n}'\n{limit}\n{}\n", table(n));
-    let as_override = |n| format!("[[policy.override]]\n{}\nquantity.l = 2\n", table(n));
+    let as_override = |n| format!("[[policy.override]]\n{}\nquota.l = 2\n", table(n));
     let policies: String = (0..1_000).map(as_policy).collect();
     let overrides: String = (0..1_000).map(as_override).collect();
     for file in [policies, format!("[[policy]]\nname = 'p'\n{limit}\n{overrides}")] {
@@ -152,7 +153,7 @@ fn values_that_are_too_long_for_the_patterns_are_an_error() {
 }
 
 #[test]
-fn a_cost_above_the_quantity_never_passes_and_describes_the_answer() {
+fn a_cost_above_the_quota_never_passes_and_describes_the_answer() {
     let mut bench = CheckHarness::new(&[policy("full", 10, ""), policy("small", 5, "")]);
     assert!(bench.ask(&[("ann", &["full"], 10)]).allowed);
     let decision = bench.ask(&[("ann", &["full", "small"], 6)]);
@@ -191,12 +192,12 @@ fn each_policy_states_what_a_failed_store_means() {
     let mut bench = CheckHarness::new(&[on("degrade"), on("open"), on("closed")]);
     let fail =
         |policies: &[&str], cost| bench.fail(&[("ann", policies, cost)], Err(StoreFailure::Record));
-    assert!(fail(&["open"], 60).allowed, "beyond its quantity");
+    assert!(fail(&["open"], 60).allowed, "beyond its quota");
     assert!(!fail(&["closed"], 1).allowed);
     assert!(fail(&["degrade"], 10).allowed);
-    let refused = fail(&["degrade"], 1);
-    assert!(!refused.allowed && refused.degraded);
-    assert_eq!(refused.reason, Some(Reason::StoreUnavailable));
+    let denied = fail(&["degrade"], 1);
+    assert!(!denied.allowed && denied.degraded);
+    assert_eq!(denied.reason, Some(Reason::StoreUnavailable));
     // All of them decide together.
     assert!(!fail(&["open", "closed"], 1).allowed);
     let shed = bench.fail(&[("ben", &["degrade"], 1)], Err(StoreFailure::Overload));
@@ -204,8 +205,8 @@ fn each_policy_states_what_a_failed_store_means() {
     // What was admitted is written, and what was refused is not.
     while let Some(call) = bench.engine.poll_store(&bench.policies, MonoTime(0)) {
         let StoreRequest::Command(command) = &call.request else { panic!("{call:?}") };
-        let reply = StoreAnswer::Command(bench.store.apply(command, NOW).expect("room"));
-        bench.engine.handle_store(&bench.policies, MonoTime(0), call.ticket, Ok(reply));
+        let reply = StoreResponse::Command(bench.store.apply(command, NOW).expect("room"));
+        bench.engine.handle_store(&bench.policies, MonoTime(0), call.pending, Ok(reply));
     }
     assert_eq!(used(&bench.ask(&[("ann", &["degrade", "open", "closed"], 1)])), [10, 60, 0]);
 }
@@ -213,14 +214,15 @@ fn each_policy_states_what_a_failed_store_means() {
 #[test]
 fn degraded_nodes_share_what_is_left() {
     let bench = CheckHarness::new(&[policy("api", 10, "")]);
-    let peer = Session { id: NodeId::new("eu", "eu-1").expect("names"), boot: Boot(1) };
+    let peer = Incarnation { id: NodeId::new("eu", "eu-1").expect("names"), boot: Boot(1) };
     bench.engine.handle_connected(MonoTime(0), &peer).expect("taken");
     let admits = || bench.fail(&[("ann", &["api"], 1)], Err(StoreFailure::Record)).allowed;
     let admitted = (0..20).filter(|_| admits()).count();
     assert_eq!(admitted, 5, "the other half is the other node's");
     // A refused check takes nothing from the share of its other subjects.
     let passes = |subjects: &[_]| bench.fail(subjects, Err(StoreFailure::Record)).allowed;
-    let (ann, ben) = (("ann", &["api"][..], 1), ("ben", &["api"][..], 5));
+    let ann = ("ann", &["api"][..], 1);
+    let ben = ("ben", &["api"][..], 5);
     assert!(!passes(&[ben, ann]));
     assert!(passes(&[ben, ben]), "a key that two subjects share is charged once");
     assert!(!passes(&[("ben", &["api"], 1)]));
@@ -229,16 +231,18 @@ fn degraded_nodes_share_what_is_left() {
 #[test]
 fn a_second_relabel_is_answered_like_a_failed_store() {
     let bench = CheckHarness::new(&[policy("api", 10, "")]);
-    let Ok(CheckPlan::Send(_, ticket)) = bench.plan(&[("ann", &["api"], 4)]) else {
+    let Ok(CheckPlan::Send(_, pending)) = bench.plan(&[("ann", &["api"], 4)]) else {
         panic!("not planned")
     };
     let relabel = || {
-        let (newest, epoch) = (Vec::new(), StoreEpoch(1));
+        let newest = Vec::new();
+        let epoch = StoreEpoch(1);
         Ok(StoreReply::WrongWindow { now: NOW, epoch, newest })
     };
-    let Completion::Retry(_, ticket) = bench.engine.complete(MonoTime(0), ticket, relabel()) else {
+    let Completion::Retry(_, pending) = bench.engine.complete(MonoTime(0), pending, relabel())
+    else {
         panic!("decided without a label that fits")
     };
-    let decision = bench.complete(ticket, relabel());
+    let decision = bench.complete(pending, relabel());
     assert!(decision.allowed && decision.degraded);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const QUANTITY: u64 = 1_000;
+const QUOTA: u64 = 1_000;
 
 fn open(regions: usize) -> World {
     let mut world = World::new(&vec![0; regions], &(0..regions).collect::<Vec<_>>());
@@ -12,11 +12,12 @@ fn open(regions: usize) -> World {
 
 /// Spends as long as some is left, with time for transfers from the others.
 fn spend(world: &mut World, at: usize) -> u64 {
-    let (mut spent, mut refused) = (0, 0);
-    while refused < 10 {
+    let mut spent = 0;
+    let mut denied = 0;
+    while denied < 10 {
         let passes = world.check(at, "/long").allowed;
         spent += u64::from(passes);
-        refused = if passes { 0 } else { refused + 1 };
+        denied = if passes { 0 } else { denied + 1 };
         world.run(if passes { 0 } else { 100 * MS });
     }
     spent
@@ -27,7 +28,7 @@ fn a_region_that_is_alone_spends_all_once_although_its_store_forgets() {
     let mut world = open(1);
     assert_eq!((0..600).filter(|_| world.check(0, "/long").allowed).count(), 600);
     world.wipe(0);
-    assert_eq!(spend(&mut world, 0), QUANTITY - 600);
+    assert_eq!(spend(&mut world, 0), QUOTA - 600);
 }
 
 #[test]
@@ -38,20 +39,20 @@ fn what_is_asked_for_in_vain_costs_nothing_also_if_the_store_forgets() {
         world.run(SECOND);
     }
     world.wipe(1);
-    assert_eq!(2 + spend(&mut world, 1) + spend(&mut world, 0), QUANTITY);
+    assert_eq!(2 + spend(&mut world, 1) + spend(&mut world, 0), QUOTA);
 }
 
 #[test]
 fn a_request_for_more_than_the_region_holds_passes_after_a_round_trip() {
     let mut world = open(2);
-    let refused = world.check_cost(1, "/long", 700);
-    assert!(!refused.allowed, "a region holds 500");
-    let wait = refused.limits[0].retry_after.expect("it will pass");
-    assert!(wait <= Micros(10 * DELAY), "{refused:?}");
+    let denied = world.check_cost(1, "/long", 700);
+    assert!(!denied.allowed, "a region holds 500");
+    let wait = denied.limits[0].retry_after.expect("it will pass");
+    assert!(wait <= Micros(10 * DELAY), "{denied:?}");
     world.run(wait.0);
     assert!(world.check_cost(1, "/long", 700).allowed);
     world.run(SECOND);
-    let refused = world.check_cost(0, "/long", 400);
-    assert!(!refused.allowed, "300 are left");
-    assert!(refused.limits[0].retry_after > Some(Micros::from_secs(1)));
+    let denied = world.check_cost(0, "/long", 400);
+    assert!(!denied.allowed, "300 are left");
+    assert!(denied.limits[0].retry_after > Some(Micros::from_secs(1)));
 }

@@ -7,7 +7,7 @@ const ALGORITHMS: [&str; 3] = ["token-bucket", "leaky-bucket", "sliding-log"];
 fn policies(algorithm: &str) -> PolicySet {
     let text = alloc::format!(
         "[[policy]]\nname = \"p\"\nkey = [\"api_key\"]\n[[policy.limit]]\nname = \"l\"\n\
-         quantity = 10\nwindow = \"1s\"\nalgorithm = \"{algorithm}\"\n"
+         quota = 10\nwindow = \"1s\"\nalgorithm = \"{algorithm}\"\n"
     );
     PolicySet::parse(&text).expect("the policies are right")
 }

@@ -9,7 +9,7 @@ mod escrow;
 mod long_windows;
 mod meters;
 
-use super::{tests::answer, *};
+use super::{tests::respond, *};
 use crate::{
     check::{CheckSubject, Decision, Purpose},
     guard::OneThread,
@@ -27,7 +27,7 @@ match = { route = "/global" }
 key = ["api_key"]
 [[policy.limit]]
 name = "minute"
-quantity = 100
+quota = 100
 window = "1m"
 scope = "global"
 consistency = "eventual"
@@ -38,7 +38,7 @@ match = { route = "/region" }
 key = ["api_key"]
 [[policy.limit]]
 name = "minute"
-quantity = 40
+quota = 40
 window = "1m"
 scope = "region"
 
@@ -48,7 +48,7 @@ match = { route = "/strict" }
 key = ["api_key"]
 [[policy.limit]]
 name = "minute"
-quantity = 90
+quota = 90
 window = "1m"
 scope = "global"
 consistency = "strict"
@@ -59,7 +59,7 @@ match = { route = "/long" }
 key = ["api_key"]
 [[policy.limit]]
 name = "ten-minutes"
-quantity = 1000
+quota = 1000
 window = "10m"
 scope = "global"
 consistency = "strict"
@@ -93,7 +93,7 @@ struct SkewedNode {
 }
 
 /// A frame under way: arrival time, sender and receiver.
-struct FrameUnderWay(u64, Session, Session, Vec<u8>);
+struct FrameUnderWay(u64, Incarnation, Incarnation, Vec<u8>);
 
 /// Nodes, stores and true time, in µs since the start.
 struct World {
@@ -139,14 +139,14 @@ impl World {
     /// A run of the node `at`, whose own guess at the time is off by `guess` µs.
     fn started(&self, at: usize, region: usize, boot: u64, guess: i64) -> SkewedNode {
         let id = NodeId::new(REGIONS[region], &alloc::format!("n-{at}")).expect("names");
-        let session = Session { id, boot: Boot(boot) };
+        let incarnation = Incarnation { id, boot: Boot(boot) };
         let regions: Vec<_> = (0..self.stores.len()).map(region_number).collect();
         let regions = Regions::first(RegionWeights::even(&regions).expect("regions"));
         let settings = EngineSettings {
             shards: 1,
-            cached_max: 1_000,
+            max_cached: 1_000,
             regions,
-            ..EngineSettings::new(session)
+            ..EngineSettings::new(incarnation)
         };
         let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(at as u64));
         let guess = ClusterTime((START + self.now).saturating_add_signed(guess));
@@ -156,7 +156,7 @@ impl World {
 
     /// A new run of a node, which reads its store's clock first of all.
     fn restart(&mut self, at: usize, guess: i64) {
-        let boot = self.nodes[at].engine.session().boot.0;
+        let boot = self.nodes[at].engine.incarnation().boot.0;
         self.nodes[at] = self.started(at, self.nodes[at].region, boot + 1, guess);
         let SkewedNode { engine, region, .. } = &self.nodes[at];
         engine.handle_store_clock(MonoTime(0), MonoTime(0), self.store_time(*region));
@@ -185,14 +185,14 @@ impl World {
     /// The largest difference between two nodes' cluster times.
     fn spread(&self) -> u64 {
         let all = (0..self.nodes.len()).map(|node| self.cluster_time(node));
-        let (least, most) = all.fold((u64::MAX, 0), |(a, b), time| (a.min(time), b.max(time)));
-        most - least
+        let (least, max) = all.fold((u64::MAX, 0), |(a, b), time| (a.min(time), b.max(time)));
+        max - least
     }
 
     fn connect(&self, a: usize, b: usize) {
         for (to, of) in [(a, b), (b, a)] {
-            let session = self.nodes[of].engine.session().clone();
-            self.nodes[to].engine.handle_connected(self.mono(to), &session).expect("taken");
+            let incarnation = self.nodes[of].engine.incarnation().clone();
+            self.nodes[to].engine.handle_connected(self.mono(to), &incarnation).expect("taken");
         }
     }
 
@@ -205,7 +205,7 @@ impl World {
             let (due, later) = mem::take(&mut self.mail).into_iter().partition(|l| l.0 <= now);
             self.mail = later;
             for FrameUnderWay(_, from, to, bytes) in due {
-                let to = (0..self.nodes.len()).find(|n| *self.nodes[*n].engine.session() == to);
+                let to = (0..self.nodes.len()).find(|n| *self.nodes[*n].engine.incarnation() == to);
                 if let Some(to) = to {
                     let _ = self.nodes[to].engine.handle_frame(self.mono(to), &from, &bytes);
                 }
@@ -217,13 +217,19 @@ impl World {
                     engine.handle_store_clock(mono, mono, self.store_time(*region));
                 }
                 engine.handle_timeout(mono);
-                let (time, table) = (self.store_time(*region), &mut self.stores[*region].table);
+                let time = self.store_time(*region);
+                let table = &mut self.stores[*region].table;
                 while let Some(call) = engine.poll_store(&self.policies, mono) {
-                    let answer = answer(table, &call.request, time);
-                    engine.handle_store(&self.policies, mono, call.ticket, Ok(answer));
+                    let response = respond(table, &call.request, time);
+                    engine.handle_store(&self.policies, mono, call.pending, Ok(response));
                 }
                 while let Some((to, bytes)) = engine.poll_frame(mono) {
-                    self.mail.push(FrameUnderWay(now + DELAY, engine.session().clone(), to, bytes));
+                    self.mail.push(FrameUnderWay(
+                        now + DELAY,
+                        engine.incarnation().clone(),
+                        to,
+                        bytes,
+                    ));
                 }
             }
         }
@@ -261,12 +267,12 @@ impl World {
         let time = self.store_time(*region);
         let subject = [CheckSubject { attributes, cost }];
         let plan = engine.plan(&self.policies, &SECRET, mono, &subject, Purpose::Charge);
-        let Ok(CheckPlan::Send(mut command, mut ticket)) = plan else { panic!("{plan:?}") };
+        let Ok(CheckPlan::Send(mut command, mut pending)) = plan else { panic!("{plan:?}") };
         loop {
             let reply = self.stores[*region].table.apply(&command, time).expect("room");
-            match engine.complete(mono, ticket, Ok(reply)) {
+            match engine.complete(mono, pending, Ok(reply)) {
                 Completion::Decided(decision) => return decision,
-                Completion::Retry(again, same) => (command, ticket) = (again, same),
+                Completion::Retry(again, same) => (command, pending) = (again, same),
                 Completion::IdempotencyMismatch => panic!("it has no name"),
             }
         }
@@ -279,8 +285,8 @@ impl World {
         let engine = &self.nodes[at].engine;
         let subject = [CheckSubject { attributes, cost: 1 }];
         let plan = engine.plan(&self.policies, &SECRET, mono, &subject, Purpose::Charge);
-        let Ok(CheckPlan::Send(_, ticket)) = plan else { panic!("{plan:?}") };
-        let completion = engine.complete(mono, ticket, Err(StoreFailure::Record));
+        let Ok(CheckPlan::Send(_, pending)) = plan else { panic!("{plan:?}") };
+        let completion = engine.complete(mono, pending, Err(StoreFailure::Record));
         let Completion::Decided(decision) = completion else { panic!("{completion:?}") };
         assert!(decision.allowed && decision.degraded);
     }
@@ -315,11 +321,11 @@ impl World {
     fn examine(&self, first: WindowId, last: WindowId) -> usize {
         let mut window_ids = 0;
         for ((route, region, window_id), admitted) in &self.admitted {
-            let quantity = if *route == "/global" { 100 } else { 40 };
+            let quota = if *route == "/global" { 100 } else { 40 };
             let whole = *window_id > first && *window_id < last;
             assert!(
-                *admitted == quantity || (!whole && *admitted < quantity),
-                "{admitted} of {quantity} on {route} in region {region}, {window_id:?} of {first:?} to {last:?}"
+                *admitted == quota || (!whole && *admitted < quota),
+                "{admitted} of {quota} on {route} in region {region}, {window_id:?} of {first:?} to {last:?}"
             );
             window_ids += usize::from(*route == "/global");
         }
@@ -468,15 +474,15 @@ fn a_region_that_lies_about_its_clock_moves_no_other() {
 fn a_restarted_node_whose_clock_numbers_it_lower_is_taken_as_its_latest_run() {
     let world = World::new(&[0, 0], &[0, 1]);
     let us = &world.nodes[1].engine;
-    let later = world.nodes[0].engine.session().clone();
-    let earlier = Session { boot: Boot(0), ..later.clone() };
+    let later = world.nodes[0].engine.incarnation().clone();
+    let earlier = Incarnation { boot: Boot(0), ..later.clone() };
     us.handle_disconnected(MonoTime(1), &later);
     assert_eq!(us.handle_connected(MonoTime(2), &earlier), Ok(()));
     // A late disconnect of the session before changes nothing.
     us.handle_disconnected(MonoTime(2), &later);
     let peers = us.peers(MonoTime(2));
     assert!(peers.iter().all(|peer| peer.connected));
-    assert_eq!(peers.iter().map(|peer| &peer.session).collect::<Vec<_>>(), vec![&earlier]);
+    assert_eq!(peers.iter().map(|peer| &peer.incarnation).collect::<Vec<_>>(), vec![&earlier]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::{
     time::{Anchor, ClusterTime, Micros, Window},
 };
 
-/// A view of one record in one window. As in the entries, the local region is [`RegionNumber::OWN`].
+/// A view of one record in one window. As in the entries, the local region is [`RegionNumber::LOCAL`].
 ///
 /// A single entry both debits the giver and credits the recipient, so a stale view may place units in the wrong region
 /// but never loses track of them.
@@ -37,7 +37,7 @@ impl<'a> Ledger<'a> {
         regions: Arc<Regions>,
         local_region: RegionNumber,
     ) -> Self {
-        let window = record.shape.window;
+        let window = record.spec.window;
         let earliest_start = window.start(record.window_id);
         Self { record, entries, peers, window, earliest_start, regions, local_region }
     }
@@ -53,8 +53,8 @@ impl<'a> Ledger<'a> {
 
     /// A region's share of the quota before any transfers.
     pub(super) fn base(&self, region: RegionNumber) -> u64 {
-        let region = if region == RegionNumber::OWN { self.local_region } else { region };
-        self.regions.base_at(self.record.shape.quantity, region, self.earliest_start)
+        let region = if region == RegionNumber::LOCAL { self.local_region } else { region };
+        self.regions.base_at(self.record.spec.quota, region, self.earliest_start)
     }
 
     fn held(&self, region: RegionNumber) -> u64 {
@@ -78,10 +78,10 @@ impl<'a> Ledger<'a> {
 
     /// Units that the local region has spent or given away beyond its allocation.
     pub(super) fn debt(&self) -> u64 {
-        let given = self.entries.given_by(RegionNumber::OWN, self.record.window_id);
-        let received = self.entries.given_to(RegionNumber::OWN, self.record.window_id);
-        let outflow = self.usage(RegionNumber::OWN).saturating_add(given);
-        outflow.saturating_sub(self.base(RegionNumber::OWN).saturating_add(received))
+        let given = self.entries.given_by(RegionNumber::LOCAL, self.record.window_id);
+        let received = self.entries.given_to(RegionNumber::LOCAL, self.record.window_id);
+        let outflow = self.usage(RegionNumber::LOCAL).saturating_add(given);
+        outflow.saturating_sub(self.base(RegionNumber::LOCAL).saturating_add(received))
     }
 
     /// Whether there is a debt, and another region has units to cover some of it, even if it is unreachable now.
@@ -111,11 +111,11 @@ impl<'a> Ledger<'a> {
 
     /// The local allocation, for usage queries and metrics. It shows as empty while it cannot be spent.
     pub(super) fn summary(&self, can_spend: bool) -> AllocationUsage {
-        let held = if can_spend { self.held(RegionNumber::OWN) } else { 0 };
+        let held = if can_spend { self.held(RegionNumber::LOCAL) } else { 0 };
         AllocationUsage {
             held,
-            left: held.saturating_sub(self.usage(RegionNumber::OWN)),
-            transferred: self.entries.given_by(RegionNumber::OWN, self.record.window_id),
+            left: held.saturating_sub(self.usage(RegionNumber::LOCAL)),
+            transferred: self.entries.given_by(RegionNumber::LOCAL, self.record.window_id),
             stranded: self.stranded(),
         }
     }

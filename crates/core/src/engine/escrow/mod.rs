@@ -12,7 +12,7 @@ use super::{
     peers::{PeerSnapshot, Peers},
 };
 use crate::{
-    check::{AllocationUsage, CheckTicket, LimitVerdict, plan::PlannedLimit},
+    check::{AllocationUsage, LimitVerdict, PendingCheck, plan::PlannedLimit},
     guard::{Guard, GuardFamily},
     ids::LimitId,
     invariants::Invariant,
@@ -41,12 +41,12 @@ impl<G: GuardFamily> Escrow<G> {
 
     /// The local region's share of a limit, for a store operation.
     pub(super) fn request(&self, limit: &Limit, window_id: WindowId) -> AllocationRequest {
-        self.share_of(limit.quantity, limit.window.start(window_id))
+        self.share_of(limit.quota, limit.window.start(window_id))
     }
 
     fn share_of(&self, quota: u64, window_start: ClusterTime) -> AllocationRequest {
         let regions = self.node.regions.get();
-        let base = regions.base_at(quota, self.node.own_region, window_start);
+        let base = regions.base_at(quota, self.node.local_region, window_start);
         AllocationRequest { quota, base, config: regions.epoch(), window_start }
     }
 
@@ -57,7 +57,7 @@ impl<G: GuardFamily> Escrow<G> {
         entries: &'a Entries,
         peers: &'a PeerSnapshot,
     ) -> Ledger<'a> {
-        Ledger::new(record, entries, peers, self.node.regions.get(), self.node.own_region)
+        Ledger::new(record, entries, peers, self.node.regions.get(), self.node.local_region)
     }
 
     /// The ledger of a planned limit, or `None` unless it is spent from an allocation.
@@ -88,12 +88,12 @@ impl<G: GuardFamily> Escrow<G> {
     pub(super) fn add_allocations(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         replies: &[OperationReply],
         limits: &mut [LimitVerdict],
     ) {
         let peers = self.peers.snapshot(now);
-        for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
+        for ((plan, reply), verdict) in pending.planned.iter().zip(replies).zip(limits) {
             let entries = entries_of(plan.window_id, reply);
             let ledger = self.ledger_of_plan(plan, &entries, &peers);
             verdict.allocation = ledger.map(|ledger| ledger.summary(is_open(reply)));
@@ -113,15 +113,15 @@ impl<G: GuardFamily> Escrow<G> {
         for shard in &self.node.shards {
             shard.with(|shard| {
                 for (key, cached) in shard.cache.iter() {
-                    let shape = cached.shape;
-                    if !shape.is_strict() || policies.limit(key.limit).is_none() {
+                    let spec = cached.spec;
+                    if !spec.is_strict() || policies.limit(key.limit).is_none() {
                         continue;
                     }
                     let mut windows = cached.entries.all().iter().map(|entry| entry.window_id);
-                    let current = windows.rfind(|id| is_current(shape.window, *id, peers.cluster));
+                    let current = windows.rfind(|id| is_current(spec.window, *id, peers.cluster));
                     let Some(window_id) = current else { continue };
 
-                    let record = RecordWindow { key: *key, shape, window_id };
+                    let record = RecordWindow { key: *key, spec, window_id };
                     let ledger = self.ledger(record, &cached.entries, &peers);
                     totals.entry(key.limit).or_default().add(ledger.summary(can_spend));
                 }
@@ -131,7 +131,7 @@ impl<G: GuardFamily> Escrow<G> {
     }
 
     /// Whether `strict` limits deny everything because the store's clock differs from the other regions' by more than
-    /// [`EngineSettings::clock_error`](crate::engine::EngineSettings::clock_error), a peer has contradictory weights,
+    /// [`EngineSettings::max_clock_skew`](crate::engine::EngineSettings::max_clock_skew), a peer has contradictory weights,
     /// or the weights omit this region.
     pub(super) fn is_suspended(&self, now: MonoTime) -> bool {
         self.peers.is_misconfigured.load(Ordering::Relaxed)

@@ -20,8 +20,8 @@ use crate::{
     ids::{Caller, StoreEpoch},
     invariants::Invariant,
     node_tables::Change,
-    policy::LimitShape,
-    store::{CallerBucket, OperationReply, StoreCommand, StoreReply},
+    policy::LimitSpec,
+    store::{OperationReply, StoreCommand, StoreReply, StoreShard},
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime},
 };
@@ -29,25 +29,25 @@ use crate::{
 mod scan;
 
 /// Ordinary records in one healing command. A large one counts as several.
-const RECORDS_MAX: usize = 128;
+const MAX_RECORDS: usize = 128;
 /// Healing commands that may be under way at a time.
-const IN_FLIGHT_MAX: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 /// The least time between two healing commands: 64,000 records a second, so that checks have their share.
 const EVERY: Micros = Micros::from_millis(2);
 /// Table entries that one call of [`Healing::poll`] examines.
-const SLOTS_MAX: u32 = 4_096;
+const MAX_SLOTS: u32 = 4_096;
 
 /// The part of the tables that a healing command has, and what it writes.
 #[derive(Debug)]
-pub(super) struct HealTicket {
-    bucket: CallerBucket,
+pub(super) struct PendingHeal {
+    store_shard: StoreShard,
     epoch: StoreEpoch,
     pass: HealPass,
     from: ScanPosition,
     to: ScanPosition,
     records: usize,
     operations: usize,
-    /// How much of [`IN_FLIGHT_MAX`] it takes.
+    /// How much of [`MAX_IN_FLIGHT`] it takes.
     permits: usize,
     sent_at: MonoTime,
 }
@@ -60,7 +60,7 @@ pub struct HealStatus {
     /// New epochs since the start, not counting the first of each bucket.
     pub epochs: u64,
     /// Answers under an older epoch than the newest: of a primary that lags behind.
-    pub old_answers: u64,
+    pub stale_replies: u64,
     /// Records written into new epochs.
     pub healed: u64,
     /// Records that the store took in none of their tries. Only their next checks heal them now.
@@ -77,9 +77,9 @@ type ScanPosition = (usize, u32);
 #[derive(Debug, Default)]
 struct HealProgress {
     status: HealStatus,
-    scans: BTreeMap<CallerBucket, HealScan>,
+    scans: BTreeMap<StoreShard, HealScan>,
     /// The bucket that was looked at last.
-    turn: CallerBucket,
+    turn: StoreShard,
     /// Permits of the commands in flight, including those of ended scans.
     in_flight: usize,
     /// Sizes the commands of the `strict` pass. Records with transfers are slow to merge, and after a timeout the scan
@@ -112,23 +112,25 @@ impl<G: GuardFamily> Healing<G> {
     /// Records the epoch of a store's answer about one bucket of callers. A newer epoch than all before begins a scan
     /// of that bucket, in place of one under way. The first epoch seen begins none: a node that starts has
     /// nothing to write back.
-    pub(crate) fn handle_epoch(&self, now: MonoTime, bucket: CallerBucket, epoch: StoreEpoch) {
-        let Some(seen) = self.node.epochs.get(bucket.index()).filter(|_| epoch.0 > 0) else {
+    pub(crate) fn handle_epoch(&self, now: MonoTime, store_shard: StoreShard, epoch: StoreEpoch) {
+        let Some(seen) = self.node.epochs.get(store_shard.index()).filter(|_| epoch.0 > 0) else {
             return;
         };
         if seen.epoch.load(Ordering::Acquire) == epoch.0 {
             return;
         }
         self.progress.with(|heal| {
-            let (status, newest) = (&mut heal.status, seen.epoch.load(Ordering::Relaxed));
+            let status = &mut heal.status;
+            let newest = seen.epoch.load(Ordering::Relaxed);
             if epoch.0 < newest {
-                status.old_answers += 1;
+                status.stale_replies += 1;
             } else if epoch.0 > newest {
                 if newest > 0 {
-                    seen.anew.store(true, Ordering::Release);
+                    seen.is_successor.store(true, Ordering::Release);
                     status.epochs += 1;
-                    let first = self.first_position(bucket);
-                    heal.scans.insert(bucket, HealScan::new(HealPass::Strict, epoch, now, first));
+                    let first = self.first_position(store_shard);
+                    heal.scans
+                        .insert(store_shard, HealScan::new(HealPass::Strict, epoch, now, first));
                 }
                 status.epoch = status.epoch.max(Some(epoch));
                 seen.epoch.store(epoch.0, Ordering::Release);
@@ -137,23 +139,23 @@ impl<G: GuardFamily> Healing<G> {
     }
 
     /// Where a scan of a bucket begins.
-    fn first_position(&self, bucket: CallerBucket) -> ScanPosition {
-        let mut shards = bucket.shards(self.node.epochs.len(), self.node.shards.len());
+    fn first_position(&self, store_shard: StoreShard) -> ScanPosition {
+        let mut shards = store_shard.shards(self.node.epochs.len(), self.node.shards.len());
         (shards.next().unwrap_or_default(), 0)
     }
 
     /// The next healing command, if one is due. Its callers are of one bucket.
-    pub(super) fn poll(&self, now: MonoTime) -> DueCommand<HealTicket> {
+    pub(super) fn poll(&self, now: MonoTime) -> DueCommand<PendingHeal> {
         let cluster = self.node.cluster_time(now);
-        let (copies, ticket) = self.progress.with(|heal| {
-            if now < heal.not_before || heal.in_flight >= IN_FLIGHT_MAX {
+        let (copies, pending) = self.progress.with(|heal| {
+            if now < heal.not_before || heal.in_flight >= MAX_IN_FLIGHT {
                 return None;
             }
-            let mut slots = SLOTS_MAX;
+            let mut slots = MAX_SLOTS;
             for _ in 0..heal.scans.len() {
-                let bucket = heal.next_turn()?;
-                let found = self.scan_bucket(heal, bucket, cluster, now, &mut slots);
-                if found.is_some() || slots < SLOTS_MAX {
+                let store_shard = heal.next_turn()?;
+                let found = self.scan_store_shard(heal, store_shard, cluster, now, &mut slots);
+                if found.is_some() || slots < MAX_SLOTS {
                     heal.not_before = now + EVERY;
                 }
                 if found.is_some() || slots == 0 {
@@ -163,40 +165,42 @@ impl<G: GuardFamily> Healing<G> {
             None
         })?;
         let operations = copies.iter().map(|copy| self.records.merge_operation(copy, false, now));
-        Some((StoreCommand::new(operations.collect()), ticket))
+        Some((StoreCommand::new(operations.collect()), pending))
     }
 
     /// Handles the result of a healing command. A failed one is retried record by record, which is idempotent. A record
     /// that the store refuses is left out after 4 tries. One without an answer is left out after 32 tries, some eight
     /// seconds, since that may be the store's fault. A command that the store did not process is retried for as long as
     /// it takes.
-    pub(super) fn handle(&self, now: MonoTime, ticket: &HealTicket, result: &StoreResult) {
+    pub(super) fn handle(&self, now: MonoTime, pending: &PendingHeal, result: &StoreResult) {
         let healed = match result {
-            Ok(reply) if reply.epoch() != ticket.epoch => Err(HealFailure::NoReply),
-            Ok(StoreReply::Done { operations, .. }) if self.is_healed(ticket, operations) => {
+            Ok(reply) if reply.epoch() != pending.epoch => Err(HealFailure::NoReply),
+            Ok(StoreReply::Done { operations, .. }) if self.is_healed(pending, operations) => {
                 Ok(operations.len() as u64)
             }
-            Ok(_) => Err(HealFailure::Refused),
+            Ok(_) => Err(HealFailure::Rejected),
             // Checks can use the record as soon as there is room, so recovery must not finish without it.
-            Err(StoreFailure::Full) if ticket.pass == HealPass::Strict => Err(HealFailure::NotSent),
+            Err(StoreFailure::Full) if pending.pass == HealPass::Strict => {
+                Err(HealFailure::NotSent)
+            }
             Err(failure) => Err(HealFailure::from(*failure)),
         };
         self.progress.with(|heal| {
-            heal.in_flight = heal.in_flight.saturating_sub(ticket.permits);
+            heal.in_flight = heal.in_flight.saturating_sub(pending.permits);
             heal.status.healed += healed.unwrap_or(0);
-            if ticket.pass == HealPass::Strict {
-                self.resize_window(&mut heal.window, now, ticket, result);
+            if pending.pass == HealPass::Strict {
+                self.resize_window(&mut heal.window, now, pending, result);
             }
 
             let same =
-                |scan: &&mut HealScan| scan.epoch == ticket.epoch && scan.pass == ticket.pass;
-            let Some(scan) = heal.scans.get_mut(&ticket.bucket).filter(same) else { return };
+                |scan: &&mut HealScan| scan.epoch == pending.epoch && scan.pass == pending.pass;
+            let Some(scan) = heal.scans.get_mut(&pending.store_shard).filter(same) else { return };
             scan.in_flight = scan.in_flight.saturating_sub(1);
             match healed {
                 Ok(_) => scan.progress(),
-                Err(failure) => heal.status.left_out += scan.rewind(now, ticket, failure),
+                Err(failure) => heal.status.left_out += scan.rewind(now, pending, failure),
             }
-            self.advance(heal, ticket.bucket, now);
+            self.advance(heal, pending.store_shard, now);
         });
     }
 
@@ -204,15 +208,20 @@ impl<G: GuardFamily> Healing<G> {
         &self,
         window: &mut MergeWindow,
         now: MonoTime,
-        ticket: &HealTicket,
+        pending: &PendingHeal,
         result: &StoreResult,
     ) {
-        let elapsed = now.since(ticket.sent_at);
+        let elapsed = now.since(pending.sent_at);
         match result {
             Ok(_) => {
-                window.handle_reply(ticket.records, elapsed, self.node.settings.call_max, true);
+                window.handle_reply(
+                    pending.records,
+                    elapsed,
+                    self.node.settings.max_call_time,
+                    true,
+                );
             }
-            Err(StoreFailure::Timeout) => window.handle_delay(ticket.records),
+            Err(StoreFailure::Timeout) => window.handle_delay(pending.records),
             Err(_) => {}
         }
     }
@@ -228,28 +237,29 @@ impl<G: GuardFamily> Healing<G> {
     }
 
     /// Continues the scan of a bucket until there is enough for a command, or nothing more to examine now.
-    fn scan_bucket(
+    fn scan_store_shard(
         &self,
         heal: &mut HealProgress,
-        bucket: CallerBucket,
+        store_shard: StoreShard,
         cluster: ClusterTime,
         now: MonoTime,
         slots: &mut u32,
-    ) -> Option<(Vec<Change>, HealTicket)> {
-        let scan = heal.scans.get_mut(&bucket)?;
+    ) -> Option<(Vec<Change>, PendingHeal)> {
+        let scan = heal.scans.get_mut(&store_shard)?;
         let careful = scan.careful_until.is_some();
         let mut budget = match scan.pass {
             _ if careful => 1,
             HealPass::Strict => heal.window.command_size(),
-            HealPass::Rest => RECORDS_MAX,
+            HealPass::Rest => MAX_RECORDS,
         };
         if now < scan.not_before || (careful && scan.in_flight > 0) {
             return None;
         }
-        let (from, mut writes) = (scan.at, Vec::new());
+        let from = scan.at;
+        let mut writes = Vec::new();
         let is_strict_pass = scan.pass == HealPass::Strict;
-        let wanted = |caller: Caller, shape: &LimitShape| {
-            shape.is_strict() == is_strict_pass && self.node.bucket_of(caller) == bucket
+        let wanted = |caller: Caller, spec: &LimitSpec| {
+            spec.is_strict() == is_strict_pass && self.node.store_shard_of(caller) == store_shard
         };
         while scan.at.0 < self.node.shards.len() && *slots > 0 && budget > 0 {
             let (shard, slot) = scan.at;
@@ -259,27 +269,29 @@ impl<G: GuardFamily> Healing<G> {
             scan.at = next.map_or((shard + self.node.epochs.len(), 0), |slot| (shard, slot));
         }
         if writes.is_empty() {
-            self.advance(heal, bucket, now);
+            self.advance(heal, store_shard, now);
             // Without `strict` records, the rest follows at once.
             let has_next_pass = is_strict_pass
-                && heal.scans.get(&bucket).is_some_and(|scan| scan.pass == HealPass::Rest);
+                && heal.scans.get(&store_shard).is_some_and(|scan| scan.pass == HealPass::Rest);
             return has_next_pass
-                .then(|| self.scan_bucket(heal, bucket, cluster, now, slots))
+                .then(|| self.scan_store_shard(heal, store_shard, cluster, now, slots))
                 .flatten();
         }
         let records = writes.len();
         // Several commands with large records would queue up in Redis, and time out together with the checks behind them.
         let has_large_record = writes.iter().any(|copies| Change::record_load(copies) > 1);
-        let permits = if has_large_record { IN_FLIGHT_MAX } else { 1 };
+        let permits = if has_large_record { MAX_IN_FLIGHT } else { 1 };
         let copies: Vec<_> = writes.into_iter().flatten().collect();
         let operations = copies.len();
-        let (epoch, pass, to) = (scan.epoch, scan.pass, scan.at);
+        let epoch = scan.epoch;
+        let pass = scan.pass;
+        let to = scan.at;
         scan.in_flight += 1;
         heal.in_flight += permits;
         Some((
             copies,
-            HealTicket {
-                bucket,
+            PendingHeal {
+                store_shard,
                 epoch,
                 pass,
                 from,
@@ -293,8 +305,8 @@ impl<G: GuardFamily> Healing<G> {
     }
 
     /// Ends each finished stage of a bucket's healing: the careful part, a pass, the scan.
-    fn advance(&self, heal: &mut HealProgress, bucket: CallerBucket, now: MonoTime) {
-        let Some(scan) = heal.scans.get_mut(&bucket) else { return };
+    fn advance(&self, heal: &mut HealProgress, store_shard: StoreShard, now: MonoTime) {
+        let Some(scan) = heal.scans.get_mut(&store_shard) else { return };
         if scan.in_flight > 0 {
             return;
         }
@@ -305,23 +317,23 @@ impl<G: GuardFamily> Healing<G> {
         if scan.at.0 < self.node.shards.len() {
             return;
         }
-        let first = self.first_position(bucket);
+        let first = self.first_position(store_shard);
         match scan.pass {
             HealPass::Strict => {
-                if let Some(seen) = self.node.epochs.get(bucket.index()) {
+                if let Some(seen) = self.node.epochs.get(store_shard.index()) {
                     seen.restored.store(scan.epoch.0, Ordering::Release);
                 }
                 *scan = HealScan::new(HealPass::Rest, scan.epoch, now, first);
             }
             HealPass::Rest => {
-                heal.scans.remove(&bucket);
+                heal.scans.remove(&store_shard);
             }
         }
     }
 
     /// Whether the store has applied every merge of a write-back (INV-11).
-    fn is_healed(&self, ticket: &HealTicket, replies: &[OperationReply]) -> bool {
-        replies.len() == ticket.operations
+    fn is_healed(&self, pending: &PendingHeal, replies: &[OperationReply]) -> bool {
+        replies.len() == pending.operations
             && self
                 .node
                 .check_invariant(Invariant::Healed, replies.iter().all(|reply| reply.passes))
@@ -330,7 +342,7 @@ impl<G: GuardFamily> Healing<G> {
 
 impl HealProgress {
     /// The next bucket that is healed, one after the other and round again.
-    fn next_turn(&mut self) -> Option<CallerBucket> {
+    fn next_turn(&mut self) -> Option<StoreShard> {
         let behind = (Bound::Excluded(self.turn), Bound::Unbounded);
         let next = self.scans.range(behind).next().or_else(|| self.scans.iter().next());
         self.turn = *next?.0;

@@ -1,6 +1,6 @@
 //! The progress of a healing scan, and its retries.
 
-use super::{HealTicket, ScanPosition};
+use super::{PendingHeal, ScanPosition};
 use crate::{
     ids::StoreEpoch,
     store_guard::StoreFailure,
@@ -10,10 +10,10 @@ use crate::{
 /// How long a scan waits after a command that failed.
 const RETRY_AFTER: Micros = Micros::from_millis(250);
 /// How often one record is refused before it is left to its next check.
-const REFUSED_MAX: u8 = 4;
+const MAX_REJECTED: u8 = 4;
 /// How often a record may get no answer before it is left to them. That takes at least eight seconds. By then a store
 /// that is slow or being replaced is either found again or no longer used.
-const UNANSWERED_MAX: u8 = 32;
+const MAX_UNANSWERED: u8 = 32;
 
 /// Why a healing command was not carried out, as far as is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,19 +23,19 @@ pub(super) enum HealFailure {
     /// No answer came, or one of a server of another epoch: the records may be written, or not.
     NoReply,
     /// The store refused, or its answer shows that it has not done it.
-    Refused,
+    Rejected,
 }
 
 impl From<StoreFailure> for HealFailure {
     fn from(failure: StoreFailure) -> Self {
         match failure {
-            StoreFailure::Record | StoreFailure::Full => Self::Refused,
+            StoreFailure::Record | StoreFailure::Full => Self::Rejected,
             // The store refuses everything at present, whatever the record.
             StoreFailure::Unreachable
             | StoreFailure::Open
             | StoreFailure::Overload
             | StoreFailure::Unserved
-            | StoreFailure::Refused => Self::NotSent,
+            | StoreFailure::Rejected => Self::NotSent,
             StoreFailure::Timeout | StoreFailure::Broken | StoreFailure::Unreadable => {
                 Self::NoReply
             }
@@ -61,7 +61,7 @@ pub(super) struct HealScan {
     /// Up to where records go one by one, because a command over several failed.
     pub(super) careful_until: Option<ScanPosition>,
     /// How often the record at hand was refused, and got no answer.
-    refused: u8,
+    rejected: u8,
     unanswered: u8,
     /// Its commands under way.
     pub(super) in_flight: usize,
@@ -76,7 +76,7 @@ impl HealScan {
             at,
             not_before: now,
             careful_until: None,
-            refused: 0,
+            rejected: 0,
             unanswered: 0,
             in_flight: 0,
         }
@@ -84,7 +84,7 @@ impl HealScan {
 
     /// The record at hand is done with.
     pub(super) fn progress(&mut self) {
-        (self.refused, self.unanswered) = (0, 0);
+        (self.rejected, self.unanswered) = (0, 0);
     }
 
     /// Goes back to the start of a failed command, or skips it if its one record has failed too often. Returns how many
@@ -92,30 +92,30 @@ impl HealScan {
     pub(super) fn rewind(
         &mut self,
         now: MonoTime,
-        ticket: &HealTicket,
+        pending: &PendingHeal,
         failure: HealFailure,
     ) -> u64 {
         self.not_before = self.not_before.max(now + RETRY_AFTER);
-        self.at = self.at.min(ticket.from);
+        self.at = self.at.min(pending.from);
         let count = match failure {
             HealFailure::NotSent => return 0,
             HealFailure::NoReply => &mut self.unanswered,
-            HealFailure::Refused => &mut self.refused,
+            HealFailure::Rejected => &mut self.rejected,
         };
-        let until = self.careful_until.unwrap_or(ticket.to);
-        self.careful_until = Some(until.max(ticket.to));
-        if ticket.records > 1 {
+        let until = self.careful_until.unwrap_or(pending.to);
+        self.careful_until = Some(until.max(pending.to));
+        if pending.records > 1 {
             return 0;
         }
         *count = count.saturating_add(1);
         // Skipping a `strict` record would let recovery finish without it. That is safe only if the store rejects the
         // record, since checks cannot use it either.
-        let gives_up = self.unanswered >= UNANSWERED_MAX && self.pass != HealPass::Strict;
-        if self.refused < REFUSED_MAX && !gives_up {
+        let gives_up = self.unanswered >= MAX_UNANSWERED && self.pass != HealPass::Strict;
+        if self.rejected < MAX_REJECTED && !gives_up {
             return 0;
         }
         self.progress();
-        self.at = ticket.to;
+        self.at = pending.to;
         1
     }
 }

@@ -13,7 +13,7 @@ use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
 
 use self::{
     progress::Progress,
-    resync::{ResyncTicket, Resyncs},
+    resync::{PendingResync, Resyncs},
     shard::ShardTracker,
 };
 use super::{Weights, node::NodeState, peers::Peers, store_sync::StoreSync};
@@ -22,7 +22,7 @@ use crate::{
     ids::{NodeId, RegionNumber},
     policy::PolicySet,
     replication::Replication,
-    store::{CallerBucket, PageRequest, RecordPage, ShardCall, ShardChange, ShardReply},
+    store::{PageRequest, RecordPage, ShardCall, ShardChange, ShardReply, StoreShard},
     time::{IDLE_TICK, Micros, MonoTime},
     wire::{StoreReport, WriteBack},
 };
@@ -66,7 +66,7 @@ impl RecoveryStatus {
 struct State {
     shards: Box<[ShardTracker]>,
     /// Calls that are due, at most one per shard.
-    due: Vec<(CallerBucket, ShardCall)>,
+    due: Vec<(StoreShard, ShardCall)>,
     next_review: MonoTime,
     /// The ID of this node's newest resync request. IDs start at 1.
     last_request: u64,
@@ -92,7 +92,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     ) -> Self {
         // Without a cluster, `strict` is an ordinary fixed window and there is nothing to track.
         let count = if node.regions.share_limits() { node.epochs.len() } else { 0 };
-        let shards = (0..count as u16).map(CallerBucket).map(ShardTracker::new).collect();
+        let shards = (0..count as u16).map(StoreShard).map(ShardTracker::new).collect();
         let state = Guard::new(State { shards, ..State::default() });
         Self { node, peers, weights, records, state }
     }
@@ -135,7 +135,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// The next shard call, if one is due.
-    pub(super) fn poll(&self, now: MonoTime) -> Option<(CallerBucket, ShardCall)> {
+    pub(super) fn poll(&self, now: MonoTime) -> Option<(StoreShard, ShardCall)> {
         self.state.with(|state| {
             self.follow_epochs(state);
             if state.next_review <= now {
@@ -146,16 +146,16 @@ impl<G: GuardFamily> StoreRecovery<G> {
     }
 
     /// Handles the reply to a shard call; `None` if the call failed.
-    pub(super) fn handle(&self, now: MonoTime, bucket: CallerBucket, reply: Option<ShardReply>) {
+    pub(super) fn handle(&self, now: MonoTime, store_shard: StoreShard, reply: Option<ShardReply>) {
         // A replaced primary may still respond.
-        let reply = reply.filter(|reply| self.node.epoch_of(bucket) == Some(reply.epoch));
+        let reply = reply.filter(|reply| self.node.epoch_of(store_shard) == Some(reply.epoch));
         if let Some(stored) = reply.as_ref().and_then(|reply| reply.state.regions.as_ref()) {
-            self.weights.update(now, |replication| replication.follow_store(bucket, stored));
+            self.weights.update(now, |replication| replication.follow_store(store_shard, stored));
         }
 
         self.state.with(|state| {
             self.follow_epochs(state);
-            let shard = &mut state.shards[bucket.index()];
+            let shard = &mut state.shards[store_shard.index()];
             let had_timed_out = shard.has_timed_out();
             shard.handle_reply(now, reply);
             state.timeouts += u64::from(shard.has_timed_out() && !had_timed_out);
@@ -168,7 +168,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> Option<(PageRequest, ResyncTicket)> {
+    ) -> Option<(PageRequest, PendingResync)> {
         let has_capacity = |region| {
             self.peers.replication.with(|replication| replication.has_capacity_for(region))
         };
@@ -180,20 +180,20 @@ impl<G: GuardFamily> StoreRecovery<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-        ticket: &ResyncTicket,
+        pending: &PendingResync,
         page: Option<RecordPage>,
     ) {
         let Some(RecordPage { records, next }) = page else {
-            self.state.with(|state| state.resyncs.handle_failure(now, ticket));
+            self.state.with(|state| state.resyncs.handle_failure(now, pending));
             return self.refresh();
         };
 
         let changes = self.records.page_changes(policies, now, records);
         self.peers
             .replication
-            .with(|replication| replication.queue_resync(now, ticket.region, changes));
+            .with(|replication| replication.queue_resync(now, pending.region, changes));
         self.peers.pacing.want_frames();
-        self.state.with(|state| state.resyncs.handle_page(ticket, next));
+        self.state.with(|state| state.resyncs.handle_page(pending, next));
     }
 
     /// Records that the whole store is unreachable.
@@ -203,9 +203,9 @@ impl<G: GuardFamily> StoreRecovery<G> {
 
     /// Records that a shard had no room for `strict` records. They are acknowledged anyway, so this node withdraws its
     /// write-back for a while, which makes the region request a new resync.
-    pub(super) fn handle_store_full(&self, now: MonoTime, bucket: CallerBucket) {
+    pub(super) fn handle_store_full(&self, now: MonoTime, store_shard: StoreShard) {
         self.state.with(|state| {
-            if let Some(shard) = state.shards.get_mut(bucket.index())
+            if let Some(shard) = state.shards.get_mut(store_shard.index())
                 && shard.is_unfinished()
             {
                 shard.full_until = now + FULL_BACKOFF;
@@ -226,7 +226,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
     /// Starts over wherever a new epoch has begun.
     fn follow_epochs(&self, state: &mut State) {
         for shard in &mut state.shards {
-            if shard.enter_epoch(self.node.epoch_of(shard.bucket).unwrap_or_default()) {
+            if shard.enter_epoch(self.node.epoch_of(shard.store_shard).unwrap_or_default()) {
                 state.resyncs.cancel_all();
                 state.next_review = MonoTime(0);
             }
@@ -256,7 +256,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
                 let change = shard.next_change(weights, proposal.as_ref());
                 let is_due = change != ShardChange::Read || shard.is_read_due(now, shard_count);
                 if is_due && let Some(call) = shard.begin_call(now, change) {
-                    state.due.push((shard.bucket, call));
+                    state.due.push((shard.store_shard, call));
                 }
             }
             has_requested || has_served
@@ -278,7 +278,7 @@ impl<G: GuardFamily> StoreRecovery<G> {
         let next_request = state.last_request + 1;
         let is_clock_trusted = self.node.clock.with(|clock| clock.is_trusted(now));
         for shard in &mut state.shards {
-            if replication.has_newer_epoch(shard.bucket, shard.epoch) {
+            if replication.has_newer_epoch(shard.store_shard, shard.epoch) {
                 shard.refresh();
             }
 
@@ -356,8 +356,8 @@ impl<G: GuardFamily> StoreRecovery<G> {
     /// This node's write-back into a recovering shard, once it is complete.
     fn write_back(&self, shard: &ShardTracker, now: MonoTime) -> Option<WriteBack> {
         // A node that has only seen this epoch has nothing to write back.
-        let is_restored = !self.node.has_new_epoch(shard.bucket)
-            || self.node.is_restored(shard.bucket, shard.epoch);
+        let is_restored = !self.node.has_new_epoch(shard.store_shard)
+            || self.node.is_restored(shard.store_shard, shard.epoch);
         let is_complete = shard.is_unfinished()
             && !shard.is_unreachable()
             && now >= shard.full_until
@@ -368,19 +368,19 @@ impl<G: GuardFamily> StoreRecovery<G> {
         }
 
         let is_cache_complete =
-            self.loss_began(shard).is_some_and(|at| !self.has_evicted_since(shard.bucket, at));
-        Some(WriteBack { shard: shard.bucket.0, epoch: shard.epoch.0, is_cache_complete })
+            self.loss_began(shard).is_some_and(|at| !self.has_evicted_since(shard.store_shard, at));
+        Some(WriteBack { shard: shard.store_shard.0, epoch: shard.epoch.0, is_cache_complete })
     }
 
     /// The earliest time from which a shard may have lost writes, if that is recent.
     fn loss_began(&self, shard: &ShardTracker) -> Option<MonoTime> {
         // The last write was stamped by the clock of the previous primary.
-        Some(shard.recent_last_write()? - self.node.settings.clock_error)
+        Some(shard.recent_last_write()? - self.node.settings.max_clock_skew)
     }
 
     /// Whether the cache has dropped a `strict` record that was written at `since` or later.
-    fn has_evicted_since(&self, bucket: CallerBucket, since: MonoTime) -> bool {
-        let mut indices = bucket.shards(self.node.epochs.len(), self.node.shards.len());
+    fn has_evicted_since(&self, store_shard: StoreShard, since: MonoTime) -> bool {
+        let mut indices = store_shard.shards(self.node.epochs.len(), self.node.shards.len());
         indices.any(|index| {
             self.node.shards[index].with(|shard| shard.cache.evicted_strict_at()) >= Some(since)
         })

@@ -31,7 +31,7 @@ impl Progress {
     ) -> Self {
         let mut awaited_nodes = Vec::new();
         let mut caches_cover_loss = knows_all_writers;
-        for (node, write_back) in replication.write_backs(shard.bucket) {
+        for (node, write_back) in replication.write_backs(shard.store_shard) {
             match write_back.filter(|write_back| write_back.epoch == shard.epoch.0) {
                 Some(write_back) => caches_cover_loss &= write_back.is_cache_complete,
                 None => awaited_nodes.push(node.clone()),

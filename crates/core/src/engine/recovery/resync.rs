@@ -16,7 +16,7 @@ use crate::{
 
 /// Identifies the pass that a page belongs to.
 #[derive(Debug)]
-pub(crate) struct ResyncTicket {
+pub(crate) struct PendingResync {
     pass: u64,
     pub(super) region: RegionNumber,
 }
@@ -97,7 +97,7 @@ impl Resyncs {
         policies: &PolicySet,
         now: MonoTime,
         has_capacity: impl Fn(RegionNumber) -> bool,
-    ) -> Option<(PageRequest, ResyncTicket)> {
+    ) -> Option<(PageRequest, PendingResync)> {
         for (id, pass) in &mut self.passes {
             if !matches!(pass.stage, Stage::Due(at) if at <= now) {
                 continue;
@@ -111,7 +111,7 @@ impl Resyncs {
                 pass.stage = Stage::Reading;
                 return Some((
                     PageRequest { cursor: pass.cursor, limit },
-                    ResyncTicket { pass: *id, region },
+                    PendingResync { pass: *id, region },
                 ));
             }
         }
@@ -119,8 +119,8 @@ impl Resyncs {
     }
 
     /// Advances a pass to the cursor `next`, or to its next limit.
-    pub(super) fn handle_page(&mut self, ticket: &ResyncTicket, next: Option<u64>) {
-        let Some(pass) = self.passes.get_mut(&ticket.pass) else { return };
+    pub(super) fn handle_page(&mut self, pending: &PendingResync, next: Option<u64>) {
+        let Some(pass) = self.passes.get_mut(&pending.pass) else { return };
         pass.stage = Stage::Due(MonoTime(0));
         pass.cursor = next.unwrap_or(0);
         if next.is_none()
@@ -130,8 +130,8 @@ impl Resyncs {
         }
     }
 
-    pub(super) fn handle_failure(&mut self, now: MonoTime, ticket: &ResyncTicket) {
-        if let Some(pass) = self.passes.get_mut(&ticket.pass) {
+    pub(super) fn handle_failure(&mut self, now: MonoTime, pending: &PendingResync) {
+        if let Some(pass) = self.passes.get_mut(&pending.pass) {
             pass.stage = Stage::Due(now + RETRY_INTERVAL);
         }
     }

@@ -6,7 +6,7 @@ use super::progress::Progress;
 use crate::{
     ids::{ConfigEpoch, StoreEpoch},
     region_weights::Regions,
-    store::{CallerBucket, ShardCall, ShardChange, ShardReply},
+    store::{ShardCall, ShardChange, ShardReply, StoreShard},
     time::{Micros, MonoTime},
 };
 
@@ -24,7 +24,7 @@ const MAX_CACHED_LOSS: Micros = Micros::from_secs(60);
 /// Tracks one shard through its current epoch.
 #[derive(Debug, Default)]
 pub(super) struct ShardTracker {
-    pub(super) bucket: CallerBucket,
+    pub(super) store_shard: StoreShard,
     /// The newest epoch that the node has seen; 0 before the first.
     pub(super) epoch: StoreEpoch,
     /// Set while recovery is unfinished.
@@ -46,15 +46,15 @@ pub(super) struct ShardTracker {
 }
 
 impl ShardTracker {
-    pub(super) fn new(bucket: CallerBucket) -> Self {
-        Self { bucket, ..Self::default() }
+    pub(super) fn new(store_shard: StoreShard) -> Self {
+        Self { store_shard, ..Self::default() }
     }
 
     /// Forgets all progress if `epoch` is new, and returns whether it is.
     pub(super) fn enter_epoch(&mut self, epoch: StoreEpoch) -> bool {
         let is_new = epoch > self.epoch;
         if is_new {
-            *self = Self { epoch, in_flight: self.in_flight, ..Self::new(self.bucket) };
+            *self = Self { epoch, in_flight: self.in_flight, ..Self::new(self.store_shard) };
         }
         is_new
     }
@@ -122,7 +122,7 @@ impl ShardTracker {
         match (&self.progress, proposal) {
             (Some(progress), _) if progress.may_finish() => ShardChange::FinishRecovery,
             // The first shard orders proposals. Until it has recovered, it could reuse the number of a lost one.
-            (None, Some(proposal)) if self.bucket == CallerBucket::ALL => {
+            (None, Some(proposal)) if self.store_shard == StoreShard::ALL => {
                 ShardChange::StoreRegions(Arc::clone(proposal))
             }
             _ => ShardChange::Read,

@@ -1,10 +1,10 @@
 //! Begins the ban of a caller who has exceeded a limit with `ban`, and keeps known bans while the store is away.
 
 use crate::{
-    check::{CheckTicket, LimitVerdict, Purpose, plan::PlannedLimit},
+    check::{LimitVerdict, PendingCheck, Purpose, plan::PlannedLimit},
     engine::{node::NodeState, store_sync::StoreSync},
     guard::GuardFamily,
-    node_tables::{Change, Shard},
+    node_tables::{Change, TableShard},
     store::{Entry, EpochTag, OperationReply},
     time::{ClusterTime, Micros, Window},
 };
@@ -17,15 +17,16 @@ pub(super) fn begin<G: GuardFamily>(
     node: &NodeState<G>,
     records: &StoreSync<G>,
     now: ClusterTime,
-    (ticket, replies): (&CheckTicket, &[OperationReply]),
+    (pending, replies): (&PendingCheck, &[OperationReply]),
     limits: &mut [LimitVerdict],
 ) {
-    for (at, plan) in ticket.planned.iter().enumerate().filter(|(_, plan)| plan.policy.is_ban()) {
+    for (at, plan) in pending.planned.iter().enumerate().filter(|(_, plan)| plan.policy.is_ban()) {
         let has_exceeded = |(verdict, reply): (&LimitVerdict, &OperationReply)| {
             // Reservations are mostly refunded. Those of other regions look like use, and a caller who reserves has some.
             let held = reply.holds.as_ref().map_or(0, |holds| holds.amount)
-                + ticket.reserve.map_or(0, |_| reply.others);
-            let (needed, capacity) = (verdict.cost.max(1), verdict.limit().capacity());
+                + pending.reserve.map_or(0, |_| reply.others);
+            let needed = verdict.cost.max(1);
+            let capacity = verdict.limit().capacity();
             let is_used_up = verdict.used.saturating_sub(held) + needed > capacity;
             let could_pass = needed <= capacity;
             let (policy, _) = verdict.policy.without_credit(verdict.index);
@@ -36,16 +37,16 @@ pub(super) fn begin<G: GuardFamily>(
                 && policy.may_start_ban(verdict.limit())
         };
         // A ban that lasts refuses, and is not prolonged.
-        let is_due = ticket.purpose == Purpose::Charge
+        let is_due = pending.purpose == Purpose::Charge
             && limits[at].allowed
             && limits.iter().zip(replies).any(has_exceeded);
-        let Some(shape) = node.shape_of(plan.limit()).filter(|_| is_due) else { continue };
-        let Some(lasts) = plan.limit().ban.map(Window::usual_length) else { continue };
+        let Some(spec) = node.spec_of(plan.limit()).filter(|_| is_due) else { continue };
+        let Some(ttl) = plan.limit().ban.map(Window::nominal_length) else { continue };
         // Caches and outboxes take only records with an entry.
         let mark = [Entry::of_no_region(EpochTag(1), plan.window_id, 1)].into_iter().collect();
-        let change = Change::copy(plan.key.caller, shape, plan.window_id, &mark);
-        records.queue_for_all(Change { empty_at: now + lasts, ..change });
-        limits[at].set_banned(lasts);
+        let change = Change::copy(plan.key.caller, spec, plan.window_id, &mark);
+        records.queue_for_all(Change { empty_at: now + ttl, ..change });
+        limits[at].set_banned(ttl);
     }
 }
 
@@ -55,6 +56,6 @@ pub(super) fn cached<G: GuardFamily>(
     plan: &PlannedLimit,
     now: ClusterTime,
 ) -> Micros {
-    let ends = |shard: &mut Shard| shard.cache.get(&plan.key).map(|record| record.empty_at);
+    let ends = |shard: &mut TableShard| shard.cache.get(&plan.key).map(|record| record.empty_at);
     node.with_shard(plan.key, ends).map_or(Micros::ZERO, |ends| ends.since(now))
 }

@@ -6,9 +6,8 @@ use core::sync::atomic::Ordering;
 use super::{ban, idempotency::aged_to};
 use crate::{
     check::{
-        CheckTicket, Decision, EarlyAnswer, LimitVerdict, Purpose, Reason, RecordUsage,
+        Decision, LimitVerdict, PendingCheck, Purpose, Reason, RecordUsage, TimeoutRace, denial,
         plan::{self, PlannedLimit},
-        refusal,
     },
     engine::{Engine, StepTime, StoreResult},
     guard::{Guard, GuardFamily},
@@ -35,29 +34,38 @@ pub enum Completion {
     /// The answer.
     Decided(Decision),
     /// The command's windows did not match the store's clock, or a refund or a credit has made room. Send this command.
-    Retry(StoreCommand, CheckTicket),
+    Retry(StoreCommand, PendingCheck),
     /// The idempotency key was used before for another request. Nothing was done.
     IdempotencyMismatch,
 }
 
 impl<G: GuardFamily> Engine<G> {
     /// Turns the result of a store call into the decision. What is admitted without the store is written later (INV-1).
-    pub fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
+    pub fn complete(
+        &self,
+        now: MonoTime,
+        pending: PendingCheck,
+        result: StoreResult,
+    ) -> Completion {
         // First of all, so that a reply of a replaced server is recognized as one.
         if let Ok(reply) = &result
-            && let Some(plan) = ticket.planned.first()
+            && let Some(plan) = pending.planned.first()
         {
-            self.healing.handle_epoch(now, self.node.bucket_of(plan.key.caller), reply.epoch());
+            self.healing.handle_epoch(
+                now,
+                self.node.store_shard_of(plan.key.caller),
+                reply.epoch(),
+            );
         }
-        if ticket.purpose == Purpose::Charge
+        if pending.purpose == Purpose::Charge
             && !matches!(result, Ok(StoreReply::Done { admitted: true, .. }))
         {
-            self.records.refresh_after_rollback(now, &ticket.planned);
+            self.records.refresh_after_rollback(now, &pending.planned);
         }
 
         // The client already has a decision, so the store must be brought in line with it.
-        if let Some(was_admitted) = ticket.early.as_ref().and_then(EarlyAnswer::handle_reply) {
-            self.reconcile(now, &ticket, was_admitted, &result);
+        if let Some(was_admitted) = pending.early.as_ref().and_then(TimeoutRace::handle_reply) {
+            self.reconcile(now, &pending, was_admitted, &result);
             // Nobody waits for this decision, so it needs no verdicts.
             let reason = Some(Reason::StoreUnavailable);
             return Completion::Decided(plan::decision(was_admitted, Vec::new(), reason));
@@ -65,20 +73,20 @@ impl<G: GuardFamily> Engine<G> {
 
         match result {
             Ok(StoreReply::Done { admitted, now: at, epoch, operations }) => {
-                self.complete_applied(now, ticket, StepTime { at, epoch }, admitted, operations)
+                self.complete_applied(now, pending, StepTime { at, epoch }, admitted, operations)
             }
             Ok(StoreReply::Repeated { now: at, epoch, first }) => {
-                self.complete_repeated(now, ticket, StepTime { at, epoch }, &first)
+                self.complete_repeated(now, pending, StepTime { at, epoch }, &first)
             }
             Ok(StoreReply::IdempotencyMismatch { .. }) => Completion::IdempotencyMismatch,
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
-                self.complete_wrong_window(now, ticket, reading, &newest)
+                self.complete_wrong_window(now, pending, reading, &newest)
             }
             Err(failure) => {
                 let is_overload = failure == StoreFailure::Overload;
                 let reason = if is_overload { Reason::Overload } else { Reason::StoreUnavailable };
-                let may_be_charged = ticket.may_be_charged(failure);
-                Completion::Decided(self.answer_fallback(now, &ticket, reason, may_be_charged))
+                let may_be_charged = pending.may_be_charged(failure);
+                Completion::Decided(self.fallback_decision(now, &pending, reason, may_be_charged))
             }
         }
     }
@@ -87,47 +95,47 @@ impl<G: GuardFamily> Engine<G> {
     fn complete_applied(
         &self,
         now: MonoTime,
-        mut ticket: CheckTicket,
+        mut pending: PendingCheck,
         step: StepTime,
         admitted: bool,
         mut operations: Vec<OperationReply>,
     ) -> Completion {
         let cluster = self.node.clock.with(|clock| {
-            clock.handle_store(ticket.sent_at, now, step.at);
-            if ticket.purpose == Purpose::Charge {
+            clock.handle_store(pending.sent_at, now, step.at);
+            if pending.purpose == Purpose::Charge {
                 // A window is in use now, so the clock must not step back any more.
                 clock.settle();
             }
             clock.cluster_time(now)
         });
-        let time = CallTime { sent_at: ticket.sent_at, now, cluster };
+        let time = CallTime { sent_at: pending.sent_at, now, cluster };
 
         // A reply that breaks an invariant, or spends `strict` units on a replaced server, cannot be trusted.
-        if !self.accept_reply(&ticket, admitted, &operations)
-            || !self.observe_check(time, &ticket, admitted, &operations)
+        if !self.accept_reply(&pending, admitted, &operations)
+            || !self.observe_check(time, &pending, admitted, &operations)
         {
-            return self.discard_reply(now, &ticket, admitted);
+            return self.discard_reply(now, &pending, admitted);
         }
 
         // The denial may rest on outdated knowledge: the reply can reveal a credit or a refund.
         let has_new_credit =
-            self.apply_credits(&mut ticket, &operations) && !admitted && !ticket.is_retry;
-        if has_new_credit || !self.confirm_spent(&ticket, &mut operations) {
+            self.apply_credits(&mut pending, &operations) && !admitted && !pending.is_retry;
+        if has_new_credit || !self.confirm_spent(&pending, &mut operations) {
             // The store has recorded these denials, so the retry must not report them again.
-            ticket.planned.iter_mut().for_each(|plan| plan.refused = 0);
-            return self.retry(now, ticket, step.at);
+            pending.planned.iter_mut().for_each(|plan| plan.denied = 0);
+            return self.retry(now, pending, step.at);
         }
 
         let passed = operations.iter().map(|op| op.passes);
         let reservation =
-            self.reservations.of_ticket(&ticket, step.at, passed).filter(|_| admitted);
+            self.reservations.from_pending(&pending, step.at, passed).filter(|_| admitted);
         if let Some(reservation) = &reservation
-            && ticket.purpose == Purpose::Charge
+            && pending.purpose == Purpose::Charge
         {
-            self.reservations.track(now, step, &ticket, reservation);
+            self.reservations.track(now, step, &pending, reservation);
         }
 
-        let decision = self.decide(time, &ticket, admitted, &operations);
+        let decision = self.decide(time, &pending, admitted, &operations);
         Completion::Decided(Decision { reservation: reservation.map(Box::new), ..decision })
     }
 
@@ -135,80 +143,80 @@ impl<G: GuardFamily> Engine<G> {
     fn complete_repeated(
         &self,
         now: MonoTime,
-        ticket: CheckTicket,
+        pending: PendingCheck,
         step: StepTime,
         first: &IdempotencyRecord,
     ) -> Completion {
-        if first.answer.operations.len() != ticket.planned.len() {
+        if first.response.operations.len() != pending.planned.len() {
             // The policies have changed since, so the stored replies no longer line up with the limits.
             return Completion::IdempotencyMismatch;
         }
-        if first.answer.admitted && !self.accept_replay(now, &ticket, step.epoch, first) {
-            return self.discard_reply(now, &ticket, true);
+        if first.response.admitted && !self.accept_replay(now, &pending, step.epoch, first) {
+            return self.discard_reply(now, &pending, true);
         }
 
         let first = aged_to(first, step.at);
-        Completion::Decided(self.replay_answer(now, ticket, step.epoch, &first))
+        Completion::Decided(self.replay_outcome(now, pending, step.epoch, &first))
     }
 
     /// Corrects the clock, and plans the check again in the store's windows.
     fn complete_wrong_window(
         &self,
         now: MonoTime,
-        mut ticket: CheckTicket,
+        mut pending: PendingCheck,
         reading: StoreTime,
         newest: &[WindowId],
     ) -> Completion {
-        self.follow_store_windows(now, &ticket, reading, newest);
+        self.follow_store_windows(now, &pending, reading, newest);
         // A single retry bounds the latency if the clocks keep disagreeing.
-        if ticket.is_retry {
-            return self.discard_reply(now, &ticket, false);
+        if pending.is_retry {
+            return self.discard_reply(now, &pending, false);
         }
 
         // A store makes holds only in a record's newest window. Another anchor may have begun that already.
-        for (plan, &newest) in ticket.planned.iter_mut().zip(newest) {
+        for (plan, &newest) in pending.planned.iter_mut().zip(newest) {
             if plan.limit().anchor.is_some() && newest == plan.window_id.next() {
                 plan.required_window = newest;
             }
         }
         self.window_retries.fetch_add(1, Ordering::Relaxed);
-        self.retry(now, ticket, reading)
+        self.retry(now, pending, reading)
     }
 
     /// Treats an unusable reply as a store failure.
     fn discard_reply(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         may_be_charged: bool,
     ) -> Completion {
         let reason = Reason::StoreUnavailable;
-        Completion::Decided(self.answer_fallback(now, ticket, reason, may_be_charged))
+        Completion::Decided(self.fallback_decision(now, pending, reason, may_be_charged))
     }
 
     /// Whether a reply keeps all invariants.
     pub(super) fn accept_reply(
         &self,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         admitted: bool,
         replies: &[OperationReply],
     ) -> bool {
-        let each = || ticket.planned.iter().zip(replies);
+        let each = || pending.planned.iter().zip(replies);
         let all_pass = each().all(|(plan, op)| op.passes || plan.policy.shadow);
-        replies.len() == ticket.planned.len()
+        replies.len() == pending.planned.len()
             && self.node.check_invariant(Invariant::AllOrNothing, admitted == all_pass)
             && each().all(|(plan, op)| {
                 let is_sound = op.counts.refunded <= op.counts.used;
                 self.node.check_invariant(Invariant::Sound, is_sound)
-                    && (ticket.purpose != Purpose::Charge
+                    && (pending.purpose != Purpose::Charge
                         || self.escrow.is_within_allocation(plan, op))
             })
     }
 
     /// Whether a stored response would admit a `strict` request on the word of a server that has been replaced.
-    pub(crate) fn is_replay_outdated(&self, ticket: &CheckTicket, epoch: StoreEpoch) -> bool {
-        ticket.planned.iter().any(PlannedLimit::enforces_allocation)
-            && self.node.is_superseded(ticket.planned[0].key, epoch)
+    pub(crate) fn is_replay_outdated(&self, pending: &PendingCheck, epoch: StoreEpoch) -> bool {
+        pending.planned.iter().any(PlannedLimit::enforces_allocation)
+            && self.node.is_superseded(pending.planned[0].key, epoch)
     }
 
     /// Whether a stored admission may be repeated to the client. If this check's first reply was lost, no node has
@@ -216,19 +224,19 @@ impl<G: GuardFamily> Engine<G> {
     fn accept_replay(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         epoch: StoreEpoch,
         first: &IdempotencyRecord,
     ) -> bool {
-        if self.is_replay_outdated(ticket, epoch) {
+        if self.is_replay_outdated(pending, epoch) {
             return false;
         }
         // Another attempt may have run under other policies, so its counts may belong to other limits.
-        if ticket.idempotency.is_none_or(|sent| sent.nonce != first.nonce) {
+        if pending.idempotency.is_none_or(|sent| sent.nonce != first.nonce) {
             return true;
         }
 
-        for (plan, (window_id, reply)) in ticket.planned.iter().zip(&first.answer.operations) {
+        for (plan, (window_id, reply)) in pending.planned.iter().zip(&first.response.operations) {
             if plan.enforces_allocation()
                 && let Some(mut record) = self.node.record_of(plan)
             {
@@ -237,85 +245,87 @@ impl<G: GuardFamily> Engine<G> {
             }
         }
         // A write-back may have passed these records in the meantime.
-        !self.is_replay_outdated(ticket, epoch)
+        !self.is_replay_outdated(pending, epoch)
     }
 
     /// Applies the credits in the replies, which also raise the region's share. Returns whether one of them makes room
     /// for a denied check.
     pub(crate) fn apply_credits(
         &self,
-        ticket: &mut CheckTicket,
+        pending: &mut PendingCheck,
         replies: &[OperationReply],
     ) -> bool {
-        let makes_room = self.credits.apply_shown(ticket, replies);
-        for plan in &mut ticket.planned {
+        let adds_capacity = self.credits.apply_shown(pending, replies);
+        for plan in &mut pending.planned {
             if plan.allocation.is_some_and(|request| request.quota != plan.limit().capacity()) {
                 plan.allocation = Some(self.escrow.request(plan.limit(), plan.window_id));
             }
         }
-        makes_room
+        adds_capacity
     }
 
     /// The decision that the store's replies stand for.
     fn decide(
         &self,
         time: CallTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         admitted: bool,
         replies: &[OperationReply],
     ) -> Decision {
         let CallTime { now, cluster, .. } = time;
-        let each = || ticket.planned.iter().zip(replies);
+        let each = || pending.planned.iter().zip(replies);
         let verdicts = each().map(|(plan, op)| plan.verdict_from(op.passes, op, cluster));
-        let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
-        if ticket.purpose == Purpose::Usage {
-            self.escrow.add_allocations(now, ticket, replies, &mut limits);
+        let mut limits = self.with_other_regions(now, pending, verdicts.collect());
+        if pending.purpose == Purpose::Usage {
+            self.escrow.add_allocations(now, pending, replies, &mut limits);
             for ((plan, reply), verdict) in each().zip(&mut limits) {
-                let shape = self.node.shape_of(plan.limit());
-                let entries = shape.map(|_| entries_of(plan.window_id, reply)).unwrap_or_default();
+                let spec = self.node.spec_of(plan.limit());
+                let entries = spec.map(|_| entries_of(plan.window_id, reply)).unwrap_or_default();
                 self.add_regions(now, plan, &entries, verdict);
                 let reserved = reply.holds.as_ref().map_or(0, |holds| holds.amount);
                 verdict.record = Some(Box::new(RecordUsage { entries, reserved }));
             }
         }
         // Also after an admission: units are requested before they run out.
-        let failure = self.transfers.update_verdicts(now, ticket, replies, &mut limits);
+        let failure = self.transfers.update_verdicts(now, pending, replies, &mut limits);
         if failure.is_none() {
             // Also after an admission: a limit in shadow mode may have been exceeded.
-            ban::begin(&self.node, &self.records, cluster, (ticket, replies), &mut limits);
+            ban::begin(&self.node, &self.records, cluster, (pending, replies), &mut limits);
         }
         if admitted {
             return plan::decision(true, limits, None);
         }
-        self.explain_estimates(ticket, &mut limits);
+        self.explain_estimates(pending, &mut limits);
         let decision = match failure {
             // The store is recovering, or `strict` is suspended. The caller is not at fault, and the answer must say so.
             Some(_) => plan::decision(false, limits, failure),
-            None => refusal::with_holds(ticket, replies, limits),
+            None => denial::with_holds(pending, replies, limits),
         };
-        self.refusals.remember(time, ticket, replies, &decision);
+        self.denials.remember(time, pending, replies, &decision);
         decision
     }
 
     /// Builds the command of a check for the second and last time.
-    fn retry(&self, now: MonoTime, mut ticket: CheckTicket, reading: StoreTime) -> Completion {
-        ticket.is_retry = true;
-        if let Some(early) = &ticket.early {
+    fn retry(&self, now: MonoTime, mut pending: PendingCheck, reading: StoreTime) -> Completion {
+        pending.is_retry = true;
+        if let Some(early) = &pending.early {
             early.wait_again();
         }
-        let command = self.build_command(&mut ticket, now, Some(reading));
-        Completion::Retry(command, ticket)
+        let command = self.build_command(&mut pending, now, Some(reading));
+        Completion::Retry(command, pending)
     }
 
     /// Adds the use that the store has lost to the replies about windows that the cache showed as spent. Returns false
     /// if the store has to decide again: a refund has made room, or the wait depends on reservations.
-    fn confirm_spent(&self, ticket: &CheckTicket, replies: &mut [OperationReply]) -> bool {
-        ticket.planned.iter().zip(replies).filter(|(plan, _)| plan.is_spent).all(|(plan, reply)| {
-            let PlannedLimit { key, window_id, .. } = *plan;
-            let known = self.node.with_shard(key, |shard| shard.cache.total(&key, window_id));
-            reply.others += known.saturating_sub(reply.total());
-            reply.total().saturating_add(plan.needed()) > plan.ceiling && reply.holds.is_none()
-        })
+    fn confirm_spent(&self, pending: &PendingCheck, replies: &mut [OperationReply]) -> bool {
+        pending.planned.iter().zip(replies).filter(|(plan, _)| plan.is_spent).all(
+            |(plan, reply)| {
+                let PlannedLimit { key, window_id, .. } = *plan;
+                let known = self.node.with_shard(key, |shard| shard.cache.total(&key, window_id));
+                reply.others += known.saturating_sub(reply.total());
+                reply.total().saturating_add(plan.needed()) > plan.ceiling && reply.holds.is_none()
+            },
+        )
     }
 
     /// Follows the store's windows after a mismatch: its clock was set, or the region is further ahead than this node
@@ -323,13 +333,13 @@ impl<G: GuardFamily> Engine<G> {
     pub(crate) fn follow_store_windows(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         reading: StoreTime,
         newest: &[WindowId],
     ) {
         self.node.clock.with(|clock| {
-            clock.handle_store(ticket.sent_at, now, reading);
-            for (plan, window_id) in ticket.planned.iter().zip(newest) {
+            clock.handle_store(pending.sent_at, now, reading);
+            for (plan, window_id) in pending.planned.iter().zip(newest) {
                 // The record may have entered its window by another anchor than this request's.
                 clock.handle_record_time(now, plan.window().for_any_anchor().start(*window_id));
             }
@@ -343,16 +353,16 @@ impl<G: GuardFamily> Engine<G> {
     pub(crate) fn observe_check(
         &self,
         time: CallTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         admitted: bool,
         replies: &[OperationReply],
     ) -> bool {
-        if self.node.settings.cached_max == 0 && !self.has_fallen_back.load(Ordering::Relaxed) {
+        if self.node.settings.max_cached == 0 && !self.has_fallen_back.load(Ordering::Relaxed) {
             return true;
         }
-        let each = || ticket.planned.iter().zip(replies);
+        let each = || pending.planned.iter().zip(replies);
         let observe =
-            |(plan, reply)| self.observe_limit(time, ticket.purpose, admitted, plan, reply);
+            |(plan, reply)| self.observe_limit(time, pending.purpose, admitted, plan, reply);
 
         if !each().filter(|(plan, _)| plan.enforces_allocation()).all(observe) {
             return false;
@@ -379,7 +389,7 @@ impl<G: GuardFamily> Engine<G> {
 
         if let Some(state) = reply.allocation {
             // In a two-phase commit, the command's epoch is only that of its first shard.
-            self.healing.handle_epoch(now, self.node.bucket_of(key.caller), state.epoch);
+            self.healing.handle_epoch(now, self.node.store_shard_of(key.caller), state.epoch);
             if state.access == Access::StaleWeights {
                 // The store has newer region weights than this node.
                 self.recovery.refresh();
@@ -396,14 +406,14 @@ impl<G: GuardFamily> Engine<G> {
         let Some(record) = self.node.record_of(plan) else {
             // Slots are not replicated, but a node that hands them out is not idle.
             debug_assert_eq!(limit.algorithm, Algorithm::Concurrency);
-            self.peers.note_change(now);
+            self.peers.track_change(now);
             return true;
         };
         if !self.records.observe(&Observation { record, reply, source, time }, Some(limit)) {
             return false;
         }
 
-        if source == ReplySource::Refusal && record.shape.is_global() {
+        if source == ReplySource::Denial && record.spec.is_global() {
             self.replicate_denial(now, plan, record, reply);
         }
         true
@@ -419,11 +429,11 @@ impl<G: GuardFamily> Engine<G> {
     ) {
         // A suspended limit denies regardless of usage, so its denials say nothing about demand.
         if !reply.passes && !plan.suspended {
-            self.records.note_refused_demand(now, plan, plan.window_id);
+            self.records.track_denied_demand(now, plan, plan.window_id);
         }
         // A sibling may have sent the charge that a two-phase commit now rolls back.
         if reply.passes && reply.total() > 0 && self.node.epochs.len() > 1 {
-            self.records.refresh_at(now + self.node.settings.gossip, record);
+            self.records.refresh_at(now + self.node.settings.gossip_interval, record);
         }
     }
 
@@ -431,10 +441,10 @@ impl<G: GuardFamily> Engine<G> {
     pub(crate) fn with_other_regions(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         mut limits: Vec<LimitVerdict>,
     ) -> Vec<LimitVerdict> {
-        for (verdict, plan) in limits.iter_mut().zip(&ticket.planned) {
+        for (verdict, plan) in limits.iter_mut().zip(&pending.planned) {
             let limit = plan.limit();
             if limit.scope == Scope::Global {
                 verdict.staleness = self.peers.stalest.age(now);
@@ -444,53 +454,54 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Answers a repeated request as the first time.
-    fn replay_answer(
+    fn replay_outcome(
         &self,
         now: MonoTime,
-        mut ticket: CheckTicket,
+        mut pending: PendingCheck,
         epoch: StoreEpoch,
         first: &IdempotencyRecord,
     ) -> Decision {
-        for (plan, (window_id, _)) in ticket.planned.iter_mut().zip(&first.answer.operations) {
+        for (plan, (window_id, _)) in pending.planned.iter_mut().zip(&first.response.operations) {
             plan.window_id = *window_id;
         }
-        if let Some(reserve) = &mut ticket.reserve {
+        if let Some(reserve) = &mut pending.reserve {
             reserve.id = HoldId(first.nonce);
         } else {
-            for slot in ticket.planned.iter_mut().filter_map(|plan| plan.hold.as_mut()) {
+            for slot in pending.planned.iter_mut().filter_map(|plan| plan.hold.as_mut()) {
                 slot.id = Idempotency::hold_id(first.nonce);
             }
         }
-        let replies = || first.answer.operations.iter().map(|(_, reply)| reply);
+        let replies = || first.response.operations.iter().map(|(_, reply)| reply);
         let reservation =
-            self.reservations.of_ticket(&ticket, first.at, replies().map(|op| op.passes));
-        let reservation = reservation.filter(|_| first.answer.admitted).map(Box::new);
+            self.reservations.from_pending(&pending, first.at, replies().map(|op| op.passes));
+        let reservation = reservation.filter(|_| first.response.admitted).map(Box::new);
         // The node that got the first answer has sent the charge on. If it was to this very check, it was lost.
-        let is_own = ticket.idempotency.is_some_and(|idempotency| idempotency.nonce == first.nonce);
-        if ticket.unanswered && is_own {
-            for plan in &ticket.planned {
+        let is_local =
+            pending.idempotency.is_some_and(|idempotency| idempotency.nonce == first.nonce);
+        if pending.unanswered && is_local {
+            for plan in &pending.planned {
                 self.records.refresh_limit(now, plan);
             }
             if let Some(reservation) = &reservation {
                 self.reservations.track(
                     now,
                     StepTime { at: first.at, epoch },
-                    &ticket,
+                    &pending,
                     reservation,
                 );
             }
         }
         let cluster = self.node.cluster_time(now);
-        let each = ticket.planned.iter().zip(replies());
+        let each = pending.planned.iter().zip(replies());
         let verdicts =
             each.map(|(plan, op)| plan.verdict(op.passes, op.total(), op.status, cluster));
-        let limits = self.with_other_regions(now, &ticket, verdicts.collect());
-        Decision { reservation, ..plan::decision(first.answer.admitted, limits, None) }
+        let limits = self.with_other_regions(now, &pending, verdicts.collect());
+        Decision { reservation, ..plan::decision(first.response.admitted, limits, None) }
     }
 
     /// How long until the nodes of a region have written what they admitted without the store.
     fn settling_time(&self) -> Micros {
-        SETTLE.max(self.node.settings.gossip.times(SETTLE_PERIODS))
+        SETTLE.max(self.node.settings.gossip_interval.times(SETTLE_PERIODS))
     }
 }
 
@@ -507,6 +518,6 @@ fn reply_source(
     match purpose {
         Purpose::Usage => ReplySource::Peek,
         _ if admitted && reply.passes && plan.cost > 0 => ReplySource::Change(extent),
-        _ => ReplySource::Refusal,
+        _ => ReplySource::Denial,
     }
 }

@@ -4,12 +4,12 @@ use alloc::sync::Arc;
 
 use crate::{
     algorithm::sliding_window::still_counts,
-    check::{CheckTicket, LimitVerdict, UnitsElsewhere, plan::PlannedLimit},
+    check::{LimitVerdict, PendingCheck, UnitsElsewhere, plan::PlannedLimit},
     engine::Engine,
     forecast::ForecastQuery,
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
-    node_tables::Shard,
+    node_tables::TableShard,
     policy::{Algorithm, Limit},
     time::{ClusterTime, Micros, MonoTime},
 };
@@ -22,19 +22,19 @@ impl<G: GuardFamily> Engine<G> {
     /// expected to use meanwhile. `is_new`: it was not planned before.
     pub(super) fn forecast(
         &self,
-        shard: &mut Shard,
+        shard: &mut TableShard,
         plan: &mut PlannedLimit,
         now: MonoTime,
         cluster: ClusterTime,
         is_new: bool,
     ) {
         let Some(forecast) = shard.hot_keys.touch(&plan.key, now) else { return };
-        let Some(shape) = self.node.shape_of(plan.limit()) else { return };
+        let Some(spec) = self.node.spec_of(plan.limit()) else { return };
         let limit = plan.limit();
         let capacity = limit.capacity();
         let is_forecast = limit.is_eventual();
         if is_new && plan.cost <= capacity {
-            plan.refused = forecast.handle_request(now, shape, plan.cost);
+            plan.denied = forecast.handle_request(now, spec, plan.cost);
         }
         if forecast.is_busy() || forecast.is_steady() && plan.limit().refill_time() < LONG {
             // The forecast follows a demand that moves, which the last window's shares would hold back.
@@ -58,10 +58,11 @@ impl<G: GuardFamily> Engine<G> {
         });
         plan.ceiling = plan.ceiling.saturating_sub(kept);
         // Fresher counts matter only shortly before the limit is reached.
-        let soon =
-            forecast.total_demand() * (3 * self.node.settings.gossip.0 + 150_000) as f64 / 1e6;
+        let soon = forecast.total_demand()
+            * (3 * self.node.settings.gossip_interval.0 + 150_000) as f64
+            / 1e6;
         if soon >= capacity.saturating_sub(record.entries.net(plan.window_id)) as f64 {
-            self.peers.pacing.note_urgency(now, self.node.settings.gossip);
+            self.peers.pacing.track_urgency(now, self.node.settings.gossip_interval);
         }
     }
 
@@ -71,7 +72,7 @@ impl<G: GuardFamily> Engine<G> {
         now.since(self.node.began) < self.node.settings.reclaim_after
             && limit.is_eventual()
             && limit.algorithm.is_window_counter()
-            && limit.window.usual_length() <= self.node.settings.reclaim_after
+            && limit.window.nominal_length() <= self.node.settings.reclaim_after
             && !self.node.regions.is_one()
     }
 
@@ -79,34 +80,35 @@ impl<G: GuardFamily> Engine<G> {
     /// by weight, less their known use.
     pub(crate) fn kept_for_unmet_regions(
         &self,
-        shard: &Shard,
+        shard: &TableShard,
         plan: &PlannedLimit,
         now: ClusterTime,
     ) -> u64 {
         // Without the record, what the store has of these regions would count twice. Its reply brings the record.
         let Some(record) = shard.cache.get(&plan.key) else { return 0 };
-        let (limit, regions) = (plan.limit(), self.node.regions.get());
+        let limit = plan.limit();
+        let regions = self.node.regions.get();
         let kept = |region: RegionNumber| {
             let used = |window_id| record.entries.net_of(region, window_id);
             let slides = limit.algorithm == Algorithm::SlidingWindow;
             let before = if slides { used(plan.window_id.previous()) } else { 0 };
-            let before = still_counts(before, limit.window.usual_length(), now);
-            let base = regions.base(limit.quantity, region);
+            let before = still_counts(before, limit.window.nominal_length(), now);
+            let base = regions.base(limit.quota, region);
             base.saturating_sub(used(plan.window_id)).saturating_sub(before)
         };
         self.peers.links.with(|links| {
             let is_met = |region| {
-                region == self.node.own_region || links.iter().any(|link| link.region == region)
+                region == self.node.local_region || links.iter().any(|link| link.region == region)
             };
             regions.iter().filter(|region| !is_met(*region)).map(kept).sum()
         })
     }
 
     /// Explains the refusals of `eventual` limits that have room by all that is known.
-    pub(crate) fn explain_estimates(&self, ticket: &CheckTicket, limits: &mut [LimitVerdict]) {
-        for (plan, verdict) in ticket.planned.iter().zip(limits) {
+    pub(crate) fn explain_estimates(&self, pending: &PendingCheck, limits: &mut [LimitVerdict]) {
+        for (plan, verdict) in pending.planned.iter().zip(limits) {
             let soon = self.peers.shares_last(plan.limit());
-            if verdict.allowed || soon == Micros::ZERO || !verdict.has_room() {
+            if verdict.allowed || soon == Micros::ZERO || !verdict.has_capacity() {
                 continue;
             }
             if verdict.used + plan.needed() > plan.ceiling {

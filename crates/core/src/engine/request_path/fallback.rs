@@ -7,14 +7,14 @@ use super::ban;
 use crate::{
     algorithm::{Level, LimitStatus, sliding_window::still_counts},
     check::{
-        CheckTicket, Decision, LimitVerdict, Purpose, Reason,
+        Decision, LimitVerdict, PendingCheck, Purpose, Reason,
         plan::{self, PlannedLimit},
     },
     engine::{Engine, escrow::RETRY_SOON},
     guard::{Guard, GuardFamily},
-    node_tables::{FallbackRequest, Shard},
+    node_tables::{FallbackRequest, TableShard},
     policy::{Algorithm, OnStoreFailure},
-    store::COUNT_MAX,
+    store::MAX_COUNT,
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
@@ -24,42 +24,44 @@ const MAX_RETRY_AFTER: Micros = Micros::from_secs(5);
 impl<G: GuardFamily> Engine<G> {
     /// Answers by the policies' `on_store_failure`. Admitted units are written when the store answers again.
     /// `may_be_charged`: the store may have carried the check out.
-    pub(crate) fn answer_fallback(
+    pub(crate) fn fallback_decision(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         reason: Reason,
         may_be_charged: bool,
     ) -> Decision {
         self.has_fallen_back.store(true, Ordering::Relaxed);
         let commit = |passes: Option<&[bool]>| {
-            self.account_fallback(now, ticket, passes, may_be_charged);
+            self.account_fallback(now, pending, passes, may_be_charged);
             true
         };
-        self.local_answers
-            .answer_once(now, ticket, || self.decide_fallback(now, ticket, reason, commit))
+        self.local_decisions
+            .decide_idempotently(now, pending, || {
+                self.decide_fallback(now, pending, reason, commit)
+            })
             .unwrap_or_else(|| unreachable!("the decision is always committed"))
     }
 
     /// The known use of a key in a window: the cached record's, and what waits to be written into it.
-    fn known_use(
+    fn known_usage(
         &self,
-        shard: &Shard,
+        shard: &TableShard,
         plan: &PlannedLimit,
         window_id: WindowId,
         now: ClusterTime,
     ) -> u64 {
         // A bucket has one sum for all windows.
         let has_sum = window_id == plan.window_id || plan.limit().bucket().is_none();
-        let shape = self.node.shape_of(plan.limit()).filter(|_| has_sum);
+        let spec = self.node.spec_of(plan.limit()).filter(|_| has_sum);
         let unwritten =
-            shape.map_or(0, |shape| shard.unwritten.units(plan.key, &shape, window_id, now));
-        shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(COUNT_MAX)
+            spec.map_or(0, |spec| shard.unwritten.units(plan.key, &spec, window_id, now));
+        shard.cache.total(&plan.key, window_id).saturating_add(unwritten).min(MAX_COUNT)
     }
 
     /// Locks the key's shard, and returns its [known use](Self::known_use).
-    fn use_in(&self, plan: &PlannedLimit, window_id: WindowId, now: ClusterTime) -> u64 {
-        self.node.with_shard(plan.key, |shard| self.known_use(shard, plan, window_id, now))
+    fn usage_in(&self, plan: &PlannedLimit, window_id: WindowId, now: ClusterTime) -> u64 {
+        self.node.with_shard(plan.key, |shard| self.known_usage(shard, plan, window_id, now))
     }
 
     /// Decides without the store. For a charge, `commit` gets the limits that passed, or `None` after a denial. If it
@@ -67,16 +69,16 @@ impl<G: GuardFamily> Engine<G> {
     pub(super) fn decide_fallback(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         reason: Reason,
         commit: impl FnOnce(Option<&[bool]>) -> bool,
     ) -> Option<Decision> {
-        let charges = ticket.purpose == Purpose::Charge;
+        let charges = pending.purpose == Purpose::Charge;
         let nodes = self.peers.live_nodes();
         let cluster = self.node.cluster_time(now);
 
         let mut taken = Vec::new();
-        let (admitted, passes) = plan::decide_without_store(&ticket.planned, |plan| {
+        let (admitted, passes) = plan::decide_without_store(&pending.planned, |plan| {
             self.take_fallback_share(now, cluster, plan, nodes, &mut taken)
         });
 
@@ -94,15 +96,15 @@ impl<G: GuardFamily> Engine<G> {
             self.node.clock.with(|clock| clock.handle_count(now));
         }
 
-        let verdicts = ticket
+        let verdicts = pending
             .planned
             .iter()
             .zip(&passes)
             .map(|(plan, passes)| self.fallback_verdict(now, cluster, plan, nodes, *passes));
-        let mut limits = self.with_other_regions(now, ticket, verdicts.collect());
-        let with_regions = ticket.planned.iter().filter(|_| ticket.purpose == Purpose::Usage);
+        let mut limits = self.with_other_regions(now, pending, verdicts.collect());
+        let with_regions = pending.planned.iter().filter(|_| pending.purpose == Purpose::Usage);
         for (plan, verdict) in with_regions.zip(&mut limits) {
-            let cached = |shard: &mut Shard| Some(shard.cache.get(&plan.key)?.entries.clone());
+            let cached = |shard: &mut TableShard| Some(shard.cache.get(&plan.key)?.entries.clone());
             let entries = self.node.with_shard(plan.key, cached);
             self.add_regions(now, plan, &entries.unwrap_or_default(), verdict);
         }
@@ -129,7 +131,7 @@ impl<G: GuardFamily> Engine<G> {
 
         let wanted = self.fallback_request(now, plan, nodes);
         let took = self.node.with_shard(plan.key, |shard| {
-            let used = self.known_use(shard, plan, plan.window_id, cluster);
+            let used = self.known_usage(shard, plan, plan.window_id, cluster);
             shard.degraded.take(now, cluster, &wanted, used)
         });
         if took {
@@ -155,7 +157,7 @@ impl<G: GuardFamily> Engine<G> {
             return verdict;
         }
 
-        let used = self.use_in(plan, plan.window_id, cluster);
+        let used = self.usage_in(plan, plan.window_id, cluster);
         let level = self.fallback_level(now, plan, nodes, used);
         // A cost above this node's share of the bucket can pass only once the store is back.
         let never_fits =
@@ -185,30 +187,32 @@ impl<G: GuardFamily> Engine<G> {
         &self,
         now: MonoTime,
         cluster: ClusterTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
     ) {
         self.has_fallen_back.store(true, Ordering::Relaxed);
         let nodes = self.peers.live_nodes();
-        for plan in ticket.planned.iter().filter(|plan| plan.cost > 0 && !plan.is_strict()) {
+        for plan in pending.planned.iter().filter(|plan| plan.cost > 0 && !plan.is_strict()) {
             let report = self.fallback_request(now, plan, nodes);
             self.node.with_shard(plan.key, |shard| {
-                let used = self.known_use(shard, plan, plan.window_id, cluster);
+                let used = self.known_usage(shard, plan, plan.window_id, cluster);
                 shard.degraded.report(now, cluster, &report, used);
             });
         }
     }
 
     fn fallback_request(&self, now: MonoTime, plan: &PlannedLimit, nodes: u64) -> FallbackRequest {
-        let (key, window_id, cluster) = (plan.key, plan.window_id, self.node.cluster_time(now));
+        let key = plan.key;
+        let window_id = plan.window_id;
+        let cluster = self.node.cluster_time(now);
         let bucket = plan.limit().bucket();
         let (before, level) = self.node.with_shard(key, |shard| {
             let cached = bucket.zip(shard.cache.get(&key));
             let cached = cached.map_or(0, |(bucket, record)| {
                 Level::lasting(&bucket, record.empty_at.since(cluster)).used(&bucket)
             });
-            let unwritten = self.known_use(shard, plan, window_id, cluster)
+            let unwritten = self.known_usage(shard, plan, window_id, cluster)
                 - shard.cache.total(&key, window_id);
-            let before = self.known_use(shard, plan, window_id.previous(), cluster);
+            let before = self.known_usage(shard, plan, window_id.previous(), cluster);
             (before, cached.saturating_add(unwritten))
         });
         // A bucket's share also records which unwritten units have drained. They count in the next window too.
@@ -243,11 +247,12 @@ impl<G: GuardFamily> Engine<G> {
     /// The most that may be used in the window, as far as is known without the store. The part of the previous window's
     /// use that still counts is subtracted.
     fn fallback_ceiling(&self, plan: &PlannedLimit, now: MonoTime) -> u64 {
-        let (limit, cluster) = (plan.limit(), self.node.cluster_time(now));
-        let before = || self.use_in(plan, plan.window_id.previous(), cluster);
+        let limit = plan.limit();
+        let cluster = self.node.cluster_time(now);
+        let before = || self.usage_in(plan, plan.window_id.previous(), cluster);
         let counts = match limit.algorithm {
             Algorithm::SlidingWindow => {
-                still_counts(before(), limit.window.usual_length(), cluster)
+                still_counts(before(), limit.window.nominal_length(), cluster)
             }
             Algorithm::SlidingLog => before(),
             Algorithm::FixedWindow

@@ -7,7 +7,7 @@ use alloc::{
 };
 
 use crate::{
-    check::{CheckSubject, CheckTicket, Decision, Purpose},
+    check::{CheckSubject, Decision, PendingCheck, Purpose},
     guard::{Guard, GuardFamily},
     ids::{Caller, CallerHasher, RequestIdHasher, Secret},
     memory,
@@ -18,28 +18,28 @@ use crate::{
 
 /// Most remembered answers to requests with an idempotency key that were admitted without the store. Beyond that, the
 /// oldest is dropped.
-const ANSWERED_MAX: usize = 8_192;
+const MAX_LOCAL_DECISIONS: usize = 8_192;
 /// The number of locks that these answers are divided among: each is held while a request is decided.
 const PARTS: usize = 64;
 
 /// One part of the remembered answers, by request id.
 #[derive(Debug, Default)]
-pub(super) struct AnswerTable {
-    answered: BTreeMap<RequestId, LocalAnswer>,
+pub(super) struct DecisionTable {
+    answered: BTreeMap<RequestId, LocalDecision>,
     /// The order in which answers are dropped.
     oldest: BTreeSet<(MonoTime, RequestId)>,
 }
 
 #[derive(Debug)]
-struct LocalAnswer {
+struct LocalDecision {
     fingerprint: u64,
     decision: Decision,
     until: MonoTime,
 }
 
-impl AnswerTable {
-    fn remember(&mut self, id: RequestId, answered: LocalAnswer) {
-        while self.answered.len() >= ANSWERED_MAX / PARTS
+impl DecisionTable {
+    fn remember(&mut self, id: RequestId, answered: LocalDecision) {
+        while self.answered.len() >= MAX_LOCAL_DECISIONS / PARTS
             && let Some((_, oldest)) = self.oldest.pop_first()
         {
             self.answered.remove(&oldest);
@@ -51,7 +51,7 @@ impl AnswerTable {
         self.answered.insert(id, answered);
     }
 
-    fn recall(&mut self, now: MonoTime, id: &RequestId) -> Option<&LocalAnswer> {
+    fn recall(&mut self, now: MonoTime, id: &RequestId) -> Option<&LocalDecision> {
         while let Some((_, oldest)) =
             self.oldest.first().copied().filter(|(until, _)| *until <= now)
         {
@@ -77,13 +77,13 @@ pub(super) enum LocalLookup {
 }
 
 /// The answers that this node has given without its store, to requests with an idempotency key.
-pub(crate) struct LocalAnswers<G: GuardFamily> {
-    parts: Box<[G::GuardOf<AnswerTable>]>,
+pub(crate) struct LocalDecisions<G: GuardFamily> {
+    parts: Box<[G::GuardOf<DecisionTable>]>,
 }
 
-impl<G: GuardFamily> LocalAnswers<G> {
+impl<G: GuardFamily> LocalDecisions<G> {
     pub(crate) fn new() -> Self {
-        Self { parts: (0..PARTS).map(|_| Guard::new(AnswerTable::default())).collect() }
+        Self { parts: (0..PARTS).map(|_| Guard::new(DecisionTable::default())).collect() }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -91,20 +91,20 @@ impl<G: GuardFamily> LocalAnswers<G> {
     }
 
     /// The part that remembers a request. Ids are keyed fingerprints, so their bits are evenly spread.
-    fn part_of(&self, id: &RequestId) -> &G::GuardOf<AnswerTable> {
+    fn part_of(&self, id: &RequestId) -> &G::GuardOf<DecisionTable> {
         &self.parts[id.0[0] as usize % PARTS]
     }
 
-    /// Answers a check without the store by `answer`, once per idempotency key: a repeated request gets the same
+    /// Answers a check without the store by `response`, once per idempotency key: a repeated request gets the same
     /// answer. A refusal charged nothing and is not remembered, so a repeated request may reach the store.
-    pub(super) fn answer_once(
+    pub(super) fn decide_idempotently(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
-        answer: impl FnOnce() -> Option<Decision>,
+        pending: &PendingCheck,
+        respond: impl FnOnce() -> Option<Decision>,
     ) -> Option<Decision> {
-        let idempotency = ticket.idempotency.filter(|_| ticket.purpose == Purpose::Charge);
-        let Some(idempotency) = idempotency else { return answer() };
+        let idempotency = pending.idempotency.filter(|_| pending.purpose == Purpose::Charge);
+        let Some(idempotency) = idempotency else { return respond() };
         // Under the lock, concurrent requests with one key get one answer.
         self.part_of(&idempotency.id).with(|table| {
             let Idempotency { id, fingerprint, ttl, .. } = idempotency;
@@ -113,11 +113,11 @@ impl<G: GuardFamily> LocalAnswers<G> {
             {
                 return Some(known.decision.clone());
             }
-            let decision = answer()?;
+            let decision = respond()?;
             if decision.allowed {
-                let answer =
-                    LocalAnswer { fingerprint, decision: decision.clone(), until: now + ttl };
-                table.remember(id, answer);
+                let response =
+                    LocalDecision { fingerprint, decision: decision.clone(), until: now + ttl };
+                table.remember(id, response);
             }
             Some(decision)
         })
@@ -136,7 +136,7 @@ impl<G: GuardFamily> LocalAnswers<G> {
 pub(crate) fn aged_to(first: &IdempotencyRecord, now: StoreTime) -> IdempotencyRecord {
     let passed = now.since(first.at);
     let mut first = first.clone();
-    for (_, reply) in &mut first.answer.operations {
+    for (_, reply) in &mut first.response.operations {
         if let Some(status) = &mut reply.status {
             status.wait = status.wait.saturating_sub(passed);
             status.reset = status.reset.saturating_sub(passed);
@@ -154,9 +154,9 @@ pub(crate) fn idempotency_of(
     secret: &Secret,
     subjects: &[CheckSubject<'_>],
     costs: &Costs<'_>,
-    ticket: &CheckTicket,
+    pending: &PendingCheck,
 ) -> Idempotency {
-    let caller = ticket.planned.first().map_or(Caller([0; 2]), |plan| plan.key.caller);
+    let caller = pending.planned.first().map_or(Caller([0; 2]), |plan| plan.key.caller);
     let mut hasher = CallerHasher::new(secret).part("what is asked for");
     for subject in subjects {
         let mut attributes = subject.attributes.to_vec();
@@ -171,13 +171,13 @@ pub(crate) fn idempotency_of(
     for (unit, cost) in costs {
         hasher = hasher.part(unit).numbers(&[cost]);
     }
-    let lasts = ticket.reserve.map_or(0, |reserve| reserve.lasts.0);
-    let kind = match ticket.reserve {
+    let duration = pending.reserve.map_or(0, |reserve| reserve.ttl.0);
+    let kind = match pending.reserve {
         Some(reserve) => 1 + u64::from(reserve.charge_on_expiry),
-        None if ticket.purpose == Purpose::Report => 3,
+        None if pending.purpose == Purpose::Report => 3,
         None => 0,
     };
-    let of = hasher.numbers(&[kind, lasts]).finish();
+    let of = hasher.numbers(&[kind, duration]).finish();
     let id = RequestIdHasher::for_key(secret, name, caller);
-    Idempotency { id, fingerprint: of.0[0] >> 11, nonce, ttl, refusals: false }
+    Idempotency { id, fingerprint: of.0[0] >> 11, nonce, ttl, denials: false }
 }

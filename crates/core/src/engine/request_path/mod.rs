@@ -9,23 +9,23 @@ use self::idempotency::{LocalLookup, idempotency_of};
 use super::Engine;
 use crate::{
     check::{
-        CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, PlanError, Purpose,
+        CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, PlanError, Purpose,
         plan::PlannedLimit,
     },
     guard::{Guard, GuardFamily},
     ids::Secret,
     policy::{Algorithm, PolicySet, Scope},
-    store::{COUNT_MAX, Idempotency, StoreCommand},
+    store::{Idempotency, MAX_COUNT, StoreCommand},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 mod ban;
 pub(crate) mod complete;
+pub(crate) mod denials;
 mod estimate;
 mod fallback;
 pub(crate) mod idempotency;
 pub(crate) mod reconcile;
-pub(crate) mod refusals;
 mod usage;
 
 /// The result of planning a check.
@@ -36,7 +36,7 @@ pub enum CheckPlan {
     /// A tier or an override has lifted every limit that would apply: the request passes without a store call.
     Unlimited,
     /// Send the command to the store, then [`Engine::complete`] the ticket.
-    Send(StoreCommand, CheckTicket),
+    Send(StoreCommand, PendingCheck),
     /// An earlier answer is repeated: one that this idempotency key got without the store, or a refusal from memory.
     Replayed(Box<Decision>),
     /// The idempotency key was used before for another request.
@@ -94,14 +94,14 @@ impl<G: GuardFamily> Engine<G> {
         if planned.is_empty() {
             return if has_matched { CheckPlan::Unlimited } else { CheckPlan::Unmatched };
         }
-        let mut ticket =
-            CheckTicket { reserve: options.reserve, ..CheckTicket::new(purpose, planned, now) };
+        let mut pending =
+            PendingCheck { reserve: options.reserve, ..PendingCheck::new(purpose, planned, now) };
         if let Some((name, ttl)) = options.idempotency_key {
-            let nonce = ticket.reserve.map_or_else(|| self.node.hold_id(), |reserve| reserve.id);
+            let nonce = pending.reserve.map_or_else(|| self.node.hold_id(), |reserve| reserve.id);
             let idempotency =
-                idempotency_of(name, ttl, nonce.0, secret, subjects, options.costs, &ticket);
-            ticket.idempotency = Some(idempotency);
-            match self.local_answers.find(now, &idempotency) {
+                idempotency_of(name, ttl, nonce.0, secret, subjects, options.costs, &pending);
+            pending.idempotency = Some(idempotency);
+            match self.local_decisions.find(now, &idempotency) {
                 Some(LocalLookup::Same(decision)) => {
                     return CheckPlan::Replayed(Box::new(decision));
                 }
@@ -109,15 +109,15 @@ impl<G: GuardFamily> Engine<G> {
                 None => {}
             }
         }
-        if let Some(refusal) = self.refusals.recall(now, &ticket) {
-            return CheckPlan::Replayed(refusal);
+        if let Some(denial) = self.denials.recall(now, &pending) {
+            return CheckPlan::Replayed(denial);
         }
-        let mut slot_id = ticket.idempotency.map(|key| Idempotency::hold_id(key.nonce));
-        for plan in &mut ticket.planned {
-            plan.hold = self.reservations.hold_terms(plan, ticket.reserve, &mut slot_id);
+        let mut slot_id = pending.idempotency.map(|key| Idempotency::hold_id(key.nonce));
+        for plan in &mut pending.planned {
+            plan.hold = self.reservations.hold_terms(plan, pending.reserve, &mut slot_id);
         }
-        let command = self.build_command(&mut ticket, now, None);
-        CheckPlan::Send(command, ticket)
+        let command = self.build_command(&mut pending, now, None);
+        CheckPlan::Send(command, pending)
     }
 
     /// Builds the command for the windows that are current at `now`. `reading` is the newest reading of the store's clock.
@@ -125,7 +125,7 @@ impl<G: GuardFamily> Engine<G> {
     /// Commands have a deadline, so that the store does not apply one long after its client has stopped waiting.
     pub(super) fn build_command(
         &self,
-        ticket: &mut CheckTicket,
+        pending: &mut PendingCheck,
         now: MonoTime,
         reading: Option<StoreTime>,
     ) -> StoreCommand {
@@ -133,17 +133,18 @@ impl<G: GuardFamily> Engine<G> {
             let cluster = clock.cluster_time(now);
             (cluster, clock.store_offset_at(now, cluster), clock.store_time(now))
         });
-        ticket.sent_at = now;
+        pending.sent_at = now;
 
-        let has_strict = ticket.planned.iter().any(PlannedLimit::is_strict);
-        let charges = ticket.purpose == Purpose::Charge;
+        let has_strict = pending.planned.iter().any(PlannedLimit::is_strict);
+        let charges = pending.purpose == Purpose::Charge;
         // Read before the weights themselves, which may be loaded in between.
         let awaits_weights = has_strict && !self.node.regions.is_loaded();
         let suspended = charges && has_strict && (awaits_weights || self.escrow.is_suspended(now));
         let has_fallen_back = self.has_fallen_back.load(Ordering::Relaxed);
-        let attempt = Attempt { now, cluster, charges, is_retry: ticket.is_retry, has_fallen_back };
+        let attempt =
+            Attempt { now, cluster, charges, is_retry: pending.is_retry, has_fallen_back };
 
-        for plan in &mut ticket.planned {
+        for plan in &mut pending.planned {
             self.plan_window(plan, cluster);
             plan.suspended = suspended && plan.is_strict();
             plan.awaits_weights = plan.suspended && awaits_weights;
@@ -152,8 +153,8 @@ impl<G: GuardFamily> Engine<G> {
 
         let until = self.node.command_deadline(shows.max(reading));
         let operations =
-            ticket.planned.iter().map(|plan| plan.operation(ticket.purpose, clock, until));
-        StoreCommand { idempotency: ticket.idempotency, ..StoreCommand::new(operations.collect()) }
+            pending.planned.iter().map(|plan| plan.operation(pending.purpose, clock, until));
+        StoreCommand { idempotency: pending.idempotency, ..StoreCommand::new(operations.collect()) }
     }
 
     /// Sets a limit's window, and its full quota and allocation in that window.
@@ -164,7 +165,7 @@ impl<G: GuardFamily> Engine<G> {
         // Credits raise the quota, so they come before everything that is derived from it.
         self.credits.apply_known(plan, is_same_window);
         plan.ceiling =
-            if plan.policy.counts_unlimited() { COUNT_MAX } else { plan.limit().capacity() };
+            if plan.policy.counts_unlimited() { MAX_COUNT } else { plan.limit().capacity() };
         plan.allocation = (plan.is_strict() && self.node.regions.share_limits())
             .then(|| self.escrow.request(plan.limit(), window_id));
     }
@@ -185,9 +186,9 @@ impl<G: GuardFamily> Engine<G> {
         }
 
         self.node.with_shard(plan.key, |shard| {
-            if let Some(shape) = self.node.shape_of(plan.limit()) {
+            if let Some(spec) = self.node.spec_of(plan.limit()) {
                 // The store lacks what this node has admitted without it.
-                let unwritten = shard.unwritten.units(plan.key, &shape, plan.window_id, cluster);
+                let unwritten = shard.unwritten.units(plan.key, &spec, plan.window_id, cluster);
                 plan.ceiling = plan.ceiling.saturating_sub(unwritten);
                 plan.is_spent = may_be_spent && {
                     let known = shard.cache.total(&plan.key, plan.window_id);
@@ -209,7 +210,7 @@ impl<G: GuardFamily> Engine<G> {
 
     /// Whether cached usage can show a limit as spent. Only in a fixed window does usage not decay over time.
     fn can_cache_deny(&self, plan: &PlannedLimit) -> bool {
-        self.node.settings.cached_max > 0
+        self.node.settings.max_cached > 0
             && plan.limit().algorithm == Algorithm::FixedWindow
             && plan.allocation.is_none()
             && !plan.policy.shadow

@@ -9,22 +9,22 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use core::{mem, sync::atomic::Ordering};
 
 use crate::{
-    check::{CheckTicket, Decision, EarlyAnswer, Purpose, Reason, plan::PlannedLimit},
-    engine::{Engine, PendingUsage, StepTime, StoreResult, reservations::LOOK_AFTER},
+    check::{Decision, PendingCheck, Purpose, Reason, TimeoutRace, plan::PlannedLimit},
+    engine::{Engine, PendingUsage, StepTime, StoreResult, reservations::RECHECK_DELAY},
     guard::{Guard, GuardFamily},
     node_tables::UnwrittenSum,
     store::{OperationReply, StoreReply},
     time::MonoTime,
 };
 
-/// The checks that wait for a late reply, by [`EarlyAnswer::id`]. The limit on pending store calls bounds them.
+/// The checks that wait for a late reply, by [`TimeoutRace::id`]. The limit on pending store calls bounds them.
 pub(crate) type LateChecks = BTreeMap<usize, LateCheck>;
 
 /// A check whose client has a decision, while its store call is still pending.
 #[derive(Debug)]
 pub(crate) struct LateCheck {
     /// The limits and windows that the client was told about.
-    ticket: CheckTicket,
+    pending: PendingCheck,
     /// Which limits passed; `None` if the client was denied.
     passes: Option<Vec<bool>>,
     /// The admitted units. They count as unwritten in the meantime, so that `degrade` sees them.
@@ -43,18 +43,18 @@ impl<G: GuardFamily> Engine<G> {
     /// Decides a check by `on_store_failure` while its store call stays pending. [Completing](Self::complete) the
     /// ticket that holds `early` later reconciles the store with this decision.
     ///
-    /// `ticket` is either that ticket or a second plan of the same request, which needs no completion. Returns `None`
+    /// `pending` is either that ticket or a second plan of the same request, which needs no completion. Returns `None`
     /// if the store's reply is already being evaluated.
-    pub fn answer_early(
+    pub fn decide_early(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
-        early: &EarlyAnswer,
+        pending: &PendingCheck,
+        early: &TimeoutRace,
     ) -> Option<Decision> {
         self.has_fallen_back.store(true, Ordering::Relaxed);
-        let decision = self.local_answers.answer_once(now, ticket, || {
-            self.decide_fallback(now, ticket, Reason::StoreUnavailable, |passes| {
-                self.await_late_reply(now, ticket, early, passes)
+        let decision = self.local_decisions.decide_idempotently(now, pending, || {
+            self.decide_fallback(now, pending, Reason::StoreUnavailable, |passes| {
+                self.await_late_reply(now, pending, early, passes)
             })
         })?;
 
@@ -66,18 +66,18 @@ impl<G: GuardFamily> Engine<G> {
     fn await_late_reply(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
-        early: &EarlyAnswer,
+        pending: &PendingCheck,
+        early: &TimeoutRace,
         passes: Option<&[bool]>,
     ) -> bool {
-        let ticket = CheckTicket {
-            planned: ticket.planned.clone(),
+        let pending = PendingCheck {
+            planned: pending.planned.clone(),
             // Keeps the ID from being reused.
             early: Some(early.clone()),
-            ..*ticket
+            ..*pending
         };
         let cluster = self.node.cluster_time(now);
-        let mut in_flight = self.sums.of_check(cluster, &ticket, passes.unwrap_or_default());
+        let mut in_flight = self.sums.of_check(cluster, &pending, passes.unwrap_or_default());
 
         // Under the lock, so that a reply that sees the claim also finds the check.
         self.late_checks.with(|checks| {
@@ -86,7 +86,7 @@ impl<G: GuardFamily> Engine<G> {
             }
             in_flight.retain_mut(|sum| self.node.add_unwritten(sum, true, cluster));
             let passes = passes.map(<[bool]>::to_vec);
-            checks.insert(early.id(), LateCheck { ticket, passes, in_flight });
+            checks.insert(early.id(), LateCheck { pending, passes, in_flight });
             true
         })
     }
@@ -95,21 +95,21 @@ impl<G: GuardFamily> Engine<G> {
     pub(super) fn reconcile(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         was_admitted: bool,
         result: &StoreResult,
     ) {
-        if ticket.purpose != Purpose::Charge {
+        if pending.purpose != Purpose::Charge {
             return;
         }
 
         let charged = match result {
             Ok(StoreReply::Done { admitted, now: at, epoch, operations }) => {
-                let time = self.node.call_time(ticket.sent_at, now);
-                let is_valid = self.accept_reply(ticket, *admitted, operations)
-                    && self.observe_check(time, ticket, *admitted, operations);
+                let time = self.node.call_time(pending.sent_at, now);
+                let is_valid = self.accept_reply(pending, *admitted, operations)
+                    && self.observe_check(time, pending, *admitted, operations);
                 // The successor of a replaced server may lack the charge.
-                let is_outdated = ticket
+                let is_outdated = pending
                     .planned
                     .first()
                     .is_some_and(|plan| self.node.is_superseded(plan.key, *epoch));
@@ -117,7 +117,7 @@ impl<G: GuardFamily> Engine<G> {
                     Charged::No
                 } else if is_valid && !is_outdated {
                     let step = StepTime { at: *at, epoch: *epoch };
-                    self.correct_late_charge(now, ticket, was_admitted, step, operations);
+                    self.correct_late_charge(now, pending, was_admitted, step, operations);
                     Charged::Yes
                 } else {
                     Charged::Unknown
@@ -126,22 +126,22 @@ impl<G: GuardFamily> Engine<G> {
             Ok(StoreReply::Repeated { first, .. }) => {
                 // Another attempt has accounted for its charge. If it was this one, the reply with the counts is lost.
                 let is_this_attempt =
-                    ticket.idempotency.is_some_and(|key| key.nonce == first.nonce);
+                    pending.idempotency.is_some_and(|key| key.nonce == first.nonce);
                 if is_this_attempt { Charged::Unknown } else { Charged::Yes }
             }
             Ok(StoreReply::WrongWindow { now: reading, newest, .. }) => {
-                self.follow_store_windows(now, ticket, *reading, newest);
+                self.follow_store_windows(now, pending, *reading, newest);
                 Charged::No
             }
-            Err(failure) if ticket.may_be_charged(*failure) => Charged::Unknown,
+            Err(failure) if pending.may_be_charged(*failure) => Charged::Unknown,
             Ok(StoreReply::IdempotencyMismatch { .. }) | Err(_) => Charged::No,
         };
 
-        match self.late_checks.with(|checks| checks.remove(&ticket.early.as_ref()?.id())) {
+        match self.late_checks.with(|checks| checks.remove(&pending.early.as_ref()?.id())) {
             Some(check) => self.finish_late_check(now, &check, charged),
             // The client got a cached denial.
             None if !was_admitted => {
-                self.account_fallback(now, ticket, None, charged == Charged::Unknown);
+                self.account_fallback(now, pending, None, charged == Charged::Unknown);
             }
             None => {}
         }
@@ -152,30 +152,30 @@ impl<G: GuardFamily> Engine<G> {
     fn correct_late_charge(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         was_admitted: bool,
         step: StepTime,
         replies: &[OperationReply],
     ) {
         let passes = replies.iter().map(|reply| reply.passes);
-        let reservation = self.reservations.of_ticket(ticket, step.at, passes);
+        let reservation = self.reservations.from_pending(pending, step.at, passes);
         if let Some(reservation) = &reservation {
-            self.reservations.track(now, step, ticket, reservation);
+            self.reservations.track(now, step, pending, reservation);
         }
 
-        if !was_admitted && ticket.idempotency.is_some() {
+        if !was_admitted && pending.idempotency.is_some() {
             // A retry replays the stored admission, perhaps at another node. After a reversal, it would be free.
-            return self.account_fallback(now, ticket, None, true);
+            return self.account_fallback(now, pending, None, true);
         }
 
         if let Some(reservation) = reservation
-            && self.settle_unclaimed(now, ticket, reservation, was_admitted).is_err()
-            && ticket.reserve.is_some()
+            && self.settle_unclaimed(now, pending, reservation, was_admitted).is_err()
+            && pending.reserve.is_some()
         {
-            self.count_uncertain(&ticket.planned);
+            self.count_uncertain(&pending.planned);
         }
         if !was_admitted {
-            for (plan, reply) in ticket.planned.iter().zip(replies) {
+            for (plan, reply) in pending.planned.iter().zip(replies) {
                 if reply.passes && plan.hold.is_none() {
                     self.reversals.add(plan, reply.epoch);
                 }
@@ -186,7 +186,7 @@ impl<G: GuardFamily> Engine<G> {
     fn finish_late_check(&self, now: MonoTime, check: &LateCheck, charged: Charged) {
         if charged != Charged::Yes {
             let passes = check.passes.as_deref();
-            self.account_fallback(now, &check.ticket, passes, charged == Charged::Unknown);
+            self.account_fallback(now, &check.pending, passes, charged == Charged::Unknown);
         }
         // Last, so that the units are never missing from both the cache and the sums.
         for sum in &check.in_flight {
@@ -199,25 +199,25 @@ impl<G: GuardFamily> Engine<G> {
     pub(super) fn account_fallback(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         passes: Option<&[bool]>,
         may_be_charged: bool,
     ) {
-        let may_stay_charged = may_be_charged && !ticket.is_refunded_on_expiry();
+        let may_stay_charged = may_be_charged && !pending.is_refunded_on_expiry();
         let is_queued =
-            passes.is_some_and(|passes| self.sums.add(now, ticket, passes, may_stay_charged));
+            passes.is_some_and(|passes| self.sums.add(now, pending, passes, may_stay_charged));
 
         if may_stay_charged && !is_queued {
-            self.count_uncertain(&ticket.planned);
+            self.count_uncertain(&pending.planned);
         }
         if may_be_charged && !is_queued {
             // Nothing else would replicate the charge, if there was one.
-            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
+            pending.planned.iter().for_each(|plan| self.records.refresh_limit(now, plan));
         }
-        if let Some(reserve) = ticket.reserve.filter(|_| may_be_charged) {
+        if let Some(reserve) = pending.reserve.filter(|_| may_be_charged) {
             // No client can settle a hold that the store may have made, and a quiet caller has no step that ends it.
-            let expired = now + reserve.lasts + LOOK_AFTER;
-            ticket.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
+            let expired = now + reserve.ttl + RECHECK_DELAY;
+            pending.planned.iter().for_each(|plan| self.records.refresh_limit(expired, plan));
         }
     }
 
@@ -244,7 +244,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut usage: Vec<_> = self.late_checks.with(|checks| {
             let denied = checks.values().filter(|check| check.passes.is_none());
             denied
-                .flat_map(|check| &check.ticket.planned)
+                .flat_map(|check| &check.pending.planned)
                 .map(|plan| PendingUsage {
                     key: plan.key,
                     window_id: plan.window_id,

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::{
     algorithm::sliding_window::still_counts,
-    check::{LimitVerdict, RegionUse, plan::PlannedLimit},
+    check::{LimitVerdict, RegionalUsage, plan::PlannedLimit},
     engine::Engine,
     guard::{Guard, GuardFamily},
     ids::{RegionName, RegionNumber},
@@ -18,7 +18,7 @@ use crate::{
 /// A region sends every second, so it is unreachable if its newest frame is older than this.
 const OUT_OF_TOUCH: Micros = Micros::from_millis(2_500);
 /// The shortest time over which a rate is computed.
-const RATE_OVER_MIN: Micros = Micros::from_millis(100);
+const MIN_RATE_SPAN: Micros = Micros::from_millis(100);
 
 impl<G: GuardFamily> Engine<G> {
     /// Adds the counts of each region to a verdict, from all entries of its record.
@@ -29,12 +29,13 @@ impl<G: GuardFamily> Engine<G> {
         entries: &Entries,
         verdict: &mut LimitVerdict,
     ) {
-        let (limit, window_id, cluster) =
-            (&*plan.limit().at_anchor(plan.anchor), plan.window_id, self.node.cluster_time(now));
-        let own = self.node.settings.session.id.region.clone();
+        let limit = &*plan.limit().at_anchor(plan.anchor);
+        let window_id = plan.window_id;
+        let cluster = self.node.cluster_time(now);
+        let local = self.node.settings.incarnation.id.region.clone();
         let mut views = Vec::from([RegionFreshness {
-            region: RegionNumber::OWN,
-            name: own,
+            region: RegionNumber::LOCAL,
+            name: local,
             as_of: Some(now),
             busy_at: None,
         }]);
@@ -66,7 +67,7 @@ impl<G: GuardFamily> Engine<G> {
             let others = views[1..].iter().map(|view| {
                 let in_flight = exposure(limit, entries, view, now, cluster);
                 // Held-back usage outlasts the load, and can count until the next window ends.
-                let lifetime = limit.window.usual_length().times(2);
+                let lifetime = limit.window.nominal_length().times(2);
                 let was_busy = view.busy_at.is_some_and(|at| now.since(at) < lifetime);
                 let held_back = if was_busy { max_held_back } else { 0 };
                 in_flight.saturating_add(held_back).min(limit.max_per_window())
@@ -75,17 +76,17 @@ impl<G: GuardFamily> Engine<G> {
             verdict.worst_over_admission =
                 is_known.then_some(if limit.is_strict() { 0 } else { exposure });
         }
-        let use_of = |view: &RegionFreshness| {
+        let usage_of = |view: &RegionFreshness| {
             let mut counts = counts_of(entries, view.region, window_id);
             if limit.scope == Scope::Region {
                 counts.used = verdict.used.saturating_add(counts.refunded);
             } else if limit.algorithm == Algorithm::SlidingWindow {
                 let before = counts_of(entries, view.region, window_id.previous()).net();
-                counts.used += still_counts(before, limit.window.usual_length(), cluster);
+                counts.used += still_counts(before, limit.window.nominal_length(), cluster);
             }
-            RegionUse { region: view.name.clone(), counts, staleness: view.staleness(now) }
+            RegionalUsage { region: view.name.clone(), counts, staleness: view.staleness(now) }
         };
-        verdict.regions = views.iter().map(use_of).collect();
+        verdict.regions = views.iter().map(usage_of).collect();
     }
 
     /// The maximum units of this caller that a busy region holds back.
@@ -95,7 +96,7 @@ impl<G: GuardFamily> Engine<G> {
         }
 
         let rule = QuietRule { regions: regions as u64, hold_back: HoldBack::Active };
-        self.node.shape_of(plan.limit()).map_or(0, |shape| rule.threshold(&shape))
+        self.node.spec_of(plan.limit()).map_or(0, |spec| rule.threshold(&spec))
     }
 }
 
@@ -114,17 +115,19 @@ fn exposure(
     now: MonoTime,
     cluster: ClusterTime,
 ) -> u64 {
-    let (window, region) = (limit.window, view.region);
+    let window = limit.window;
+    let region = view.region;
     let window_id = window.id_at(cluster);
-    let room = limit.max_per_window().saturating_sub(counts_of(entries, region, window_id).net());
-    let Some(age) = view.staleness(now).filter(|age| *age < OUT_OF_TOUCH) else { return room };
+    let headroom =
+        limit.max_per_window().saturating_sub(counts_of(entries, region, window_id).net());
+    let Some(age) = view.staleness(now).filter(|age| *age < OUT_OF_TOUCH) else { return headroom };
     let in_age = |window_id, over: Micros| {
         let of_region = entries.of(window_id).filter(|entry| entry.region == region);
         let offered: u128 =
-            of_region.map(|entry| u128::from(entry.counts.used + entry.refused)).sum();
-        offered * u128::from(age.0) / u128::from(over.max(RATE_OVER_MIN).0)
+            of_region.map(|entry| u128::from(entry.counts.used + entry.denied)).sum();
+        offered * u128::from(age.0) / u128::from(over.max(MIN_RATE_SPAN).0)
     };
     let current = in_age(window_id, cluster.since(window.start(window_id)));
     let before = in_age(window_id.previous(), window.length_of(window_id.previous()));
-    u64::try_from(current.max(before)).unwrap_or(u64::MAX).min(room)
+    u64::try_from(current.max(before)).unwrap_or(u64::MAX).min(headroom)
 }

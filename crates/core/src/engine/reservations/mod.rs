@@ -13,10 +13,10 @@ use alloc::{
     vec::Vec,
 };
 
-use self::places::PlacesTicket;
+use self::slots::PendingSlotRestore;
 use super::{DueCommand, StepTime, heal::Healing, node::NodeState, store_sync::StoreSync};
 use crate::{
-    check::{CheckTicket, Reservation, ReservationTerms, plan::PlannedLimit, units::units_of},
+    check::{PendingCheck, Reservation, ReservationTerms, plan::PlannedLimit, units::units_of},
     guard::{Guard, GuardFamily},
     ids::{Key, StoreEpoch},
     memory,
@@ -25,12 +25,12 @@ use crate::{
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
-pub(crate) mod places;
+pub(crate) mod slots;
 
 /// Most reservations that this node tracks. The sweep ends the others, if their callers stay quiet.
-pub const RESERVATIONS_MAX: usize = 65_536;
+pub const MAX_RESERVATIONS: usize = 65_536;
 /// Time from a reservation's expiry to its refresh, since clocks differ.
-pub(crate) const LOOK_AFTER: Micros = Micros::from_millis(500);
+pub(crate) const RECHECK_DELAY: Micros = Micros::from_millis(500);
 /// How long a store remembers a settlement after the reservation's expiry.
 pub(crate) const SETTLING_KEPT: Micros = Micros::from_secs(900);
 /// The settlement of a reservation that lasts no longer than this is remembered only this long.
@@ -39,7 +39,7 @@ pub(crate) const BRIEF: Micros = Micros::from_secs(60);
 /// Time between two tries.
 const RETRY_AFTER: Micros = Micros::from_secs(1);
 /// How often expired reservations and lost places are looked for.
-const LOOK_EVERY: Micros = Micros::from_millis(100);
+const POLL_INTERVAL: Micros = Micros::from_millis(100);
 
 /// Metrics of reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -55,11 +55,11 @@ pub(crate) struct OpenReservations {
     /// When each one's time is over.
     due: BTreeSet<(MonoTime, HoldId)>,
     /// How many of them have only places of concurrency limits.
-    places: usize,
+    slots: usize,
     /// Whether a call that restores places is under way.
     is_restoring: bool,
     /// When the next call may be due.
-    next_look: MonoTime,
+    next_poll: MonoTime,
     /// The number of new store epochs at the last scan for places to restore, and the position of that scan.
     looked: u64,
     looking_at: Option<HoldId>,
@@ -75,25 +75,26 @@ struct OpenReservation {
     /// When its time is over, as far as renewals are known.
     due: MonoTime,
     /// Whether it has only places of concurrency limits, which expire by themselves.
-    places_only: bool,
+    slots_only: bool,
 }
 
 impl OpenReservation {
     /// Whether its expiry refunds counts.
     const fn is_refunded(&self) -> bool {
-        !self.places_only && !self.reservation.charge_on_expiry
+        !self.slots_only && !self.reservation.charge_on_expiry
     }
 }
 
 impl OpenReservations {
     fn add(&mut self, open: OpenReservation) {
-        let (others, places) = (self.by_id.len() - self.places, self.places);
-        if open.places_only {
-            if places >= RESERVATIONS_MAX {
+        let others = self.by_id.len() - self.slots;
+        let slots = self.slots;
+        if open.slots_only {
+            if slots >= MAX_RESERVATIONS {
                 return;
             }
-            self.places += 1;
-        } else if others >= RESERVATIONS_MAX {
+            self.slots += 1;
+        } else if others >= MAX_RESERVATIONS {
             return;
         }
         self.due.insert((open.due, open.reservation.id));
@@ -104,7 +105,7 @@ impl OpenReservations {
         let same = self.by_id.get(&reservation.id)?.reservation.ends == reservation.ends;
         let open = same.then(|| self.by_id.remove(&reservation.id)).flatten()?;
         self.due.remove(&(open.due, reservation.id));
-        self.places -= usize::from(open.places_only);
+        self.slots -= usize::from(open.slots_only);
         Some(open)
     }
 
@@ -115,7 +116,7 @@ impl OpenReservations {
             // Another reservation may have the id by now.
             let is_same = self.by_id.get(&id).is_some_and(|open| open.due == due);
             let open = if is_same { self.by_id.remove(&id) } else { None };
-            self.places -= usize::from(open.as_ref().is_some_and(|open| open.places_only));
+            self.slots -= usize::from(open.as_ref().is_some_and(|open| open.slots_only));
             expired.extend(open);
         }
         expired
@@ -177,56 +178,59 @@ impl<G: GuardFamily> Reservations<G> {
         reserve: Option<ReservationTerms>,
         slot_id: &mut Option<HoldId>,
     ) -> Option<HoldTerms> {
-        let (limit, reserve) = (plan.limit(), reserve.filter(|_| !plan.policy.is_ban()));
+        let limit = plan.limit();
+        let reserve = reserve.filter(|_| !plan.policy.is_ban());
         let lease =
-            (limit.algorithm == Algorithm::Concurrency).then(|| limit.window.usual_length());
+            (limit.algorithm == Algorithm::Concurrency).then(|| limit.window.nominal_length());
         // A place is always released when its time is over.
         let charges = lease.is_none() && reserve.is_some_and(|reserve| reserve.charge_on_expiry);
         let on_expiry = if charges { OnExpiry::Charge } else { OnExpiry::Refund };
-        let (id, lasts) = match (reserve, lease) {
-            (Some(reserve), Some(lease)) => (reserve.id, reserve.lasts.min(lease)),
-            (Some(reserve), None) => (reserve.id, reserve.lasts),
-            (None, Some(lasts)) if plan.cost > 0 => {
-                (*slot_id.get_or_insert_with(|| self.node.hold_id()), lasts)
+        let (id, ttl) = match (reserve, lease) {
+            (Some(reserve), Some(lease)) => (reserve.id, reserve.ttl.min(lease)),
+            (Some(reserve), None) => (reserve.id, reserve.ttl),
+            (None, Some(ttl)) if plan.cost > 0 => {
+                (*slot_id.get_or_insert_with(|| self.node.hold_id()), ttl)
             }
             (None, _) => return None,
         };
-        Some(HoldTerms { id, lasts, on_expiry })
+        Some(HoldTerms { id, ttl, on_expiry })
     }
 
     /// The reservation that the store has made for a ticket, if any. For a plain check, it covers only the
     /// concurrency slots.
-    pub(crate) fn of_ticket(
+    pub(crate) fn from_pending(
         &self,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         at: StoreTime,
         passes: impl Iterator<Item = bool>,
     ) -> Option<Reservation> {
-        let holds = ticket.planned.iter().filter_map(|plan| plan.hold);
-        let longest_hold = holds.max_by_key(|hold| hold.lasts)?;
+        let holds = pending.planned.iter().filter_map(|plan| plan.hold);
+        let longest_hold = holds.max_by_key(|hold| hold.ttl)?;
         let slots_only = ReservationTerms {
             id: longest_hold.id,
-            lasts: longest_hold.lasts,
+            ttl: longest_hold.ttl,
             charge_on_expiry: false,
         };
-        let ReservationTerms { id, lasts, charge_on_expiry } = ticket.reserve.unwrap_or(slots_only);
+        let ReservationTerms { id, ttl, charge_on_expiry } = pending.reserve.unwrap_or(slots_only);
 
-        let held = ticket
+        let held = pending
             .planned
             .iter()
             .zip(passes)
             .filter(|(plan, passes)| *passes && plan.hold.is_some());
-        let units = units_of(&ticket.planned);
+        let units = units_of(&pending.planned);
         let charged: Vec<_> = held.map(|(plan, _)| plan.charge(&units)).collect();
-        let limits = ticket.planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
-        let made = (!charged.is_empty()).then(|| Reservation::new(id, at, lasts, charged))?;
+        let limits = pending.planned.iter().filter_map(|plan| plan.policy.of_request.as_deref());
+        let made = (!charged.is_empty()).then(|| Reservation::new(id, at, ttl, charged))?;
         Some(Reservation { charge_on_expiry, limits: limits.cloned().collect(), units, ..made })
     }
 
     /// The store's current epoch for each charge of a reservation.
     fn epochs_of(&self, reservation: &Reservation) -> Vec<Option<StoreEpoch>> {
         let charged = reservation.charged.iter();
-        charged.map(|charged| self.node.epoch_of(self.node.bucket_of(charged.key.caller))).collect()
+        charged
+            .map(|charged| self.node.epoch_of(self.node.store_shard_of(charged.key.caller)))
+            .collect()
     }
 
     /// Tracks a check's reservation from now on.
@@ -234,22 +238,26 @@ impl<G: GuardFamily> Reservations<G> {
         &self,
         now: MonoTime,
         step: StepTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         reservation: &Reservation,
     ) {
         // The store may have begun a newer epoch since it responded.
-        let first = ticket.planned.first().map(|plan| self.node.bucket_of(plan.key.caller));
+        let first = pending.planned.first().map(|plan| self.node.store_shard_of(plan.key.caller));
         let epochs = reservation.charged.iter().map(|charged| {
-            let bucket = self.node.bucket_of(charged.key.caller);
-            if Some(bucket) == first { Some(step.epoch) } else { self.node.epoch_of(bucket) }
+            let store_shard = self.node.store_shard_of(charged.key.caller);
+            if Some(store_shard) == first {
+                Some(step.epoch)
+            } else {
+                self.node.epoch_of(store_shard)
+            }
         });
 
-        let mut held = ticket.planned.iter().filter(|plan| plan.hold.is_some());
+        let mut held = pending.planned.iter().filter(|plan| plan.hold.is_some());
         let open = OpenReservation {
             reservation: reservation.clone(),
             epochs: epochs.collect(),
-            due: now + reservation.lasts + LOOK_AFTER,
-            places_only: held.all(|plan| plan.limit().algorithm == Algorithm::Concurrency),
+            due: now + reservation.ttl + RECHECK_DELAY,
+            slots_only: held.all(|plan| plan.limit().algorithm == Algorithm::Concurrency),
         };
         self.open.with(|reserved| reserved.add(open));
     }
@@ -257,7 +265,7 @@ impl<G: GuardFamily> Reservations<G> {
     /// Whether this node tracks the reservation, and it holds nothing but concurrency slots.
     pub(crate) fn tracks_slots(&self, reservation: &Reservation) -> bool {
         self.open.with(|reserved| {
-            reserved.by_id.get(&reservation.id).is_some_and(|open| open.places_only)
+            reserved.by_id.get(&reservation.id).is_some_and(|open| open.slots_only)
         })
     }
 
@@ -268,21 +276,25 @@ impl<G: GuardFamily> Reservations<G> {
 
     /// Tracks a reservation until its new expiry, also if another node has made it.
     pub(crate) fn renew(&self, now: MonoTime, reservation: &Reservation) {
-        let due = now + reservation.renews_for() + LOOK_AFTER;
+        let due = now + reservation.renews_for() + RECHECK_DELAY;
         let known = self.open.with(|reserved| reserved.remove(reservation));
         let open = known.unwrap_or_else(|| OpenReservation {
             reservation: reservation.clone(),
             epochs: self.epochs_of(reservation),
             due,
-            places_only: false,
+            slots_only: false,
         });
         self.open.with(|reserved| reserved.add(OpenReservation { due, ..open }));
     }
 
     /// Refreshes the records of expired reservations, and returns the next command that restores places, if one is due.
-    pub(super) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<PlacesTicket> {
+    pub(super) fn poll(
+        &self,
+        policies: &PolicySet,
+        now: MonoTime,
+    ) -> DueCommand<PendingSlotRestore> {
         let (expired, is_restoring) = self.open.with(|reserved| {
-            (!reserved.by_id.is_empty() && reserved.next_look <= now)
+            (!reserved.by_id.is_empty() && reserved.next_poll <= now)
                 .then(|| (reserved.take_expired(now), reserved.is_restoring))
         })?;
         for open in expired.iter().filter(|open| open.is_refunded()) {
@@ -293,16 +305,16 @@ impl<G: GuardFamily> Reservations<G> {
             }
         }
         // One after the other: checks need the store most when it has just lost its memory.
-        let next = if is_restoring { None } else { self.poll_places(policies, now) };
+        let next = if is_restoring { None } else { self.poll_slot_restore(policies, now) };
         self.open.with(|reserved| match next {
             Some(_) => reserved.is_restoring = true,
-            None => reserved.next_look = now + LOOK_EVERY,
+            None => reserved.next_poll = now + POLL_INTERVAL,
         });
         next
     }
 
     /// When the next call about reservations may be due; `None` while there are no reservations.
     pub(super) fn next_call(&self) -> Option<MonoTime> {
-        self.open.with(|reserved| (!reserved.by_id.is_empty()).then_some(reserved.next_look))
+        self.open.with(|reserved| (!reserved.by_id.is_empty()).then_some(reserved.next_poll))
     }
 }

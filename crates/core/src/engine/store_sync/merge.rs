@@ -20,26 +20,26 @@ use crate::{
     algorithm::Level,
     engine::{DueCommand, StoreResult},
     guard::{Guard, GuardFamily},
-    ids::{Key, LimitId, RegionNumber, Session},
+    ids::{Incarnation, Key, LimitId, RegionNumber},
     node_tables::{
         CallTime, Change, ChangeKind, Extent, Observation, QuietRule, ReplySource, entries_of,
-        own_entries,
+        local_entries,
     },
-    policy::{Counting, LimitShape, PolicySet},
+    policy::{Counting, LimitSpec, PolicySet},
     replication::ReceivedChanges,
     sharding::key_hash,
     store::{
-        CallerBucket, Entries, Entry, Merge, Operation, OperationReply, StoreCommand, StoreReply,
-        Work,
+        Entries, Entry, Merge, OpKind, Operation, OperationReply, StoreCommand, StoreReply,
+        StoreShard,
     },
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, WindowId},
 };
 
 /// Commands under way at a time. On a store with several servers they are small.
-const CALLS_MAX: usize = 32;
+const MAX_CALLS: usize = 32;
 /// The most changes that wait. Further frames are not acknowledged.
-const WAITING_MAX: usize = 131_072;
+const MAX_WAITING: usize = 131_072;
 /// The maximum number of entries in the frames that wait: 64 MiB.
 const MAX_WAITING_ENTRIES: usize = 1 << 20;
 /// The pause after a call that failed.
@@ -50,7 +50,7 @@ const GIVE_UP_AFTER: Micros = Micros::from_secs(1);
 /// starts a fast sweep of the whole store, so doing it early would keep an overloaded server overloaded.
 const GIVE_UP_ON_SLOW_AFTER: Micros = Micros::from_secs(15);
 /// Unacknowledged changes come again within this time, so an older result says nothing about a server.
-const RESULT_LASTS: Micros = Micros::from_secs(3);
+const RESULT_TTL: Micros = Micros::from_secs(3);
 /// The use of a fresh change has happened within this time.
 const FRESH_SPAN: Micros = Micros::from_secs(2);
 /// A region that lacks what this store had so long ago has missed it. Newer changes are still on their way.
@@ -71,23 +71,23 @@ pub(super) enum MergeReason {
 
 /// The merges of a command.
 #[derive(Debug)]
-pub(crate) struct MergeTicket {
-    bucket: CallerBucket,
+pub(crate) struct PendingMerge {
+    store_shard: StoreShard,
     merges: Vec<(Change, MergeReason)>,
     /// How much of the window it takes while it is in flight.
     load: usize,
 }
 
-impl MergeTicket {
-    const fn new(bucket: CallerBucket, merges: Vec<(Change, MergeReason)>) -> Self {
-        Self { bucket, merges, load: 0 }
+impl PendingMerge {
+    const fn new(store_shard: StoreShard, merges: Vec<(Change, MergeReason)>) -> Self {
+        Self { store_shard, merges, load: 0 }
     }
 
     /// Whether a full store's rejection means that `strict` records do not fit. Ad hoc limits run out of space
     /// earlier, so a batch with one proves nothing until it has been split.
     pub(crate) fn blocks_strict_recovery(&self) -> bool {
-        let shapes = || self.merges.iter().map(|(change, _)| &change.shape);
-        shapes().any(LimitShape::is_strict) && !shapes().any(|shape| shape.limit.is_ad_hoc())
+        let shapes = || self.merges.iter().map(|(change, _)| &change.spec);
+        shapes().any(LimitSpec::is_strict) && !shapes().any(|spec| spec.limit.is_ad_hoc())
     }
 }
 
@@ -111,7 +111,7 @@ impl MergeOutcome {
             Err(StoreFailure::Record) => Self::Rejected { is_full: false },
             Err(StoreFailure::Full) => Self::Rejected { is_full: true },
             Err(StoreFailure::Open) if is_sharded => Self::ShardDown { is_slow: true },
-            Err(StoreFailure::Unreachable | StoreFailure::Refused | StoreFailure::Unserved)
+            Err(StoreFailure::Unreachable | StoreFailure::Rejected | StoreFailure::Unserved)
                 if is_sharded =>
             {
                 Self::ShardDown { is_slow: false }
@@ -124,15 +124,15 @@ impl MergeOutcome {
 /// The messages that other regions are owed after a command.
 struct Resolution {
     /// The sender and number of each frame to acknowledge.
-    acknowledged: Vec<(Session, u64)>,
+    acknowledged: Vec<(Incarnation, u64)>,
     /// Whether anti-entropy must deliver some of the changes again.
-    needs_sweep: bool,
+    needs_anti_entropy: bool,
 }
 
 /// A frame whose changes are not all merged yet.
 #[derive(Debug)]
 struct OpenFrame {
-    from: Session,
+    from: Incarnation,
     /// `None` if it is not to be acknowledged.
     number: Option<u64>,
     left: usize,
@@ -152,17 +152,17 @@ struct WeightSample {
 #[derive(Debug, Default)]
 pub(crate) struct MergeQueue {
     /// A command is for one bucket of the store.
-    waiting: BTreeMap<CallerBucket, VecDeque<(Change, MergeReason)>>,
+    waiting: BTreeMap<StoreShard, VecDeque<(Change, MergeReason)>>,
     /// The halves of commands that the store has refused for one of their records.
-    halves: Vec<MergeTicket>,
+    halves: Vec<PendingMerge>,
     /// This node's own merges for a server that is down, and when each is tried again.
-    deferred: VecDeque<(MonoTime, MergeTicket)>,
+    deferred: VecDeque<(MonoTime, PendingMerge)>,
     /// For each failing shard, the first and the last failure since it last merged.
-    outages: BTreeMap<CallerBucket, (MonoTime, MonoTime)>,
+    outages: BTreeMap<StoreShard, (MonoTime, MonoTime)>,
     /// When a command last succeeded.
     merged_at: MonoTime,
     /// The bucket of the last command.
-    turn: CallerBucket,
+    turn: StoreShard,
     len: usize,
     in_flight: usize,
     in_flight_load: usize,
@@ -185,7 +185,7 @@ pub struct MergeStats {
     /// Changes that the store has merged.
     pub merged: u64,
     /// Changes that the store has refused for good: it was full, their server was down, or their key held something else.
-    pub refused: u64,
+    pub rejected: u64,
     /// Records that read repair has sent to another region.
     pub repairs: u64,
 }
@@ -201,11 +201,11 @@ impl MergeQueue {
     }
 
     /// Adds a change of this node, if there is room.
-    pub(super) fn push(&mut self, bucket: CallerBucket, change: Change, reason: MergeReason) {
-        if self.len < 2 * WAITING_MAX {
+    pub(super) fn push(&mut self, store_shard: StoreShard, change: Change, reason: MergeReason) {
+        if self.len < 2 * MAX_WAITING {
             self.len += 1;
             // A caller waits for it, and not for a sweep's backlog.
-            self.waiting.entry(bucket).or_default().push_front((change, reason));
+            self.waiting.entry(store_shard).or_default().push_front((change, reason));
         }
     }
 
@@ -220,7 +220,7 @@ impl MergeQueue {
             });
             self.len = self.waiting.values().map(VecDeque::len).sum::<usize>()
                 + self.halves.iter().map(|half| half.merges.len()).sum::<usize>()
-                + self.deferred.iter().map(|(_, ticket)| ticket.merges.len()).sum::<usize>();
+                + self.deferred.iter().map(|(_, pending)| pending.merges.len()).sum::<usize>();
         }
     }
 
@@ -232,28 +232,28 @@ impl MergeQueue {
         } else {
             self.not_before
         };
-        (self.calls < CALLS_MAX && self.in_flight_load < self.window.size()).then_some(due)
+        (self.calls < MAX_CALLS && self.in_flight_load < self.window.size()).then_some(due)
     }
 
-    fn take(&mut self, now: MonoTime) -> Option<MergeTicket> {
+    fn take(&mut self, now: MonoTime) -> Option<PendingMerge> {
         self.next_call().filter(|due| *due <= now)?;
         let is_due = self.deferred.front().is_some_and(|(due, _)| *due <= now);
         let deferred =
-            is_due.then(|| self.deferred.pop_front()).flatten().map(|(_, ticket)| ticket);
-        let mut ticket = deferred.or_else(|| self.halves.pop()).or_else(|| self.next_batch())?;
+            is_due.then(|| self.deferred.pop_front()).flatten().map(|(_, pending)| pending);
+        let mut pending = deferred.or_else(|| self.halves.pop()).or_else(|| self.next_batch())?;
 
-        ticket.load =
-            ticket.merges.iter().map(|(change, _)| self.window.load_of(&change.entries)).sum();
-        self.len -= ticket.merges.len();
-        self.in_flight += ticket.merges.len();
-        self.in_flight_load += ticket.load;
+        pending.load =
+            pending.merges.iter().map(|(change, _)| self.window.load_of(&change.entries)).sum();
+        self.len -= pending.merges.len();
+        self.in_flight += pending.merges.len();
+        self.in_flight_load += pending.load;
         self.calls += 1;
-        Some(ticket)
+        Some(pending)
     }
 
     /// Takes a command's worth of merges from the next shard that has any.
-    fn next_batch(&mut self) -> Option<MergeTicket> {
-        let later = self.waiting.range(CallerBucket(self.turn.0 + 1)..).next();
+    fn next_batch(&mut self) -> Option<PendingMerge> {
+        let later = self.waiting.range(StoreShard(self.turn.0 + 1)..).next();
         self.turn = *later.or_else(|| self.waiting.iter().next())?.0;
         let queue = self.waiting.get_mut(&self.turn)?;
 
@@ -269,111 +269,112 @@ impl MergeQueue {
         if queue.is_empty() {
             self.waiting.remove(&self.turn);
         }
-        Some(MergeTicket::new(self.turn, merges))
+        Some(PendingMerge::new(self.turn, merges))
     }
 
     /// Frees the capacity that a command took while it was in flight.
-    fn release(&mut self, ticket: &MergeTicket) {
+    fn release(&mut self, pending: &PendingMerge) {
         self.calls -= 1;
-        self.in_flight -= ticket.merges.len();
-        self.in_flight_load -= ticket.load;
+        self.in_flight -= pending.merges.len();
+        self.in_flight_load -= pending.load;
     }
 
     /// Completes, retries or abandons the merges of a command that has ended.
     fn resolve(
         &mut self,
         now: MonoTime,
-        mut ticket: MergeTicket,
+        mut pending: PendingMerge,
         outcome: MergeOutcome,
     ) -> Resolution {
         match outcome {
             MergeOutcome::Merged => {
                 self.merged_at = now;
-                self.outages.remove(&ticket.bucket);
-                self.stats.merged += ticket.merges.len() as u64;
-                self.complete(ticket, false)
+                self.outages.remove(&pending.store_shard);
+                self.stats.merged += pending.merges.len() as u64;
+                self.complete(pending, false)
             }
             // One record must not keep the others out, so bisect the batch until it is alone.
-            MergeOutcome::Rejected { is_full } if ticket.merges.len() > 1 => {
-                self.bisect(ticket);
-                Resolution { acknowledged: Vec::new(), needs_sweep: is_full }
+            MergeOutcome::Rejected { is_full } if pending.merges.len() > 1 => {
+                self.bisect(pending);
+                Resolution { acknowledged: Vec::new(), needs_anti_entropy: is_full }
             }
             // A retry would fail too. A full store may have capacity later, but a sweep cannot fix a damaged key.
-            MergeOutcome::Rejected { is_full } => self.abandon(ticket, is_full),
+            MergeOutcome::Rejected { is_full } => self.abandon(pending, is_full),
             // The queue does not pause, because the other shards still work.
             MergeOutcome::ShardDown { is_slow } => {
-                self.defer_local(now, &mut ticket);
-                let is_lasting = self.record_outage(ticket.bucket, is_slow, now);
-                if is_lasting && !ticket.merges.is_empty() {
+                self.defer_local(now, &mut pending);
+                let is_lasting = self.record_outage(pending.store_shard, is_slow, now);
+                if is_lasting && !pending.merges.is_empty() {
                     // Unacknowledged frames would hold up the changes for healthy shards.
-                    self.abandon(ticket, true)
+                    self.abandon(pending, true)
                 } else {
-                    self.retry(ticket)
+                    self.retry(pending)
                 }
             }
             MergeOutcome::Failed => {
                 self.not_before = now + RETRY_AFTER;
-                self.retry(ticket)
+                self.retry(pending)
             }
         }
     }
 
     /// Ends merges for good, and acknowledges the frames that were waiting only for them.
-    fn complete(&mut self, ticket: MergeTicket, needs_sweep: bool) -> Resolution {
-        let frames = ticket.merges.into_iter().filter_map(|(_, reason)| self.finish(reason, true));
-        Resolution { acknowledged: frames.collect(), needs_sweep }
+    fn complete(&mut self, pending: PendingMerge, needs_anti_entropy: bool) -> Resolution {
+        let frames = pending.merges.into_iter().filter_map(|(_, reason)| self.finish(reason, true));
+        Resolution { acknowledged: frames.collect(), needs_anti_entropy }
     }
 
     /// Acknowledges merges that the store has not applied.
-    fn abandon(&mut self, ticket: MergeTicket, needs_sweep: bool) -> Resolution {
-        self.stats.refused += ticket.merges.len() as u64;
-        self.complete(ticket, needs_sweep)
+    fn abandon(&mut self, pending: PendingMerge, needs_anti_entropy: bool) -> Resolution {
+        self.stats.rejected += pending.merges.len() as u64;
+        self.complete(pending, needs_anti_entropy)
     }
 
     /// Requeues local merges. Received ones are dropped without an acknowledgement, so their sender repeats them.
-    fn retry(&mut self, ticket: MergeTicket) -> Resolution {
-        for (change, reason) in ticket.merges {
+    fn retry(&mut self, pending: PendingMerge) -> Resolution {
+        for (change, reason) in pending.merges {
             if is_received(reason) {
                 self.finish(reason, false);
             } else {
-                self.push(ticket.bucket, change, reason);
+                self.push(pending.store_shard, change, reason);
             }
         }
-        Resolution { acknowledged: Vec::new(), needs_sweep: false }
+        Resolution { acknowledged: Vec::new(), needs_anti_entropy: false }
     }
 
     /// Requeues a command as two halves.
-    fn bisect(&mut self, ticket: MergeTicket) {
-        let MergeTicket { bucket, mut merges, .. } = ticket;
+    fn bisect(&mut self, pending: PendingMerge) {
+        let PendingMerge { store_shard, mut merges, .. } = pending;
         self.len += merges.len();
-        let second = MergeTicket::new(bucket, merges.split_off(merges.len() / 2));
-        self.halves.extend([second, MergeTicket::new(bucket, merges)]);
+        let second = PendingMerge::new(store_shard, merges.split_off(merges.len() / 2));
+        self.halves.extend([second, PendingMerge::new(store_shard, merges)]);
     }
 
     /// Moves local merges out of a command for a later attempt, since no sender would repeat them.
-    fn defer_local(&mut self, now: MonoTime, ticket: &mut MergeTicket) {
+    fn defer_local(&mut self, now: MonoTime, pending: &mut PendingMerge) {
         let local: Vec<_> =
-            ticket.merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
+            pending.merges.extract_if(.., |(_, reason)| !is_received(*reason)).collect();
         if !local.is_empty() {
             self.len += local.len();
-            self.deferred.push_back((now + RETRY_AFTER, MergeTicket::new(ticket.bucket, local)));
+            self.deferred
+                .push_back((now + RETRY_AFTER, PendingMerge::new(pending.store_shard, local)));
         }
     }
 
     /// Records that a shard's server is down or slow. Returns whether that has lasted while other servers have merged.
-    fn record_outage(&mut self, shard: CallerBucket, is_slow: bool, now: MonoTime) -> bool {
-        let known = self.outages.get(&shard).filter(|(_, last)| now.since(*last) < RESULT_LASTS);
+    fn record_outage(&mut self, shard: StoreShard, is_slow: bool, now: MonoTime) -> bool {
+        let known = self.outages.get(&shard).filter(|(_, last)| now.since(*last) < RESULT_TTL);
         let since = known.map_or(now, |(since, _)| *since);
         self.outages.insert(shard, (since, now));
 
         let timeout = if is_slow { GIVE_UP_ON_SLOW_AFTER } else { GIVE_UP_AFTER };
         now.since(since) >= timeout
             && self.merged_at > since
-            && now.since(self.merged_at) < RESULT_LASTS
+            && now.since(self.merged_at) < RESULT_TTL
     }
 
     /// Notes that a merge has ended. Returns the frame to acknowledge, if it was the last of that.
-    fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Session, u64)> {
+    fn finish(&mut self, reason: MergeReason, is_merged: bool) -> Option<(Incarnation, u64)> {
         let MergeReason::Received { receipt, .. } = reason else { return None };
         let frame = self.frames.get_mut(&receipt)?;
         frame.left -= 1;
@@ -392,7 +393,8 @@ impl MergeQueue {
         if self.weights.is_empty() {
             self.weights = alloc::vec![None; WEIGHTS].into();
         }
-        let (key, window_id) = (change.key(), change.window_id);
+        let key = change.key();
+        let window_id = change.window_id;
         let slot = &mut self.weights[key_hash(&key) as usize % WEIGHTS];
         // A caller that is busy in several regions always has changes on the way.
         let earlier = slot
@@ -409,7 +411,7 @@ impl MergeQueue {
 
 /// Joins the pieces that the sender has split large changes into. Each would make the store read the whole record.
 fn reassemble(changes: &mut Vec<Change>) {
-    let identity = |change: &Change| (change.caller, change.shape, change.window_id, change.kind);
+    let identity = |change: &Change| (change.caller, change.spec, change.window_id, change.kind);
     changes.dedup_by(|piece, whole| {
         let is_continuation = identity(piece) == identity(whole);
         if is_continuation {
@@ -436,7 +438,7 @@ impl<G: GuardFamily> StoreSync<G> {
         let entries: usize = changes.iter().map(|change| change.entries.all().len()).sum();
         let region = RegionNumber::of(&from.id.region);
         self.merges.with(|queue| {
-            let is_full = queue.len + changes.len() > WAITING_MAX
+            let is_full = queue.len + changes.len() > MAX_WAITING
                 || queue.frame_entries + entries > MAX_WAITING_ENTRIES;
             if changes.is_empty() || is_full {
                 return;
@@ -449,8 +451,8 @@ impl<G: GuardFamily> StoreSync<G> {
             let reason =
                 MergeReason::Received { receipt: queue.receipts, from: region, is_backlog };
             for change in changes {
-                let bucket = self.node.bucket_of(change.caller);
-                queue.waiting.entry(bucket).or_default().push_back((change, reason));
+                let store_shard = self.node.store_shard_of(change.caller);
+                queue.waiting.entry(store_shard).or_default().push_back((change, reason));
             }
         });
         self.peers.pacing.want_store();
@@ -458,8 +460,8 @@ impl<G: GuardFamily> StoreSync<G> {
 
     /// Queues a change of this node for its store, and then for all regions.
     pub(crate) fn queue_for_all(&self, change: Change) {
-        let bucket = self.node.bucket_of(change.caller);
-        self.merges.with(|queue| queue.push(bucket, change, MergeReason::ForAll));
+        let store_shard = self.node.store_shard_of(change.caller);
+        self.merges.with(|queue| queue.push(store_shard, change, MergeReason::ForAll));
         self.peers.pacing.want_store();
     }
 
@@ -478,9 +480,9 @@ impl<G: GuardFamily> StoreSync<G> {
             change.empty_at
         };
         let level =
-            change.shape.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
+            change.spec.bucket().map(|bucket| Level::lasting(&bucket, empty_at.since(cluster)));
         let merge = Merge { entries: change.entries.all().to_vec(), level, is_recent };
-        self.node.operation_on(change.record(), Work::Merge, now).merging(merge)
+        self.node.operation_on(change.record(), OpKind::Merge, now).merging(merge)
     }
 
     /// The next command of merges, if one is due.
@@ -488,32 +490,31 @@ impl<G: GuardFamily> StoreSync<G> {
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> DueCommand<MergeTicket> {
-        let mut ticket = self.merges.with(|queue| queue.take(now))?;
+    ) -> DueCommand<PendingMerge> {
+        let mut pending = self.merges.with(|queue| queue.take(now))?;
         let operation = |(change, reason): &mut (Change, MergeReason)| {
-            let found = policies.limit(change.shape.limit);
-            let known = found.map(|(_, limit)| self.node.shape_of(limit));
-            let is_alike = |own: LimitShape| {
+            let found = policies.limit(change.spec.limit);
+            let known = found.map(|(_, limit)| self.node.spec_of(limit));
+            let is_alike = |local: LimitSpec| {
                 let is_counted_alike =
-                    mem::discriminant(&own.counting) == mem::discriminant(&change.shape.counting);
-                own.window == change.shape.window
-                    && own.scope == change.shape.scope
+                    mem::discriminant(&local.counting) == mem::discriminant(&change.spec.counting);
+                local.window == change.spec.window
+                    && local.scope == change.spec.scope
                     && is_counted_alike
             };
-            if known.is_some_and(|own| !own.is_some_and(is_alike)) {
+            if known.is_some_and(|local| !local.is_some_and(is_alike)) {
                 // A limit's number stands for its shape. Windows of another length would push the right ones out.
-                let shape =
-                    LimitShape { quantity: 0, counting: Counting::FixedWindow, ..change.shape };
-                *change = Change::copy(change.caller, shape, WindowId(0), &Entries::new());
+                let spec = LimitSpec { quota: 0, counting: Counting::FixedWindow, ..change.spec };
+                *change = Change::copy(change.caller, spec, WindowId(0), &Entries::new());
             }
             // A ban has a level without any use.
             let is_recent = change.kind == ChangeKind::Fresh
-                && change.shape.limit != LimitId::AD_HOC_BAN
+                && change.spec.limit != LimitId::AD_HOC_BAN
                 && found.is_none_or(|(policy, _)| !policy.is_ban())
                 && !matches!(reason, MergeReason::Received { is_backlog: true, .. });
             self.merge_operation(change, is_recent, now)
         };
-        Some((StoreCommand::new(ticket.merges.iter_mut().map(operation).collect()), ticket))
+        Some((StoreCommand::new(pending.merges.iter_mut().map(operation).collect()), pending))
     }
 
     /// Takes the reply to one merge. Returns false if it is [outdated](Self::observe).
@@ -533,50 +534,55 @@ impl<G: GuardFamily> StoreSync<G> {
         let is_current = self.observe_if_current(&Observation { record, reply, source, time });
 
         // A copy may carry an outdated quota and so feign a debt. It matters only if it restores an earlier epoch.
-        let is_restored = |entry: &Entry| entry.is_own() && entry.epoch != reply.epoch;
+        let is_restored = |entry: &Entry| entry.is_local() && entry.epoch != reply.epoch;
         let may_reveal_debt =
             change.kind == ChangeKind::Fresh || change.entries.all().iter().any(is_restored);
-        if is_current && record.shape.is_strict() && may_reveal_debt {
+        if is_current && record.spec.is_strict() && may_reveal_debt {
             self.transfers.detect_debt(time.now, record, reply);
         }
         is_current
     }
 
     /// Handles the result of a command of merges.
-    pub(crate) fn handle_merged(&self, time: CallTime, ticket: MergeTicket, result: &StoreResult) {
+    pub(crate) fn handle_merged(
+        &self,
+        time: CallTime,
+        pending: PendingMerge,
+        result: &StoreResult,
+    ) {
         let now = time.now;
         let replies = match result {
-            Ok(StoreReply::Done { operations, .. }) if operations.len() == ticket.merges.len() => {
+            Ok(StoreReply::Done { operations, .. }) if operations.len() == pending.merges.len() => {
                 &operations[..]
             }
             _ => &[],
         };
-        self.observe_merges(time, &ticket.merges, replies);
+        self.observe_merges(time, &pending.merges, replies);
 
         let outcome = MergeOutcome::of(result, replies, self.node.epochs.len() > 1);
-        let Resolution { acknowledged, needs_sweep } = self.merges.with(|queue| {
-            queue.release(&ticket);
+        let Resolution { acknowledged, needs_anti_entropy } = self.merges.with(|queue| {
+            queue.release(&pending);
             match result {
                 Ok(_) => {
                     let latency = now.since(time.sent_at);
-                    let timeout = self.node.settings.call_max;
-                    queue.window.handle_reply(ticket.load, latency, timeout, queue.len > 0);
+                    let timeout = self.node.settings.max_call_time;
+                    queue.window.handle_reply(pending.load, latency, timeout, queue.len > 0);
                     queue.window.observe_records(replies);
                 }
-                Err(StoreFailure::Timeout) => queue.window.handle_timeout(ticket.load),
+                Err(StoreFailure::Timeout) => queue.window.handle_timeout(pending.load),
                 // Other failures say nothing about how many merges the store can take.
                 Err(_) => {}
             }
-            queue.resolve(now, ticket, outcome)
+            queue.resolve(now, pending, outcome)
         });
 
         self.peers.replication.with(|replication| {
             acknowledged.iter().for_each(|(from, number)| replication.acknowledge(from, *number));
-            if needs_sweep {
-                replication.handle_refused_merge(now);
+            if needs_anti_entropy {
+                replication.handle_rejected_merge(now);
             }
         });
-        self.peers.note_change(now);
+        self.peers.track_change(now);
     }
 
     /// Caches the merged records, and repairs the senders that are behind.
@@ -615,7 +621,7 @@ impl<G: GuardFamily> StoreSync<G> {
 
             let weight = weigh(change, reply, cluster);
             let is_held =
-                is_release && (1..=rule.threshold(&change.shape)).contains(&reply.counts.used);
+                is_release && (1..=rule.threshold(&change.spec)).contains(&reply.counts.used);
             if !self.merges.with(|queue| queue.has_missed(change, weight, is_held, now)) {
                 continue;
             }
@@ -635,27 +641,27 @@ impl<G: GuardFamily> StoreSync<G> {
 fn may_have_held(rule: QuietRule, change: &Change, reply: &OperationReply) -> bool {
     let has_local_usage = reply.counts.used > 0
         || reply.previous.used > 0
-        || reply.entries.all().iter().any(Entry::is_own);
-    has_local_usage && rule.may_have_held(&change.shape)
+        || reply.entries.all().iter().any(Entry::is_local);
+    has_local_usage && rule.may_have_held(&change.spec)
 }
 
 /// The weight of the record in the reply to a change.
 fn weigh(change: &Change, reply: &OperationReply, now: ClusterTime) -> u64 {
-    let Change { shape, window_id, .. } = change;
+    let Change { spec, window_id, .. } = change;
     // The sender of a change in an ended window may have dropped the one before.
-    let windows = if *window_id < shape.window.id_at(now) {
+    let windows = if *window_id < spec.window.id_at(now) {
         *window_id..=*window_id
     } else {
-        Change::weighed(shape, *window_id)
+        Change::weighed(spec, *window_id)
     };
-    Change::weigh(windows, reply.entries.all().iter().chain(&own_entries(*window_id, reply)))
+    Change::weigh(windows, reply.entries.all().iter().chain(&local_entries(*window_id, reply)))
 }
 
 /// Copies of all that still counts of the record in the reply to a change.
 fn repair(change: &Change, reply: &OperationReply, now: ClusterTime) -> Vec<Change> {
     let entries = entries_of(change.window_id, reply);
     let empty_at = reply.status.map_or(ClusterTime(0), |status| now + status.reset);
-    Change::copies(change.caller, change.shape, &entries, empty_at, now).collect()
+    Change::copies(change.caller, change.spec, &entries, empty_at, now).collect()
 }
 
 #[cfg(test)]
@@ -669,7 +675,7 @@ mod tests {
             (0..60).find(|seconds| {
                 let now = MonoTime(0) + Micros::from_secs(*seconds);
                 queue.merged_at = now;
-                queue.record_outage(CallerBucket(3), is_slow, now)
+                queue.record_outage(StoreShard(3), is_slow, now)
             })
         };
 

@@ -9,8 +9,8 @@ use crate::{
 };
 
 /// The least and the most merges under way.
-const SIZE_MIN: usize = 32;
-const SIZE_MAX: usize = 512;
+const MIN_SIZE: usize = 32;
+const MAX_SIZE: usize = 512;
 /// A command has this part of the window, so that Redis has the next one while a reply is on its way.
 const COMMANDS: usize = 4;
 /// A reply is late after this part of the store's timeout. A measured round trip would be no base: under a long
@@ -27,7 +27,7 @@ pub(crate) struct MergeWindow {
 
 impl Default for MergeWindow {
     fn default() -> Self {
-        Self { size: 2 * SIZE_MIN, record_load: 1 }
+        Self { size: 2 * MIN_SIZE, record_load: 1 }
     }
 }
 
@@ -56,7 +56,7 @@ impl MergeWindow {
 
     /// Handles a timeout. If even the smallest window causes one, the records must be larger than expected.
     pub(crate) fn handle_timeout(&mut self, load: usize) {
-        if self.size == SIZE_MIN && self.record_load < SIZE_MIN {
+        if self.size == MIN_SIZE && self.record_load < MIN_SIZE {
             self.record_load *= 2;
         }
         self.handle_delay(load);
@@ -73,13 +73,13 @@ impl MergeWindow {
         if timeout.is_some_and(|timeout| took > timeout.divided_by(LATE_AFTER_PART)) {
             self.handle_delay(count);
         } else if has_backlog {
-            self.size = (self.size + count.div_ceil(8)).min(SIZE_MAX);
+            self.size = (self.size + count.div_ceil(8)).min(MAX_SIZE);
         }
     }
 
     /// Notes that a command of `count` merges was slow, or has timed out. A whole window of such halves it.
     pub(crate) fn handle_delay(&mut self, count: usize) {
-        self.size = self.size.saturating_sub(count.div_ceil(2)).max(SIZE_MIN);
+        self.size = self.size.saturating_sub(count.div_ceil(2)).max(MIN_SIZE);
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
         let mut window = MergeWindow::default();
         for distance in [200, 1_000, 7_000].map(Micros) {
             run(&mut window, distance, Micros(5));
-            assert_eq!(window.size(), SIZE_MAX, "{distance:?}");
+            assert_eq!(window.size(), MAX_SIZE, "{distance:?}");
             let took = run(&mut window, distance, Micros(200));
             assert!(took < TIMEOUT.divided_by(2), "{took:?} at {distance:?}");
         }

@@ -1,7 +1,7 @@
 //! Keeps the store's records and the other regions in step.
 //!
 //! Every reply of the store is cached here, and its change goes to the other regions. [`merge`] writes their changes,
-//! [`refresh`] reads records that have changed without a reply, and [`sweep`] reads all records.
+//! [`refresh`] reads records that have changed without a reply, and [`anti_entropy`] reads all records.
 
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicU64, Ordering};
@@ -20,15 +20,15 @@ use crate::{
     time::{Micros, MonoTime, WindowId},
 };
 
+mod anti_entropy;
 pub(crate) mod merge;
 pub(super) mod merge_window;
 pub(crate) mod refresh;
-mod sweep;
 
 /// The least use, in units, from which a key's demand is watched. For small limits a quarter of the limit is enough.
-const HOT_USED_MIN: u64 = 8;
+const MIN_HOT_USAGE: u64 = 8;
 /// The greatest age of another region's counts in normal operation.
-const STALENESS_MAX: Micros = Micros::from_millis(500);
+const MAX_STALENESS: Micros = Micros::from_millis(500);
 
 /// Takes the store's replies, and the changes of other regions.
 pub(crate) struct StoreSync<G: GuardFamily> {
@@ -58,23 +58,23 @@ impl<G: GuardFamily> StoreSync<G> {
     }
 
     /// Counts a refused request in the window `id` as demand, if other regions decide by that.
-    pub(super) fn note_refused_demand(&self, now: MonoTime, plan: &PlannedLimit, id: WindowId) {
+    pub(super) fn track_denied_demand(&self, now: MonoTime, plan: &PlannedLimit, id: WindowId) {
         // A request that can never pass is no demand: no region has to keep units free for it.
         if plan.cost == 0 || plan.cost > plan.limit().capacity() {
             return;
         }
         let is_steady = self.node.with_shard(plan.key, |shard| {
             let forecast = shard.hot_keys.touch(&plan.key, now)?;
-            forecast.handle_refusal(now, plan.cost);
+            forecast.handle_denial(now, plan.cost);
             Some(forecast.is_steady())
         });
         // A steady caller's next check takes its refusals to the store. A burst has no next check in its window.
         if is_steady != Some(true)
             && self.peers.shares_last(plan.limit()) > Micros::ZERO
-            && let Some(shape) = self.node.shape_of(plan.limit())
+            && let Some(spec) = self.node.spec_of(plan.limit())
         {
-            let record = RecordWindow { key: plan.key, shape, window_id: id };
-            self.report_refusals(now, record, if is_steady.is_some() { 0 } else { plan.cost });
+            let record = RecordWindow { key: plan.key, spec, window_id: id };
+            self.report_denials(now, record, if is_steady.is_some() { 0 } else { plan.cost });
         }
     }
 
@@ -86,23 +86,24 @@ impl<G: GuardFamily> StoreSync<G> {
         if seen.reply.entries.is_full(seen.record.window_id) {
             self.full_records.fetch_add(1, Ordering::Relaxed);
         }
-        if self.node.settings.cached_max == 0 {
+        if self.node.settings.max_cached == 0 {
             return true;
         }
-        let (RecordWindow { key, shape, .. }, now) = (seen.record, seen.time.now);
-        let (bucket, has_peers) = (self.node.bucket_of(key.caller), self.peers.has_any());
+        let (RecordWindow { key, spec, .. }, now) = (seen.record, seen.time.now);
+        let store_shard = self.node.store_shard_of(key.caller);
+        let has_peers = self.peers.has_any();
         let may_be_hot =
             has_peers && !matches!(seen.source, ReplySource::Peek | ReplySource::Repair);
         let hot_window = if may_be_hot { self.hot_window(seen, limit) } else { None };
 
         let follow_up = self.node.with_shard(key, |shard| {
             // Read under the lock: either the new epoch is visible, or its write-back has yet to scan this shard.
-            let epoch = self.node.epoch_of(bucket).map(EpochTag::of);
-            if shape.is_strict() && seen.is_late(epoch) {
+            let epoch = self.node.epoch_of(store_shard).map(EpochTag::of);
+            if spec.is_strict() && seen.is_late(epoch) {
                 return None;
             }
             if let Some(length) = hot_window {
-                shard.hot_keys.watch(&key, shape, length, now);
+                shard.hot_keys.watch(&key, spec, length, now);
             }
             // Changes before the first connection reach no outbox, but make this node request a sweep.
             Some(shard.observe(seen, epoch, has_peers || self.node.settings.expects_peers))
@@ -116,12 +117,12 @@ impl<G: GuardFamily> StoreSync<G> {
         };
 
         if follow_up.has_unsent {
-            self.peers.note_change(now);
+            self.peers.track_change(now);
         }
         if !follow_up.restore.is_empty() {
             self.merges.with(|queue| {
                 for change in follow_up.restore {
-                    queue.push(bucket, change, MergeReason::Lost);
+                    queue.push(store_shard, change, MergeReason::Lost);
                 }
             });
             self.peers.pacing.want_store();
@@ -136,27 +137,27 @@ impl<G: GuardFamily> StoreSync<G> {
 
     /// If a reply shows that a key needs a forecast: the length of its limit's window. Most callers never do.
     fn hot_window(&self, seen: &Observation<'_>, limit: Option<&Limit>) -> Option<Micros> {
-        let (RecordWindow { shape, window_id, .. }, reply) = (seen.record, seen.reply);
-        let capacity = limit.map_or(shape.quantity, Limit::capacity);
-        let length = limit.map_or(shape.window, |limit| limit.window).usual_length();
+        let (RecordWindow { spec, window_id, .. }, reply) = (seen.record, seen.reply);
+        let capacity = limit.map_or(spec.quota, Limit::capacity);
+        let length = limit.map_or(spec.window, |limit| limit.window).nominal_length();
         let used = reply.status.map_or(reply.total(), |status| status.used);
-        let is_hot = if shape.is_strict() {
+        let is_hot = if spec.is_strict() {
             let has_transfers = reply.entries.of(window_id).any(Entry::is_transfer);
-            let elapsed = seen.time.cluster.since(shape.window.start(window_id));
-            let is_busy = STALENESS_MAX.times(used) >= elapsed;
+            let elapsed = seen.time.cluster.since(spec.window.start(window_id));
+            let is_busy = MAX_STALENESS.times(used) >= elapsed;
             let may_run_out =
                 3 * self.node.regions.count() as u64 * (reply.local_usage(window_id) + 1)
                     >= capacity;
             has_transfers
-                || used >= HOT_USED_MIN.min(capacity / 4).max(1) && (is_busy || may_run_out)
+                || used >= MIN_HOT_USAGE.min(capacity / 4).max(1) && (is_busy || may_run_out)
         } else {
             // At the highest rate that the limit allows, more than a unit must be on the way between regions.
-            let may_be_under_way =
-                u128::from(shape.quantity) * u128::from(STALENESS_MAX.0) >= u128::from(length.0);
+            let may_be_in_flight =
+                u128::from(spec.quota) * u128::from(MAX_STALENESS.0) >= u128::from(length.0);
             limit.is_some_and(Limit::is_eventual)
-                && may_be_under_way
+                && may_be_in_flight
                 && used >= (capacity / 4).max(1)
-                && reply.entries.all().iter().any(|entry| !entry.is_own())
+                && reply.entries.all().iter().any(|entry| !entry.is_local())
         };
         is_hot.then_some(length)
     }

@@ -10,45 +10,45 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::StoreSync;
 use crate::{
     check::plan::PlannedLimit,
-    engine::{DueCommand, StoreResult, reservations::LOOK_AFTER},
+    engine::{DueCommand, StoreResult, reservations::RECHECK_DELAY},
     guard::{Guard, GuardFamily},
     ids::Key,
     memory,
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource},
-    policy::LimitShape,
-    store::{COUNT_MAX, CallerBucket, Operation, StoreCommand, StoreReply, TwoPhaseCommit, Work},
+    policy::LimitSpec,
+    store::{MAX_COUNT, OpKind, Operation, StoreCommand, StoreReply, StoreShard, TwoPhaseCommit},
     store_guard::StoreFailure,
     time::{Micros, MonoTime, WindowId},
 };
 
 /// The most refreshes that wait.
-const WAITING_MAX: usize = 65_536;
+const MAX_WAITING: usize = 65_536;
 /// Refreshes in one command, and commands under way.
-const OPERATIONS_MAX: usize = 32;
-const CALLS_MAX: usize = 8;
+const MAX_OPERATIONS: usize = 32;
+const MAX_CALLS: usize = 8;
 /// Times are rounded up to this, so that a busy key is refreshed once for many holds.
 const TICK: Micros = Micros::from_millis(250);
-/// Refusals are collected for this part of their window, from [`TICK`] up to [`REFUSALS_TICK_MAX`].
-const REFUSALS_TICKS: u64 = 60;
-const REFUSALS_TICK_MAX: Micros = Micros::from_secs(5);
+/// Refusals are collected for this part of their window, from [`TICK`] up to [`MAX_DENIALS_TICK`].
+const DENIALS_TICKS: u64 = 60;
+const MAX_DENIALS_TICK: Micros = Micros::from_secs(5);
 
 /// The records of a command.
 #[derive(Debug)]
-pub(crate) struct RefreshTicket(Vec<(RecordWindow, Refresh)>);
+pub(crate) struct PendingRefresh(Vec<(RecordWindow, Refresh)>);
 
 /// The refresh of one record.
 #[derive(Debug, Clone, Copy)]
 struct Refresh {
-    shape: LimitShape,
+    spec: LimitSpec,
     /// Whether counts may have changed. Otherwise it has only refusals, whose loss needs no sweep.
     has_counts: bool,
-    refused: u64,
+    denied: u64,
 }
 
 /// The records to refresh, by time and by bucket of the store.
 #[derive(Debug, Default)]
 pub(crate) struct RefreshQueue {
-    due: BTreeMap<(MonoTime, CallerBucket, Key, WindowId), Refresh>,
+    due: BTreeMap<(MonoTime, StoreShard, Key, WindowId), Refresh>,
     calls: usize,
 }
 
@@ -64,38 +64,38 @@ impl RefreshQueue {
 
     /// When the next command is due; `None` if none is, or not before an answer comes.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        self.due.first_key_value().filter(|_| self.calls < CALLS_MAX).map(|((due, ..), _)| *due)
+        self.due.first_key_value().filter(|_| self.calls < MAX_CALLS).map(|((due, ..), _)| *due)
     }
 }
 
 impl<G: GuardFamily> StoreSync<G> {
     /// Refreshes a record soon after a time, if other regions need its counts.
     pub(crate) fn refresh_at(&self, at: MonoTime, record: RecordWindow) {
-        let RecordWindow { key, shape, window_id } = record;
-        if shape.is_global() && self.peers.has_any() {
-            let slot = (at.next_tick(TICK), self.node.bucket_of(key.caller), key, window_id);
+        let RecordWindow { key, spec, window_id } = record;
+        if spec.is_global() && self.peers.has_any() {
+            let slot = (at.next_tick(TICK), self.node.store_shard_of(key.caller), key, window_id);
             self.refreshes.with(|queue| {
-                if queue.due.len() < WAITING_MAX {
-                    let new = Refresh { shape, has_counts: true, refused: 0 };
+                if queue.due.len() < MAX_WAITING {
+                    let new = Refresh { spec, has_counts: true, denied: 0 };
                     queue.due.entry(slot).or_insert(new).has_counts = true;
                 }
             });
         }
     }
 
-    /// Takes `refused` units to a record soon, together with the refusals that the key's forecast then has.
-    pub(crate) fn report_refusals(&self, now: MonoTime, record: RecordWindow, refused: u64) {
-        let RecordWindow { key, shape, window_id } = record;
-        let ticks = shape.window.usual_length().divided_by(REFUSALS_TICKS).0 / TICK.0;
-        let due = now.next_tick(TICK.times(ticks).clamp(TICK, REFUSALS_TICK_MAX));
+    /// Takes `denied` units to a record soon, together with the refusals that the key's forecast then has.
+    pub(crate) fn report_denials(&self, now: MonoTime, record: RecordWindow, denied: u64) {
+        let RecordWindow { key, spec, window_id } = record;
+        let ticks = spec.window.nominal_length().divided_by(DENIALS_TICKS).0 / TICK.0;
+        let due = now.next_tick(TICK.times(ticks).clamp(TICK, MAX_DENIALS_TICK));
         let is_next = self.refreshes.with(|queue| {
             let is_next = queue.due.first_key_value().is_none_or(|((first, ..), _)| due < *first);
             // Callers decide how many refusals there are. They must leave room for expired holds.
-            if queue.due.len() < WAITING_MAX / 2 {
-                let new = Refresh { shape, has_counts: false, refused: 0 };
-                let slot = (due, self.node.bucket_of(key.caller), key, window_id);
+            if queue.due.len() < MAX_WAITING / 2 {
+                let new = Refresh { spec, has_counts: false, denied: 0 };
+                let slot = (due, self.node.store_shard_of(key.caller), key, window_id);
                 let known = queue.due.entry(slot).or_insert(new);
-                known.refused = known.refused.saturating_add(refused);
+                known.denied = known.denied.saturating_add(denied);
             }
             is_next
         });
@@ -114,53 +114,54 @@ impl<G: GuardFamily> StoreSync<G> {
     /// Refreshes the records of a check that the store has not admitted, if it took a two-phase commit. Other regions may
     /// have received a hold's charge. A rollback can fail without a sign, so this waits until the holds have expired.
     pub(crate) fn refresh_after_rollback(&self, now: MonoTime, planned: &[PlannedLimit]) {
-        let mut buckets = planned.iter().map(|plan| self.node.bucket_of(plan.key.caller));
-        let is_two_phase = buckets.next().is_some_and(|first| buckets.any(|other| other != first));
+        let mut store_shards = planned.iter().map(|plan| self.node.store_shard_of(plan.key.caller));
+        let is_two_phase =
+            store_shards.next().is_some_and(|first| store_shards.any(|other| other != first));
         // Like refusals, these must leave room for expired reservations.
-        if is_two_phase && self.refreshes.with(|queue| queue.due.len() < WAITING_MAX / 2) {
+        if is_two_phase && self.refreshes.with(|queue| queue.due.len() < MAX_WAITING / 2) {
             // The time is rounded up, so that repeated refusals of a key share one refresh.
-            let expired =
-                (now + TwoPhaseCommit::HOLDS_FOR + LOOK_AFTER).next_tick(TwoPhaseCommit::HOLDS_FOR);
+            let expired = (now + TwoPhaseCommit::HOLDS_FOR + RECHECK_DELAY)
+                .next_tick(TwoPhaseCommit::HOLDS_FOR);
             planned.iter().for_each(|plan| self.refresh_limit(expired, plan));
         }
     }
 
     /// The next command of refreshes, if one is due.
-    pub(crate) fn poll_refresh(&self, now: MonoTime) -> DueCommand<RefreshTicket> {
+    pub(crate) fn poll_refresh(&self, now: MonoTime) -> DueCommand<PendingRefresh> {
         let records = self.refreshes.with(|queue| {
             let due = queue.next_call().filter(|due| *due <= now)?;
-            let bucket = queue.due.first_key_value()?.0.1;
+            let store_shard = queue.due.first_key_value()?.0.1;
             let mut records = Vec::new();
-            while records.len() < OPERATIONS_MAX
+            while records.len() < MAX_OPERATIONS
                 && let Some(first) = queue.due.first_entry()
-                && (first.key().0, first.key().1) == (due, bucket)
+                && (first.key().0, first.key().1) == (due, store_shard)
             {
                 let ((.., key, window_id), refresh) = first.remove_entry();
-                records.push((RecordWindow { key, shape: refresh.shape, window_id }, refresh));
+                records.push((RecordWindow { key, spec: refresh.spec, window_id }, refresh));
             }
             queue.calls += 1;
             Some(records)
         })?;
-        let operations = records.iter().map(|&(record, Refresh { refused, .. })| {
+        let operations = records.iter().map(|&(record, Refresh { denied, .. })| {
             let key = record.key;
-            let of_forecast = self.node.with_shard(key, |shard| shard.hot_keys.take_refused(&key));
-            let refused = refused.saturating_add(of_forecast).min(COUNT_MAX);
-            Operation { refused, ..self.node.operation_on(record, Work::Refresh, now) }
+            let of_forecast = self.node.with_shard(key, |shard| shard.hot_keys.take_denied(&key));
+            let denied = denied.saturating_add(of_forecast).min(MAX_COUNT);
+            Operation { denied, ..self.node.operation_on(record, OpKind::Refresh, now) }
         });
-        Some((StoreCommand::new(operations.collect()), RefreshTicket(records)))
+        Some((StoreCommand::new(operations.collect()), PendingRefresh(records)))
     }
 
     /// Handles the result of a command of refreshes.
     pub(crate) fn handle_refreshed(
         &self,
         time: CallTime,
-        ticket: RefreshTicket,
+        pending: PendingRefresh,
         result: &StoreResult,
     ) {
         self.refreshes.with(|queue| queue.calls -= 1);
         let is_over =
-            |of: RecordWindow| of.window_id.next() < of.shape.window.latest().id_at(time.cluster);
-        for (at, (record, Refresh { has_counts, .. })) in ticket.0.into_iter().enumerate() {
+            |of: RecordWindow| of.window_id.next() < of.spec.window.latest().id_at(time.cluster);
+        for (at, (record, Refresh { has_counts, .. })) in pending.0.into_iter().enumerate() {
             match result {
                 Ok(StoreReply::Done { operations, .. }) => {
                     let Some(reply) = operations.get(at) else { continue };

@@ -5,15 +5,15 @@ use core::mem;
 
 use bincode::{Decode, Encode};
 
-use super::{OPERATIONS_MAX, SumBatch, SumWriter};
+use super::{MAX_OPERATIONS, SumBatch, SumWriter};
 use crate::{
-    check::plan::CALL_LIMITS_MAX,
+    check::plan::MAX_CALL_LIMITS,
     engine::PendingUsage,
     guard::{Guard, GuardFamily},
     ids::Caller,
     node_tables::UnwrittenSum,
     policy::{Counting, Scope},
-    store::{COUNT_MAX, Idempotency},
+    store::{Idempotency, MAX_COUNT},
     time::{ClusterTime, MonoTime},
     wire::WireLimit,
 };
@@ -23,14 +23,14 @@ const MAX_BATCHES: usize = 16_384;
 
 /// A [`SumBatch`] in transit.
 #[derive(Debug, Clone, Encode, Decode)]
-pub(crate) struct PendingBatch {
+pub(crate) struct HandoffBatch {
     idempotency: Idempotency,
-    sums: Vec<PendingSum>,
+    sums: Vec<HandoffSum>,
     in_doubt: bool,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
-struct PendingSum {
+struct HandoffSum {
     caller: Caller,
     limit: WireLimit,
     // `WireLimit` describes only global limits, which are never logs.
@@ -41,13 +41,13 @@ struct PendingSum {
     nodes: u64,
 }
 
-impl PendingSum {
+impl HandoffSum {
     fn new(sum: &UnwrittenSum) -> Self {
         Self {
             caller: sum.key.caller,
-            limit: WireLimit::of(&sum.shape, sum.window_id),
-            is_regional: !sum.shape.is_global(),
-            is_log: sum.shape.counting == Counting::SlidingLog,
+            limit: WireLimit::of(&sum.spec, sum.window_id),
+            is_regional: !sum.spec.is_global(),
+            is_log: sum.spec.counting == Counting::SlidingLog,
             units: sum.units,
             empty_at: sum.empty_at,
             nodes: sum.nodes,
@@ -56,31 +56,31 @@ impl PendingSum {
 
     /// Returns `None` if this node could not have admitted such a sum itself.
     fn restore(&self, now: ClusterTime) -> Option<UnwrittenSum> {
-        let (mut shape, window_id) = self.limit.read().ok()??;
-        if shape.is_strict() || window_id > shape.window.id_at(now).next() {
+        let (mut spec, window_id) = self.limit.read().ok()??;
+        if spec.is_strict() || window_id > spec.window.id_at(now).next() {
             return None;
         }
 
         if self.is_regional {
-            shape.scope = Scope::Region;
+            spec.scope = Scope::Region;
         }
         if self.is_log {
-            shape.counting = Counting::SlidingLog;
+            spec.counting = Counting::SlidingLog;
         }
         Some(UnwrittenSum {
             key: self.limit.key(self.caller),
-            shape,
+            spec,
             window_id,
-            units: self.units.min(COUNT_MAX),
+            units: self.units.min(MAX_COUNT),
             empty_at: self.empty_at,
             nodes: self.nodes,
         })
     }
 }
 
-impl PendingBatch {
+impl HandoffBatch {
     pub(crate) fn usage(&self) -> Vec<PendingUsage> {
-        let usage = |sum: &PendingSum| PendingUsage {
+        let usage = |sum: &HandoffSum| PendingUsage {
             key: sum.limit.key(sum.caller),
             window_id: sum.limit.window_id(),
             units: sum.units,
@@ -92,7 +92,7 @@ impl PendingBatch {
     fn restore(&self, adopted_at: MonoTime, now: ClusterTime) -> Option<SumBatch> {
         let sums: Vec<_> = self.sums.iter().map(|sum| sum.restore(now)).collect::<Option<_>>()?;
         let Self { idempotency, in_doubt, .. } = *self;
-        let is_valid = (1..=CALL_LIMITS_MAX).contains(&sums.len());
+        let is_valid = (1..=MAX_CALL_LIMITS).contains(&sums.len());
         is_valid.then_some(SumBatch {
             idempotency,
             sums,
@@ -104,7 +104,7 @@ impl PendingBatch {
 
 impl<G: GuardFamily> SumWriter<G> {
     /// Removes all sums, and returns those that are still retained and that the store is not known to have.
-    pub(crate) fn take_pending(&self, now: MonoTime) -> Vec<PendingBatch> {
+    pub(crate) fn take_pending(&self, now: MonoTime) -> Vec<HandoffBatch> {
         let cluster = self.node.cluster_time(now);
         let mut sums = Vec::new();
         let mut batches = self.queue.with(|queue| {
@@ -125,14 +125,14 @@ impl<G: GuardFamily> SumWriter<G> {
         let still_counts = |sum: &UnwrittenSum| sum.units > 0;
         batches.retain(|batch| batch.stored.is_none() && batch.sums.iter().any(still_counts));
         sums.retain(still_counts);
-        sums.sort_by_key(|sum| (self.bucket_of(sum), sum.window_id));
-        for shard in sums.chunk_by(|a, b| self.bucket_of(a) == self.bucket_of(b)) {
-            batches.extend(shard.chunks(OPERATIONS_MAX).map(|sums| self.batch_of(sums)));
+        sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
+        for shard in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
+            batches.extend(shard.chunks(MAX_OPERATIONS).map(|sums| self.batch_of(sums)));
         }
 
-        let export = |batch: SumBatch| PendingBatch {
+        let export = |batch: SumBatch| HandoffBatch {
             idempotency: batch.idempotency,
-            sums: batch.sums.iter().map(PendingSum::new).collect(),
+            sums: batch.sums.iter().map(HandoffSum::new).collect(),
             in_doubt: batch.in_doubt.is_some(),
         };
         batches.into_iter().map(export).collect()
@@ -143,7 +143,7 @@ impl<G: GuardFamily> SumWriter<G> {
     }
 
     /// Queues another node's batch. Returns its usage instead if it is invalid.
-    pub(crate) fn adopt(&self, now: MonoTime, pending: &PendingBatch) -> Vec<PendingUsage> {
+    pub(crate) fn adopt(&self, now: MonoTime, pending: &HandoffBatch) -> Vec<PendingUsage> {
         let cluster = self.node.cluster_time(now);
         let Some(batch) = pending.restore(now, cluster) else { return pending.usage() };
 

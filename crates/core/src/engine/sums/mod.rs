@@ -10,12 +10,12 @@ use super::{
     peers::Peers, store_sync::StoreSync,
 };
 use crate::{
-    check::{CheckTicket, plan::PlannedLimit},
+    check::{PendingCheck, plan::PlannedLimit},
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     memory,
     node_tables::{CallTime, Extent, Observation, ReplySource, UnwrittenSum},
-    store::{Basis, CallerBucket, Idempotency, Operation, StoreCommand, StoreReply, Work},
+    store::{Idempotency, LimitKind, OpKind, Operation, StoreCommand, StoreReply, StoreShard},
     store_guard::StoreFailure,
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
@@ -23,12 +23,12 @@ use crate::{
 pub(super) mod handoff;
 
 /// Sums in one command, and commands under way.
-const OPERATIONS_MAX: usize = 64;
-const CALLS_MAX: usize = 8;
+const MAX_OPERATIONS: usize = 64;
+const MAX_CALLS: usize = 8;
 /// The most checks that wait under their own idempotency keys. Further ones count as uncertain.
-const NAMED_MAX: usize = 4_096;
+const MAX_NAMED: usize = 4_096;
 /// How long the store remembers a batch.
-pub(super) const BATCH_KEPT: Micros = Micros::from_secs(600);
+pub(super) const BATCH_RETENTION: Micros = Micros::from_secs(600);
 /// The pause after a call that failed.
 const PAUSE: Micros = Micros::from_millis(50);
 
@@ -79,7 +79,8 @@ impl SumBatch {
     fn next_after(&self, result: &StoreResult) -> BatchStep {
         // A store in another epoch may have lost the batch. Its idempotency key tells, until it expires.
         let may_be_lost = |reply: &StoreReply| {
-            self.stored.is_some_and(|own| own.epoch != reply.epoch() && reply.now() < own.expires)
+            self.stored
+                .is_some_and(|local| local.epoch != reply.epoch() && reply.now() < local.expires)
         };
         match result {
             Ok(StoreReply::Repeated { epoch, first, .. }) => {
@@ -123,7 +124,7 @@ impl SumQueue {
 
     /// When the next command is due; `None` if none is, or not before an answer comes.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        ((self.has_sums || !self.batches.is_empty()) && self.calls < CALLS_MAX)
+        ((self.has_sums || !self.batches.is_empty()) && self.calls < MAX_CALLS)
             .then_some(self.not_before)
     }
 }
@@ -149,15 +150,17 @@ impl<G: GuardFamily> SumWriter<G> {
     pub(crate) fn of_check(
         &self,
         cluster: ClusterTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         passes: &[bool],
     ) -> Vec<UnwrittenSum> {
         let nodes = self.peers.live_nodes();
-        let sums = ticket.planned.iter().zip(passes).filter_map(|(plan, passes)| {
-            let shape =
-                self.node.shape_of(plan.limit()).filter(|shape| *passes && !shape.is_strict())?;
-            let (key, window_id, units) = (plan.key, plan.window_id, plan.cost);
-            let sum = UnwrittenSum { key, shape, window_id, units, empty_at: cluster, nodes };
+        let sums = pending.planned.iter().zip(passes).filter_map(|(plan, passes)| {
+            let spec =
+                self.node.spec_of(plan.limit()).filter(|spec| *passes && !spec.is_strict())?;
+            let key = plan.key;
+            let window_id = plan.window_id;
+            let units = plan.cost;
+            let sum = UnwrittenSum { key, spec, window_id, units, empty_at: cluster, nodes };
             (units > 0).then_some(sum)
         });
         sums.collect()
@@ -168,32 +171,35 @@ impl<G: GuardFamily> SumWriter<G> {
     pub(crate) fn add(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         passes: &[bool],
         may_be_charged: bool,
     ) -> bool {
         let cluster = self.node.cluster_time(now);
-        let mut sums = self.of_check(cluster, ticket, passes);
+        let mut sums = self.of_check(cluster, pending, passes);
         // The batch stands for the check if it has all its charges, and begins with the same key on the same server.
-        let bucket = |plan: &PlannedLimit| self.node.bucket_of(plan.key.caller);
-        let is_one_step = sums.len() == ticket.planned.iter().filter(|plan| plan.cost > 0).count()
-            && ticket.planned.first().is_some_and(|first| first.cost > 0)
-            && ticket.planned.windows(2).all(|pair| bucket(&pair[0]) == bucket(&pair[1]));
+        let store_shard = |plan: &PlannedLimit| self.node.store_shard_of(plan.key.caller);
+        let is_one_step = sums.len() == pending.planned.iter().filter(|plan| plan.cost > 0).count()
+            && pending.planned.first().is_some_and(|first| first.cost > 0)
+            && pending
+                .planned
+                .windows(2)
+                .all(|pair| store_shard(&pair[0]) == store_shard(&pair[1]));
         // A client that retries a reservation expects a hold, which a batch does not make.
-        let is_repeated = may_be_charged && is_one_step && ticket.reserve.is_none();
+        let is_repeated = may_be_charged && is_one_step && pending.reserve.is_none();
         self.queue.with(|queue| {
             let idempotency =
-                ticket.idempotency.filter(|_| is_repeated && queue.batches.len() < NAMED_MAX);
+                pending.idempotency.filter(|_| is_repeated && queue.batches.len() < MAX_NAMED);
             if may_be_charged && idempotency.is_none() {
                 return false;
             }
 
             sums.retain_mut(|sum| {
-                let has_room = self.node.add_unwritten(sum, idempotency.is_some(), cluster);
-                if !has_room {
+                let has_capacity = self.node.add_unwritten(sum, idempotency.is_some(), cluster);
+                if !has_capacity {
                     self.node.record_lost(LossCause::Overflow, [sum.usage(idempotency.is_some())]);
                 }
-                has_room
+                has_capacity
             });
             match idempotency {
                 Some(idempotency) if !sums.is_empty() => {
@@ -201,7 +207,7 @@ impl<G: GuardFamily> SumWriter<G> {
                         idempotency,
                         sums,
                         stored: None,
-                        in_doubt: Some(ticket.sent_at),
+                        in_doubt: Some(pending.sent_at),
                     };
                     queue.batches.push_back(batch);
                 }
@@ -223,14 +229,15 @@ impl<G: GuardFamily> SumWriter<G> {
             Some(batch)
         })?;
         // The window before the present one takes no more requests, but may still count.
-        let (not_before, not_after) = (StoreTime(0), StoreTime(u64::MAX));
-        let operation = |sum: &UnwrittenSum, work| Operation {
+        let not_before = StoreTime(0);
+        let not_after = StoreTime(u64::MAX);
+        let operation = |sum: &UnwrittenSum, op_kind| Operation {
             not_before,
             not_after,
-            ..self.node.operation_on(sum.record(), work, now)
+            ..self.node.operation_on(sum.record(), op_kind, now)
         };
         if batch.stored.is_some() {
-            let reads = batch.sums.iter().map(|sum| operation(sum, Work::Refresh)).collect();
+            let reads = batch.sums.iter().map(|sum| operation(sum, OpKind::Refresh)).collect();
             return Some((StoreCommand::new(reads), batch));
         }
         let cluster = self.node.cluster_time(now);
@@ -242,19 +249,21 @@ impl<G: GuardFamily> SumWriter<G> {
         let mut drained = Vec::new();
         for sum in &batch.sums {
             // Drained units only count: raising a bucket's level by them would lock the caller out.
-            let count_only =
-                |cost| Operation { basis: Basis::Count, ..operation(sum, Work::Report { cost }) };
+            let count_only = |cost| Operation {
+                limit_kind: LimitKind::Count,
+                ..operation(sum, OpKind::Report { cost })
+            };
             let level = if sum.is_bucket() { sum.level(cluster) } else { sum.units };
             writes.push(if sum.units == 0 {
                 // An expired sum keeps its position, because the store finds the batch by its first key.
-                operation(sum, Work::Refresh)
+                operation(sum, OpKind::Refresh)
             } else if level == 0 {
                 count_only(sum.units)
             } else if level == sum.units || batch.has_client_key() {
-                operation(sum, Work::Report { cost: sum.units })
+                operation(sum, OpKind::Report { cost: sum.units })
             } else {
                 drained.push(count_only(sum.units - level));
-                operation(sum, Work::Report { cost: level })
+                operation(sum, OpKind::Report { cost: level })
             });
         }
         writes.append(&mut drained);
@@ -280,7 +289,7 @@ impl<G: GuardFamily> SumWriter<G> {
 
             sum.units -= expired.units;
             if sum.units > 0 {
-                sum.window_id = sum.shape.window.id_at(now);
+                sum.window_id = sum.spec.window.id_at(now);
             }
         }
     }
@@ -307,13 +316,13 @@ impl<G: GuardFamily> SumWriter<G> {
         let mut sums = Vec::new();
         for _ in 0..self.node.shards.len() {
             self.node.shards[queue.turn]
-                .with(|shard| shard.unwritten.take(OPERATIONS_MAX, cluster, &mut sums));
+                .with(|shard| shard.unwritten.take(MAX_OPERATIONS, cluster, &mut sums));
             queue.turn = (queue.turn + 1) % self.node.shards.len();
-            if sums.len() == OPERATIONS_MAX {
+            if sums.len() == MAX_OPERATIONS {
                 break;
             }
         }
-        if sums.len() < OPERATIONS_MAX {
+        if sums.len() < MAX_OPERATIONS {
             queue.has_sums = false;
         }
         self.drop_expired(&mut sums, false, cluster);
@@ -321,18 +330,18 @@ impl<G: GuardFamily> SumWriter<G> {
             self.node.with_shard(over.key, |shard| shard.unwritten.finish(&over));
         }
         // A record takes its windows in order.
-        sums.sort_by_key(|sum| (self.bucket_of(sum), sum.window_id));
-        for of_bucket in sums.chunk_by(|a, b| self.bucket_of(a) == self.bucket_of(b)) {
-            queue.batches.push_back(self.batch_of(of_bucket));
+        sums.sort_by_key(|sum| (self.store_shard_of(sum), sum.window_id));
+        for shard_sums in sums.chunk_by(|a, b| self.store_shard_of(a) == self.store_shard_of(b)) {
+            queue.batches.push_back(self.batch_of(shard_sums));
         }
     }
 
-    fn bucket_of(&self, sum: &UnwrittenSum) -> CallerBucket {
-        self.node.bucket_of(sum.key.caller)
+    fn store_shard_of(&self, sum: &UnwrittenSum) -> StoreShard {
+        self.node.store_shard_of(sum.key.caller)
     }
 
     fn batch_of(&self, sums: &[UnwrittenSum]) -> SumBatch {
-        let idempotency = self.node.random_idempotency(BATCH_KEPT);
+        let idempotency = self.node.random_idempotency(BATCH_RETENTION);
         SumBatch { idempotency, sums: sums.to_vec(), stored: None, in_doubt: None }
     }
 
@@ -351,7 +360,8 @@ impl<G: GuardFamily> SumWriter<G> {
                 let record = sum.record();
                 match result {
                     Ok(StoreReply::Done { operations, .. }) if at < operations.len() => {
-                        let (reply, source) = (&operations[at], ReplySource::Change(extent));
+                        let reply = &operations[at];
+                        let source = ReplySource::Change(extent);
                         self.records.observe(&Observation { record, reply, source, time }, None);
                     }
                     _ => self.records.refresh_at(now, record),

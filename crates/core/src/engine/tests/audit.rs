@@ -35,7 +35,7 @@ fn usage_shows_how_much_may_be_admitted_above_the_limit() {
     world.run(300);
     // 4 in 300 ms, and some tenths of a second old: less than the 6 that us could admit at all.
     assert!((Some(1)..Some(6)).contains(&possible(&mut world)), "{:?}", possible(&mut world));
-    world.run_cut(2_900, |_, _| false);
+    world.run_partitioned(2_900, |_, _| false);
     assert_eq!(possible(&mut world), Some(10), "us may admit all of it");
 }
 
@@ -62,6 +62,6 @@ fn strict_limits_report_no_possible_over_admission() {
     let policies = global(1_000, "strict", "window = '1h'");
     let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
     world.run(3_000);
-    world.run_cut(3_000, |_, _| false);
+    world.run_partitioned(3_000, |_, _| false);
     assert_eq!(world.usage(0, "k").limits[0].worst_over_admission, Some(0));
 }

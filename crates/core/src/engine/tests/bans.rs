@@ -12,7 +12,7 @@ fn world(consistency: &str, lines: &str) -> World {
 
 impl World {
     /// The reason and the wait of a check's refusal.
-    fn refusal(&mut self, at: usize) -> Option<(Reason, Micros)> {
+    fn denial(&mut self, at: usize) -> Option<(Reason, Micros)> {
         let decision = self.check(at, 1);
         assert_eq!(decision.limits.len(), 1, "a ban is in no answer");
         decision.reason.zip(decision.limits[0].retry_after)
@@ -20,7 +20,7 @@ impl World {
 
     fn exceed(&mut self, at: usize) {
         assert!(self.ask(at, "k", 5));
-        assert_eq!(self.refusal(at), Some((Reason::Banned, MINUTE)));
+        assert_eq!(self.denial(at), Some((Reason::Banned, MINUTE)));
     }
 }
 
@@ -32,7 +32,7 @@ fn a_ban_holds_in_all_regions_for_its_time_and_requests_do_not_prolong_it() {
         for second in 1..60 {
             world.run(1_000);
             for at in 0..4 {
-                let (reason, wait) = world.refusal(at).expect("refused");
+                let (reason, wait) = world.denial(at).expect("refused");
                 let error = wait.0.abs_diff(Micros::from_secs(60 - second).0);
                 assert!(
                     reason == Reason::Banned && error < 20_000,
@@ -97,7 +97,7 @@ fn a_ban_outlives_a_cut_a_lost_store_and_an_outage() {
     world.run(3_000);
     assert!(!world.ask(3, "k", 1));
     world.down = Some(EU);
-    let (reason, wait) = world.refusal(3).expect("refused");
+    let (reason, wait) = world.denial(3).expect("refused");
     assert!(
         reason == Reason::StoreUnavailable && wait.as_secs_ceil().abs_diff(40) <= 1,
         "{wait:?}"
@@ -107,11 +107,11 @@ fn a_ban_outlives_a_cut_a_lost_store_and_an_outage() {
 #[test]
 fn a_shadow_ban_refuses_nothing() {
     let mut world =
-        World::of(&policy("shadow = true", "quantity = 1\nwindow = '1s'\nban = '1m'"), &[EU]);
+        World::of(&policy("shadow = true", "quota = 1\nwindow = '1s'\nban = '1m'"), &[EU]);
     assert!(!world.check(0, 1).shadow && world.check(0, 1).shadow);
     world.run(2_000);
     let decision = world.check(0, 1);
-    assert!(decision.allowed && decision.shadow_refusal().is_some());
+    assert!(decision.allowed && decision.shadow_denial().is_some());
 }
 
 #[test]
@@ -157,8 +157,7 @@ fn a_wrong_ban_is_refused_at_load() {
         ("ban = 'long'", "long"),
         ("ban = '1h'\nalgorithm = 'concurrency'", "concurrency limit"),
     ] {
-        let errors =
-            PolicySet::parse(&policy("", &format!("quantity = 1\nwindow = '1s'\n{lines}")));
+        let errors = PolicySet::parse(&policy("", &format!("quota = 1\nwindow = '1s'\n{lines}")));
         assert!(format!("{errors:?}").contains(message) && errors.is_err(), "{errors:?}");
     }
 }
@@ -194,7 +193,7 @@ fn a_long_ban_outlives_its_marker_and_a_lost_store() {
     world.wipe(EU);
     world.check(0, 1);
     world.run(3_000);
-    let (reason, wait) = world.refusal(0).expect("a denial");
+    let (reason, wait) = world.denial(0).expect("a denial");
     assert_eq!(reason, Reason::Banned);
     assert!(wait.as_secs_ceil().abs_diff(21 * 3_600) < 10, "{wait:?}");
 

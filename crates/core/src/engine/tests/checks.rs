@@ -20,7 +20,7 @@ fn without_the_store_a_policy_states_what_becomes_of_a_check() {
 
 #[test]
 fn unwritten_units_that_have_drained_do_not_fill_a_bucket_in_the_next_window() {
-    let limit = "quantity = 10\nwindow = '10m'\nalgorithm = 'token-bucket'";
+    let limit = "quota = 10\nwindow = '10m'\nalgorithm = 'token-bucket'";
     let mut world = World::of(&policy("on_store_failure = 'degrade'", limit), &[EU]);
     world.run(4_000);
     world.down = Some(EU);
@@ -98,7 +98,7 @@ fn without_the_store_each_node_admits_its_part_of_what_was_left() {
 fn the_sum_of_a_long_outage_locks_no_caller_out() {
     for algorithm in ["fixed-window", "sliding-window", "sliding-log", "token-bucket"] {
         let limit =
-            format!("quantity = 10\nwindow = '1s'\nscope = 'region'\nalgorithm = '{algorithm}'");
+            format!("quota = 10\nwindow = '1s'\nscope = 'region'\nalgorithm = '{algorithm}'");
         let mut world = World::of(&policy("", &limit), &[EU]);
         world.down = Some(EU);
         for _ in 0..300 {
@@ -123,13 +123,13 @@ fn a_record_that_the_store_refuses_keeps_no_other_sum_out() {
     names(10).iter().for_each(|name| assert!(world.ask(0, name, 3)));
     world.down = None;
     let bad = world.key("key-4", 0);
-    world.run_with(500, |call| refusing(bad, call));
+    world.run_with(500, |call| rejecting(bad, call));
     assert_eq!(names(10).iter().map(|name| world.stored(EU, name)).sum::<u64>(), 27);
     assert_eq!(world.nodes[0].status(world.now).lost_units, 3);
 }
 
 /// The fate of a call at a store that refuses one record.
-pub(super) fn refusing(bad: Key, call: &StoreCall) -> Fate {
+pub(super) fn rejecting(bad: Key, call: &StoreCall) -> Fate {
     let has_it = matches!(&call.request, StoreRequest::Command(command) if command.operations.iter().any(|o| o.key == bad));
     if has_it { Fate::Failed(StoreFailure::Record) } else { Fate::Done }
 }
@@ -143,9 +143,9 @@ fn a_call_without_a_reply_is_written_again_only_under_an_idempotency_key() {
         (named("a"), false, 4),
     ] {
         let mut world = three_regions();
-        let (command, ticket) = world.plan(0, 4, &options);
+        let (command, pending) = world.plan(0, 4, &options);
         let _ = is_carried_out.then(|| world.apply(0, &command));
-        assert!(world.complete(0, ticket, Err(StoreFailure::Timeout)).allowed);
+        assert!(world.complete(0, pending, Err(StoreFailure::Timeout)).allowed);
         world.run(1_000);
         assert_eq!(world.used_everywhere(), [used; 3], "{options:?}, {is_carried_out}");
     }
@@ -153,7 +153,7 @@ fn a_call_without_a_reply_is_written_again_only_under_an_idempotency_key() {
 
 #[test]
 fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
-    let tune = |settings: &mut EngineSettings| (settings.shards, settings.cached_max) = (1, 16);
+    let tune = |settings: &mut EngineSettings| (settings.shards, settings.max_cached) = (1, 16);
     let mut world = World::tuned(&global(100, "eventual", "window = '1h'"), &[EU, US], tune);
     assert!(world.ask(0, "k", 1));
     for name in names(99) {
@@ -167,17 +167,14 @@ fn a_full_cache_evicts_invented_keys_and_refuses_no_caller() {
     }
     world.down = Some(EU);
     assert!(!world.ask(0, "k", 1), "the caller that returns is still cached");
-    assert!(
-        world.ask(0, "key-0", 1),
-        "an evicted caller gets the node's part of the whole quantity"
-    );
+    assert!(world.ask(0, "key-0", 1), "an evicted caller gets the node's part of the whole quota");
 }
 
 #[test]
 fn refused_requests_of_invented_keys_take_no_room() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let each = global(100, "eventual", &format!("window = '1h'\nalgorithm = '{algorithm}'"));
-        let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'l', quantity = 1, window = '1h', scope = 'region' }]";
+        let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'l', quota = 1, window = '1h', scope = 'region' }]";
         let mut world = World::of(&(each + all), &[EU]);
         assert!(world.ask(0, "first", 1), "{algorithm}");
         for (n, name) in names(100).iter().enumerate() {
@@ -209,13 +206,14 @@ fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
             .clock
             .with(|clock| *clock = HybridClock::new(MonoTime(0), shows, Micros::from_millis(500)));
         world.nodes[0].handle_timeout(world.now);
-        let (command, ticket) = world.plan(0, 1, &CheckOptions::default());
+        let (command, pending) = world.plan(0, 1, &CheckOptions::default());
         let result = world.apply(0, &command);
-        let Completion::Retry(command, ticket) = world.nodes[0].complete(world.now, ticket, result)
+        let Completion::Retry(command, pending) =
+            world.nodes[0].complete(world.now, pending, result)
         else {
             panic!("decided in the wrong window")
         };
-        let decision = world.decide(0, CheckPlan::Send(command, ticket));
+        let decision = world.decide(0, CheckPlan::Send(command, pending));
         assert!(decision.allowed && !decision.degraded, "{decision:?}");
         assert_eq!(world.nodes[0].stats().window_retries, 1);
     }
@@ -223,8 +221,9 @@ fn a_node_whose_clock_is_off_at_the_start_asks_once_more_by_the_stores_clock() {
 
 #[test]
 fn a_call_that_was_given_up_is_not_carried_out_any_more() {
-    let mut world =
-        World::tuned(POLICIES, &[EU], |settings| settings.call_max = Some(Micros::from_millis(30)));
+    let mut world = World::tuned(POLICIES, &[EU], |settings| {
+        settings.max_call_time = Some(Micros::from_millis(30))
+    });
     let late = |world: &mut World, command: &StoreCommand, ms| {
         world.stores[EU].apply(command, wall(world.now) + Micros::from_millis(ms)).expect("room")
     };
@@ -234,10 +233,10 @@ fn a_call_that_was_given_up_is_not_carried_out_any_more() {
         "the store's clock is unknown"
     );
     world.run(1_000);
-    let (command, ticket) = world.plan(0, 1, &CheckOptions::default());
+    let (command, pending) = world.plan(0, 1, &CheckOptions::default());
     let reply = late(&mut world, &command, 30);
     // A client that still waits, since the store's clock is ahead of the estimate, gets an answer.
-    let Completion::Retry(command, _) = world.nodes[0].complete(world.now, ticket, Ok(reply))
+    let Completion::Retry(command, _) = world.nodes[0].complete(world.now, pending, Ok(reply))
     else {
         panic!("it was carried out")
     };

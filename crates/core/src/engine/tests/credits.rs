@@ -3,7 +3,7 @@ use super::*;
 use crate::check::CheckLimits;
 
 impl World {
-    /// Grants `k` a credit under the first limit. Returns its quantity.
+    /// Grants `k` a credit under the first limit. Returns its quota.
     pub(super) fn credit(
         &mut self,
         at: usize,
@@ -27,11 +27,11 @@ impl World {
         let mut step = self.nodes[at].credits().add(self.now, &limits.expect("planned"), credit);
         loop {
             match step {
-                CreditStep::Send(command, ticket) => {
+                CreditStep::Send(command, pending) => {
                     let result = self.apply(at, &command);
-                    step = self.nodes[at].credits().handle(self.now, ticket, &result);
+                    step = self.nodes[at].credits().handle(self.now, pending, &result);
                 }
-                CreditStep::Done(answer) => return answer.map(|answer| answer.quantity),
+                CreditStep::Done(response) => return response.map(|response| response.quota),
             }
         }
     }
@@ -50,7 +50,7 @@ fn a_credit_holds_in_all_regions_until_the_window_ends() {
     assert_eq!(world.credit(2, 2, 20), Ok(120), "it has not heard of the first one");
     world.run(1_000);
     let usage = &world.usage(1, "k").limits[0];
-    assert_eq!((usage.limit().quantity, usage.remaining, usage.regions.len()), (150, 50, 3));
+    assert_eq!((usage.limit().quota, usage.remaining, usage.regions.len()), (150, 50, 3));
     assert_eq!(world.spend(3), 50);
     assert!(!world.ask(1, "another", 101));
     world.now += Micros::from_secs(1_800);
@@ -59,7 +59,7 @@ fn a_credit_holds_in_all_regions_until_the_window_ends() {
 }
 
 #[test]
-fn strict_admits_exactly_the_quantity_and_the_credit() {
+fn strict_admits_exactly_the_quota_and_the_credit() {
     let policies = global(90, "strict", "window = '1h'");
     let mut world =
         World::tuned(&policies, &[EU, US, AP], |settings| settings.regions = sharing(3));
@@ -79,7 +79,7 @@ fn a_repeated_credit_adds_nothing_in_any_region() {
     assert_eq!([0, 0, 1].map(|at| world.credit(at, 7, 10)), [Ok(110); 3]);
     assert_eq!(world.credit(0, 7, 11), Err(CreditError::IdempotencyMismatch));
     world.run(1_000);
-    for number in 1..CREDITS_MAX as u32 {
+    for number in 1..MAX_CREDITS as u32 {
         assert_eq!(world.credit(2, 100 + number, 1), Ok(110 + u64::from(number)));
     }
     assert_eq!(world.credit(2, 8, 1), Err(CreditError::TooMany));
@@ -101,8 +101,8 @@ fn a_credit_outlives_a_lost_store_and_counts_without_one() {
 
 #[test]
 fn a_node_without_a_cache_applies_a_credit_to_checks_and_reservations() {
-    let mut world = World::tuned(&policy("", "quantity = 10\nwindow = '1h'"), &[EU], |settings| {
-        settings.cached_max = 0;
+    let mut world = World::tuned(&policy("", "quota = 10\nwindow = '1h'"), &[EU], |settings| {
+        settings.max_cached = 0;
     });
     assert_eq!(world.credit(0, 1, 5), Ok(15));
     assert_eq!(world.check(0, 1).limits[0].remaining, 14);

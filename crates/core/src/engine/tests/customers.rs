@@ -1,7 +1,7 @@
 //! What refusals say, which checks may wait, and who pays for a spray.
 
 use super::*;
-use crate::check::{LimitVerdict, UnitsElsewhere, WAIT_MAX, WaitingRoom};
+use crate::check::{LimitVerdict, MAX_WAIT, UnitsElsewhere, WaitQueue};
 
 /// Two regions that share 60 units.
 fn sharing_sixty(lines: &str) -> World {
@@ -16,8 +16,8 @@ fn sharing_sixty(lines: &str) -> World {
 #[test]
 fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
     let mut world = sharing_sixty("");
-    let refusal = world.check(0, 40);
-    assert!(refusal.may_wait() && refusal.limits[0].remaining == 60, "{refusal:?}");
+    let denial = world.check(0, 40);
+    assert!(denial.may_wait() && denial.limits[0].remaining == 60, "{denial:?}");
     world.run(200);
     assert!(world.ask(0, "k", 40));
     world.run(200);
@@ -27,7 +27,7 @@ fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
     let [eu, us] = [eu, us].map(|used_up| used_up.limits[0].retry_after.expect("a time").0);
     assert!(eu.abs_diff(us) <= 1_000_000, "{eu} and {us}");
 
-    world.run_cut(5_000, |_, _| false);
+    world.run_partitioned(5_000, |_, _| false);
     let stranded = world.check(0, 15);
     let LimitVerdict { elsewhere, retry_after, .. } = stranded.limits[0];
     assert_eq!(
@@ -43,22 +43,21 @@ fn a_check_may_wait_only_for_units_that_are_left_and_reachable() {
 
 #[test]
 fn a_limit_that_is_used_up_explains_a_refusal_and_nothing_waits() {
-    let second =
-        "[[policy.limit]]\nname = 'second'\nquantity = 50\nwindow = '1h'\nscope = 'region'";
+    let second = "[[policy.limit]]\nname = 'second'\nquota = 50\nwindow = '1h'\nscope = 'region'";
     let mut world = sharing_sixty(second);
     assert!(world.ask(0, "k", 25));
-    let refusal = world.check(0, 30);
+    let denial = world.check(0, 30);
     assert_eq!(
-        (refusal.reason, refusal.binding, refusal.may_wait()),
+        (denial.reason, denial.binding, denial.may_wait()),
         (Some(Reason::Limit), Some(1), false)
     );
-    assert_eq!(refusal.limits[0].remaining, 0, "only `quota_elsewhere` refuses with enough left");
+    assert_eq!(denial.limits[0].remaining, 0, "only `quota_elsewhere` refuses with enough left");
 }
 
 #[test]
 fn all_limits_of_a_burst_request_their_units_together() {
     let mut world = sharing_sixty(
-        "[[policy.limit]]\nname = 'month'\nquantity = 80\nwindow = '30d'\nscope = 'global'\n\
+        "[[policy.limit]]\nname = 'month'\nquota = 80\nwindow = '30d'\nscope = 'global'\n\
          consistency = 'strict'",
     );
     // The region holds 30 of the hour, and 40 of the month.
@@ -70,23 +69,24 @@ fn all_limits_of_a_burst_request_their_units_together() {
 #[test]
 fn waiting_is_bounded_in_time_in_units_and_in_places() {
     let mut world = sharing_sixty("");
-    let (now, mut room) = (world.now, WaitingRoom::default());
-    let mut refusal = world.check(0, 31);
-    assert!(room.enter(&refusal, now, Micros::from_millis(1)).is_none(), "too short to be of use");
-    let (waiter, pause) = room.enter(&refusal, now, WAIT_MAX).expect("a place");
-    assert_eq!(Some(pause), refusal.limits[0].retry_after);
-    assert!(room.enter(&refusal, now, WAIT_MAX).is_none(), "only one of them can pass");
-    assert_eq!(
-        waiter.pause(&refusal, now + Micros::from_millis(499)),
-        Some(Micros::from_millis(1))
+    let now = world.now;
+    let mut headroom = WaitQueue::default();
+    let mut denial = world.check(0, 31);
+    assert!(
+        headroom.enter(&denial, now, Micros::from_millis(1)).is_none(),
+        "too short to be of use"
     );
-    assert_eq!(waiter.pause(&refusal, now + Micros::from_millis(500)), None);
-    room.leave(waiter);
+    let (waiter, pause) = headroom.enter(&denial, now, MAX_WAIT).expect("a place");
+    assert_eq!(Some(pause), denial.limits[0].retry_after);
+    assert!(headroom.enter(&denial, now, MAX_WAIT).is_none(), "only one of them can pass");
+    assert_eq!(waiter.pause(&denial, now + Micros::from_millis(499)), Some(Micros::from_millis(1)));
+    assert_eq!(waiter.pause(&denial, now + Micros::from_millis(500)), None);
+    headroom.leave(waiter);
 
-    refusal.limits[0].remaining = u64::MAX;
+    denial.limits[0].remaining = u64::MAX;
     let mut flood = |caller| {
-        refusal.limits[0].caller.0[0] = caller;
-        core::iter::from_fn(|| room.enter(&refusal, now, WAIT_MAX)).count()
+        denial.limits[0].caller.0[0] = caller;
+        core::iter::from_fn(|| headroom.enter(&denial, now, MAX_WAIT)).count()
     };
     let indices: Vec<_> = (0..100).map(&mut flood).collect();
     assert_eq!((indices[0], indices.iter().sum::<usize>()), (1_639, 8_192));
@@ -132,9 +132,9 @@ fn shares_end_soon_after_their_first_refusal() {
     world.run(5_000);
     assert!(world.ask(0, "k", 60) && !world.ask(0, "k", 1));
     world.run(60_000);
-    let refusal = world.check(1, 60);
-    assert_eq!(refusal.reason, Some(Reason::QuotaElsewhere));
-    assert_eq!(refusal.limits[0].retry_after, Some(Micros::from_millis(500)));
+    let denial = world.check(1, 60);
+    assert_eq!(denial.reason, Some(Reason::QuotaElsewhere));
+    assert_eq!(denial.limits[0].retry_after, Some(Micros::from_millis(500)));
     world.run(500);
     assert!(world.ask(1, "k", 60));
 }

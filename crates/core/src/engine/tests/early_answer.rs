@@ -1,6 +1,6 @@
 //! Checks whose client gets a decision before the store has replied.
 use super::*;
-use crate::check::EarlyAnswer;
+use crate::check::TimeoutRace;
 
 impl World {
     /// Plans a check and lets it time out. Also returns whether the client was admitted.
@@ -8,19 +8,20 @@ impl World {
         &self,
         cost: u64,
         options: &CheckOptions<'_>,
-    ) -> (StoreCommand, CheckTicket, bool) {
-        let (command, mut ticket) = self.plan(0, cost, options);
-        let early = EarlyAnswer::default();
-        ticket.allow_early_answer(early.clone());
-        let decision = self.nodes[0].answer_early(self.now, &ticket, &early).expect("no reply yet");
-        (command, ticket, decision.allowed)
+    ) -> (StoreCommand, PendingCheck, bool) {
+        let (command, mut pending) = self.plan(0, cost, options);
+        let early = TimeoutRace::default();
+        pending.allow_early_decision(early.clone());
+        let decision =
+            self.nodes[0].decide_early(self.now, &pending, &early).expect("no reply yet");
+        (command, pending, decision.allowed)
     }
 
     /// Runs a check that times out before its call ends. Returns whether the client was admitted.
     fn check_late(&mut self, cost: u64, options: &CheckOptions<'_>, fate: Fate) -> bool {
-        let (command, ticket, allowed) = self.time_out_check(cost, options);
+        let (command, pending, allowed) = self.time_out_check(cost, options);
         let result = fate.of(|| self.apply(0, &command)).flatten();
-        self.complete(0, ticket, result);
+        self.complete(0, pending, result);
         allowed
     }
 
@@ -30,7 +31,7 @@ impl World {
 }
 
 fn two_regions(on_store_failure: &str) -> World {
-    let limit = "quantity = 100\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
+    let limit = "quota = 100\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
     World::of(&policy(&format!("on_store_failure = '{on_store_failure}'"), limit), &[EU, US])
 }
 
@@ -93,7 +94,7 @@ fn an_admission_that_the_store_denies_late_is_written() {
 #[test]
 fn units_in_flight_count_against_the_limit() {
     let mut world = two_regions("degrade");
-    let (_, _ticket, allowed) = world.time_out_check(70, &CheckOptions::default());
+    let (_, _pending, allowed) = world.time_out_check(70, &CheckOptions::default());
     assert!(allowed && !world.ask(0, "k", 31));
     assert_eq!(world.nodes[0].pending_usage(|_| true), 70);
 
@@ -125,7 +126,7 @@ fn a_reversal_is_not_sent_to_a_store_that_has_lost_data() {
     let mut world = strict_regions();
     world.check_late(4, &CheckOptions::default(), Fate::Done);
     world.wipe(EU);
-    world.nodes[0].handle_epoch(world.now, CallerBucket::ALL, world.stores[EU].epoch());
+    world.nodes[0].handle_epoch(world.now, StoreShard::ALL, world.stores[EU].epoch());
     world.run(2_000);
     assert_eq!((world.stored(EU, "k"), world.uncertain_units()), (4, 4));
 }
@@ -133,7 +134,7 @@ fn a_reversal_is_not_sent_to_a_store_that_has_lost_data() {
 #[test]
 fn a_slot_that_is_granted_late_is_released() {
     for mode in ["open", "closed"] {
-        let limit = "algorithm = 'concurrency'\nquantity = 1\nwindow = '1m'\nscope = 'region'";
+        let limit = "algorithm = 'concurrency'\nquota = 1\nwindow = '1m'\nscope = 'region'";
         let mut world = World::of(&policy(&format!("on_store_failure = '{mode}'"), limit), &[EU]);
         world.check_late(1, &CheckOptions::default(), Fate::Done);
         world.run(2_000);
@@ -144,14 +145,14 @@ fn a_slot_that_is_granted_late_is_released() {
 #[test]
 fn a_timeout_that_loses_the_race_leaves_no_trace() {
     let mut world = two_regions("degrade");
-    let (command, mut ticket) = world.plan(0, 30, &named("a"));
-    let early = EarlyAnswer::default();
-    ticket.allow_early_answer(early.clone());
+    let (command, mut pending) = world.plan(0, 30, &named("a"));
+    let early = TimeoutRace::default();
+    pending.allow_early_decision(early.clone());
     let (_, second) = world.plan(0, 30, &named("a"));
     let result = world.apply(0, &command);
-    assert!(world.complete(0, ticket, result).allowed);
+    assert!(world.complete(0, pending, result).allowed);
 
-    assert_eq!(world.nodes[0].answer_early(world.now, &second, &early), None);
+    assert_eq!(world.nodes[0].decide_early(world.now, &second, &early), None);
     assert!(!world.check_with(0, 30, &named("a")).degraded);
     world.down = Some(EU);
     assert!(world.ask(0, "k", 70));

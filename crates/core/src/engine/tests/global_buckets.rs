@@ -2,7 +2,7 @@
 use super::*;
 use crate::policy::RequestLimit;
 
-/// One global bucket of 100 tokens, which drains in `window`. Requests may bring another quantity.
+/// One global bucket of 100 tokens, which drains in `window`. Requests may bring another quota.
 fn bucket(window: &str) -> String {
     let lines = format!("window = '{window}'\nalgorithm = 'token-bucket'");
     global(100, "eventual", &lines).replace("key =", "request_limits = true\nkey =")
@@ -22,9 +22,9 @@ fn two_regions(window: &str) -> World {
 }
 
 impl World {
-    /// Whether a check passes that brings its own quantity.
-    fn passes_with(&mut self, quantity: u64, cost: u64) -> bool {
-        let limits = [RequestLimit::new("l", quantity)];
+    /// Whether a check passes that brings its own quota.
+    fn passes_with(&mut self, quota: u64, cost: u64) -> bool {
+        let limits = [RequestLimit::new("l", quota)];
         self.check_with(0, cost, &CheckOptions { limits: &limits, ..CheckOptions::default() })
             .allowed
     }
@@ -85,38 +85,38 @@ fn a_fresh_change_of_an_entry_that_was_evicted_raises_the_level_no_higher_than_t
 fn after_a_cut_the_higher_level_holds() {
     let mut world = two_regions("100s");
     assert!(world.ask(0, "k", 100) && world.ask(1, "k", 60));
-    world.run_cut(30_000, |_, _| false);
+    world.run_partitioned(30_000, |_, _| false);
     world.run(3_000);
     world.assert_levels(67);
 }
 
 #[test]
-fn a_sweep_does_not_refill_a_bucket_whose_quantity_has_changed() {
-    // During a cut, `us` keeps the first quantity.
-    for is_cut in [false, true] {
+fn a_sweep_does_not_refill_a_bucket_whose_quota_has_changed() {
+    // During a cut, `us` keeps the first quota.
+    for is_partitioned in [false, true] {
         let mut world = two_regions("10h");
         assert!(world.passes_with(10, 1));
         world.run(1_000);
         assert!(world.passes_with(1_000, 900));
-        world.run_cut(70_000, |from, _| !is_cut || from == 1);
+        world.run_partitioned(70_000, |from, _| !is_partitioned || from == 1);
         assert!(world.nodes[1].stats().replication.swept > 0);
-        assert!(!world.passes_with(1_000, 200), "{is_cut}");
+        assert!(!world.passes_with(1_000, 200), "{is_partitioned}");
 
         world.run(3_000);
         let record = world.stores[US].get(&world.key("k", 0), wall(world.now)).expect("a record");
-        assert_eq!(record.quantity, 1_000, "{is_cut}");
+        assert_eq!(record.quota, 1_000, "{is_partitioned}");
     }
 }
 
 #[test]
-fn reading_usage_does_not_refill_a_bucket_of_another_quantity() {
-    for quantity in [10, 1_000] {
+fn reading_usage_does_not_refill_a_bucket_of_another_quota() {
+    for quota in [10, 1_000] {
         let mut world = one_region();
-        assert!(world.passes_with(quantity, quantity));
+        assert!(world.passes_with(quota, quota));
         world.used(0, "k");
         world.run(200);
-        assert!(!world.passes_with(quantity, quantity / 2), "{quantity}");
-        assert!(world.passes_with(quantity, quantity / 10), "{quantity}");
+        assert!(!world.passes_with(quota, quota / 2), "{quota}");
+        assert!(world.passes_with(quota, quota / 10), "{quota}");
     }
 }
 

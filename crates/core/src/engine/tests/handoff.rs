@@ -6,7 +6,7 @@ use crate::engine::{PendingUsage, PendingWrite};
 fn world() -> World {
     let mut world = World::tuned(POLICIES, &[EU, EU, US], |settings| {
         // Only a store with a timeout can lose a reply, so only it remembers reports without a key.
-        settings.call_max = Some(Micros::from_secs(1));
+        settings.max_call_time = Some(Micros::from_secs(1));
     });
     world.run(1_000);
     world
@@ -14,13 +14,13 @@ fn world() -> World {
 
 fn admit_without_store(world: &World, cost: u64) {
     let plan = world.try_plan(0, "k", cost, Purpose::Charge, &CheckOptions::default());
-    let CheckPlan::Send(_, ticket) = plan else { panic!("{plan:?}") };
-    assert!(world.complete(0, ticket, Err(StoreFailure::Unreachable)).allowed);
+    let CheckPlan::Send(_, pending) = plan else { panic!("{plan:?}") };
+    assert!(world.complete(0, pending, Err(StoreFailure::Unreachable)).allowed);
 }
 
 fn enqueue(world: &World, step: UpdateStep) {
-    let UpdateStep::Send(_, ticket) = step else { panic!("{step:?}") };
-    let step = world.nodes[0].handle_update(world.now, ticket, &Err(StoreFailure::Unreachable));
+    let UpdateStep::Send(_, pending) = step else { panic!("{step:?}") };
+    let step = world.nodes[0].handle_update(world.now, pending, &Err(StoreFailure::Unreachable));
     assert!(matches!(step, UpdateStep::Done(Ok(_))), "{step:?}");
 }
 

@@ -1,6 +1,6 @@
 //! Stores that lose data, and what brings it back.
-use super::{checks::refusing, *};
-use crate::store::{Counts, OperationReply, Work};
+use super::{checks::rejecting, *};
+use crate::store::{Counts, OpKind, OperationReply};
 
 /// A region without others: only its node's cache can heal its store.
 fn alone(names: &[String]) -> World {
@@ -36,7 +36,7 @@ fn siblings_heal_global_and_regional_limits_from_their_caches() {
 fn write_back_restores_the_previous_window() {
     for algorithm in ["fixed-window", "sliding-window", "token-bucket"] {
         let limit =
-            format!("quantity = 100\nscope = 'region'\nwindow = '1h'\nalgorithm = '{algorithm}'");
+            format!("quota = 100\nscope = 'region'\nwindow = '1h'\nalgorithm = '{algorithm}'");
         let mut world = World::of(&policy("", &limit), &[EU]);
         assert!(world.ask(0, "idle", 3) && world.ask(0, "active", 5));
 
@@ -57,8 +57,11 @@ fn a_spent_window_stays_spent_before_the_write_back_but_not_after_a_refund() {
     let mut world = World::of(&global(10, "eventual", "window = '1h'"), &[EU, EU]);
     assert!(world.ask(0, "k", 10));
     world.wipe(EU);
-    let refusal = world.check(0, 1);
-    assert_eq!((refusal.allowed, refusal.degraded, refusal.limits[0].used), (false, false, 10));
+    let rejection = world.check(0, 1);
+    assert_eq!(
+        (rejection.allowed, rejection.degraded, rejection.limits[0].used),
+        (false, false, 10)
+    );
     world.run(500);
     world.refund(1, 1);
     assert!(world.ask(0, "k", 1) && !world.ask(0, "k", 1));
@@ -67,7 +70,8 @@ fn a_spent_window_stays_spent_before_the_write_back_but_not_after_a_refund() {
 
 #[test]
 fn a_region_that_loses_its_store_and_its_nodes_gets_its_counts_back() {
-    let (mut world, names) = (World::new(&[EU, US]), names(1_000));
+    let mut world = World::new(&[EU, US]);
+    let names = names(1_000);
     names.iter().for_each(|name| assert!(world.ask(0, name, 3) && world.ask(1, name, 4)));
     world.run(5_000);
     world.wipe(EU);
@@ -106,15 +110,15 @@ fn a_node_writes_back_a_record_that_its_store_has_evicted() {
 fn a_late_reply_of_the_epoch_before_is_counted() {
     let mut world = World::new(&[EU, US]);
     world.run(100);
-    let (command, ticket) = world.plan(0, 10, &CheckOptions::default());
+    let (command, pending) = world.plan(0, 10, &CheckOptions::default());
     let late = world.apply(0, &command);
     world.wipe(EU);
     assert!(world.ask(0, "k", 5));
     world.run(5_000);
-    assert!(world.complete(0, ticket, late).allowed);
+    assert!(world.complete(0, pending, late).allowed);
     world.run(200);
     assert_eq!(
-        (world.used_everywhere(), world.nodes[0].healing.status().old_answers),
+        (world.used_everywhere(), world.nodes[0].healing.status().stale_replies),
         (vec![15; 2], 1)
     );
 }
@@ -150,7 +154,7 @@ fn healing_commands_are_bounded_and_paced() {
         world.nodes[0].handle_store(
             &world.policies,
             world.now,
-            call.ticket,
+            call.pending,
             Err(StoreFailure::Unreachable),
         );
     }
@@ -164,7 +168,7 @@ fn one_bad_record_keeps_no_other_out() {
     let mut world = alone(&names);
     world.wipe(EU);
     let bad = world.key("key-0", 0);
-    world.run_with(10_000, |call| refusing(bad, call));
+    world.run_with(10_000, |call| rejecting(bad, call));
     let status = world.nodes[0].healing.status();
     assert_eq!((status.running, status.left_out), (false, 1));
     assert!(names[1..].iter().all(|name| world.stored(EU, name) == 3));
@@ -179,7 +183,7 @@ fn a_record_is_given_up_only_if_it_was_sent_often() {
     for (failure, ms, healed) in [
         (StoreFailure::Timeout, 7_000, 3),
         (StoreFailure::Timeout, 20_000, 0),
-        (StoreFailure::Refused, 60_000, 3),
+        (StoreFailure::Rejected, 60_000, 3),
     ] {
         let mut world = alone(&names(1));
         world.wipe(EU);
@@ -223,16 +227,16 @@ fn strict(strict_invariants: bool) -> World {
 #[test]
 fn a_strict_repeat_on_two_servers_gets_the_first_answer() {
     let all = "[[policy]]\nname = 'all'\nkey = []\n\
-        limit = [{ name = 'all', quantity = 90, window = '1h', consistency = 'strict' }]";
+        limit = [{ name = 'all', quota = 90, window = '1h', consistency = 'strict' }]";
     let policies = format!("{}\n{all}", global(90, "strict", "window = '1h'"));
     let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
     world.run(6_000);
     let idempotency_key = Some(("once", Micros::from_secs(60)));
     for _ in 0..3 {
-        let (command, ticket) =
+        let (command, pending) =
             world.plan(0, 7, &CheckOptions { idempotency_key, ..CheckOptions::default() });
         let reply = world.apply_in_two_phases(&command);
-        let decision = world.complete(0, ticket, Ok(reply));
+        let decision = world.complete(0, pending, Ok(reply));
         assert_eq!((decision.reason, world.stored(EU, "k")), (None, 7));
     }
 }
@@ -280,15 +284,21 @@ fn a_region_that_loses_its_store_and_nodes_does_not_spend_twice() {
 fn a_write_back_that_the_store_skips_is_retried() {
     let mut world = strict(false);
     world.wipe(EU);
-    let (engine, epoch) = (&world.nodes[0], world.stores[EU].epoch());
-    engine.handle_epoch(world.now, CallerBucket::ALL, epoch);
+    let engine = &world.nodes[0];
+    let epoch = world.stores[EU].epoch();
+    engine.handle_epoch(world.now, StoreShard::ALL, epoch);
     let call = engine.poll_store(&world.policies, world.now).expect("due");
     assert!(
-        matches!(&call.request, StoreRequest::Command(command) if command.operations[0].work == Work::Merge)
+        matches!(&call.request, StoreRequest::Command(command) if command.operations[0].op_kind == OpKind::Merge)
     );
     let operations = vec![OperationReply::new(false, Counts::default())];
     let reply = StoreReply::Done { admitted: true, now: wall(world.now), epoch, operations };
-    engine.handle_store(&world.policies, world.now, call.ticket, Ok(StoreAnswer::Command(reply)));
+    engine.handle_store(
+        &world.policies,
+        world.now,
+        call.pending,
+        Ok(StoreResponse::Command(reply)),
+    );
     assert_eq!(engine.status(world.now).broken.get(&Invariant::Healed), Some(&1));
     world.run(3_000);
     assert_eq!(world.stored(EU, "k"), 30, "it was tried again");
@@ -303,7 +313,8 @@ proptest! {
         steps in prop::collection::vec((0_usize..40, 1_u64..4, 0_u8..10), 1..60),
         mut luck in any::<u32>(),
     ) {
-        let (names, mut admitted) = (names(40), [3; 40]);
+        let names = names(40);
+        let mut admitted = [3; 40];
         let mut world = alone(&names);
         for (caller, cost, what) in steps {
             match what {

@@ -2,8 +2,8 @@
 use super::*;
 use crate::{
     node_tables::{Change, ChangeKind},
-    policy::{Counting, LimitShape},
-    store::{COUNT_MAX, Counts, Entry, EpochTag},
+    policy::{Counting, LimitSpec},
+    store::{Counts, Entry, EpochTag, MAX_COUNT},
     time::Window,
     wire::{ChangeWriter, Frame, FrameHeader, Section},
 };
@@ -15,17 +15,17 @@ impl World {
             header: FrameHeader { number: u64::MAX, sent: 0, echo: None },
             sections: vec![section],
         };
-        self.nodes[0].handle_frame(self.now, self.nodes[from].session(), &frame.encode())
+        self.nodes[0].handle_frame(self.now, self.nodes[from].incarnation(), &frame.encode())
     }
 
     /// A claim about the use of `k` in the sender's region, under a limit.
     fn claim(&self, limit: usize, used: u64, refunded: u64) -> Change {
-        let shape =
-            LimitShape::of(&self.policies.policies[0].limits[limit], false).expect("it has counts");
-        let window_id = shape.window.id_at(START);
+        let spec =
+            LimitSpec::of(&self.policies.policies[0].limits[limit], false).expect("it has counts");
+        let window_id = spec.window.id_at(START);
         let entry =
-            Entry::new(RegionNumber::OWN, EpochTag(7), window_id, Counts { used, refunded });
-        Change::copy(self.key("k", limit).caller, shape, window_id, &[entry].into_iter().collect())
+            Entry::new(RegionNumber::LOCAL, EpochTag(7), window_id, Counts { used, refunded });
+        Change::copy(self.key("k", limit).caller, spec, window_id, &[entry].into_iter().collect())
     }
 
     /// A node sends a change to the first node, for the store of the region `to`.
@@ -55,7 +55,7 @@ fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
     for (to, used, refunded, reason) in [
         (AP, 1, 0, Misdirected),
         (US, 1, 0, Misdirected),
-        (EU, COUNT_MAX + 1, 0, Unsound),
+        (EU, MAX_COUNT + 1, 0, Unsound),
         (EU, 1 << 62, 0, Unsound),
         (EU, 1, 2, Unsound),
     ] {
@@ -64,14 +64,20 @@ fn a_peer_that_reports_impossible_values_again_and_again_is_quarantined() {
     }
     let notice = world.nodes[0].poll_quarantine().expect("five are too many");
     assert_eq!(
-        (&notice.session, notice.reason, notice.time),
-        (world.nodes[1].session(), Unsound, Micros::from_secs(30))
+        (&notice.incarnation, notice.reason, notice.time),
+        (world.nodes[1].incarnation(), Unsound, Micros::from_secs(30))
     );
     // Frames under way add nothing to it, and a new session does not end it.
-    (0..100).for_each(|_| world.nodes[0].handle_unreadable(world.now, &notice.session));
+    (0..100).for_each(|_| world.nodes[0].handle_unreadable(world.now, &notice.incarnation));
     assert_eq!(world.send(1, EU, &world.claim(0, 100, 0)), Err(Quarantined));
-    assert_eq!(world.nodes[0].handle_connected(world.now, &session(US, 1, 2)), Err(Quarantined));
-    assert_eq!(world.nodes[0].status(world.now).quarantined, [(notice.session.id, notice.time)]);
+    assert_eq!(
+        world.nodes[0].handle_connected(world.now, &incarnation(US, 1, 2)),
+        Err(Quarantined)
+    );
+    assert_eq!(
+        world.nodes[0].status(world.now).quarantined,
+        [(notice.incarnation.id, notice.time)]
+    );
     world.now += notice.time;
     world.connect(0, 1);
     assert_eq!(world.send(1, EU, &world.claim(0, 30, 0)), Ok(()));
@@ -89,7 +95,7 @@ fn nonsense_is_an_offence_and_a_wrong_clock_is_none() {
     }
     world.run(10);
     assert!(world.nodes[0].poll_quarantine().is_none() && world.stores[EU].is_empty());
-    (0..5).for_each(|_| world.nodes[0].handle_unreadable(world.now, world.nodes[1].session()));
+    (0..5).for_each(|_| world.nodes[0].handle_unreadable(world.now, world.nodes[1].incarnation()));
     assert!(world.nodes[0].poll_quarantine().is_some());
 }
 
@@ -103,10 +109,11 @@ fn a_frame_of_a_session_that_is_not_connected_is_rejected() {
 fn a_peer_cannot_change_a_regional_limit_or_a_limit_of_another_shape() {
     let mut world = world();
     assert!(world.ask(0, "k", 10));
-    let (mut short, mut bucket) = (world.claim(0, 5, 0), world.claim(0, 5, 0));
-    short.shape.window = Window::new(Micros::from_secs(2)).expect("in range");
-    (short.window_id, bucket.shape.counting) =
-        (short.shape.window.id_at(START + Micros(world.now.0)), Counting::Bucket { burst: 1 });
+    let mut short = world.claim(0, 5, 0);
+    let mut bucket = world.claim(0, 5, 0);
+    short.spec.window = Window::new(Micros::from_secs(2)).expect("in range");
+    (short.window_id, bucket.spec.counting) =
+        (short.spec.window.id_at(START + Micros(world.now.0)), Counting::Bucket { burst: 1 });
     for change in [world.claim(1, 50, 0), short, bucket] {
         assert_eq!(world.send(1, EU, &change), Ok(()));
     }
@@ -121,7 +128,7 @@ fn a_peer_cannot_change_a_regional_limit_or_a_limit_of_another_shape() {
 fn a_peers_refund_of_its_own_use_frees_no_other_use() {
     let mut world = world();
     assert!(world.ask(0, "k", 50));
-    assert_eq!(world.send(1, EU, &world.claim(0, COUNT_MAX, COUNT_MAX)), Ok(()));
+    assert_eq!(world.send(1, EU, &world.claim(0, MAX_COUNT, MAX_COUNT)), Ok(()));
     world.run(10);
     assert_eq!(world.used(0, "k"), 50);
 }
@@ -144,7 +151,7 @@ fn a_peer_cannot_refund_more_of_the_receivers_use_than_it_claims() {
 }
 
 fn number() -> impl Strategy<Value = u64> {
-    prop_oneof![0..3_u64, 0..1_000_u64, 0..=COUNT_MAX, Just(COUNT_MAX)]
+    prop_oneof![0..3_u64, 0..1_000_u64, 0..=MAX_COUNT, Just(MAX_COUNT)]
 }
 
 proptest! {
@@ -159,21 +166,21 @@ proptest! {
         let policies = global(100, consistency, &format!("window = '1s'\nalgorithm = '{algorithm}'"));
         let mut world = World::tuned(&policies, &[EU, US], |settings| settings.regions = sharing(2));
         world.run(1_500);
-        for ([used, refunded, refused, at, given, quantity, burst, drains], region, window, is_fresh) in claims {
-            let mut shape = world.nodes[0].node.shape_of(&world.policies.policies[0].limits[0]).expect("it has counts");
-            shape.quantity = quantity;
-            if let Counting::Bucket { burst: claimed } = &mut shape.counting {
+        for ([used, refunded, denied, at, given, quota, burst, drains], region, window, is_fresh) in claims {
+            let mut spec = world.nodes[0].node.spec_of(&world.policies.policies[0].limits[0]).expect("it has counts");
+            spec.quota = quota;
+            if let Counting::Bucket { burst: claimed } = &mut spec.counting {
                 *claimed = burst;
             }
-            let window_id = WindowId(shape.window.id_at(START + Micros(world.now.0)).0 + window - 1);
+            let window_id = WindowId(spec.window.id_at(START + Micros(world.now.0)).0 + window - 1);
             let epoch = [EpochTag::NONE, EpochTag::of(StoreEpoch(1))][usize::from(is_fresh)];
             let counted = Entry::new(region_number(region), epoch, window_id, Counts { used, refunded: refunded.min(used) });
-            let entry = Entry { refused, at: ClusterTime(at), ..counted };
+            let entry = Entry { denied, at: ClusterTime(at), ..counted };
             let transfer = Entry::transfer(entry.region, epoch, region_number((region + 1) % 3), window_id, given);
             let change = Change {
                 kind: if is_fresh { ChangeKind::Fresh } else { ChangeKind::Copy },
                 empty_at: START + Micros(drains),
-                ..Change::copy(world.key("k", 0).caller, shape, window_id, &[entry, transfer].into_iter().collect())
+                ..Change::copy(world.key("k", 0).caller, spec, window_id, &[entry, transfer].into_iter().collect())
             };
             let is_ahead = (region, window) == (EU, 2) && !change.entries.is_empty();
             prop_assert_eq!(world.send(1, EU, &change), if is_ahead { Err(FrameError::WindowAhead) } else { Ok(()) });

@@ -19,7 +19,8 @@ fn idle() -> World {
 
 #[test]
 fn an_idle_node_wakes_four_times_a_second_and_keeps_its_heartbeat() {
-    let (mut world, mut wakes) = (idle(), 0);
+    let mut world = idle();
+    let mut wakes = 0;
     for _ in 0..500 {
         wakes += world.count_wakes(10);
         let staleness = world.nodes[0].peers.stalest.age(world.now).expect("all have met");

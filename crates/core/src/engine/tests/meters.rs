@@ -4,10 +4,7 @@ use super::*;
 
 /// One node, whose limit has these lines: 10 in ten seconds.
 fn world(lines: &str) -> World {
-    World::of(
-        &policy("", &format!("quantity = 10\nwindow = '10s'\nscope = 'region'\n{lines}")),
-        &[EU],
-    )
+    World::of(&policy("", &format!("quota = 10\nwindow = '10s'\nscope = 'region'\n{lines}")), &[EU])
 }
 
 const ALGORITHMS: [&str; 4] = ["sliding-window", "sliding-log", "token-bucket", "leaky-bucket"];
@@ -19,9 +16,9 @@ fn each(test: impl Fn(&str, World)) {
 }
 
 impl World {
-    /// How many of `asked` requests pass; `answers`: whether the store does.
-    fn passing(&mut self, asked: u64, answers: bool) -> u64 {
-        self.down = (!answers).then_some(EU);
+    /// How many of `asked` requests pass; `responses`: whether the store does.
+    fn passing(&mut self, asked: u64, responses: bool) -> u64 {
+        self.down = (!responses).then_some(EU);
         (0..asked).filter(|_| self.ask(0, "k", 1)).count() as u64
     }
 
@@ -115,9 +112,9 @@ fn a_cost_above_a_nodes_share_waits_for_the_store() {
     let mut world = world("algorithm = \"token-bucket\"");
     world.nodes[0].peers.view.with(|views| views.live_nodes = 3);
     world.down = Some(EU);
-    let refused = world.check(0, 5).limits.remove(0);
+    let denied = world.check(0, 5).limits.remove(0);
     assert_eq!(
-        (refused.allowed, refused.remaining, refused.retry_after),
+        (denied.allowed, denied.remaining, denied.retry_after),
         (false, 3, Some(Micros::from_secs(1)))
     );
     assert!(world.check(0, 4).allowed, "a third of 10, rounded up");
@@ -133,9 +130,9 @@ fn a_bucket_states_without_the_store_when_the_next_request_passes() {
     }
     // Another window begins meanwhile, and the bucket is as empty as it was.
     for _ in 0..15 {
-        let refused = ask(&mut world);
-        assert_eq!((refused.allowed, refused.remaining), (false, 0));
-        assert_eq!(refused.retry_after, Some(Micros::from_secs(1)));
+        let denied = ask(&mut world);
+        assert_eq!((denied.allowed, denied.remaining), (false, 0));
+        assert_eq!(denied.retry_after, Some(Micros::from_secs(1)));
         world.run(990);
         assert!(!ask(&mut world).allowed);
         world.run(10);
@@ -144,23 +141,23 @@ fn a_bucket_states_without_the_store_when_the_next_request_passes() {
 }
 
 #[test]
-fn a_smaller_quantity_after_a_reload_makes_no_caller_wait_for_the_larger_one_to_drain() {
+fn a_smaller_quota_after_a_reload_makes_no_caller_wait_for_the_larger_one_to_drain() {
     // The longest wait for a unit of a limit of 50, after 995 of 1,000 were used, as the algorithm guarantees.
-    let buckets = Micros::from_millis(1_200);
-    let waits = [Micros::from_secs(120), Micros::from_secs(60), buckets, buckets, buckets];
+    let store_shards = Micros::from_millis(1_200);
+    let waits =
+        [Micros::from_secs(120), Micros::from_secs(60), store_shards, store_shards, store_shards];
     let shaper = "leaky-bucket\"\nshaper = true #";
     for (algorithm, longest) in ALGORITHMS.into_iter().chain([shaper]).zip(waits) {
         let lines = format!("algorithm = \"{algorithm}\"");
         let mut world = world(&lines);
-        let of = |quantity: u64| {
-            parse(&policy("", &format!("quantity = {quantity}\nwindow = '1m'\n{lines}")))
-        };
+        let of =
+            |quota: u64| parse(&policy("", &format!("quota = {quota}\nwindow = '1m'\n{lines}")));
         world.policies = of(1_000);
         assert!(world.ask(0, "k", 995), "{algorithm}");
         world.policies = of(50);
-        let refused = world.check(0, 1);
-        let wait = refused.limits[0].retry_after.expect("it may pass later");
-        assert!(!refused.allowed && wait <= longest, "{algorithm}: {wait:?}");
+        let denied = world.check(0, 1);
+        let wait = denied.limits[0].retry_after.expect("it may pass later");
+        assert!(!denied.allowed && wait <= longest, "{algorithm}: {wait:?}");
         world.now += wait;
         assert!(world.ask(0, "k", 1), "{algorithm} after {wait:?}");
     }

@@ -8,7 +8,7 @@ use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use super::*;
 use crate::{
     check::{
-        CheckOptions, CheckSubject, CheckTicket, Decision, Purpose, Reason, Reservation,
+        CheckOptions, CheckSubject, Decision, PendingCheck, Purpose, Reason, Reservation,
         ReservationTerms,
     },
     clock::HybridClock,
@@ -19,7 +19,7 @@ use crate::{
     policy::PolicySet,
     region_weights::{RegionWeights, Regions},
     store::{
-        CallerBucket, HoldId, RecordTable, Records, StoreCommand, StoreReply, TwoPhaseCommit,
+        HoldId, RecordTable, Records, StoreCommand, StoreReply, StoreShard, TwoPhaseCommit,
         TwoPhaseStep,
     },
     time::{IDLE_TICK, Micros, WindowId},
@@ -29,11 +29,11 @@ use crate::{
 mod anchor;
 mod audit;
 mod bans;
-mod buckets;
 mod calendar;
 mod checks;
 mod credits;
 mod customers;
+mod denials;
 mod early_answer;
 mod global_buckets;
 mod handoff;
@@ -44,10 +44,10 @@ mod meters;
 mod quiet;
 mod recovery;
 mod refund;
-mod refusals;
 mod replicate;
 mod reserve;
 mod reset;
+mod store_shards;
 mod strict;
 mod transfers;
 mod units;
@@ -60,13 +60,13 @@ name = "api"
 key = ["api_key"]
 [[policy.limit]]
 name = "hourly"
-quantity = 100
+quota = 100
 window = "1h"
 scope = "global"
 consistency = "eventual"
 [[policy.limit]]
 name = "burst"
-quantity = 50
+quota = 50
 window = "1m"
 scope = "region"
 "#;
@@ -98,15 +98,15 @@ fn policy(settings: &str, limit: &str) -> String {
 }
 
 /// A policy with one global limit. `lines` has at least its window.
-fn global(quantity: u64, consistency: &str, lines: &str) -> String {
+fn global(quota: u64, consistency: &str, lines: &str) -> String {
     policy(
         "",
-        &format!("quantity = {quantity}\nscope = 'global'\nconsistency = '{consistency}'\n{lines}"),
+        &format!("quota = {quota}\nscope = 'global'\nconsistency = '{consistency}'\n{lines}"),
     )
 }
 
-fn session(region: usize, node: usize, boot: u64) -> Session {
-    Session {
+fn incarnation(region: usize, node: usize, boot: u64) -> Incarnation {
+    Incarnation {
         id: NodeId::new(REGIONS[region], &format!("n-{node}")).expect("names"),
         boot: Boot(boot),
     }
@@ -127,7 +127,7 @@ fn wall(now: MonoTime) -> StoreTime {
 }
 
 fn engine(settings: EngineSettings, now: MonoTime) -> Engine<OneThread> {
-    let seed = settings.session.fingerprint();
+    let seed = settings.incarnation.fingerprint();
     let random = Box::new(Xoshiro256PlusPlus::seed_from_u64(seed));
     Engine::new(settings, now, ClusterTime(wall(now).0), random).expect("valid settings")
 }
@@ -163,27 +163,27 @@ const FATES: [Fate; 4] = [
 ];
 
 impl Fate {
-    fn of<T>(self, carry_out: impl FnOnce() -> T) -> Result<T, StoreFailure> {
+    fn of<T>(self, execute: impl FnOnce() -> T) -> Result<T, StoreFailure> {
         match self {
-            Self::Done => Ok(carry_out()),
-            Self::ReplyLost => Err((carry_out(), StoreFailure::Timeout).1),
+            Self::Done => Ok(execute()),
+            Self::ReplyLost => Err((execute(), StoreFailure::Timeout).1),
             Self::Failed(failure) => Err(failure),
         }
     }
 }
 
 /// A store's answer to a background call.
-pub(super) fn answer(
+pub(super) fn respond(
     store: &mut RecordTable,
     request: &StoreRequest,
     now: StoreTime,
-) -> StoreAnswer {
+) -> StoreResponse {
     match request {
         StoreRequest::Command(command) => {
-            StoreAnswer::Command(store.apply(command, now).expect("room"))
+            StoreResponse::Command(store.apply(command, now).expect("room"))
         }
-        StoreRequest::Shard(_, call) => StoreAnswer::Shard(store.call_shard(call, now)),
-        StoreRequest::Page(page) => StoreAnswer::Page(store.read_page(*page, now)),
+        StoreRequest::Shard(_, call) => StoreResponse::Shard(store.call_shard(call, now)),
+        StoreRequest::Page(page) => StoreResponse::Page(store.read_page(*page, now)),
     }
 }
 
@@ -207,7 +207,7 @@ struct World {
     timers: Vec<Timers>,
     stores: [RecordTable; 3],
     /// The state of each region's shards after the first. Their records are in `stores`.
-    shards: BTreeMap<(usize, CallerBucket), RecordTable>,
+    shards: BTreeMap<(usize, StoreShard), RecordTable>,
     /// The region whose store is unreachable.
     down: Option<usize>,
     /// The node that is killed, until it is restarted.
@@ -233,7 +233,7 @@ impl World {
     fn unconnected(policies: &str, homes: &[usize], tune: impl Fn(&mut EngineSettings)) -> Self {
         let node = |(at, region): (usize, &usize)| {
             let mut settings =
-                EngineSettings { shards: 4, ..EngineSettings::new(session(*region, at, 1)) };
+                EngineSettings { shards: 4, ..EngineSettings::new(incarnation(*region, at, 1)) };
             tune(&mut settings);
             engine(settings, MonoTime(0))
         };
@@ -254,13 +254,13 @@ impl World {
 
     fn connect(&self, a: usize, b: usize) {
         for (to, of) in [(a, b), (b, a)] {
-            self.nodes[to].handle_connected(self.now, self.nodes[of].session()).expect("taken");
+            self.nodes[to].handle_connected(self.now, self.nodes[of].incarnation()).expect("taken");
         }
     }
 
     fn disconnect(&self, a: usize, b: usize) {
         for (to, of) in [(a, b), (b, a)] {
-            self.nodes[to].handle_disconnected(self.now, self.nodes[of].session());
+            self.nodes[to].handle_disconnected(self.now, self.nodes[of].incarnation());
         }
     }
 
@@ -277,7 +277,7 @@ impl World {
     fn restart_with(&mut self, at: usize, tune: impl Fn(&mut EngineSettings)) {
         self.kill(at);
         let mut settings = self.nodes[at].node.settings.clone();
-        settings.session.boot.0 += 1;
+        settings.incarnation.boot.0 += 1;
         tune(&mut settings);
         (self.nodes[at], self.timers[at], self.dead) =
             (engine(settings, self.now), Timers::default(), None);
@@ -301,11 +301,11 @@ impl World {
     // -- time
 
     fn run(&mut self, ms: u64) {
-        self.run_cut(ms, |_, _| true);
+        self.run_partitioned(ms, |_, _| true);
     }
 
     /// Lets time pass. `arrives` decides for each frame, by its sender and its receiver.
-    fn run_cut(&mut self, ms: u64, mut arrives: impl FnMut(usize, usize) -> bool) {
+    fn run_partitioned(&mut self, ms: u64, mut arrives: impl FnMut(usize, usize) -> bool) {
         (0..ms / 10).for_each(|_| self.step(10, &mut arrives, &mut |_| Fate::Done));
     }
 
@@ -321,7 +321,8 @@ impl World {
         fate: &mut dyn FnMut(&StoreCall) -> Fate,
     ) {
         self.now += Micros::from_millis(ms);
-        let (now, dead) = (self.now, self.dead);
+        let now = self.now;
+        let dead = self.dead;
         for at in (0..self.nodes.len()).filter(|at| dead != Some(*at)) {
             self.call_store(at, fate);
             let engine = &self.nodes[at];
@@ -330,9 +331,9 @@ impl World {
             }
             engine.handle_timeout(now);
             while let Some((to, bytes)) = engine.poll_frame(now) {
-                let to = self.nodes.iter().position(|peer| *peer.session() == to);
+                let to = self.nodes.iter().position(|peer| *peer.incarnation() == to);
                 if let Some(to) = to.filter(|to| arrives(at, *to)) {
-                    let _ = self.nodes[to].handle_frame(now, engine.session(), &bytes);
+                    let _ = self.nodes[to].handle_frame(now, engine.incarnation(), &bytes);
                     self.timers[to].frames = self.nodes[to].next_deadline(now);
                 }
             }
@@ -343,13 +344,15 @@ impl World {
 
     /// Probes a node's store, and makes the background calls that are due.
     fn call_store(&mut self, at: usize, fate: &mut dyn FnMut(&StoreCall) -> Fate) {
-        let (now, engine, timers) = (self.now, &self.nodes[at], &mut self.timers[at]);
-        let (store, is_down) =
-            (&mut self.stores[self.homes[at]], self.down == Some(self.homes[at]));
+        let now = self.now;
+        let engine = &self.nodes[at];
+        let timers = &mut self.timers[at];
+        let store = &mut self.stores[self.homes[at]];
+        let is_down = self.down == Some(self.homes[at]);
         if is_down {
             engine.drop_received();
         } else if timers.probe <= now {
-            engine.handle_epoch(now, CallerBucket::ALL, store.epoch());
+            engine.handle_epoch(now, StoreShard::ALL, store.epoch());
             engine.handle_store_clock(now, now, wall(now));
             timers.probe = now.next_tick(IDLE_TICK);
         }
@@ -358,13 +361,14 @@ impl World {
                 let fate =
                     if is_down { Fate::Failed(StoreFailure::Unreachable) } else { fate(&call) };
                 let store = match call.request {
-                    StoreRequest::Shard(bucket, _) if bucket != CallerBucket::ALL => {
-                        self.shards.entry((self.homes[at], bucket)).or_insert_with(|| store.clone())
-                    }
+                    StoreRequest::Shard(store_shard, _) if store_shard != StoreShard::ALL => self
+                        .shards
+                        .entry((self.homes[at], store_shard))
+                        .or_insert_with(|| store.clone()),
                     _ => &mut *store,
                 };
-                let result = fate.of(|| answer(store, &call.request, wall(now)));
-                engine.handle_store(&self.policies, now, call.ticket, result);
+                let result = fate.of(|| respond(store, &call.request, wall(now)));
+                engine.handle_store(&self.policies, now, call.pending, result);
             }
             timers.store = engine.next_store(now);
         }
@@ -392,9 +396,9 @@ impl World {
         at: usize,
         cost: u64,
         options: &CheckOptions<'_>,
-    ) -> (StoreCommand, CheckTicket) {
+    ) -> (StoreCommand, PendingCheck) {
         match self.try_plan(at, "k", cost, Purpose::Charge, options) {
-            CheckPlan::Send(command, ticket) => (command, ticket),
+            CheckPlan::Send(command, pending) => (command, pending),
             other => panic!("{other:?}"),
         }
     }
@@ -443,8 +447,8 @@ impl World {
         }
     }
 
-    fn complete(&self, at: usize, ticket: CheckTicket, result: StoreResult) -> Decision {
-        match self.nodes[at].complete(self.now, ticket, result) {
+    fn complete(&self, at: usize, pending: PendingCheck, result: StoreResult) -> Decision {
+        match self.nodes[at].complete(self.now, pending, result) {
             Completion::Decided(decision) => decision,
             other => panic!("{other:?}"),
         }
@@ -452,9 +456,9 @@ impl World {
 
     fn decide(&mut self, at: usize, plan: CheckPlan) -> Decision {
         match plan {
-            CheckPlan::Send(command, ticket) => {
+            CheckPlan::Send(command, pending) => {
                 let result = self.apply(at, &command);
-                match self.nodes[at].complete(self.now, ticket, result) {
+                match self.nodes[at].complete(self.now, pending, result) {
                     Completion::Decided(decision) => decision,
                     Completion::Retry(again, same) => self.decide(at, CheckPlan::Send(again, same)),
                     Completion::IdempotencyMismatch => panic!("the key was used before"),
@@ -510,7 +514,7 @@ impl World {
 
     fn reserving(&self, at: usize) -> CheckOptions<'static> {
         let terms =
-            ReservationTerms { id: self.nodes[at].hold_id(), lasts: TTL, charge_on_expiry: false };
+            ReservationTerms { id: self.nodes[at].hold_id(), ttl: TTL, charge_on_expiry: false };
         CheckOptions { reserve: Some(terms), ..CheckOptions::default() }
     }
 
@@ -527,7 +531,7 @@ impl World {
     ) -> Result<u64, UpdateError> {
         let first =
             self.nodes[at].settle(&self.policies, self.now, reservation.clone(), keep, true);
-        self.run_update(at, first).map(|answer| answer.charged)
+        self.run_update(at, first).map(|response| response.charged)
     }
 
     fn report(&self, at: usize, cost: u64, options: &CheckOptions<'_>) -> UpdateStep {
@@ -538,11 +542,11 @@ impl World {
     fn run_update(&mut self, at: usize, mut step: UpdateStep) -> Result<Settlement, UpdateError> {
         loop {
             match step {
-                UpdateStep::Send(command, ticket) => {
+                UpdateStep::Send(command, pending) => {
                     let result = self.apply(at, &command);
-                    step = self.nodes[at].handle_update(self.now, ticket, &result);
+                    step = self.nodes[at].handle_update(self.now, pending, &result);
                 }
-                UpdateStep::Done(answer) => return answer.map(|answer| *answer),
+                UpdateStep::Done(response) => return response.map(|response| *response),
             }
         }
     }
@@ -555,9 +559,9 @@ impl World {
         window_id: WindowId,
         name: Option<&str>,
     ) -> Option<CallerRefundResult> {
-        let (subject, name) =
-            (CheckSubject { attributes: &[("api_key", "k")], cost }, name.map(|name| (name, KEPT)));
-        let (command, ticket) = self.nodes[at].plan_caller_refund(
+        let subject = CheckSubject { attributes: &[("api_key", "k")], cost };
+        let name = name.map(|name| (name, KEPT));
+        let (command, pending) = self.nodes[at].plan_caller_refund(
             &self.policies,
             &SECRET,
             self.now,
@@ -566,7 +570,7 @@ impl World {
             &CheckOptions { idempotency_key: name, ..CheckOptions::default() },
         )?;
         let result = self.apply(at, &command);
-        Some(self.nodes[at].handle_caller_refund(self.now, ticket, &result))
+        Some(self.nodes[at].handle_caller_refund(self.now, pending, &result))
     }
 
     /// Refunds a cost of `k` in the present window of the first limit.

@@ -11,7 +11,7 @@ const LOAD: &str = "
 [[policy]]
 name = 'load'
 key = ['api_key']
-limit = [{ name = 'l', quantity = 100000, window = '1h', scope = 'global' }]
+limit = [{ name = 'l', quota = 100000, window = '1h', scope = 'global' }]
 ";
 
 fn hourly() -> String {
@@ -67,7 +67,7 @@ fn light_load_and_single_bursts_are_replicated_exactly() {
 
 #[test]
 fn usage_is_held_back_up_to_the_threshold() {
-    let overridden = "[[policy.override]]\nmatch = { api_key = 'k' }\nquantity = { l = 10 }";
+    let overridden = "[[policy.override]]\nmatch = { api_key = 'k' }\nquota = { l = 10 }";
     for (policies, threshold) in [
         (hourly(), 20),
         (hourly() + overridden, 2),
@@ -93,7 +93,7 @@ fn exempt_limits_are_always_replicated() {
         global(100, "eventual", "window = '61m'"),
         global(100, "eventual", "window = '1h'\nnotify = ['80%']"),
         global(100, "strict", "window = '1h'"),
-        policy("show = ['api_key']", "quantity = 100\nwindow = '1h'\nscope = 'global'"),
+        policy("labels = ['api_key']", "quota = 100\nwindow = '1h'\nscope = 'global'"),
     ] {
         assert_eq!(World::busy(&policies).charge_and_replicate(BUSY, 1), 1, "{policies}");
     }
@@ -165,7 +165,7 @@ fn a_write_back_restores_held_usage_without_replicating_it() {
 
 #[test]
 fn anti_entropy_skips_quiet_callers_until_no_sibling_is_busy() {
-    let overridden = "[[policy.override]]\nmatch = { api_key = 'small' }\nquantity = { l = 10 }";
+    let overridden = "[[policy.override]]\nmatch = { api_key = 'small' }\nquota = { l = 10 }";
     let mut world = World::busy(&(hourly() + overridden));
     assert!(world.ask(BUSY, "k", 5) && world.ask(BUSY, "small", 5));
     world.run(300);

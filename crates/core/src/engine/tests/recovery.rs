@@ -1,7 +1,7 @@
 //! Recovery of `strict` limits after a store has lost data, and the weights that it has to relearn.
 
 use super::*;
-use crate::{ids::ConfigEpoch, store::BUCKETS};
+use crate::{ids::ConfigEpoch, store::STORE_SHARDS};
 
 const QUOTA: u64 = 90;
 const SHARE: u64 = QUOTA / 3;
@@ -47,7 +47,7 @@ fn lose_eu(world: &mut World) {
 #[track_caller]
 fn await_recovery(world: &mut World, max_ms: u64, mut arrives: impl FnMut(usize, usize) -> bool) {
     let has_finished = (0..max_ms / 10).any(|_| {
-        world.run_cut(10, &mut arrives);
+        world.run_partitioned(10, &mut arrives);
         world.stores[EU].shard_state().recovery.is_none()
     });
     assert!(has_finished, "{:?}", status(world, 0));
@@ -133,8 +133,8 @@ fn failover_needs_no_other_region_if_all_nodes_survive() {
     assert!(world.ask(1, "k", 4));
     world.fail_over(EU, replica);
 
-    world.run_cut(1_000, |_, _| false);
-    assert_eq!(status(&world, 0).awaited_nodes, [world.nodes[1].session().id.clone()]);
+    world.run_partitioned(1_000, |_, _| false);
+    assert_eq!(status(&world, 0).awaited_nodes, [world.nodes[1].incarnation().id.clone()]);
     await_recovery(&mut world, 1_500, isolate_eu);
     assert_eq!(drain(&mut world, 0), SHARE - 5);
 }
@@ -148,7 +148,7 @@ fn failover_waits_for_other_regions_if_caches_may_have_gaps() {
         |world| world.run(61_000),
     ];
     for cause in causes {
-        let mut world = cluster_with("window = '1h'", |settings| settings.cached_max = 16);
+        let mut world = cluster_with("window = '1h'", |settings| settings.max_cached = 16);
         assert!(world.ask(0, "k", 1));
         let replica = world.stores[EU].clone();
         assert!(world.ask(1, "k", 2));
@@ -156,7 +156,7 @@ fn failover_waits_for_other_regions_if_caches_may_have_gaps() {
         cause(&mut world);
         world.fail_over(EU, replica);
 
-        world.run_cut(4_000, isolate_eu);
+        world.run_partitioned(4_000, isolate_eu);
         assert_eq!(status(&world, 0).recovering, 1);
         await_recovery(&mut world, 4_000, |_, _| true);
         assert_eq!(world.stored(EU, "k"), 3);
@@ -170,9 +170,9 @@ fn partitioned_region_serves_after_the_timeout_and_adds_up_usage_later() {
     world.run(200);
     lose_eu(&mut world);
 
-    world.run_cut(24_900, isolate_eu);
+    world.run_partitioned(24_900, isolate_eu);
     assert_eq!(drain(&mut world, 0), 0);
-    world.run_cut(300, isolate_eu);
+    world.run_partitioned(300, isolate_eu);
     assert_eq!(drain(&mut world, 0), SHARE);
     let RecoveryStatus { incomplete, timeouts, awaited_regions, .. } = status(&world, 0);
     assert_eq!((incomplete, timeouts, awaited_regions.len()), (1, 1, 2));
@@ -278,12 +278,12 @@ fn regions_that_recover_together_write_back_before_they_serve_resyncs() {
 
 #[test]
 fn unreachable_shard_delays_no_other() {
-    let mut world = cluster_with("window = '1h'", |settings| settings.buckets = BUCKETS);
+    let mut world = cluster_with("window = '1h'", |settings| settings.store_shards = STORE_SHARDS);
     lose_eu(&mut world);
     world.run(100);
     let epoch = world.stores[EU].epoch();
     world.run_with(2_000, |call| match &call.request {
-        StoreRequest::Shard(CallerBucket(7), call) if call.epoch == epoch => {
+        StoreRequest::Shard(StoreShard(7), call) if call.epoch == epoch => {
             Fate::Failed(StoreFailure::Unreachable)
         }
         _ => Fate::Done,
@@ -335,7 +335,7 @@ fn starting_node_ignores_the_weights_in_its_file() {
     restart_eu_with(&mut world, &[8, 1, 1]);
     assert_eq!(drain(&mut world, 0), 0);
 
-    world.run_cut(10, isolate_eu);
+    world.run_partitioned(10, isolate_eu);
     assert_eq!(drain(&mut world, 0), SHARE);
 }
 
@@ -356,7 +356,7 @@ fn real_weights_replace_the_fallback_when_the_partition_heals() {
     let mut world = cluster();
     world.wipe(EU);
     restart_eu_with(&mut world, &[8, 1, 1]);
-    world.run_cut(26_000, isolate_eu);
+    world.run_partitioned(26_000, isolate_eu);
     assert!(world.ask(0, "other", 72));
 
     await_recovery(&mut world, 5_000, |_, _| true);

@@ -10,7 +10,7 @@ fn world() -> World {
 }
 
 /// Plans a refund of `k` at the first node, and does not send it.
-fn plan_refund(world: &World, cost: u64) -> (StoreCommand, CallerRefundTicket) {
+fn plan_refund(world: &World, cost: u64) -> (StoreCommand, PendingCallerRefund) {
     let subject = CheckSubject { attributes: &[("api_key", "k")], cost };
     let planned = world.nodes[0].plan_caller_refund(
         &world.policies,
@@ -84,9 +84,9 @@ fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
         let mut world = world();
         assert!(world.ask(0, "k", 50));
         world.run(5_000);
-        let (command, ticket) = plan_refund(&world, 10);
+        let (command, pending) = plan_refund(&world, 10);
         let result = fate.of(|| world.apply(0, &command)).flatten();
-        assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &result), NoReply);
+        assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &result), NoReply);
         world.run(1_000);
         assert_eq!(world.used_everywhere(), [used; 3]);
     }
@@ -96,30 +96,32 @@ fn a_refund_without_a_reply_reaches_other_regions_if_the_store_has_made_it() {
 fn a_refund_that_reaches_the_store_too_late_can_be_retried() {
     let timeout = Micros::from_millis(30);
     let policies = global(100, "eventual", "window = '1h'");
-    let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
+    let mut world =
+        World::tuned(&policies, &[EU], |settings| settings.max_call_time = Some(timeout));
     assert!(world.ask(0, "k", 50));
-    let (command, ticket) = plan_refund(&world, 10);
+    let (command, pending) = plan_refund(&world, 10);
     world.run(1_000);
     let result = world.apply(0, &command);
-    assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &result), NoReply);
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &result), NoReply);
     assert_eq!((world.refund(0, 10), world.used(0, "k")), (Charged(0), 40));
 }
 
 #[test]
 fn a_refund_that_only_one_server_has_made_in_time_can_be_retried() {
-    let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quantity = 100, window = '1h' }]";
+    let all = "[[policy]]\nname = 'all'\nkey = []\nlimit = [{ name = 'all', quota = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
     let timeout = Micros::from_millis(30);
-    let mut world = World::tuned(&policies, &[EU], |settings| settings.call_max = Some(timeout));
+    let mut world =
+        World::tuned(&policies, &[EU], |settings| settings.max_call_time = Some(timeout));
     assert!(world.ask(0, "k", 50));
-    let (mut command, ticket) = plan_refund(&world, 10);
+    let (mut command, pending) = plan_refund(&world, 10);
     command.idempotency = Some(Idempotency::new(RequestId([1, 2]), Micros::from_secs(60)));
     let TwoPhaseStep::Send(_, part) = world.two_phase(&command).begin() else { panic!() };
     world.apply(0, &part).expect("a reply");
     // The second server's call times out, and the node sends the whole command again.
     world.run(1_000);
     let reply = world.apply_in_two_phases(&command);
-    assert_eq!(world.nodes[0].handle_caller_refund(world.now, ticket, &Ok(reply)), NoReply);
+    assert_eq!(world.nodes[0].handle_caller_refund(world.now, pending, &Ok(reply)), NoReply);
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Changes between regions: outboxes, relays, read repair and the sweep.
-use super::{checks::refusing, *};
-use crate::store::{BUCKETS, TwoPhaseStep};
+use super::{checks::rejecting, *};
+use crate::store::{STORE_SHARDS, TwoPhaseStep};
 
 /// Nodes in these regions, whose first sweeps are over. So the next slow one begins in most of a minute.
 fn swept(homes: &[usize], tune: impl Fn(&mut EngineSettings)) -> World {
     let mut world = World::tuned(&global(100, "eventual", "window = '1h'"), homes, tune);
     world.run(5_000);
-    assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
+    assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_anti_entropy));
     world
 }
 
@@ -43,7 +43,8 @@ fn a_sliding_window_weighs_what_all_regions_used_in_the_window_before() {
 
 #[test]
 fn a_change_crosses_to_each_region_once_however_many_nodes_they_have() {
-    let (mut world, names) = (swept(&[EU, EU, EU, US, US, US, AP], |_| {}), names(3_000));
+    let mut world = swept(&[EU, EU, EU, US, US, US, AP], |_| {});
+    let names = names(3_000);
     let bytes = |world: &World| {
         world.nodes[0].peers(world.now).iter().map(|peer| peer.sent.bytes).sum::<u64>()
     };
@@ -72,7 +73,7 @@ fn restarts_of_nodes_lose_no_count_and_add_no_entry() {
 fn use_on_both_sides_of_a_cut_adds_up_afterwards() {
     let mut world = swept(&[EU, US, AP], |_| {});
     assert!(world.ask(0, "k", 10) && world.ask(1, "k", 20));
-    world.run_cut(5_000, |from, to| from != 0 && to != 0);
+    world.run_partitioned(5_000, |from, to| from != 0 && to != 0);
     assert_eq!(world.used_everywhere(), [10, 20, 20]);
     world.run(1_500);
     assert_eq!(world.used_everywhere(), [30; 3]);
@@ -94,14 +95,16 @@ fn a_region_without_its_store_acknowledges_nothing() {
 
 #[test]
 fn a_record_that_the_store_refuses_keeps_no_other_change_out() {
-    let (mut world, names) = (swept(&[EU, US], |_| {}), names(100));
+    let mut world = swept(&[EU, US], |_| {});
+    let names = names(100);
     names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
     let bad = world.key("key-0", 0);
-    world.run_with(500, |call| refusing(bad, call));
+    world.run_with(500, |call| rejecting(bad, call));
     assert!(world.has_all(US, &names[1..], 2));
-    let (sender, receiver) = (world.nodes[0].status(world.now), world.nodes[1].status(world.now));
+    let sender = world.nodes[0].status(world.now);
+    let receiver = world.nodes[1].status(world.now);
     assert_eq!(
-        (sender.unacknowledged, receiver.merges.refused, receiver.merges.waiting),
+        (sender.unacknowledged, receiver.merges.rejected, receiver.merges.waiting),
         (0, 1, 0)
     );
 }
@@ -119,7 +122,7 @@ fn a_store_that_was_full_requests_a_sweep_ever_less_often_until_it_has_room() {
         StoreTask::Merge => Fate::Failed(StoreFailure::Full),
         _ => Fate::Done,
     });
-    assert_eq!(world.nodes[2].status(world.now).merges.refused, 3, "after 0, 5 and 15 s");
+    assert_eq!(world.nodes[2].status(world.now).merges.rejected, 3, "after 0, 5 and 15 s");
     world.run(20_000);
     assert_eq!(world.stored(US, "k"), 10);
 }
@@ -162,22 +165,23 @@ fn the_known_use_of_a_region_that_a_new_node_has_not_met_counts_once() {
 #[test]
 fn the_sweep_brings_what_an_outbox_had_no_room_for() {
     // The second node has the traffic, and the first one sweeps. The callers use too much to be held back.
-    let (mut world, names) =
-        (swept(&[EU, EU, US], |settings| settings.outbox_max = 64), names(2_000));
+    let mut world = swept(&[EU, EU, US], |settings| settings.max_outbox = 64);
+    let names = names(2_000);
     for names in names.chunks(50) {
         names.iter().for_each(|name| assert!(world.ask(1, name, 30)));
-        world.run_cut(100, |from, to| from != 2 && to != 2);
+        world.run_partitioned(100, |from, to| from != 2 && to != 2);
         assert!(world.nodes[1].status(world.now).unacknowledged <= 64 + 1_024 + 64);
     }
     assert!(world.nodes[1].stats().replication.overflowed > 0);
     world.run(10_000);
     assert!(world.has_all(US, &names, 30));
-    assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
+    assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_anti_entropy));
 }
 
 #[test]
 fn the_sweep_brings_what_the_cache_evicted_before_it_was_sent() {
-    let (mut world, names) = (swept(&[EU, US], |settings| settings.cached_max = 16), names(200));
+    let mut world = swept(&[EU, US], |settings| settings.max_cached = 16);
+    let names = names(200);
     names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
     world.run(1_000);
     assert!(world.has_all(US, &names, 2));
@@ -185,7 +189,7 @@ fn the_sweep_brings_what_the_cache_evicted_before_it_was_sent() {
 
 #[test]
 fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
-    let mut world = swept(&[EU, US], |settings| (settings.cached_max, settings.shards) = (16, 1));
+    let mut world = swept(&[EU, US], |settings| (settings.max_cached, settings.shards) = (16, 1));
     for round in 0..20 {
         // Each caller comes twice, so that all count as used.
         for name in (0..12).map(|at| format!("{round}-{at}")) {
@@ -198,8 +202,8 @@ fn a_cache_that_is_full_of_busy_callers_evicts_none_whose_change_is_unsent() {
 
 #[test]
 fn a_quick_deploy_needs_no_fast_sweep_and_the_slow_one_goes_on() {
-    let (mut world, names) =
-        (swept(&[EU, EU, US], |settings| settings.outbox_max = 2_000), names(3_000));
+    let mut world = swept(&[EU, EU, US], |settings| settings.max_outbox = 2_000);
+    let names = names(3_000);
     // The nodes have losses and requests for sweeps in their past.
     names.iter().for_each(|name| assert!(world.ask(1, name, 1)));
     world.run_with(200, |call| {
@@ -221,7 +225,7 @@ fn a_quick_deploy_needs_no_fast_sweep_and_the_slow_one_goes_on() {
             });
             Fate::Done
         });
-        assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_sweep));
+        assert!(world.nodes.iter().all(|node| !node.status(world.now).needs_anti_entropy));
     }
     // The slow pass is in the last third of the store, and reaches its end.
     assert!(pages.len() < 12 && pages.starts_with(&[2_048, 2_304, 2_560, 2_816]), "{pages:?}");
@@ -239,7 +243,7 @@ fn a_reservation_expires_in_all_regions_after_its_node_has_left() {
         assert_eq!(world.stored(US, "k"), 10);
         world.run(7_000);
         assert_eq!(
-            (world.stored(US, "k"), world.nodes[other].status(world.now).needs_sweep),
+            (world.stored(US, "k"), world.nodes[other].status(world.now).needs_anti_entropy),
             (0, false)
         );
     }
@@ -247,8 +251,9 @@ fn a_reservation_expires_in_all_regions_after_its_node_has_left() {
 
 #[test]
 fn a_server_that_is_down_keeps_no_change_from_the_others_and_gets_a_sweep_afterwards() {
-    let (mut world, names) = (swept(&[EU, US], |settings| settings.buckets = 4), names(4_000));
-    let is_down = |key: Key| CallerBucket::of(key.caller, 4) == CallerBucket(1);
+    let mut world = swept(&[EU, US], |settings| settings.store_shards = 4);
+    let names = names(4_000);
+    let is_down = |key: Key| StoreShard::of(key.caller, 4) == StoreShard(1);
     let (down, up): (Vec<_>, Vec<_>) =
         names.iter().cloned().partition(|name| is_down(world.key(name, 0)));
     names.iter().for_each(|name| assert!(world.ask(0, name, 2)));
@@ -284,7 +289,7 @@ fn a_node_that_leaves_hands_its_changes_over_and_needs_no_sweep() {
     let mut world = swept(&[EU, EU, US], |_| {});
     assert!(world.ask(1, "k", 10));
     world.nodes[1].leave();
-    world.run_cut(500, |from, _| from != 2);
+    world.run_partitioned(500, |from, _| from != 2);
     assert!(!world.nodes[1].has_handed_over(), "nothing was acknowledged");
     world.run(1_000);
     assert!(world.nodes[1].has_handed_over());
@@ -297,7 +302,7 @@ fn a_node_that_leaves_hands_its_changes_over_and_needs_no_sweep() {
 fn the_slow_sweep_passes_on_what_one_region_has_of_a_dead_one() {
     let mut world = swept(&[EU, US, AP], |_| {});
     assert!(world.ask(2, "k", 7));
-    world.run_cut(200, |from, to| (from, to) != (2, 1));
+    world.run_partitioned(200, |from, to| (from, to) != (2, 1));
     world.kill(2);
     assert_eq!((world.stored(EU, "k"), world.stored(US, "k")), (7, 0));
     world.run(60_000);
@@ -318,30 +323,31 @@ fn a_sibling_relays_changes_to_a_region_without_a_link() {
     world.connect(1, 2);
     world.run(2_000);
     assert!(world.ask(1, "k", 10));
-    world.run_cut(3_000, |from, to| from + to != 3);
+    world.run_partitioned(3_000, |from, to| from + to != 3);
     assert_eq!(world.used_everywhere(), [25; 3]);
 }
 
 #[test]
 fn the_rollback_of_a_commit_that_broke_off_reaches_other_regions_without_a_sweep() {
     let all = "[[policy]]\nname = 'all'\nkey = []\non_store_failure = 'closed'\n\
-        limit = [{ name = 'all', quantity = 100, window = '1h' }]";
+        limit = [{ name = 'all', quota = 100, window = '1h' }]";
     let policies = format!("{}\n{all}", global(100, "eventual", "window = '1h'"));
     // With an open breaker, the second server gets no call, and the first no rollback.
     for failure in [StoreFailure::Timeout, StoreFailure::Open] {
-        let mut world = World::tuned(&policies, &[EU, US], |settings| settings.buckets = BUCKETS);
+        let mut world =
+            World::tuned(&policies, &[EU, US], |settings| settings.store_shards = STORE_SHARDS);
         world.run(5_000);
-        let (command, ticket) = world.plan(0, 7, &CheckOptions::default());
+        let (command, pending) = world.plan(0, 7, &CheckOptions::default());
         let mut commit = world.two_phase(&command);
         let TwoPhaseStep::Read(reads) = commit.begin() else { panic!() };
         let replies = reads.iter().map(|(_, read)| world.apply(0, read).expect("a reply"));
         let TwoPhaseStep::Send(_, hold) = commit.handle_reads(replies.collect()) else { panic!() };
         world.apply(0, &hold).expect("a reply");
-        assert!(!world.complete(0, ticket, Err(failure)).allowed);
+        assert!(!world.complete(0, pending, Err(failure)).allowed);
         // The change of the caller's next check has the hold's charge too.
-        let (command, ticket) = world.plan(0, 1, &CheckOptions::default());
+        let (command, pending) = world.plan(0, 1, &CheckOptions::default());
         let reply = world.apply(0, &command);
-        assert!(world.complete(0, ticket, reply).allowed);
+        assert!(world.complete(0, pending, reply).allowed);
         world.run(2_000);
         assert_eq!(world.stored(US, "k"), 8, "{failure:?}");
         world.run(21_000);
@@ -409,7 +415,9 @@ fn staleness_is_unknown_until_a_frame_has_arrived() {
 fn a_driver_that_sleeps_until_the_deadline_never_spins() {
     let mut world = three_regions();
     world.ask(0, "k", 1);
-    let (engine, mut now, mut turns) = (&world.nodes[0], MonoTime(0), 0);
+    let engine = &world.nodes[0];
+    let mut now = MonoTime(0);
+    let mut turns = 0;
     // Nothing arrives, so the change is sent again and again.
     while now < MonoTime(10_000_000) {
         engine.handle_timeout(now);
@@ -427,10 +435,10 @@ fn a_region_that_left_is_forgotten_and_its_counts_stay() {
     let mut world = three_regions();
     assert!(world.ask(1, "k", 30));
     world.run(500);
-    let us = world.nodes[1].session().id.clone();
+    let us = world.nodes[1].incarnation().id.clone();
     let forgets = |world: &World| {
         world.nodes[0].forget_peer(world.now, &us);
-        world.nodes[0].peers(world.now).iter().all(|peer| peer.session.id != us)
+        world.nodes[0].peers(world.now).iter().all(|peer| peer.incarnation.id != us)
     };
     assert!(!forgets(&world), "it is connected");
     world.disconnect(0, 1);
@@ -463,7 +471,7 @@ fn a_region_that_left_is_not_waited_for_once_all_have_agreed() {
         for _ in 0..2 {
             world.now += Micros::from_secs(10);
             world.nodes[0].handle_timeout(world.now);
-            world.nodes[0].forget_peer(world.now, &world.nodes[2].session().id);
+            world.nodes[0].forget_peer(world.now, &world.nodes[2].incarnation().id);
         }
         world.nodes[0].peers.view.with(|views| views.unmet)
     };
@@ -481,16 +489,19 @@ proptest! {
     #[test]
     fn stores_converge_to_what_was_admitted(
         steps in prop::collection::vec((0_usize..4, 0_u8..16, 1_u64..5, any::<u32>()), 1..40),
-        cached_max in prop::sample::select(&[4, 1_000][..]),
+        max_cached in prop::sample::select(&[4, 1_000][..]),
     ) {
-        let (homes, names) = ([EU, EU, US, AP], names(3));
+        let homes = [EU, EU, US, AP];
+        let names = names(3);
         let mut world = World::tuned(&global(1_000, "eventual", "window = '1h'"), &homes, |settings| {
-            (settings.cached_max, settings.outbox_max) = (cached_max, cached_max / 2);
+            (settings.max_cached, settings.max_outbox) = (max_cached, max_cached / 2);
         });
         world.run(100);
-        let (mut admitted, mut replicas) = ([0; 3], world.stores.clone());
+        let mut admitted = [0; 3];
+        let mut replicas = world.stores.clone();
         for (at, what, cost, mut luck) in steps {
-            let (home, caller) = (homes[at], luck as usize % 3);
+            let home = homes[at];
+            let caller = luck as usize % 3;
             match what {
                 0..=6 => {
                     world.down = (what == 0).then_some(home);
@@ -509,13 +520,13 @@ proptest! {
                 }
                 11 if !world.nodes[at].status(world.now).has_unwritten => world.restart(at),
                 12 => world.run_with(300, |_| FATES[draw(&mut luck)]),
-                _ => world.run_cut(300, |_, _| draw(&mut luck) < 2),
+                _ => world.run_partitioned(300, |_, _| draw(&mut luck) < 2),
             }
         }
         world.run(8_000);
         for region in [EU, US, AP] {
             prop_assert_eq!([0, 1, 2].map(|caller| world.stored(region, &names[caller])), admitted, "{}", region);
         }
-        prop_assert!(world.nodes.iter().all(|node| node.stats().replication.dropped.keys().all(|why| !why.is_impossible())));
+        prop_assert!(world.nodes.iter().all(|node| node.stats().replication.dropped.keys().all(|reason| !reason.is_impossible())));
     }
 }

@@ -125,9 +125,9 @@ fn a_settlement_that_is_repeated_after_a_failover_frees_no_later_use() {
 #[test]
 fn a_reservation_without_a_reply_that_is_admitted_stays_charged_once() {
     let mut world = world();
-    let (command, ticket) = world.plan(0, 20, &world.reserving(0));
+    let (command, pending) = world.plan(0, 20, &world.reserving(0));
     world.apply(0, &command).expect("carried out");
-    let decision = world.complete(0, ticket, Err(StoreFailure::Timeout));
+    let decision = world.complete(0, pending, Err(StoreFailure::Timeout));
     assert!(decision.allowed && decision.degraded && decision.reservation.is_none());
     world.run(7_000);
     assert_eq!([EU, US].map(|region| world.stored(region, "k")), [20; 2]);
@@ -143,10 +143,10 @@ fn an_idempotency_key_is_charged_once_at_any_node() {
         world.check_with(at, 5, &options).reservation.expect("reserved")
     });
     assert_eq!(first, again);
-    let (command, ticket) = world.plan(0, 4, &named("a"));
+    let (command, pending) = world.plan(0, 4, &named("a"));
     let result = world.apply(0, &command);
     assert!(matches!(
-        world.nodes[0].complete(world.now, ticket, result),
+        world.nodes[0].complete(world.now, pending, result),
         Completion::IdempotencyMismatch
     ));
     world.run(200);
@@ -167,9 +167,9 @@ fn a_refused_check_is_decided_anew_under_its_idempotency_key() {
 #[test]
 fn what_was_answered_without_the_store_is_answered_again_and_counts_once() {
     let mut world = world();
-    let tickets = [(); 2].map(|()| world.plan(0, 3, &named("a")).1);
+    let pending_checks = [(); 2].map(|()| world.plan(0, 3, &named("a")).1);
     let [first, second] =
-        tickets.map(|ticket| world.complete(0, ticket, Err(StoreFailure::Unreachable)));
+        pending_checks.map(|pending| world.complete(0, pending, Err(StoreFailure::Unreachable)));
     assert!(first.allowed && first.degraded && second == first);
     assert_eq!(world.check_with(0, 3, &named("a")), first);
     world.run(61_000);
@@ -181,10 +181,10 @@ fn what_was_answered_without_the_store_is_answered_again_and_counts_once() {
 #[test]
 fn checks_that_are_sent_again_count_once_in_all_regions() {
     let mut world = world();
-    for (command, mut ticket) in [(); 2].map(|()| world.plan(0, 4, &named("a"))) {
+    for (command, mut pending) in [(); 2].map(|()| world.plan(0, 4, &named("a"))) {
         world.apply(0, &command).expect("carried out");
-        assert!(ticket.try_resend() && !ticket.try_resend(), "once more");
-        assert!(world.decide(0, CheckPlan::Send(command, ticket)).allowed);
+        assert!(pending.try_resend() && !pending.try_resend(), "once more");
+        assert!(world.decide(0, CheckPlan::Send(command, pending)).allowed);
     }
     world.run(1_000);
     assert_eq!([EU, US].map(|region| world.stored(region, "k")), [4; 2]);
@@ -197,10 +197,10 @@ fn a_charge_whose_reply_was_lost_survives_the_store_once_a_node_has_read_it() {
     {
         let mut world = world();
         let options = CheckOptions { reserve: world.reserving(0).reserve, ..named("a") };
-        let (command, mut ticket) = world.plan(0, 11, &options);
+        let (command, mut pending) = world.plan(0, 11, &options);
         world.apply(0, &command).expect("carried out");
-        assert!(ticket.try_resend());
-        let reservation = world.decide(0, CheckPlan::Send(command, ticket)).reservation;
+        assert!(pending.try_resend());
+        let reservation = world.decide(0, CheckPlan::Send(command, pending)).reservation;
         let reservation = reservation.expect("reserved");
         if is_settled_before {
             assert_eq!(world.settle(1, &reservation, 1), Ok(1));
@@ -216,10 +216,10 @@ fn a_charge_whose_reply_was_lost_survives_the_store_once_a_node_has_read_it() {
 #[test]
 fn a_check_counts_once_if_its_reply_is_lost_and_it_cannot_be_sent_again() {
     let mut world = world();
-    let (command, mut ticket) = world.plan(0, 4, &named("a"));
+    let (command, mut pending) = world.plan(0, 4, &named("a"));
     world.apply(0, &command).expect("carried out");
-    assert!(ticket.try_resend());
-    assert!(world.complete(0, ticket, Err(StoreFailure::Unreachable)).allowed);
+    assert!(pending.try_resend());
+    assert!(world.complete(0, pending, Err(StoreFailure::Unreachable)).allowed);
     world.run(1_000);
     assert_eq!([EU, US].map(|region| world.stored(region, "k")), [4; 2]);
 }
@@ -240,17 +240,17 @@ fn an_idempotency_key_may_be_used_again_while_its_first_reservation_goes_on() {
 }
 
 /// Four places at a time, for ten seconds at most.
-fn places() -> World {
-    World::of(&policy("", "quantity = 4\nwindow = '10s'\nalgorithm = 'concurrency'"), &[EU, EU])
+fn slots() -> World {
+    World::of(&policy("", "quota = 4\nwindow = '10s'\nalgorithm = 'concurrency'"), &[EU, EU])
 }
 
 #[test]
 fn places_are_taken_and_released() {
-    let mut world = places();
+    let mut world = slots();
     let taken = [(); 4].map(|()| world.reserve(0, 1));
-    let refused = world.check(0, 1).limits.remove(0);
+    let denied = world.check(0, 1).limits.remove(0);
     assert_eq!(
-        (refused.allowed, refused.used, refused.retry_after),
+        (denied.allowed, denied.used, denied.retry_after),
         (false, 4, Some(Micros::from_secs(1)))
     );
     assert_eq!(world.settle(0, &taken[2], 0), Ok(0));
@@ -263,9 +263,9 @@ fn places_are_taken_and_released() {
 #[test]
 fn releasing_a_check_frees_all_its_slots_and_keeps_its_other_charges() {
     let policies = "[[policy]]\nname = 'p'\nkey = ['api_key']\nlimit = [\n\
-        { name = 'long', quantity = 1, window = '1m', algorithm = 'concurrency' },\n\
-        { name = 'short', quantity = 1, window = '1s', algorithm = 'concurrency' },\n\
-        { name = 'total', quantity = 100, window = '400d' }]";
+        { name = 'long', quota = 1, window = '1m', algorithm = 'concurrency' },\n\
+        { name = 'short', quota = 1, window = '1s', algorithm = 'concurrency' },\n\
+        { name = 'total', quota = 100, window = '400d' }]";
     let mut world = World::of(policies, &[EU, EU]);
 
     // The second request outlasts its short slot, which must not keep the long one from being released.
@@ -281,7 +281,7 @@ fn releasing_a_check_frees_all_its_slots_and_keeps_its_other_charges() {
 
 #[test]
 fn a_retried_check_can_release_the_slot_of_the_original() {
-    let mut world = places();
+    let mut world = slots();
     let options = CheckOptions { idempotency_key: Some(("order", TTL)), ..CheckOptions::default() };
     assert!(world.check_with(0, 4, &options).allowed);
 
@@ -292,13 +292,13 @@ fn a_retried_check_can_release_the_slot_of_the_original() {
 
 #[test]
 fn places_are_restored_after_a_loss_and_one_that_fails_holds_up_no_other() {
-    let mut world = places();
+    let mut world = slots();
     let taken = [(); 2].map(|()| world.reserve(0, 1));
     assert!(world.ask(0, "k", 1));
     world.wipe(EU);
     world.run_with(2_000, |call| match &call.request {
         StoreRequest::Command(command)
-            if command.operations[0].work.hold().is_some_and(|hold| hold.id == taken[0].id) =>
+            if command.operations[0].op_kind.hold().is_some_and(|hold| hold.id == taken[0].id) =>
         {
             FATES[2]
         }
@@ -314,7 +314,7 @@ fn places_are_restored_after_a_loss_and_one_that_fails_holds_up_no_other() {
 /// A slot of a Redis Cluster that moved begins a new epoch, but has lost nothing.
 #[test]
 fn a_place_that_another_node_has_released_is_not_restored() {
-    let mut world = places();
+    let mut world = slots();
     let taken = world.reserve(0, 3);
     assert_eq!(world.settle(1, &taken, 0), Ok(0));
     world.fail_over(EU, world.stores[EU].clone());
@@ -324,14 +324,15 @@ fn a_place_that_another_node_has_released_is_not_restored() {
 
 #[test]
 fn a_reservation_outlives_its_place() {
-    let place = "[[policy.limit]]\nname = 'places'\nquantity = 50\nwindow = '2s'\nalgorithm = 'concurrency'";
-    let mut world = World::of(&(policy("", "quantity = 100\nwindow = '1h'") + place), &[EU]);
+    let place =
+        "[[policy.limit]]\nname = 'places'\nquota = 50\nwindow = '2s'\nalgorithm = 'concurrency'";
+    let mut world = World::of(&(policy("", "quota = 100\nwindow = '1h'") + place), &[EU]);
     let [settled, _] = [30, 20].map(|cost| world.reserve(0, cost));
     world.run(3_000);
     assert_eq!(world.settle(0, &settled, 30), Ok(30));
     world.wipe(EU);
     world.run_with(1_000, |call| {
-        if call.task() == StoreTask::Places { panic!("the place is over") } else { Fate::Done }
+        if call.task() == StoreTask::Slots { panic!("the place is over") } else { Fate::Done }
     });
     assert_eq!(world.used(0, "k"), 50);
 }
@@ -339,7 +340,7 @@ fn a_reservation_outlives_its_place() {
 #[test]
 fn a_place_that_shadow_refused_is_not_tracked() {
     let mut world = World::of(
-        &policy("shadow = true", "quantity = 1\nwindow = '60s'\nalgorithm = 'concurrency'"),
+        &policy("shadow = true", "quota = 1\nwindow = '60s'\nalgorithm = 'concurrency'"),
         &[EU],
     );
     assert!((0..3).all(|_| world.ask(0, "k", 1)));
@@ -349,7 +350,7 @@ fn a_place_that_shadow_refused_is_not_tracked() {
 #[test]
 fn more_expired_reservations_than_one_step_ends_are_refunded_in_all_regions() {
     let mut world = World::of(&global(1_000, "eventual", "window = '1h'"), &[EU, US]);
-    let count = 3 * crate::store::ENDED_HOLDS_MAX as u64 + 1;
+    let count = 3 * crate::store::MAX_ENDED_HOLDS as u64 + 1;
     (0..count).for_each(|_| drop(world.reserve(0, 1)));
     world.run(1_000);
     assert_eq!(world.stored(US, "k"), count);

@@ -5,9 +5,9 @@ impl World {
     /// Returns whether the node's store has confirmed the reset.
     pub(super) fn apply_reset(&mut self, node: usize, reset: CallerReset, is_origin: bool) -> bool {
         let mut step = self.nodes[node].resets().begin(&self.policies, self.now, reset, is_origin);
-        while let ResetStep::Send(command, ticket) = step {
+        while let ResetStep::Send(command, pending) = step {
             let result = self.apply(node, &command);
-            step = self.nodes[node].resets().handle(self.now, ticket, &result);
+            step = self.nodes[node].resets().handle(self.now, pending, &result);
         }
         matches!(step, ResetStep::Done)
     }
@@ -67,7 +67,7 @@ fn a_remote_reset_empties_only_the_reservations_that_it_saw() {
 
 #[test]
 fn a_late_message_spares_the_next_window_and_then_expires() {
-    let policies = policy("", "quantity = 9\nwindow = '2s'\nscope = 'region'");
+    let policies = policy("", "quota = 9\nwindow = '2s'\nscope = 'region'");
     let mut world = World::of(&policies, &[EU, US]);
     let reset = world.reset_at(0, 0);
     assert!(reset.needs_message(&world.policies));
@@ -147,13 +147,13 @@ fn a_reset_lifts_a_denial_for_too_many_reservations() {
     ];
     for limit in limits {
         let policies = format!(
-            "{limit}[[policy.limit]]\nname = 'other'\nquantity = 9000\nwindow = '1d'\nscope = 'region'"
+            "{limit}[[policy.limit]]\nname = 'other'\nquota = 9000\nwindow = '1d'\nscope = 'region'"
         );
         let mut world = World::tuned(&policies, &[EU, US], |node| node.regions = sharing(2));
         world.run(6_000);
         let first = world.reserve(0, 1);
         world.now += Micros(1);
-        let others: Vec<_> = (1..crate::store::HOLDS_MAX).map(|_| world.reserve(0, 1)).collect();
+        let others: Vec<_> = (1..crate::store::MAX_HOLDS).map(|_| world.reserve(0, 1)).collect();
 
         let denial = world.check_with(0, 1, &world.reserving(0));
         assert_eq!(denial.reason, Some(Reason::TooManyReservations), "{limit}");

@@ -1,6 +1,6 @@
 //! `strict` records: how lost usage and transfers come back, and how much memory they take.
 use super::*;
-use crate::store::{Basis, Counts, Entries, Entry, EpochTag, Merge, Operation, Work};
+use crate::store::{Counts, Entries, Entry, EpochTag, LimitKind, Merge, OpKind, Operation};
 
 fn cluster(policies: &str, tune: impl Fn(&mut EngineSettings)) -> World {
     let mut world = World::tuned(policies, &[EU, US, AP], |settings| {
@@ -33,7 +33,7 @@ fn stored_entries(world: &World, region: usize) -> Entries {
 }
 
 fn given_by_eu(world: &World) -> u64 {
-    stored_entries(world, EU).given_by(RegionNumber::OWN, HOUR)
+    stored_entries(world, EU).given_by(RegionNumber::LOCAL, HOUR)
 }
 
 /// Drops the records of EU without starting an epoch.
@@ -51,7 +51,7 @@ fn without(region: usize) -> impl Fn(usize, usize) -> bool {
 fn write_back_restores_forgotten_transfers() {
     let mut world = spent_in_us();
     world.wipe(EU);
-    world.run_cut(26_000, without(EU));
+    world.run_partitioned(26_000, without(EU));
 
     assert_eq!(given_by_eu(&world), 30);
     assert!(world.ask(EU, "another", 1));
@@ -63,7 +63,7 @@ fn anti_entropy_from_a_third_region_restores_forgotten_transfers() {
     let mut world = spent_in_us();
     world.wipe(EU);
     world.restart(EU);
-    world.run_cut(26_000, without(US));
+    world.run_partitioned(26_000, without(US));
 
     assert_eq!(given_by_eu(&world), 30);
     assert!(world.ask(EU, "another", 1));
@@ -78,7 +78,7 @@ fn read_repair_from_a_third_region_restores_evicted_transfers() {
     assert_eq!(world.nodes[EU].stats().cached, 0);
     evict(&mut world);
     assert!(world.ask(EU, "k", 1), "an eviction goes unnoticed until the record is used");
-    world.run_cut(200, without(US));
+    world.run_partitioned(200, without(US));
 
     assert!(world.nodes[AP].status(world.now).merges.repairs > 0);
     assert_eq!(given_by_eu(&world), 30);
@@ -90,7 +90,7 @@ fn the_first_reply_after_an_eviction_restores_the_cached_record() {
     let mut world = spent_in_us();
     evict(&mut world);
     world.usage(EU, "k");
-    world.run_cut(10, without(EU));
+    world.run_partitioned(10, without(EU));
 
     assert_eq!(given_by_eu(&world), 30);
     assert!(!world.ask(EU, "k", 1));
@@ -101,15 +101,15 @@ fn a_late_reply_from_a_replaced_store_admits_and_charges_nothing() {
     let mut world = hourly();
     // The second reply repeats the first.
     let late = [(); 2].map(|()| {
-        let (command, ticket) = world.plan(EU, 30, &named("once"));
-        (ticket, world.apply(EU, &command))
+        let (command, pending) = world.plan(EU, 30, &named("once"));
+        (pending, world.apply(EU, &command))
     });
     world.wipe(EU);
     world.run(5_000);
     assert!(world.ask(EU, "k", 30));
 
-    for (ticket, reply) in late {
-        assert!(!world.complete(EU, ticket, reply).allowed);
+    for (pending, reply) in late {
+        assert!(!world.complete(EU, pending, reply).allowed);
     }
     world.run(1_000);
     assert_eq!(world.used_everywhere(), [30; 3]);
@@ -118,11 +118,11 @@ fn a_late_reply_from_a_replaced_store_admits_and_charges_nothing() {
 #[test]
 fn write_back_restores_a_charge_whose_first_reply_was_lost() {
     let mut world = hourly();
-    let (command, mut ticket) = world.plan(EU, 30, &named("once"));
+    let (command, mut pending) = world.plan(EU, 30, &named("once"));
     let _lost = world.apply(EU, &command);
-    assert!(ticket.try_resend());
+    assert!(pending.try_resend());
     let replay = world.apply(EU, &command);
-    assert!(world.complete(EU, ticket, replay).allowed);
+    assert!(world.complete(EU, pending, replay).allowed);
 
     world.wipe(EU);
     world.run(5_000);
@@ -156,7 +156,7 @@ fn a_record_that_exceeds_one_frame_is_replicated_in_full() {
     };
     let (mut command, _) = world.plan(EU, 1, &CheckOptions::default());
     let merge = Merge { entries: (0..2_500).map(transfer).collect(), ..Merge::default() };
-    command.operations[0].work = Work::Merge;
+    command.operations[0].op_kind = OpKind::Merge;
     command.operations[0].merge = Some(merge.into());
     world.apply(EU, &command).expect("merged");
 
@@ -217,7 +217,7 @@ fn our_own_failures_ask_for_a_retry_within_seconds() {
 
     for mode in ["closed", "degrade"] {
         let settings = format!("on_store_failure = '{mode}'");
-        let mut world = World::of(&policy(&settings, "quantity = 90\nwindow = 'year'"), &[EU, EU]);
+        let mut world = World::of(&policy(&settings, "quota = 90\nwindow = 'year'"), &[EU, EU]);
         world.run(1_000);
         world.down = Some(EU);
         assert_retries_soon(world.check(0, 60), Reason::StoreUnavailable);
@@ -229,7 +229,7 @@ fn table_bytes(consistency: &str, cost: u64) -> [usize; 3] {
     let policies = global(900, consistency, "window = 'month'");
     let mut world = cluster(&policies, |settings| {
         settings.shards = 1;
-        settings.cached_max = 256;
+        settings.max_cached = 256;
     });
     for callers in names(1_024).chunks(16) {
         let denied: Vec<_> = callers.iter().filter(|name| !world.ask(EU, name, cost)).collect();
@@ -285,12 +285,12 @@ fn a_year_of_daily_epochs_loses_no_usage_and_no_credit() {
 #[test]
 fn records_with_many_epochs_count_as_several_in_the_cache_and_in_batches() {
     let policies = global(9_000, "eventual", "window = '1h'");
-    let mut world = cluster(&policies, |settings| settings.cached_max = 4_000);
+    let mut world = cluster(&policies, |settings| settings.max_cached = 4_000);
     let counts = Counts { used: 1, refunded: 0 };
-    let usage = |tag| Entry::new(RegionNumber::OWN, EpochTag(tag), HOUR, counts);
+    let usage = |tag| Entry::new(RegionNumber::LOCAL, EpochTag(tag), HOUR, counts);
     for name in names(30) {
-        let basis = Basis::Count;
-        let mut seed = Operation::new(world.key(&name, 0), HOUR, basis, Work::Merge);
+        let limit_kind = LimitKind::Count;
+        let mut seed = Operation::new(world.key(&name, 0), HOUR, limit_kind, OpKind::Merge);
         seed.expires = StoreTime(u64::MAX);
         let merge = Merge { entries: (100..1_200).map(usage).collect(), ..Merge::default() };
         world.apply(EU, &StoreCommand::new(vec![seed.merging(merge)])).expect("merged");

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    check::{WAIT_MAX, Waiter, WaitingRoom},
-    store::Work,
+    check::{MAX_WAIT, WaitQueue, Waiter},
+    store::OpKind,
 };
 
 const HOURLY: &str = "window = '1h'\nwait = '500ms'";
@@ -28,7 +28,7 @@ fn requested() -> World {
 fn transferred(world: &World, region: usize) -> (u64, u64) {
     let record = world.stores[region].get(&world.key("k", 0), wall(world.now));
     let entries = record.map(|record| record.entries).unwrap_or_default();
-    (entries.given_by(RegionNumber::OWN, HOUR), entries.given_to(RegionNumber::OWN, HOUR))
+    (entries.given_by(RegionNumber::LOCAL, HOUR), entries.given_to(RegionNumber::LOCAL, HOUR))
 }
 
 fn fail_merges(call: &StoreCall) -> Fate {
@@ -57,7 +57,7 @@ fn a_transfer_whose_reply_was_lost_reaches_the_recipient() {
     let mut world = requested();
     world.run_with(100, |call| {
         let gives = matches!(&call.request, StoreRequest::Command(command)
-            if matches!(command.operations[0].work, Work::Transfer { total: 1.., .. }));
+            if matches!(command.operations[0].op_kind, OpKind::Transfer { total: 1.., .. }));
         if gives { Fate::ReplyLost } else { Fate::Done }
     });
     world.run_with(1_000, |_| Fate::Failed(StoreFailure::Timeout));
@@ -120,7 +120,7 @@ fn a_burst_may_wait_for_units_that_are_given_but_not_yet_delivered() {
 #[test]
 fn a_burst_does_not_wait_for_units_that_were_given_to_a_partitioned_region() {
     let mut world = cluster(&[EU, US, AP], HOURLY);
-    let run = |world: &mut World, ms| world.run_cut(ms, |from, to| from == EU || to == EU);
+    let run = |world: &mut World, ms| world.run_partitioned(ms, |from, to| from == EU || to == EU);
     run(&mut world, 5_000);
     assert!(!world.ask(AP, "k", 60));
     run(&mut world, 500);
@@ -145,9 +145,9 @@ fn transfers_and_debts_work_in_any_billing_month() {
         let reservation = reservation.expect("the units have arrived");
 
         // The partition leaves the debt to the timer.
-        world.run_cut(3_000, |_, _| false);
+        world.run_partitioned(3_000, |_, _| false);
         assert_eq!(world.settle(US, &reservation, 90), Ok(90));
-        world.run_cut(20_000, |_, _| false);
+        world.run_partitioned(20_000, |_, _| false);
         world.run(5_000);
         assert!(!world.check_since(EU, date, 1, &CheckOptions::default()).allowed, "{date}");
     }
@@ -174,7 +174,7 @@ fn a_region_that_overspent_after_a_loss_requests_the_debt_without_another_check(
 
     world.wipe(US);
     world.restart(US);
-    world.run_cut(30_000, |_, _| false);
+    world.run_partitioned(30_000, |_, _| false);
     assert!(world.ask(US, "k", 45));
 
     world.run(10_000);
@@ -190,7 +190,7 @@ fn step_with_latency(world: &mut World, network: &mut Network, luck: &mut u32) {
     world.now += Micros::from_millis(2);
     let now = world.now;
     for (_, from, to, bytes) in network.extract_if(.., |(arrival, ..)| *arrival <= now) {
-        let sender = world.nodes[from].session();
+        let sender = world.nodes[from].incarnation();
         world.nodes[to].handle_frame(now, sender, &bytes).expect("a valid frame");
     }
 
@@ -199,7 +199,7 @@ fn step_with_latency(world: &mut World, network: &mut Network, luck: &mut u32) {
         world.call_store(from, &mut |_| Fate::Done);
         world.nodes[from].handle_timeout(now);
         while let Some((to, bytes)) = world.nodes[from].poll_frame(now) {
-            let to = world.nodes.iter().position(|node| *node.session() == to).expect("a peer");
+            let to = world.nodes.iter().position(|node| *node.incarnation() == to).expect("a peer");
             let is_local = world.homes[from] == world.homes[to];
             let delay = if is_local { 0 } else { 40 + 2 * draw(luck) as u64 };
             network.push((now + Micros::from_millis(delay), from, to, bytes));
@@ -227,7 +227,7 @@ impl Contender {
         let pause = if let Some(waiter) = &self.waiter {
             waiter.pause(&decision, now)
         } else {
-            let (waiter, pause) = WaitingRoom::default().enter(&decision, now, WAIT_MAX).unzip();
+            let (waiter, pause) = WaitQueue::default().enter(&decision, now, MAX_WAIT).unzip();
             self.waiter = waiter;
             pause
         };

@@ -11,14 +11,14 @@ const GATEWAY: &str = r#"
 [[policy]]
 name = "gateway"
 key = ["api_key"]
-show = ["api_key"]
+labels = ["api_key"]
 limit = [
-    { name = "requests", quantity = 2, window = "1h", scope = "region" },
-    { name = "tokens", unit = "tokens", quantity = 1000, window = "1h", scope = "region" },
-    { name = "money", unit = "cents", quantity = 50, window = "1h", scope = "region" },
-    { name = "parallel", algorithm = "concurrency", quantity = 9, window = "1h" },
+    { name = "requests", quota = 2, window = "1h", scope = "region" },
+    { name = "tokens", unit = "tokens", quota = 1000, window = "1h", scope = "region" },
+    { name = "money", unit = "cents", quota = 50, window = "1h", scope = "region" },
+    { name = "parallel", algorithm = "concurrency", quota = 9, window = "1h" },
 ]
-tier.own.quantity.tokens = "unlimited"
+tier.own.quota.tokens = "unlimited"
 "#;
 
 fn gateway() -> World {
@@ -56,7 +56,8 @@ impl World {
         costs: &Costs<'_>,
         is_final: bool,
     ) -> Settlement {
-        let used = reservation.use_of(&self.policies, None, costs, is_final).expect("known units");
+        let used =
+            reservation.usage_of(&self.policies, None, costs, is_final).expect("known units");
         let first =
             self.nodes[at].settle(&self.policies, self.now, reservation.clone(), used, is_final);
         self.run_update(at, first).expect("accepted")
@@ -88,7 +89,7 @@ fn only_a_unit_that_no_limit_has_is_refused() {
 fn a_fifth_unit_is_refused_unless_it_is_in_shadow_mode() {
     let limits = |units: &str| -> String {
         let limit =
-            |unit| format!("{{ name = '{unit}', unit = '{unit}', quantity = 1, window = '1h' }},");
+            |unit| format!("{{ name = '{unit}', unit = '{unit}', quota = 1, window = '1h' }},");
         units.chars().map(limit).collect()
     };
     let other = |settings: &str, units: &str| {
@@ -122,10 +123,10 @@ fn settlements_count_each_unit_once_and_keep_the_request() {
     assert_eq!(world.used_by_limit(), [2, 500, 8, 0], "a unit that was not reserved is charged");
 
     // The slots are the cost, cents and tokens.
-    let stated = |actual| first.use_of(&world.policies, actual, &[], true);
+    let stated = |actual| first.usage_of(&world.policies, actual, &[], true);
     assert_eq!(stated(Some(1)), Ok(Amounts([1, 20, 300, 0, 0])));
     assert_eq!(stated(Some(0)), Ok(Amounts::default()));
-    assert_eq!(first.settlement_max(&world.policies).0[..3], [3, 70, 1_300]);
+    assert_eq!(first.max_settlement(&world.policies).0[..3], [3, 70, 1_300]);
 }
 
 #[test]

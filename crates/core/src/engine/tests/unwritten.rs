@@ -6,8 +6,8 @@ use crate::engine::LossCause;
 const ALGORITHMS: [&str; 3] = ["fixed-window", "sliding-window", "token-bucket"];
 
 fn queue(world: &World, step: UpdateStep) {
-    let UpdateStep::Send(_, ticket) = step else { panic!("{step:?}") };
-    let step = world.nodes[0].handle_update(world.now, ticket, &Err(StoreFailure::Unreachable));
+    let UpdateStep::Send(_, pending) = step else { panic!("{step:?}") };
+    let step = world.nodes[0].handle_update(world.now, pending, &Err(StoreFailure::Unreachable));
     assert!(matches!(step, UpdateStep::Done(Ok(_))), "{step:?}");
 }
 
@@ -73,7 +73,7 @@ fn usage_that_outlives_its_retention_is_reported_as_lost() {
         let mut world = outage("fixed-window", 0);
         if is_batched {
             world.down = None;
-            world.run_with(100, |_| Fate::Failed(StoreFailure::Refused));
+            world.run_with(100, |_| Fate::Failed(StoreFailure::Rejected));
         }
         world.now += Micros::from_secs(7_200);
         world.down = None;
@@ -90,7 +90,7 @@ fn usage_that_outlives_its_retention_is_reported_as_lost() {
 fn updates_that_fail_for_a_day_are_reported_as_lost() {
     let mut world = outage("fixed-window", 25);
     world.down = None;
-    world.run_with(1_000, |_| Fate::Failed(StoreFailure::Refused));
+    world.run_with(1_000, |_| Fate::Failed(StoreFailure::Rejected));
 
     let losses = world.nodes[0].take_losses();
     let causes: Vec<_> = losses.iter().map(|loss| (loss.cause, loss.units)).collect();

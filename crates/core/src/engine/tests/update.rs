@@ -4,7 +4,7 @@ use super::*;
 
 /// Two nodes of one region, and one of another. They share 1,000 units; `settings` are of the policy.
 fn world(settings: &str) -> World {
-    let limit = "quantity = 1000\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
+    let limit = "quota = 1000\nwindow = '1h'\nscope = 'global'\nconsistency = 'eventual'";
     let mut world = World::of(&policy(settings, limit), &[EU, EU, US]);
     world.run(1_000);
     world
@@ -38,17 +38,17 @@ impl World {
         step: UpdateStep,
         is_applied: bool,
     ) -> Result<Box<Settlement>, UpdateError> {
-        let UpdateStep::Send(command, ticket) = step else { panic!("{step:?}") };
+        let UpdateStep::Send(command, pending) = step else { panic!("{step:?}") };
         if is_applied {
             self.apply(at, &command).expect("carried out");
         }
         let failure = if is_applied { StoreFailure::Timeout } else { StoreFailure::Unreachable };
-        let UpdateStep::Done(answer) =
-            self.nodes[at].handle_update(self.now, ticket, &Err(failure))
+        let UpdateStep::Done(response) =
+            self.nodes[at].handle_update(self.now, pending, &Err(failure))
         else {
             panic!("sent")
         };
-        answer
+        response
     }
 
     /// The use in the store and in the other region, after background calls for some seconds.
@@ -136,27 +136,27 @@ fn a_report_counts_once_whether_its_first_command_arrived_or_not() {
 #[test]
 fn queued_reports_use_up_the_share_of_their_node() {
     let mut world = world("");
-    for (cost, has_room) in [(499, true), (1, false)] {
+    for (cost, has_capacity) in [(499, true), (1, false)] {
         assert_eq!(
             world
                 .time_out(0, world.report(0, cost, &CheckOptions::default()), false)
                 .unwrap()
                 .decision
                 .allowed,
-            has_room
+            has_capacity
         );
         world.down = Some(EU);
-        assert_eq!(world.ask(0, "k", 0), has_room);
+        assert_eq!(world.ask(0, "k", 0), has_capacity);
     }
 }
 
 #[test]
 fn a_full_queue_refuses_reports() {
     let mut world = world("");
-    let accepted = (0..=UPDATES_MAX)
+    let accepted = (0..=MAX_UPDATES)
         .filter(|_| world.time_out(0, world.report(0, 1, &CheckOptions::default()), false).is_ok())
         .count();
-    assert_eq!(accepted, UPDATES_MAX);
+    assert_eq!(accepted, MAX_UPDATES);
 }
 
 #[test]
@@ -211,19 +211,19 @@ fn small_settlements_do_not_shrink_later_holds_and_a_repeated_request_holds_the_
 
 #[test]
 fn a_refusal_states_when_enough_holds_end() {
-    let mut world = world("reserve_max = '50%'");
+    let mut world = world("max_reserve = '50%'");
     for _ in 0..2 {
         world.reserve(0, 200);
         world.run(1_000);
     }
-    let why = |decision: Decision| {
+    let reason = |decision: Decision| {
         (decision.reason, decision.limits[0].retry_after.map(Micros::as_secs_ceil))
     };
-    assert_eq!(why(world.try_reserve(101, None)), (Some(Reason::ReserveMax), Some(3)));
-    assert_eq!(why(world.try_reserve(301, None)), (Some(Reason::ReserveMax), Some(4)));
-    assert_eq!(why(world.try_reserve(501, None)), (Some(Reason::CostExceedsLimit), None));
+    assert_eq!(reason(world.try_reserve(101, None)), (Some(Reason::MaxReserve), Some(3)));
+    assert_eq!(reason(world.try_reserve(301, None)), (Some(Reason::MaxReserve), Some(4)));
+    assert_eq!(reason(world.try_reserve(501, None)), (Some(Reason::CostExceedsLimit), None));
     assert!(world.ask(0, "k", 600), "checks may use the rest");
-    let mut check = |cost| why(world.check(0, cost));
+    let mut check = |cost| reason(world.check(0, cost));
     assert_eq!(check(1), (Some(Reason::Limit), Some(3)));
     assert!(check(401).1 > Some(1_000), "only the next window has room");
 }
@@ -245,7 +245,7 @@ fn empty_reservations_can_be_settled_after_their_holds_are_evicted() {
     let [unestimated, abandoned, used_up] = [0, 0, 10].map(|cost| world.reserve(0, cost));
     world.written(0, &used_up, 10, false);
     world.run(100);
-    for _ in 0..crate::store::HOLDS_MAX {
+    for _ in 0..crate::store::MAX_HOLDS {
         world.reserve(0, 0);
     }
 

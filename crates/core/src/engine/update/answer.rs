@@ -2,9 +2,9 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{Settlement, UpdateError, UpdateTicket, reserved_of};
+use super::{PendingUpdate, Settlement, UpdateError, reserved_of};
 use crate::{
-    check::{CheckTicket, Decision, LimitVerdict, Reason, Reservation, plan},
+    check::{Decision, LimitVerdict, PendingCheck, Reason, Reservation, plan},
     engine::{Engine, LossCause},
     guard::{Guard, GuardFamily},
     ids::Key,
@@ -18,7 +18,7 @@ impl<G: GuardFamily> Engine<G> {
     pub(super) fn verdicts_after(
         &self,
         now: MonoTime,
-        check: &mut CheckTicket,
+        check: &mut PendingCheck,
         replies: &[OperationReply],
     ) -> Vec<LimitVerdict> {
         check.planned.iter_mut().for_each(|plan| plan.cost = 0);
@@ -40,69 +40,79 @@ impl<G: GuardFamily> Engine<G> {
     }
 
     /// Ends an update whose parts are all written.
-    pub(super) fn finish_update(&self, now: MonoTime, mut ticket: UpdateTicket) -> Box<Settlement> {
-        if !ticket.known.is_final {
-            let of_parts = ticket.parts.iter().map(|part| part.result.0.kept);
+    pub(super) fn finish_update(
+        &self,
+        now: MonoTime,
+        mut pending: PendingUpdate,
+    ) -> Box<Settlement> {
+        if !pending.known.is_final {
+            let of_parts = pending.parts.iter().map(|part| part.result.0.kept);
             let kept = of_parts.fold(Amounts::default(), Amounts::max);
-            ticket.known = Progress { kept, ..ticket.goal };
+            pending.known = Progress { kept, ..pending.goal };
         }
-        match &ticket.reservation {
-            Some(reservation) if ticket.known.is_final => self.reservations.close(reservation),
+        match &pending.reservation {
+            Some(reservation) if pending.known.is_final => self.reservations.close(reservation),
             Some(reservation) => self.reservations.renew(now, reservation),
             None => {}
         }
-        self.updates.with(|updates| updates.remember(now, &ticket));
-        let verdicts = ticket.parts.iter_mut().flat_map(|part| part.result.1.drain(..)).collect();
-        ticket.answer(verdicts, None)
+        self.updates.with(|updates| updates.remember(now, &pending));
+        let verdicts = pending.parts.iter_mut().flat_map(|part| part.result.1.drain(..)).collect();
+        pending.to_settlement(verdicts, None)
     }
 
     /// Puts an update into the queue, and answers it by the policies' `on_store_failure`.
     pub(super) fn queue_update(
         &self,
         now: MonoTime,
-        mut ticket: Box<UpdateTicket>,
+        mut pending: Box<PendingUpdate>,
         reason: Reason,
     ) -> Result<Box<Settlement>, UpdateError> {
         self.updates
-            .with(|updates| updates.check_room(&ticket))
-            .inspect_err(|_| self.drop_update(LossCause::Rejected, &ticket))?;
-        let (progress, cluster) = (ticket.next_progress(), self.node.cluster_time(now));
-        let before =
-            ticket.queued.map_or(ticket.known, |before| Progress { kept: progress.kept, ..before });
+            .with(|updates| updates.check_capacity(&pending))
+            .inspect_err(|_| self.drop_update(LossCause::Rejected, &pending))?;
+        let progress = pending.next_progress();
+        let cluster = self.node.cluster_time(now);
+        let before = pending
+            .queued
+            .map_or(pending.known, |before| Progress { kept: progress.kept, ..before });
         let mut verdicts = Vec::new();
-        for (index, part) in ticket.parts.iter_mut().enumerate() {
-            if index < ticket.written {
+        for (index, part) in pending.parts.iter_mut().enumerate() {
+            if index < pending.written {
                 verdicts.append(&mut part.result.1);
                 continue;
             }
             part.set_costs(progress, before);
-            if index > ticket.written {
+            if index > pending.written {
                 // This finds its windows and ceilings.
                 self.build_command(&mut part.check, now, None);
             }
             self.charge_fallback(now, cluster, &part.check);
             part.check.planned.iter_mut().for_each(|plan| plan.cost = 0);
-            let fallback = self.answer_fallback(now, &part.check, reason, false);
+            let fallback = self.fallback_decision(now, &part.check, reason, false);
             verdicts.extend(fallback.limits.into_iter().chain(fallback.hidden));
         }
         let shows = self.node.clock.with(|clock| clock.store_time(now));
         if let Some(shows) = shows.filter(|_| !progress.is_final) {
-            ticket.renew(shows);
+            pending.renew(shows);
         }
-        let answer = ticket.answer(verdicts, Some(reason));
-        ticket.queued = Some(ticket.goal);
-        ticket.pin_windows();
+        let response = pending.to_settlement(verdicts, Some(reason));
+        pending.queued = Some(pending.goal);
+        pending.pin_windows();
         self.updates.with(|updates| {
-            updates.remember(now, &ticket);
-            updates.put_back(now, ticket);
+            updates.remember(now, &pending);
+            updates.put_back(now, pending);
         });
-        Ok(answer)
+        Ok(response)
     }
 }
 
-impl UpdateTicket {
+impl PendingUpdate {
     /// The answer, from the limits' verdicts on one more unit. `queued` is why the update waits, if it does.
-    fn answer(&self, mut verdicts: Vec<LimitVerdict>, queued: Option<Reason>) -> Box<Settlement> {
+    fn to_settlement(
+        &self,
+        mut verdicts: Vec<LimitVerdict>,
+        queued: Option<Reason>,
+    ) -> Box<Settlement> {
         let used = self.goal.used.max(self.known.used);
         let open = self.reservation.as_ref().filter(|_| !self.goal.is_final);
         let key_of =
@@ -110,18 +120,19 @@ impl UpdateTicket {
         verdicts.sort_by_key(|verdict| self.keys.iter().position(|key| *key == key_of(verdict)));
         for verdict in &mut verdicts {
             // A request may go on with what it holds.
-            let is_place = verdict.limit().algorithm == Algorithm::Concurrency;
+            let is_slot = verdict.limit().algorithm == Algorithm::Concurrency;
             let key = key_of(verdict);
             verdict.allowed |= open.is_some_and(|open| {
                 let slot = open.slot_of(key);
                 // Beside units, the cost counts the request itself. A stream needs no second one to go on.
                 let needed = u64::from(slot > 0 || open.units.is_empty());
-                is_place || used.get(slot).saturating_add(needed) <= reserved_of(&open.charged, key)
+                is_slot || used.get(slot).saturating_add(needed) <= reserved_of(&open.charged, key)
             });
             verdict.retry_after = verdict.retry_after.filter(|_| !verdict.allowed);
         }
         let allowed = verdicts.iter().all(|verdict| verdict.allowed || verdict.policy.shadow);
-        let (settled, renewed_until) = (self.known.used, self.ends);
+        let settled = self.known.used;
+        let renewed_until = self.ends;
         let renewed = |open: &Reservation| Reservation { settled, renewed_until, ..open.clone() };
         let decision = Decision {
             degraded: queued.is_some(),

@@ -4,23 +4,23 @@ use alloc::{string::String, vec::Vec};
 
 use bincode::{Decode, Encode};
 
-use super::{UpdatePart, UpdateTicket, queue::UpdateQueue};
+use super::{PendingUpdate, UpdatePart, queue::UpdateQueue};
 use crate::{
     check::{
         Reservation,
-        plan::{CALL_LIMITS_MAX, PlannedLimit},
+        plan::{MAX_CALL_LIMITS, PlannedLimit},
     },
-    engine::{Engine, PendingUsage, sums::BATCH_KEPT},
+    engine::{Engine, PendingUsage, sums::BATCH_RETENTION},
     guard::{Guard, GuardFamily},
     ids::{Caller, Key, Secret},
     policy::{PolicySet, RequestLimit},
-    store::{Amounts, COUNT_MAX, Idempotency, Progress},
+    store::{Amounts, Idempotency, MAX_COUNT, Progress},
     time::{Anchor, ClusterTime, MonoTime, StoreTime, WindowId},
 };
 
-/// An [`UpdateTicket`] in transit.
+/// An [`PendingUpdate`] in transit.
 #[derive(Debug, Clone, Encode, Decode)]
-pub(crate) struct PendingUpdate {
+pub(crate) struct HandoffUpdate {
     idempotency: Idempotency,
     is_repeatable: bool,
     reservation_token: Option<String>,
@@ -28,13 +28,13 @@ pub(crate) struct PendingUpdate {
     known: Progress,
     ends: StoreTime,
     arrived: ClusterTime,
-    limits: Vec<PendingLimit>,
-    parts: Vec<PendingPart>,
+    limits: Vec<HandoffLimit>,
+    parts: Vec<HandoffPart>,
 }
 
 /// Enough of a [`PlannedLimit`] to find it in another node's policies.
 #[derive(Debug, Clone, Encode, Decode)]
-struct PendingLimit {
+struct HandoffLimit {
     key: Key,
     quota: u64,
     request_limit: Option<RequestLimit>,
@@ -46,7 +46,7 @@ struct PendingLimit {
 
 /// The state of an [`UpdatePart`].
 #[derive(Debug, Clone, Encode, Decode)]
-struct PendingPart {
+struct HandoffPart {
     /// Any of its callers, which identifies the shard.
     caller: Caller,
     stored: Option<Progress>,
@@ -55,12 +55,12 @@ struct PendingPart {
     is_written: bool,
 }
 
-impl PendingLimit {
+impl HandoffLimit {
     fn new(plan: &PlannedLimit, slot: usize, unwritten: PendingUsage) -> Self {
         let (policy, index) = plan.policy.without_credit(plan.index);
         Self {
             key: plan.key,
-            quota: policy.limit(index).quantity,
+            quota: policy.limit(index).quota,
             request_limit: policy.of_request.as_deref().cloned(),
             anchor_and_window: Anchor::pack(plan.anchor, unwritten.window_id.0),
             slot,
@@ -81,7 +81,7 @@ impl PendingLimit {
     }
 }
 
-impl PendingPart {
+impl HandoffPart {
     fn new(part: &UpdatePart, is_written: bool) -> Option<Self> {
         let held = part.holds.first().map(|hold| hold.key);
         let key = held.or(part.check.planned.first().map(|plan| plan.key))?;
@@ -90,24 +90,24 @@ impl PendingPart {
     }
 }
 
-impl PendingUpdate {
-    fn new(ticket: &UpdateTicket, secret: &Secret, arrived: ClusterTime) -> Self {
-        let UpdateTicket { mut idempotency, is_repeatable, goal, known, ends, .. } = *ticket;
+impl HandoffUpdate {
+    fn new(pending: &PendingUpdate, secret: &Secret, arrived: ClusterTime) -> Self {
+        let PendingUpdate { mut idempotency, is_repeatable, goal, known, ends, .. } = *pending;
         // Two nodes may adopt it, and the store must still remember the first write when the second arrives.
-        idempotency.ttl = idempotency.ttl.max(BATCH_KEPT);
+        idempotency.ttl = idempotency.ttl.max(BATCH_RETENTION);
 
         let mut limits = Vec::new();
         let mut parts = Vec::new();
-        for (index, part) in ticket.parts.iter().enumerate() {
-            let plans = part.check.planned.iter().zip(&part.slots).zip(ticket.unwritten_in(part));
-            limits.extend(plans.map(|((plan, slot), usage)| PendingLimit::new(plan, *slot, usage)));
-            parts.extend(PendingPart::new(part, index < ticket.written));
+        for (index, part) in pending.parts.iter().enumerate() {
+            let plans = part.check.planned.iter().zip(&part.slots).zip(pending.unwritten_in(part));
+            limits.extend(plans.map(|((plan, slot), usage)| HandoffLimit::new(plan, *slot, usage)));
+            parts.extend(HandoffPart::new(part, index < pending.written));
         }
 
         Self {
             idempotency,
             is_repeatable,
-            reservation_token: ticket.reservation.as_ref().map(|open| open.to_token(secret)),
+            reservation_token: pending.reservation.as_ref().map(|open| open.to_token(secret)),
             goal,
             known,
             ends,
@@ -120,7 +120,7 @@ impl PendingUpdate {
     pub(crate) fn usage(&self) -> Vec<PendingUsage> {
         let in_doubt =
             self.reservation_token.is_some() || self.parts.iter().any(|part| part.is_unanswered);
-        let usage = |limit: &PendingLimit| PendingUsage {
+        let usage = |limit: &HandoffLimit| PendingUsage {
             key: limit.key,
             window_id: WindowId(Anchor::unpack(limit.anchor_and_window).1),
             units: limit.unwritten_units,
@@ -136,16 +136,16 @@ impl PendingUpdate {
             .flat_map(|progress| [progress.used, progress.kept])
             .chain(self.parts.iter().filter_map(|part| part.kept_without_hold))
             .flat_map(|amounts| amounts.0);
-        self.limits.len() <= CALL_LIMITS_MAX && amounts.all(|amount| amount <= COUNT_MAX)
+        self.limits.len() <= MAX_CALL_LIMITS && amounts.all(|amount| amount <= MAX_COUNT)
     }
 }
 
 impl<G: GuardFamily> Engine<G> {
-    pub(crate) fn take_updates(&self, secret: &Secret, now: MonoTime) -> Vec<PendingUpdate> {
+    pub(crate) fn take_updates(&self, secret: &Secret, now: MonoTime) -> Vec<HandoffUpdate> {
         let cluster = self.node.cluster_time(now);
-        let tickets = self.updates.with(UpdateQueue::take_all);
-        tickets
-            .map(|ticket| PendingUpdate::new(&ticket, secret, cluster - ticket.age(now)))
+        let pending_checks = self.updates.with(UpdateQueue::take_all);
+        pending_checks
+            .map(|pending| HandoffUpdate::new(&pending, secret, cluster - pending.age(now)))
             .collect()
     }
 
@@ -155,50 +155,51 @@ impl<G: GuardFamily> Engine<G> {
         policies: &PolicySet,
         secret: &Secret,
         now: MonoTime,
-        pending: &PendingUpdate,
+        handoff: &HandoffUpdate,
     ) -> Vec<PendingUsage> {
-        let mut lost = pending.usage();
-        let token = pending.reservation_token.as_deref();
+        let mut lost = handoff.usage();
+        let token = handoff.reservation_token.as_deref();
         let reservation = token.and_then(|token| Reservation::from_token(token, secret));
-        if reservation.is_some() != token.is_some() || !pending.is_within_bounds() {
+        if reservation.is_some() != token.is_some() || !handoff.is_within_bounds() {
             return lost;
         }
 
         let planned: Vec<_> =
-            pending.limits.iter().filter_map(|limit| limit.resolve(policies)).collect();
+            handoff.limits.iter().filter_map(|limit| limit.resolve(policies)).collect();
         lost.retain(|usage| planned.iter().all(|plan| plan.key != usage.key));
 
-        let mut ticket = self.update_ticket(now, pending.idempotency, planned, &[], reservation);
-        ticket.is_repeatable = pending.is_repeatable;
-        ticket.goal = pending.goal;
-        ticket.queued = Some(pending.goal);
-        ticket.known = pending.known;
-        ticket.ends = pending.ends;
-        ticket.age_on_arrival = self.node.cluster_time(now).since(pending.arrived);
-        ticket.pin_windows();
-        self.restore_parts(&mut ticket, pending);
+        let mut pending = self.pending_update(now, handoff.idempotency, planned, &[], reservation);
+        pending.is_repeatable = handoff.is_repeatable;
+        pending.goal = handoff.goal;
+        pending.queued = Some(handoff.goal);
+        pending.known = handoff.known;
+        pending.ends = handoff.ends;
+        pending.age_on_arrival = self.node.cluster_time(now).since(handoff.arrived);
+        pending.pin_windows();
+        self.restore_parts(&mut pending, handoff);
 
-        if ticket.written < ticket.parts.len() {
-            self.updates.with(|updates| updates.put_first(ticket));
+        if pending.written < pending.parts.len() {
+            self.updates.with(|updates| updates.put_first(pending));
         }
         lost
     }
 
-    fn restore_parts(&self, ticket: &mut UpdateTicket, pending: &PendingUpdate) {
-        for (index, part) in ticket.parts.iter_mut().enumerate() {
+    fn restore_parts(&self, pending: &mut PendingUpdate, handoff: &HandoffUpdate) {
+        for (index, part) in pending.parts.iter_mut().enumerate() {
             for (plan, slot) in part.check.planned.iter().zip(&mut part.slots) {
-                let limit = pending.limits.iter().find(|limit| limit.key == plan.key);
+                let limit = handoff.limits.iter().find(|limit| limit.key == plan.key);
                 *slot = limit.map_or(0, |limit| limit.slot);
             }
 
-            let is_same = |state: &&PendingPart| self.node.bucket_of(state.caller) == part.bucket;
-            let Some(state) = pending.parts.iter().find(is_same) else { continue };
+            let is_same =
+                |state: &&HandoffPart| self.node.store_shard_of(state.caller) == part.store_shard;
+            let Some(state) = handoff.parts.iter().find(is_same) else { continue };
             part.stored = state.stored;
             part.kept_without_hold = state.kept_without_hold;
             part.is_unanswered = state.is_unanswered;
-            if state.is_written && ticket.written == index {
+            if state.is_written && pending.written == index {
                 part.result.0 = state.stored.unwrap_or_default();
-                ticket.written += 1;
+                pending.written += 1;
             }
         }
     }

@@ -6,7 +6,7 @@
 use alloc::collections::BTreeMap;
 
 use crate::{
-    check::{CheckTicket, MatchedLimit, Purpose, plan::PlannedLimit},
+    check::{MatchedLimit, PendingCheck, Purpose, plan::PlannedLimit},
     clock::HybridClock,
     engine::{Engine, StoreResult},
     guard::{Guard, GuardFamily},
@@ -48,13 +48,13 @@ impl<G: GuardFamily> Engine<G> {
         limit: &MatchedLimit,
         anchor: Option<Anchor>,
         window_id: WindowId,
-    ) -> Result<(StoreCommand, CheckTicket), ImportFailure> {
+    ) -> Result<(StoreCommand, PendingCheck), ImportFailure> {
         let plan = PlannedLimit { anchor, ..limit.plan() };
-        let mut ticket = CheckTicket::new(purpose, [plan].into(), now);
-        let command = self.build_command(&mut ticket, now, None);
+        let mut pending = PendingCheck::new(purpose, [plan].into(), now);
+        let command = self.build_command(&mut pending, now, None);
 
-        match ticket.planned[0].window_id {
-            current if current == window_id => Ok((command, ticket)),
+        match pending.planned[0].window_id {
+            current if current == window_id => Ok((command, pending)),
             current if current > window_id => Err(ImportFailure::WindowEnded),
             _ => Err(ImportFailure::Unconfirmed),
         }
@@ -68,19 +68,19 @@ impl<G: GuardFamily> Engine<G> {
     pub fn handle_import(
         &self,
         now: MonoTime,
-        mut ticket: CheckTicket,
+        mut pending: PendingCheck,
         result: &StoreResult,
     ) -> Result<WindowUsage, ImportFailure> {
-        let is_report = ticket.purpose == Purpose::Report;
-        let plan = &ticket.planned[0];
+        let is_report = pending.purpose == Purpose::Report;
+        let plan = &pending.planned[0];
         if is_report && (result.is_err() || plan.cost == 0) {
             // The store may hold usage that no node has replicated.
             self.records.refresh_limit(now, plan);
         }
 
         let reply = result.as_ref().map_err(|_| ImportFailure::Unconfirmed)?;
-        self.healing.handle_epoch(now, self.node.bucket_of(plan.key.caller), reply.epoch());
-        self.handle_store_clock(ticket.sent_at, now, reply.now());
+        self.healing.handle_epoch(now, self.node.store_shard_of(plan.key.caller), reply.epoch());
+        self.handle_store_clock(pending.sent_at, now, reply.now());
         let replies = match reply {
             StoreReply::Done { admitted, operations, .. } if *admitted || !is_report => operations,
             StoreReply::WrongWindow { newest, .. } if newest.first() > Some(&plan.window_id) => {
@@ -91,17 +91,17 @@ impl<G: GuardFamily> Engine<G> {
 
         if is_report {
             self.node.clock.with(HybridClock::settle);
-            let time = self.node.call_time(ticket.sent_at, now);
-            if !self.observe_check(time, &ticket, true, replies) {
+            let time = self.node.call_time(pending.sent_at, now);
+            if !self.observe_check(time, &pending, true, replies) {
                 return Err(ImportFailure::Unconfirmed);
             }
-            self.verdicts_after(now, &mut ticket, replies);
+            self.verdicts_after(now, &mut pending, replies);
         } else {
-            self.apply_credits(&mut ticket, replies);
+            self.apply_credits(&mut pending, replies);
         }
 
         let reply = replies.first().ok_or(ImportFailure::Unconfirmed)?;
-        Ok(self.window_usage(now, &ticket.planned[0], reply))
+        Ok(self.window_usage(now, &pending.planned[0], reply))
     }
 
     fn window_usage(
@@ -113,7 +113,7 @@ impl<G: GuardFamily> Engine<G> {
         let mut regions = BTreeMap::<_, Counts>::new();
         let entries = entries_of(plan.window_id, reply);
         for entry in entries.of(plan.window_id).filter(|entry| entry.has_region()) {
-            let region = if entry.is_own() { self.node.own_region } else { entry.region };
+            let region = if entry.is_local() { self.node.local_region } else { entry.region };
             let sum = regions.entry(region).or_default();
             *sum = sum.plus(entry.counts);
         }

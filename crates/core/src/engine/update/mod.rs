@@ -16,8 +16,8 @@ use super::{
 use crate::{
     algorithm::Rule,
     check::{
-        CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, LimitCharge, LimitVerdict,
-        MatchedLimit, PlanError, Purpose, Reason, Reservation,
+        CheckLimits, CheckOptions, CheckSubject, Decision, LimitCharge, LimitVerdict, MatchedLimit,
+        PendingCheck, PlanError, Purpose, Reason, Reservation,
         plan::{PlannedLimit, WindowValidity},
         units::{slot_of, units_of},
     },
@@ -25,14 +25,14 @@ use crate::{
     ids::{Key, Secret},
     policy::{Algorithm, PolicySet, cost_in},
     store::{
-        Amounts, Basis, CallerBucket, HoldTerms, Idempotency, OnExpiry, Operation, Progress,
-        ProgressChange, StoreCommand, Work,
+        Amounts, HoldTerms, Idempotency, LimitKind, OnExpiry, OpKind, Operation, Progress,
+        ProgressChange, StoreCommand, StoreShard,
     },
     time::{Micros, MonoTime, StoreTime, WindowId},
 };
 
 pub use import::{ImportFailure, WindowUsage};
-pub use queue::{UPDATES_MAX, UpdateStats};
+pub use queue::{MAX_UPDATES, UpdateStats};
 
 mod answer;
 pub(super) mod handoff;
@@ -47,7 +47,7 @@ const UNNAMED_KEPT: Micros = Micros::from_secs(60);
 #[derive(Debug)]
 pub enum UpdateStep {
     /// Send the command to the store, then call [`Engine::handle_update`].
-    Send(StoreCommand, Box<UpdateTicket>),
+    Send(StoreCommand, Box<PendingUpdate>),
     /// Answer the client.
     Done(Result<Box<Settlement>, UpdateError>),
 }
@@ -87,7 +87,7 @@ pub enum UpdateError {
 /// The state of an update: return it with the store's result, exactly once.
 #[derive(Debug)]
 #[must_use = "an update is counted only if its ticket is returned"]
-pub struct UpdateTicket {
+pub struct PendingUpdate {
     idempotency: Idempotency,
     /// Whether the client can repeat it under the same ID.
     is_repeatable: bool,
@@ -119,8 +119,8 @@ pub struct UpdateTicket {
 /// The limits of an update whose records are on one server.
 #[derive(Debug)]
 struct UpdatePart {
-    bucket: CallerBucket,
-    check: CheckTicket,
+    store_shard: StoreShard,
+    check: PendingCheck,
     /// The slot of each limit of the check.
     slots: Vec<usize>,
     /// The reservation's charges, also of limits that no longer exist.
@@ -148,14 +148,14 @@ impl UpdatePart {
         self.check.planned.iter().find(|plan| plan.key == key)
     }
 
-    fn is_place(&self, key: Key) -> bool {
+    fn is_slot(&self, key: Key) -> bool {
         self.plan_of(key).is_some_and(|plan| plan.limit().algorithm == Algorithm::Concurrency)
     }
 
     /// Whether a hold has nothing to refund: its estimate was 0, or partial settlements have used it up.
     fn is_empty_hold(&self, key: Key) -> bool {
         // A concurrency slot stays taken, however much the request has used.
-        let kept = self.stored.filter(|_| !self.is_place(key)).unwrap_or_default().kept;
+        let kept = self.stored.filter(|_| !self.is_slot(key)).unwrap_or_default().kept;
         self.holds.iter().any(|hold| hold.key == key && hold.cost <= kept.get(hold.slot))
     }
 
@@ -188,7 +188,7 @@ fn reserved_of(holds: &[LimitCharge], key: Key) -> u64 {
     holds.iter().find(|hold| hold.key == key).map_or(0, |hold| hold.cost)
 }
 
-impl UpdateTicket {
+impl PendingUpdate {
     fn reserved(&self) -> Amounts {
         self.reservation.as_ref().map(Reservation::reserved).unwrap_or_default()
     }
@@ -282,18 +282,18 @@ impl UpdateTicket {
         if part.kept_without_hold.is_some() || (part.skips_empty_holds && part.is_empty_hold(key)) {
             return false;
         }
-        if !part.is_place(key) {
+        if !part.is_slot(key) {
             return true;
         }
 
         // A reservation of nothing but slots lasts as long as its longest one.
         let window =
-            |part: &UpdatePart, key| Some(part.plan_of(key)?.limit().window.usual_length());
+            |part: &UpdatePart, key| Some(part.plan_of(key)?.limit().window.nominal_length());
         let own_window = window(part, key);
         self.parts.iter().all(|part| {
             part.holds
                 .iter()
-                .all(|hold| part.is_place(hold.key) && window(part, hold.key) <= own_window)
+                .all(|hold| part.is_slot(hold.key) && window(part, hold.key) <= own_window)
         })
     }
 }
@@ -324,19 +324,19 @@ impl<G: GuardFamily> Engine<G> {
             None => subject.cost,
             Some(at) => units.get(at).and_then(|unit| cost_in(options.costs, unit)).unwrap_or(0),
         });
-        let check = CheckTicket::new(Purpose::Report, planned, now);
+        let check = PendingCheck::new(Purpose::Report, planned, now);
         let idempotency = match options.idempotency_key {
             Some((name, ttl)) => {
                 idempotency_of(name, ttl, 0, secret, &[subject], options.costs, &check)
             }
             // A store without a timeout loses no reply.
             None => self.node.random_idempotency(
-                self.node.settings.call_max.map_or(Micros::ZERO, |_| UNNAMED_KEPT),
+                self.node.settings.max_call_time.map_or(Micros::ZERO, |_| UNNAMED_KEPT),
             ),
         };
-        let mut ticket = self.update_ticket(now, idempotency, check.planned, &units, None);
-        ticket.is_repeatable = options.idempotency_key.is_some();
-        Ok(self.begin_update(now, ticket, used, true))
+        let mut pending = self.pending_update(now, idempotency, check.planned, &units, None);
+        pending.is_repeatable = options.idempotency_key.is_some();
+        Ok(self.begin_update(now, pending, used, true))
     }
 
     /// Begins a report of `cost` to each of these limits.
@@ -345,10 +345,15 @@ impl<G: GuardFamily> Engine<G> {
     /// whose reply is lost cannot be retried, and counts as uncertain.
     pub fn report_matched(&self, now: MonoTime, limits: &[MatchedLimit], cost: u64) -> UpdateStep {
         let planned = limits.iter().map(MatchedLimit::plan).collect();
-        let mut ticket =
-            self.update_ticket(now, self.node.random_idempotency(Micros::ZERO), planned, &[], None);
-        ticket.is_repeatable = false;
-        self.begin_update(now, ticket, cost.into(), true)
+        let mut pending = self.pending_update(
+            now,
+            self.node.random_idempotency(Micros::ZERO),
+            planned,
+            &[],
+            None,
+        );
+        pending.is_repeatable = false;
+        self.begin_update(now, pending, cost.into(), true)
     }
 
     /// Begins a settlement: the request has used `actual` units so far, more or less than were reserved. Unless it
@@ -370,7 +375,7 @@ impl<G: GuardFamily> Engine<G> {
     pub(crate) fn settle_unclaimed(
         &self,
         now: MonoTime,
-        check: &CheckTicket,
+        check: &PendingCheck,
         reservation: Reservation,
         was_admitted: bool,
     ) -> Result<(), UpdateError> {
@@ -378,12 +383,14 @@ impl<G: GuardFamily> Engine<G> {
             .planned
             .iter()
             .filter(|plan| reservation.charged.iter().any(|charge| charge.key == plan.key))
-            .map(|plan| PlannedLimit { hold: None, refused: 0, ..plan.clone() })
+            .map(|plan| PlannedLimit { hold: None, denied: 0, ..plan.clone() })
             .collect();
         let actual = if was_admitted { reservation.reserved() } else { Amounts::default() };
 
         match self.begin_settlement(now, planned, reservation, actual, true) {
-            UpdateStep::Send(_, ticket) => self.queue_update(now, ticket, Reason::StoreUnavailable),
+            UpdateStep::Send(_, pending) => {
+                self.queue_update(now, pending, Reason::StoreUnavailable)
+            }
             UpdateStep::Done(result) => result,
         }
         .map(drop)
@@ -399,43 +406,43 @@ impl<G: GuardFamily> Engine<G> {
     ) -> UpdateStep {
         let is_held = |charge: &LimitCharge| actual.get(charge.slot) <= charge.cost;
         let is_simple = is_final && reservation.charged.iter().all(is_held);
-        let kept = if is_simple && reservation.lasts <= BRIEF { BRIEF } else { SETTLING_KEPT };
+        let kept = if is_simple && reservation.ttl <= BRIEF { BRIEF } else { SETTLING_KEPT };
         // Middleware releases a slot for every request, so these records must not pile up. Only another node would
         // need one for longer, to learn that it should not restore the slot.
         let is_local_release = is_simple && self.reservations.tracks_slots(&reservation);
         let ttl = if is_local_release { BRIEF } else { reservation.renews_for() + kept };
         let idempotency = reservation.idempotency(ttl);
-        let ticket = self.update_ticket(now, idempotency, planned, &[], Some(reservation));
-        self.begin_update(now, ticket, actual, is_final)
+        let pending = self.pending_update(now, idempotency, planned, &[], Some(reservation));
+        self.begin_update(now, pending, actual, is_final)
     }
 
     /// A ticket without a goal. `units` are those of a report; a reservation has its own slots.
-    fn update_ticket(
+    fn pending_update(
         &self,
         now: MonoTime,
         idempotency: Idempotency,
         mut planned: Vec<PlannedLimit>,
         units: &[String],
         reservation: Option<Reservation>,
-    ) -> Box<UpdateTicket> {
+    ) -> Box<PendingUpdate> {
         let holds = reservation.as_ref().map_or(&[][..], |reservation| &reservation.charged);
         let keys: Vec<Key> =
             holds.iter().map(|hold| hold.key).chain(planned.iter().map(|plan| plan.key)).collect();
         let mut parts: Vec<UpdatePart> = Vec::new();
-        for bucket in keys.iter().map(|key| self.node.bucket_of(key.caller)) {
-            if parts.iter().any(|part| part.bucket == bucket) {
+        for store_shard in keys.iter().map(|key| self.node.store_shard_of(key.caller)) {
+            if parts.iter().any(|part| part.store_shard == store_shard) {
                 continue;
             }
-            let is_here = |key: Key| self.node.bucket_of(key.caller) == bucket;
+            let is_here = |key: Key| self.node.store_shard_of(key.caller) == store_shard;
             let planned: Vec<_> = planned.extract_if(.., |plan| is_here(plan.key)).collect();
             let slots = planned.iter().map(|plan| match &reservation {
                 Some(reservation) => reservation.slot_of(plan.key),
                 None => slot_of(units, plan.limit()),
             });
             parts.push(UpdatePart {
-                bucket,
+                store_shard,
                 slots: slots.collect(),
-                check: CheckTicket::new(Purpose::Report, planned, now),
+                check: PendingCheck::new(Purpose::Report, planned, now),
                 holds: holds.iter().copied().filter(|hold| is_here(hold.key)).collect(),
                 stored: None,
                 is_read: false,
@@ -448,7 +455,7 @@ impl<G: GuardFamily> Engine<G> {
             });
         }
         let ends = reservation.as_ref().map(|open| open.ends.max(open.renewed_until));
-        Box::new(UpdateTicket {
+        Box::new(PendingUpdate {
             idempotency,
             is_repeatable: true,
             goal: Progress::default(),
@@ -470,56 +477,57 @@ impl<G: GuardFamily> Engine<G> {
     fn begin_update(
         &self,
         now: MonoTime,
-        mut ticket: Box<UpdateTicket>,
+        mut pending: Box<PendingUpdate>,
         used: Amounts,
         is_final: bool,
     ) -> UpdateStep {
-        self.updates.with(|updates| updates.recall(now, &mut ticket));
-        let (known, writer) = (ticket.known, self.node.hold_id().0);
-        ticket.goal = if known.is_final {
+        self.updates.with(|updates| updates.recall(now, &mut pending));
+        let known = pending.known;
+        let writer = self.node.hold_id().0;
+        pending.goal = if known.is_final {
             Progress { writer, ..known }
         } else {
             Progress { used, kept: Amounts::default(), is_final, writer }
         };
-        for part in &mut ticket.parts {
+        for part in &mut pending.parts {
             part.stored = (known.used.sum() > 0 && !known.is_final).then_some(known);
         }
         // An update must not overtake one that waits: that one may have a write to count.
-        if let Some(earlier) = self.updates.with(|updates| updates.take_earlier(&ticket)) {
-            let later = core::mem::replace(&mut ticket, earlier);
-            ticket.absorb(&later);
+        if let Some(earlier) = self.updates.with(|updates| updates.take_earlier(&pending)) {
+            let later = core::mem::replace(&mut pending, earlier);
+            pending.absorb(&later);
         }
-        self.continue_update(now, ticket, None)
+        self.continue_update(now, pending, None)
     }
 
     /// The command for the next part, or the answer if all are written. `reading` is the store's clock, if just read.
     fn continue_update(
         &self,
         now: MonoTime,
-        mut ticket: Box<UpdateTicket>,
+        mut pending: Box<PendingUpdate>,
         reading: Option<StoreTime>,
     ) -> UpdateStep {
-        if ticket.written == ticket.parts.len() {
-            return UpdateStep::Done(Ok(self.finish_update(now, *ticket)));
+        if pending.written == pending.parts.len() {
+            return UpdateStep::Done(Ok(self.finish_update(now, *pending)));
         }
-        ticket.tries += 1;
-        let progress = ticket.next_progress();
-        let mut operations = self.hold_operations(now, &ticket, progress);
-        let may_charge_twice = ticket.may_charge_twice(now);
-        let part = &mut ticket.parts[ticket.written];
-        part.set_costs(progress, ticket.known);
+        pending.tries += 1;
+        let progress = pending.next_progress();
+        let mut operations = self.hold_operations(now, &pending, progress);
+        let may_charge_twice = pending.may_charge_twice(now);
+        let part = &mut pending.parts[pending.written];
+        part.set_costs(progress, pending.known);
         part.uncertain_units = if may_charge_twice { part.take_costs() } else { 0 };
         let mut reports = self.build_command(&mut part.check, now, reading).operations;
-        ticket.expired = self.backdate(part, &ticket.windows, &mut reports);
+        pending.expired = self.backdate(part, &pending.windows, &mut reports);
         operations.append(&mut reports);
         // Further commands are no new demand.
         part.check.is_retry = true;
         let command = StoreCommand {
-            idempotency: Some(Idempotency { nonce: progress.used.get(0), ..ticket.idempotency }),
+            idempotency: Some(Idempotency { nonce: progress.used.get(0), ..pending.idempotency }),
             progress: Some(Box::new(ProgressChange { from: part.stored, to: progress })),
             ..StoreCommand::new(operations)
         };
-        UpdateStep::Send(command, ticket)
+        UpdateStep::Send(command, pending)
     }
 
     /// Moves reports back to the windows in which they were queued. Removes and returns the usage of windows that are
@@ -543,8 +551,8 @@ impl<G: GuardFamily> Engine<G> {
                     plan.allocation.map(|_| self.escrow.request(plan.limit(), window_id));
                 report.window_id = window_id;
                 // The store evaluates this rule only in a record's newest window.
-                if report.basis.rule().is_some_and(Rule::needs_previous_window) {
-                    report.basis = Basis::Count;
+                if report.limit_kind.rule().is_some_and(Rule::needs_previous_window) {
+                    report.limit_kind = LimitKind::Count;
                 }
             } else if plan.limit().bucket().is_none() {
                 // A bucket is still charged, because its level can outlast many windows.
@@ -555,7 +563,7 @@ impl<G: GuardFamily> Engine<G> {
                     units,
                     in_doubt: part.is_unanswered,
                 });
-                report.work = Work::Report { cost: 0 };
+                report.op_kind = OpKind::Report { cost: 0 };
             }
         }
         expired
@@ -565,34 +573,35 @@ impl<G: GuardFamily> Engine<G> {
     fn hold_operations(
         &self,
         now: MonoTime,
-        ticket: &UpdateTicket,
+        pending: &PendingUpdate,
         progress: Progress,
     ) -> Vec<Operation> {
-        let Some(reservation) = &ticket.reservation else { return Vec::new() };
-        let part = &ticket.parts[ticket.written];
+        let Some(reservation) = &pending.reservation else { return Vec::new() };
+        let part = &pending.parts[pending.written];
         let kept_before = part.stored.unwrap_or_default().kept;
-        let (id, lasts) = (reservation.id, reservation.renews_for());
-        let hold = HoldTerms { id, lasts, on_expiry: OnExpiry::Refund };
+        let id = reservation.id;
+        let ttl = reservation.renews_for();
+        let hold = HoldTerms { id, ttl, on_expiry: OnExpiry::Refund };
         let operation = |charge: &LimitCharge| {
             let plan = part.plan_of(charge.key);
             let keep = progress.kept.get(charge.slot).saturating_sub(kept_before.get(charge.slot));
-            let work = match plan.filter(|_| part.is_place(charge.key)) {
-                _ if progress.is_final => Work::Settle { hold, keep },
-                None => Work::Extend { hold, keep },
+            let op_kind = match plan.filter(|_| part.is_slot(charge.key)) {
+                _ if progress.is_final => OpKind::Settle { hold, keep },
+                None => OpKind::Extend { hold, keep },
                 // A place stays taken, for as long as its limit allows at a time.
                 Some(place) => {
-                    let lasts = hold.lasts.min(place.limit().window.usual_length());
-                    Work::Extend { hold: HoldTerms { lasts, ..hold }, keep: 0 }
+                    let ttl = hold.ttl.min(place.limit().window.nominal_length());
+                    OpKind::Extend { hold: HoldTerms { ttl, ..hold }, keep: 0 }
                 }
             };
             let LimitCharge { key, window_id, .. } = *charge;
             let clock = self.node.clock.with(|clock| clock.store_offset(now));
             // The limit may no longer exist.
-            let basis = plan.map_or(Basis::Count, |plan| {
-                WindowValidity::of(plan.limit().window, window_id, clock).basis(plan.limit())
+            let limit_kind = plan.map_or(LimitKind::Count, |plan| {
+                WindowValidity::of(plan.limit().window, window_id, clock).limit_kind(plan.limit())
             });
-            let enforce = ticket.needs_hold(key);
-            Operation { enforce, ..Operation::new(key, window_id, basis, work) }
+            let enforce = pending.needs_hold(key);
+            Operation { enforce, ..Operation::new(key, window_id, limit_kind, op_kind) }
         };
         part.holds.iter().map(operation).collect()
     }

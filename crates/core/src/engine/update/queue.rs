@@ -6,7 +6,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{UpdateError, UpdatePart, UpdateStep, UpdateTicket};
+use super::{PendingUpdate, UpdateError, UpdatePart, UpdateStep};
 use crate::{
     check::plan::PlannedLimit,
     engine::{DueCommand, Engine, PendingUsage},
@@ -17,15 +17,15 @@ use crate::{
 };
 
 /// The most reports and reservations whose updates wait at a node. It remembers the progress of as many.
-pub const UPDATES_MAX: usize = 65_536;
+pub const MAX_UPDATES: usize = 65_536;
 /// An update is dropped after it has waited this long.
-pub(super) const WAIT_MAX: Micros = Micros::from_secs(86_400);
+pub(super) const MAX_WAIT: Micros = Micros::from_secs(86_400);
 /// The time between two attempts of an update.
 const RETRY_INTERVAL: Micros = Micros::from_millis(20);
 /// The pause of all updates after a call has failed.
 const PAUSE: Micros = Micros::from_millis(20);
 /// The most calls under way at a time.
-const CALLS_MAX: usize = 16;
+const MAX_CALLS: usize = 16;
 
 /// Metrics of reports and settlements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ struct RecentUpdate {
 /// A node's waiting and recent updates, by request.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateQueue {
-    waiting: BTreeMap<RequestId, (MonoTime, Box<UpdateTicket>)>,
+    waiting: BTreeMap<RequestId, (MonoTime, Box<PendingUpdate>)>,
     due: BTreeSet<(MonoTime, RequestId)>,
     /// The usage of updates that have left `waiting` for a store call, by [`Progress::writer`].
     in_flight: BTreeMap<u64, Vec<PendingUsage>>,
@@ -67,46 +67,47 @@ impl UpdateQueue {
 
     /// The counts that queued updates have yet to change.
     pub(crate) fn pending(&self) -> impl Iterator<Item = PendingUsage> {
-        let waiting = self.waiting.values().flat_map(|(_, ticket)| ticket.pending());
+        let waiting = self.waiting.values().flat_map(|(_, pending)| pending.pending());
         waiting.chain(self.in_flight.values().flatten().copied())
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        let usual_ticket = size_of::<(UpdateTicket, UpdatePart, [PlannedLimit; 4])>();
+        let typical_update = size_of::<(PendingUpdate, UpdatePart, [PlannedLimit; 4])>();
         memory::of_tree(&self.waiting)
-            + self.waiting.len() * usual_ticket
+            + self.waiting.len() * typical_update
             + memory::of_set(&self.due)
             + memory::of_tree(&self.recent)
             + self.oldest.capacity() * size_of::<RequestId>()
     }
 
     /// Adds what this node knows of earlier updates of the same request to a ticket.
-    pub(super) fn recall(&self, now: MonoTime, ticket: &mut UpdateTicket) {
+    pub(super) fn recall(&self, now: MonoTime, pending: &mut PendingUpdate) {
         let is_same = |recent: &&RecentUpdate| {
-            recent.fingerprint == ticket.idempotency.fingerprint && now < recent.until
+            recent.fingerprint == pending.idempotency.fingerprint && now < recent.until
         };
-        let Some(recent) = self.recent.get(&ticket.idempotency.id).filter(is_same) else { return };
-        ticket.ends = ticket.ends.max(recent.ends);
-        if order(recent.progress) > order(ticket.known) {
-            ticket.known = recent.progress;
+        let Some(recent) = self.recent.get(&pending.idempotency.id).filter(is_same) else { return };
+        pending.ends = pending.ends.max(recent.ends);
+        if order(recent.progress) > order(pending.known) {
+            pending.known = recent.progress;
         }
     }
 
     /// Remembers the progress that is written of a ticket.
-    pub(super) fn remember(&mut self, now: MonoTime, ticket: &UpdateTicket) {
-        self.in_flight.remove(&ticket.goal.writer);
-        if !ticket.is_repeatable {
+    pub(super) fn remember(&mut self, now: MonoTime, pending: &PendingUpdate) {
+        self.in_flight.remove(&pending.goal.writer);
+        if !pending.is_repeatable {
             return;
         }
-        let Idempotency { id, fingerprint, ttl, .. } = ticket.idempotency;
-        let (progress, ends) = (ticket.known, ticket.ends);
+        let Idempotency { id, fingerprint, ttl, .. } = pending.idempotency;
+        let progress = pending.known;
+        let ends = pending.ends;
         let new = RecentUpdate { fingerprint, progress, ends, until: now + ttl };
         match self.recent.get_mut(&id) {
             // Another update of the same reservation was faster.
             Some(old) if now < old.until && order(old.progress) > order(new.progress) => {}
             Some(old) => *old = new,
             None => {
-                if self.oldest.len() >= UPDATES_MAX
+                if self.oldest.len() >= MAX_UPDATES
                     && let Some(oldest) = self.oldest.pop_front()
                 {
                     self.recent.remove(&oldest);
@@ -118,70 +119,72 @@ impl UpdateQueue {
     }
 
     /// Fails unless an update may wait.
-    pub(super) fn check_room(&self, ticket: &UpdateTicket) -> Result<(), UpdateError> {
+    pub(super) fn check_capacity(&self, pending: &PendingUpdate) -> Result<(), UpdateError> {
         // A client repeats a refused update. Without an ID, what is written of it would count twice.
-        let may_be_written = ticket.written > 0 || ticket.is_unanswered();
-        let most = if may_be_written { UPDATES_MAX + UPDATES_MAX / 8 } else { UPDATES_MAX };
-        match self.waiting.get(&ticket.idempotency.id) {
-            Some((_, first)) if first.idempotency.fingerprint != ticket.idempotency.fingerprint => {
+        let may_be_written = pending.written > 0 || pending.is_unanswered();
+        let max = if may_be_written { MAX_UPDATES + MAX_UPDATES / 8 } else { MAX_UPDATES };
+        match self.waiting.get(&pending.idempotency.id) {
+            Some((_, first))
+                if first.idempotency.fingerprint != pending.idempotency.fingerprint =>
+            {
                 Err(UpdateError::IdempotencyMismatch)
             }
-            None if ticket.queued.is_none() && self.waiting.len() >= most => Err(UpdateError::Full),
+            None if pending.queued.is_none() && self.waiting.len() >= max => Err(UpdateError::Full),
             _ => Ok(()),
         }
     }
 
     /// Whether this many updates of a stopping node fit. Their clients cannot retry, so they get extra capacity.
     pub(crate) fn can_adopt(&self, updates: usize) -> bool {
-        self.waiting.len() + updates <= 2 * UPDATES_MAX
+        self.waiting.len() + updates <= 2 * MAX_UPDATES
     }
 
     /// Removes all waiting updates.
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<UpdateTicket>> + use<> {
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<PendingUpdate>> + use<> {
         self.due.clear();
-        core::mem::take(&mut self.waiting).into_values().map(|(_, ticket)| ticket)
+        core::mem::take(&mut self.waiting).into_values().map(|(_, pending)| pending)
     }
 
     /// Removes the waiting update of the same request, if there is one.
-    pub(super) fn take_earlier(&mut self, later: &UpdateTicket) -> Option<Box<UpdateTicket>> {
+    pub(super) fn take_earlier(&mut self, later: &PendingUpdate) -> Option<Box<PendingUpdate>> {
         let Idempotency { id, fingerprint, .. } = later.idempotency;
         self.waiting.get(&id).filter(|(_, first)| first.idempotency.fingerprint == fingerprint)?;
         self.take(id)
     }
 
     /// Removes a waiting update for a store call. It stays pending until it is written, requeued or dropped.
-    fn take(&mut self, id: RequestId) -> Option<Box<UpdateTicket>> {
-        let (due, ticket) = self.waiting.remove(&id)?;
+    fn take(&mut self, id: RequestId) -> Option<Box<PendingUpdate>> {
+        let (due, pending) = self.waiting.remove(&id)?;
         self.due.remove(&(due, id));
-        self.in_flight.insert(ticket.goal.writer, ticket.pending().collect());
-        Some(ticket)
+        self.in_flight.insert(pending.goal.writer, pending.pending().collect());
+        Some(pending)
     }
 
     /// Lets an update wait for its next try.
-    pub(super) fn put_back(&mut self, now: MonoTime, mut ticket: Box<UpdateTicket>) {
-        ticket.tries = 0;
-        self.insert(now + RETRY_INTERVAL, ticket);
+    pub(super) fn put_back(&mut self, now: MonoTime, mut pending: Box<PendingUpdate>) {
+        pending.tries = 0;
+        self.insert(now + RETRY_INTERVAL, pending);
     }
 
     /// Lets an update send its next command before all others.
-    pub(super) fn put_first(&mut self, ticket: Box<UpdateTicket>) {
-        self.insert(MonoTime(0), ticket);
+    pub(super) fn put_first(&mut self, pending: Box<PendingUpdate>) {
+        self.insert(MonoTime(0), pending);
     }
 
     /// Updates of one request wait as one, so a stream takes one slot however often it settles.
-    fn insert(&mut self, due: MonoTime, mut ticket: Box<UpdateTicket>) {
-        self.in_flight.remove(&ticket.goal.writer);
-        let id = ticket.idempotency.id;
+    fn insert(&mut self, due: MonoTime, mut pending: Box<PendingUpdate>) {
+        self.in_flight.remove(&pending.goal.writer);
+        let id = pending.idempotency.id;
         let Some((_, first)) = self.waiting.get_mut(&id) else {
             self.due.insert((due, id));
-            self.waiting.insert(id, (due, ticket));
+            self.waiting.insert(id, (due, pending));
             return;
         };
         // Only its own ticket recognizes a write without a reply.
-        if (!ticket.is_unanswered(), ticket.arrived) < (!first.is_unanswered(), first.arrived) {
-            core::mem::swap(first, &mut ticket);
+        if (!pending.is_unanswered(), pending.arrived) < (!first.is_unanswered(), first.arrived) {
+            core::mem::swap(first, &mut pending);
         }
-        first.absorb(&ticket);
+        first.absorb(&pending);
         first.queued = Some(first.goal);
     }
 
@@ -192,14 +195,14 @@ impl UpdateQueue {
         }
     }
 
-    pub(super) fn record_dropped(&mut self, ticket: &UpdateTicket) {
-        self.in_flight.remove(&ticket.goal.writer);
+    pub(super) fn record_dropped(&mut self, pending: &PendingUpdate) {
+        self.in_flight.remove(&pending.goal.writer);
         self.dropped += 1;
     }
 
     /// When the next call is due; `None` if none is, or not before an answer comes.
     pub(crate) fn next_call(&self) -> Option<MonoTime> {
-        let (due, _) = self.due.first().filter(|_| self.calls < CALLS_MAX)?;
+        let (due, _) = self.due.first().filter(|_| self.calls < MAX_CALLS)?;
         Some(self.not_before.max(*due))
     }
 }
@@ -211,20 +214,20 @@ fn order(progress: Progress) -> (bool, u64) {
 
 impl<G: GuardFamily> Engine<G> {
     /// The next command of a waiting update, if one is due.
-    pub(crate) fn poll_updates(&self, now: MonoTime) -> DueCommand<Box<UpdateTicket>> {
-        let ticket = self.updates.with(|updates| {
+    pub(crate) fn poll_updates(&self, now: MonoTime) -> DueCommand<Box<PendingUpdate>> {
+        let pending = self.updates.with(|updates| {
             updates.next_call().filter(|due| *due <= now)?;
             let (_, id) = updates.due.pop_first()?;
-            let mut ticket = updates.take(id)?;
+            let mut pending = updates.take(id)?;
             updates.calls += 1;
-            if !ticket.is_unanswered() {
+            if !pending.is_unanswered() {
                 // A later update may have overtaken it.
-                updates.recall(now, &mut ticket);
+                updates.recall(now, &mut pending);
             }
-            Some(ticket)
+            Some(pending)
         })?;
-        match self.continue_update(now, ticket, None) {
-            UpdateStep::Send(command, ticket) => Some((command, ticket)),
+        match self.continue_update(now, pending, None) {
+            UpdateStep::Send(command, pending) => Some((command, pending)),
             UpdateStep::Done(_) => unreachable!("a waiting update has a part that is not written"),
         }
     }

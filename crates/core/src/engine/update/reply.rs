@@ -2,7 +2,7 @@
 
 use alloc::{boxed::Box, vec::Vec};
 
-use super::{UpdateError, UpdateStep, UpdateTicket, queue::WAIT_MAX};
+use super::{PendingUpdate, UpdateError, UpdateStep, queue::MAX_WAIT};
 use crate::{
     check::Reason,
     engine::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The most commands for one part in a row. Only a race with other updates of the reservation needs more.
-const TRIES_MAX: u8 = 8;
+const MAX_TRIES: u8 = 8;
 
 /// How an update goes on after a reply.
 enum NextMove {
@@ -43,16 +43,16 @@ impl<G: GuardFamily> Engine<G> {
     pub fn handle_update(
         &self,
         now: MonoTime,
-        mut ticket: Box<UpdateTicket>,
+        mut pending: Box<PendingUpdate>,
         result: &StoreResult,
     ) -> UpdateStep {
-        match self.next_move(now, &mut ticket, result) {
+        match self.next_move(now, &mut pending, result) {
             NextMove::Continue => {
-                self.continue_update(now, ticket, result.as_ref().ok().map(StoreReply::now))
+                self.continue_update(now, pending, result.as_ref().ok().map(StoreReply::now))
             }
-            NextMove::Queue(reason) => UpdateStep::Done(self.queue_update(now, ticket, reason)),
+            NextMove::Queue(reason) => UpdateStep::Done(self.queue_update(now, pending, reason)),
             NextMove::Fail(error) => {
-                self.drop_update(LossCause::Rejected, &ticket);
+                self.drop_update(LossCause::Rejected, &pending);
                 UpdateStep::Done(Err(error))
             }
         }
@@ -62,39 +62,39 @@ impl<G: GuardFamily> Engine<G> {
     pub(crate) fn handle_queued(
         &self,
         now: MonoTime,
-        mut ticket: Box<UpdateTicket>,
+        mut pending: Box<PendingUpdate>,
         result: &StoreResult,
     ) {
         self.updates.with(|updates| updates.end_call(now, result.is_ok()));
-        match self.next_move(now, &mut ticket, result) {
-            NextMove::Continue if ticket.written == ticket.parts.len() => {
-                self.finish_update(now, *ticket);
+        match self.next_move(now, &mut pending, result) {
+            NextMove::Continue if pending.written == pending.parts.len() => {
+                self.finish_update(now, *pending);
             }
-            NextMove::Continue => self.updates.with(|updates| updates.put_first(ticket)),
-            NextMove::Queue(_) if ticket.age(now) > WAIT_MAX => {
-                self.drop_update(LossCause::TimedOut, &ticket);
+            NextMove::Continue => self.updates.with(|updates| updates.put_first(pending)),
+            NextMove::Queue(_) if pending.age(now) > MAX_WAIT => {
+                self.drop_update(LossCause::TimedOut, &pending);
             }
-            NextMove::Queue(_) => self.updates.with(|updates| updates.put_back(now, ticket)),
-            NextMove::Fail(_) => self.drop_update(LossCause::Rejected, &ticket),
+            NextMove::Queue(_) => self.updates.with(|updates| updates.put_back(now, pending)),
+            NextMove::Fail(_) => self.drop_update(LossCause::Rejected, &pending),
         }
     }
 
     /// Gives up on an update. Usage is lost only if a client was told that it had been queued.
-    pub(super) fn drop_update(&self, cause: LossCause, ticket: &UpdateTicket) {
-        if ticket.queued.is_some() {
-            self.node.record_lost(cause, ticket.unwritten());
-            self.updates.with(|updates| updates.record_dropped(ticket));
+    pub(super) fn drop_update(&self, cause: LossCause, pending: &PendingUpdate) {
+        if pending.queued.is_some() {
+            self.node.record_lost(cause, pending.unwritten());
+            self.updates.with(|updates| updates.record_dropped(pending));
         }
     }
 
     fn next_move(
         &self,
         now: MonoTime,
-        ticket: &mut UpdateTicket,
+        pending: &mut PendingUpdate,
         result: &StoreResult,
     ) -> NextMove {
-        let age = ticket.age(now);
-        let part = &mut ticket.parts[ticket.written];
+        let age = pending.age(now);
+        let part = &mut pending.parts[pending.written];
         if !part.is_unanswered {
             part.unanswered_at_age = age;
         }
@@ -107,18 +107,18 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         let step = StepTime { at: reply.now(), epoch: reply.epoch() };
-        self.healing.handle_epoch(now, part.bucket, step.epoch);
+        self.healing.handle_epoch(now, part.store_shard, step.epoch);
         self.handle_store_clock(part.check.sent_at, now, step.at);
         let next = match reply {
             StoreReply::Done { admitted, operations, .. } => {
-                self.handle_done(now, ticket, step, *admitted, operations)
+                self.handle_done(now, pending, step, *admitted, operations)
             }
             StoreReply::Repeated { .. } if self.is_replay_outdated(&part.check, step.epoch) => {
                 NextMove::Queue(Reason::StoreUnavailable)
             }
             StoreReply::Repeated { first, .. } => {
                 let step_then = StepTime { at: first.at, ..step };
-                self.handle_stored(now, ticket, step_then, &aged_to(first, step.at))
+                self.handle_stored(now, pending, step_then, &aged_to(first, step.at))
             }
             StoreReply::WrongWindow { newest, .. } => {
                 let of_limits = newest.get(part.holds.len()..).unwrap_or_default();
@@ -134,7 +134,7 @@ impl<G: GuardFamily> Engine<G> {
             }
         };
         match next {
-            NextMove::Continue if ticket.tries >= TRIES_MAX => {
+            NextMove::Continue if pending.tries >= MAX_TRIES => {
                 NextMove::Queue(Reason::StoreUnavailable)
             }
             next => next,
@@ -144,22 +144,22 @@ impl<G: GuardFamily> Engine<G> {
     fn handle_done(
         &self,
         now: MonoTime,
-        ticket: &mut UpdateTicket,
+        pending: &mut PendingUpdate,
         step: StepTime,
         admitted: bool,
         replies: &[OperationReply],
     ) -> NextMove {
-        let part = &ticket.parts[ticket.written];
+        let part = &pending.parts[pending.written];
         let (of_holds, of_limits) = replies.split_at(part.holds.len().min(replies.len()));
         if admitted {
             self.node.clock.with(|clock| clock.settle());
             let time = self.node.call_time(part.check.sent_at, now);
             if !self.observe_check(time, &part.check, true, of_limits) {
                 // A replaced server has replied. The stored progress will show whether its write has survived.
-                ticket.parts[ticket.written].is_unanswered = true;
+                pending.parts[pending.written].is_unanswered = true;
                 return NextMove::Queue(Reason::StoreUnavailable);
             }
-            self.count_uncertain_update(ticket);
+            self.count_uncertain_update(pending);
             for (hold, reply) in part.holds.iter().zip(of_holds) {
                 if let Some(record) =
                     part.plan_of(hold.key).and_then(|plan| self.node.record_of(plan))
@@ -168,25 +168,25 @@ impl<G: GuardFamily> Engine<G> {
                     self.refunds.observe(time, record, reply);
                 }
             }
-            self.node.record_lost(LossCause::Expired, ticket.expired.drain(..));
-            return self.finish_part(now, ticket, step, ticket.next_progress(), of_limits);
+            self.node.record_lost(LossCause::Expired, pending.expired.drain(..));
+            return self.finish_part(now, pending, step, pending.next_progress(), of_limits);
         }
-        if let Some(missing) = ticket.missing_holds(of_holds) {
-            return ticket.handle_missing_holds(now, step, missing);
+        if let Some(missing) = pending.missing_holds(of_holds) {
+            return pending.handle_missing_holds(now, step, missing);
         }
         // Reports always pass, so a working store has no other reason to deny the command.
         NextMove::Queue(Reason::StoreUnavailable)
     }
 
     /// Counts the units by which the part just written may differ from what its client was told.
-    fn count_uncertain_update(&self, ticket: &UpdateTicket) {
-        let part = &ticket.parts[ticket.written];
+    fn count_uncertain_update(&self, pending: &PendingUpdate) {
+        let part = &pending.parts[pending.written];
         self.node.count_uncertain(part.uncertain_units);
 
         // If a hold ended while its settlement was queued, its unused part can no longer be refunded.
-        let Progress { used, kept, is_final, .. } = ticket.next_progress();
-        if is_final && ticket.queued.is_some() {
-            for hold in part.holds.iter().filter(|hold| !part.is_place(hold.key)) {
+        let Progress { used, kept, is_final, .. } = pending.next_progress();
+        if is_final && pending.queued.is_some() {
+            for hold in part.holds.iter().filter(|hold| !part.is_slot(hold.key)) {
                 self.node.count_uncertain(kept.get(hold.slot).saturating_sub(used.get(hold.slot)));
             }
         }
@@ -196,20 +196,21 @@ impl<G: GuardFamily> Engine<G> {
     fn handle_stored(
         &self,
         now: MonoTime,
-        ticket: &mut UpdateTicket,
+        pending: &mut PendingUpdate,
         step: StepTime,
         record: &IdempotencyRecord,
     ) -> NextMove {
-        let (stored, part) = (record.settlement(), &mut ticket.parts[ticket.written]);
+        let stored = record.settlement();
+        let part = &mut pending.parts[pending.written];
         // The policies may have changed since, and with them the number of replies.
-        let then = record.answer.operations.get(part.holds.len()..);
+        let then = record.response.operations.get(part.holds.len()..);
         let then = then.filter(|then| then.len() == part.check.planned.len()).unwrap_or_default();
         let mut replies = Vec::new();
         for (plan, (window_id, reply)) in part.check.planned.iter_mut().zip(then) {
             plan.window_id = *window_id;
             replies.push(reply.clone());
         }
-        if core::mem::take(&mut part.is_unanswered) && stored.writer == ticket.goal.writer {
+        if core::mem::take(&mut part.is_unanswered) && stored.writer == pending.goal.writer {
             // The store has carried out this node's command, and no node has sent its result.
             for plan in &part.check.planned {
                 self.records.refresh_limit(now, plan);
@@ -219,36 +220,36 @@ impl<G: GuardFamily> Engine<G> {
                     self.records.refresh_at(now, RecordWindow { window_id, ..record });
                 }
             }
-            self.node.record_lost(LossCause::Expired, ticket.expired.drain(..));
+            self.node.record_lost(LossCause::Expired, pending.expired.drain(..));
         }
         if stored.is_final {
-            return self.finish_part(now, ticket, step, stored, &replies);
+            return self.finish_part(now, pending, step, stored, &replies);
         }
         (part.stored, part.is_read) = (Some(stored), true);
-        ticket.renew(step.at);
+        pending.renew(step.at);
         NextMove::Continue
     }
 
     fn finish_part(
         &self,
         now: MonoTime,
-        ticket: &mut UpdateTicket,
+        pending: &mut PendingUpdate,
         step: StepTime,
         progress: Progress,
         replies: &[OperationReply],
     ) -> NextMove {
         // The first part's amount holds everywhere.
-        ticket.goal = Progress { writer: ticket.goal.writer, ..progress };
-        ticket.renew(step.at);
-        let part = &mut ticket.parts[ticket.written];
+        pending.goal = Progress { writer: pending.goal.writer, ..progress };
+        pending.renew(step.at);
+        let part = &mut pending.parts[pending.written];
         (part.stored, part.is_unanswered) = (Some(progress), false);
         part.result = (progress, self.verdicts_after(now, &mut part.check, replies));
-        (ticket.written, ticket.tries) = (ticket.written + 1, 0);
+        (pending.written, pending.tries) = (pending.written + 1, 0);
         NextMove::Continue
     }
 }
 
-impl UpdateTicket {
+impl PendingUpdate {
     /// Notes that the time of the reservation has begun anew.
     pub(super) fn renew(&mut self, at: StoreTime) {
         if let Some(reservation) = &self.reservation {
@@ -292,7 +293,7 @@ impl UpdateTicket {
         let is_lost = reservation.made().0 < step.epoch.0;
         let ends = match (part.stored, is_lost) {
             // It may have been renewed just before the loss.
-            (None, true) => self.ends.max(StoreTime(step.epoch.0) + reservation.lasts),
+            (None, true) => self.ends.max(StoreTime(step.epoch.0) + reservation.ttl),
             // This store never had it, or had no room to remember its settlement.
             (None, false) if missing == MissingHolds::All && step.at < reservation.ends => {
                 StoreTime(0)

@@ -39,7 +39,7 @@ mod tests;
 mod window;
 
 /// Failures in a row over a shorter time are a hiccup, such as a fork of the store's process or a lost packet.
-const ROW_MIN: Micros = Micros::from_millis(100);
+const MIN_ROW: Micros = Micros::from_millis(100);
 
 /// When a breaker opens, and how it closes again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,13 +52,13 @@ pub struct BreakerSettings {
     /// Fewer calls in a window are not evaluated: 1 or more.
     pub calls_min: u32,
     /// It opens when this many calls fail in a row, over 100 ms at least: 1 or more.
-    pub in_a_row: u32,
+    pub consecutive_failures: u32,
     /// Length of the window in which calls count, evaluated ten times in that span.
     pub window: Micros,
     /// How long it stays open the first time; twice as long each further time, with jitter.
     pub backoff: Micros,
     /// The longest that it stays open.
-    pub backoff_max: Micros,
+    pub max_backoff: Micros,
     /// Calls that it admits while half open; all must succeed, and fast: 1 or more.
     pub probes: u32,
 }
@@ -69,10 +69,10 @@ impl Default for BreakerSettings {
             failures_percent: 50,
             p95: Some(Micros::from_millis(50)),
             calls_min: 50,
-            in_a_row: 5,
+            consecutive_failures: 5,
             window: Micros::from_secs(10),
             backoff: Micros::from_millis(250),
-            backoff_max: Micros::from_secs(5),
+            max_backoff: Micros::from_secs(5),
             probes: 3,
         }
     }
@@ -93,7 +93,7 @@ pub enum BreakerState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TripReason {
     /// Calls failed one after the other.
-    InARow,
+    ConsecutiveFailures,
     /// Too large a share of the calls failed.
     Failures,
     /// The 95th percentile of the calls' times was too high.
@@ -107,12 +107,12 @@ pub enum TripReason {
 impl TripReason {
     /// All of them.
     pub const ALL: [Self; 5] =
-        [Self::InARow, Self::Failures, Self::Slow, Self::Unreachable, Self::Probe];
+        [Self::ConsecutiveFailures, Self::Failures, Self::Slow, Self::Unreachable, Self::Probe];
 
     /// A short name, for metrics.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::InARow => "in_a_row",
+            Self::ConsecutiveFailures => "consecutive_failures",
             Self::Failures => "failures",
             Self::Slow => "slow",
             Self::Unreachable => "unreachable",
@@ -170,7 +170,7 @@ enum Phase {
         until: Option<MonoTime>,
     },
     HalfOpen {
-        under_way: u32,
+        in_flight: u32,
         answered: u32,
     },
 }
@@ -201,13 +201,13 @@ impl Breaker {
             if until.is_none_or(|until| now < until) {
                 return None;
             }
-            self.turn_to(Phase::HalfOpen { under_way: 0, answered: 0 });
+            self.turn_to(Phase::HalfOpen { in_flight: 0, answered: 0 });
         }
-        if let Phase::HalfOpen { under_way, answered } = &mut self.phase {
-            if *under_way + *answered >= self.settings.probes {
+        if let Phase::HalfOpen { in_flight, answered } = &mut self.phase {
+            if *in_flight + *answered >= self.settings.probes {
                 return None;
             }
-            *under_way += 1;
+            *in_flight += 1;
         }
         Some(BreakerPermit { turn: self.turn })
     }
@@ -238,15 +238,17 @@ impl Breaker {
                 } else {
                     *row = row.saturating_add(1);
                 }
-                let cause = if *row >= self.settings.in_a_row && now.since(*row_since) >= ROW_MIN {
-                    Some(TripReason::InARow)
+                let cause = if *row >= self.settings.consecutive_failures
+                    && now.since(*row_since) >= MIN_ROW
+                {
+                    Some(TripReason::ConsecutiveFailures)
                 } else {
-                    window.note(&self.settings, now, failed, slow)
+                    window.record(&self.settings, now, failed, slow)
                 };
                 cause.map(|cause| self.open(now, cause))
             }
-            Phase::HalfOpen { under_way, answered } => {
-                *under_way -= 1;
+            Phase::HalfOpen { in_flight, answered } => {
+                *in_flight -= 1;
                 if was_sent && (failed || slow) {
                     return Some(self.open(now, TripReason::Probe));
                 }
@@ -314,8 +316,8 @@ impl Breaker {
 
     /// The back-off with jitter: between half and all of it, so that nodes that opened together do not probe together.
     fn next_wait(&mut self) -> Micros {
-        let BreakerSettings { backoff, backoff_max, .. } = self.settings;
-        let whole = backoff.times(1 << self.relapses.min(32)).min(backoff_max);
+        let BreakerSettings { backoff, max_backoff, .. } = self.settings;
+        let whole = backoff.times(1 << self.relapses.min(32)).min(max_backoff);
         self.relapses = self.relapses.saturating_add(1);
         let half = whole.divided_by(2);
         half + Micros(self.random.next_u64() % (half.0 + 1))

@@ -26,10 +26,12 @@ fn ask(breaker: &mut Breaker, now: MonoTime, outcome: CallOutcome) -> Option<Bre
 
 /// A breaker that opened by a failure at 100 ms, and when it becomes half open.
 fn opened(settings: BreakerSettings) -> (Breaker, MonoTime) {
-    let mut breaker = breaker(BreakerSettings { in_a_row: 2, ..settings });
+    let mut breaker = breaker(BreakerSettings { consecutive_failures: 2, ..settings });
     assert_eq!(ask(&mut breaker, ms(0), CallOutcome::Failed), None);
-    let Some(BreakerTransition::Opened { cause: TripReason::InARow, wait: Some(wait) }) =
-        ask(&mut breaker, ms(100), CallOutcome::Failed)
+    let Some(BreakerTransition::Opened {
+        cause: TripReason::ConsecutiveFailures,
+        wait: Some(wait),
+    }) = ask(&mut breaker, ms(100), CallOutcome::Failed)
     else {
         panic!("it opens")
     };
@@ -58,7 +60,10 @@ fn failures_in_a_row_open_it_unless_they_are_a_hiccup() {
     }
     let change = ask(&mut breaker, ms(211), CallOutcome::Failed);
     assert!(
-        matches!(change, Some(BreakerTransition::Opened { cause: TripReason::InARow, .. })),
+        matches!(
+            change,
+            Some(BreakerTransition::Opened { cause: TripReason::ConsecutiveFailures, .. })
+        ),
         "{change:?}"
     );
     assert_eq!((breaker.state(ms(212)), breaker.admit(ms(212))), (BreakerState::Open, None));
@@ -83,7 +88,7 @@ fn a_share_of_failures_opens_it_once_there_are_enough_calls() {
     let nearly = opens_after(&mut breaker(nearly), 2, CallOutcome::Failed);
     assert_eq!(nearly, Some((1_000, TripReason::Failures)), "judged when a part is over");
     let half = opens_after(&mut breaker(BreakerSettings::default()), 1, CallOutcome::Failed);
-    assert_eq!(half, Some((110, TripReason::InARow)), "a row is faster");
+    assert_eq!(half, Some((110, TripReason::ConsecutiveFailures)), "a row is faster");
     assert_eq!(opens_after(&mut breaker(BreakerSettings::default()), 3, CallOutcome::Failed), None);
     let picky = BreakerSettings { failures_percent: 33, ..BreakerSettings::default() };
     assert_eq!(
@@ -199,8 +204,11 @@ fn the_back_off_is_forgotten_when_it_was_closed_for_a_whole_window() {
 
 #[test]
 fn calls_from_before_it_opened_say_nothing_afterwards() {
-    let mut breaker =
-        breaker(BreakerSettings { in_a_row: 1, probes: 1, ..BreakerSettings::default() });
+    let mut breaker = breaker(BreakerSettings {
+        consecutive_failures: 1,
+        probes: 1,
+        ..BreakerSettings::default()
+    });
     let [early, late] = [0; 2].map(|_| breaker.admit(ms(0)).unwrap());
     ask(&mut breaker, ms(0), CallOutcome::Failed);
     let change = ask(&mut breaker, ms(100), CallOutcome::Failed);
@@ -234,7 +242,7 @@ proptest! {
     /// a store that replies is called again.
     #[test]
     fn it_always_finds_back(events in prop::collection::vec((0..6_u8, 0..400_u64), 0..300)) {
-        let settings = BreakerSettings { in_a_row: 3, calls_min: 10, ..BreakerSettings::default() };
+        let settings = BreakerSettings { consecutive_failures: 3, calls_min: 10, ..BreakerSettings::default() };
         let mut breaker = breaker(settings);
         let mut now = ms(0);
         let mut calls = Vec::new();

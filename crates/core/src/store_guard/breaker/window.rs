@@ -10,7 +10,7 @@ const PARTS: usize = 10;
 const SLOW_ONE_IN: u64 = 20;
 
 #[derive(Clone, Copy, Default)]
-struct CallBucket {
+struct CallInterval {
     calls: u64,
     failed: u64,
     slow: u64,
@@ -18,7 +18,7 @@ struct CallBucket {
 
 /// Calls of the last window.
 pub(super) struct CallWindow {
-    parts: [CallBucket; PARTS],
+    parts: [CallInterval; PARTS],
     at: usize,
     /// When the current part began.
     began: MonoTime,
@@ -26,12 +26,12 @@ pub(super) struct CallWindow {
 
 impl CallWindow {
     pub(super) fn new(now: MonoTime) -> Self {
-        Self { parts: [CallBucket::default(); PARTS], at: 0, began: now }
+        Self { parts: [CallInterval::default(); PARTS], at: 0, began: now }
     }
 
     /// Counts a call. When a part ends, the whole window is evaluated. So a hiccup that is shorter than a part weighs
     /// no more than its share, however few calls came before it.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
         settings: &BreakerSettings,
         now: MonoTime,
@@ -59,13 +59,15 @@ impl CallWindow {
     fn turn(&mut self, parts: u64) {
         for _ in 0..parts {
             self.at = (self.at + 1) % PARTS;
-            self.parts[self.at] = CallBucket::default();
+            self.parts[self.at] = CallInterval::default();
         }
     }
 
     fn judge(&self, settings: &BreakerSettings) -> Option<TripReason> {
-        let sum = |count: fn(&CallBucket) -> u64| self.parts.iter().map(count).sum::<u64>();
-        let (calls, failed, slow) = (sum(|p| p.calls), sum(|p| p.failed), sum(|p| p.slow));
+        let sum = |count: fn(&CallInterval) -> u64| self.parts.iter().map(count).sum::<u64>();
+        let calls = sum(|p| p.calls);
+        let failed = sum(|p| p.failed);
+        let slow = sum(|p| p.slow);
         if calls < u64::from(settings.calls_min) {
             None
         } else if failed * 100 >= calls * u64::from(settings.failures_percent) {

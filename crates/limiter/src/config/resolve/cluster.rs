@@ -9,7 +9,7 @@ use tidegate_core::{
 use tidegate_system::secret;
 use toml::Spanned;
 
-use super::{Resolver, identity::own_address, millis, optional, secs};
+use super::{Resolver, identity::local_address, millis, optional, secs};
 use crate::config::{
     ClusterConfig, NodeAddress,
     raw::{self, SpannedText},
@@ -28,7 +28,7 @@ impl Resolver<'_> {
         let advertise = match (&raw.advertise, listen) {
             (Some(text), _) => self.node_address("cluster.advertise", text),
             (None, Some(listen)) if listen.ip().is_unspecified() => {
-                let found = own_address(listen, seeds.iter().flatten());
+                let found = local_address(listen, seeds.iter().flatten());
                 found.map(NodeAddress::Address).or_else(|| {
                     let message = format_args!(
                         "{listen} is no address that a peer can dial, and this machine has no route that shows its own"
@@ -48,9 +48,14 @@ impl Resolver<'_> {
             self.span(field, text.as_ref(), default, range)
         };
         let hour = secs(3_600);
-        let gossip = span("cluster.gossip", &raw.gossip, millis(50), millis(10)..=secs(10));
-        let clock_error =
-            span("cluster.clock_error", &raw.clock_error, millis(500), millis(10)..=hour);
+        let gossip_interval = span(
+            "cluster.gossip_interval",
+            &raw.gossip_interval,
+            millis(50),
+            millis(10)..=secs(10),
+        );
+        let max_clock_skew =
+            span("cluster.max_clock_skew", &raw.max_clock_skew, millis(500), millis(10)..=hour);
         let reclaim_after =
             span("cluster.reclaim_after", &raw.reclaim_after, secs(30), secs(1)..=hour);
         let regions = optional(&raw.regions, |written| self.regions(written, own));
@@ -63,8 +68,8 @@ impl Resolver<'_> {
             cert: cert?,
             key: key?,
             secret: secret?,
-            gossip: gossip?,
-            clock_error: clock_error?,
+            gossip_interval: gossip_interval?,
+            max_clock_skew: max_clock_skew?,
             reclaim_after: reclaim_after?,
             regions: regions?,
         })
@@ -77,7 +82,8 @@ impl Resolver<'_> {
         own: Option<&RegionName>,
     ) -> Option<Regions> {
         const FIELD: &str = "cluster.regions";
-        let (mut names, mut weights) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut weights = Vec::new();
         for (name, weight) in written.get_ref() {
             let name = self.taken(FIELD, written, RegionName::new(name))?;
             weights.push((RegionNumber::of(&name), *weight));
@@ -86,7 +92,7 @@ impl Resolver<'_> {
         let weights = self.taken(FIELD, written, RegionWeights::new(&weights))?;
         if let Some(own) = own.filter(|own| !names.contains(own)) {
             let wrong = format!("does not name the node's own region, \"{own}\": write {own} = 1");
-            return self.refuse(FIELD, written, wrong);
+            return self.reject(FIELD, written, wrong);
         }
         Some(Regions::first(weights).with_names(names))
     }
@@ -109,7 +115,7 @@ impl Resolver<'_> {
         let address = self.address(field, text)?;
         if address.port() == 0 {
             let message = "port 0 means any free port, which peers cannot know: write a port";
-            return self.refuse(field, text, message);
+            return self.reject(field, text, message);
         }
         Some(address)
     }

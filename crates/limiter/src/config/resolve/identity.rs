@@ -14,13 +14,13 @@ use crate::config::{ClusterConfig, NodeAddress};
 pub const CLUSTER_PORT: u16 = 7946;
 
 /// Addresses for documentation (RFC 5737 and 3849). They take the default route.
-const ELSEWHERE: [IpAddr; 2] = [
+const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
 /// This machine's address on the route to the first seed that is an IP address, or else on the default route.
-pub(super) fn own_address<'a>(
+pub(super) fn local_address<'a>(
     listen: SocketAddr,
     seeds: impl Iterator<Item = &'a NodeAddress>,
 ) -> Option<SocketAddr> {
@@ -28,7 +28,7 @@ pub(super) fn own_address<'a>(
         NodeAddress::Address(address) => Some(address.ip()),
         NodeAddress::Name(_) => None,
     });
-    seeds.chain(ELSEWHERE).find_map(|peer| {
+    seeds.chain(ROUTE_PROBE_ADDRESSES).find_map(|peer| {
         // Connecting a UDP socket chooses a route, and sends nothing.
         let socket = UdpSocket::bind((listen.ip(), 0)).ok()?;
         socket.connect((peer, CLUSTER_PORT)).ok()?;
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn the_own_address_is_on_the_route_to_a_seed() {
         let seeds = ["a.example:1", "127.0.0.1:1"].map(address);
-        let found = own_address(([0, 0, 0, 0], 7000).into(), seeds.iter());
+        let found = local_address(([0, 0, 0, 0], 7000).into(), seeds.iter());
         assert_eq!(found, Some(([127, 0, 0, 1], 7000).into()));
     }
 }

@@ -47,7 +47,7 @@ impl Resolver<'_> {
     }
 
     /// Records that a setting is wrong.
-    pub fn refuse<T>(
+    pub fn reject<T>(
         &mut self,
         field: &str,
         written: &Spanned<impl Sized>,
@@ -75,8 +75,9 @@ impl Resolver<'_> {
         let written = raw.deadline.as_ref();
         let deadline = self.span("listen.deadline", written, millis(100), millis(1)..=secs(10));
         let store = self.store(raw.store);
-        let written = raw.store.remember.as_ref();
-        let remember = self.span("store.remember", written, secs(3_600), secs(1)..=secs(86_400));
+        let written = raw.store.idempotency_ttl.as_ref();
+        let idempotency_ttl =
+            self.span("store.idempotency_ttl", written, secs(3_600), secs(1)..=secs(86_400));
         let cluster = optional(raw.cluster, |table| self.cluster(table, region.as_ref()));
         let node = self.node(raw, region.as_ref(), cluster.as_ref().and_then(Option::as_ref));
         if let (Some(StoreBackend::Redis(redis)), Some(deadline)) = (&store, deadline) {
@@ -91,7 +92,7 @@ impl Resolver<'_> {
                 p95: raw.store.breaker.as_ref().is_none_or(|table| table.get_ref().p95.is_none()),
                 deadline: raw.deadline.is_none(),
             },
-            remember: remember?,
+            idempotency_ttl: idempotency_ttl?,
             cluster: cluster?,
         })
     }
@@ -111,7 +112,7 @@ impl Resolver<'_> {
              to twice store.timeout",
             redis.timeout, deadline,
         );
-        self.refuse::<()>("store.timeout", written, message);
+        self.reject::<()>("store.timeout", written, message);
     }
 
     /// The node's region. A node without peers needs none.

@@ -14,9 +14,9 @@ use crate::config::{
     raw::{self, SpannedText},
 };
 
-const RECORDS_MAX: usize = 4_000_000;
+const MAX_RECORDS: usize = 4_000_000;
 const NAMESPACE: &str = "tidegate";
-const NAMESPACE_CHARS_MAX: usize = 32;
+const MAX_NAMESPACE_CHARS: usize = 32;
 
 impl Resolver<'_> {
     pub(super) fn store(&mut self, raw: &raw::StoreTable) -> Option<StoreBackend> {
@@ -28,7 +28,7 @@ impl Resolver<'_> {
             }
             other => {
                 let message = format_args!("unknown kind {other:?}: write \"memory\" or \"redis\"");
-                self.refuse("store.kind", kind, message)
+                self.reject("store.kind", kind, message)
             }
         }
     }
@@ -46,34 +46,35 @@ impl Resolver<'_> {
             ("store.key", location(&raw.key)),
             ("store.timeout", location(&raw.timeout)),
             ("store.namespace", location(&raw.namespace)),
-            ("store.calls_max", location(&raw.calls_max)),
+            ("store.max_calls", location(&raw.max_calls)),
             ("store.breaker", location(&raw.breaker)),
         ];
         let wrong = "the memory store has no such setting: leave it out, or write kind = \"redis\"";
         for (field, location) in of_redis.into_iter().filter(|(_, location)| location.is_some()) {
             self.problems.push(ConfigProblem::at(self.text, location, field, wrong));
         }
-        let (records, every) = (raw.records_max.as_ref(), raw.snapshot_every.as_ref());
-        let records = self.number("store.records_max", records, RECORDS_MAX, 64..=100_000_000);
-        let every = self.span("store.snapshot_every", every, secs(10), secs(1)..=secs(3_600));
-        if let (None, Some(every)) = (&raw.snapshot, &raw.snapshot_every) {
+        let records = raw.max_records.as_ref();
+        let every = raw.snapshot_interval.as_ref();
+        let records = self.number("store.max_records", records, MAX_RECORDS, 64..=100_000_000);
+        let every = self.span("store.snapshot_interval", every, secs(10), secs(1)..=secs(3_600));
+        if let (None, Some(every)) = (&raw.snapshot, &raw.snapshot_interval) {
             let message = "there is no snapshot: write snapshot = \"counts.snapshot\" too";
-            return self.refuse("store.snapshot_every", every, message);
+            return self.reject("store.snapshot_interval", every, message);
         }
         let snapshot = optional(&raw.snapshot, |path| {
             Some(SnapshotConfig { path: self.path("store.snapshot", path)?, every: every? })
         });
-        Some(StoreBackend::Memory(MemoryStoreConfig { records_max: records?, snapshot: snapshot? }))
+        Some(StoreBackend::Memory(MemoryStoreConfig { max_records: records?, snapshot: snapshot? }))
     }
 
     fn redis(&mut self, raw: &raw::StoreTable, kind: Range<usize>) -> Option<RedisConfig> {
         for (field, text) in
-            [("store.snapshot", &raw.snapshot), ("store.snapshot_every", &raw.snapshot_every)]
+            [("store.snapshot", &raw.snapshot), ("store.snapshot_interval", &raw.snapshot_interval)]
         {
             if let Some(text) = text {
                 let message =
                     "only the memory store has snapshots; Redis keeps its own: leave it out";
-                self.refuse::<()>(field, text, message);
+                self.reject::<()>(field, text, message);
             }
         }
         let url = match (&raw.url, &raw.url_file) {
@@ -83,7 +84,7 @@ impl Resolver<'_> {
                 file.and_then(|file| self.taken("store.url_file", text, RedisUrl::read(&file)))
             }
             (Some(_), Some(file)) => {
-                self.refuse("store.url_file", file, "comes in place of store.url: write only one")
+                self.reject("store.url_file", file, "comes in place of store.url: write only one")
             }
             (None, None) => {
                 let message = "write url = \"redis://127.0.0.1:6379/0\", or url_file and the path of a file with it";
@@ -98,10 +99,10 @@ impl Resolver<'_> {
             Some(text) => self.namespace(text),
             None => Some(NAMESPACE.into()),
         };
-        let calls_max = self.number("store.calls_max", raw.calls_max.as_ref(), 8_192, 1..=65_536);
-        if let Some(number) = &raw.records_max {
+        let max_calls = self.number("store.max_calls", raw.max_calls.as_ref(), 8_192, 1..=65_536);
+        if let Some(number) = &raw.max_records {
             let message = "Redis has no such setting: leave it out, or write kind = \"memory\"";
-            self.refuse::<()>("store.records_max", number, message);
+            self.reject::<()>("store.max_records", number, message);
         }
         let breaker = optional(&raw.breaker, |table| self.breaker(table.get_ref()));
         Some(RedisConfig {
@@ -109,7 +110,7 @@ impl Resolver<'_> {
             tls: tls?,
             timeout: timeout?,
             namespace: namespace?,
-            calls_max: calls_max?,
+            max_calls: max_calls?,
             breaker: breaker?.unwrap_or_default(),
         })
     }
@@ -123,10 +124,14 @@ impl Resolver<'_> {
                 .span("store.breaker.p95", written, Micros::ZERO, millis(1)..=secs(5))
                 .map(|bound| Some(clock::span(bound))),
         };
-        let written = raw.in_a_row.as_ref();
-        let in_a_row =
-            self.number("store.breaker.in_a_row", written, usual.in_a_row, 1..=1_000_000);
-        Some(BreakerSettings { p95: p95?, in_a_row: in_a_row?, ..usual })
+        let written = raw.consecutive_failures.as_ref();
+        let consecutive_failures = self.number(
+            "store.breaker.consecutive_failures",
+            written,
+            usual.consecutive_failures,
+            1..=1_000_000,
+        );
+        Some(BreakerSettings { p95: p95?, consecutive_failures: consecutive_failures?, ..usual })
     }
 
     /// The TLS settings, if the URL has TLS. Beside a wrong URL, they are read as if it had.
@@ -141,7 +146,7 @@ impl Resolver<'_> {
             let mut given = all.filter_map(|(field, text)| Some((field, text.as_ref()?)));
             return match given.next() {
                 None => Some(None),
-                Some((field, text)) => self.refuse(
+                Some((field, text)) => self.reject(
                     field,
                     text,
                     "is for TLS: leave it out, or write a url that begins with rediss, such as rediss://",
@@ -159,7 +164,7 @@ impl Resolver<'_> {
                     None => ("store.key", &raw.key, "cert"),
                 };
                 let message = format_args!("comes with store.{other}: write both, or neither");
-                return self.refuse(field, text.as_ref()?, message);
+                return self.reject(field, text.as_ref()?, message);
             }
         };
         let name = optional(&raw.tls_name, |text| {
@@ -194,18 +199,18 @@ impl Resolver<'_> {
         const WANTED: &str = "that of a single server is like \"redis://127.0.0.1:6379/0\"";
         match RedisUrl::parse(text.get_ref()) {
             Ok(url) => Some(url),
-            Err(wrong) => self.refuse("store.url", text, format_args!("{wrong}: {WANTED}")),
+            Err(wrong) => self.reject("store.url", text, format_args!("{wrong}: {WANTED}")),
         }
     }
 
     fn namespace(&mut self, text: &SpannedText) -> Option<String> {
         let name = text.get_ref();
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-        if (1..=NAMESPACE_CHARS_MAX).contains(&name.len()) && name.chars().all(plain) {
+        if (1..=MAX_NAMESPACE_CHARS).contains(&name.len()) && name.chars().all(plain) {
             return Some(name.clone());
         }
-        let wanted = format_args!("1 to {NAMESPACE_CHARS_MAX} letters, digits, \"-\" or \"_\"");
-        self.refuse("store.namespace", text, format_args!("{name:?} is not {wanted}"))
+        let wanted = format_args!("1 to {MAX_NAMESPACE_CHARS} letters, digits, \"-\" or \"_\"");
+        self.reject("store.namespace", text, format_args!("{name:?} is not {wanted}"))
     }
 }
 

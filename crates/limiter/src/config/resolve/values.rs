@@ -17,7 +17,7 @@ impl Resolver<'_> {
         text: &Spanned<impl Sized>,
         read: Result<T, E>,
     ) -> Option<T> {
-        read.map_or_else(|error| self.refuse(field, text, error), Some)
+        read.map_or_else(|error| self.reject(field, text, error), Some)
     }
 
     /// An address to listen on.
@@ -40,7 +40,7 @@ impl Resolver<'_> {
         if !range.contains(&span) {
             let [min, max] = [*range.start(), *range.end()].map(as_setting);
             let message = format_args!("{:?} is not within {min} to {max}", text.get_ref());
-            return self.refuse(field, text, message);
+            return self.reject(field, text, message);
         }
         Some(duration(span))
     }
@@ -59,7 +59,7 @@ impl Resolver<'_> {
         taken.or_else(|| {
             let (min, max) = (range.start(), range.end());
             let message = format_args!("{number} is not within {min} to {max}");
-            self.refuse(field, written, message)
+            self.reject(field, written, message)
         })
     }
 
@@ -74,13 +74,13 @@ impl Resolver<'_> {
             return Some(*meaning);
         }
         let words: Vec<_> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
-        self.refuse(field, text, format_args!("must be {}", words.join(" or ")))
+        self.reject(field, text, format_args!("must be {}", words.join(" or ")))
     }
 
     /// The path of a file.
     pub fn path(&mut self, field: &str, text: &SpannedText) -> Option<PathBuf> {
         if text.get_ref().is_empty() {
-            return self.refuse(field, text, "is empty: write the path of a file");
+            return self.reject(field, text, "is empty: write the path of a file");
         }
         Some(self.directory.join(text.get_ref()))
     }

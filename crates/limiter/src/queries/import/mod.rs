@@ -287,8 +287,8 @@ fn adopt_live_quotas(
             responses.iter().filter_map(|(_, readings)| readings[index].profile.as_ref());
         let live = profiles.filter(|profile| !profile.is_imported());
         if let Some(latest) = live.max_by_key(|profile| profile.version) {
-            has_changed |= target.record.quota != latest.quantity(limit);
-            target.record.quota = latest.quantity(limit);
+            has_changed |= target.record.quota != latest.quota(limit);
+            target.record.quota = latest.quota(limit);
         }
     }
     has_changed

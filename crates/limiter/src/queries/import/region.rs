@@ -9,7 +9,7 @@ use tidegate_core::{
     engine::{ImportFailure, WindowUsage},
     ids::{Caller, RegionName, RegionNumber},
     policy::{Limit, Policy},
-    store::{COUNT_MAX, Counts},
+    store::{Counts, MAX_COUNT},
     time::{Anchor, WindowId},
 };
 
@@ -177,7 +177,7 @@ impl LimitStore<'_> {
     /// Sums the caller's limited and unlimited records, as an export does.
     async fn read(&self, record: CallerWindow) -> Result<Reading, RegionError> {
         let mut reading = Reading::default();
-        for quota in [record.quota.or(Some(self.limit.quantity)), None] {
+        for quota in [record.quota.or(Some(self.limit.quota)), None] {
             let Some(usage) =
                 self.call(Purpose::Usage, CallerWindow { quota, ..record }, 0).await?
             else {
@@ -197,12 +197,12 @@ impl LimitStore<'_> {
         }
 
         let charged = before.counts_of(self.queries.own_region()).used;
-        let cost = write.charged.saturating_sub(charged).min(COUNT_MAX);
+        let cost = write.charged.saturating_sub(charged).min(MAX_COUNT);
         self.call(Purpose::Report, record, cost).await?;
 
-        let score = Score::of_use(before.total().saturating_add(cost), record.quota);
+        let score = Score::from_usage(before.total().saturating_add(cost), record.quota);
         let scores = &self.queries.limiter().callers().scores;
-        if !self.policy.show.is_empty() {
+        if !self.policy.labels.is_empty() {
             scores.note(self.limit.id, record.caller(), WindowId(record.window_id), score);
         }
         Ok(())
@@ -214,9 +214,9 @@ impl LimitStore<'_> {
     ) -> Result<Vec<Option<Profile>>, RegionError> {
         let keys: Vec<_> =
             records.iter().map(|record| name_key(&self.policy.id, record.caller())).collect();
-        let notes = self.queries.limiter().store().directory().notes(&keys).await;
-        let notes = notes?;
-        Ok(notes.into_iter().map(|note| Profile::read(&note?)).collect())
+        let annotations = self.queries.limiter().store().directory().annotations(&keys).await;
+        let annotations = annotations?;
+        Ok(annotations.into_iter().map(|note| Profile::read(&note?)).collect())
     }
 
     async fn write_labels(&self, writes: &[Write]) -> Result<(), RegionError> {
@@ -232,9 +232,9 @@ impl LimitStore<'_> {
         let profiles = self.profiles(&records).await?;
         let mut updates = Vec::new();
         for (Write { record, labels, .. }, stored) in writes.iter().zip(profiles) {
-            let Some(show) = labels.clone() else { continue };
+            let Some(labels) = labels.clone() else { continue };
             let mut profile =
-                Profile { version: Version::Import(now.0), show, ..stored.unwrap_or_default() };
+                Profile { version: Version::Import(now.0), labels, ..stored.unwrap_or_default() };
             profile.set_terms(self.limit, record.quota, record.anchor);
 
             let window = (self.limit.id, WindowId(record.window_id));

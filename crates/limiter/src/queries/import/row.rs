@@ -5,20 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
     ids::{Caller, Secret},
-    policy::{
-        Attributes, Limit, Policy, PolicySet, QUANTITY_MAX, SHOWN_BYTES_MAX, Scope, attribute,
-    },
+    policy::{Attributes, Limit, MAX_LABEL_BYTES, MAX_QUOTA, Policy, PolicySet, Scope, attribute},
     time::{Anchor, ClusterTime, WindowId},
 };
 
 use super::{ImportOutcome, ImportStatus, region::CallerWindow};
 use crate::{
     callers::{CallerId, Profile},
-    queries::{LimitChoice, QueryError, choose_name, export::why_no_sums},
+    queries::{LimitChoice, QueryError, choose_name, export::unexportable_reason},
 };
 
 /// A label of this many bytes may have been truncated at a character boundary.
-const MIN_TRUNCATED_BYTES: usize = SHOWN_BYTES_MAX - 3;
+const MIN_TRUNCATED_BYTES: usize = MAX_LABEL_BYTES - 3;
 
 /// A quota that a tier, an override or a request has given a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +50,7 @@ impl utoipa::ToSchema for CallerQuota {}
 pub struct ImportRow {
     /// The caller's ID in the exporting cluster.
     pub id: Option<CallerId>,
-    /// The caller's labels, and any other attributes of its requests. Also accepted as `show`.
+    /// The caller's labels, and any other attributes of its requests. Also accepted as `labels`, or as `show` in a 0.2 export.
     #[serde(alias = "show", alias = "labels")]
     pub attributes: Option<BTreeMap<String, String>>,
     /// The usage to reach, in units.
@@ -103,7 +101,7 @@ pub(super) enum RowError {
         "it was exported from {policy}/{limit}, not {target}: import each limit from its own file"
     )]
     OtherLimit { policy: String, limit: String, target: String },
-    #[error("`used` must be at most {QUANTITY_MAX}")]
+    #[error("`used` must be at most {MAX_QUOTA}")]
     UsageTooLarge,
     #[error("the limit is regional, so `used` must equal the sum of the regions")]
     SumMismatch,
@@ -142,8 +140,8 @@ impl Target<'_> {
     /// Whether this is a migration row whose labels, quota or anchor differ from the stored ones.
     pub(super) fn corrects(&self, limit: &Limit, stored: &Profile) -> bool {
         self.row.is_migration()
-            && (self.labels.as_ref() != Some(&stored.show)
-                || self.record.quota != stored.quantity(limit)
+            && (self.labels.as_ref() != Some(&stored.labels)
+                || self.record.quota != stored.quota(limit)
                 || self.record.anchor != stored.anchor(limit))
     }
 
@@ -184,7 +182,7 @@ pub(super) fn choose_limit<'a>(
         )));
     }
     // Teams often migrate in shadow mode, so only a canary is an obstacle.
-    match why_no_sums(policies, policy, limit).filter(|_| policy.is_in_canary()) {
+    match unexportable_reason(policies, policy, limit).filter(|_| policy.is_in_canary()) {
         Some(reason) => Err(QueryError::Unsupported(reason)),
         None => Ok((policy, limit)),
     }
@@ -257,7 +255,7 @@ impl Resolver<'_> {
     }
 
     fn check_usage(&self, row: &ImportRow) -> Result<(), RowError> {
-        if row.used > QUANTITY_MAX {
+        if row.used > MAX_QUOTA {
             return Err(RowError::UsageTooLarge);
         }
         if self.limit.scope == Scope::Global || row.regions.is_empty() {
@@ -282,7 +280,7 @@ impl Resolver<'_> {
         let matched = policy.matches.iter().chain(overrides).map(|condition| &*condition.attribute);
         let anchors = policy.limits.iter().filter_map(|limit| limit.anchor.as_deref());
         let tier = (!policy.tiers.is_empty()).then_some("tier");
-        let named = policy.key.iter().flatten().chain(&policy.show).map(|name| &**name);
+        let named = policy.key.iter().flatten().chain(&policy.labels).map(|name| &**name);
         let known: BTreeSet<_> = named.chain(tier).chain(anchors).chain(matched).collect();
 
         let unknown = attributes.iter().find(|(name, _)| !known.contains(name));
@@ -336,7 +334,7 @@ impl Resolver<'_> {
                 return names.iter().all(|name| length(name) < MIN_TRUNCATED_BYTES);
             }
             let was_absent =
-                names.iter().any(|name| length(name) == 0 && self.policy.show.contains(name));
+                names.iter().any(|name| length(name) == 0 && self.policy.labels.contains(name));
             if !was_absent {
                 return false;
             }
@@ -396,8 +394,8 @@ impl Resolver<'_> {
         let index = applying.find(|index| self.policy.limit(*index).id == self.limit.id)?;
         match row.quota.filter(|_| !self.policy.is_adjusted(index)) {
             Some(CallerQuota::Unlimited) => None,
-            Some(CallerQuota::Units(units)) => Some(units.min(QUANTITY_MAX)),
-            None => Some(self.policy.limit(index).quantity),
+            Some(CallerQuota::Units(units)) => Some(units.min(MAX_QUOTA)),
+            None => Some(self.policy.limit(index).quota),
         }
     }
 }

@@ -11,12 +11,12 @@ const POLICIES: &str = r#"
 [[policy]]
 name = "plan"
 key = [["api_key"], ["customer"]]
-show = ["customer"]
+labels = ["customer"]
 limit = [
-    { name = "billing", quantity = 100, window = "month", anchor = "since" },
-    { name = "daily", id = "old", quantity = 100, window = "day", scope = "region" },
+    { name = "billing", quota = 100, window = "month", anchor = "since" },
+    { name = "daily", id = "old", quota = 100, window = "day", scope = "region" },
 ]
-tier.pro.quantity = { billing = 1_000 }
+tier.pro.quota = { billing = 1_000 }
 "#;
 const ID: &str = "000102030405060708090a0b0c0d0e0f";
 /// 2027-03-10T00:00:00Z.

@@ -14,7 +14,7 @@ use crate::callers::limit_of;
 impl Limiter {
     /// Counts each mistake in a request's attributes once for each policy. A settlement has no subjects.
     #[inline]
-    pub(super) fn note_attributes(
+    pub(super) fn record_attributes(
         &self,
         decision: &Decision,
         subjects: &[CheckSubject<'_>],
@@ -32,7 +32,7 @@ impl Limiter {
                     self.log_missing_key(&own[0], now);
                 }
                 if !own[0].policy.tiers.is_empty() {
-                    self.note_tier(&own[0], subjects, now);
+                    self.record_tier(&own[0], subjects, now);
                 }
             }
         }
@@ -50,10 +50,11 @@ impl Limiter {
         }
     }
 
-    fn note_tier(&self, verdict: &LimitVerdict, subjects: &[CheckSubject<'_>], now: MonoTime) {
-        let (inner, policy) = (&self.0, &verdict.policy);
+    fn record_tier(&self, verdict: &LimitVerdict, subjects: &[CheckSubject<'_>], now: MonoTime) {
+        let inner = &self.0;
+        let policy = &verdict.policy;
         let subject = subjects.get(verdict.subjects.first().copied().unwrap_or(0));
-        // A verdict with a tier's quantity has found its tier.
+        // A verdict with a tier's quota has found its tier.
         let Some(subject) = subject.filter(|_| policy.tier_of(verdict.index).is_empty()) else {
             return;
         };
@@ -67,7 +68,7 @@ impl Limiter {
                 policy = &*policy.name,
                 similar_to = policy.tier_like(name),
                 times,
-                "a request has an unknown tier, so it gets the quantities of no tier: send the tier as the policy \
+                "a request has an unknown tier, so it gets the quotas of no tier: send the tier as the policy \
                  spells it, or add [policy.tier.NAME], which may be empty"
             );
         }

@@ -6,11 +6,11 @@ use tidegate_core::{
 };
 use tidegate_store::StoreError;
 
-use super::{Limiter, decide::PendingCheck};
+use super::{Limiter, decide::IncomingCheck};
 use crate::callers::{CallerTables, DecidedRequest};
 
 /// How often a peek is tried. It is shed before checks are.
-const PEEKS_MAX: usize = 3;
+const MAX_PEEKS: usize = 3;
 
 impl Limiter {
     pub(crate) fn callers(&self) -> &CallerTables {
@@ -31,14 +31,14 @@ impl Limiter {
 
     /// Notes the callers of a decision. `is_check`: it is not that of a report or a settlement.
     #[inline]
-    pub(super) fn note_callers(
+    pub(super) fn record_callers(
         &self,
         decision: &Decision,
         subjects: &[CheckSubject<'_>],
         is_check: bool,
         now: MonoTime,
     ) {
-        self.note_attributes(decision, subjects, now);
+        self.record_attributes(decision, subjects, now);
         let cluster = || self.0.engine.cluster_time(now);
         self.0.callers.observe(&DecidedRequest { decision, subjects, is_check, now, cluster });
     }
@@ -51,11 +51,12 @@ impl Limiter {
         let options = &CheckOptions { matched, ..CheckOptions::default() };
         let mut attempt = 1;
         loop {
-            let (now, purpose) = (self.0.clock.now(), Purpose::Usage);
-            let check = PendingCheck { now, subjects: &[], purpose, options, span: None };
+            let now = self.0.clock.now();
+            let purpose = Purpose::Usage;
+            let check = IncomingCheck { now, subjects: &[], purpose, options, span: None };
             let result = self.decide(&check, Ok(None), self.0.deadline).await;
             match result.expect("matched limits need no policy, and have no idempotency key") {
-                (decision, Some(failure)) if decision.degraded && attempt == PEEKS_MAX => {
+                (decision, Some(failure)) if decision.degraded && attempt == MAX_PEEKS => {
                     return Err(failure);
                 }
                 (decision, Some(_)) if decision.degraded => attempt += 1,

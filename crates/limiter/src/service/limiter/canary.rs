@@ -1,6 +1,6 @@
 //! Measures a canary: what the old policies would have decided for the requests that the new ones have.
 //!
-//! The real counts cannot show that, since they stop at the new quantity. So each such request is checked a second
+//! The real counts cannot show that, since they stop at the new quota. So each such request is checked a second
 //! time, in the background, by copies of the old limits that have counts of their own.
 
 use std::{
@@ -25,9 +25,9 @@ use tokio::sync::Semaphore;
 use super::Limiter;
 
 /// The most second checks that wait for the store. Further requests are not compared.
-const COMPARISONS_MAX: usize = 256;
+const MAX_COMPARISONS: usize = 256;
 /// The most callers that a node judges in one step. Further ones count only by their requests.
-const CALLERS_MAX: usize = 65_536;
+const MAX_CALLERS: usize = 65_536;
 
 /// The requests and callers that a canary's changes applied to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +37,9 @@ pub struct CanaryCounts {
     /// Requests compared under both versions.
     pub requests: u64,
     /// Requests that the new policies denied.
-    pub refused_new: u64,
+    pub denied_new: u64,
     /// Requests that the old policies would have denied.
-    pub refused_old: u64,
+    pub denied_old: u64,
     /// Their callers, counted once per changed policy and node.
     pub callers: u64,
     /// Callers that were denied more often than under the old policies.
@@ -52,8 +52,8 @@ impl Add for CanaryCounts {
     fn add(self, more: Self) -> Self {
         Self {
             requests: self.requests.saturating_add(more.requests),
-            refused_new: self.refused_new.saturating_add(more.refused_new),
-            refused_old: self.refused_old.saturating_add(more.refused_old),
+            denied_new: self.denied_new.saturating_add(more.denied_new),
+            denied_old: self.denied_old.saturating_add(more.denied_old),
             callers: self.callers.saturating_add(more.callers),
             callers_harmed: self.callers_harmed.saturating_add(more.callers_harmed),
         }
@@ -67,33 +67,27 @@ struct CanaryTally {
     counts: CanaryCounts,
     /// The refusals of each caller by the new policies, less those by the old ones. A bucket with another rate refuses
     /// at other moments, so a single request proves no harm.
-    additional_refusals: HashMap<Caller, i64>,
+    additional_denials: HashMap<Caller, i64>,
 }
 
 impl CanaryTally {
     /// Counts a request. `callers` has each caller of its changed policies, and whether such a policy refused it.
-    fn count(
-        &mut self,
-        callers: &HashMap<Caller, bool>,
-        is_refused_new: bool,
-        is_refused_old: bool,
-    ) {
-        let Self { counts, additional_refusals } = self;
+    fn count(&mut self, callers: &HashMap<Caller, bool>, is_denied_new: bool, is_denied_old: bool) {
+        let Self { counts, additional_denials } = self;
         counts.requests += 1;
-        counts.refused_new += u64::from(is_refused_new);
-        counts.refused_old += u64::from(is_refused_old);
-        for (caller, is_refused) in callers {
-            if additional_refusals.len() == CALLERS_MAX && !additional_refusals.contains_key(caller)
-            {
+        counts.denied_new += u64::from(is_denied_new);
+        counts.denied_old += u64::from(is_denied_old);
+        for (caller, is_denied) in callers {
+            if additional_denials.len() == MAX_CALLERS && !additional_denials.contains_key(caller) {
                 continue;
             }
-            let additional = additional_refusals.entry(*caller).or_default();
+            let additional = additional_denials.entry(*caller).or_default();
             counts.callers_harmed -= u64::from(*additional > 0);
-            *additional += i64::from(*is_refused && !is_refused_old);
-            *additional -= i64::from(is_refused_old && !is_refused_new);
+            *additional += i64::from(*is_denied && !is_denied_old);
+            *additional -= i64::from(is_denied_old && !is_denied_new);
             counts.callers_harmed += u64::from(*additional > 0);
         }
-        counts.callers = additional_refusals.len() as u64;
+        counts.callers = additional_denials.len() as u64;
     }
 }
 
@@ -107,7 +101,7 @@ pub(super) struct CanaryComparison {
 
 impl CanaryComparison {
     pub(super) fn new(policies: &PolicySet) -> Self {
-        let permits = Arc::new(Semaphore::new(COMPARISONS_MAX));
+        let permits = Arc::new(Semaphore::new(MAX_COMPARISONS));
         let comparison = Self { is_on: false.into(), permits, tally: Mutex::default() };
         comparison.follow(policies);
         comparison
@@ -136,7 +130,7 @@ impl Limiter {
     #[doc(hidden)]
     pub fn forget_canary_callers(&self) {
         let mut tally = self.0.canary.tally.lock();
-        tally.additional_refusals = HashMap::new();
+        tally.additional_denials = HashMap::new();
         tally.counts = CanaryCounts { callers: 0, callers_harmed: 0, ..tally.counts };
     }
 
@@ -158,7 +152,7 @@ impl Limiter {
 
         // Each request needs a permit, so that those which are left out are not of one kind.
         let Ok(permit) = Arc::clone(&self.0.canary.permits).try_acquire_owned() else { return };
-        let is_refused_new = !decision.allowed;
+        let is_denied_new = !decision.allowed;
         let mut callers = HashMap::<Caller, bool>::new();
         for verdict in decision.limits.iter().filter(|one| one.policy.is_in_canary()) {
             *callers.entry(verdict.caller).or_default() |= denies(verdict);
@@ -166,7 +160,7 @@ impl Limiter {
 
         // A second check is needed only while the old policies' decision is still open.
         if baseline.is_denied || baseline.undecided.is_empty() {
-            return self.0.canary.tally.lock().count(&callers, is_refused_new, baseline.is_denied);
+            return self.0.canary.tally.lock().count(&callers, is_denied_new, baseline.is_denied);
         }
         let limiter = self.clone();
         tokio::spawn(async move {
@@ -175,7 +169,7 @@ impl Limiter {
             if let (old, None) =
                 limiter.check_matched(&baseline.undecided, inner.deadline, None).await
             {
-                inner.canary.tally.lock().count(&callers, is_refused_new, !old.allowed);
+                inner.canary.tally.lock().count(&callers, is_denied_new, !old.allowed);
             }
         });
     }
@@ -230,7 +224,7 @@ impl Baseline {
             for policy in replaced {
                 let caller = policy.caller(secret, attributes);
                 for limit in policy.limits_for(attributes).map(|index| policy.limit(index)) {
-                    if let Some(would_deny) = known_refusal(limit, caller, decision) {
+                    if let Some(would_deny) = known_denial(limit, caller, decision) {
                         is_denied |= would_deny;
                     } else {
                         let cost = limit.cost_of(*cost, costs);
@@ -244,7 +238,7 @@ impl Baseline {
 }
 
 /// Whether an old limit would have refused, if the real decision shows that.
-fn known_refusal(old: &Limit, caller: Caller, decision: &Decision) -> Option<bool> {
+fn known_denial(old: &Limit, caller: Caller, decision: &Decision) -> Option<bool> {
     let same_counts =
         decision.limits.iter().find(|new| (new.limit().id, new.caller) == (old.id, caller));
     match same_counts {
@@ -261,7 +255,7 @@ fn known_refusal(old: &Limit, caller: Caller, decision: &Decision) -> Option<boo
 
 /// Whether a bucket would have been emptier under the old limit.
 fn drains_faster(old: &Limit, new: &Limit) -> bool {
-    old.bucket().is_some() && old.quantity > new.quantity
+    old.bucket().is_some() && old.quota > new.quota
 }
 
 /// Adds the copy of a limit. Subjects of the same caller are charged once, as in the real check.
@@ -279,9 +273,9 @@ fn add(baseline: &mut Vec<MatchedLimit>, policy: Policy, caller: Caller, cost: u
 mod tests {
     use super::*;
 
-    fn count(tally: &mut CanaryTally, caller: u64, is_refused_new: bool, is_refused_old: bool) {
-        let callers = HashMap::from([(Caller([caller, 0]), is_refused_new)]);
-        tally.count(&callers, is_refused_new, is_refused_old);
+    fn count(tally: &mut CanaryTally, caller: u64, is_denied_new: bool, is_denied_old: bool) {
+        let callers = HashMap::from([(Caller([caller, 0]), is_denied_new)]);
+        tally.count(&callers, is_denied_new, is_denied_old);
     }
 
     #[test]
@@ -294,9 +288,9 @@ mod tests {
             count(&mut tally, 2, false, true);
         }
         assert_eq!((tally.counts.callers, tally.counts.callers_harmed), (3, 1));
-        for caller in 0..=CALLERS_MAX as u64 {
+        for caller in 0..=MAX_CALLERS as u64 {
             count(&mut tally, caller, false, false);
         }
-        assert_eq!((tally.counts.callers, tally.counts.callers_harmed), (CALLERS_MAX as u64, 1));
+        assert_eq!((tally.counts.callers, tally.counts.callers_harmed), (MAX_CALLERS as u64, 1));
     }
 }

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, sync::Arc};
 use hashbrown::{HashMap, hash_map::Entry};
 use parking_lot::Mutex;
 use tidegate_core::{
-    check::CheckTicket,
+    check::PendingCheck,
     engine::{Completion, StoreResult},
     ids::Key,
     policy::PolicySet,
@@ -28,10 +28,10 @@ use crate::service::CheckError;
 /// The number of locks.
 const SHARDS: usize = 64;
 /// Concurrent calls for the same records: while one answer is on its way back, another call is carried out.
-const CALLS_AT_ONCE: u32 = 2;
+const MAX_CONCURRENT_CALLS: u32 = 2;
 /// Kinds of checks of the same records that wait separately. Where a window begins or policies are replaced, some
 /// checks still use the previous ones.
-const KINDS_MAX: usize = 4;
+const MAX_KINDS: usize = 4;
 
 /// Coalesces checks by their first record (single-flight).
 pub(super) struct CheckCoalescer {
@@ -44,7 +44,7 @@ pub(super) struct CheckCoalescer {
 struct KeyQueue {
     calls: u32,
     /// Whether the last of them was refused.
-    refused: bool,
+    denied: bool,
     /// One batch for each kind, the longest waiting first.
     waiting: VecDeque<CheckBatch>,
 }
@@ -58,7 +58,7 @@ struct CheckBatch {
 }
 
 struct BatchedCheck {
-    ticket: CheckTicket,
+    pending: PendingCheck,
     client: Client,
 }
 
@@ -77,11 +77,11 @@ impl Client {
 /// The role of a check in coalescing.
 pub(super) enum CoalesceRole {
     /// It goes to the store now; others wait until its slot is dropped.
-    Leader(CallSlot, StoreCommand, CheckTicket),
+    Leader(CallSlot, StoreCommand, PendingCheck),
     /// It shares a call with others, and receives its result here.
     Follower(oneshot::Receiver<CheckOutcome>),
     /// It goes to the store now, and no other check waits for it.
-    Alone(StoreCommand, CheckTicket),
+    Alone(StoreCommand, PendingCheck),
 }
 
 /// One of the concurrent calls for the same records. Dropping it sends the checks that wait meanwhile.
@@ -91,7 +91,7 @@ pub(super) struct CallSlot {
     /// Reused from one call to the next.
     pub(super) permit: Option<Permit>,
     /// Whether the last check was refused.
-    refused: bool,
+    denied: bool,
 }
 
 impl Default for CheckCoalescer {
@@ -111,26 +111,26 @@ pub(super) fn join(
     inner: &Arc<LimiterInner>,
     policies: &Arc<PolicySet>,
     command: StoreCommand,
-    ticket: CheckTicket,
+    pending: PendingCheck,
 ) -> CoalesceRole {
     let Some(key) = command.operations.first().map(|operation| operation.key) else {
-        return CoalesceRole::Alone(command, ticket);
+        return CoalesceRole::Alone(command, pending);
     };
     let mut groups = inner.coalescer.shard(&key).lock();
     let group = groups.entry(key).or_default();
-    if group.calls < CALLS_AT_ONCE {
+    if group.calls < MAX_CONCURRENT_CALLS {
         group.calls += 1;
         drop(groups);
-        let slot = CallSlot { inner: Arc::clone(inner), key, permit: None, refused: false };
-        return CoalesceRole::Leader(slot, command, ticket);
+        let slot = CallSlot { inner: Arc::clone(inner), key, permit: None, denied: false };
+        return CoalesceRole::Leader(slot, command, pending);
     }
     let (sender, waits) = oneshot::channel();
     let client = Client(Some(sender));
-    match group.enqueue(policies, command, BatchedCheck { ticket, client }) {
+    match group.enqueue(policies, command, BatchedCheck { pending, client }) {
         Ok(()) => CoalesceRole::Follower(waits),
         Err(apart) => {
             let (command, member) = *apart;
-            CoalesceRole::Alone(command, member.ticket)
+            CoalesceRole::Alone(command, member.pending)
         }
     }
 }
@@ -153,12 +153,12 @@ impl KeyQueue {
                 }
             }
         }
-        if self.waiting.len() >= KINDS_MAX {
+        if self.waiting.len() >= MAX_KINDS {
             return Err(next);
         }
         let (command, member) = *next;
-        let priority = member.ticket.priority();
-        let commands = CoalescedCommands::new(command, member, self.refused);
+        let priority = member.pending.priority();
+        let commands = CoalescedCommands::new(command, member, self.denied);
         self.waiting.push_back(CheckBatch { commands, policies: Arc::clone(policies), priority });
         Ok(())
     }
@@ -171,7 +171,7 @@ impl Drop for CallSlot {
         let waiting = {
             let mut groups = self.inner.coalescer.shard(&self.key).lock();
             let Entry::Occupied(mut group) = groups.entry(self.key) else { return };
-            group.get_mut().refused = self.refused;
+            group.get_mut().denied = self.denied;
             let waiting = group.get_mut().waiting.pop_front();
             if waiting.is_none() || runtime.is_none() {
                 group.get_mut().calls -= 1;
@@ -183,8 +183,9 @@ impl Drop for CallSlot {
         };
         // A runtime that shuts down drops the new task, and this slot with it. So no lock may be held here.
         if let Some((waiting, runtime)) = waiting.zip(runtime) {
-            let (inner, permit) = (Arc::clone(&self.inner), self.permit.take());
-            let slot = Self { inner, permit, key: self.key, refused: self.refused };
+            let inner = Arc::clone(&self.inner);
+            let permit = self.permit.take();
+            let slot = Self { inner, permit, key: self.key, denied: self.denied };
             runtime.spawn(slot.run_waiting(waiting));
         }
     }
@@ -206,11 +207,11 @@ impl CallSlot {
         mut self,
         op: &'static str,
         command: StoreCommand,
-        ticket: CheckTicket,
+        pending: PendingCheck,
     ) -> CheckOutcome {
         let inner = Arc::clone(&self.inner);
-        let outcome = inner.run_check(op, command, ticket, &mut self.permit).await;
-        self.refused =
+        let outcome = inner.run_check(op, command, pending, &mut self.permit).await;
+        self.denied =
             matches!(&outcome, CheckOutcome::Decided(Ok((decision, _))) if !decision.allowed);
         outcome
     }
@@ -224,7 +225,7 @@ impl CallSlot {
             yield_now().await;
             let mut groups = self.inner.coalescer.shard(&self.key).lock();
             next = groups.get_mut(&self.key).and_then(|group| {
-                group.refused = self.refused;
+                group.denied = self.denied;
                 group.waiting.pop_front()
             });
         }
@@ -237,7 +238,7 @@ impl CallSlot {
         }
         while !commands.is_empty() {
             // Checks that were answered without the store are counted already, and must not be charged there.
-            for member in commands.remove_if(|member| member.ticket.is_answered()) {
+            for member in commands.remove_if(|member| member.pending.is_answered()) {
                 self.conclude(&policies, member, Err(NOT_CHARGED.into()));
             }
             let Some(command) = commands.next_command() else { break };
@@ -266,7 +267,7 @@ impl CallSlot {
                 CallStatus::TimedOut(reply) => return self.time_out(commands, reply),
             }
         }
-        self.refused = commands.was_refused();
+        self.denied = commands.was_denied();
         for (command, member) in commands.rest() {
             self.requeue(&policies, command, member);
         }
@@ -288,15 +289,15 @@ impl CallSlot {
     fn conclude(
         &self,
         policies: &Arc<PolicySet>,
-        BatchedCheck { ticket, client }: BatchedCheck,
+        BatchedCheck { pending, client }: BatchedCheck,
         reply: Result<StoreReply, StoreError>,
     ) {
-        match self.inner.conclude(self.inner.clock.now(), ticket, reply) {
+        match self.inner.conclude(self.inner.clock.now(), pending, reply) {
             (Completion::Decided(decision), failure) => {
                 client.respond(CheckOutcome::Decided(Ok((decision, failure))));
             }
-            (Completion::Retry(command, ticket), _) => {
-                self.requeue(policies, command, BatchedCheck { ticket, client });
+            (Completion::Retry(command, pending), _) => {
+                self.requeue(policies, command, BatchedCheck { pending, client });
             }
             (Completion::IdempotencyMismatch, _) => {
                 client.respond(CheckOutcome::Decided(Err(CheckError::IdempotencyMismatch)));
@@ -311,10 +312,10 @@ impl CallSlot {
             groups.entry(self.key).or_default().enqueue(policies, command, member)
         };
         if let Err(apart) = waits {
-            let (command, BatchedCheck { ticket, client }) = *apart;
+            let (command, BatchedCheck { pending, client }) = *apart;
             let inner = Arc::clone(&self.inner);
             tokio::spawn(async move {
-                client.respond(inner.run_if_admitted("check", command, ticket, None).await);
+                client.respond(inner.run_if_admitted("check", command, pending, None).await);
             });
         }
     }
@@ -328,7 +329,7 @@ fn split_reply(
     let mut decided = commands.handle(reply);
     if matches!(reply, StoreReply::Done { admitted: true, .. }) {
         for (member, _) in &mut decided {
-            member.ticket.note_derived_reply();
+            member.pending.track_derived_reply();
         }
     }
     decided
@@ -341,13 +342,13 @@ fn complete_late_batch(
 ) {
     if let Ok(reply) = &result {
         for (member, reply) in split_reply(&mut commands, reply) {
-            inner.complete_late(member.ticket, Ok(reply));
+            inner.complete_late(member.pending, Ok(reply));
         }
     }
 
     // A reply leaves checks undecided only if it denied their total cost.
     let failure = result.err().unwrap_or(NOT_CHARGED);
     for member in commands.abandon() {
-        inner.complete_late(member.ticket, Err(failure));
+        inner.complete_late(member.pending, Err(failure));
     }
 }

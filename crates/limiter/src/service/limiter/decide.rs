@@ -3,7 +3,9 @@
 use std::{ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use tidegate_core::{
-    check::{CheckLimits, CheckOptions, CheckSubject, CheckTicket, Decision, EarlyAnswer, Purpose},
+    check::{
+        CheckLimits, CheckOptions, CheckSubject, Decision, PendingCheck, Purpose, TimeoutRace,
+    },
     engine::{CheckPlan, Completion, StoreResult},
     ids::Secret,
     store::{StoreCommand, StoreReply, can_coalesce},
@@ -24,7 +26,7 @@ use super::{
 use crate::{service::CheckError, telemetry::TraceSpan};
 
 /// How long a client waits for a store's reply that is being evaluated when its deadline passes.
-const EVALUATION_MAX: Duration = Duration::from_millis(1);
+const MAX_EVALUATION: Duration = Duration::from_millis(1);
 
 /// The permit that a check of a batch has waited for, or why it got none. Other checks have `Ok(None)`, and request
 /// their permits when they are planned.
@@ -42,7 +44,7 @@ pub(super) enum CheckOutcome {
 
 /// A check to decide.
 #[derive(Clone, Copy)]
-pub(super) struct PendingCheck<'a> {
+pub(super) struct IncomingCheck<'a> {
     /// When the check arrived.
     pub(super) now: MonoTime,
     pub(super) subjects: &'a [CheckSubject<'a>],
@@ -64,7 +66,7 @@ impl Limiter {
     /// Decides a check within the deadline, whatever the store does.
     pub(super) async fn decide(
         &self,
-        check: &PendingCheck<'_>,
+        check: &IncomingCheck<'_>,
         permit: EarlyPermit,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
@@ -81,16 +83,16 @@ impl Limiter {
         &self,
         limits: CheckLimits,
         secret: &Secret,
-        check: &PendingCheck<'_>,
-    ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, CheckTicket)>, CheckError> {
-        let (inner, PendingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
+        check: &IncomingCheck<'_>,
+    ) -> Result<ControlFlow<LimiterDecision, (StoreCommand, PendingCheck)>, CheckError> {
+        let (inner, IncomingCheck { now, subjects, purpose, options, .. }) = (&self.0, *check);
         let plan = inner.engine.plan_limits(limits, secret, now, subjects, purpose, options);
         let decision = match plan {
-            CheckPlan::Send(command, ticket) if self.has_started() => {
-                return Ok(ControlFlow::Continue((command, ticket)));
+            CheckPlan::Send(command, pending) if self.has_started() => {
+                return Ok(ControlFlow::Continue((command, pending)));
             }
-            CheckPlan::Send(command, ticket) => {
-                inner.without_store(ticket, inner.store.why_unreachable(&command))
+            CheckPlan::Send(command, pending) => {
+                inner.without_store(pending, inner.store.unreachable_error(&command))
             }
             CheckPlan::Unmatched => {
                 if purpose == Purpose::Charge {
@@ -108,11 +110,11 @@ impl Limiter {
     /// Decides a check by Redis, or by `on_store_failure` once the deadline has passed or its call has timed out.
     async fn decide_within(
         &self,
-        check: &PendingCheck<'_>,
+        check: &IncomingCheck<'_>,
         permit: EarlyPermit,
         deadline: Duration,
     ) -> Result<LimiterDecision, CheckError> {
-        let early = EarlyAnswer::default();
+        let early = TimeoutRace::default();
         let deciding = self.decide_by_redis(check, permit, &early);
         let mut deciding = pin!(deciding);
         let mut deadline = Instant::now() + deadline;
@@ -124,7 +126,7 @@ impl Limiter {
                 self.0.metrics.store_failed(StoreFailure::Timeout);
                 return result;
             }
-            deadline = Instant::now() + EVALUATION_MAX;
+            deadline = Instant::now() + MAX_EVALUATION;
         };
 
         match outcome {
@@ -138,13 +140,13 @@ impl Limiter {
     /// Decides a check by `on_store_failure` while its call goes on. Returns `None` if the reply is being evaluated.
     fn decide_early(
         &self,
-        check: &PendingCheck<'_>,
-        early: &EarlyAnswer,
+        check: &IncomingCheck<'_>,
+        early: &TimeoutRace,
     ) -> Option<Result<LimiterDecision, CheckError>> {
         let inner = &self.0;
         let result = match self.plan_again(check) {
-            Ok(ControlFlow::Continue(ticket)) => {
-                let decision = inner.engine.answer_early(inner.clock.now(), &ticket, early)?;
+            Ok(ControlFlow::Continue(pending)) => {
+                let decision = inner.engine.decide_early(inner.clock.now(), &pending, early)?;
                 inner.wake_tasks();
                 return Some(Ok((decision, Some(StoreFailure::Timeout.into()))));
             }
@@ -158,14 +160,14 @@ impl Limiter {
     /// Plans a second ticket for a fallback decision, because the call to the store owns the first.
     fn plan_again(
         &self,
-        check: &PendingCheck<'_>,
-    ) -> Result<ControlFlow<Decision, CheckTicket>, CheckError> {
-        let PendingCheck { subjects, purpose, options, .. } = *check;
+        check: &IncomingCheck<'_>,
+    ) -> Result<ControlFlow<Decision, PendingCheck>, CheckError> {
+        let IncomingCheck { subjects, purpose, options, .. } = *check;
         let policies = self.policies();
         let now = self.0.clock.now();
 
         match self.0.engine.plan_with(&policies, &self.secret(), now, subjects, purpose, options)? {
-            CheckPlan::Send(_, ticket) => Ok(ControlFlow::Continue(ticket)),
+            CheckPlan::Send(_, pending) => Ok(ControlFlow::Continue(pending)),
             CheckPlan::Unmatched | CheckPlan::Unlimited => {
                 Ok(ControlFlow::Break(Decision::unlimited()))
             }
@@ -177,47 +179,53 @@ impl Limiter {
     /// Decides a check by the reply of Redis. Its client may be answered before, through `early`.
     async fn decide_by_redis(
         &self,
-        check: &PendingCheck<'_>,
+        check: &IncomingCheck<'_>,
         permit: EarlyPermit,
-        early: &EarlyAnswer,
+        early: &TimeoutRace,
     ) -> Result<CheckOutcome, CheckError> {
         let decided = |decision| Ok(CheckOutcome::Decided(Ok(decision)));
-        let (inner, purpose, op) = (&self.0, check.purpose, op_of(check.purpose));
-        let (policies, secret) = (inner.policies.load(), self.secret());
+        let inner = &self.0;
+        let purpose = check.purpose;
+        let op = op_of(check.purpose);
+        let policies = inner.policies.load();
+        let secret = self.secret();
         let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
-        let (command, mut ticket) = match self.plan(limits, &secret, check)? {
+        let (command, mut pending) = match self.plan(limits, &secret, check)? {
             ControlFlow::Break(decision) => return decided(decision),
             ControlFlow::Continue(call) => call,
         };
         // Ends when the store has answered, or when the client is answered without it.
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
-        ticket.allow_early_answer(early.clone());
+        pending.allow_early_decision(early.clone());
         // A check keeps a permit that its own call does not use until it is answered, so that batches stay bounded.
         let (on_one_server, mut permit) = match (inner.store.access(&command), permit) {
             (Ok(access), Ok(permit)) => (access.is_some(), permit),
-            (Err(why), _) | (_, Err(why)) => return decided(inner.without_store(ticket, why)),
+            (Err(reason), _) | (_, Err(reason)) => {
+                return decided(inner.without_store(pending, reason));
+            }
         };
         let coalesces = purpose == Purpose::Charge && on_one_server && can_coalesce(&command);
         let role = if coalesces {
-            coalesce::join(inner, &policies, command, ticket)
+            coalesce::join(inner, &policies, command, pending)
         } else {
-            CoalesceRole::Alone(command, ticket)
+            CoalesceRole::Alone(command, pending)
         };
         // A thread has few fast `ArcSwap` guards, so a check that waits must not hold one.
         drop(policies);
         // If the request is cancelled, a charge that Redis admits must still be counted.
         let answered = match role {
-            CoalesceRole::Follower(answer) => answer.await.ok(),
-            CoalesceRole::Alone(command, ticket) => {
-                let (inner, permit) = (Arc::clone(inner), permit.take_if(|_| on_one_server));
-                let call = async move { inner.run_if_admitted(op, command, ticket, permit).await };
+            CoalesceRole::Follower(response) => response.await.ok(),
+            CoalesceRole::Alone(command, pending) => {
+                let inner = Arc::clone(inner);
+                let permit = permit.take_if(|_| on_one_server);
+                let call = async move { inner.run_if_admitted(op, command, pending, permit).await };
                 Uncancellable::new(call).await
             }
-            CoalesceRole::Leader(mut slot, command, ticket) => {
+            CoalesceRole::Leader(mut slot, command, pending) => {
                 slot.permit = permit;
-                match slot.acquire_permit(&command, ticket.priority()) {
-                    Err(why) => return decided(inner.without_store(ticket, why)),
-                    Ok(()) => Uncancellable::new(slot.run_one(op, command, ticket)).await,
+                match slot.acquire_permit(&command, pending.priority()) {
+                    Err(reason) => return decided(inner.without_store(pending, reason)),
+                    Ok(()) => Uncancellable::new(slot.run_one(op, command, pending)).await,
                 }
             }
         };
@@ -228,7 +236,7 @@ impl Limiter {
         error!("a check failed unexpectedly; it is answered by on_store_failure");
         let error = StoreError::new(StoreFailure::Broken, "a check broke".into());
         decided(match self.plan_again(check)? {
-            ControlFlow::Continue(ticket) => inner.without_store(ticket, error),
+            ControlFlow::Continue(pending) => inner.without_store(pending, error),
             ControlFlow::Break(decision) => (decision, None),
         })
     }
@@ -240,12 +248,12 @@ impl LimiterInner {
         self: &Arc<Self>,
         op: &'static str,
         command: StoreCommand,
-        ticket: CheckTicket,
+        pending: PendingCheck,
         permit: Option<Permit>,
     ) -> CheckOutcome {
-        match self.store.admit(&command, ticket.priority(), permit) {
-            Ok(mut permit) => self.run_check(op, command, ticket, &mut permit).await,
-            Err(why) => CheckOutcome::Decided(Ok(self.without_store(ticket, why))),
+        match self.store.admit(&command, pending.priority(), permit) {
+            Ok(mut permit) => self.run_check(op, command, pending, &mut permit).await,
+            Err(reason) => CheckOutcome::Decided(Ok(self.without_store(pending, reason))),
         }
     }
 
@@ -254,7 +262,7 @@ impl LimiterInner {
         self: &Arc<Self>,
         op: &'static str,
         mut command: StoreCommand,
-        mut ticket: CheckTicket,
+        mut pending: PendingCheck,
         permit: &mut Option<Permit>,
     ) -> CheckOutcome {
         loop {
@@ -262,22 +270,22 @@ impl LimiterInner {
             let result = match status {
                 CallStatus::Finished(result) => result,
                 CallStatus::TimedOut(reply) => {
-                    let complete = |inner: &Self, result| inner.complete_late(ticket, result);
+                    let complete = |inner: &Self, result| inner.complete_late(pending, result);
                     return CheckOutcome::TimedOut(self.on_late_reply(reply, 1, complete));
                 }
             };
 
             // A check with an idempotency key may be sent again.
             let is_reply_lost = result.as_ref().is_err_and(|error| !error.kind.was_not_applied());
-            if is_reply_lost && ticket.try_resend() {
+            if is_reply_lost && pending.try_resend() {
                 continue;
             }
 
-            match self.conclude(replied_at, ticket, result) {
+            match self.conclude(replied_at, pending, result) {
                 (Completion::Decided(decision), failure) => {
                     return CheckOutcome::Decided(Ok((decision, failure)));
                 }
-                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::Retry(again, same), _) => (command, pending) = (again, same),
                 (Completion::IdempotencyMismatch, _) => {
                     return CheckOutcome::Decided(Err(CheckError::IdempotencyMismatch));
                 }
@@ -286,11 +294,11 @@ impl LimiterInner {
     }
 
     /// Completes a check whose client no longer waits.
-    pub(super) fn complete_late(&self, ticket: CheckTicket, result: StoreResult) {
+    pub(super) fn complete_late(&self, pending: PendingCheck, result: StoreResult) {
         let now = self.clock.now();
-        if let Completion::Retry(_, ticket) = self.complete(now, ticket, result) {
+        if let Completion::Retry(_, pending) = self.complete(now, pending, result) {
             // The client disconnected without a decision, so another call would serve no one.
-            self.complete(now, ticket, Err(NOT_CHARGED));
+            self.complete(now, pending, Err(NOT_CHARGED));
         }
     }
 
@@ -299,31 +307,35 @@ impl LimiterInner {
     pub(super) fn conclude(
         &self,
         now: MonoTime,
-        ticket: CheckTicket,
-        answer: Result<StoreReply, StoreError>,
+        pending: PendingCheck,
+        response: Result<StoreReply, StoreError>,
     ) -> (Completion, Option<StoreError>) {
-        let failure = match &answer {
+        let failure = match &response {
             Ok(StoreReply::WrongWindow { .. }) => {
-                Some(StoreError::refused("the clocks of node and store disagree".into()))
+                Some(StoreError::rejected("the clocks of node and store disagree".into()))
             }
             Ok(_) => None,
             Err(failure) => Some(failure.clone()),
         };
-        let result = answer.map_err(|failure| failure.kind);
-        (self.complete(now, ticket, result), failure)
+        let result = response.map_err(|failure| failure.kind);
+        (self.complete(now, pending, result), failure)
     }
 
     #[inline]
-    fn complete(&self, now: MonoTime, ticket: CheckTicket, result: StoreResult) -> Completion {
-        let completion = self.engine.complete(now, ticket, result);
+    fn complete(&self, now: MonoTime, pending: PendingCheck, result: StoreResult) -> Completion {
+        let completion = self.engine.complete(now, pending, result);
         self.wake_tasks();
         completion
     }
 
-    pub(super) fn without_store(&self, ticket: CheckTicket, why: StoreError) -> LimiterDecision {
-        self.note_failure(&why);
-        match self.complete(self.clock.now(), ticket, Err(why.kind)) {
-            Completion::Decided(decision) => (decision, Some(why)),
+    pub(super) fn without_store(
+        &self,
+        pending: PendingCheck,
+        reason: StoreError,
+    ) -> LimiterDecision {
+        self.record_failure(&reason);
+        match self.complete(self.clock.now(), pending, Err(reason.kind)) {
+            Completion::Decided(decision) => (decision, Some(reason)),
             Completion::Retry(..) | Completion::IdempotencyMismatch => {
                 unreachable!("only a store says so")
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tidegate_core::{
     check::{
-        CheckOptions, Decision, DescriptorAnswer, DescriptorCall, DescriptorStatus, MatchedLimit,
+        CheckOptions, Decision, DescriptorCall, DescriptorDecision, DescriptorStatus, MatchedLimit,
         OverrideError, Purpose, uncharged_limits,
     },
     engine::CallerRefundResult,
@@ -13,7 +13,7 @@ use tidegate_core::{
 use tidegate_system::clock;
 use tokio::time::timeout;
 
-use super::{Limiter, LimiterDecision, decide::PendingCheck, span};
+use super::{Limiter, LimiterDecision, decide::IncomingCheck, span};
 use crate::{service::DescriptorRequest, telemetry::TraceSpan};
 
 impl Limiter {
@@ -21,59 +21,65 @@ impl Limiter {
     pub(super) async fn decide_descriptors(
         &self,
         request: DescriptorRequest<'_>,
-    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
-        let (inner, policies) = (&self.0, self.policies());
+    ) -> Result<Option<DescriptorDecision>, OverrideError> {
+        let inner = &self.0;
+        let policies = self.policies();
         let Some(domain) = policies.descriptors.domain(request.domain) else {
             if !policies.policies.is_empty() {
                 return Ok(None);
             }
             inner.metrics.events.unmatched.inc();
             let statuses = vec![DescriptorStatus::NoLimit; request.descriptors.len()];
-            return Ok(Some(DescriptorAnswer { is_over: false, statuses }));
+            return Ok(Some(DescriptorDecision { is_over: false, statuses }));
         };
-        let (settings, secret) = (policies.descriptors.settings(), self.secret());
+        let settings = policies.descriptors.settings();
+        let secret = self.secret();
         let call = DescriptorCall::new(domain, &secret, request.descriptors)?;
         if call.charges().is_empty() {
             inner.metrics.events.unmatched.inc();
-            return Ok(Some(call.answer(&Decision::unlimited(), false)));
+            return Ok(Some(call.respond(&Decision::unlimited(), false)));
         }
-        let (started, deadline) = (inner.clock.now(), request.deadline.min(inner.deadline));
+        let started = inner.clock.now();
+        let deadline = request.deadline.min(inner.deadline);
         let time_left =
             || deadline.saturating_sub(clock::duration(inner.clock.now().since(started)));
         let span = request.trace.and_then(|trace| trace.begin("rate_limit.check"));
 
         if !call.refunds().is_empty() {
-            let (limiter, refunds) = (self.clone(), call.refunds().to_vec());
+            let limiter = self.clone();
+            let refunds = call.refunds().to_vec();
             let refund = tokio::spawn(async move { limiter.refund_matched(&refunds).await });
             let _late = timeout(deadline / 2, refund).await;
         }
-        let (charges, time_left) = (call.charges(), time_left());
-        let count_refused = settings.count_refused;
+        let charges = call.charges();
+        let time_left = time_left();
+        let count_denied = settings.count_denied;
         let decision = if charges.iter().all(|limit| limit.cost <= 1) {
-            self.check_and_report(charges, count_refused, time_left, span).await
+            self.check_and_report(charges, count_denied, time_left, span).await
         } else {
             // Envoy cancels a call that is slow. A large cost must be counted all the same, so it gets a task.
-            let (limiter, charges) = (self.clone(), charges.to_vec());
+            let limiter = self.clone();
+            let charges = charges.to_vec();
             let task = async move {
-                limiter.check_and_report(&charges, count_refused, time_left, span).await
+                limiter.check_and_report(&charges, count_denied, time_left, span).await
             };
             tokio::spawn(task).await.expect("a check catches the panics of its store call")
         };
 
-        let mut answer = call.answer(&decision, count_refused);
-        if answer.is_over && settings.shadow {
-            answer.is_over = false;
+        let mut response = call.respond(&decision, count_denied);
+        if response.is_over && settings.shadow {
+            response.is_over = false;
             inner.metrics.envoy.shadowed_calls.inc();
         }
         inner.metrics.observe(&decision, clock::duration(inner.clock.now().since(started)));
-        inner.metrics.envoy.observe(domain.name(), &call, &answer);
-        Ok(Some(answer))
+        inner.metrics.envoy.observe(domain.name(), &call, &response);
+        Ok(Some(response))
     }
 
     async fn refund_matched(&self, refunds: &[MatchedLimit]) {
         let inner = &self.0;
-        let (command, ticket) = inner.engine.plan_matched_refund(inner.clock.now(), refunds);
-        if matches!(self.run_refund(command, ticket).await, CallerRefundResult::NoReply) {
+        let (command, pending) = inner.engine.plan_matched_refund(inner.clock.now(), refunds);
+        if matches!(self.run_refund(command, pending).await, CallerRefundResult::NoReply) {
             inner.metrics.envoy.lost_refunds.inc();
         }
     }
@@ -88,7 +94,7 @@ impl Limiter {
         let now = self.0.clock.now();
         let options = CheckOptions { matched: charges, ..CheckOptions::default() };
         let check =
-            PendingCheck { now, subjects: &[], purpose: Purpose::Charge, options: &options, span };
+            IncomingCheck { now, subjects: &[], purpose: Purpose::Charge, options: &options, span };
         let result = self.decide(&check, Ok(None), deadline).await;
         if let Some(span) = span {
             span::describe(span, &self.secret(), &[], &result);
@@ -100,13 +106,13 @@ impl Limiter {
     async fn check_and_report(
         &self,
         charges: &[MatchedLimit],
-        count_refused: bool,
+        count_denied: bool,
         deadline: Duration,
         span: Option<TraceSpan>,
     ) -> Decision {
         let started = self.0.clock.now();
         let (decision, _) = self.check_matched(charges, deadline, span.as_ref()).await;
-        let uncharged = uncharged_limits(charges, &decision, count_refused);
+        let uncharged = uncharged_limits(charges, &decision, count_denied);
         if !uncharged.is_empty() {
             let limiter = self.clone();
             let report = tokio::spawn(async move { limiter.report_uncharged(uncharged).await });

@@ -13,19 +13,20 @@ use tokio::task::yield_now;
 
 use super::{
     Limiter, LimiterDecision,
-    decide::{PendingCheck, op_of},
+    decide::{IncomingCheck, op_of},
     span,
 };
-use crate::service::{CheckError, CheckRequest, batch::TURN};
+use crate::service::{CheckError, CheckRequest, batch::CHECKS_PER_YIELD};
 
 impl Limiter {
     /// Decides one check.
     pub(super) fn decide_in_memory(
         &self,
         store: &MemoryStore,
-        check: &PendingCheck<'_>,
+        check: &IncomingCheck<'_>,
     ) -> Result<LimiterDecision, CheckError> {
-        let (policies, secret) = (self.0.policies.load(), self.secret());
+        let policies = self.0.policies.load();
+        let secret = self.secret();
         let limits = CheckLimits::find(&policies, &secret, check.subjects, check.options)?;
         self.decide_limits(store, limits, &secret, check)
     }
@@ -41,14 +42,14 @@ impl Limiter {
         let inner = &self.0;
         let mut limits = limits.into_iter();
         let mut results = Vec::with_capacity(requests.len());
-        for group in requests.chunks(TURN) {
+        for group in requests.chunks(CHECKS_PER_YIELD) {
             if !results.is_empty() {
                 yield_now().await;
             }
             let mut now = inner.clock.now();
             for (request, limits) in group.iter().zip(&mut limits) {
                 let span = request.begin_span();
-                let check = PendingCheck {
+                let check = IncomingCheck {
                     now,
                     subjects: &request.subjects(),
                     purpose: Purpose::Charge,
@@ -71,26 +72,26 @@ impl Limiter {
         store: &MemoryStore,
         limits: CheckLimits,
         secret: &Secret,
-        check: &PendingCheck<'_>,
+        check: &IncomingCheck<'_>,
     ) -> Result<LimiterDecision, CheckError> {
         let inner = &self.0;
-        let (mut command, mut ticket) = match self.plan(limits, secret, check)? {
+        let (mut command, mut pending) = match self.plan(limits, secret, check)? {
             ControlFlow::Break(decision) => return Ok(decision),
             ControlFlow::Continue(call) => call,
         };
         let _waiting = check.span.and_then(|span| span::of_store(span, &inner.store));
         loop {
-            let answer = store.apply(&command);
+            let response = store.apply(&command);
             // The measured time includes planning, which saves one reading of the clock.
             let answered_at = inner.clock.now();
             let took = clock::duration(answered_at.since(check.now));
-            inner.metrics.store_answered(op_of(check.purpose), took);
-            if let Err(failure) = &answer {
-                inner.note_failure(failure);
+            inner.metrics.record_store_latency(op_of(check.purpose), took);
+            if let Err(failure) = &response {
+                inner.record_failure(failure);
             }
-            match inner.conclude(answered_at, ticket, answer) {
+            match inner.conclude(answered_at, pending, response) {
                 (Completion::Decided(decision), failure) => return Ok((decision, failure)),
-                (Completion::Retry(again, same), _) => (command, ticket) = (again, same),
+                (Completion::Retry(again, same), _) => (command, pending) = (again, same),
                 (Completion::IdempotencyMismatch, _) => {
                     return Err(CheckError::IdempotencyMismatch);
                 }

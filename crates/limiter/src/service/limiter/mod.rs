@@ -12,8 +12,8 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tidegate_core::{
     check::{
-        CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorAnswer, OverrideError,
-        Purpose, Reservation, ReservationTerms, WaitingRoom,
+        CheckLimits, CheckOptions, CheckSubject, Decision, DescriptorDecision, OverrideError,
+        Purpose, Reservation, ReservationTerms, WaitQueue,
     },
     engine::{Engine, EngineStatus, Settlement},
     ids::{Caller, Secret},
@@ -39,9 +39,9 @@ use crate::{callers::CallerTables, telemetry::Metrics};
 
 use canary::CanaryComparison;
 use coalesce::CheckCoalescer;
-use decide::{EarlyPermit, PendingCheck};
+use decide::{EarlyPermit, IncomingCheck};
 use late::LateCalls;
-use relief::UnsentResets;
+use reset::UnsentResets;
 
 pub use canary::CanaryCounts;
 
@@ -53,7 +53,7 @@ mod decide;
 mod descriptors;
 mod in_memory;
 mod late;
-mod relief;
+mod reset;
 mod span;
 #[cfg(test)]
 mod tests;
@@ -68,7 +68,7 @@ pub struct LimiterSettings {
     /// The first secret that callers are hashed with.
     pub secret: Secret,
     /// How long idempotency keys are remembered.
-    pub remember: Micros,
+    pub idempotency_ttl: Micros,
     /// How long a check waits for the store. Then `on_store_failure` answers it.
     pub deadline: Duration,
 }
@@ -93,7 +93,7 @@ struct LimiterInner {
     metrics: Arc<Metrics>,
     clock: SystemClock,
     /// How long idempotency keys are remembered.
-    remember: Micros,
+    idempotency_ttl: Micros,
     /// How long a check waits for the store.
     deadline: Duration,
     recent: RecentChecks,
@@ -103,7 +103,7 @@ struct LimiterInner {
     /// Coalesces checks of the same records (single-flight).
     coalescer: CheckCoalescer,
     late_calls: LateCalls,
-    waiting: Mutex<WaitingRoom>,
+    waiting: Mutex<WaitQueue>,
     /// Until the start is over, checks are answered by `on_store_failure`.
     started: AtomicBool,
     /// Wakes the task that sends frames, when peers should receive a check's result at once.
@@ -124,7 +124,7 @@ impl Limiter {
         metrics: Arc<Metrics>,
         clock: SystemClock,
     ) -> Self {
-        metrics.policies_in_force(&policies);
+        metrics.set_active_policies(&policies);
         policies.set_time(engine.cluster_time(clock.now()));
         Self(Arc::new(LimiterInner {
             engine,
@@ -137,7 +137,7 @@ impl Limiter {
             secret: ArcSwap::from_pointee(settings.secret),
             metrics,
             clock,
-            remember: settings.remember,
+            idempotency_ttl: settings.idempotency_ttl,
             deadline: settings.deadline,
             recent: RecentChecks::default(),
             callers: CallerTables::default(),
@@ -220,13 +220,13 @@ impl Limiter {
 
     /// Why the store has refused a call within the last minute, if it has.
     #[doc(hidden)]
-    pub fn recent_store_refusal(&self) -> Option<StoreError> {
-        self.0.failure_log.recent_refusal(self.0.clock.now())
+    pub fn recent_store_rejection(&self) -> Option<StoreError> {
+        self.0.failure_log.recent_rejection(self.0.clock.now())
     }
 
     /// Puts other policies in force, for every check that begins from now on.
     pub(crate) fn set_policies(&self, policies: Arc<PolicySet>) {
-        self.0.metrics.policies_in_force(&policies);
+        self.0.metrics.set_active_policies(&policies);
         self.0.canary.follow(&policies);
         policies.set_time(self.0.engine.cluster_time(self.0.clock.now()));
         self.0.policies.store(policies);
@@ -284,7 +284,7 @@ impl Limiter {
         let span = request.begin_span();
         let is_in_batch = turn.is_some();
         let (permit, waited) = turn.unwrap_or((Ok(None), Duration::ZERO));
-        let mut check = PendingCheck {
+        let mut check = IncomingCheck {
             now: inner.clock.now(),
             subjects: &request.subjects(),
             purpose: Purpose::Charge,
@@ -293,10 +293,10 @@ impl Limiter {
         };
         let deadline = self.deadline_of(&request).saturating_sub(waited);
         let result = match self.decide(&check, permit, deadline).await {
-            Ok(refusal) if refusal.0.may_wait() && !request.may_wait => Err(CheckError::WouldWait),
+            Ok(denial) if denial.0.may_wait() && !request.may_wait => Err(CheckError::WouldWait),
             // A batch has one answer, so one check's wait would hold up all others.
-            Ok(refusal) if refusal.0.may_wait() && !is_in_batch => {
-                Box::pin(self.wait_for_units(&mut check, refusal, request.deadline)).await
+            Ok(denial) if denial.0.may_wait() && !is_in_batch => {
+                Box::pin(self.wait_for_units(&mut check, denial, request.deadline)).await
             }
             result => result,
         };
@@ -310,18 +310,19 @@ impl Limiter {
         &self,
         request: CheckRequest<'_>,
         caller: Option<Caller>,
-        has_waited_in_vain: &AtomicBool,
+        has_timed_out: &AtomicBool,
     ) -> Result<Decision, CheckError> {
-        let (inner, began) = (&self.0, self.0.clock.now());
+        let inner = &self.0;
+        let began = self.0.clock.now();
         // The rest of the deadline is for the call.
-        let wait_max = self.deadline_of(&request) * 2 / 3;
-        let may_wait = !has_waited_in_vain.load(Ordering::Relaxed);
-        let within = if may_wait { wait_max } else { Duration::ZERO };
+        let max_wait = self.deadline_of(&request) * 2 / 3;
+        let may_wait = !has_timed_out.load(Ordering::Relaxed);
+        let within = if may_wait { max_wait } else { Duration::ZERO };
         let permit = inner.store.admit_in_turn(caller, within).await;
-        if permit.as_ref().is_err_and(|why| why.kind == StoreFailure::Overload) {
-            has_waited_in_vain.store(true, Ordering::Relaxed);
+        if permit.as_ref().is_err_and(|reason| reason.kind == StoreFailure::Overload) {
+            has_timed_out.store(true, Ordering::Relaxed);
         }
-        let waited = clock::duration(inner.clock.now().since(began)).min(wait_max);
+        let waited = clock::duration(inner.clock.now().since(began)).min(max_wait);
         self.check_with(request, Some((permit, waited))).await
     }
 
@@ -332,13 +333,13 @@ impl Limiter {
     /// The options of a request, as the engine takes them.
     #[inline]
     fn options_of<'a>(&self, request: &CheckRequest<'a>) -> CheckOptions<'a> {
-        let reserve = request.reserve.map(|lasts| ReservationTerms {
+        let reserve = request.reserve.map(|ttl| ReservationTerms {
             id: self.0.engine.hold_id(),
             // A token has no room for a longer time.
-            lasts: clock::span(lasts.min(Duration::from_millis(*RESERVE_MILLIS.end()))),
+            ttl: clock::span(ttl.min(Duration::from_millis(*RESERVE_MILLIS.end()))),
             charge_on_expiry: request.charge_on_expiry,
         });
-        let idempotency_key = request.idempotency_key.map(|key| (key, self.0.remember));
+        let idempotency_key = request.idempotency_key.map(|key| (key, self.0.idempotency_ttl));
         CheckOptions {
             idempotency_key,
             reserve,
@@ -352,7 +353,7 @@ impl Limiter {
     fn observe(
         &self,
         request: &CheckRequest<'_>,
-        check: &PendingCheck<'_>,
+        check: &IncomingCheck<'_>,
         result: &Result<LimiterDecision, CheckError>,
         ended: MonoTime,
     ) {
@@ -364,7 +365,7 @@ impl Limiter {
         inner.metrics.observe(decision, clock::duration(ended.since(check.now)));
         let is_plain = request.further.is_empty() && request.limits.is_empty();
         inner.recent.note(decision, is_plain.then_some(request.attributes), clock::unix_time);
-        self.note_callers(decision, check.subjects, true, ended);
+        self.record_callers(decision, check.subjects, true, ended);
         if inner.canary.is_on() && request.limits.is_empty() {
             self.compare_with_old(check.subjects, request.costs, decision);
         }
@@ -398,7 +399,7 @@ impl LimiterInner {
 
     /// Records a call that the guard did not admit.
     fn reject_call(&self, error: StoreError) -> CallStatus {
-        self.note_failure(&error);
+        self.record_failure(&error);
         CallStatus::Finished(Err(error))
     }
 
@@ -413,18 +414,18 @@ impl LimiterInner {
         let status = self.store.call(command).await;
         let answered_at = self.clock.now();
         let took = answered_at.since(sent_at);
-        self.metrics.store_answered(op, clock::duration(took));
+        self.metrics.record_store_latency(op, clock::duration(took));
 
-        let error = status.error().inspect(|error| self.note_failure(error));
+        let error = status.error().inspect(|error| self.record_failure(error));
         if let Some(permit) = permit {
-            permit.note(took, error.as_ref());
+            permit.record(took, error.as_ref());
         }
         (status, answered_at)
     }
 
-    fn note_failure(&self, failure: &StoreError) {
+    fn record_failure(&self, failure: &StoreError) {
         self.metrics.store_failed(failure.kind);
-        self.failure_log.note(self.clock.now(), failure);
+        self.failure_log.record(self.clock.now(), failure);
     }
 }
 
@@ -435,7 +436,8 @@ async fn limits_of_batch(
     requests: &[CheckRequest<'_>],
 ) -> Result<(Vec<CheckLimits>, Vec<u64>), BatchError> {
     let mut steps = Vec::with_capacity(requests.len());
-    let (mut all_limits, mut failed) = (Vec::with_capacity(requests.len()), Vec::new());
+    let mut all_limits = Vec::with_capacity(requests.len());
+    let mut failed = Vec::new();
     for (index, request) in requests.iter().enumerate() {
         if request.idempotency_key.is_some() {
             failed.push(FailedCheck { index, error: CheckError::IdempotencyKeyInBatch });
@@ -480,14 +482,15 @@ impl RateLimiter for Limiter {
             self.check_batch_in_memory(store, &secret, requests, limits).await
         } else {
             let callers = |index: usize| limits[index].keys().map(|key| key.caller).collect();
-            let has_waited_in_vain = &AtomicBool::new(false);
+            let has_timed_out = &AtomicBool::new(false);
             let check = |index: usize| {
                 let caller = limits[index].keys().next().map(|key| key.caller);
-                let (request, steps) = (requests[index], steps[index]);
+                let request = requests[index];
+                let steps = steps[index];
                 async move {
                     // The check is matched again.
                     batch::yield_for_steps(steps).await;
-                    self.check_in_turn(request, caller, has_waited_in_vain).await
+                    self.check_in_turn(request, caller, has_timed_out).await
                 }
             };
             batch::run_in_order(requests.len(), callers, check).await
@@ -500,7 +503,7 @@ impl RateLimiter for Limiter {
     async fn check_descriptors(
         &self,
         request: DescriptorRequest<'_>,
-    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
+    ) -> Result<Option<DescriptorDecision>, OverrideError> {
         self.decide_descriptors(request).await
     }
 
@@ -539,8 +542,9 @@ impl RateLimiter for Limiter {
     ) -> Result<Decision, UsageError> {
         let options = CheckOptions { limits, ..CheckOptions::default() };
         let subjects = &[CheckSubject { attributes, cost: 1 }];
-        let (now, purpose) = (self.0.clock.now(), Purpose::Usage);
-        let check = PendingCheck { now, subjects, purpose, options: &options, span: None };
+        let now = self.0.clock.now();
+        let purpose = Purpose::Usage;
+        let check = IncomingCheck { now, subjects, purpose, options: &options, span: None };
         let reading = self.decide(&check, Ok(None), self.0.deadline);
         let (decision, failure) = reading.await.map_err(|error| match error {
             CheckError::Plan(error) => error,
@@ -553,9 +557,9 @@ impl RateLimiter for Limiter {
         match failure.filter(|_| decision.degraded) {
             None => Ok(decision),
             Some(failure) => {
-                self.0.failure_log.note_usage_failure(self.0.clock.now(), &failure);
+                self.0.failure_log.track_usage_failure(self.0.clock.now(), &failure);
                 let store = self.0.store.kind();
-                Err(UsageError::StoreUnavailable { store, why: failure.kind.summary() })
+                Err(UsageError::StoreUnavailable { store, reason: failure.kind.summary() })
             }
         }
     }

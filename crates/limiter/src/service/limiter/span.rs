@@ -59,7 +59,7 @@ fn status(decision: &Decision) -> &'static str {
     }
     match (decision.allowed, decision.shadow) {
         (true, false) => "allowed",
-        (true, true) => "shadow_refused",
-        (false, _) => "refused",
+        (true, true) => "shadow_denied",
+        (false, _) => "denied",
     }
 }

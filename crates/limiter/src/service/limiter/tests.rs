@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidegate_core::{
     engine::EngineSettings,
-    ids::{Boot, NodeId, Session},
+    ids::{Boot, Incarnation, NodeId},
 };
 use tidegate_store::MemoryStore;
 
@@ -19,8 +19,8 @@ fn limiter() -> Limiter {
             .unwrap();
         writeln!(policies, "key = [\"user\"]").unwrap();
         for limit in 0..limits {
-            let quantity = 3 + limit;
-            writeln!(policies, "[[policy.limit]]\nname = \"limit-{limit}\"\nquantity = {quantity}")
+            let quota = 3 + limit;
+            writeln!(policies, "[[policy.limit]]\nname = \"limit-{limit}\"\nquota = {quota}")
                 .unwrap();
             writeln!(policies, "window = \"1h\"\nscope = \"region\"").unwrap();
         }
@@ -31,15 +31,16 @@ fn limiter() -> Limiter {
     let policies = PolicySet::parse(&policies).unwrap();
 
     let clock = SystemClock::start();
-    let session = Session { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };
+    let incarnation = Incarnation { id: NodeId::new("eu", "eu-0").unwrap(), boot: Boot(1) };
     let random = Box::new(StdRng::seed_from_u64(1));
-    let (now, guess) = (clock.now(), clock.cluster_guess());
+    let now = clock.now();
+    let guess = clock.cluster_guess();
     let engine =
-        Engine::new(EngineSettings::new(session), now, guess, random).expect("sound settings");
+        Engine::new(EngineSettings::new(incarnation), now, guess, random).expect("sound settings");
     let store = Store::Memory(MemoryStore::new(1_000, clock));
     let settings = LimiterSettings {
         secret: Secret([1; 16]),
-        remember: Micros::from_secs(60),
+        idempotency_ttl: Micros::from_secs(60),
         deadline: Duration::from_millis(100),
     };
     let limiter = Limiter::new(
@@ -61,7 +62,8 @@ async fn used(limiter: &Limiter, user: &str) -> u64 {
 #[tokio::test]
 async fn a_batch_is_decided_in_order_and_charges_nothing_if_one_check_cannot_be_planned() {
     let limiter = limiter();
-    let (a, b) = ([("route", "/plain"), ("user", "a")], [("route", "/plain"), ("user", "b")]);
+    let a = [("route", "/plain"), ("user", "a")];
+    let b = [("route", "/plain"), ("user", "b")];
     let crowded = [("route", "/crowded"), ("user", "a")];
     let batch = [&a, &crowded, &b, &crowded].map(|attributes| CheckRequest::new(attributes, 1));
     let error = limiter.check_batch(&batch).await.unwrap_err();
@@ -88,7 +90,8 @@ async fn a_long_batch_decides_each_check_for_its_own_caller() {
     let decisions = limiter.check_batch(&batch).await.unwrap();
     assert_eq!(decisions.len(), batch.len());
     for (index, (decision, request)) in decisions.iter().zip(&batch).enumerate() {
-        let (verdict, round) = (&decision.limits[0], (index / USERS + 1) as u64);
+        let verdict = &decision.limits[0];
+        let round = (index / USERS + 1) as u64;
         assert_eq!((decision.allowed, verdict.used), (round <= 3, round.min(3)), "check {index}");
         assert_eq!(verdict.caller, verdict.policy.caller(&limiter.secret(), request.attributes));
     }
@@ -128,7 +131,7 @@ async fn other_tasks_run_while_a_batch_is_matched() {
     let policy = |number: usize| {
         format!(
             "[[policy]]\nname = 'p{number}'\nkey = []\nmatch = {{ route = '/api/*/r{number}/**' }}\n\
-             limit = [{{ name = 'l', quantity = 1, window = '1h' }}]\n"
+             limit = [{{ name = 'l', quota = 1, window = '1h' }}]\n"
         )
     };
     let policies = PolicySet::parse(&(0..1_000).map(policy).collect::<String>()).unwrap();

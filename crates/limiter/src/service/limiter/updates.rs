@@ -5,8 +5,8 @@ use tidegate_core::{
         CheckLimits, CheckOptions, CheckSubject, MatchedLimit, PlanError, Purpose, Reservation,
     },
     engine::{
-        CallerRefundResult, CallerRefundTicket, ImportFailure, Settlement, StoreResult, UpdateStep,
-        WindowUsage,
+        CallerRefundResult, ImportFailure, PendingCallerRefund, Settlement, StoreResult,
+        UpdateStep, WindowUsage,
     },
     store::StoreCommand,
     store_guard::{CallPriority, StoreFailure},
@@ -15,7 +15,7 @@ use tidegate_core::{
 use tidegate_store::CallStatus;
 
 use super::Limiter;
-use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest, bounds::COST_MAX};
+use crate::service::{RefundRequest, ReportRequest, SettleError, SettleRequest, bounds::MAX_COST};
 
 impl Limiter {
     /// See [`RateLimiter::report`](crate::service::RateLimiter::report).
@@ -24,15 +24,17 @@ impl Limiter {
         request: ReportRequest<'_>,
     ) -> Result<Settlement, SettleError> {
         let ReportRequest { attributes, cost, costs, limits, idempotency_key } = request;
-        let (inner, policies, secret) = (&self.0, self.policies(), self.secret());
-        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
+        let inner = &self.0;
+        let policies = self.policies();
+        let secret = self.secret();
+        let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
         let options = CheckOptions { idempotency_key, costs, limits, ..CheckOptions::default() };
         let subject = CheckSubject { attributes, cost };
         let first =
             inner.engine.report(&policies, &secret, inner.clock.now(), subject, &options)?;
-        let answer = self.run_update("report", first).await?;
-        self.note_callers(&answer.decision, &[subject], false, inner.clock.now());
-        Ok(answer)
+        let response = self.run_update("report", first).await?;
+        self.record_callers(&response.decision, &[subject], false, inner.clock.now());
+        Ok(response)
     }
 
     /// See [`RateLimiter::settle`](crate::service::RateLimiter::settle).
@@ -56,16 +58,16 @@ impl Limiter {
             );
             return Err(PlanError::WrongCosts(message.into()).into());
         }
-        let mut actual = reservation.use_of(&policies, actual, costs, is_final)?;
+        let mut actual = reservation.usage_of(&policies, actual, costs, is_final)?;
         if !is_gateway && actual.min(reservation.reserved()) != actual {
             // The excess is a report, and only gateways may report any amount.
-            actual = actual.min(reservation.settlement_max(&policies));
+            actual = actual.min(reservation.max_settlement(&policies));
         }
         let first =
             inner.engine.settle(&policies, inner.clock.now(), reservation, actual, is_final);
-        let answer = self.run_update("settle", first).await?;
-        self.note_callers(&answer.decision, &[], false, inner.clock.now());
-        Ok(answer)
+        let response = self.run_update("settle", first).await?;
+        self.record_callers(&response.decision, &[], false, inner.clock.now());
+        Ok(response)
     }
 
     /// See [`RateLimiter::refund`](crate::service::RateLimiter::refund).
@@ -75,18 +77,19 @@ impl Limiter {
     ) -> Result<u64, SettleError> {
         let RefundRequest { attributes, cost, window, limits, idempotency_key } = request;
         let inner = &self.0;
-        let (policies, secret) = (self.policies(), self.secret());
-        let idempotency_key = idempotency_key.map(|key| (key, inner.remember));
+        let policies = self.policies();
+        let secret = self.secret();
+        let idempotency_key = idempotency_key.map(|key| (key, inner.idempotency_ttl));
         // The largest amount would reset the caller.
-        let subject = CheckSubject { attributes, cost: cost.min(COST_MAX - 1) };
+        let subject = CheckSubject { attributes, cost: cost.min(MAX_COST - 1) };
         let now = inner.clock.now();
         let options = CheckOptions { idempotency_key, limits, ..CheckOptions::default() };
         // A refund has the bounds of a check.
         CheckLimits::find(&policies, &secret, &[subject], &options)?;
         let planned =
             inner.engine.plan_caller_refund(&policies, &secret, now, &subject, window, &options);
-        let (command, ticket) = planned.ok_or(SettleError::NotFound)?;
-        match self.run_refund(command, ticket).await {
+        let (command, pending) = planned.ok_or(SettleError::NotFound)?;
+        match self.run_refund(command, pending).await {
             CallerRefundResult::NoReply if idempotency_key.is_none() => Err(SettleError::Uncertain),
             CallerRefundResult::NoReply => Err(SettleError::StoreUnavailable),
             CallerRefundResult::Charged(charged) => Ok(charged + (cost - subject.cost)),
@@ -139,7 +142,7 @@ impl Limiter {
     pub(super) async fn run_refund(
         &self,
         command: StoreCommand,
-        ticket: CallerRefundTicket,
+        pending: PendingCallerRefund,
     ) -> CallerRefundResult {
         let limiter = self.clone();
         let task = tokio::spawn(async move {
@@ -148,12 +151,12 @@ impl Limiter {
                 CallStatus::Finished(result) => result.map_err(|error| error.kind),
                 CallStatus::TimedOut(reply) => {
                     inner.on_late_reply(reply, 1, move |inner, result| {
-                        inner.engine.handle_caller_refund(inner.clock.now(), ticket, &result);
+                        inner.engine.handle_caller_refund(inner.clock.now(), pending, &result);
                     });
                     return CallerRefundResult::NoReply;
                 }
             };
-            let result = inner.engine.handle_caller_refund(inner.clock.now(), ticket, &outcome);
+            let result = inner.engine.handle_caller_refund(inner.clock.now(), pending, &outcome);
             inner.wake_tasks();
             result
         });
@@ -168,7 +171,7 @@ impl Limiter {
         anchor: Option<Anchor>,
         window_id: WindowId,
     ) -> Result<WindowUsage, ImportFailure> {
-        let (command, ticket) =
+        let (command, pending) =
             self.0.engine.plan_import(self.0.clock.now(), purpose, limit, anchor, window_id)?;
         let op = if purpose == Purpose::Report { "report" } else { "usage" };
 
@@ -177,7 +180,7 @@ impl Limiter {
         let task = tokio::spawn(async move {
             let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
             let inner = &limiter.0;
-            let usage = inner.engine.handle_import(inner.clock.now(), ticket, &result);
+            let usage = inner.engine.handle_import(inner.clock.now(), pending, &result);
             inner.wake_tasks();
             usage
         });
@@ -195,13 +198,13 @@ impl Limiter {
         let task = tokio::spawn(async move {
             let inner = &limiter.0;
             loop {
-                let (command, ticket) = match step {
-                    UpdateStep::Send(command, ticket) => (command, ticket),
-                    UpdateStep::Done(answer) => return Ok(*answer?),
+                let (command, pending) = match step {
+                    UpdateStep::Send(command, pending) => (command, pending),
+                    UpdateStep::Done(response) => return Ok(*response?),
                 };
                 // An update that is shed is queued.
                 let result = limiter.call_if_started(op, CallPriority::FailsOpen, &command).await;
-                step = inner.engine.handle_update(inner.clock.now(), ticket, &result);
+                step = inner.engine.handle_update(inner.clock.now(), pending, &result);
                 inner.wake_tasks();
             }
         });

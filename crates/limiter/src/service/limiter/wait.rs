@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tidegate_core::check::{WAIT_MAX, Waiter, WaitingRoom};
+use tidegate_core::check::{MAX_WAIT, WaitQueue, Waiter};
 use tidegate_system::clock;
 use tokio::time::sleep;
 
-use super::{Limiter, LimiterDecision, decide::PendingCheck};
+use super::{Limiter, LimiterDecision, decide::IncomingCheck};
 use crate::service::CheckError;
 
 /// With less time for its last decision, a check might end as if the store had failed.
-const FOR_STORE_MIN: Duration = Duration::from_millis(10);
+const MIN_STORE_TIME: Duration = Duration::from_millis(10);
 
 /// A permit of the waiting room. A request that is cancelled frees it too.
 struct WaitPermit<'a> {
-    room: &'a Mutex<WaitingRoom>,
+    room: &'a Mutex<WaitQueue>,
     waiter: Option<Waiter>,
 }
 
@@ -32,32 +32,34 @@ impl Limiter {
     /// `check.now` becomes the start of the last decision, so that the node's latency does not include the wait.
     pub(super) async fn wait_for_units(
         &self,
-        check: &mut PendingCheck<'_>,
-        refusal: LimiterDecision,
+        check: &mut IncomingCheck<'_>,
+        denial: LimiterDecision,
         deadline: Option<Duration>,
     ) -> Result<LimiterDecision, CheckError> {
-        let (inner, now) = (&self.0, self.0.clock.now());
+        let inner = &self.0;
+        let now = self.0.clock.now();
         let left = deadline.map(|all| all.saturating_sub(clock::duration(now.since(check.now))));
         // The last decision needs time too.
         let for_store = left.map_or(inner.deadline, |left| inner.deadline.min(left / 4));
-        let has_time = for_store >= FOR_STORE_MIN.min(inner.deadline);
-        let within = left.map_or(WAIT_MAX, |left| clock::span(left.saturating_sub(for_store)));
-        let entry = has_time.then(|| inner.waiting.lock().enter(&refusal.0, now, within));
+        let has_time = for_store >= MIN_STORE_TIME.min(inner.deadline);
+        let within = left.map_or(MAX_WAIT, |left| clock::span(left.saturating_sub(for_store)));
+        let entry = has_time.then(|| inner.waiting.lock().enter(&denial.0, now, within));
         let Some((waiter, mut pause)) = entry.flatten() else {
             // Otherwise a `wait` that is much too short would show in no metric.
             inner.metrics.events.waited[usize::from(false)].inc();
-            return Ok(refusal);
+            return Ok(denial);
         };
         let permit = WaitPermit { room: &inner.waiting, waiter: Some(waiter) };
         loop {
             sleep(clock::duration(pause)).await;
             check.now = inner.clock.now();
-            let answer = self.decide(check, Ok(None), for_store).await?;
+            let response = self.decide(check, Ok(None), for_store).await?;
             let now = inner.clock.now();
-            let Some(next) = permit.waiter.as_ref().and_then(|waiter| waiter.pause(&answer.0, now))
+            let Some(next) =
+                permit.waiter.as_ref().and_then(|waiter| waiter.pause(&response.0, now))
             else {
-                inner.metrics.events.waited[usize::from(answer.0.allowed)].inc();
-                return Ok(answer);
+                inner.metrics.events.waited[usize::from(response.0.allowed)].inc();
+                return Ok(response);
             };
             pause = next;
         }

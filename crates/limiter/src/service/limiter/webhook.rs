@@ -17,8 +17,9 @@ impl Limiter {
     /// all requests would count deliveries together with anonymous users.
     #[doc(hidden)]
     pub async fn check_delivery(&self, sender: &str) -> Decision {
-        let (policies, secret, attributes) =
-            (self.policies(), self.secret(), [(ATTRIBUTE, sender)]);
+        let policies = self.policies();
+        let secret = self.secret();
+        let attributes = [(ATTRIBUTE, sender)];
         let is_for_webhooks = |policy: &&Arc<Policy>| {
             policy.matches.iter().any(|one| &*one.attribute == ATTRIBUTE && !one.negated)
         };

@@ -16,7 +16,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use tidegate_core::{
-    check::{DescriptorAnswer, DescriptorCall, DescriptorStatus, DescriptorUse},
+    check::{DescriptorCall, DescriptorDecision, DescriptorStatus, DescriptorUsage},
     policy::DescriptorEntry,
 };
 
@@ -24,12 +24,12 @@ use super::{ReloadResult, histogram};
 use crate::telemetry::MetricsSample;
 
 /// The most combinations of domain and keys. Further ones count together, since a client may choose their values.
-const SERIES_MAX: usize = 10_000;
+const MAX_SERIES: usize = 10_000;
 /// The longest domain, key or value in a label, in bytes.
-const TEXT_BYTES_MAX: usize = 256;
+const MAX_TEXT_BYTES: usize = 256;
 /// Separates the labels of a series.
 const SEPARATOR: u8 = 0;
-/// The labels of all series beyond [`SERIES_MAX`].
+/// The labels of all series beyond [`MAX_SERIES`].
 const OTHER: &[u8] = b"other\0\0";
 const METHOD: (&str, &str) = ("grpc_method", "ShouldRateLimit");
 /// The counters of each series, in the order of [`hits_of`].
@@ -102,9 +102,9 @@ impl EnvoyMetrics {
     }
 
     /// Counts the costs of a call's descriptors.
-    pub fn observe(&self, domain: &str, call: &DescriptorCall<'_>, answer: &DescriptorAnswer) {
-        let mut name = Vec::with_capacity(TEXT_BYTES_MAX);
-        for (index, status) in answer.statuses.iter().enumerate() {
+    pub fn observe(&self, domain: &str, call: &DescriptorCall<'_>, response: &DescriptorDecision) {
+        let mut name = Vec::with_capacity(MAX_TEXT_BYTES);
+        for (index, status) in response.statuses.iter().enumerate() {
             let (DescriptorStatus::Limited(state), Some(labels)) =
                 (status, call.metric_labels(index))
             else {
@@ -128,8 +128,8 @@ impl EnvoyMetrics {
         }
         drop(series);
         let mut series = self.series.write();
-        let has_room = series.len() < SERIES_MAX || series.contains_key(name);
-        add_to(series.entry(if has_room { name } else { OTHER }.into()).or_default());
+        let has_capacity = series.len() < MAX_SERIES || series.contains_key(name);
+        add_to(series.entry(if has_capacity { name } else { OTHER }.into()).or_default());
     }
 
     /// The labels and counts of all series, sorted.
@@ -163,7 +163,8 @@ impl EnvoyMetrics {
             out.add(name, help, "counter", [(labels, counter.get())]);
         };
         add("ratelimit_service_total_requests", "Calls", &[METHOD], &self.calls);
-        let (help, labels) = ("Calls that failed", [("err_type", "service_error")]);
+        let help = "Calls that failed";
+        let labels = [("err_type", "service_error")];
         add("ratelimit_service_should_rate_limit_error", help, &labels, &self.errors);
         let help = "Descriptors that were put in force";
         add("ratelimit_service_config_load_success", help, &[], &self.loads);
@@ -212,7 +213,7 @@ fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]
     let append = |name: &mut Vec<u8>, text: &[u8]| {
         let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
         name.extend(
-            text.iter().take(TEXT_BYTES_MAX).map(|byte| if is_plain(*byte) { *byte } else { b'_' }),
+            text.iter().take(MAX_TEXT_BYTES).map(|byte| if is_plain(*byte) { *byte } else { b'_' }),
         );
     };
     name.clear();
@@ -231,12 +232,13 @@ fn write_name(name: &mut Vec<u8>, domain: &str, labels: [DescriptorEntry<'_>; 2]
 }
 
 /// What a descriptor adds to each of [`KINDS`].
-fn hits_of(state: &DescriptorUse, near_limit_per_million: u64) -> [u64; KINDS.len()] {
-    let DescriptorUse { cost, used_before, is_over, .. } = *state;
-    let (limit, used_after) = (u64::from(state.rate.quantity), used_before.saturating_add(cost));
+fn hits_of(state: &DescriptorUsage, near_limit_per_million: u64) -> [u64; KINDS.len()] {
+    let DescriptorUsage { cost, used_before, is_over, .. } = *state;
+    let limit = u64::from(state.rate.quota);
+    let used_after = used_before.saturating_add(cost);
     // A forecast or a failed store may refuse a cost that the counts have room for.
-    let is_refused_early = is_over && used_after <= limit;
-    let over = if is_refused_early { cost } else { used_after.saturating_sub(limit).min(cost) };
+    let is_denied_early = is_over && used_after <= limit;
+    let over = if is_denied_early { cost } else { used_after.saturating_sub(limit).min(cost) };
     let near_from = limit * near_limit_per_million / 1_000_000;
     let near = (used_after - over).saturating_sub(near_from.max(used_before));
     let (within, shadow) =
@@ -262,8 +264,8 @@ mod tests {
             (10, 1, true, [1, 0, 0, 1, 1]),
             (3, 1, true, [1, 0, 0, 1, 1]),
         ] {
-            let rate = Rate { unit: TimeUnit::Hour, multiplier: 1, quantity: 10 };
-            let state = DescriptorUse {
+            let rate = Rate { unit: TimeUnit::Hour, multiplier: 1, quota: 10 };
+            let state = DescriptorUsage {
                 name: "".into(),
                 rate,
                 is_over,
@@ -280,7 +282,8 @@ mod tests {
 
     #[test]
     fn labels_are_spelled_as_by_envoyproxy_ratelimit() {
-        let (metrics, mut name) = (EnvoyMetrics::default(), Vec::new());
+        let metrics = EnvoyMetrics::default();
+        let mut name = Vec::new();
         metrics.turn_on(0);
         write_name(&mut name, "a.b", [("ip", b"10.1.2.3"), ("via", b"x|y:1")]);
         metrics.add(&name, [1, 0, 0, 0, 0]);
@@ -292,9 +295,10 @@ mod tests {
 
     #[test]
     fn values_of_clients_neither_forge_lines_nor_fill_the_memory() {
-        let (metrics, mut name) = (EnvoyMetrics::default(), Vec::new());
+        let metrics = EnvoyMetrics::default();
+        let mut name = Vec::new();
         metrics.turn_on(0);
-        for client in 0..SERIES_MAX + 5 {
+        for client in 0..MAX_SERIES + 5 {
             let value = format!("{client}\"}} 1\n\0");
             write_name(&mut name, "shop", [("user", value.as_bytes()), ("", b"")]);
             metrics.add(&name, [1, 0, 0, 0, 0]);

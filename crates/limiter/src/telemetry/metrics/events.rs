@@ -135,7 +135,7 @@ impl EventCounters {
         out.counters(
             "tidegate_waited_checks",
             "Checks under a `wait` that needed units from another region, by their answer",
-            series("result", ["refused", "allowed"], &self.waited),
+            series("result", ["denied", "allowed"], &self.waited),
         );
         out.counters(
             "tidegate_store_snapshots",

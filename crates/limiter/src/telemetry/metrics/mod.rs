@@ -40,12 +40,21 @@ const BUCKETS: [f64; 15] = [
 
 /// The operations of the store, by which its response times are labelled.
 const STORE_OPS: [&str; 11] = [
-    "check", "report", "usage", "heal", "transfer", "settle", "refund", "places", "merge",
-    "refresh", "sweep",
+    "check",
+    "report",
+    "usage",
+    "heal",
+    "transfer",
+    "settle",
+    "refund",
+    "slots",
+    "merge",
+    "refresh",
+    "anti_entropy",
 ];
 
 /// The results of a limit's verdict on a check.
-const RESULTS: [&str; 4] = ["allowed", "refused", "shadow_refused", "error"];
+const RESULTS: [&str; 4] = ["allowed", "denied", "shadow_denied", "error"];
 
 /// What a node counts about its work. Every method may be called from any thread.
 pub struct Metrics {
@@ -74,7 +83,7 @@ pub struct Metrics {
 struct VerdictLabels {
     policy: Arc<str>,
     limit: Arc<str>,
-    /// The tier whose quantity applied; empty if it was that of no tier.
+    /// The tier whose quota applied; empty if it was that of no tier.
     tier: Arc<str>,
     result: &'static str,
 }
@@ -173,9 +182,10 @@ impl Metrics {
         let failed = matches!(decision.reason, Some(Reason::StoreUnavailable | Reason::Overload));
         let limits = self.limits.load();
         let all = &self.all_requests;
-        let result = if decision.allowed { &all.allowed } else { &all.refused };
+        let result = if decision.allowed { &all.allowed } else { &all.denied };
         result.inc();
-        let (mut policy, mut has_refused) = (None, false);
+        let mut policy = None;
+        let mut has_denied = false;
         for verdict in &decision.limits {
             // A check that was decided by replaced policies counts if its limit still exists. Otherwise it would reopen
             // an ended series for good.
@@ -190,13 +200,13 @@ impl Metrics {
             if is_first && verdict.is_anonymous {
                 counters.anonymous.inc();
             }
-            has_refused &= !is_first;
+            has_denied &= !is_first;
             if decision.allowed && is_first {
                 counters.of_policy.allowed.inc();
-            } else if !(decision.allowed || verdict.allowed || verdict.policy.shadow || has_refused)
+            } else if !(decision.allowed || verdict.allowed || verdict.policy.shadow || has_denied)
             {
-                has_refused = true;
-                counters.of_policy.refused.inc();
+                has_denied = true;
+                counters.of_policy.denied.inc();
             }
         }
     }
@@ -216,7 +226,7 @@ impl Metrics {
     }
 
     /// Records how long the store took for `op`.
-    pub(crate) fn store_answered(&self, op: &'static str, elapsed: Duration) {
+    pub(crate) fn record_store_latency(&self, op: &'static str, elapsed: Duration) {
         let known = self.store_seconds.iter().find(|(known, _)| *known == op);
         debug_assert!(known.is_some(), "{op} is not among STORE_OPS");
         if let Some((_, seconds)) = known {
@@ -226,7 +236,7 @@ impl Metrics {
 
     /// Exports which policies are in force, from the start and after each reload. Series of removed limits end, so that
     /// reloads do not pile them up.
-    pub(crate) fn policies_in_force(&self, policies: &PolicySet) {
+    pub(crate) fn set_active_policies(&self, policies: &PolicySet) {
         self.policy_info.clear();
         self.policy_info.get_or_create(&[("hash", policies.hash.to_string())]).set(1);
 
@@ -299,7 +309,8 @@ impl Metrics {
 
 impl LimitLabels {
     fn with(&self, tier: &Arc<str>, result: &'static str) -> VerdictLabels {
-        let (policy, limit) = (self.policy.clone(), self.limit.clone());
+        let policy = self.policy.clone();
+        let limit = self.limit.clone();
         VerdictLabels { policy, limit, tier: Arc::clone(tier), result }
     }
 }
@@ -315,12 +326,12 @@ impl LimitCounters {
         let tier = policy.tier_of(index);
         let of_tier = self.by_tier[1..].iter().find(|(name, _)| **name == *tier);
         // A tier that new policies have removed counts with the rest.
-        let (_, [allowed, refused, shadow_refused, error]) = of_tier.unwrap_or(&self.by_tier[0]);
+        let (_, [allowed, denied, shadow_denied, error]) = of_tier.unwrap_or(&self.by_tier[0]);
         let result = match (unweighed, verdict.allowed, verdict.policy.shadow) {
             (true, ..) => error,
             (false, true, _) => allowed,
-            (false, false, true) => shadow_refused,
-            (false, false, false) => refused,
+            (false, false, true) => shadow_denied,
+            (false, false, false) => denied,
         };
         result.inc();
         if !unweighed && !verdict.allowed {

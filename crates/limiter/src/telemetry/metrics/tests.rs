@@ -13,7 +13,7 @@ fn policies(names: &[(&str, bool)]) -> PolicySet {
     let policy = |(name, shadow): &(&str, bool)| {
         let limit = Limit {
             name: "hourly".into(),
-            quantity: 10,
+            quota: 10,
             unit: None,
             window: Window::new(Micros::from_secs(3600)).unwrap(),
             anchor: None,
@@ -74,7 +74,7 @@ fn assert_has(lines: &HashSet<String>, line: &str) {
 fn verdicts_are_counted_by_policy_and_limit() {
     let metrics = Metrics::new();
     let set = policies(&[("api", false), ("trial", true)]);
-    metrics.policies_in_force(&set);
+    metrics.set_active_policies(&set);
     let took = Duration::from_micros(60);
     metrics.observe(&decision(&set, &[], None), took);
     metrics.observe(&decision(&set, &["api", "trial"], Some(Reason::Limit)), took);
@@ -88,12 +88,12 @@ fn verdicts_are_counted_by_policy_and_limit() {
     let lines = lines(&metrics, MetricsSample::default());
     for (policy, result, count) in [
         ("api", "allowed", 3),
-        ("api", "refused", 2),
-        ("api", "shadow_refused", 0),
+        ("api", "denied", 2),
+        ("api", "shadow_denied", 0),
         ("api", "error", 0),
         ("trial", "allowed", 1),
-        ("trial", "refused", 0),
-        ("trial", "shadow_refused", 2),
+        ("trial", "denied", 0),
+        ("trial", "shadow_denied", 2),
         ("trial", "error", 2),
     ] {
         let labels = format!(r#"policy="{policy}",limit="hourly",tier="",result="{result}""#);
@@ -112,7 +112,7 @@ fn verdicts_are_counted_by_policy_and_limit() {
 fn admitted_checks_are_near_the_limit_from_four_fifths_on() {
     let metrics = Metrics::new();
     let set = policies(&[("api", false)]);
-    metrics.policies_in_force(&set);
+    metrics.set_active_policies(&set);
     for used in 0..=10 {
         let mut decision = decision(&set, &[], None);
         decision.limits[0].used = used;
@@ -120,9 +120,9 @@ fn admitted_checks_are_near_the_limit_from_four_fifths_on() {
         metrics.observe(&decision, Duration::ZERO);
     }
     // Another limit has refused this one.
-    let mut refused = decision(&set, &[], Some(Reason::Limit));
-    (refused.allowed, refused.limits[0].remaining) = (false, 0);
-    metrics.observe(&refused, Duration::ZERO);
+    let mut denied = decision(&set, &[], Some(Reason::Limit));
+    (denied.allowed, denied.limits[0].remaining) = (false, 0);
+    metrics.observe(&denied, Duration::ZERO);
     let lines = lines(&metrics, MetricsSample::default());
     assert_has(&lines, r#"rate_limit_near_limit_total{policy="api",limit="hourly"} 3"#);
 }
@@ -131,9 +131,9 @@ fn admitted_checks_are_near_the_limit_from_four_fifths_on() {
 fn series_of_limits_that_are_gone_end_and_others_go_on() {
     let metrics = Metrics::new();
     let before = policies(&[("old", false), ("kept", false)]);
-    metrics.policies_in_force(&before);
+    metrics.set_active_policies(&before);
     metrics.observe(&decision(&before, &["old", "kept"], None), Duration::ZERO);
-    metrics.policies_in_force(&policies(&[("kept", false), ("new", false)]));
+    metrics.set_active_policies(&policies(&[("kept", false), ("new", false)]));
     let text = metrics.render(MetricsSample::default());
     assert!(!text.contains(r#"policy="old""#), "{text}");
     assert!(text.contains(r#"rate_limit_exceeded_total{policy="kept",limit="hourly"} 1"#));
@@ -147,7 +147,7 @@ fn series_of_limits_that_are_gone_end_and_others_go_on() {
 #[test]
 fn the_store_and_reloads_are_counted() {
     let metrics = Metrics::new();
-    metrics.store_answered("check", Duration::from_millis(2));
+    metrics.record_store_latency("check", Duration::from_millis(2));
     metrics.store_failed(StoreFailure::Timeout);
     metrics.policies_reloaded(ReloadResult::Loaded);
     metrics.policies_reloaded(ReloadResult::Rejected);
@@ -179,7 +179,7 @@ fn what_gateways_send_wrong_is_counted() {
 fn what_others_count_is_written_as_declared() {
     let mut sample = MetricsSample::default();
     sample.gauge("tidegate_cached_records", "Records in the cache", 9_usize);
-    sample.gauge("tidegate_clock_error_seconds", "How far the clock is ahead", -0.75);
+    sample.gauge("tidegate_clock_skew_seconds", "How far the clock is ahead", -0.75);
     sample.counter("tidegate_lost_units", "Units that were lost", 16);
     sample.gauges("tidegate_table_bytes", "Memory", [([("table", "peers")], 24_u64)]);
     let labels = [("region", "us"), ("node", "us-0")];
@@ -189,7 +189,7 @@ fn what_others_count_is_written_as_declared() {
     assert_has(&lines, r#"tidegate_policy_source_up{source="a\\b\"\n"} 1"#);
     assert_has(&lines, "# HELP tidegate_cached_records Records in the cache.");
     assert_has(&lines, "tidegate_cached_records 9");
-    assert_has(&lines, "tidegate_clock_error_seconds -0.75");
+    assert_has(&lines, "tidegate_clock_skew_seconds -0.75");
     assert_has(&lines, "tidegate_lost_units_total 16");
     assert_has(&lines, r#"tidegate_table_bytes{table="peers"} 24"#);
     assert_has(&lines, r#"tidegate_peer_frames_total{region="us",node="us-0"} 4"#);
@@ -198,12 +198,13 @@ fn what_others_count_is_written_as_declared() {
 #[test]
 fn the_text_is_what_parsers_expect() {
     let metrics = Metrics::new();
-    metrics.policies_in_force(&policies(&[("api", false)]));
+    metrics.set_active_policies(&policies(&[("api", false)]));
     let mut sample = MetricsSample::default();
     sample.counters("tidegate_frames_dropped", "Frames", [([("reason", "late")], 1)]);
     sample.gauge("tidegate_cached_records", "Records in the cache", 1_u64);
     let mut families = HashSet::new();
-    let (mut helped, mut declared) = (None, "");
+    let mut helped = None;
+    let mut declared = "";
     let text = metrics.render(sample);
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
@@ -230,17 +231,18 @@ fn the_text_is_what_parsers_expect() {
 
 #[test]
 fn a_policy_counts_only_its_own_refusals_and_keeps_them_over_a_reload() {
-    let (metrics, set) = (Metrics::new(), policies(&[("a", false), ("b", false)]));
-    metrics.policies_in_force(&set);
+    let metrics = Metrics::new();
+    let set = policies(&[("a", false), ("b", false)]);
+    metrics.set_active_policies(&set);
     metrics.observe(&decision(&set, &[], None), Duration::ZERO);
-    let mut refusal = decision(&set, &["b"], Some(Reason::Limit));
-    refusal.allowed = false;
+    let mut denial = decision(&set, &["b"], Some(Reason::Limit));
+    denial.allowed = false;
     // Two limits of one policy have no room.
-    refusal.limits.push(refusal.limits[1].clone());
-    metrics.observe(&refusal, Duration::ZERO);
-    metrics.policies_in_force(&set);
+    denial.limits.push(denial.limits[1].clone());
+    metrics.observe(&denial, Duration::ZERO);
+    metrics.set_active_policies(&set);
 
-    let counts = |allowed, refused| RequestCounts { allowed, refused };
+    let counts = |allowed, denied| RequestCounts { allowed, denied };
     assert_eq!(metrics.all_requests(), counts(1, 1));
     assert_eq!(metrics.requests_of(&set.policies[0]), counts(1, 0));
     assert_eq!(metrics.requests_of(&set.policies[1]), counts(1, 1));

@@ -15,7 +15,7 @@ pub struct RequestCounts {
     /// Admitted requests.
     pub allowed: u64,
     /// Refused requests. A policy counts only those that one of its own limits had no room for.
-    pub refused: u64,
+    pub denied: u64,
 }
 
 /// How full a limit was for the requests since the node's start.
@@ -35,12 +35,12 @@ pub struct LimitTraffic {
 #[derive(Debug, Clone, Default)]
 pub(super) struct RequestCounters {
     pub(super) allowed: Counter,
-    pub(super) refused: Counter,
+    pub(super) denied: Counter,
 }
 
 impl RequestCounters {
     fn get(&self) -> RequestCounts {
-        RequestCounts { allowed: self.allowed.get(), refused: self.refused.get() }
+        RequestCounts { allowed: self.allowed.get(), denied: self.denied.get() }
     }
 }
 

@@ -1,8 +1,8 @@
-//! Windows: the aligned, numbered periods of time that a quantity is counted in.
+//! Windows: the aligned, numbered periods of time that a quota is counted in.
 
 use alloc::{format, string::String};
 
-use super::{Anchor, CalendarUnit, ClusterTime, Micros, WindowId, Zone, calendar::WINDOW_ID_MAX};
+use super::{Anchor, CalendarUnit, ClusterTime, Micros, WindowId, Zone, calendar::MAX_WINDOW_ID};
 
 /// How time is divided into windows: by a length, or by a unit of the calendar in a time zone.
 ///
@@ -112,10 +112,10 @@ impl Window {
     }
 
     /// The approximate length of its windows, never zero, for estimates in which an hour does not matter.
-    pub const fn usual_length(self) -> Micros {
+    pub const fn nominal_length(self) -> Micros {
         match self.0 {
             WindowKind::Length(length) => length,
-            WindowKind::Calendar(unit, ..) => unit.usual_length(),
+            WindowKind::Calendar(unit, ..) => unit.nominal_length(),
         }
     }
 
@@ -149,7 +149,7 @@ impl Window {
         match self.0 {
             WindowKind::Length(length) => ClusterTime(window_id.0.saturating_mul(length.0)),
             WindowKind::Calendar(..) if window_id.0 == 0 => ClusterTime(0),
-            WindowKind::Calendar(..) if window_id.0 > WINDOW_ID_MAX => ClusterTime(u64::MAX),
+            WindowKind::Calendar(..) if window_id.0 > MAX_WINDOW_ID => ClusterTime(u64::MAX),
             WindowKind::Calendar(unit, zone, FirstDay::Anchor(anchor)) => {
                 zone.day_start(unit.anchor_day(window_id.0, anchor))
             }
@@ -171,7 +171,7 @@ impl Window {
     }
 
     /// Its part in the number of a limit's shape: a length in µs, or unit and zone.
-    pub fn shape(self) -> String {
+    pub fn spec(self) -> String {
         match self.0 {
             WindowKind::Length(length) => format!("{}", length.0),
             WindowKind::Calendar(unit, zone, _) => {

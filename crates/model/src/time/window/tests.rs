@@ -114,7 +114,8 @@ fn a_window_is_small() {
 
 /// Checks all windows up to 2100: each begins when its first date does by jiff's rules, and holds its instants.
 fn check(unit: CalendarUnit, zone: &str) {
-    let (window, rules) = (in_zone(unit, zone), jiff_zone(zone));
+    let window = in_zone(unit, zone);
+    let rules = jiff_zone(zone);
     let last = window.id_at(at("2100-01-01T12:00:00Z"));
     let mut starts = ClusterTime(0);
     assert_eq!(window.start(WindowId(0)), starts, "{zone}");
@@ -243,21 +244,21 @@ fn months_have_the_lengths_of_the_calendar() {
 fn what_no_clock_comes_to_does_no_harm() {
     for unit in CalendarUnit::ALL {
         let window = in_zone(unit, "Europe/Zurich");
-        for window_id in [u64::MAX, u64::MAX - 1, WINDOW_ID_MAX, WINDOW_ID_MAX + 1] {
+        for window_id in [u64::MAX, u64::MAX - 1, MAX_WINDOW_ID, MAX_WINDOW_ID + 1] {
             let window_id = WindowId(window_id);
             assert!(window.start(window_id) <= window.end(window_id), "{unit:?} {window_id:?}");
             let _ = (window.length_of(window_id), window.kept_until(window.end(window_id)));
         }
         let last = window.id_at(ClusterTime(u64::MAX));
-        assert!(window.start(last) <= ClusterTime(u64::MAX) && last.0 < WINDOW_ID_MAX);
+        assert!(window.start(last) <= ClusterTime(u64::MAX) && last.0 < MAX_WINDOW_ID);
     }
 }
 
 #[test]
 fn shapes_of_windows_are_distinguished() {
     let day = in_zone(CalendarUnit::Day, "Europe/Zurich");
-    assert_eq!(day.shape(), "day Europe/Zurich");
-    assert_eq!(Window::new(hours(24)).expect("in range").shape(), "86400000000");
+    assert_eq!(day.spec(), "day Europe/Zurich");
+    assert_eq!(Window::new(hours(24)).expect("in range").spec(), "86400000000");
     assert_ne!(day, in_zone(CalendarUnit::Day, "Europe/Berlin"));
     assert_ne!(day, in_zone(CalendarUnit::Week, "Europe/Zurich"));
     assert_eq!(day, in_zone(CalendarUnit::Day, "Europe/Zurich"));
@@ -274,7 +275,9 @@ proptest! {
         later in 0..40 * 86_400_000_000_u64,
     ) {
         let name = *zone.get(Zone::names());
-        let (window, rules, now) = (in_zone(unit, name), jiff_zone(name), ClusterTime(micros));
+        let window = in_zone(unit, name);
+        let rules = jiff_zone(name);
+        let now = ClusterTime(micros);
         let window_id = window.id_at(now);
         let starts = if window_id.0 == 0 { ClusterTime(0) } else { begins(&rules, first_date(unit, window_id.0)) };
         let ends = begins(&rules, first_date(unit, window_id.0 + 1));

@@ -27,7 +27,7 @@ pub(super) fn check(
     request: &Parts,
     token: Option<&BearerToken>,
     service_token: Option<&BearerToken>,
-    own_address: IpAddr,
+    local_address: IpAddr,
 ) -> Result<Actor, HttpProblem> {
     let peer = request.extensions.get().map(|RemoteIp(peer)| *peer);
     let header = request.headers.get(AUTHORIZATION).map(|value| value.as_bytes());
@@ -38,7 +38,7 @@ pub(super) fn check(
 
     // A client that connects to the machine's own address has that address itself. Other loopback addresses are
     // chosen on purpose: Istio's sidecar forwards from 127.0.0.6, and adds no header to plain TCP.
-    let own = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), own_address];
+    let own = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), local_address];
     if !peer.is_some_and(|peer| own.contains(&peer)) || is_forwarded(request) {
         let detail = "only a client on the node's own machine may change something or look up a caller here, and \
                       not through a proxy: run this there, or set `listen.admin_token_file`";

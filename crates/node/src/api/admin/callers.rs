@@ -15,16 +15,16 @@ use futures_util::{StreamExt as _, stream};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tidegate_core::policy::SHOWN_BYTES_MAX;
+use tidegate_core::policy::MAX_LABEL_BYTES;
 use tidegate_limiter::{
     internal::{CallerId, RankBy},
     queries::{
         CallerUse, ClusterQueries, Export, ExportRow, ExportWindow, FleetStatus, LimitChoice,
-        QueryError, RegionChange, RegionsReport, SearchResult, TOP_MAX, TopCallers,
+        MAX_TOP, QueryError, RegionChange, RegionsReport, SearchResult, TopCallers,
     },
 };
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -76,7 +76,7 @@ struct ExportQuery {
 #[serde(deny_unknown_fields)]
 #[schema(as = CallerSearch)]
 struct SearchRequest {
-    /// All or part of the value of an attribute in `show`.
+    /// All or part of the value of an attribute in `labels`.
     #[schema(min_length = 1)]
     name: String,
 }
@@ -103,7 +103,7 @@ pub(super) fn routes<S>(queries: ClusterQueries) -> Router<S> {
     responses((status = 200, description = "The regions.", body = RegionsReport)),
 )]
 async fn regions(State(queries): State<ClusterQueries>) -> Result<Response, HttpProblem> {
-    answer(queries.change_regions(None).await)
+    to_response(queries.change_regions(None).await)
 }
 
 /// Advance a change of regions by one step.
@@ -122,10 +122,10 @@ async fn change_regions(
     Extension(actor): Extension<Actor>,
     body: Body,
 ) -> Result<Response, HttpProblem> {
-    let change: RegionChange = parse_body(&body::read(body, BODY_BYTES_MAX).await?)?;
+    let change: RegionChange = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     let detail = json!(change).to_string();
     let event = AuditEvent { detail: Some(&detail), ..AuditEvent::new("change_regions") };
-    answer(actor.track(&[event], queries.change_regions(Some(&change))).await)
+    to_response(actor.track(&[event], queries.change_regions(Some(&change))).await)
 }
 
 fn read<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, HttpProblem> {
@@ -147,21 +147,21 @@ pub(super) fn problem(error: &QueryError) -> HttpProblem {
     HttpProblem::new(status, error.to_string())
 }
 
-fn answer(result: Result<impl Serialize, QueryError>) -> Result<Response, HttpProblem> {
+fn to_response(result: Result<impl Serialize, QueryError>) -> Result<Response, HttpProblem> {
     Ok(response::json(StatusCode::OK, &result.map_err(|error| problem(&error))?))
 }
 
 /// List the top callers across all regions.
 ///
-/// The policy must have `show`.
+/// The policy must have `labels`.
 #[utoipa::path(
     get, path = "/v1/top", tag = "operators", security(("operator" = [])),
     params(TopQuery),
     responses((status = 200, description = "The ranking.", body = TopCallers, example = json!({
         "policy": "plan", "limit": "monthly", "callers": [{"id": "661f7b4346453e374cbd3d4e3860fa7b",
-        "show": {"customer": "acme"}, "limit": "monthly", "scope": "global", "used": 1, "quantity": 1000,
-        "share": 0.001, "refused": 0, "reset_after_ms": 189699581, "regions": {"eu": {"used": 1,
-        "refused": 0}}}], "missing_regions": [], "estimate": false
+        "labels": {"customer": "acme"}, "limit": "monthly", "scope": "global", "used": 1, "quota": 1000,
+        "share": 0.001, "denied": 0, "reset_after_ms": 189699581, "regions": {"eu": {"used": 1,
+        "denied": 0}}}], "missing_regions": [], "estimate": false
     }))),
 )]
 async fn top(
@@ -170,14 +170,14 @@ async fn top(
 ) -> Result<Response, HttpProblem> {
     let TopQuery { policy, limit, by, count } = read(query)?;
     let count = count.unwrap_or(20);
-    if !(1..=TOP_MAX).contains(&count) {
+    if !(1..=MAX_TOP).contains(&count) {
         return Err(HttpProblem::field(
             "count",
-            format!("expected 1 to {TOP_MAX}; an export has all callers"),
+            format!("expected 1 to {MAX_TOP}; an export has all callers"),
         ));
     }
     let choice = LimitChoice { policy: policy.as_deref(), limit: limit.as_deref() };
-    answer(queries.top(choice, by, count).await)
+    to_response(queries.top(choice, by, count).await)
 }
 
 /// Find callers by name.
@@ -190,11 +190,11 @@ async fn search(
     State(queries): State<ClusterQueries>,
     body: Body,
 ) -> Result<Response, HttpProblem> {
-    let SearchRequest { name } = parse_body(&body::read(body, BODY_BYTES_MAX).await?)?;
-    if !(1..=SHOWN_BYTES_MAX).contains(&name.len()) {
-        return Err(HttpProblem::field("name", format!("expected 1 to {SHOWN_BYTES_MAX} bytes")));
+    let SearchRequest { name } = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
+    if !(1..=MAX_LABEL_BYTES).contains(&name.len()) {
+        return Err(HttpProblem::field("name", format!("expected 1 to {MAX_LABEL_BYTES} bytes")));
     }
-    answer(queries.search(&name).await)
+    to_response(queries.search(&name).await)
 }
 
 /// Read one caller's usage across all regions.
@@ -208,7 +208,7 @@ async fn caller(
     Path((policy, id)): Path<(String, String)>,
 ) -> Result<Response, HttpProblem> {
     let id = id.parse::<CallerId>().map_err(|error| HttpProblem::field("id", error.to_string()))?;
-    answer(queries.caller(&policy, id).await)
+    to_response(queries.caller(&policy, id).await)
 }
 
 /// Read the health of every region and node.
@@ -258,11 +258,11 @@ async fn export(
         ..AuditEvent::new("export")
     });
 
-    let show =
-        export.show().iter().map(|name| utf8_percent_encode(name, NON_ALPHANUMERIC).to_string());
+    let labels =
+        export.labels().iter().map(|name| utf8_percent_encode(name, NON_ALPHANUMERIC).to_string());
     let headers = [
         (header::CONTENT_TYPE.as_str(), "application/x-ndjson".to_owned()),
-        ("tidegate-show", show.collect::<Vec<_>>().join(",")),
+        ("tidegate-show", labels.collect::<Vec<_>>().join(",")),
         ("tidegate-regions", export.regions().join(",")),
         ("tidegate-missing-regions", export.missing_regions().join(",")),
         ("tidegate-missing-nodes", export.missing_nodes().join(",")),

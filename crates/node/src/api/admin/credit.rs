@@ -1,4 +1,4 @@
-//! `POST /v1/credit`: an operator adds units to a caller's quantity, until its window ends.
+//! `POST /v1/credit`: an operator adds units to a caller's quota, until its window ends.
 
 use axum::{
     Extension,
@@ -8,8 +8,8 @@ use axum::{
 };
 use serde::{Deserialize, Serialize};
 use tidegate_core::{
-    engine::CreditAnswer,
-    policy::{Algorithm, QUANTITY_MAX},
+    engine::CreditOutcome,
+    policy::{Algorithm, MAX_QUOTA},
 };
 use tidegate_limiter::{internal::UtcTime, queries::ClusterQueries};
 use tidegate_listener::{problem::HttpProblem, response};
@@ -28,7 +28,7 @@ use crate::{
 #[serde(deny_unknown_fields)]
 #[schema(as = Credit)]
 struct CreditRequest {
-    /// Instead of `attributes`: the exact value of an attribute in `show`.
+    /// Instead of `attributes`: the exact value of an attribute in `labels`.
     name: Option<String>,
     /// Instead of `attributes`: the caller's ID. Requires `policy`.
     id: Option<String>,
@@ -45,7 +45,6 @@ struct CreditRequest {
 }
 
 #[derive(Serialize, ToSchema)]
-#[schema(as = CreditAnswer)]
 struct CreditResponse<'a> {
     policy: &'a str,
     limit: &'a str,
@@ -55,10 +54,10 @@ struct CreditResponse<'a> {
     #[schema(value_type = BTreeMap<String, String>)]
     key: &'a Labels,
     credit: u64,
-    quantity: u64,
+    quota: u64,
     used: u64,
     until: UtcTime,
-    /// Present if `quantity` assumes the default tier.
+    /// Present if `quota` assumes the default tier.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
@@ -76,7 +75,7 @@ struct CreditResponse<'a> {
     responses(
         (status = 200, description = "The increased quota.", body = CreditResponse, example = json!({
             "policy": "plan", "limit": "monthly", "scope": "global", "key": {"api_key": "k"}, "credit": 500,
-            "quantity": 1500, "used": 1, "until": "2027-01-01T00:00:00Z"
+            "quota": 1500, "used": 1, "until": "2027-01-01T00:00:00Z"
         })),
         (status = 409, description = "Several limits match, the limit is not a fixed window, or the caller is \
             unlimited, blocked or already has 24 credits."),
@@ -90,8 +89,8 @@ pub(super) async fn credit(
 ) -> Result<Response, HttpProblem> {
     let (idempotency_key, body) = key_and_body(request).await?;
     let CreditRequest { name, id, attributes, policy, limit, amount } = parse_body(&body)?;
-    if !(1..=QUANTITY_MAX).contains(&amount) {
-        return Err(HttpProblem::field("amount", format!("expected 1 to {QUANTITY_MAX}")));
+    if !(1..=MAX_QUOTA).contains(&amount) {
+        return Err(HttpProblem::field("amount", format!("expected 1 to {MAX_QUOTA}")));
     }
 
     let attributes = as_attributes(&attributes);
@@ -118,7 +117,7 @@ pub(super) async fn credit(
 
     let pending = queries.limiter().credit(caller, limit, amount, idempotency_key.as_deref());
     let granted = actor.track(&[audit_event("credit", target, Some(amount))], pending).await;
-    let CreditAnswer { credit, quantity, used, until } = granted.map_err(to_problem)?;
+    let CreditOutcome { credit, quota, used, until } = granted.map_err(to_problem)?;
 
     let body = CreditResponse {
         policy: &caller.policy.name,
@@ -126,7 +125,7 @@ pub(super) async fn credit(
         scope: limit.scope.as_str(),
         key: &caller.labels,
         credit,
-        quantity,
+        quota,
         used,
         until: until.into(),
         warning: tier_warning(caller),

@@ -5,7 +5,7 @@ use axum::{Extension, body::Body, extract::State, http::StatusCode, response::Re
 use serde::{Deserialize, Serialize};
 use tidegate_cluster::faults::{FaultInjector, FaultsRequest, RuleView};
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::{FieldErrors, HttpProblem},
     response,
 };
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The longest delay and jitter, in milliseconds.
-const DELAY_MS_MAX: f64 = 60_000.0;
+const MAX_DELAY_MS: f64 = 60_000.0;
 
 #[derive(Serialize, ToSchema)]
 #[schema(as = Faults)]
@@ -31,7 +31,7 @@ struct FaultList {
 #[schema(as = Fault)]
 struct FaultView {
     to: String,
-    cut: bool,
+    partition: bool,
     delay_ms: f64,
     jitter_ms: f64,
     loss: f64,
@@ -44,7 +44,8 @@ struct FaultChange {
     /// A region, or `*` for all others.
     to: String,
     /// Drops every datagram.
-    cut: Option<bool>,
+    #[serde(alias = "cut")]
+    partition: Option<bool>,
     #[schema(minimum = 0, maximum = 60000)]
     delay_ms: Option<f64>,
     /// An additional random delay.
@@ -57,18 +58,18 @@ struct FaultChange {
 
 impl FaultChange {
     fn checked(self) -> Result<FaultsRequest, HttpProblem> {
-        let Self { to, cut, delay_ms, jitter_ms, loss } = self;
-        let mut mistakes = FieldErrors::default();
+        let Self { to, partition, delay_ms, jitter_ms, loss } = self;
+        let mut errors = FieldErrors::default();
         for (field, millis) in [("delay_ms", delay_ms), ("jitter_ms", jitter_ms)] {
-            if millis.is_some_and(|millis| !(0.0..=DELAY_MS_MAX).contains(&millis)) {
-                mistakes.add(field, format!("expected 0 to {DELAY_MS_MAX}"));
+            if millis.is_some_and(|millis| !(0.0..=MAX_DELAY_MS).contains(&millis)) {
+                errors.add(field, format!("expected 0 to {MAX_DELAY_MS}"));
             }
         }
         if loss.is_some_and(|loss| !(0.0..=1.0).contains(&loss)) {
-            mistakes.add("loss", "expected a fraction from 0 to 1");
+            errors.add("loss", "expected a fraction from 0 to 1");
         }
-        let cut = cut.unwrap_or(false);
-        mistakes.or_else_ok(FaultsRequest { to, cut, delay_ms, jitter_ms, loss })
+        let partition = partition.unwrap_or(false);
+        errors.or_else_ok(FaultsRequest { to, partition, delay_ms, jitter_ms, loss })
     }
 }
 
@@ -88,7 +89,7 @@ pub(super) async fn read(State(node): AdminState) -> Result<Response, HttpProble
 /// Faults apply in one direction. Omitted fields return to the baseline: no fault, or the delays of `--wan`.
 #[utoipa::path(
     put, path = "/v1/faults", operation_id = "set_faults", tag = "operators", security(("operator" = [])),
-    request_body(content = FaultChange, example = json!({"to": "us", "cut": true})),
+    request_body(content = FaultChange, example = json!({"to": "us", "partition": true})),
     responses((status = 200, description = "The current faults.", body = FaultList)),
 )]
 pub(super) async fn set(
@@ -97,7 +98,7 @@ pub(super) async fn set(
     body: Body,
 ) -> Result<Response, HttpProblem> {
     let injector = injector(&*node)?;
-    let body = body::read(body, BODY_BYTES_MAX).await?;
+    let body = body::read(body, MAX_BODY_BYTES).await?;
     let request = parse_body::<FaultChange>(&body)?.checked()?;
     // The ranges are checked, so only the region can be wrong.
     if injector.set(&request).is_err() {
@@ -133,9 +134,9 @@ fn injector(node: &dyn Admin) -> Result<&FaultInjector, HttpProblem> {
 fn table(injector: &FaultInjector) -> Response {
     let rules = injector.snapshot().to.into_iter();
     let faults = rules
-        .map(|(to, RuleView { cut, delay_ms, jitter_ms, loss })| FaultView {
+        .map(|(to, RuleView { partition, delay_ms, jitter_ms, loss })| FaultView {
             to,
-            cut,
+            partition,
             delay_ms,
             jitter_ms,
             loss,

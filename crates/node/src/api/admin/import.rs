@@ -6,7 +6,7 @@ use tidegate_limiter::queries::{
     ClusterQueries, ImportOutcome, ImportRow, LimitChoice, MAX_IMPORT_ROWS,
 };
 use tidegate_listener::{
-    body::{self, BATCH_BYTES_MAX},
+    body::{self, MAX_BATCH_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -55,7 +55,7 @@ pub(super) async fn import(
     Extension(actor): Extension<Actor>,
     body: Body,
 ) -> Result<Response, HttpProblem> {
-    let request: ImportRequest = parse_body(&body::read(body, BATCH_BYTES_MAX).await?)?;
+    let request: ImportRequest = parse_body(&body::read(body, MAX_BATCH_BYTES).await?)?;
     if request.rows.len() > MAX_IMPORT_ROWS {
         return Err(HttpProblem::field("rows", format!("expected at most {MAX_IMPORT_ROWS} rows")));
     }

@@ -158,7 +158,7 @@ pub(super) fn document() -> utoipa::openapi::OpenApi {
 
 /// The endpoints for operators, on a listener with this address.
 pub fn service(admin: Arc<dyn Admin>, address: IpAddr) -> HttpService {
-    let guard = from_fn_with_state((Arc::clone(&admin), address), refuse_strangers);
+    let guard = from_fn_with_state((Arc::clone(&admin), address), reject_strangers);
     let router = admin.queries().map_or_else(Router::new, callers::routes);
     #[cfg(feature = "webhooks")]
     let router = router.merge(webhooks::routes());
@@ -195,7 +195,7 @@ pub async fn serve(
 }
 
 /// Refuses a request that changes something or names callers, unless it comes from an operator. `address` is that of the listener.
-async fn refuse_strangers(
+async fn reject_strangers(
     State((node, address)): State<(Arc<dyn Admin>, IpAddr)>,
     request: Request,
     next: Next,

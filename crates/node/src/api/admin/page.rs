@@ -37,7 +37,7 @@ pub(super) fn check(request: &Parts, is_loopback: bool) -> Result<(), HttpProble
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
     }
     let is_browser = request.headers.contains_key(ORIGIN);
-    if (is_loopback || is_browser) && !hosts.all(is_own_name) {
+    if (is_loopback || is_browser) && !hosts.all(is_local_name) {
         let detail = "`Host` is a name that another site may control: use the IP address of `listen.admin` in the \
                       URL or `localhost`, or set `listen.admin_token_file` to allow any name";
         return Err(HttpProblem::new(StatusCode::FORBIDDEN, detail));
@@ -46,7 +46,7 @@ pub(super) fn check(request: &Parts, is_loopback: bool) -> Result<(), HttpProble
 }
 
 /// Whether a host with or without a port is an IP address or `localhost`.
-fn is_own_name(host: &str) -> bool {
+fn is_local_name(host: &str) -> bool {
     let Ok(authority) = host.parse::<axum::http::uri::Authority>() else { return false };
     let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
     let address = name.trim_start_matches('[').trim_end_matches(']');
@@ -76,7 +76,8 @@ mod tests {
             for host in
                 ["127.0.0.1:9090", "[::1]:9090", "10.0.0.5", "localhost.:9090", "a.localhost"]
             {
-                let (own, page) = (format!("http://{host}"), "http://evil.example");
+                let own = format!("http://{host}");
+                let page = "http://evil.example";
                 assert!(put(&[("host", host)]), "{host}");
                 assert!(put(&[("host", host), ("origin", &own)]), "{host}");
                 assert!(!put(&[("host", host), ("origin", page)]), "{host}");

@@ -13,7 +13,7 @@ use axum::{
 use serde::{Deserialize, Serialize};
 use tidegate_limiter::internal::CanaryCounts;
 use tidegate_listener::{
-    body::{self, BATCH_BYTES_MAX},
+    body::{self, MAX_BATCH_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -146,10 +146,10 @@ async fn command(
             return Err(HttpProblem::new(StatusCode::NOT_FOUND, detail));
         }
     };
-    answer_slowly(node, move |control| {
+    respond_slowly(node, move |control| {
         control
             .command(command)
-            .map_err(|why| HttpProblem::new(StatusCode::CONFLICT, why.to_string()))?;
+            .map_err(|reason| HttpProblem::new(StatusCode::CONFLICT, reason.to_string()))?;
         actor.record(&AuditEvent { detail: Some(&name), ..AuditEvent::new("canary") });
         Ok(control.status())
     })
@@ -163,23 +163,23 @@ async fn command(
     responses((status = 200, description = "The callers whose decisions would change.", body = LiveForecast)),
 )]
 async fn plan(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
-    let body = body::read(body, BATCH_BYTES_MAX).await?;
+    let body = body::read(body, MAX_BATCH_BYTES).await?;
     let PlanRequest { files } = parse_body(&body)?;
-    answer_slowly(node, |control| {
+    respond_slowly(node, |control| {
         control
             .forecast(files)
-            .map_err(|why| HttpProblem::new(StatusCode::BAD_REQUEST, why.to_string()))
+            .map_err(|reason| HttpProblem::new(StatusCode::BAD_REQUEST, reason.to_string()))
     })
     .await
 }
 
 /// Answers from another thread, since large policies take long, and checks must not wait.
-async fn answer_slowly<T: Serialize + Send + 'static>(
+async fn respond_slowly<T: Serialize + Send + 'static>(
     node: Arc<dyn Admin>,
     work: impl FnOnce(&dyn PolicyControl) -> Result<T, HttpProblem> + Send + 'static,
 ) -> Result<Response, HttpProblem> {
-    let answer = task::spawn_blocking(move || work(control(&*node)?)).await;
+    let response = task::spawn_blocking(move || work(control(&*node)?)).await;
     let broken =
         |_| HttpProblem::new(StatusCode::INTERNAL_SERVER_ERROR, "this is a bug: see the log");
-    Ok(response::json(StatusCode::OK, &answer.map_err(broken)??))
+    Ok(response::json(StatusCode::OK, &response.map_err(broken)??))
 }

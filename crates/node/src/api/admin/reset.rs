@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tidegate_limiter::queries::ClusterQueries;
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -24,7 +24,7 @@ use crate::{
 #[serde(deny_unknown_fields)]
 #[schema(as = CallerReset)]
 struct ResetRequest {
-    /// Instead of `attributes`: the exact value of an attribute in `show`.
+    /// Instead of `attributes`: the exact value of an attribute in `labels`.
     name: Option<String>,
     /// Instead of `attributes`: the caller's ID. Requires `policy`.
     id: Option<String>,
@@ -42,7 +42,7 @@ struct ResetRequest {
 }
 
 #[derive(Serialize, ToSchema)]
-#[schema(as = CallerResetAnswer)]
+#[schema(as = CallerResetResponse)]
 struct ResetResponse<'a> {
     policies: Vec<&'a str>,
     limits: Vec<ResetLimit<'a>>,
@@ -82,7 +82,7 @@ pub(super) async fn reset(
     Extension(actor): Extension<Actor>,
     body: Body,
 ) -> Result<Response, HttpProblem> {
-    let body = body::read(body, BODY_BYTES_MAX).await?;
+    let body = body::read(body, MAX_BODY_BYTES).await?;
     let ResetRequest { name, id, attributes, policy, limit, dry_run } = parse_body(&body)?;
 
     let attributes = as_attributes(&attributes);

@@ -6,10 +6,10 @@ use axum::http::StatusCode;
 use futures_util::future::try_join_all;
 use tidegate_core::{
     ids::Secret,
-    policy::{Attributes, Limit, PolicyExplanation, PolicySet, SHOWN_BYTES_MAX, attribute},
+    policy::{Attributes, Limit, MAX_LABEL_BYTES, PolicyExplanation, PolicySet, attribute},
 };
 use tidegate_limiter::{
-    bounds::ATTRIBUTES_MAX,
+    bounds::MAX_ATTRIBUTES,
     internal::CallerId,
     queries::{ClusterQueries, ResolvedCaller},
 };
@@ -26,7 +26,7 @@ pub(super) type Labels = BTreeMap<String, String>;
 /// How a request identifies a caller.
 #[derive(Clone, Copy)]
 pub(super) enum Selector<'a> {
-    /// The exact value of an attribute in `show`.
+    /// The exact value of an attribute in `labels`.
     Name(&'a str),
     Id(CallerId),
     Attributes(&'a Attributes<'a>),
@@ -38,10 +38,10 @@ impl<'a> Selector<'a> {
         id: Option<&str>,
         attributes: &'a Attributes<'a>,
     ) -> Result<Self, HttpProblem> {
-        if attributes.len() > ATTRIBUTES_MAX {
+        if attributes.len() > MAX_ATTRIBUTES {
             return Err(HttpProblem::field(
                 "attributes",
-                format!("expected at most {ATTRIBUTES_MAX}"),
+                format!("expected at most {MAX_ATTRIBUTES}"),
             ));
         }
         match (name, id, attributes) {
@@ -202,7 +202,7 @@ impl<'a> Resolver<'a> {
         name: &str,
         filter: impl Fn(&Labels) -> bool + Send,
     ) -> Result<Matches<'a>, HttpProblem> {
-        let Some(queries) = self.queries.filter(|_| (1..=SHOWN_BYTES_MAX).contains(&name.len()))
+        let Some(queries) = self.queries.filter(|_| (1..=MAX_LABEL_BYTES).contains(&name.len()))
         else {
             return Ok(Matches::default());
         };
@@ -210,7 +210,7 @@ impl<'a> Resolver<'a> {
         let policy =
             self.policy.map(|given| self.policies.named(given).map_or(given, |known| &known.name));
         found.callers.retain(|caller| {
-            filter(&caller.show) && policy.is_none_or(|name| name == caller.policy)
+            filter(&caller.labels) && policy.is_none_or(|name| name == caller.policy)
         });
 
         let incomplete = if found.missing_regions.is_empty() {
@@ -311,7 +311,7 @@ pub(super) fn labels_agree(left: &Labels, right: &Labels) -> bool {
 
 pub(super) fn unknown_caller() -> HttpProblem {
     let detail = "no caller has this exact name or id under the selected limits. Names are stored only for callers with \
-                  usage under a policy with `show`: otherwise, give the key attributes, such as customer=acme";
+                  usage under a policy with `labels`: otherwise, give the key attributes, such as customer=acme";
     HttpProblem::new(StatusCode::NOT_FOUND, detail)
 }
 

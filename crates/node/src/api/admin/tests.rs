@@ -26,15 +26,15 @@ const POLICIES: &str = r#"
 name = "login"
 match = { route = "/login" }
 key = ["ip"]
-limit = [{ name = "hourly", quantity = 5, window = "1h" }]
+limit = [{ name = "hourly", quota = 5, window = "1h" }]
 
 [[policy]]
 name = "api"
 key = ["api_key"]
-show = ["tenant"]
-limit = [{ name = "hourly", quantity = 10, window = "1h" }, { name = "daily", quantity = 99, window = "day" }]
-tier.premium.quantity.hourly = 50
-override = [{ match = { tenant = "acme" }, quantity = { daily = "unlimited" } }]
+labels = ["tenant"]
+limit = [{ name = "hourly", quota = 10, window = "1h" }, { name = "daily", quota = 99, window = "day" }]
+tier.premium.quota.hourly = 50
+override = [{ match = { tenant = "acme" }, quota = { daily = "unlimited" } }]
 "#;
 
 /// Faults with one other region, `us`, whose baseline is a delay of 40 ms.
@@ -127,7 +127,7 @@ impl Admin for FakeAdmin {
 
     fn usage<'a>(&'a self, _: &'a Attributes<'a>) -> BoxFuture<'a, Result<Decision, UsageError>> {
         let decision = Decision::unlimited();
-        let down = UsageError::StoreUnavailable { store: "Redis", why: "is down" };
+        let down = UsageError::StoreUnavailable { store: "Redis", reason: "is down" };
         Box::pin(std::future::ready(if self.unready { Err(down) } else { Ok(decision) }))
     }
 
@@ -222,13 +222,13 @@ async fn metrics_are_text() {
 #[tokio::test]
 async fn faults_are_set_read_and_cleared() {
     let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
-    let table = |cut, delay_ms: f64, loss: f64| {
+    let table = |partition, delay_ms: f64, loss: f64| {
         json!({"faults": [
-            {"to": "us", "cut": cut, "delay_ms": delay_ms, "jitter_ms": 0.0, "loss": loss}
+            {"to": "us", "partition": partition, "delay_ms": delay_ms, "jitter_ms": 0.0, "loss": loss}
         ]})
     };
     assert_eq!(get(&front, "/v1/faults").await.json(), table(false, 40.0, 0.0));
-    let reply = put(&front, r#"{"to":"us","cut":true,"delay_ms":82.5,"loss":0.01}"#).await;
+    let reply = put(&front, r#"{"to":"us","partition":true,"delay_ms":82.5,"loss":0.01}"#).await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.json(), table(true, 82.5, 0.01));
     let reply = put(&front, r#"{"to":"*","loss":1}"#).await;
@@ -241,28 +241,30 @@ async fn faults_are_set_read_and_cleared() {
 #[tokio::test]
 async fn bad_faults_are_refused() {
     let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
-    assert_eq!(put(&front, r#"{"to":"mars","cut":true}"#).await.problem(), (404, vec![]));
-    for body in ["", "{}", r#"{"cut":true}"#, r#"{"to":"us","x":1}"#, r#"{"to":"us","cut":1}"#] {
+    assert_eq!(put(&front, r#"{"to":"mars","partition":true}"#).await.problem(), (404, vec![]));
+    for body in
+        ["", "{}", r#"{"partition":true}"#, r#"{"to":"us","x":1}"#, r#"{"to":"us","partition":1}"#]
+    {
         assert_eq!(put(&front, body).await.problem(), (400, vec!["body".into()]), "{body}");
     }
     let reply = put(&front, r#"{"to":"us","delay_ms":60001,"jitter_ms":-1,"loss":1.1}"#).await;
     let fields = ["delay_ms", "jitter_ms", "loss"].map(String::from).to_vec();
     assert_eq!(reply.problem(), (400, fields));
-    assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["cut"], false);
+    assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["partition"], false);
 }
 
 #[tokio::test]
 async fn a_web_page_changes_no_faults() {
     let front = front(FakeAdmin { faults: Some(injector()), ..FakeAdmin::default() });
     for (header, value) in [("host", "evil.example"), ("origin", "http://evil.example")] {
-        let body = Body::from(r#"{"to":"us","cut":true}"#);
+        let body = Body::from(r#"{"to":"us","partition":true}"#);
         for (method, body) in [("PUT", body), ("DELETE", Body::empty())] {
             let request = Request::builder().method(method).uri("/v1/faults").header(header, value);
             let reply = send(front.clone(), request.body(body).unwrap()).await;
             assert_eq!(reply.problem(), (403, vec![]), "{method} {header}");
         }
     }
-    assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["cut"], false);
+    assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["partition"], false);
 }
 
 #[tokio::test]
@@ -281,7 +283,7 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
         [
             request("POST", "/v1/reset", r#"{"attributes":{"api_key":"k"}}"#),
             request("POST", "/v1/caller", r#"{"attributes":{"api_key":"k"}}"#),
-            request("PUT", "/v1/faults", r#"{"to":"us","cut":true}"#),
+            request("PUT", "/v1/faults", r#"{"to":"us","partition":true}"#),
             request("DELETE", "/v1/faults", ""),
         ]
     };
@@ -290,7 +292,7 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
     for request in requests(None) {
         assert_eq!(send(front.clone(), request).await.problem(), (403, vec![]));
     }
-    assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["cut"], false);
+    assert_eq!(get(&front, "/v1/faults").await.json()["faults"][0]["partition"], false);
 
     let token = || BearerToken::from_bytes(b"correct-horse-battery").ok();
     let node = || FakeAdmin { faults: faults(), token: token(), ..FakeAdmin::default() };
@@ -314,7 +316,7 @@ async fn only_this_machine_changes_something_unless_there_is_a_token() {
 async fn faults_are_not_there_unless_enabled() {
     let front = front(FakeAdmin::default());
     assert_eq!(get(&front, "/v1/faults").await.problem(), (404, vec![]));
-    assert_eq!(put(&front, r#"{"to":"us","cut":true}"#).await.problem(), (404, vec![]));
+    assert_eq!(put(&front, r#"{"to":"us","partition":true}"#).await.problem(), (404, vec![]));
     let request = Request::delete("/v1/faults").body(Body::empty()).unwrap();
     assert_eq!(send(front, request).await.problem(), (404, vec![]));
 }
@@ -352,16 +354,16 @@ async fn the_status_has_names_of_attributes_and_no_values() {
 #[tokio::test]
 async fn a_caller_is_explained_with_tier_and_override() {
     let body = r#"{"attributes":{"api_key":"k","tier":"premium","tenant":"acme"}}"#;
-    let answer = post(&front(FakeAdmin::default()), "/v1/caller", body).await.json();
+    let response = post(&front(FakeAdmin::default()), "/v1/caller", body).await.json();
     let limits = json!([
-        {"name": "hourly", "quantity": 50, "capacity": 50, "default_quantity": 10, "calendar": null,
+        {"name": "hourly", "quota": 50, "capacity": 50, "default_quota": 10, "calendar": null,
          "tier": "premium", "override": null},
-        {"name": "daily", "quantity": null, "capacity": null, "default_quantity": 99, "calendar": "day",
+        {"name": "daily", "quota": null, "capacity": null, "default_quota": 99, "calendar": "day",
          "tier": null, "override": 1},
     ]);
-    assert_eq!(answer["explanation"][0]["limits"], limits);
+    assert_eq!(response["explanation"][0]["limits"], limits);
     let failed = json!([{"attribute": "route", "negated": false, "patterns": ["/login"]}]);
-    assert_eq!(answer["explanation"][1]["failed"], failed);
+    assert_eq!(response["explanation"][1]["failed"], failed);
 
     let without_store = front(FakeAdmin { unready: true, ..FakeAdmin::default() });
     assert_eq!(post(&without_store, "/v1/caller", body).await.problem(), (503, vec![]));

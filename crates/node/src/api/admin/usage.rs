@@ -3,13 +3,13 @@
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use tidegate_core::policy::{Attributes, SHOWN_BYTES_MAX};
+use tidegate_core::policy::{Attributes, MAX_LABEL_BYTES};
 use tidegate_limiter::{
     RateLimiter as _,
     queries::{CallerUse, ClusterQueries, ResolvedCaller},
 };
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -30,13 +30,13 @@ use crate::api::http::{
 
 const MAX_CALLERS: usize = 32;
 /// Labels are truncated at a character boundary, so a longer one may be incomplete.
-const MAX_INTACT_LABEL_BYTES: usize = SHOWN_BYTES_MAX - 4;
+const MAX_INTACT_LABEL_BYTES: usize = MAX_LABEL_BYTES - 4;
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = CustomerQuery)]
 struct UsageRequest {
-    /// Instead of `attributes`: the exact value of an attribute in `show`.
+    /// Instead of `attributes`: the exact value of an attribute in `labels`.
     name: Option<String>,
     /// Instead of `attributes`: the caller's ID. Requires `policy`.
     id: Option<String>,
@@ -71,7 +71,7 @@ pub(super) async fn usage(
     State(queries): State<ClusterQueries>,
     body: Body,
 ) -> Result<Response, HttpProblem> {
-    let request: UsageRequest = parse_body(&body::read(body, BODY_BYTES_MAX).await?)?;
+    let request: UsageRequest = parse_body(&body::read(body, MAX_BODY_BYTES).await?)?;
     let attributes = as_attributes(&request.attributes);
     let selector = Selector::new(request.name.as_deref(), request.id.as_deref(), &attributes)?;
 
@@ -142,7 +142,7 @@ async fn by_profile(
     // An id is specific to one policy. The caller's name links it to the others.
     let name = first
         .policy
-        .show
+        .labels
         .iter()
         .filter(|key| &***key != "tier")
         .find_map(|key| first.labels.get(&**key));
@@ -156,12 +156,12 @@ async fn by_profile(
         found.incomplete = related.incomplete;
     }
 
-    // Policies without `show` store no names, but the labels may contain their key.
+    // Policies without `labels` store no names, but the labels may contain their key.
     let mut attributes = as_attributes(&first.labels);
     attributes.retain(|(_, value)| value.len() <= MAX_INTACT_LABEL_BYTES);
     let mut callers = found.callers;
     for candidate in candidates(resolver.policies, &attributes) {
-        if candidate.policy.show.is_empty() && !candidate.identity.is_empty() {
+        if candidate.policy.labels.is_empty() && !candidate.identity.is_empty() {
             callers.push(ResolvedCaller::from_request(&candidate, &attributes, &resolver.secret));
         }
     }

@@ -18,13 +18,13 @@ use super::RateLimitService;
 use crate::api::http::authorize::{self, ClientRequest};
 
 /// The most headers of a request: ten times Envoy's default. Empty ones take far more memory than their bytes.
-const HEADERS_MAX: usize = 1_000;
+const MAX_HEADERS: usize = 1_000;
 
 pub(super) async fn check<L: RateLimiter>(
     State(api): State<Arc<RateLimitService<L>>>,
     call: GrpcCall,
 ) -> Response {
-    api.respond(decide(&api, &call).await.map(|answer| to_message(&answer)))
+    api.respond(decide(&api, &call).await.map(|response| to_message(&response)))
 }
 
 /// A client's mistake is an answer, and no error: Envoy may let a request pass after an error.
@@ -33,7 +33,7 @@ async fn decide<L: RateLimiter>(
     call: &GrpcCall,
 ) -> Result<RawResponse, Status> {
     if let Some(reason) = call.too_large() {
-        api.log_mistake(reason);
+        api.log_error(reason);
         return Ok(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, reason).into());
     }
     let attributes = call.message::<messages::CheckRequest>().await?.attributes.unwrap_or_default();
@@ -43,9 +43,9 @@ async fn decide<L: RateLimiter>(
         ));
     };
     if http.headers.len() + http.header_map.as_ref().map_or(0, |map| map.headers.len())
-        > HEADERS_MAX
+        > MAX_HEADERS
     {
-        let detail = format!("the request has more than {HEADERS_MAX} header fields");
+        let detail = format!("the request has more than {MAX_HEADERS} header fields");
         return Ok(HttpProblem::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, detail).into());
     }
     let request = ClientRequest {
@@ -55,9 +55,9 @@ async fn decide<L: RateLimiter>(
         peer: attributes.source.and_then(address_of).unwrap_or(UNIX_PEER),
     };
     let trace = api.http.trace(&call.metadata);
-    let answer =
-        authorize::answer_client(&api.http, &request, call.deadline(), trace.as_ref()).await;
-    Ok(answer.unwrap_or_else(RawResponse::from))
+    let response =
+        authorize::respond_to_client(&api.http, &request, call.deadline(), trace.as_ref()).await;
+    Ok(response.unwrap_or_else(RawResponse::from))
 }
 
 fn headers_of(http: &HttpRequest) -> HeaderList<'_> {
@@ -71,16 +71,16 @@ fn address_of(peer: Peer) -> Option<IpAddr> {
     Some(address.to_canonical())
 }
 
-fn to_message(answer: &RawResponse) -> messages::CheckResponse {
+fn to_message(reply: &RawResponse) -> messages::CheckResponse {
     let header = |(name, value): (&str, &str)| HeaderValueOption {
         header: Some(HeaderValue { key: name.into(), value: value.into(), raw_value: Vec::new() }),
     };
-    let headers = answer.headers.fields().map(header).collect();
-    let (code, response) = if answer.status == StatusCode::OK {
+    let headers = reply.headers.fields().map(header).collect();
+    let (code, response) = if reply.status == StatusCode::OK {
         (Code::Ok, HttpResponse::OkResponse(OkHttpResponse { response_headers_to_add: headers }))
     } else {
-        let status = Some(messages::Status { code: answer.status.as_u16().into() });
-        let body = String::from_utf8_lossy(&answer.body).into_owned();
+        let status = Some(messages::Status { code: reply.status.as_u16().into() });
+        let body = String::from_utf8_lossy(&reply.body).into_owned();
         (
             Code::PermissionDenied,
             HttpResponse::DeniedResponse(DeniedHttpResponse { status, headers, body }),

@@ -27,27 +27,28 @@ pub struct RateLimitService<L> {
     headers: Option<[String; 3]>,
     metrics: Arc<Metrics>,
     clock: SystemClock,
-    mistakes: LogThrottle,
+    errors: LogThrottle,
 }
 
 impl<L> RateLimitService<L> {
     /// A service that decides by the limiter of `http`.
     pub fn new(http: Arc<Api<L>>, config: &EnvoyConfig, metrics: Arc<Metrics>) -> Self {
-        let (clock, mistakes) = (SystemClock::start(), LogThrottle::default());
-        Self { http, headers: config.headers.clone(), metrics, clock, mistakes }
+        let clock = SystemClock::start();
+        let errors = LogThrottle::default();
+        Self { http, headers: config.headers.clone(), metrics, clock, errors }
     }
 
     /// The response to a call. Errors are logged, since Envoy hides them, and by default lets the request pass.
     fn respond(&self, result: Result<impl Message + 'static, Status>) -> Response {
         if let Err(status) = &result {
-            self.log_mistake(status.message());
+            self.log_error(status.message());
         }
         call::respond(result)
     }
 
-    fn log_mistake(&self, mistake: &str) {
-        if let Some(times) = self.mistakes.take_count(self.clock.now()) {
-            warn!(times, "refused a call over gRPC: {mistake}");
+    fn log_error(&self, error: &str) {
+        if let Some(times) = self.errors.take_count(self.clock.now()) {
+            warn!(times, "refused a call over gRPC: {error}");
         }
     }
 }

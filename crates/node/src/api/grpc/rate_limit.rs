@@ -19,7 +19,7 @@ use tidegate_envoy::{
 };
 use tidegate_limiter::{
     CheckRequest, RateLimiter,
-    bounds::{ATTRIBUTES_MAX, SUBJECTS_MAX},
+    bounds::{MAX_ATTRIBUTES, MAX_SUBJECTS},
     internal::DescriptorRequest,
     telemetry::TraceSpan,
 };
@@ -43,7 +43,7 @@ pub(super) async fn should_rate_limit<L: RateLimiter>(
     call: GrpcCall,
 ) -> Response {
     if let Some(reason) = call.too_large() {
-        return service.respond(Ok(service.refuse(reason)));
+        return service.respond(Ok(service.reject(reason)));
     }
     let result = match call.message().await {
         Ok(request) => service.decide(&request, call.deadline(), &call.metadata, peer).await,
@@ -66,14 +66,14 @@ impl<L: RateLimiter> RateLimitService<L> {
         peer: IpAddr,
     ) -> Result<RateLimitResponse, Status> {
         let started = self.clock.now();
-        let result = self.answer(request, deadline, metadata, peer).await;
+        let result = self.decide_call(request, deadline, metadata, peer).await;
         self.metrics
             .envoy
             .count_call(clock::duration(self.clock.now().since(started)), result.is_err());
         result
     }
 
-    async fn answer(
+    async fn decide_call(
         &self,
         request: &RateLimitRequest,
         deadline: Duration,
@@ -94,8 +94,8 @@ impl<L: RateLimiter> RateLimitService<L> {
         }
 
         match self.http.limiter.check_descriptors(call).await {
-            Ok(Some(answer)) => Ok(descriptors::to_message(answer, self.headers.as_ref())),
-            Ok(None) => Box::pin(self.answer_by_policies(request, deadline, trace)).await,
+            Ok(Some(response)) => Ok(descriptors::to_message(response, self.headers.as_ref())),
+            Ok(None) => Box::pin(self.decide_by_policies(request, deadline, trace)).await,
             Err(error) => Err(Status::invalid_argument(error.to_string())),
         }
     }
@@ -118,7 +118,7 @@ impl<L: RateLimiter> RateLimitService<L> {
         }
     }
 
-    async fn answer_by_policies(
+    async fn decide_by_policies(
         &self,
         request: &RateLimitRequest,
         deadline: Duration,
@@ -130,7 +130,7 @@ impl<L: RateLimiter> RateLimitService<L> {
         let read = |descriptor| attributes_of(&self.http, &request.domain, descriptor, &mut budget);
         let pairs: Vec<_> = match descriptors.clone().map(read).collect() {
             Ok(pairs) => pairs,
-            Err(error) => return Ok(self.refuse(&format!("route: {error}"))),
+            Err(error) => return Ok(self.reject(&format!("route: {error}"))),
         };
         let attributes: Vec<_> = pairs.iter().map(borrowed).collect();
         let costs = descriptors.map(|descriptor| cost_of(request, descriptor));
@@ -150,13 +150,13 @@ impl<L: RateLimiter> RateLimitService<L> {
                 Ok(to_message(&decision, subjects.len()))
             }
             // By optional headers, a client chooses how many limits apply.
-            Err(error) => Ok(self.refuse(&error.to_string())),
+            Err(error) => Ok(self.reject(&error.to_string())),
         }
     }
 
     /// Refuses a request that cannot be checked. After an error, Envoy would let it pass.
-    fn refuse(&self, reason: &str) -> RateLimitResponse {
-        self.log_mistake(reason);
+    fn reject(&self, reason: &str) -> RateLimitResponse {
+        self.log_error(reason);
         RateLimitResponse { overall_code: code(false), ..Default::default() }
     }
 }
@@ -166,18 +166,18 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
         return Err(Status::invalid_argument("domain: must not be empty"));
     }
     let found = request.descriptors.len();
-    if !(1..=SUBJECTS_MAX).contains(&found) {
+    if !(1..=MAX_SUBJECTS).contains(&found) {
         return Err(Status::invalid_argument(format!(
-            "descriptors: expected 1 to {SUBJECTS_MAX}, found {found}"
+            "descriptors: expected 1 to {MAX_SUBJECTS}, found {found}"
         )));
     }
     match request
         .descriptors
         .iter()
-        .position(|descriptor| descriptor.entries.len() > ATTRIBUTES_MAX)
+        .position(|descriptor| descriptor.entries.len() > MAX_ATTRIBUTES)
     {
         Some(index) => Err(Status::invalid_argument(format!(
-            "descriptors[{index}].entries: expected at most {ATTRIBUTES_MAX}"
+            "descriptors[{index}].entries: expected at most {MAX_ATTRIBUTES}"
         ))),
         None => Ok(()),
     }
@@ -244,7 +244,7 @@ fn status_of(decision: &Decision, subject: usize) -> DescriptorStatus {
         code: code(verdict.allowed || verdict.policy.shadow),
         current_limit: Some(RateLimit {
             name: limit.name.to_string(),
-            requests_per_unit: capped(limit.quantity),
+            requests_per_unit: capped(limit.quota),
             unit: unit_of(limit.window).into(),
             // An Envoy that lacks this field would show a wrong window.
             unit_multiplier: None,

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use tidegate_limiter::bounds::NAME_BYTES_MAX;
+use tidegate_limiter::bounds::MAX_NAME_BYTES;
 
 /// Names and values as they were read: borrowed from the request where nothing had to be decoded.
 pub(crate) type AttributePairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
@@ -12,9 +12,9 @@ pub(crate) fn borrowed<'p>(pairs: &'p AttributePairs<'_>) -> Vec<(&'p str, &'p s
     pairs.iter().map(|(name, value)| (&**name, &**value)).collect()
 }
 
-/// The start of `text`, for error messages: at most [`NAME_BYTES_MAX`] bytes, in whole characters.
+/// The start of `text`, for error messages: at most [`MAX_NAME_BYTES`] bytes, in whole characters.
 pub(super) fn excerpt(text: &str) -> &str {
-    let longest = text.len().min(NAME_BYTES_MAX);
+    let longest = text.len().min(MAX_NAME_BYTES);
     let end = (0..=longest).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     &text[..end]
 }

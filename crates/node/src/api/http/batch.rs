@@ -14,16 +14,17 @@ use futures_util::future::join_all;
 use tidegate_core::check::Decision;
 use tidegate_limiter::{CheckRequest, RateLimiter, telemetry::TraceSpan};
 use tidegate_listener::{
-    body::{self, BATCH_BYTES_MAX, BODY_BYTES_MAX},
+    body::{self, MAX_BATCH_BYTES, MAX_BODY_BYTES},
     problem::HttpProblem,
     request::{HeaderList, RawRequest},
     response::{HeaderLines, RawResponse},
 };
 
 use super::{
-    Api, answer,
+    Api,
     attributes::borrowed,
-    check::{AnswerLength, idempotency_key},
+    check::{ResponseDetail, idempotency_key},
+    encode,
     errors::to_problem,
     json::{self, Batch, ParsedCheck},
     schemas,
@@ -48,7 +49,7 @@ pub(super) async fn post_json<L: RateLimiter>(
 ) -> Result<RawResponse, HttpProblem> {
     reject_idempotency_key(&request.headers().into())?;
     let trace = api.trace(request.headers());
-    let body = body::read(request.into_body(), BATCH_BYTES_MAX).await?;
+    let body = body::read(request.into_body(), MAX_BATCH_BYTES).await?;
     let batch = json::batch(&body)?;
 
     let batch = BorrowedBatch::new(&batch);
@@ -71,7 +72,7 @@ pub(super) async fn post_lines<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let (head, body) = request.into_parts();
-    let body = body::read(body, BODY_BYTES_MAX).await?;
+    let body = body::read(body, MAX_BODY_BYTES).await?;
     check_lines(&api, &(&head.headers).into(), &body).await
 }
 
@@ -104,7 +105,8 @@ pub(super) async fn check_lines<L: RateLimiter>(
 
     let trace = api.trace(headers);
     let batch = BorrowedBatch::new(&batch);
-    let decide = |request| api.decide(CheckRequest::may_wait(request, false), AnswerLength::Whole);
+    let decide =
+        |request| api.decide(CheckRequest::may_wait(request, false), ResponseDetail::Whole);
     let pending = join_all(batch.requests(trace.as_ref()).map(decide));
     let mut results = pending.await;
     // The indices ascend, so each error lands at the position of its line.
@@ -158,13 +160,13 @@ fn json_response(
     limiter: &impl RateLimiter,
 ) -> RawResponse {
     let mut body =
-        Vec::with_capacity(16 + decisions.iter().map(answer::usual_bytes).sum::<usize>());
+        Vec::with_capacity(16 + decisions.iter().map(encode::estimated_bytes).sum::<usize>());
     body.extend_from_slice(br#"{"results":["#);
     for (index, (decision, request)) in decisions.iter().zip(requests).enumerate() {
         if index > 0 {
             body.push(b',');
         }
-        answer::write_check(&mut body, decision, request.cost, limiter);
+        encode::write_check(&mut body, decision, request.cost, limiter);
     }
     body.extend_from_slice(b"]}");
     RawResponse::json(StatusCode::OK, HeaderLines::default(), body)

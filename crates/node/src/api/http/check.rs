@@ -8,18 +8,19 @@ use axum::{
 };
 use tidegate_core::check::Decision;
 use tidegate_limiter::{
-    CheckRequest, RateLimiter, bounds::IDEMPOTENCY_KEY_BYTES_MAX, telemetry::TraceSpan,
+    CheckRequest, RateLimiter, bounds::MAX_IDEMPOTENCY_KEY_BYTES, telemetry::TraceSpan,
 };
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX, RequestBody},
+    body::{self, MAX_BODY_BYTES, RequestBody},
     problem::HttpProblem,
     request::{HeaderList, RawRequest},
     response::RawResponse,
 };
 
 use super::{
-    Api, answer,
+    Api,
     attributes::borrowed,
+    encode,
     errors::to_problem,
     headers, json, query,
     response::CheckResponse,
@@ -36,10 +37,10 @@ use super::{
     request_body(content = Check, example = json!({"attributes": {"api_key": "k", "customer": "acme"}})),
     responses(
         (status = 200, description = "The request is allowed.", body = CheckResponse, example = json!({
-            "allowed": true, "policy": "plan", "limit": "monthly", "quantity": 1000, "cost": 1, "remaining": 999,
+            "allowed": true, "policy": "plan", "limit": "monthly", "quota": 1000, "cost": 1, "remaining": 999,
             "reset_after_ms": 189701619, "retry_after_ms": null, "reason": null, "shadow": false, "degraded": false,
             "consistency": "eventual", "staleness_ms": 985, "limits": [{"policy": "plan", "name": "monthly",
-            "quantity": 1000, "window_ms": 2678400000_u64, "label": 683, "algorithm": "fixed-window", "scope": "global",
+            "quota": 1000, "window_ms": 2678400000_u64, "window_id": 683, "algorithm": "fixed-window", "scope": "global",
             "consistency": "eventual", "allowed": true, "used": 1, "remaining": 999, "reset_after_ms": 189701619,
             "retry_after_ms": null, "staleness_ms": 985}]
         })),
@@ -51,28 +52,28 @@ pub(crate) async fn post<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(request.headers());
-    let length = AnswerLength::preferred(&request.headers().into());
+    let length = ResponseDetail::preferred(&request.headers().into());
     let access = api.authenticate(&request.headers().into());
     let (key, body) = key_and_body(request).await?;
     api.check(json::check(&body)?.if_allowed(|| access)?, key.as_deref(), length, trace.as_ref())
         .await
 }
 
-/// Whether a request is for [`answer`]. That of a web page takes the usual way, where it is refused.
+/// Whether a request is for [`response`]. That of a web page takes the usual way, where it is refused.
 pub(super) fn accepts(request: &RawRequest<'_>) -> bool {
     (request.method, request.path) == ("POST", "/v1/check")
         && request.headers.values("origin").next().is_none()
 }
 
 /// Answers `POST /v1/check` as [`post`] does.
-pub(super) async fn answer<L: RateLimiter>(
+pub(super) async fn handle<L: RateLimiter>(
     api: &Api<L>,
     request: &RawRequest<'_>,
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(&request.headers);
     let key = idempotency_key(&request.headers)?;
     let body = json::check(request.body)?.if_allowed(|| api.authenticate(&request.headers))?;
-    api.check(body, key, AnswerLength::preferred(&request.headers), trace.as_ref()).await
+    api.check(body, key, ResponseDetail::preferred(&request.headers), trace.as_ref()).await
 }
 
 /// Check a request given as a query string.
@@ -99,18 +100,18 @@ pub(crate) async fn get<L: RateLimiter>(
     let trace = api.trace(request.headers());
     let trace = trace.as_ref();
     let check = CheckRequest::new(&attributes, cost).idempotency_key(idempotency_key).trace(trace);
-    api.decide(check, AnswerLength::preferred(&headers)).await
+    api.decide(check, ResponseDetail::preferred(&headers)).await
 }
 
 /// How much a client wants to read about an admitted check.
 #[derive(Clone, Copy)]
-pub(super) enum AnswerLength {
+pub(super) enum ResponseDetail {
     Whole,
     /// The status and the headers: `Prefer: return=minimal` (RFC 7240).
     Minimal,
 }
 
-impl AnswerLength {
+impl ResponseDetail {
     fn preferred(headers: &HeaderList<'_>) -> Self {
         let mut preferences =
             headers.values("prefer").flat_map(|list| list.split(|byte| *byte == b','));
@@ -129,7 +130,7 @@ pub(in crate::api) async fn key_and_body(
     let key = idempotency_key(&(&head.headers).into())?.map(str::to_owned);
     // A client may take seconds to send the body. Its head takes no memory meanwhile.
     drop(head);
-    Ok((key, body::read(body, BODY_BYTES_MAX).await?))
+    Ok((key, body::read(body, MAX_BODY_BYTES).await?))
 }
 
 /// The idempotency key of a request, which is charged once under it.
@@ -144,7 +145,7 @@ pub(super) fn idempotency_key<'a>(
     }
     let is_printable = value.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t'));
     match str::from_utf8(value) {
-        Ok(key) if is_printable && (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => {
+        Ok(key) if is_printable && (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()) => {
             Ok(Some(key))
         }
         _ => wrong("expected 1 to 255 printable characters of ASCII"),
@@ -157,10 +158,11 @@ impl<L: RateLimiter> Api<L> {
         &self,
         body: json::CheckBody<'_>,
         idempotency_key: Option<&str>,
-        length: AnswerLength,
+        length: ResponseDetail,
         trace: Option<&TraceSpan>,
     ) -> Result<RawResponse, HttpProblem> {
-        let (attributes, limits) = (borrowed(&body.pairs), &body.limits);
+        let attributes = borrowed(&body.pairs);
+        let limits = &body.limits;
         let costs = body.costs.borrowed();
         let check = CheckRequest::new(&attributes, body.cost)
             .costs(&costs)
@@ -174,7 +176,7 @@ impl<L: RateLimiter> Api<L> {
     pub(super) async fn decide(
         &self,
         request: CheckRequest<'_>,
-        length: AnswerLength,
+        length: ResponseDetail,
     ) -> Result<RawResponse, HttpProblem> {
         let decision = self.limiter.check(request).await.map_err(to_problem)?;
         // Only the body has the token of a concurrency slot, and the delay of a shaper.
@@ -183,8 +185,8 @@ impl<L: RateLimiter> Api<L> {
                 || decision.limits.iter().any(|verdict| verdict.delay.is_some())
         };
         let body = match length {
-            AnswerLength::Minimal if decision.allowed && !needs_body() => Vec::new(),
-            _ => answer::of_check(&decision, request.cost, &*self.limiter),
+            ResponseDetail::Minimal if decision.allowed && !needs_body() => Vec::new(),
+            _ => encode::check_body(&decision, request.cost, &*self.limiter),
         };
         Ok(self.respond(&decision, StatusCode::TOO_MANY_REQUESTS, body))
     }

@@ -46,13 +46,13 @@ impl ClientError for CheckError {
 
 impl ClientError for BatchError {
     fn into_problem(self) -> HttpProblem {
-        let mut mistakes = FieldErrors::default();
+        let mut errors = FieldErrors::default();
         for check in self.failed {
             let is_of_costs = matches!(check.error, CheckError::Plan(PlanError::WrongCosts(_)));
             let field = if is_of_costs { "costs" } else { "attributes" };
-            mistakes.add(format!("checks[{}].{field}", check.index), check.error.to_string());
+            errors.add(format!("checks[{}].{field}", check.index), check.error.to_string());
         }
-        mistakes.into_problem()
+        errors.into_problem()
     }
 }
 
@@ -107,9 +107,9 @@ impl ClientError for UsageError {
     fn into_problem(self) -> HttpProblem {
         match self {
             Self::Plan(error) => error.into_problem(),
-            Self::StoreUnavailable { store, why } => {
+            Self::StoreUnavailable { store, reason } => {
                 let detail = format!(
-                    "usage is not available now, because the {store} store of this region {why}. Try again in a \
+                    "usage is not available now, because the {store} store of this region {reason}. Try again in a \
                      moment; checks are still answered. Operators find details in `/readyz` and the node's log"
                 );
                 HttpProblem::new(StatusCode::SERVICE_UNAVAILABLE, detail)

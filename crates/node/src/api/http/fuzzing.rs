@@ -1,14 +1,14 @@
 //! Invariants of all that the request parsers accept.
 
-use tidegate_limiter::bounds::{ATTRIBUTES_MAX, CHECKS_MAX, is_cost, name_mistake, value_mistake};
+use tidegate_limiter::bounds::{MAX_ATTRIBUTES, MAX_CHECKS, is_cost, name_error, value_error};
 
 use super::{attributes::AttributePairs, authorize::path::normalized, json, query};
 
 fn assert_sound(pairs: &[(std::borrow::Cow<'_, str>, std::borrow::Cow<'_, str>)], cost: u64) {
     assert!(is_cost(cost));
-    assert!(pairs.len() <= ATTRIBUTES_MAX);
+    assert!(pairs.len() <= MAX_ATTRIBUTES);
     for (n, (name, value)) in pairs.iter().enumerate() {
-        assert_eq!((name_mistake(name), value_mistake(value)), (None, None));
+        assert_eq!((name_error(name), value_error(value)), (None, None));
         assert!(pairs[..n].iter().all(|(earlier, _)| earlier != name), "{name} twice");
     }
 }
@@ -34,7 +34,7 @@ pub(crate) fn fuzz_check(body: &[u8]) {
 /// The body of a batch.
 pub(crate) fn fuzz_batch(body: &[u8]) {
     let Ok(batch) = json::batch(body) else { return };
-    assert!((1..=CHECKS_MAX).contains(&batch.checks.len()));
+    assert!((1..=MAX_CHECKS).contains(&batch.checks.len()));
     for check in &batch.checks {
         assert_sound(&batch.pairs[check.attributes.clone()], check.cost);
     }

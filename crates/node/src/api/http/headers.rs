@@ -9,17 +9,17 @@ use tidegate_core::{
 };
 use tidegate_listener::response::HeaderLines;
 
-use super::answer::binding;
+use super::encode::binding;
 
 /// The largest integer that a structured field may hold.
-const INTEGER_MAX: u64 = 999_999_999_999_999;
+const MAX_INTEGER: u64 = 999_999_999_999_999;
 
 /// The headers of an answer: the state of its limits and, for a refusal, its reason. `unix_now` is called only where a
 /// header needs it.
 pub(crate) fn of(decision: &Decision, unix_now: impl FnOnce() -> Duration) -> HeaderLines {
     let mut lines = without_legacy(decision);
     if let Some(binding) = binding(decision) {
-        lines.field("x-ratelimit-limit").number(binding.limit().quantity);
+        lines.field("x-ratelimit-limit").number(binding.limit().quota);
         lines.field("x-ratelimit-remaining").number(binding.remaining);
         let reset = match decision.outage_retry_after(binding) {
             Some(delay) => Micros::new(unix_now().as_micros() as u64) + delay,
@@ -48,10 +48,10 @@ pub(crate) fn without_legacy(decision: &Decision) -> HeaderLines {
             lines.field("tidegate-policy").text(&binding.policy.name);
             lines.field("tidegate-limit").text(&binding.limit().name);
         }
-        if let Some(why) = decision.reason {
-            lines.field("tidegate-reason").raw(why.as_str());
+        if let Some(reason) = decision.reason {
+            lines.field("tidegate-reason").raw(reason.as_str());
         }
-    } else if let Some(verdict) = decision.shadow_refusal() {
+    } else if let Some(verdict) = decision.shadow_denial() {
         let shadow = lines.field("tidegate-shadow");
         shadow.text(&verdict.policy.name);
         shadow.raw("/").text(&verdict.limit().name);
@@ -89,7 +89,7 @@ fn write_policies(out: &mut HeaderLines, decision: &Decision) {
             out.raw(", ");
         }
         let limit = verdict.limit();
-        out.quoted(&limit.name).raw(";q=").number(limit.quantity.min(INTEGER_MAX));
+        out.quoted(&limit.name).raw(";q=").number(limit.quota.min(MAX_INTEGER));
         let window = verdict.window_length();
         // Whole seconds cannot say how long a shorter window is.
         if window >= Micros::from_secs(1) {
@@ -104,7 +104,7 @@ fn write_states(out: &mut HeaderLines, decision: &Decision) {
         if index > 0 {
             out.raw(", ");
         }
-        out.quoted(&verdict.limit().name).raw(";r=").number(verdict.remaining.min(INTEGER_MAX));
+        out.quoted(&verdict.limit().name).raw(";r=").number(verdict.remaining.min(MAX_INTEGER));
         out.raw(";t=").number(decision.advertised_reset(verdict).as_secs_ceil());
     }
 }

@@ -10,12 +10,12 @@ pub type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
 
 pub(super) fn routes(is_ready: IsReady) -> Router {
     let readyz = move || {
-        let answer = if is_ready() {
+        let response = if is_ready() {
             (StatusCode::OK, "ready\n")
         } else {
             (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
         };
-        async move { answer }
+        async move { response }
     };
     Router::new().route("/healthz", get(async || "ok\n")).route("/readyz", get(readyz))
 }

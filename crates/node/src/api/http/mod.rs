@@ -29,12 +29,12 @@ pub use health::IsReady;
 pub(super) use json::parse_body;
 
 mod access;
-mod answer;
 pub(super) mod attributes;
 #[cfg_attr(not(feature = "envoy"), expect(dead_code, reason = "gRPC uses some of it"))]
 pub(super) mod authorize;
 mod batch;
 mod check;
+mod encode;
 pub(super) mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
@@ -108,15 +108,15 @@ impl<L: RateLimiter> DirectEndpoints for DirectChecks<L> {
         check::accepts(request) || batch::accepts_lines(request) || authorize::accepts(request)
     }
 
-    async fn answer(&self, request: &RawRequest<'_>) -> RawResponse {
-        let answer = if check::accepts(request) {
-            check::answer(&self.0, request).await
+    async fn respond(&self, request: &RawRequest<'_>) -> RawResponse {
+        let response = if check::accepts(request) {
+            check::handle(&self.0, request).await
         } else if batch::accepts_lines(request) {
             batch::check_lines(&self.0, &request.headers, request.body).await
         } else {
-            authorize::answer(&self.0, request).await
+            authorize::handle(&self.0, request).await
         };
-        answer.unwrap_or_else(RawResponse::from)
+        response.unwrap_or_else(RawResponse::from)
     }
 }
 

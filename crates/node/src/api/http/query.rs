@@ -3,9 +3,7 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
-use tidegate_limiter::bounds::{
-    ATTRIBUTES_MAX, COST_EXPECTED, is_cost, name_mistake, value_mistake,
-};
+use tidegate_limiter::bounds::{COST_EXPECTED, MAX_ATTRIBUTES, is_cost, name_error, value_error};
 use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
 use super::attributes::{AttributePairs, excerpt};
@@ -21,28 +19,28 @@ pub(crate) struct Query<'a> {
 /// Reads `api_key=k&user_id=u&cost=1`: names are attribute names, `user_id` and `tenant_id` mean
 /// `user` and `tenant`, and `cost` is not an attribute.
 pub(crate) fn attributes(query: &str) -> Result<Query<'_>, HttpProblem> {
-    let mut mistakes = FieldErrors::default();
+    let mut errors = FieldErrors::default();
     let mut read = Query { attributes: AttributePairs::new(), cost: None };
     let mut seen = 0_usize;
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let (Some(name), Some(value)) = (decoded(name), decoded(value)) else {
-            mistakes.add(excerpt(name), "not UTF-8 after percent-decoding");
+            errors.add(excerpt(name), "not UTF-8 after percent-decoding");
             continue;
         };
         if name == "cost" {
             if read.cost.is_some() {
-                mistakes.add("cost", "given twice");
+                errors.add("cost", "given twice");
             }
             let cost = whole_number(&value).filter(|cost| is_cost(*cost));
             if cost.is_none() {
-                mistakes.add("cost", COST_EXPECTED);
+                errors.add("cost", COST_EXPECTED);
             }
             read.cost = cost.or(Some(1));
             continue;
         }
         seen += 1;
-        if seen > ATTRIBUTES_MAX {
+        if seen > MAX_ATTRIBUTES {
             continue;
         }
         let name = match &*name {
@@ -50,19 +48,19 @@ pub(crate) fn attributes(query: &str) -> Result<Query<'_>, HttpProblem> {
             "tenant_id" => Cow::Borrowed("tenant"),
             _ => name,
         };
-        if let Some(message) = name_mistake(&name).or_else(|| value_mistake(&value)) {
-            mistakes.add(excerpt(&name), message);
+        if let Some(message) = name_error(&name).or_else(|| value_error(&value)) {
+            errors.add(excerpt(&name), message);
         }
         if read.attributes.iter().any(|(known, _)| *known == name) {
-            mistakes.add(excerpt(&name), "given twice");
+            errors.add(excerpt(&name), "given twice");
         }
         read.attributes.push((name, value));
     }
-    if seen > ATTRIBUTES_MAX {
-        let message = format!("{seen} attributes, at most {ATTRIBUTES_MAX} are allowed");
-        mistakes.add("attributes", message);
+    if seen > MAX_ATTRIBUTES {
+        let message = format!("{seen} attributes, at most {MAX_ATTRIBUTES} are allowed");
+        errors.add("attributes", message);
     }
-    mistakes.or_else_ok(read)
+    errors.or_else_ok(read)
 }
 
 /// Whether a query has a name, with or without a value. Names are compared as they are written.

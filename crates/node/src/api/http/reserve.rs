@@ -19,7 +19,7 @@ use tidegate_limiter::{
     telemetry::TraceSpan,
 };
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response::{self, RawResponse},
 };
@@ -52,9 +52,9 @@ const ON_EXPIRY: ExtraField = ExtraField {
 const ON_EXPIRY_WORDS: [&str; 2] = ["refund", "charge"];
 /// The id of a window, as in answers.
 const LABEL: ExtraField = ExtraField {
-    name: "label",
+    name: "window_id",
     values: ExtraValues::Numbers(0..=(1 << 53) - 1),
-    expected: "expected the `label` of one of the limits in the answer to a check",
+    expected: "expected the `window_id` of one of the limits in the answer to a check",
 };
 
 /// The body that settles a reservation.
@@ -85,7 +85,7 @@ pub(super) struct CancelBody {
 
 /// The result of refunding a check.
 #[derive(Serialize, ToSchema)]
-#[schema(as = CheckRefundAnswer)]
+#[schema(as = CheckRefundResponse)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ChargedBody {
     /// Always `true`.
@@ -115,7 +115,8 @@ pub(crate) async fn reserve<L: RateLimiter>(
     let (key, body) = key_and_body(request).await?;
     let (body, [ttl, on_expiry]) = json::check_with(&body, [&TTL, &ON_EXPIRY])?;
     let CheckBody { pairs, cost, costs, limits } = body.if_allowed(|| access)?;
-    let (attributes, costs) = (borrowed(&pairs), costs.borrowed());
+    let attributes = borrowed(&pairs);
+    let costs = costs.borrowed();
     let check = CheckRequest::new(&attributes, cost)
         .costs(&costs)
         .idempotency_key(key.as_deref())
@@ -178,7 +179,7 @@ pub(crate) async fn settle<L: RateLimiter>(
 ) -> Result<RawResponse, HttpProblem> {
     let trace = api.trace(request.headers());
     let is_gateway = api.authenticate(&request.headers().into()).is_ok();
-    let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
+    let body = body::read(request.into_body(), MAX_BODY_BYTES).await?;
     let SettleBody { reservation, actual, costs, is_final } = json::parse_body(&body)?;
     if actual.is_none() && costs.is_none() {
         return Err(HttpProblem::field("body", "missing field `actual`, or `costs`"));
@@ -200,7 +201,7 @@ pub(crate) async fn settle<L: RateLimiter>(
 /// Cancel a reservation, or refund a check.
 ///
 /// Canceling refunds everything that is not yet settled. Refunding a check [is
-/// bounded](http-behaviour.md#refunds-of-checks), and [needs a token](security.md#lowering-usage) if the node has
+/// bounded](http-behaviour.md#refunding-a-check), and [needs a token](security.md#lowering-usage) if the node has
 /// one.
 #[utoipa::path(
     post, path = "/v1/refund", tag = "budgets",
@@ -226,14 +227,14 @@ pub(crate) async fn refund<L: RateLimiter>(
 
     // A reservation proves its own charge. Attributes prove nothing, so they need a token.
     let actor = access?;
-    let (body, [label]) = json::check_with(&body, [&LABEL])?;
+    let (body, [window_id]) = json::check_with(&body, [&LABEL])?;
     let CheckBody { pairs, cost, costs, limits } = body.if_allowed(|| limits_access)?;
     if !costs.is_empty() {
         let message = "is not supported in a refund: reserve and settle instead";
         return Err(HttpProblem::field("costs", message));
     }
     let attributes = borrowed(&pairs);
-    let refund = RefundRequest::new(&attributes, cost, WindowId(label))
+    let refund = RefundRequest::new(&attributes, cost, WindowId(window_id))
         .limits(&limits)
         .idempotency_key(key.as_deref());
     let charged = traced(trace, SPAN, api.refund(&actor, refund)).await?;

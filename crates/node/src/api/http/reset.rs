@@ -8,10 +8,10 @@ use axum::{
     response::Response,
 };
 use serde::{Deserialize, Serialize};
-use tidegate_core::check::{LIMITS_MAX, PlanError};
+use tidegate_core::check::{MAX_LIMITS, PlanError};
 use tidegate_limiter::RateLimiter;
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -39,7 +39,7 @@ struct ResetBody {
 
 /// The limit that was reset.
 #[derive(Serialize, ToSchema)]
-struct ResetAnswer {
+struct LimitResetResponse {
     /// The name of its policy.
     policy: String,
     /// The name of the limit.
@@ -54,18 +54,18 @@ struct ResetAnswer {
 #[utoipa::path(
     post, path = "/v1/reset", operation_id = "reset", tag = "checks", security(("gateway" = [])),
     request_body(content = ResetBody, example = json!({"attributes": {"route": "/login", "user": "ada"}, "limit": "guesses"})),
-    responses((status = 200, description = "The limit was reset.", body = ResetAnswer)),
+    responses((status = 200, description = "The limit was reset.", body = LimitResetResponse)),
 )]
 pub(super) async fn post<L: RateLimiter>(
     State(api): State<Arc<Api<L>>>,
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let access = api.require_any_token(request.headers(), peer_of(&request));
-    let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
+    let body = body::read(request.into_body(), MAX_BODY_BYTES).await?;
     let actor = access?;
     let ResetBody { attributes, policy, limit, limits } = parse_body(&body)?;
-    if limits.len() > LIMITS_MAX {
-        return Err(HttpProblem::field("limits", format!("at most {LIMITS_MAX} are allowed")));
+    if limits.len() > MAX_LIMITS {
+        return Err(HttpProblem::field("limits", format!("at most {MAX_LIMITS} are allowed")));
     }
     let limits: Vec<_> = limits.into_iter().map(Into::into).collect();
     let attributes: Vec<_> = attributes.iter().map(|(name, value)| (&**name, &**value)).collect();
@@ -83,6 +83,6 @@ pub(super) async fn post<L: RateLimiter>(
     actor.track(&[event], api.limiter.reset(chosen)).await.map_err(to_problem)?;
     Ok(response::json(
         StatusCode::OK,
-        &ResetAnswer { policy: chosen.policy.name.to_string(), limit },
+        &LimitResetResponse { policy: chosen.policy.name.to_string(), limit },
     ))
 }

@@ -10,14 +10,13 @@ use tidegate_core::{
 use utoipa::ToSchema;
 
 use super::{
-    answer,
+    encode,
     json::UnitCosts,
     schemas::{Algorithm, Consistency, Reason, Scope},
 };
 
 /// The decision on a request.
 #[derive(Serialize, ToSchema)]
-#[schema(as = Answer)]
 pub(super) struct CheckResponse<'a> {
     /// Whether the request is allowed.
     allowed: bool,
@@ -30,7 +29,7 @@ pub(super) struct CheckResponse<'a> {
     limit: Option<&'a str>,
     /// That limit's quota per window.
     #[schema(required)]
-    quantity: Option<u64>,
+    quota: Option<u64>,
     /// The cost of the request.
     cost: u64,
     /// The units available now.
@@ -48,7 +47,7 @@ pub(super) struct CheckResponse<'a> {
     shadow: bool,
     /// That limit. Present only with `shadow`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    would_refuse: Option<ShadowDenial<'a>>,
+    would_deny: Option<ShadowDenial<'a>>,
     /// Whether `on_store_failure` decided instead of the store.
     degraded: bool,
     #[schema(value_type = Option<Consistency>, required)]
@@ -84,7 +83,7 @@ pub(super) struct CheckResponse<'a> {
 
 /// The limit in shadow mode that would have denied the request.
 #[derive(Serialize, ToSchema)]
-#[schema(as = ShadowRefusal)]
+#[schema(as = ShadowDenial)]
 struct ShadowDenial<'a> {
     policy: &'a str,
     limit: &'a str,
@@ -92,14 +91,13 @@ struct ShadowDenial<'a> {
 
 /// The state of one limit.
 #[derive(Serialize, ToSchema)]
-#[schema(as = LimitAnswer)]
 struct LimitResponse<'a> {
     policy: &'a str,
     name: &'a str,
-    quantity: u64,
+    quota: u64,
     window_ms: u64,
     /// Identifies the window, for refunds.
-    label: u64,
+    window_id: u64,
     #[schema(value_type = Algorithm)]
     algorithm: &'static str,
     #[schema(value_type = Scope)]
@@ -125,7 +123,7 @@ struct LimitResponse<'a> {
 impl<'a> CheckResponse<'a> {
     pub(super) fn new(decision: &'a Decision, cost: u64) -> Self {
         let binding =
-            answer::binding(decision).map(|verdict| LimitResponse::new(verdict, decision));
+            encode::binding(decision).map(|verdict| LimitResponse::new(verdict, decision));
         let binding = binding.as_ref();
 
         let has_shaper = decision.limits.iter().any(|verdict| verdict.limit().shapes());
@@ -136,14 +134,14 @@ impl<'a> CheckResponse<'a> {
             allowed: decision.allowed,
             policy: binding.map(|limit| limit.policy),
             limit: binding.map(|limit| limit.name),
-            quantity: binding.map(|limit| limit.quantity),
+            quota: binding.map(|limit| limit.quota),
             cost,
             remaining: binding.map(|limit| limit.remaining),
             reset_after_ms: binding.map(|limit| limit.reset_after_ms),
             retry_after_ms: binding.and_then(|limit| limit.retry_after_ms),
             reason: decision.reason.map(check::Reason::as_str),
             shadow: decision.shadow,
-            would_refuse: decision.shadow_refusal().map(|verdict| ShadowDenial {
+            would_deny: decision.shadow_denial().map(|verdict| ShadowDenial {
                 policy: &verdict.policy.name,
                 limit: &verdict.limit().name,
             }),
@@ -161,7 +159,7 @@ impl<'a> CheckResponse<'a> {
     }
 
     pub(super) fn to_json(&self) -> Vec<u8> {
-        let mut json = Vec::with_capacity(answer::usual_bytes(self.decision));
+        let mut json = Vec::with_capacity(encode::estimated_bytes(self.decision));
         serde_json::to_writer(&mut json, self).expect("all map keys are strings");
         json
     }
@@ -174,12 +172,12 @@ impl<'a> LimitResponse<'a> {
         Self {
             policy: &verdict.policy.name,
             name: &limit.name,
-            quantity: limit.quantity,
+            quota: limit.quota,
             window_ms: verdict.window_length().as_millis(),
-            label: verdict.window_id.0,
+            window_id: verdict.window_id.0,
             algorithm: limit.algorithm.as_str(),
             scope: limit.scope.as_str(),
-            consistency: answer::consistency(limit),
+            consistency: encode::consistency(limit),
             unit: limit.unit.as_deref(),
             allowed: verdict.allowed,
             used: verdict.used,

@@ -34,7 +34,7 @@ pub(super) struct Check {
     cost: u64,
     #[schema(required = false)]
     costs: UnitCosts,
-    /// [Limits that come with the request](http-behaviour.md#limits-that-come-with-a-request).
+    /// [Limits that come with the request](http-behaviour.md#per-request-limits).
     #[schema(required = false, max_items = 16)]
     limits: Vec<LimitObject>,
 }
@@ -58,7 +58,6 @@ pub(super) struct Batch {
 }
 
 #[derive(Serialize, ToSchema)]
-#[schema(as = BatchAnswer)]
 pub(super) struct BatchResponse<'a> {
     /// The decision on each check, in order.
     pub(super) results: Vec<CheckResponse<'a>>,
@@ -79,7 +78,7 @@ pub(super) struct Reserve {
     on_expiry: OnExpiry,
     #[schema(required = false)]
     costs: UnitCosts,
-    /// [Limits that come with the request](http-behaviour.md#limits-that-come-with-a-request).
+    /// [Limits that come with the request](http-behaviour.md#per-request-limits).
     #[schema(required = false, max_items = 16)]
     limits: Vec<LimitObject>,
 }
@@ -100,12 +99,12 @@ pub(super) struct CheckRefund {
     /// The amount to refund.
     #[schema(required = false, default = 1, maximum = 9007199254740991_u64)]
     cost: u64,
-    /// [Limits that come with the request](http-behaviour.md#limits-that-come-with-a-request).
+    /// [Limits that come with the request](http-behaviour.md#per-request-limits).
     #[schema(required = false, max_items = 16)]
     limits: Vec<LimitObject>,
-    /// The `label` of a limit in the check's response.
+    /// The `window_id` of a limit in the check's response.
     #[schema(maximum = 9007199254740991_u64)]
-    label: u64,
+    window_id: u64,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -117,7 +116,6 @@ pub(super) enum Refund {
 
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
-#[schema(as = RefundAnswer)]
 pub(super) enum RefundResponse<'a> {
     Reservation(Box<CheckResponse<'a>>),
     Check(ChargedBody),
@@ -162,7 +160,7 @@ pub(super) enum Reason {
     Limit,
     QuotaElsewhere,
     CostExceedsLimit,
-    ReserveMax,
+    MaxReserve,
     TooManyReservations,
     Blocked,
     Banned,

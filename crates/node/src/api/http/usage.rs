@@ -9,22 +9,23 @@ use axum::{
 };
 use serde::Serialize;
 use tidegate_core::{
-    check::{Decision, LimitVerdict, RegionUse},
+    check::{Decision, LimitVerdict, RegionalUsage},
     ids::Caller,
     policy::{Attributes, Policy, RequestLimit},
     time::Micros,
 };
 use tidegate_limiter::{RateLimiter, Reason, internal::RecentCheck};
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response,
 };
 use utoipa::ToSchema;
 
 use super::{
-    Api, answer,
+    Api,
     attributes::borrowed,
+    encode,
     errors::to_problem,
     json, query,
     response::as_object,
@@ -32,7 +33,7 @@ use super::{
 };
 
 /// The most recent checks in one answer, for each policy.
-const RECENT_MAX: usize = 10;
+const MAX_RECENT: usize = 10;
 
 /// A caller's usage under each matching policy.
 #[derive(Debug, Serialize, ToSchema)]
@@ -90,12 +91,12 @@ struct RecentUse<'a> {
 #[derive(Debug, Serialize, ToSchema)]
 struct LimitUsage<'a> {
     name: &'a str,
-    quantity: u64,
+    quota: u64,
     /// Present only if the limit has a unit.
     #[serde(skip_serializing_if = "Option::is_none")]
     unit: Option<&'a str>,
     window_ms: u64,
-    label: u64,
+    window_id: u64,
     #[schema(value_type = Algorithm)]
     algorithm: &'static str,
     #[schema(value_type = Scope)]
@@ -104,7 +105,7 @@ struct LimitUsage<'a> {
     consistency: Option<&'static str>,
     used: u64,
     remaining: u64,
-    /// The part of `quantity` that credits have added. Present only if there is one.
+    /// The part of `quota` that credits have added. Present only if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     credit: Option<u64>,
     /// How much longer the caller is banned. Present only during a ban.
@@ -123,12 +124,12 @@ struct LimitUsage<'a> {
     worst_over_admission: Option<u64>,
     /// This region's share of a `strict` limit.
     #[schema(required)]
-    rights: Option<RegionRights>,
+    allocation: Option<RegionAllocation>,
 }
 
 /// The region's share of a `strict` limit.
 #[derive(Debug, Serialize, ToSchema)]
-struct RegionRights {
+struct RegionAllocation {
     /// The total that it may spend.
     held: u64,
     /// Units that it has transferred to other regions.
@@ -153,10 +154,10 @@ struct RegionUsage {
     params(AttributeQuery),
     responses((status = 200, description = "The usage under each matching policy.", body = Usage, example = json!({
         "region": "eu", "policies": [{"policy": "plan", "key": {"api_key": "k"}, "limits": [{"name": "monthly",
-        "quantity": 1000, "window_ms": 2678400000_u64, "label": 683, "algorithm": "fixed-window", "scope": "global",
+        "quota": 1000, "window_ms": 2678400000_u64, "window_id": 683, "algorithm": "fixed-window", "scope": "global",
         "consistency": "eventual", "used": 1, "remaining": 999, "reset_after_ms": 189699634,
         "regions": {"eu": {"used": 1, "refunded": 0, "staleness_ms": 0}, "us": {"used": 0, "refunded": 0,
-        "staleness_ms": 977}}, "staleness_ms": 977, "worst_over_admission": 0, "rights": null}],
+        "staleness_ms": 977}}, "staleness_ms": 977, "worst_over_admission": 0, "allocation": null}],
         "recent": [{"limit": "monthly", "allowed": true, "shadow": false, "reason": null,
         "at_ms": 1798571898354_u64, "cost": 1, "times": 1}]}]
     }))),
@@ -185,7 +186,7 @@ pub(crate) async fn post<L: RateLimiter>(
     request: Request,
 ) -> Result<Response, HttpProblem> {
     let access = api.authenticate(&request.headers().into());
-    let body = body::read(request.into_body(), BODY_BYTES_MAX).await?;
+    let body = body::read(request.into_body(), MAX_BODY_BYTES).await?;
     let check = json::check(&body)?.if_allowed(|| access)?;
     respond(&api, &borrowed(&check.pairs), &check.limits).await
 }
@@ -226,7 +227,7 @@ fn policy_usage<'a>(
         policy: &policy.name,
         key: policy.identity(attributes),
         limits: limits.iter().map(|one| limit_usage(one, decision.ban_of(one))).collect(),
-        recent: recent.take(RECENT_MAX).collect(),
+        recent: recent.take(MAX_RECENT).collect(),
     }
 }
 
@@ -238,13 +239,13 @@ fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
     let limit = verdict.limit();
     LimitUsage {
         name: &limit.name,
-        quantity: limit.quantity,
+        quota: limit.quota,
         unit: limit.unit.as_deref(),
         window_ms: verdict.window_length().as_millis(),
-        label: verdict.window_id.0,
+        window_id: verdict.window_id.0,
         algorithm: limit.algorithm.as_str(),
         scope: limit.scope.as_str(),
-        consistency: answer::consistency(limit),
+        consistency: encode::consistency(limit),
         used: verdict.used,
         remaining: if ban.is_some() { 0 } else { verdict.remaining },
         credit: Some(verdict.policy.credit()).filter(|units| *units > 0),
@@ -253,7 +254,7 @@ fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
         regions: verdict.regions.iter().map(region_usage).collect(),
         staleness_ms: verdict.staleness.map(Micros::as_millis),
         worst_over_admission: verdict.worst_over_admission,
-        rights: verdict.allocation.map(|allocation| RegionRights {
+        allocation: verdict.allocation.map(|allocation| RegionAllocation {
             held: allocation.held,
             granted: allocation.transferred,
             stranded: allocation.stranded,
@@ -261,8 +262,9 @@ fn limit_usage(verdict: &LimitVerdict, ban: Option<Micros>) -> LimitUsage<'_> {
     }
 }
 
-fn region_usage(one: &RegionUse) -> (&str, RegionUsage) {
-    let (used, refunded) = (one.counts.used, one.counts.refunded);
+fn region_usage(one: &RegionalUsage) -> (&str, RegionUsage) {
+    let used = one.counts.used;
+    let refunded = one.counts.refunded;
     let staleness_ms = one.staleness.map(Micros::as_millis);
     (one.region.as_str(), RegionUsage { used, refunded, staleness_ms })
 }

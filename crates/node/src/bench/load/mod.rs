@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{
-    connection::{BenchAnswer, Connection, Target},
+    connection::{BenchResponse, Connection, Target},
     pacer,
     report::Report,
     requests::Requests,
@@ -23,7 +23,7 @@ use super::{
 };
 
 /// For the answers that are still missing at the end; longer than any request may take.
-const LAST_ANSWERS: Duration = Duration::from_secs(12);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The parameters of a load.
 pub(super) struct Load {
@@ -42,7 +42,7 @@ struct Lane {
     target: Target,
     requests: Arc<Requests>,
     start: Instant,
-    connections_max: usize,
+    max_connections: usize,
     state: RefCell<LaneState>,
     report: Rc<RefCell<Report>>,
 }
@@ -80,7 +80,7 @@ impl Load {
             lane.close();
         }
         let last = async { while workers.join_next().await.is_some() {} };
-        if timeout(LAST_ANSWERS, last).await.is_err() {
+        if timeout(DRAIN_TIMEOUT, last).await.is_err() {
             tracing::warn!(
                 "some requests were not answered; they are counted neither as answers nor as errors"
             );
@@ -101,7 +101,7 @@ impl Load {
                 target: target.clone(),
                 requests: Arc::clone(&self.requests),
                 start,
-                connections_max: self.connections as usize / count + extra,
+                max_connections: self.connections as usize / count + extra,
                 state: RefCell::new(state),
                 report: Rc::clone(report),
             })
@@ -148,7 +148,7 @@ impl Lane {
     fn release(self: &Rc<Self>, workers: &mut JoinSet<()>) {
         loop {
             let mut state = self.state.borrow_mut();
-            if state.idle.is_empty() && state.open >= self.connections_max {
+            if state.idle.is_empty() && state.open >= self.max_connections {
                 return;
             }
             let Some(due) = state.schedule.take(self.start.elapsed()) else { return };
@@ -164,7 +164,7 @@ impl Lane {
     /// Opens all connections of a closed loop.
     fn open_all(self: &Rc<Self>, workers: &mut JoinSet<()>) {
         let mut state = self.state.borrow_mut();
-        while state.open < self.connections_max {
+        while state.open < self.max_connections {
             state.open += 1;
             workers.spawn_local(Rc::clone(self).work(None, None));
         }
@@ -213,7 +213,7 @@ impl Lane {
     async fn send_and_read(
         &self,
         connection: &mut Option<Connection>,
-    ) -> anyhow::Result<BenchAnswer> {
+    ) -> anyhow::Result<BenchResponse> {
         let is_open = match connection {
             Some(connection) => connection.is_open().await,
             None => false,

@@ -15,14 +15,14 @@ use crate::cli::arguments::{RequestRate, TlsFiles};
 #[derive(Default)]
 struct BenchTestServer {
     asked: AtomicU64,
-    /// It refuses every `refuse_every`th request.
-    refuse_every: u64,
+    /// It refuses every `deny_every`th request.
+    deny_every: u64,
     /// The number of the request at which it stalls, and for how long.
     stall: Option<(u64, Duration)>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "a server that stands still is what is tested")]
-async fn answer(State(server): State<Arc<BenchTestServer>>, _body: String) -> StatusCode {
+async fn respond(State(server): State<Arc<BenchTestServer>>, _body: String) -> StatusCode {
     let number = server.asked.fetch_add(1, Ordering::Relaxed);
     if let Some((at, stall)) = server.stall
         && number == at
@@ -30,7 +30,7 @@ async fn answer(State(server): State<Arc<BenchTestServer>>, _body: String) -> St
         // On the only thread: no request is answered meanwhile.
         std::thread::sleep(stall);
     }
-    match server.refuse_every {
+    match server.deny_every {
         0 => StatusCode::OK,
         every if number % every == every - 1 => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::OK,
@@ -45,7 +45,7 @@ fn serve(server: Arc<BenchTestServer>) -> Target {
         runtime.expect("a runtime").block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             sender.send(listener.local_addr().expect("bound")).expect("the test waits");
-            let routes = Router::new().route("/v1/check", post(answer)).with_state(server);
+            let routes = Router::new().route("/v1/check", post(respond)).with_state(server);
             axum::serve(listener, routes).await.expect("serves");
         });
     });
@@ -68,11 +68,11 @@ fn run(
 
 #[test]
 fn an_open_loop_sends_what_is_due_and_counts_the_answers() {
-    let server = Arc::new(BenchTestServer { refuse_every: 4, ..BenchTestServer::default() });
+    let server = Arc::new(BenchTestServer { deny_every: 4, ..BenchTestServer::default() });
     let target = serve(Arc::clone(&server));
     let report = run(vec![target], RequestRate::PerSecond(400.0), 500, 4096).expect("reachable");
     assert_eq!((report.offered, report.sent), (200, 200));
-    assert_eq!((report.allowed, report.refused, report.errors), (150, 50, 0));
+    assert_eq!((report.allowed, report.denied, report.errors), (150, 50, 0));
     assert_eq!(server.asked.load(Ordering::Relaxed), 200);
 }
 

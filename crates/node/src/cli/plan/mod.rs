@@ -7,7 +7,7 @@ use serde_json::json;
 use tidegate_core::policy::{Algorithm, PolicySet};
 use tidegate_node::{
     policies::{CallerForecast, LiveForecast, abridged, read_path},
-    policy_words,
+    policy_summary,
 };
 use tidegate_system::sanitize::sanitize;
 
@@ -27,14 +27,14 @@ mod trace;
 
 /// Prints the plan. It ends with 1 if a caller gets another answer or, without requests, if the policies differ.
 pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
-    let (old, new) =
-        (load(&args.old, args.rows.as_deref())?, load(&args.new, args.rows.as_deref())?);
-    let changes = policy_words::changes(&old, &new);
+    let old = load(&args.old, args.rows.as_deref())?;
+    let new = load(&args.new, args.rows.as_deref())?;
+    let changes = policy_summary::changes(&old, &new);
     let mut text = changes.clone();
     if changes.is_empty() {
         text.push("The policies decide alike.".to_owned());
     }
-    let mut answer = json!({ "changes": changes, "warnings": old.reset_warnings(&new) });
+    let mut response = json!({ "changes": changes, "warnings": old.reset_warnings(&new) });
     let has_effect = if let Some(path) = &args.trace {
         let trace =
             Trace::read(path, args.format.as_deref(), &args.columns).map_err(CliError::usage)?;
@@ -44,15 +44,15 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
         warn_of_gaps(&trace, [&old, &new]);
         let comparison = replay::compare(&trace, old, new).map_err(CliError::usage)?;
         text.extend(trace_text(&comparison, args.top));
-        answer["trace"] = json!(comparison);
-        answer["trace"]["skipped_lines"] = json!(trace.skipped_lines);
+        response["trace"] = json!(comparison);
+        response["trace"]["skipped_lines"] = json!(trace.skipped_lines);
         !comparison.callers.is_empty()
     } else if args.live {
         let forecast = runtime()?.block_on(forecast(args))?;
         text.extend(live_text(&forecast, args.top));
-        answer["live"] = json!(forecast);
+        response["live"] = json!(forecast);
         // A limit that cannot be judged must not pass a pipeline.
-        !(forecast.newly_refused.is_empty()
+        !(forecast.newly_denied.is_empty()
             && forecast.newly_admitted.is_empty()
             && forecast.unknown_limits.is_empty())
             || (forecast.callers == 0 && !changes.is_empty())
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Plan) -> Result<Exit, CliError> {
         !changes.is_empty()
     };
     if args.json {
-        output::json(&answer);
+        output::json(&response);
     } else {
         output::line(&text.join("\n"));
     }
@@ -115,23 +115,25 @@ fn warn_of_gaps(trace: &Trace, sets: [&PolicySet; 2]) {
 }
 
 fn trace_text(comparison: &TraceComparison, top: usize) -> Vec<String> {
-    let TraceComparison { requests, refused_old, refused_new, callers, .. } = comparison;
+    let TraceComparison { requests, denied_old, denied_new, callers, .. } = comparison;
     let mut lines = vec![format!(
-        "\nOf {requests} requests, the old policies refuse {refused_old}, and the new ones {refused_new}."
+        "\nOf {requests} requests, the old policies refuse {denied_old}, and the new ones {denied_new}."
     )];
     if callers.is_empty() {
         lines.push("No request gets another answer.".into());
         return lines;
     }
-    let (refused, admitted) = (comparison.newly_refused, comparison.newly_admitted);
+    let denied = comparison.newly_denied;
+    let admitted = comparison.newly_admitted;
     let count = callers.len();
-    lines.push(format!("Newly refused: {refused}. Newly admitted: {admitted}. Callers: {count}."));
+    lines.push(format!("Newly refused: {denied}. Newly admitted: {admitted}. Callers: {count}."));
     let rows = callers.iter().take(top).map(|one| {
-        let CallerChange { caller, requests, newly_refused, newly_admitted, limits } = one;
-        let (caller, limits) = (shown(caller), Vec::from_iter(limits.iter().cloned()).join(", "));
+        let CallerChange { caller, requests, newly_denied, newly_admitted, limits } = one;
+        let caller = shown(caller);
+        let limits = Vec::from_iter(limits.iter().cloned()).join(", ");
         [
             requests.to_string(),
-            newly_refused.to_string(),
+            newly_denied.to_string(),
             newly_admitted.to_string(),
             format!("{caller} ({limits})"),
         ]
@@ -151,7 +153,7 @@ fn live_text(forecast: &LiveForecast, top: usize) -> Vec<String> {
         format!("  {} needed at least {needed} of {limit}{room}", shown(caller))
     };
     for (title, callers) in
-        [("refused", &forecast.newly_refused), ("admitted", &forecast.newly_admitted)]
+        [("refused", &forecast.newly_denied), ("admitted", &forecast.newly_admitted)]
     {
         lines.push(format!("Newly {title}: {}", callers.len()));
         lines.extend(callers.iter().take(top).map(row));
@@ -188,13 +190,13 @@ async fn forecast(args: &Plan) -> Result<LiveForecast, CliError> {
     let documents = read_path(&args.new).map_err(CliError::usage)?.documents;
     let files: Vec<_> = documents.into_iter().map(|one| (one.name, one.text)).collect();
     let node = NodeListener::admin(&args.url, &args.access);
-    let answer =
+    let response =
         node.send(Method::POST, "/v1/policies/plan", Some(json!({ "files": files }))).await;
     // Exit code 1 means that callers are affected.
-    let answer = answer.map_err(|error| match error.exit {
+    let response = response.map_err(|error| match error.exit {
         Exit::No => CliError::usage(error),
         _ => error,
     })?;
-    serde_json::from_value(answer)
+    serde_json::from_value(response)
         .map_err(|error| CliError::usage(format_args!("the node's answer cannot be read: {error}")))
 }

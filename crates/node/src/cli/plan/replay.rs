@@ -15,7 +15,7 @@ use tidegate_core::{
     check::{CheckSubject, Decision, Purpose},
     engine::{CheckPlan, Completion, Engine, EngineSettings},
     guard::OneThread,
-    ids::{Boot, NodeId, Secret, Session, StoreEpoch},
+    ids::{Boot, Incarnation, NodeId, Secret, StoreEpoch},
     policy::{Attributes, Policy, PolicySet},
     store::RecordTable,
     time::{ClusterTime, MonoTime, StoreTime},
@@ -24,7 +24,7 @@ use tidegate_core::{
 use super::trace::{Trace, TraceRequest};
 
 /// The most records that are kept at a time: one for each caller and limit.
-const RECORDS_MAX: usize = 50_000_000;
+const MAX_RECORDS: usize = 50_000_000;
 /// How many records are looked at for each request, to drop those that have expired.
 const SWEEP_BUDGET: usize = 4;
 
@@ -32,9 +32,9 @@ const SWEEP_BUDGET: usize = 4;
 #[derive(Debug, Default, Serialize)]
 pub(super) struct TraceComparison {
     pub(super) requests: usize,
-    pub(super) refused_old: u64,
-    pub(super) refused_new: u64,
-    pub(super) newly_refused: u64,
+    pub(super) denied_old: u64,
+    pub(super) denied_new: u64,
+    pub(super) newly_denied: u64,
     pub(super) newly_admitted: u64,
     /// The callers with another answer, those with the most new refusals first.
     pub(super) callers: Vec<CallerChange>,
@@ -47,7 +47,7 @@ pub(super) struct CallerChange {
     pub(super) caller: String,
     /// The requests of this caller that a refusing policy applies to.
     pub(super) requests: u64,
-    pub(super) newly_refused: u64,
+    pub(super) newly_denied: u64,
     pub(super) newly_admitted: u64,
     /// The limits that refuse these requests, as `policy/limit`.
     pub(super) limits: BTreeSet<String>,
@@ -66,14 +66,14 @@ struct ReplayNode {
 impl ReplayNode {
     fn new(policies: PolicySet, start: u64) -> Self {
         let id = NodeId::new("plan", "plan-0").expect("the names are valid");
-        let mut settings = EngineSettings::new(Session { id, boot: Boot(1) });
-        settings.cached_max = 0;
+        let mut settings = EngineSettings::new(Incarnation { id, boot: Boot(1) });
+        settings.max_cached = 0;
         let random = Box::new(StdRng::seed_from_u64(0));
         Self {
             policies: policies.for_replay(),
             engine: Engine::new(settings, MonoTime(0), ClusterTime(start), random)
                 .expect("its settings are constants"),
-            store: RecordTable::new(RECORDS_MAX, StoreEpoch(1)),
+            store: RecordTable::new(MAX_RECORDS, StoreEpoch(1)),
             start,
             next_upkeep: MonoTime(0),
         }
@@ -87,10 +87,11 @@ impl ReplayNode {
     ) -> anyhow::Result<Option<Decision>> {
         let full = || {
             anyhow!(
-                "the trace has more than {RECORDS_MAX} callers and limits at a time: use a shorter one"
+                "the trace has more than {MAX_RECORDS} callers and limits at a time: use a shorter one"
             )
         };
-        let (now, clock) = (MonoTime(request.time - self.start), StoreTime(request.time));
+        let now = MonoTime(request.time - self.start);
+        let clock = StoreTime(request.time);
         if now >= self.next_upkeep {
             self.engine.handle_store_clock(now, now, clock);
             self.engine.handle_timeout(now);
@@ -101,16 +102,16 @@ impl ReplayNode {
         let subject = CheckSubject { attributes, cost: request.cost };
         let plan =
             self.engine.plan(&self.policies, &Secret([0; 16]), now, &[subject], Purpose::Charge);
-        let (mut command, mut ticket) = match plan? {
-            CheckPlan::Send(command, ticket) => (command, ticket),
+        let (mut command, mut pending) = match plan? {
+            CheckPlan::Send(command, pending) => (command, pending),
             _ => return Ok(None),
         };
         // The engine repeats a command once at most.
         loop {
             let reply = self.store.apply(&command, clock).map_err(|_| full())?;
-            match self.engine.complete(now, ticket, Ok(reply)) {
+            match self.engine.complete(now, pending, Ok(reply)) {
                 Completion::Decided(decision) => return Ok(Some(decision)),
-                Completion::Retry(again, same) => (command, ticket) = (again, same),
+                Completion::Retry(again, same) => (command, pending) = (again, same),
                 Completion::IdempotencyMismatch => unreachable!("it has no idempotency key"),
             }
         }
@@ -126,44 +127,44 @@ pub(super) fn compare(
     let mut nodes = [old, new].map(|policies| ReplayNode::new(policies, trace.requests[0].time));
     let mut all = TraceComparison { requests: trace.requests.len(), ..TraceComparison::default() };
     let mut callers = HashMap::<String, CallerChange>::new();
-    let mut refusing = Vec::<Arc<Policy>>::new();
+    let mut denying = Vec::<Arc<Policy>>::new();
     for request in &trace.requests {
         let attributes = trace.attributes(request);
         let [old, new] = nodes.each_mut().map(|node| node.check(request, &attributes));
         let [old, new] = [old?, new?].map(|decision| decision.filter(|decision| !decision.allowed));
-        all.refused_old += u64::from(old.is_some());
-        all.refused_new += u64::from(new.is_some());
-        let is_newly_refused = new.is_some();
-        let Some(refusal) = old.xor(new) else { continue };
-        let verdict = &refusal.limits[refusal.binding.unwrap_or(0)];
+        all.denied_old += u64::from(old.is_some());
+        all.denied_new += u64::from(new.is_some());
+        let is_newly_denied = new.is_some();
+        let Some(denial) = old.xor(new) else { continue };
+        let verdict = &denial.limits[denial.binding.unwrap_or(0)];
         let identity = verdict.policy.identity(&attributes);
-        if !refusing.iter().any(|known| Arc::ptr_eq(known, &verdict.policy)) {
-            refusing.push(Arc::clone(&verdict.policy));
+        if !denying.iter().any(|known| Arc::ptr_eq(known, &verdict.policy)) {
+            denying.push(Arc::clone(&verdict.policy));
         }
         let caller = callers.entry(name_of(&identity)).or_default();
         caller.limits.insert(format!("{}/{}", verdict.policy.name, verdict.limit().name));
-        caller.newly_refused += u64::from(is_newly_refused);
-        caller.newly_admitted += u64::from(!is_newly_refused);
+        caller.newly_denied += u64::from(is_newly_denied);
+        caller.newly_admitted += u64::from(!is_newly_denied);
     }
-    count_requests(trace, &refusing, &mut callers);
+    count_requests(trace, &denying, &mut callers);
     all.callers =
         callers.into_iter().map(|(caller, change)| CallerChange { caller, ..change }).collect();
     all.callers.sort_by_cached_key(|one| {
-        (Reverse((one.newly_refused, one.newly_admitted)), one.caller.clone())
+        (Reverse((one.newly_denied, one.newly_admitted)), one.caller.clone())
     });
-    all.newly_refused = all.callers.iter().map(|caller| caller.newly_refused).sum();
+    all.newly_denied = all.callers.iter().map(|caller| caller.newly_denied).sum();
     all.newly_admitted = all.callers.iter().map(|caller| caller.newly_admitted).sum();
     Ok(all)
 }
 
 fn count_requests(
     trace: &Trace,
-    refusing: &[Arc<Policy>],
+    denying: &[Arc<Policy>],
     callers: &mut HashMap<String, CallerChange>,
 ) {
     for request in &trace.requests {
         let attributes = trace.attributes(request);
-        let applying = refusing.iter().filter(|policy| policy.applies_to(&attributes));
+        let applying = denying.iter().filter(|policy| policy.applies_to(&attributes));
         let names: BTreeSet<_> =
             applying.map(|policy| name_of(&policy.identity(&attributes))).collect();
         for name in names {

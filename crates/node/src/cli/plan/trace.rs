@@ -14,11 +14,11 @@ use tidegate_limiter::bounds::{COST_EXPECTED, is_cost};
 use tidegate_node::{api::http::route_of, config::IdentityConfig};
 
 /// The most requests of a trace. Each takes about 100 bytes of memory.
-const REQUESTS_MAX: usize = 50_000_000;
+const MAX_REQUESTS: usize = 50_000_000;
 /// Separates the values of a request. A value that has it is refused.
 const SEPARATOR: char = '\0';
 /// The attributes in the usual columns of nginx and Envoy.
-const USUAL_COLUMNS: [(&str, &str); 9] = [
+const DEFAULT_COLUMNS: [(&str, &str); 9] = [
     ("ip", "remote_addr"),
     ("ip", "REQ(X-FORWARDED-FOR)"),
     ("method", "request"),
@@ -118,7 +118,7 @@ impl Trace {
         }
         for record in reader.records() {
             let record = record?;
-            self.check_room()?;
+            self.check_capacity()?;
             let column = |name: &str| {
                 let index = header.iter().position(|called| called == name);
                 index
@@ -139,12 +139,13 @@ impl Trace {
     ) -> anyhow::Result<()> {
         let columns_of = |first: &LogLine<'_>| {
             let usual =
-                USUAL_COLUMNS.into_iter().filter(|(_, column)| first.column(column).is_ok());
+                DEFAULT_COLUMNS.into_iter().filter(|(_, column)| first.column(column).is_ok());
             let usual = usual.chain([("time", format.time_column())]);
             let usual = usual.map(|(name, column)| (name.into(), column.into()));
             TraceColumns::new(usual.chain(named.iter().cloned()))
         };
-        let (mut columns, mut tally) = (TraceColumns::new(Vec::new()), LineTally::default());
+        let mut columns = TraceColumns::new(Vec::new());
+        let mut tally = LineTally::default();
         // The named columns that no line has had so far, each with its error.
         let mut unseen: Vec<_> = named.iter().map(|(_, source)| (source.as_str(), None)).collect();
         for (index, bytes) in BufReader::new(file).split(b'\n').enumerate() {
@@ -153,7 +154,7 @@ impl Trace {
             if text.is_empty() {
                 continue;
             }
-            self.check_room()?;
+            self.check_capacity()?;
             let added = format.read(&text).map_err(anyhow::Error::from).and_then(|line| {
                 // The first request decides, since a message before it has other fields.
                 if self.requests.is_empty() {
@@ -166,8 +167,8 @@ impl Trace {
                 let is_request =
                     columns.attributes.iter().any(|(_, source)| line.column(source).is_ok());
                 unseen.retain(|(source, _)| line.column(source).is_err());
-                for (source, why) in unseen.iter_mut().filter(|(_, why)| why.is_none()) {
-                    *why = line.column(source).err();
+                for (source, reason) in unseen.iter_mut().filter(|(_, reason)| reason.is_none()) {
+                    *reason = line.column(source).err();
                 }
                 self.add(&columns, |name| match line.column(name) {
                     Err(_) if is_request && name != columns.time => Ok("-".into()),
@@ -181,9 +182,9 @@ impl Trace {
         unseen.into_iter().find_map(|(_, error)| error).map_or(Ok(()), |error| Err(error.into()))
     }
 
-    fn check_room(&self) -> anyhow::Result<()> {
-        if self.requests.len() == REQUESTS_MAX {
-            bail!("there are more than {REQUESTS_MAX} requests: use a shorter time");
+    fn check_capacity(&self) -> anyhow::Result<()> {
+        if self.requests.len() == MAX_REQUESTS {
+            bail!("there are more than {MAX_REQUESTS} requests: use a shorter time");
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ pub(super) struct Environment {
     empty: BTreeMap<String, String>,
     /// The address that `0.0.0.0` stands for.
     any_address: IpAddr,
-    pub(super) mistakes: Vec<String>,
+    pub(super) errors: Vec<String>,
     /// One line for each value that is ignored or changed.
     pub(super) warnings: Vec<String>,
 }
@@ -26,7 +26,7 @@ pub(super) struct Environment {
 impl Environment {
     pub(super) fn new(all: BTreeMap<String, String>, any_address: IpAddr) -> Self {
         let (empty, values) = all.into_iter().partition(|(_, value)| value.is_empty());
-        Self { values, empty, any_address, mistakes: Vec::new(), warnings: Vec::new() }
+        Self { values, empty, any_address, errors: Vec::new(), warnings: Vec::new() }
     }
 
     pub(super) fn is_empty(&self, name: &str) -> bool {
@@ -35,10 +35,10 @@ impl Environment {
 
     /// Turns the mistakes that `read` finds into warnings. It is for values with which envoyproxy/ratelimit starts.
     pub(super) fn tolerate<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
-        let before = self.mistakes.len();
+        let before = self.errors.len();
         let value = read(self);
-        let found = self.mistakes.split_off(before);
-        self.warnings.extend(found.iter().map(|mistake| format!("{mistake}; it is ignored")));
+        let found = self.errors.split_off(before);
+        self.warnings.extend(found.iter().map(|error| format!("{error}; it is ignored")));
         value
     }
 
@@ -56,8 +56,8 @@ impl Environment {
     }
 
     /// Records a mistake.
-    pub(super) fn refuse<T>(&mut self, name: &str, message: impl fmt::Display) -> Option<T> {
-        self.mistakes.push(format!("{name}: {message}"));
+    pub(super) fn reject<T>(&mut self, name: &str, message: impl fmt::Display) -> Option<T> {
+        self.errors.push(format!("{name}: {message}"));
         None
     }
 
@@ -70,7 +70,7 @@ impl Environment {
     ) -> Option<T> {
         let text = self.text(name)?;
         parse(&text)
-            .or_else(|| self.refuse(name, format_args!("expected {expected}, found {text:?}")))
+            .or_else(|| self.reject(name, format_args!("expected {expected}, found {text:?}")))
     }
 
     pub(super) fn flag(&mut self, name: &str) -> Option<bool> {
@@ -110,8 +110,8 @@ impl Environment {
     /// The files of a certificate and its key: both, or neither.
     pub(super) fn key_pair(&mut self, cert: &str, key: &str) -> Option<(PathBuf, PathBuf)> {
         match (self.path(cert), self.path(key)) {
-            (Some(_), None) => self.refuse(key, format_args!("is missing: {cert} needs it")),
-            (None, Some(_)) => self.refuse(cert, format_args!("is missing: {key} needs it")),
+            (Some(_), None) => self.reject(key, format_args!("is missing: {cert} needs it")),
+            (None, Some(_)) => self.reject(cert, format_args!("is missing: {key} needs it")),
             (cert, key) => cert.zip(key),
         }
     }
@@ -166,7 +166,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
     let is_negative = text.starts_with('-');
     let text = text.strip_prefix(['+', '-']).unwrap_or(text);
     let is_digit = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut seconds) = (if text == "0" { "" } else { text }, 0.0);
+    let mut rest = if text == "0" { "" } else { text };
+    let mut seconds = 0.0;
     while !rest.is_empty() {
         let (number, tail) = rest.split_at(rest.find(|c| !is_digit(c))?);
         let (unit, tail) = tail.split_at(tail.find(is_digit).unwrap_or(tail.len()));

@@ -124,8 +124,8 @@ impl RatelimitSettings {
 
     fn read(mut environment: Environment) -> Result<Self, EnvironmentError> {
         let environment = &mut environment;
-        let (mut names, mut warnings) =
-            (VariableNames::default(), unsupported::warnings(environment));
+        let mut names = VariableNames::default();
+        let mut warnings = unsupported::warnings(environment);
         let mut node = node::config(environment, &mut names);
         let process = process(environment);
         if let Some(node) = &mut node {
@@ -137,10 +137,10 @@ impl RatelimitSettings {
         let traces = traces(environment, &mut warnings);
         warnings.append(&mut environment.warnings);
         match node {
-            Some(node) if environment.mistakes.is_empty() => {
+            Some(node) if environment.errors.is_empty() => {
                 Ok(Self { node, process, log_filter, logs_json, traces, warnings, names })
             }
-            _ => Err(EnvironmentError { problems: std::mem::take(&mut environment.mistakes) }),
+            _ => Err(EnvironmentError { problems: std::mem::take(&mut environment.errors) }),
         }
     }
 }
@@ -182,15 +182,15 @@ fn descriptors(
     let parts_of_folder = ["RUNTIME_ROOT", "RUNTIME_SUBDIRECTORY", "RUNTIME_APPDIRECTORY"];
     let is_folder_set = parts_of_folder.iter().any(|name| environment.text(name).is_some());
     if has_xds {
-        envoy.folder = None;
-    } else if envoy.folder.is_none() || is_folder_set {
+        envoy.dir = None;
+    } else if envoy.dir.is_none() || is_folder_set {
         let root = environment.text_or("RUNTIME_ROOT", "/srv/runtime_data/current");
         let middle = environment.text_or("RUNTIME_SUBDIRECTORY", "");
         // With an empty value, envoyproxy/ratelimit reads the subdirectory itself.
         let default = if environment.is_empty("RUNTIME_APPDIRECTORY") { "" } else { "config" };
         let last = environment.text_or("RUNTIME_APPDIRECTORY", default);
         let parts = [&*root, middle.trim_start_matches('/'), last.trim_start_matches('/')];
-        envoy.folder = Some(parts.iter().collect());
+        envoy.dir = Some(parts.iter().collect());
         names.add("envoy.descriptors", "RUNTIME_ROOT/RUNTIME_SUBDIRECTORY/RUNTIME_APPDIRECTORY");
     }
     // The folder is polled through all links, which covers both ways to watch it.
@@ -204,7 +204,7 @@ fn descriptors(
     }
     names.add("envoy.merge_domains", "MERGE_DOMAIN_CONFIG");
     if let Some(stops) = environment.flag("STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT") {
-        envoy.settings.count_refused = !stops;
+        envoy.settings.count_denied = !stops;
     }
     if let Some(ratio) = environment.ratio("NEAR_LIMIT_RATIO") {
         envoy.near_limit_per_million = (ratio * 1e6).round() as u32;

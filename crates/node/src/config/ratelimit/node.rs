@@ -22,9 +22,9 @@ const THIS_MACHINE: &str = "127.0.0.1:0";
 const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 const DAY: Duration = Duration::from_secs(86_400);
 /// The upper end of `store.timeout`.
-const TIMEOUT_MAX: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(5);
 /// The lowest default of `listen.deadline`.
-const DEADLINE_MIN: Duration = Duration::from_millis(100);
+const MIN_DEADLINE: Duration = Duration::from_millis(100);
 
 /// Reads the node's settings.
 pub(super) fn config(
@@ -35,13 +35,16 @@ pub(super) fn config(
     let text = match file.as_deref().map(read).transpose() {
         Ok(text) => text.unwrap_or_default(),
         Err(error) => {
-            return environment.refuse("TIDEGATE_CONFIG", format_args!("cannot be read: {error}"));
+            return environment.reject("TIDEGATE_CONFIG", format_args!("cannot be read: {error}"));
         }
     };
     let values = environment.values().clone();
     let look_up = |name: &str| values.get(name).cloned().ok_or(VarError::NotPresent);
     let mut variables = Variables::new(&look_up);
-    let config = raw::parse(&text, &mut variables).and_then(|mut raw| {
+    let config = raw::parse_with_warnings(&text, &mut variables).and_then(|(mut raw, warnings)| {
+        let warnings = warnings.iter().map(|warning| format!("TIDEGATE_CONFIG, line {warning}"));
+        environment.warnings.extend(warnings);
+
         let mut overlay = Overlay { environment, names };
         overlay.listen(&mut raw);
         overlay.store(&mut raw);
@@ -55,13 +58,13 @@ pub(super) fn config(
         Ok(config) => config,
         Err(error) => {
             for mut problem in variables.hide(error).problems {
-                let mistake = if let Some(name) = names.of(&problem.field) {
+                let message = if let Some(name) = names.of(&problem.field) {
                     format!("{name}: {}", problem.message)
                 } else {
                     problem.line = problem.line.filter(|_| file.is_some());
                     ConfigError { file: file.clone(), problems: vec![problem] }.to_string()
                 };
-                environment.mistakes.push(names.translate(&mistake));
+                environment.errors.push(names.translate(&message));
             }
             return None;
         }
@@ -107,7 +110,7 @@ impl Overlay<'_> {
         }
         if self.environment.text("GRPC_UDS").is_some() {
             let message = "Unix sockets are not supported: remove it, and set GRPC_HOST=127.0.0.1";
-            self.environment.refuse::<()>("GRPC_UDS", message);
+            self.environment.reject::<()>("GRPC_UDS", message);
         }
         let age = self.environment.duration("GRPC_MAX_CONNECTION_AGE");
         if age.is_some() || listen.grpc_connection_age.is_none() {
@@ -121,7 +124,8 @@ impl Overlay<'_> {
         const SWITCH: &str = "GRPC_SERVER_USE_TLS";
         const CA: &str = "GRPC_CLIENT_TLS_CACERT";
         const SAN: &str = "GRPC_CLIENT_TLS_SAN";
-        let (cert, key) = ("GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY");
+        let cert = "GRPC_SERVER_TLS_CERT";
+        let key = "GRPC_SERVER_TLS_KEY";
         let environment = &mut *self.environment;
         if !environment.is_on(SWITCH) {
             // With the file's certificate, TLS would work and accept every client.
@@ -129,15 +133,16 @@ impl Overlay<'_> {
             let name = unread.filter(|_| config.listen.tls.is_some())?;
             let message =
                 "has no effect beside listen.cert: set listen.client_ca in that file instead";
-            return environment.refuse(name, message);
+            return environment.reject(name, message);
         }
         if config.listen.tls.is_some() {
             let message = "the file of TIDEGATE_CONFIG has listen.cert too: remove one of the two";
-            return environment.refuse(SWITCH, message);
+            return environment.reject(SWITCH, message);
         }
-        let (client_ca, client_name) = (environment.path(CA), super::server_name(environment, SAN));
+        let client_ca = environment.path(CA);
+        let client_name = super::server_name(environment, SAN);
         if client_name.is_some() && client_ca.is_none() {
-            return environment.refuse(CA, format_args!("is missing: {SAN} needs it"));
+            return environment.reject(CA, format_args!("is missing: {SAN} needs it"));
         }
         for (setting, name) in
             [("listen.cert", cert), ("listen.key", key), ("listen.client_ca", CA)]
@@ -145,7 +150,7 @@ impl Overlay<'_> {
             self.names.add(setting, name);
         }
         let Some((cert, key)) = environment.path(cert).zip(environment.path(key)) else {
-            return environment.refuse(SWITCH, format_args!("needs {cert} and {key}"));
+            return environment.reject(SWITCH, format_args!("needs {cert} and {key}"));
         };
         config.listen.tls = Some(ListenTls { cert, key, client_ca, client_name, grpc_only: true });
         Some(())
@@ -186,17 +191,17 @@ impl Overlay<'_> {
             return;
         }
         if self.environment.text("REDIS_URL").is_none() {
-            self.refuse_parts_of_redis_url();
+            self.reject_parts_of_redis_url();
         }
         if let Some(prefix) = self.environment.text("CACHE_KEY_PREFIX") {
             store.namespace = written(namespace(&prefix));
         }
         if let Some(timeout) = self.environment.duration("REDIS_TIMEOUT") {
             // 0 means no bound there.
-            let timeout = if timeout.is_zero() { TIMEOUT_MAX } else { timeout };
-            let timeout = timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX);
+            let timeout = if timeout.is_zero() { MAX_TIMEOUT } else { timeout };
+            let timeout = timeout.clamp(Duration::from_millis(1), MAX_TIMEOUT);
             store.timeout = self.set("store.timeout", "REDIS_TIMEOUT", millis(timeout));
-            let deadline = written(millis(DEADLINE_MIN.max(2 * timeout)));
+            let deadline = written(millis(MIN_DEADLINE.max(2 * timeout)));
             raw.listen.deadline = raw.listen.deadline.take().or(deadline);
             // Otherwise calls within this timeout would open the circuit breaker.
             let breaker =
@@ -207,13 +212,13 @@ impl Overlay<'_> {
     }
 
     /// Refuses TLS and passwords that would silently be left out of the file's `store.url`.
-    fn refuse_parts_of_redis_url(&mut self) {
+    fn reject_parts_of_redis_url(&mut self) {
         for name in ["REDIS_TLS", "REDIS_TLS_CACERT", "REDIS_AUTH", "REDIS_AUTH_FILE"] {
             let value = self.environment.text(name);
             if value.is_some_and(|value| parse_flag(&value) != Some(false)) {
                 let message =
                     "needs REDIS_URL; or write it into [store] of TIDEGATE_CONFIG instead";
-                self.environment.refuse::<()>(name, message);
+                self.environment.reject::<()>(name, message);
             }
         }
     }
@@ -225,7 +230,7 @@ impl Overlay<'_> {
         let socket_type = environment
             .tolerate(|it| it.word("REDIS_SOCKET_TYPE", &["tcp", "tcp4", "tcp6", "unix"]));
         let Some(servers) = environment.text(NAME) else {
-            return environment.refuse(
+            return environment.reject(
                 NAME,
                 "expected host:port, such as redis:6379, or the path of a Unix socket",
             );
@@ -241,7 +246,7 @@ impl Overlay<'_> {
         }
         let servers = match merge_server_urls(&servers.replace(", ", ",")) {
             Ok(merged) => merged,
-            Err(message) => return environment.refuse(NAME, message),
+            Err(message) => return environment.reject(NAME, message),
         };
         // The store's messages advise schemes such as rediss-cluster://, so these work here too.
         let (scheme, servers) = servers.split_once("://").unwrap_or(("", &servers));
@@ -258,7 +263,7 @@ impl Overlay<'_> {
                 Some((primary, sentinels)) => ("-sentinel", format!("{sentinels}/{primary}")),
                 None => {
                     let message = "expected the primary's name and the sentinels, such as main,a:26379,b:26379";
-                    return environment.refuse(NAME, message);
+                    return environment.reject(NAME, message);
                 }
             },
             _ => ("", servers),
@@ -274,7 +279,7 @@ impl Overlay<'_> {
         let kind = self.environment.word("REDIS_TYPE", &["SINGLE", "SENTINEL", "CLUSTER"]);
         if self.environment.is_on("REDIS_TLS") || kind.is_some_and(|kind| kind != "SINGLE") {
             let message = "a Unix socket leads to one server, without TLS: remove REDIS_TLS and REDIS_TYPE, or write host:port";
-            return self.environment.refuse("REDIS_URL", message);
+            return self.environment.reject("REDIS_URL", message);
         }
         let login = self.redis_login().filter(|_| socket.starts_with('/')).unwrap_or_default();
         Some((format!("unix://{login}{socket}"), false))
@@ -289,7 +294,7 @@ impl Overlay<'_> {
         if let Some(file) = self.environment.path(FILE).filter(|_| !redis.url.has_password())
             && let Err(wrong) = redis.url.follow_auth_file(&file)
         {
-            self.environment.refuse::<()>(FILE, wrong);
+            self.environment.reject::<()>(FILE, wrong);
         }
         if let Some(login) = self.environment.text(SENTINEL) {
             redis.url.set_sentinel_auth(&login);

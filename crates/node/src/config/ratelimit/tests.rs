@@ -32,7 +32,7 @@ fn the_defaults_open_only_the_ports_of_ratelimit_to_the_network() {
     );
     assert_eq!(node.listen.http.to_string(), "127.0.0.1:0");
     assert_eq!((process.metrics, process.xds, log_filter), (None, None, "warn"));
-    assert_eq!(node.envoy.folder.unwrap(), Path::new("/srv/runtime_data/current/config"));
+    assert_eq!(node.envoy.dir.unwrap(), Path::new("/srv/runtime_data/current/config"));
     assert_eq!(node.listen.grpc_connection_age, Duration::from_secs(86_400));
     assert_ne!(
         node.limiter.id,
@@ -81,10 +81,10 @@ fn a_variable_wins_over_the_file_and_the_file_over_a_default() {
     let with_file = |more: &str| format!("TIDEGATE_CONFIG={} {more}", file.display());
     let node = read(&with_file("")).unwrap().node;
     assert_eq!((node.listen.grpc.unwrap().port(), node.envoy.settings.shadow), (1, true));
-    assert_eq!(node.envoy.folder, Some(home.path().join("files")));
+    assert_eq!(node.envoy.dir, Some(home.path().join("files")));
     let node = read(&with_file("GRPC_PORT=2 SHADOW_MODE=false RUNTIME_ROOT=/data")).unwrap().node;
     assert_eq!((node.listen.grpc.unwrap().port(), node.envoy.settings.shadow), (2, false));
-    assert_eq!(node.envoy.folder.unwrap(), Path::new("/data/config"));
+    assert_eq!(node.envoy.dir.unwrap(), Path::new("/data/config"));
     let store = redis(&with_file("REDIS_URL=variable:1"));
     assert_eq!(
         (Ok(store.url), store.timeout.as_millis()),
@@ -138,7 +138,7 @@ fn values_are_read_in_the_spellings_of_go() {
         ["0.0.0.0:8080", "[::1]:6071", "0.0.0.0:15"]
     );
     assert_eq!(node.listen.grpc_connection_age, Duration::from_secs(60));
-    assert_eq!(node.envoy.folder.unwrap(), Path::new("/data"));
+    assert_eq!(node.envoy.dir.unwrap(), Path::new("/data"));
     assert_eq!(Ok(redis("REDIS_URL=:6379").url), RedisUrl::parse("redis://localhost:6379"));
     assert_eq!(Ok(redis("REDIS_URL=redis://:p@r:1").url), RedisUrl::parse("redis://:p@r:1"));
     for (text, millis) in [("500us", 1), ("-1s", 5_000)] {

@@ -47,7 +47,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("REDIS_PERSECOND*", "all limits are counted in the Redis of REDIS_URL; remove it"),
     (
         "REDIS_POOL_* REDIS_PIPELINE_* REDIS_CLUSTER_PIPELINE_PARALLELISM REDIS_MAX_INFLIGHT",
-        "calls share one pipelined connection to each server; store.calls_max in the file of TIDEGATE_CONFIG bounds \
+        "calls share one pipelined connection to each server; store.max_calls in the file of TIDEGATE_CONFIG bounds \
          them",
     ),
     (

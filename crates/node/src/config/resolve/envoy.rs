@@ -9,7 +9,7 @@ use crate::config::{EnvoyConfig, raw::EnvoyTable};
 /// A setting that is wrong is recorded, and has its default in the result.
 pub(super) fn read_envoy(resolver: &mut Resolver<'_>, raw: &EnvoyTable) -> EnvoyConfig {
     let default = EnvoyConfig::default();
-    let folder = raw.descriptors.as_ref().and_then(|path| resolver.path("envoy.descriptors", path));
+    let dir = raw.descriptors.as_ref().and_then(|path| resolver.path("envoy.descriptors", path));
     let headers = raw.headers.as_ref().and_then(|names| {
         let [limit, remaining, reset] =
             [&names.limit, &names.remaining, &names.reset].map(|name| {
@@ -29,11 +29,11 @@ pub(super) fn read_envoy(resolver: &mut Resolver<'_>, raw: &EnvoyTable) -> Envoy
     EnvoyConfig {
         settings: DescriptorSettings {
             merge_domains: raw.merge_domains.unwrap_or(default.settings.merge_domains),
-            count_refused: raw.count_refused.unwrap_or(default.settings.count_refused),
+            count_denied: raw.count_denied.unwrap_or(default.settings.count_denied),
             shadow: raw.shadow.unwrap_or(default.settings.shadow),
             domains: domains.collect(),
         },
-        folder,
+        dir,
         headers,
         ..default
     }
@@ -46,7 +46,7 @@ fn read_domain(
 ) -> Option<DomainSettings> {
     let report = |errors| {
         for (field, message) in errors {
-            resolver.refuse::<()>(&format!("envoy.domain.{name}.{field}"), &message, &message);
+            resolver.reject::<()>(&format!("envoy.domain.{name}.{field}"), &message, &message);
         }
     };
     table.validate().map_err(report).ok()

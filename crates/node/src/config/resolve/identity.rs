@@ -1,17 +1,17 @@
 //! `[identity]`: how requests that gateways pass on are read.
 
 use axum::http::{HeaderName, StatusCode};
-use tidegate_core::policy::{ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX};
+use tidegate_core::policy::{MAX_ATTRIBUTE_BYTES, MAX_ATTRIBUTES};
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
 
 use super::listen::read_proxy_network;
 use crate::config::{AttributeHeader, IdentityConfig, IpNetwork, raw::IdentityTable};
 
 /// How many attributes may come from headers and claims: every request also has a route, a method and an address.
-const HEADERS_MAX: usize = ATTRIBUTES_MAX - 3;
+const MAX_HEADERS: usize = MAX_ATTRIBUTES - 3;
 
 /// A header that is in use, and what it says about a request.
-pub(super) struct HeaderUse {
+pub(super) struct HeaderPurpose {
     header: String,
     meaning: String,
 }
@@ -25,7 +25,8 @@ pub(super) fn read_identity(
     let written = raw.ipv6_prefix.as_ref();
     let ipv6_prefix =
         resolver.number("identity.ipv6_prefix", written, default.ipv6_prefix, 1..=128);
-    let (written, usual) = (raw.deny_status.as_ref(), default.deny_status.as_u16());
+    let written = raw.deny_status.as_ref();
+    let usual = default.deny_status.as_u16();
     let deny_status = resolver.number("identity.deny_status", written, usual, 400..=499);
 
     let claims = match &raw.jwt {
@@ -39,11 +40,11 @@ pub(super) fn read_identity(
     headers.retain(|AttributeHeader { attribute, .. }| {
         !raw.headers.contains_key(attribute) && !comes_from_token(attribute)
     });
-    let mut in_use = vec![HeaderUse {
+    let mut in_use = vec![HeaderPurpose {
         header: "X-Forwarded-For".into(),
         meaning: "the address of the client".into(),
     }];
-    in_use.extend(headers.iter().map(|usual| HeaderUse {
+    in_use.extend(headers.iter().map(|usual| HeaderPurpose {
         header: usual.header.clone(),
         meaning: format!("the attribute `{}`", usual.attribute),
     }));
@@ -67,7 +68,7 @@ pub(super) fn read_identity(
         if comes_from_token(attribute) {
             let message = "comes from the client's token, so no header may supply it: remove it here, or write \
                            `identity.jwt.claims` without it";
-            resolver.refuse::<()>(&format!("identity.headers.{attribute}"), written, message);
+            resolver.reject::<()>(&format!("identity.headers.{attribute}"), written, message);
             continue;
         }
         headers.extend(read_attribute_header(resolver, attribute, written, &mut in_use));
@@ -75,11 +76,11 @@ pub(super) fn read_identity(
     let count = headers.len() + claims.iter().flatten().count();
     let written_claims = raw.jwt.iter().flat_map(|jwt| jwt.get_ref().claims.values());
     let last = raw.headers.values().chain(written_claims).last();
-    if let (true, Some(written)) = (count > HEADERS_MAX, last) {
+    if let (true, Some(written)) = (count > MAX_HEADERS, last) {
         let message = format_args!(
-            "{count} attributes come from headers and claims, at most {HEADERS_MAX} may"
+            "{count} attributes come from headers and claims, at most {MAX_HEADERS} may"
         );
-        return resolver.refuse("identity", written, message);
+        return resolver.reject("identity", written, message);
     }
     let jwt = match &raw.jwt {
         Some(jwt) => super::jwt::read_jwt(resolver, jwt, claims, &mut in_use).map(Some),
@@ -114,7 +115,7 @@ fn read_attribute_header(
     resolver: &mut Resolver<'_>,
     attribute: &str,
     written: &SpannedText,
-    in_use: &mut Vec<HeaderUse>,
+    in_use: &mut Vec<HeaderPurpose>,
 ) -> Option<AttributeHeader> {
     check_attribute(resolver, "identity.headers", attribute, written)?;
     let field = format!("identity.headers.{attribute}");
@@ -138,11 +139,11 @@ pub(super) fn check_attribute(
     };
     if let Some(setting) = other_setting {
         let message = format_args!("`{attribute}` has a setting of its own: use {setting} instead");
-        return resolver.refuse(&format!("{table}.{attribute}"), written, message);
+        return resolver.reject(&format!("{table}.{attribute}"), written, message);
     }
-    if !(1..=ATTRIBUTE_BYTES_MAX).contains(&attribute.len()) {
-        let message = format_args!("the name of an attribute has 1 to {ATTRIBUTE_BYTES_MAX} bytes");
-        return resolver.refuse(table, written, message);
+    if !(1..=MAX_ATTRIBUTE_BYTES).contains(&attribute.len()) {
+        let message = format_args!("the name of an attribute has 1 to {MAX_ATTRIBUTE_BYTES} bytes");
+        return resolver.reject(table, written, message);
     }
     Some(())
 }
@@ -153,22 +154,22 @@ pub(super) fn read_header(
     field: &str,
     written: &SpannedText,
     meaning: &str,
-    in_use: &mut Vec<HeaderUse>,
+    in_use: &mut Vec<HeaderPurpose>,
 ) -> Option<String> {
     let header = written.get_ref();
     if HeaderName::from_bytes(header.as_bytes()).is_err() {
         let message = format_args!(
             "{header:?} is not the name of a header: write one such as \"X-Device-ID\""
         );
-        return resolver.refuse(field, written, message);
+        return resolver.reject(field, written, message);
     }
     if let Some(other) = in_use.iter().find(|other| other.header.eq_ignore_ascii_case(header)) {
         let message = format_args!(
             "the header {header} already contains {}: name another header",
             other.meaning
         );
-        return resolver.refuse(field, written, message);
+        return resolver.reject(field, written, message);
     }
-    in_use.push(HeaderUse { header: header.clone(), meaning: meaning.into() });
+    in_use.push(HeaderPurpose { header: header.clone(), meaning: meaning.into() });
     Some(header.clone())
 }

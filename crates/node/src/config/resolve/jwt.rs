@@ -4,7 +4,7 @@ use jsonwebtoken::Algorithm;
 use tidegate_limiter::config::{Resolver, raw::SpannedText};
 use toml::Spanned;
 
-use super::identity::HeaderUse;
+use super::identity::HeaderPurpose;
 use crate::config::{AttributeClaim, JwtConfig, raw::JwtTable};
 
 /// The header with the token, unless the file names another.
@@ -24,7 +24,7 @@ pub(super) fn read_claims(
         if claim.is_empty() {
             let field = format!("identity.jwt.claims.{attribute}");
             let message = "is empty: write the name of a claim, such as \"sub\"";
-            return resolver.refuse(&field, written, message);
+            return resolver.reject(&field, written, message);
         }
         Some(AttributeClaim { attribute: attribute.clone(), claim })
     });
@@ -38,9 +38,10 @@ pub(super) fn read_jwt(
     resolver: &mut Resolver<'_>,
     raw: &Spanned<JwtTable>,
     claims: Option<Vec<AttributeClaim>>,
-    in_use: &mut Vec<HeaderUse>,
+    in_use: &mut Vec<HeaderPurpose>,
 ) -> Option<JwtConfig> {
-    let (table, location) = (raw.get_ref(), raw.span());
+    let table = raw.get_ref();
+    let location = raw.span();
     let usual = Spanned::new(location.clone(), HEADER.to_owned());
     let header = table.header.as_ref().unwrap_or(&usual);
     let header = super::identity::read_header(

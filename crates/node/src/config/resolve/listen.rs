@@ -26,7 +26,7 @@ pub(super) fn read_http_address(
     match text.get_ref().strip_prefix(UNIX) {
         None => resolver.address(FIELD, text).map(ListenAddress::Tcp),
         Some("") => {
-            resolver.refuse(FIELD, text, "has no path: write \"unix:/run/tidegate/http.sock\"")
+            resolver.reject(FIELD, text, "has no path: write \"unix:/run/tidegate/http.sock\"")
         }
         Some(path) => Some(ListenAddress::Unix(resolver.directory.join(path))),
     }
@@ -47,7 +47,7 @@ pub(super) fn read_grpc_address(
             let message = format_args!(
                 "{grpc} overlaps with {field}, which is {other}: give them different ports"
             );
-            return resolver.refuse("listen.grpc", text, message);
+            return resolver.reject("listen.grpc", text, message);
         }
     }
     Some(Some(grpc))
@@ -62,20 +62,21 @@ pub(super) fn read_listen_tls(
         (Some(cert), Some(key)) => (cert, key),
         (Some(cert), None) => {
             let message = "comes with listen.key: write both, or neither";
-            return resolver.refuse("listen.cert", cert, message);
+            return resolver.reject("listen.cert", cert, message);
         }
         (None, Some(key)) => {
             let message = "comes with listen.cert: write both, or neither";
-            return resolver.refuse("listen.key", key, message);
+            return resolver.reject("listen.key", key, message);
         }
         (None, None) => {
             let Some(ca) = &raw.client_ca else { return Some(None) };
             let message =
                 "clients show certificates only over TLS: write listen.cert and listen.key too";
-            return resolver.refuse("listen.client_ca", ca, message);
+            return resolver.reject("listen.client_ca", ca, message);
         }
     };
-    let (cert, key) = (resolver.path("listen.cert", cert), resolver.path("listen.key", key));
+    let cert = resolver.path("listen.cert", cert);
+    let key = resolver.path("listen.key", key);
     let client_ca = match &raw.client_ca {
         Some(ca) => resolver.path("listen.client_ca", ca).map(Some),
         None => Some(None),
@@ -92,7 +93,7 @@ pub(super) fn read_token(
     let Some(text) = file else { return Some(None) };
     match BearerToken::read(&resolver.path(field, text)?) {
         Ok(token) => Some(Some(token)),
-        Err(wrong) => resolver.refuse(field, text, wrong),
+        Err(wrong) => resolver.reject(field, text, wrong),
     }
 }
 
@@ -109,7 +110,7 @@ pub(super) fn read_proxy_network(
         Ok(network) => Some(network),
         Err(error) => {
             let message = format_args!("{text:?} is {error}");
-            resolver.refuse("identity.trusted_proxies", written, message)
+            resolver.reject("identity.trusted_proxies", written, message)
         }
     }
 }

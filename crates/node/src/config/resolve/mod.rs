@@ -23,7 +23,7 @@ mod webhook;
 const HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
 const CONNECTIONS: usize = 10_000;
-const CONNECTIONS_MAX: usize = 1_000_000;
+const MAX_CONNECTIONS: usize = 1_000_000;
 
 /// Checks a configuration as a whole. Paths in it are relative to `directory`.
 pub(super) fn config(
@@ -51,19 +51,19 @@ fn node(resolver: &mut Resolver<'_>, raw: &raw::ConfigFile) -> Option<NodeConfig
         return webhook::read_webhook(resolver, table, limiter.as_ref().map(|own| &own.store))
             .map(Some);
         #[cfg(not(feature = "webhooks"))]
-        resolver.refuse("webhook", table, needs_feature("webhooks"))
+        resolver.reject("webhook", table, needs_feature("webhooks"))
     });
     let notify = raw.notify.as_ref().map_or(Some(None), |table| {
         #[cfg(feature = "webhooks")]
         return webhook::read_notify(resolver, table.get_ref()).map(Some);
         #[cfg(not(feature = "webhooks"))]
-        resolver.refuse("notify", table, needs_feature("webhooks"))
+        resolver.reject("notify", table, needs_feature("webhooks"))
     });
     if let Some(grpc) = raw.listen.grpc.as_ref().filter(|_| !cfg!(feature = "envoy")) {
-        resolver.refuse::<()>("listen.grpc", grpc, needs_feature("envoy"));
+        resolver.reject::<()>("listen.grpc", grpc, needs_feature("envoy"));
     }
     if !cfg!(feature = "envoy") && envoy != EnvoyConfig::default() {
-        resolver.refuse::<()>("envoy", &Spanned::new(0..0, ()), needs_feature("envoy"));
+        resolver.reject::<()>("envoy", &Spanned::new(0..0, ()), needs_feature("envoy"));
     }
     Some(NodeConfig {
         limiter: limiter?,
@@ -88,14 +88,15 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
     let grpc = listen::read_grpc_address(resolver, raw, http.as_ref(), admin);
     let age = raw.grpc_connection_age.as_ref();
     let age = resolver.span("listen.grpc_connection_age", age, listen::AGE, listen::AGE_RANGE);
-    let connections_max = read_connections_max(resolver, raw);
+    let max_connections = read_max_connections(resolver, raw);
     let drain = raw.drain.as_ref();
     let drain = resolver.span("listen.drain", drain, listen::DRAIN, listen::DRAIN_RANGE);
     let tls = listen::read_listen_tls(resolver, raw);
     let token = listen::read_token(resolver, "listen.token_file", raw.token_file.as_ref());
     let admin_token =
         listen::read_token(resolver, "listen.admin_token_file", raw.admin_token_file.as_ref());
-    let (http, admin) = (http?, admin?);
+    let http = http?;
+    let admin = admin?;
     // The defaults differ, so the file has one of the two if they collide.
     if let (true, Some(text)) =
         (listen::collide(&http, admin), raw.admin.as_ref().or(raw.http.as_ref()))
@@ -103,14 +104,14 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
         let message = format_args!(
             "{admin} overlaps with listen.http, which is {http}: give them different ports"
         );
-        return resolver.refuse("listen.admin", text, message);
+        return resolver.reject("listen.admin", text, message);
     }
     Some(ListenConfig {
         http,
         grpc: grpc?,
         grpc_connection_age: age?,
         admin,
-        connections_max: connections_max?,
+        max_connections: max_connections?,
         health: raw.health.unwrap_or(false),
         drain: drain?,
         tls: tls?,
@@ -119,11 +120,11 @@ fn read_listen(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<Li
     })
 }
 
-fn read_connections_max(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<usize> {
-    let Some(written) = &raw.connections_max else { return Some(CONNECTIONS) };
+fn read_max_connections(resolver: &mut Resolver<'_>, raw: &raw::ListenTable) -> Option<usize> {
+    let Some(written) = &raw.max_connections else { return Some(CONNECTIONS) };
     let max = usize::try_from(*written.get_ref()).ok();
-    max.filter(|max| (1..=CONNECTIONS_MAX).contains(max)).or_else(|| {
-        let message = format_args!("{} is not 1 to {CONNECTIONS_MAX}", written.get_ref());
-        resolver.refuse("listen.connections_max", written, message)
+    max.filter(|max| (1..=MAX_CONNECTIONS).contains(max)).or_else(|| {
+        let message = format_args!("{} is not 1 to {MAX_CONNECTIONS}", written.get_ref());
+        resolver.reject("listen.max_connections", written, message)
     })
 }

@@ -27,7 +27,7 @@ pub(super) fn read_policies(
 ) -> Option<PolicyConfig> {
     let table = match written.get_ref() {
         PoliciesSetting::File(path) if path.contains("://") || path.starts_with("dir:") => {
-            return resolver.refuse(
+            return resolver.reject(
                 "policies",
                 written,
                 "is the path of a file: write source = \"…\" under [policies]",
@@ -83,11 +83,11 @@ fn read_source(resolver: &mut Resolver<'_>, table: &PoliciesTable) -> Option<Sou
         _ => (false, false),
     };
     if let Some(base) = table.base.as_ref().filter(|_| !has_base) {
-        return resolver.refuse("policies.base", base, "is for PostgreSQL: leave it out");
+        return resolver.reject("policies.base", base, "is for PostgreSQL: leave it out");
     }
     if !has_tls && (table.ca.is_some() || table.cert.is_some()) {
         let message = "has no TLS, but there are certificates: write etcds://, or sslmode=require";
-        return resolver.refuse("policies.source", &table.source, message);
+        return resolver.reject("policies.source", &table.source, message);
     }
     Some(source)
 }
@@ -125,8 +125,13 @@ fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<Canar
         })
     };
     let share = percent("policies.canary.share", &table.share);
-    let increase = percent("policies.canary.max_refused_increase", &table.max_refused_increase);
-    let watch = resolver.span("policies.canary.watch", table.watch.as_ref(), WATCH, WATCH_RANGE);
+    let increase = percent("policies.canary.max_denied_increase", &table.max_denied_increase);
+    let step_duration = resolver.span(
+        "policies.canary.step_duration",
+        table.step_duration.as_ref(),
+        WATCH,
+        WATCH_RANGE,
+    );
     let choices = [("automatic", false), ("manual", true)];
     let is_manual = table
         .start
@@ -134,8 +139,8 @@ fn read_canary(resolver: &mut Resolver<'_>, table: &CanaryTable) -> Option<Canar
         .map_or(Some(false), |text| resolver.word("policies.canary.start", text, &choices));
     Some(CanaryConfig {
         share: share?,
-        watch: watch?,
-        max_refused_increase: increase?,
+        step_duration: step_duration?,
+        max_denied_increase: increase?,
         is_manual: is_manual?,
     })
 }

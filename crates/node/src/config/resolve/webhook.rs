@@ -4,14 +4,14 @@ use axum::http::Uri;
 use tidegate_core::time::Micros;
 use tidegate_limiter::config::{Resolver, StoreBackend, raw::SpannedText};
 use tidegate_webhook::{
-    NotifyConfig, SenderConfig, SignatureScheme, WEBHOOK_BYTES_MAX, WebhookConfig,
+    MAX_WEBHOOK_BYTES, NotifyConfig, SenderConfig, SignatureScheme, WebhookConfig,
 };
 use toml::Spanned;
 
 use crate::config::raw::{NotifyTable, SenderTable, WebhookTable};
 
-const SENDERS_MAX: usize = 100;
-const NAME_BYTES_MAX: usize = 64;
+const MAX_SENDERS: usize = 100;
+const MAX_NAME_BYTES: usize = 64;
 const SECOND: Micros = Micros::from_secs(1);
 const DAY: Micros = Micros::from_secs(86_400);
 
@@ -25,55 +25,60 @@ pub(super) fn read_webhook(
         .is_some_and(|store| !matches!(store, StoreBackend::Redis(redis) if !redis.url.is_spread()))
     {
         let message = "needs a Redis for its queues, standalone or with sentinels, not a Redis Cluster or redis-proxy://: set store.kind and store.url";
-        resolver.refuse::<()>("webhook", table, message);
+        resolver.reject::<()>("webhook", table, message);
     }
-    if !(1..=SENDERS_MAX).contains(&raw.sender.len()) {
-        resolver.refuse::<()>(
+    if !(1..=MAX_SENDERS).contains(&raw.sender.len()) {
+        resolver.reject::<()>(
             "webhook",
             table,
-            format_args!("needs 1 to {SENDERS_MAX} tables [webhook.sender.NAME]"),
+            format_args!("needs 1 to {MAX_SENDERS} tables [webhook.sender.NAME]"),
         );
     }
     let senders: Vec<_> =
         raw.sender.iter().map(|(name, sender)| read_sender(resolver, name, sender)).collect();
     let listen = resolver.address("webhook.listen", &raw.listen);
-    let written = raw.body_bytes_max.as_ref();
-    let body_bytes_max =
-        resolver.number("webhook.body_bytes_max", written, 1 << 20, 1_024..=WEBHOOK_BYTES_MAX);
-    let queue_max =
-        resolver.number("webhook.queue_max", raw.queue_max.as_ref(), 100_000, 1..=100_000_000);
+    let written = raw.max_body_bytes.as_ref();
+    let max_body_bytes =
+        resolver.number("webhook.max_body_bytes", written, 1 << 20, 1_024..=MAX_WEBHOOK_BYTES);
+    let max_queue_length = resolver.number(
+        "webhook.max_queue_length",
+        raw.max_queue_length.as_ref(),
+        100_000,
+        1..=100_000_000,
+    );
     // The largest delivery must fit, with its headers.
-    let least = 2 * body_bytes_max.unwrap_or(0) as u64;
-    let written = raw.queue_bytes_max.as_ref();
-    let queue_bytes_max =
-        resolver.number("webhook.queue_bytes_max", written, 256 << 20, least..=1 << 40);
-    let attempts_max =
-        resolver.number("webhook.attempts_max", raw.attempts_max.as_ref(), 8, 1..=1_000);
-    let choices = [("refuse", false), ("drop-oldest", true)];
+    let min = 2 * max_body_bytes.unwrap_or(0) as u64;
+    let written = raw.max_queue_bytes.as_ref();
+    let max_queue_bytes =
+        resolver.number("webhook.max_queue_bytes", written, 256 << 20, min..=1 << 40);
+    let max_attempts =
+        resolver.number("webhook.max_attempts", raw.max_attempts.as_ref(), 8, 1..=1_000);
+    let choices = [("reject", false), ("drop-oldest", true)];
     let drops_oldest = raw
         .when_full
         .as_ref()
         .map_or(Some(false), |text| resolver.word("webhook.when_full", text, &choices));
 
-    let (long, short) = (SECOND..=DAY.times(90), Micros::from_millis(10)..=SECOND.times(3_600));
-    let age_max = resolver.span("webhook.age_max", raw.age_max.as_ref(), DAY.times(3), long);
+    let long = SECOND..=DAY.times(90);
+    let short = Micros::from_millis(10)..=SECOND.times(3_600);
+    let max_age = resolver.span("webhook.max_age", raw.max_age.as_ref(), DAY.times(3), long);
     let timeout =
         resolver.span("webhook.timeout", raw.timeout.as_ref(), SECOND.times(10), short.clone());
     let backoff = resolver.span("webhook.backoff", raw.backoff.as_ref(), SECOND, short.clone());
-    let backoff_max =
-        resolver.span("webhook.backoff_max", raw.backoff_max.as_ref(), SECOND.times(60), short);
+    let max_backoff =
+        resolver.span("webhook.max_backoff", raw.max_backoff.as_ref(), SECOND.times(60), short);
     Some(WebhookConfig {
         listen: listen?,
         senders: senders.into_iter().collect::<Option<_>>()?,
-        body_bytes_max: body_bytes_max?,
-        queue_max: queue_max?,
-        queue_bytes_max: queue_bytes_max?,
+        max_body_bytes: max_body_bytes?,
+        max_queue_length: max_queue_length?,
+        max_queue_bytes: max_queue_bytes?,
         drops_oldest: drops_oldest?,
-        age_max: age_max?,
+        max_age: max_age?,
         timeout: timeout?,
-        attempts_max: attempts_max?,
+        max_attempts: max_attempts?,
         backoff: backoff?,
-        backoff_max: backoff_max?,
+        max_backoff: max_backoff?,
     })
 }
 
@@ -98,12 +103,13 @@ fn read_sender(
     name: &str,
     table: &Spanned<SenderTable>,
 ) -> Option<SenderConfig> {
-    let (raw, location) = (table.get_ref(), format!("webhook.sender.{name}"));
+    let raw = table.get_ref();
+    let location = format!("webhook.sender.{name}");
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
+    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
         let message =
-            format_args!("a name has 1 to {NAME_BYTES_MAX} letters, digits, \"-\" or \"_\"");
-        return resolver.refuse("webhook.sender", table, message);
+            format_args!("a name has 1 to {MAX_NAME_BYTES} letters, digits, \"-\" or \"_\"");
+        return resolver.reject("webhook.sender", table, message);
     }
     let schemes = [
         ("standard", SignatureScheme::Standard),
@@ -144,7 +150,7 @@ mod tests {
             ),
             ("http://127", "127", "webhook.sender.github.deliver_to"),
             ("sender.github", "sender.\"a/b\"", "a name has"),
-            ("[webhook]", "[webhook]\nqueue_bytes_max = 9", "webhook.queue_bytes_max"),
+            ("[webhook]", "[webhook]\nmax_queue_bytes = 9", "webhook.max_queue_bytes"),
         ] {
             let error = read(&EXAMPLE.replace(right, wrong)).unwrap_err();
             assert!(error.contains(expected), "{error}");

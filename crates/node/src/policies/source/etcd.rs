@@ -16,10 +16,10 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use super::{PolicySource, READ_MAX, SourceError};
+use super::{MAX_READ, PolicySource, SourceError};
 use crate::{
     config::EtcdAddress,
-    policies::{PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX},
+    policies::{PolicyDocument, PolicyTexts, texts::MAX_SOURCE_BYTES},
 };
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
@@ -62,7 +62,7 @@ impl EtcdSource {
         let EtcdAddress { servers, tls, login, .. } = &self.address;
         let server = servers[self.failures % servers.len()].clone();
         let client =
-            grpc_client::lazy(server, tls.clone()).max_decoding_message_size(SOURCE_BYTES_MAX);
+            grpc_client::lazy(server, tls.clone()).max_decoding_message_size(MAX_SOURCE_BYTES);
         let mut session = EtcdSession { client, token: None };
         if let Some(login) = login {
             let request =
@@ -78,10 +78,10 @@ impl EtcdSource {
     /// Tries each server once. Each has a share of the time, so that one that hangs leaves time for the others.
     async fn read_any_server(&mut self) -> Result<RangeResponse, SourceError> {
         let servers = self.address.servers.len();
-        let time_max = READ_MAX / servers as u32 * 9 / 10;
+        let max_time = MAX_READ / servers as u32 * 9 / 10;
         let mut reasons = Vec::new();
         for _ in 0..servers {
-            match time::timeout(time_max, self.read_server()).await {
+            match time::timeout(max_time, self.read_server()).await {
                 Ok(Ok(found)) => return Ok(found),
                 // Tonic reports an oversized response as OUT_OF_RANGE.
                 Ok(Err(status))
@@ -90,7 +90,7 @@ impl EtcdSource {
                     return Err(SourceError::Wrong(sanitize(status.message())));
                 }
                 Ok(Err(status)) => reasons.push(grpc_client::describe(&status)),
-                Err(_) => reasons.push(format!("it did not answer within {time_max:?}")),
+                Err(_) => reasons.push(format!("it did not answer within {max_time:?}")),
             }
             self.failures += 1;
         }

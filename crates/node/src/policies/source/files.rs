@@ -10,10 +10,10 @@ use tidegate_system::file_watch::FileWatch;
 use tokio::task;
 
 use super::{PolicySource, SourceError};
-use crate::policies::{LoadError, PolicyDocument, PolicyTexts, texts::SOURCE_BYTES_MAX};
+use crate::policies::{LoadError, PolicyDocument, PolicyTexts, texts::MAX_SOURCE_BYTES};
 
 /// The most files of a folder.
-const FILES_MAX: usize = 1_000;
+const MAX_FILES: usize = 1_000;
 
 pub(super) struct FileSource {
     path: PathBuf,
@@ -26,17 +26,18 @@ impl FileSource {
         Self { path: path.into(), read: read_file, watch: FileWatch::new(&[path]) }
     }
 
-    pub(super) fn folder(path: &Path) -> Self {
-        let folder = path.to_owned();
-        let watch = FileWatch::of_list(move || policy_files(&folder).ok());
-        Self { path: path.into(), read: read_folder, watch }
+    pub(super) fn dir(path: &Path) -> Self {
+        let dir = path.to_owned();
+        let watch = FileWatch::of_list(move || policy_files(&dir).ok());
+        Self { path: path.into(), read: read_directory, watch }
     }
 }
 
 #[async_trait]
 impl PolicySource for FileSource {
     async fn read(&mut self) -> Result<PolicyTexts, SourceError> {
-        let (read, path) = (self.read, self.path.clone());
+        let read = self.read;
+        let path = self.path.clone();
         let texts = task::spawn_blocking(move || read(&path)).await;
         let texts = texts.map_err(|panic| SourceError::Wrong(panic.to_string()))?;
         texts.map_err(|error| SourceError::Wrong(error.to_string()))
@@ -49,20 +50,21 @@ impl PolicySource for FileSource {
 
 /// Reads a policy file, or all policy files of a folder. The error names what cannot be read.
 pub fn read_path(path: &Path) -> Result<PolicyTexts, LoadError> {
-    if path.is_dir() { read_folder(path) } else { read_file(path) }
+    if path.is_dir() { read_directory(path) } else { read_file(path) }
 }
 
 pub(crate) fn read_file(path: &Path) -> Result<PolicyTexts, LoadError> {
     Ok(vec![document(path)?].into())
 }
 
-pub(crate) fn read_folder(folder: &Path) -> Result<PolicyTexts, LoadError> {
-    let (mut documents, mut bytes) = (Vec::new(), 0);
-    for path in policy_files(folder).map_err(|error| LoadError::Read(folder.into(), error))? {
+pub(crate) fn read_directory(dir: &Path) -> Result<PolicyTexts, LoadError> {
+    let mut documents = Vec::new();
+    let mut bytes = 0;
+    for path in policy_files(dir).map_err(|error| LoadError::Read(dir.into(), error))? {
         let document = document(&path)?;
         bytes += document.text.len();
-        if bytes > SOURCE_BYTES_MAX {
-            return Err(LoadError::TooLarge(folder.into()));
+        if bytes > MAX_SOURCE_BYTES {
+            return Err(LoadError::TooLarge(dir.into()));
         }
         documents.push(document);
     }
@@ -75,16 +77,16 @@ fn document(path: &Path) -> Result<PolicyDocument, LoadError> {
 }
 
 /// The files `*.toml` of a folder, sorted by name. Names with a leading dot belong to editors and to Kubernetes.
-fn policy_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+fn policy_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
         let bytes = name.as_encoded_bytes();
         if bytes.ends_with(b".toml") && !bytes.starts_with(b".") {
-            files.push(folder.join(name));
+            files.push(dir.join(name));
         }
-        if files.len() > FILES_MAX {
-            return Err(io::Error::other(format!("it has more than {FILES_MAX} files")));
+        if files.len() > MAX_FILES {
+            return Err(io::Error::other(format!("it has more than {MAX_FILES} files")));
         }
     }
     files.sort();

@@ -9,7 +9,7 @@ use super::PolicyTexts;
 use crate::config::SourceAddress;
 
 pub use files::read_path;
-pub(crate) use files::{read_file, read_folder};
+pub(crate) use files::{read_directory, read_file};
 
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -18,7 +18,7 @@ mod files;
 mod postgres;
 
 /// How long a source may take to answer.
-const READ_MAX: Duration = Duration::from_secs(10);
+const MAX_READ: Duration = Duration::from_secs(10);
 
 /// Why a source has returned no texts.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -43,8 +43,8 @@ pub(crate) trait PolicySource: Send + Sync {
     fn start_over(&mut self) {}
 
     /// How long a read may take.
-    fn read_max(&self) -> Duration {
-        READ_MAX
+    fn max_read_time(&self) -> Duration {
+        MAX_READ
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) trait PolicySource: Send + Sync {
 pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
     match address {
         SourceAddress::File(path) => Box::new(files::FileSource::file(path)),
-        SourceAddress::Folder(path) => Box::new(files::FileSource::folder(path)),
+        SourceAddress::Folder(path) => Box::new(files::FileSource::dir(path)),
         #[cfg(feature = "etcd")]
         SourceAddress::Etcd(address) => Box::new(etcd::EtcdSource::new((**address).clone())),
         #[cfg(not(feature = "etcd"))]
@@ -64,17 +64,17 @@ pub(crate) fn open(address: &SourceAddress) -> Box<dyn PolicySource> {
     }
 }
 
-/// Reads a source, and gives up after its [`read_max`](PolicySource::read_max).
+/// Reads a source, and gives up after its [`max_read_time`](PolicySource::max_read_time).
 pub(crate) async fn read_in_time(
     source: &mut dyn PolicySource,
 ) -> Result<PolicyTexts, SourceError> {
-    within(source.read_max(), source.read()).await
+    within(source.max_read_time(), source.read()).await
 }
 
 async fn within<T>(
-    time_max: Duration,
-    answer: impl Future<Output = Result<T, SourceError>>,
+    max_time: Duration,
+    response: impl Future<Output = Result<T, SourceError>>,
 ) -> Result<T, SourceError> {
-    let late = || SourceError::Unreachable(format!("it did not answer within {time_max:?}"));
-    time::timeout(time_max, answer).await.unwrap_or_else(|_| Err(late()))
+    let late = || SourceError::Unreachable(format!("it did not answer within {max_time:?}"));
+    time::timeout(max_time, response).await.unwrap_or_else(|_| Err(late()))
 }

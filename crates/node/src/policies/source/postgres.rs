@@ -1,4 +1,4 @@
-//! PostgreSQL as a source: a table has the tiers and quantities of clients, and files have the policies.
+//! PostgreSQL as a source: a table has the tiers and quotas of clients, and files have the policies.
 //!
 //! `config/rate_limits.sql` creates the table, and a second one with the transaction that has last changed each client.
 //! A node reads all rows once for each connection. Then it polls for the transactions that its last snapshot did not
@@ -14,29 +14,29 @@ use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{PolicySource, READ_MAX, SourceError, files::FileSource, within};
+use super::{MAX_READ, PolicySource, SourceError, files::FileSource, within};
 use crate::{
     config::PostgresAddress,
     policies::{ClientTable, PolicyTexts},
 };
 
 /// The most rows of a table.
-const ROWS_MAX: usize = 2_000_000;
+const MAX_ROWS: usize = 2_000_000;
 /// The rows of one query, when all are read.
 const PAGE_ROWS: usize = 10_000;
 /// After more changes at once, all rows are read.
-const CHANGES_MAX: usize = 50_000;
+const MAX_CHANGES: usize = 50_000;
 /// How often a node looks for changes.
-const POLL_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long all queries of one read may take together.
-const WHOLE_READ_MAX: Duration = Duration::from_secs(300);
+const MAX_WHOLE_READ: Duration = Duration::from_secs(300);
 /// A query that waits for a lock would outlive its connection. Stale statistics must not cause a scan of all rows.
 const SETTINGS: &str =
     "SET LOCAL statement_timeout = '9s'; SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 /// The columns after `policy` and `client`. Only a row that exists has the first: its end, in seconds since 1970.
 /// No row may make the query fail, which would hold back all others. `to_char` fails for a date in the far future.
 const COLUMNS: &str = "floor(least(greatest(extract(epoch FROM coalesce(until, 'infinity')), 0), 4294967295))::bigint, \
-    left(tier, 256), left(quantities::text, 8192), \
+    left(tier, 256), left(quotas::text, 8192), \
     CASE WHEN anchor BETWEEN '0001-01-01' AND '9999-12-31' THEN to_char(anchor, 'MM-DD') END";
 
 pub(super) struct PostgresSource {
@@ -60,7 +60,7 @@ struct UnseenChanges(String);
 impl PostgresSource {
     pub(super) fn new(address: PostgresAddress) -> Self {
         let base = &address.base;
-        let base = if base.is_dir() { FileSource::folder(base) } else { FileSource::file(base) };
+        let base = if base.is_dir() { FileSource::dir(base) } else { FileSource::file(base) };
         Self { address, base, session: None, rows: Arc::default() }
     }
 
@@ -85,7 +85,7 @@ impl PostgresSource {
             Some((session, unseen)) if !session.client.is_closed() => {
                 (session, Some((Arc::clone(&self.rows), unseen)))
             }
-            _ => (within(READ_MAX, self.connect()).await?, None),
+            _ => (within(MAX_READ, self.connect()).await?, None),
         };
         loop {
             // Each snapshot precedes its query, so a change between both is read twice, and none is missed.
@@ -112,10 +112,10 @@ impl PostgresSource {
 impl PostgresSession {
     async fn query(&self, query: &str) -> Result<Vec<SimpleQueryRow>, SourceError> {
         let query = format!("{SETTINGS}; {query}");
-        let answer =
+        let response =
             async { self.client.simple_query(&query).await.map_err(|error| unreachable(&error)) };
         let rows =
-            within(READ_MAX, answer).await?.into_iter().filter_map(|message| match message {
+            within(MAX_READ, response).await?.into_iter().filter_map(|message| match message {
                 SimpleQueryMessage::Row(row) => Some(row),
                 _ => None,
             });
@@ -140,7 +140,8 @@ impl PostgresSession {
 
     /// Reads the table page by page. It may change meanwhile.
     async fn all_rows(&self) -> Result<Arc<RowTable>, SourceError> {
-        let (mut rows, mut after) = (Arc::default(), String::new());
+        let mut rows = Arc::default();
+        let mut after = String::new();
         loop {
             let query = format!(
                 "SELECT policy, client, {COLUMNS} FROM {} {after} ORDER BY 1, 2 LIMIT {PAGE_ROWS}",
@@ -160,14 +161,14 @@ impl PostgresSession {
         unseen: &UnseenChanges,
     ) -> Result<Option<Vec<SimpleQueryRow>>, SourceError> {
         let query = format!(
-            "SELECT * FROM (SELECT policy, client {} LIMIT {CHANGES_MAX}) AS changed LEFT JOIN LATERAL \
+            "SELECT * FROM (SELECT policy, client {} LIMIT {MAX_CHANGES}) AS changed LEFT JOIN LATERAL \
              (SELECT {COLUMNS} FROM {} WHERE (policy, client) = (changed.policy, changed.client) LIMIT 1) AS found ON true",
             unseen.0, self.table
         );
         let changes = self.query(&query).await?;
         let is_truncated =
             changes.iter().any(|row| row.get(0) == Some("") && row.get(1) == Some(""));
-        Ok((changes.len() < CHANGES_MAX && !is_truncated).then_some(changes))
+        Ok((changes.len() < MAX_CHANGES && !is_truncated).then_some(changes))
     }
 
     async fn apply(
@@ -183,9 +184,9 @@ impl PostgresSession {
             rows
         });
         let rows = applied.await.map_err(|panic| SourceError::Wrong(panic.to_string()))?;
-        if rows.len() > ROWS_MAX {
+        if rows.len() > MAX_ROWS {
             return Err(SourceError::Wrong(format!(
-                "table {} has more than {ROWS_MAX} rows: send the attribute `tier` with checks instead",
+                "table {} has more than {MAX_ROWS} rows: send the attribute `tier` with checks instead",
                 self.table
             )));
         }
@@ -208,7 +209,7 @@ impl PolicySource for PostgresSource {
             // With `LIMIT 1` and no statistics, as after a bulk load, PostgreSQL would read the whole index each time.
             let query = format!("SELECT 1 {} HAVING count(*) > 0", unseen.0);
             loop {
-                time::sleep(POLL_EVERY).await;
+                time::sleep(POLL_INTERVAL).await;
                 // The next read reports a failure.
                 if !session.query(&query).await.is_ok_and(|rows| rows.is_empty()) {
                     return;
@@ -225,8 +226,8 @@ impl PolicySource for PostgresSource {
         self.session = None;
     }
 
-    fn read_max(&self) -> Duration {
-        WHOLE_READ_MAX
+    fn max_read_time(&self) -> Duration {
+        MAX_WHOLE_READ
     }
 }
 
@@ -237,7 +238,7 @@ fn client_row(row: &SimpleQueryRow) -> Option<ClientRow<'_>> {
         let (month, day) = text.split_once('-')?;
         month.parse().ok().zip(day.parse().ok())
     });
-    Some(ClientRow { tier: row.get(3), quantities: row.get(4), until, anchor })
+    Some(ClientRow { tier: row.get(3), quotas: row.get(4), until, anchor })
 }
 
 /// A text in SQL. A customer may have chosen it.
@@ -247,6 +248,7 @@ fn literal(text: &str) -> String {
 
 /// An error with its cause, which has the server's message.
 fn unreachable(error: &tokio_postgres::Error) -> SourceError {
-    let why = error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
-    SourceError::Unreachable(sanitize(&why))
+    let reason =
+        error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
+    SourceError::Unreachable(sanitize(&reason))
 }

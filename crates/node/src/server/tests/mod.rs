@@ -41,7 +41,8 @@ pub(super) fn config(
     more: &str,
 ) -> NodeConfig {
     let id = NodeId::new(region, &format!("{region}-0")).unwrap();
-    let (ca, files) = (home.join("ca"), home.join(id.node.as_str()));
+    let ca = home.join("ca");
+    let files = home.join(id.node.as_str());
     if !ca.exists() {
         certs::make_ca(&ca, None).unwrap();
         fs::write(home.join("secret"), "00112233445566778899aabbccddeeff").unwrap();
@@ -68,7 +69,7 @@ name = "all"
 key = ["api_key"]
 [[policy.limit]]
 name = "quota"
-quantity = 1000
+quota = 1000
 window = "400d"
 scope = "global"
 "#;
@@ -84,8 +85,8 @@ async fn a_reserved_address_refuses_connections_and_belongs_to_one_process() {
 
     let _listener = first.listen().unwrap();
     assert!(TcpStream::connect(address).await.is_ok());
-    for refused in [second.listen().err(), ReservedAddress::new(field, address).err()] {
-        assert!(matches!(refused, Some(ServerError::Listen { .. })), "{refused:?}");
+    for rejected in [second.listen().err(), ReservedAddress::new(field, address).err()] {
+        assert!(matches!(rejected, Some(ServerError::Listen { .. })), "{rejected:?}");
     }
 }
 
@@ -101,7 +102,8 @@ async fn certificates_that_cannot_be_read_at_once_hold_nothing_up() {
         .unwrap();
     let status = Arc::clone(&server.status);
     // A pipe is a file whose reader waits for its writer.
-    let (certificate, good) = (home.path().join("eu-0/node.pem"), home.path().join("good"));
+    let certificate = home.path().join("eu-0/node.pem");
+    let good = home.path().join("good");
     fs::rename(&certificate, &good).unwrap();
     mknodat(CWD, &certificate, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
     let (asks, mut asked) = mpsc::channel::<()>(1);

@@ -60,17 +60,19 @@ async fn a_node_that_is_stopped_while_its_transport_breaks_ends_with_an_error_to
 #[tokio::test]
 async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_counts() {
     let home = tempfile::tempdir().unwrap();
-    let store = "[store]\nkind = \"memory\"\nsnapshot = \"counts\"\nsnapshot_every = \"1h\"\n";
+    let store = "[store]\nkind = \"memory\"\nsnapshot = \"counts\"\nsnapshot_interval = \"1h\"\n";
     let config = config(home.path(), "eu", None, store);
     let server = start(config.clone()).await;
-    let (status, http) = (Arc::clone(&server.status), server.http_address().unwrap());
+    let status = Arc::clone(&server.status);
+    let http = server.http_address().unwrap();
     let running = tokio::spawn(server.run(pending(), pending::<bool>));
     let written = || status.render_metrics().contains("snapshots_total{result=\"written\"} 1\n");
     until("the first snapshot, which is empty", written).await;
     until("readiness", || status.ready().ready).await;
 
     // A check whose caller has not sent all of it.
-    let (body, mut answer) = (br#"{"attributes":{"api_key":"k"}}"#, Vec::new());
+    let body = br#"{"attributes":{"api_key":"k"}}"#;
+    let mut response = Vec::new();
     let mut caller = TcpStream::connect(http).await.unwrap();
     let head = format!(
         "POST /v1/check HTTP/1.1\r\nhost: eu\r\ncontent-type: application/json\r\n\
@@ -86,8 +88,8 @@ async fn a_node_whose_transport_breaks_answers_what_it_was_asked_and_keeps_its_c
     transport.close().await;
     until("the node drains", || status.gate.is_draining()).await;
     caller.write_all(body).await.unwrap();
-    caller.read_to_end(&mut answer).await.unwrap();
-    assert!(answer.starts_with(b"HTTP/1.1 200 "), "{}", answer.escape_ascii());
+    caller.read_to_end(&mut response).await.unwrap();
+    assert!(response.starts_with(b"HTTP/1.1 200 "), "{}", response.escape_ascii());
 
     let ended = time::timeout(TIMEOUT, running).await.expect("it ends in time").unwrap();
     let Err(error @ ServerError::Limiter(_)) = ended else { panic!("{ended:?}") };
@@ -105,7 +107,8 @@ async fn a_copy_of_a_running_node_is_refused_and_reports_it() {
     let eu_config = config(home.path(), "eu", None, "");
     let us_config = || config(home.path(), "us", Some(&eu_config), "");
     let (us, eu) = (start(us_config()).await, start(eu_config.clone()).await);
-    let (us_status, eu_status) = (Arc::clone(&us.status), Arc::clone(&eu.status));
+    let us_status = Arc::clone(&us.status);
+    let eu_status = Arc::clone(&eu.status);
     let eu_running = tokio::spawn(eu.run(pending(), pending::<bool>));
     let us_running = tokio::spawn(us.run(pending(), pending::<bool>));
     let connected =
@@ -120,8 +123,8 @@ async fn a_copy_of_a_running_node_is_refused_and_reports_it() {
         reasons.iter().any(|r| r.contains("another process runs as us/us-0"))
     };
     until("the copy says why it is alone", || reported(copy_status.ready().reasons)).await;
-    let refused = r#"tidegate_peer_refused_total{reason="duplicate_name"} 0"#;
-    assert!(!eu_status.render_metrics().contains(refused));
+    let rejected = r#"tidegate_peer_rejected_total{reason="duplicate_name"} 0"#;
+    assert!(!eu_status.render_metrics().contains(rejected));
     assert!(connected(), "{:?}", us_status.ready());
     assert!(!reported(us_status.ready().reasons));
     for running in [eu_running, us_running, copy_running] {
@@ -134,9 +137,10 @@ async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
     let home = tempfile::tempdir().unwrap();
     // The change waits for the next gossip period when the node stops.
     let us_config = config(home.path(), "us", None, "");
-    let eu = start(config(home.path(), "eu", Some(&us_config), "gossip = \"1s\"\n")).await;
+    let eu = start(config(home.path(), "eu", Some(&us_config), "gossip_interval = \"1s\"\n")).await;
     let us = start(us_config).await;
-    let (eu_status, us_status) = (Arc::clone(&eu.status), Arc::clone(&us.status));
+    let eu_status = Arc::clone(&eu.status);
+    let us_status = Arc::clone(&us.status);
     let (stop, stopped) = oneshot::channel::<()>();
     let eu_running = tokio::spawn(eu.run(async { stopped.await.unwrap() }, pending::<bool>));
     let us_running = tokio::spawn(us.run(pending(), pending::<bool>));
@@ -146,7 +150,7 @@ async fn a_node_that_stops_hands_its_last_change_to_the_other_region() {
             .limiter()
             .engine()
             .status(eu_status.control.limiter().clock().now())
-            .needs_sweep;
+            .needs_anti_entropy;
         eu_status.gate.is_ready()
             && us_status.gate.is_ready()
             && !eu_status.ready().peers.is_empty()

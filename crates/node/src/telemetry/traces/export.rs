@@ -33,7 +33,7 @@ pub(super) fn queue(
     metrics: &Metrics,
     clock: SystemClock,
 ) -> CountingQueue {
-    let TraceSettings { url, connector, timeout, queue_max, .. } = settings;
+    let TraceSettings { url, connector, timeout, max_queue_length, .. } = settings;
     let collector = Arc::new(Collector {
         client: HyperClient::new(connector, timeout, None),
         runtime: Handle::current(),
@@ -45,7 +45,7 @@ pub(super) fn queue(
         .with_endpoint(url.to_string())
         .with_timeout(timeout)
         .build();
-    let room = Arc::new(Semaphore::new(queue_max));
+    let room = Arc::new(Semaphore::new(max_queue_length));
     let dropped = metrics.spans(SpanResult::Dropped);
     let exporter = CountingExporter {
         sdk: exporter.expect("it has a valid URL and a client"),
@@ -57,7 +57,7 @@ pub(super) fn queue(
         failures: LogThrottle::default(),
     };
     // The SDK reads the other variables for batches itself.
-    let batches = BatchConfigBuilder::default().with_max_queue_size(queue_max).build();
+    let batches = BatchConfigBuilder::default().with_max_queue_size(max_queue_length).build();
     let sdk = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
     CountingQueue { sdk, room, dropped }
 }
@@ -152,18 +152,18 @@ impl HttpClient for Collector {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let client = self.client.clone();
         // The SDK's thread is outside of Tokio, which hyper needs.
-        let answer = self.runtime.spawn(async move { client.send_bytes(request).await }).await?;
-        *self.problem.lock() = match &answer {
-            Ok(answer) => {
+        let response = self.runtime.spawn(async move { client.send_bytes(request).await }).await?;
+        *self.problem.lock() = match &response {
+            Ok(response) => {
                 // Some collectors answer with a text. The status says whether they have taken the spans.
-                let answer = ExportTraceServiceResponse::decode(answer.body().clone());
-                answer.unwrap_or_default().partial_success.unwrap_or_default()
+                let response = ExportTraceServiceResponse::decode(response.body().clone());
+                response.unwrap_or_default().partial_success.unwrap_or_default()
             }
             Err(error) => {
                 let error_message = root_cause(&**error);
                 ExportTracePartialSuccess { rejected_spans: 0, error_message }
             }
         };
-        answer
+        response
     }
 }

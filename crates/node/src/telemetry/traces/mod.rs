@@ -31,9 +31,9 @@ mod settings;
 mod tests;
 
 /// How long a node that stops tries to send the remaining spans.
-const LAST_EXPORT_MAX: Duration = Duration::from_secs(2);
+const MAX_LAST_EXPORT: Duration = Duration::from_secs(2);
 /// The longest `tracestate` that is passed on. W3C asks for at least 512 bytes.
-const STATE_BYTES_MAX: usize = 512;
+const MAX_STATE_BYTES: usize = 512;
 
 /// Continues the traces of callers.
 #[derive(Debug, Clone)]
@@ -99,7 +99,7 @@ impl Tracer {
 
     /// Sends the remaining spans, for a short time.
     pub async fn stop(self) {
-        let stop = move || self.provider.shutdown_with_timeout(LAST_EXPORT_MAX);
+        let stop = move || self.provider.shutdown_with_timeout(MAX_LAST_EXPORT);
         if !matches!(task::spawn_blocking(stop).await, Ok(Ok(()))) {
             warn!("the last spans are lost, since the collector of traces does not answer");
         }
@@ -111,7 +111,7 @@ struct TraceContext<'a>(&'a dyn TraceHeaders);
 
 impl Extractor for TraceContext<'_> {
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.text(name).filter(|value| value.len() <= STATE_BYTES_MAX)
+        self.0.text(name).filter(|value| value.len() <= MAX_STATE_BYTES)
     }
 
     fn keys(&self) -> Vec<&str> {

@@ -8,7 +8,7 @@ use hyper::Uri;
 use tidegate_client::{Certificates, internal::Connector};
 
 /// The most spans that may wait.
-const QUEUE_MAX: usize = 1 << 16;
+const MAX_QUEUE: usize = 1 << 16;
 
 /// What the SDK does not read itself.
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ pub struct TraceSettings {
     /// How long the collector may take to answer.
     pub(super) timeout: Duration,
     /// The most spans that may wait.
-    pub(super) queue_max: usize,
+    pub(super) max_queue_length: usize,
     pub(super) service_name: Option<String>,
     /// Whether the caller decides if a request is sampled.
     pub(super) follows_caller: bool,
@@ -33,10 +33,10 @@ pub struct TraceSettings {
 
 /// Environment variables that a node cannot follow.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}", mistakes.join("\n"))]
+#[error("{}", errors.join("\n"))]
 pub struct BadTraceSettings {
     /// Each begins with the variable's name.
-    pub mistakes: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 impl TraceSettings {
@@ -60,7 +60,8 @@ impl TraceSettings {
     ) -> Result<Option<Self>, BadTraceSettings> {
         let mut values = environment();
         values.entry("OTEL_TRACES_EXPORTER".into()).or_insert("otlp".into());
-        let (ratio, follows_caller) = (Some(ratio), true);
+        let ratio = Some(ratio);
+        let follows_caller = true;
         Ok(Self::read(values)?.map(|settings| Self {
             ratio,
             attributes,
@@ -74,16 +75,17 @@ impl TraceSettings {
         if !variables.traces_are_on() {
             return Ok(None);
         }
-        let unused = variables.check().map_err(|mistakes| BadTraceSettings { mistakes })?;
+        let unused = variables.check().map_err(|errors| BadTraceSettings { errors })?;
         let url = variables.url();
         let connector = variables.connector(&url)?;
         let timeout = variables.of_exporter("TIMEOUT").and_then(|millis| millis.parse().ok());
-        let queue_max = variables.get("OTEL_BSP_MAX_QUEUE_SIZE").and_then(|max| max.parse().ok());
+        let max_queue_length =
+            variables.get("OTEL_BSP_MAX_QUEUE_SIZE").and_then(|max| max.parse().ok());
         Ok(Some(Self {
             url,
             connector,
             timeout: Duration::from_millis(timeout.unwrap_or(10_000)),
-            queue_max: queue_max.unwrap_or(2_048),
+            max_queue_length: max_queue_length.unwrap_or(2_048),
             service_name: variables.get("OTEL_SERVICE_NAME").map(str::to_owned),
             follows_caller: variables
                 .get("OTEL_TRACES_SAMPLER")
@@ -129,17 +131,18 @@ impl OtelVariables {
 
     /// Checks all variables. Returns those that have no effect, or else what is wrong.
     fn check(&self) -> Result<Vec<String>, Vec<String>> {
-        let (mut unused, mut mistakes) = (Vec::new(), Vec::new());
+        let mut unused = Vec::new();
+        let mut errors = Vec::new();
         for (name, value) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
             match self.expected(name, value) {
                 // The value may be secret.
-                Some((false, expected)) => mistakes.push(format!("{name}: expected {expected}")),
+                Some((false, expected)) => errors.push(format!("{name}: expected {expected}")),
                 // `none` turns something off that a node does not have.
                 None if value != "none" => unused.push(name.clone()),
                 _ => {}
             }
         }
-        if mistakes.is_empty() { Ok(unused) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(unused) } else { Err(errors) }
     }
 
     /// Whether the value of a variable is valid, and which values are. `None` if the variable has no effect.
@@ -162,7 +165,7 @@ impl OtelVariables {
             "OTEL_BSP_MAX_QUEUE_SIZE"
             | "OTEL_BSP_MAX_EXPORT_BATCH_SIZE"
             | "OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT" => {
-                (is_number(value, 1..=QUEUE_MAX), "a number from 1 to 65536")
+                (is_number(value, 1..=MAX_QUEUE), "a number from 1 to 65536")
             }
             "OTEL_BSP_SCHEDULE_DELAY" | "TIMEOUT" => {
                 (is_number(value, 1..=600_000), "milliseconds from 1 to 600000")
@@ -194,14 +197,15 @@ impl OtelVariables {
     /// What opens connections to the collector, with the certificates that the variables name.
     fn connector(&self, url: &Uri) -> Result<Connector, BadTraceSettings> {
         let invalid = |name: &str, reason: &str| BadTraceSettings {
-            mistakes: vec![format!("OTEL_EXPORTER_OTLP_{name}: {reason}")],
+            errors: vec![format!("OTEL_EXPORTER_OTLP_{name}: {reason}")],
         };
         let read = |name: &str| {
             let wrong = |error| invalid(name, &format!("cannot be read: {error}"));
             self.of_exporter(name).map(|path| fs::read(path).map_err(wrong)).transpose()
         };
         let ca = read("CERTIFICATE")?;
-        let (certificate, key) = (read("CLIENT_CERTIFICATE")?, read("CLIENT_KEY")?);
+        let certificate = read("CLIENT_CERTIFICATE")?;
+        let key = read("CLIENT_KEY")?;
         if certificate.is_some() != key.is_some() {
             let message = "set both this and OTEL_EXPORTER_OTLP_CLIENT_KEY, or neither";
             return Err(invalid("CLIENT_CERTIFICATE", message));

@@ -41,11 +41,11 @@ struct Export {
 }
 
 /// Starts a collector that gives this answer. Returns its URL, and a channel with the requests that it receives.
-async fn collector(answer: ExportTraceServiceResponse) -> (String, mpsc::Receiver<Export>) {
+async fn collector(response: ExportTraceServiceResponse) -> (String, mpsc::Receiver<Export>) {
     let (received, exports) = mpsc::channel(16);
     let take = async move |headers: HeaderMap, body: Bytes| {
         received.send(Export { headers, body }).await.unwrap();
-        answer.encode_to_vec()
+        response.encode_to_vec()
     };
     let routes = Router::new().route("/v1/traces", axum::routing::post(take));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -79,7 +79,7 @@ name = "each-tenant"
 key = ["tenant", "user"]
 [[policy.limit]]
 name = "quota"
-quantity = 1
+quota = 1
 window = "400d"
 "#;
 
@@ -98,9 +98,9 @@ async fn send(
             request = request.header(*name, *value);
         }
         match client.request(request.body(body.to_owned().into()).unwrap()).await {
-            Ok(answer) => {
-                let status = answer.status();
-                let body = answer.into_body().collect().await.unwrap().to_bytes();
+            Ok(response) => {
+                let status = response.status();
+                let body = response.into_body().collect().await.unwrap().to_bytes();
                 return (status, serde_json::from_slice(&body).unwrap_or_default());
             }
             Err(error) if error.is_connect() => time::sleep(Duration::from_millis(5)).await,
@@ -173,7 +173,7 @@ async fn a_sampled_request_has_spans_in_its_callers_trace_and_no_name_of_a_tenan
         assert_eq!(span.trace_state, "a=1");
         assert!((1..=span.end_time_unix_nano).contains(&span.start_time_unix_nano));
     }
-    let [store, allowed, _, refused, ..] = &spans[..] else { panic!("{spans:?}") };
+    let [store, allowed, _, denied, ..] = &spans[..] else { panic!("{spans:?}") };
     assert_eq!(allowed.parent_span_id, 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
     assert_eq!(store.parent_span_id, allowed.span_id);
     assert_eq!([allowed.kind, store.kind], [SpanKind::Server as i32, SpanKind::Internal as i32]);
@@ -191,7 +191,7 @@ async fn a_sampled_request_has_spans_in_its_callers_trace_and_no_name_of_a_tenan
         assert_eq!(attributes, expected);
         tenant
     };
-    assert_eq!(attributes(allowed, "allowed"), attributes(refused, "refused"));
+    assert_eq!(attributes(allowed, "allowed"), attributes(denied, "denied"));
     assert_eq!(texts(&spans[6].attributes), [("rate_limit.status", "settled")].into());
 }
 
@@ -202,7 +202,8 @@ fn exported_and_dropped(metrics: &Metrics) -> [u64; 2] {
 
 /// A tracer that has made this many spans.
 fn tracer_with(spans: usize, variables: &[(&str, &str)], metrics: &Metrics) -> Tracer {
-    let (node, clock) = (NodeId::new("eu", "eu-0").unwrap(), SystemClock::start());
+    let node = NodeId::new("eu", "eu-0").unwrap();
+    let clock = SystemClock::start();
     let tracer = Tracer::new(settings(variables), &node, metrics, clock);
     for _ in 0..spans {
         let span = tracer.caller(&HeaderMap::new()).and_then(|caller| caller.begin("a span"));
@@ -279,15 +280,15 @@ fn what_a_node_cannot_do_is_an_error_and_other_variables_are_named() {
         ("OTEL_BSP_SCHEDULE_DELAY", "0"),
         ("OTEL_RESOURCE_ATTRIBUTES", "edge"),
     ] {
-        let mistakes = read(&[endpoint, (variable, wrong)]).unwrap_err().mistakes;
-        assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-        assert!(mistakes[0].starts_with(&format!("{variable}: ")), "{mistakes:?}");
-        assert!(!mistakes[0].contains("password"), "{mistakes:?}");
+        let errors = read(&[endpoint, (variable, wrong)]).unwrap_err().errors;
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert!(errors[0].starts_with(&format!("{variable}: ")), "{errors:?}");
+        assert!(!errors[0].contains("password"), "{errors:?}");
     }
     let wrong_share =
         [endpoint, ("OTEL_TRACES_SAMPLER", "traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "1%")];
-    let mistakes = read(&wrong_share).unwrap_err().to_string();
-    assert_eq!(mistakes, "OTEL_TRACES_SAMPLER_ARG: expected a number from 0 to 1");
+    let errors = read(&wrong_share).unwrap_err().to_string();
+    assert_eq!(errors, "OTEL_TRACES_SAMPLER_ARG: expected a number from 0 to 1");
 
     let others = [
         endpoint,

@@ -5,7 +5,7 @@ use tidegate_model::time::{CalendarUnit, Zone};
 
 fn limit(lines: &str) -> Limit {
     let set = PolicySet::parse(&file("key = []", lines));
-    set.unwrap_or_else(|mistakes| panic!("{mistakes:?}")).policies[0].limits[0].clone()
+    set.unwrap_or_else(|errors| panic!("{errors:?}")).policies[0].limits[0].clone()
 }
 
 fn window(unit: CalendarUnit, zone: &str) -> Window {
@@ -46,8 +46,8 @@ fn the_example_states_what_it_shows() {
 
 #[test]
 fn a_calendar_without_a_zone_is_that_of_utc() {
-    let (message, left_out) =
-        (limit("window = \"day\"\ntime_zone = \"UTC\""), limit("window = \"day\""));
+    let message = limit("window = \"day\"\ntime_zone = \"UTC\"");
+    let left_out = limit("window = \"day\"");
     assert_eq!(left_out.window, window(CalendarUnit::Day, "UTC"));
     assert_eq!(message, left_out);
 }
@@ -83,55 +83,56 @@ fn a_zone_that_is_not_known_is_refused_and_a_near_one_named() {
         ("", "names are such as \"Europe/Zurich\" or \"UTC\""),
         ("GMT+99:00", "names are such as"),
     ] {
-        let mistake = of_limit(&format!("window = \"day\"\ntime_zone = \"{zone}\""));
+        let error = of_limit(&format!("window = \"day\"\ntime_zone = \"{zone}\""));
         let location = "8: policy \"p\", limit \"l\", field \"time_zone\": ";
-        assert!(mistake.starts_with(&format!("{location}\"{zone}\" is no time zone")), "{mistake}");
-        assert!(mistake.contains(meant), "{mistake}");
+        assert!(error.starts_with(&format!("{location}\"{zone}\" is no time zone")), "{error}");
+        assert!(error.contains(meant), "{error}");
     }
-    let mistake = of_limit("window = \"day\"\ntime_zone = 1");
-    assert!(mistake.contains("expected a string"), "{mistake}");
+    let error = of_limit("window = \"day\"\ntime_zone = 1");
+    assert!(error.contains("expected a string"), "{error}");
 }
 
 #[test]
 fn a_length_has_no_zone() {
-    let mistake = of_limit("window = \"1d\"\ntime_zone = \"UTC\"");
+    let error = of_limit("window = \"1d\"\ntime_zone = \"UTC\"");
     assert!(
-        mistake.starts_with("8: policy \"p\", limit \"l\", field \"time_zone\": is for windows of")
+        error.starts_with("8: policy \"p\", limit \"l\", field \"time_zone\": is for windows of")
     );
-    let both = mistakes(&file("key = []", "window = \"1x\"\ntime_zone = \"UTC\""));
+    let both = errors(&file("key = []", "window = \"1x\"\ntime_zone = \"UTC\""));
     assert_eq!(both.len(), 2, "{both:?}");
     // Without a window it is unknown whether a zone is allowed.
     let text = file("key = []", "time_zone = \"UTC\"");
-    let [missing] = &mistakes(&text)[..] else { panic!("one") };
+    let [missing] = &errors(&text)[..] else { panic!("one") };
     assert!(missing.contains("field \"window\": is missing: write window = "), "{missing}");
 }
 
 #[test]
 fn a_mistyped_unit_is_reported() {
-    let mistake = of_limit("window = \"months\"");
-    assert!(mistake.contains("or did you mean \"month\"?"), "{mistake}");
+    let error = of_limit("window = \"months\"");
+    assert!(error.contains("or did you mean \"month\"?"), "{error}");
 }
 
 #[test]
 fn only_fixed_windows_go_by_the_calendar() {
     for algorithm in ["sliding-window", "sliding-log", "token-bucket", "leaky-bucket"] {
-        let mistake = of_limit(&format!("window = \"week\"\nalgorithm = \"{algorithm}\""));
+        let error = of_limit(&format!("window = \"week\"\nalgorithm = \"{algorithm}\""));
         let location = "8: policy \"p\", limit \"l\", field \"algorithm\": ";
         let reported =
             format!("{location}{algorithm} needs a window of fixed length, and a calendar week");
-        assert!(mistake.starts_with(&reported), "{mistake}");
+        assert!(error.starts_with(&reported), "{error}");
     }
 }
 
 #[test]
 fn an_anchor_needs_a_month_or_a_year() {
-    let (plain, own) = (limit("window = 'year'"), limit("window = 'year'\nanchor = 'since'"));
+    let plain = limit("window = 'year'");
+    let own = limit("window = 'year'\nanchor = 'since'");
     assert!(own.window.is_anchored() && !plain.window.is_anchored() && own.id != plain.id);
-    for (lines, why) in
+    for (lines, reason) in
         [("window = '30d'", "is for windows of"), ("window = 'week'", "is for windows of")]
     {
-        let mistake = of_limit(&format!("{lines}\nanchor = 'since'"));
-        assert!(mistake.contains(&format!("field \"anchor\": {why}")), "{mistake}");
+        let error = of_limit(&format!("{lines}\nanchor = 'since'"));
+        assert!(error.contains(&format!("field \"anchor\": {reason}")), "{error}");
     }
 }
 

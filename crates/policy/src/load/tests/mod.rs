@@ -12,7 +12,7 @@ use alloc::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Algorithm, Consistency, LIMITS_MAX, Limit, OnStoreFailure, Scope, parse_percent};
+use crate::{Algorithm, Consistency, Limit, MAX_LIMITS, OnStoreFailure, Scope, parse_percent};
 use tidegate_model::{
     ids::LimitId,
     time::{Micros, Window},
@@ -26,29 +26,29 @@ const EXAMPLE: &str = include_str!("../../../../../config/policies.example.toml"
 /// A file of one policy with one limit; `policy` and `limit` are further lines of each.
 fn file(policy: &str, limit: &str) -> String {
     format!(
-        "[[policy]]\nname = \"p\"\n{policy}\n[[policy.limit]]\nname = \"l\"\nquantity = 1\n{limit}\n"
+        "[[policy]]\nname = \"p\"\n{policy}\n[[policy.limit]]\nname = \"l\"\nquota = 1\n{limit}\n"
     )
 }
 
 /// The mistakes of a file as people see them.
-fn mistakes(text: &str) -> Vec<String> {
-    let mistakes = PolicySet::parse(text).expect_err("the file has mistakes");
-    mistakes.iter().map(PolicyError::to_string).collect()
+fn errors(text: &str) -> Vec<String> {
+    let errors = PolicySet::parse(text).expect_err("the file has mistakes");
+    errors.iter().map(PolicyError::to_string).collect()
 }
 
 /// The one mistake that further lines of a policy and of its limit make.
-fn only_mistake(policy: &str, limit: &str) -> String {
-    let mut mistakes = mistakes(&file(policy, limit));
-    assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-    mistakes.remove(0)
+fn only_error(policy: &str, limit: &str) -> String {
+    let mut errors = errors(&file(policy, limit));
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    errors.remove(0)
 }
 
 fn of_policy(lines: &str) -> String {
-    only_mistake(lines, "window = \"1s\"")
+    only_error(lines, "window = \"1s\"")
 }
 
 fn of_limit(lines: &str) -> String {
-    only_mistake("key = []", lines)
+    only_error("key = []", lines)
 }
 
 #[test]
@@ -63,12 +63,12 @@ fn the_example_states_what_it_shows() {
     assert_eq!(policy.key, ["api_key", "user", "ip"].map(|name| vec![Box::from(name)]));
     assert_eq!((policy.on_store_failure, policy.shadow), (OnStoreFailure::Degrade, false));
     let [per_second, hourly] = &policy.limits[..] else { panic!("two limits") };
-    assert_eq!((&*per_second.name, per_second.quantity), ("per-second", 100));
+    assert_eq!((&*per_second.name, per_second.quota), ("per-second", 100));
     assert_eq!(per_second.window.length(), Some(Micros::from_secs(1)));
     assert_eq!(per_second.scope, Scope::Region);
     let expected = Limit {
         name: "hourly".into(),
-        quantity: 1_000,
+        quota: 1_000,
         unit: None,
         window: Window::new(Micros::from_secs(3_600)).expect("in range"),
         anchor: None,
@@ -129,12 +129,12 @@ on_store_failure = "opened"
 
 [[policy.limit]]
 name = "burst"
-quantity = 0
+quota = 0
 window = "1s"
 
 [[policy.limit]]
 name = "hourly"
-quantity = 5000
+quota = 5000
 window = "0h"
 scope = "global"
 consistency = "eventual"
@@ -144,14 +144,14 @@ name = "public-api"
 key = [[]]
 [[policy.limit]]
 name = "daily"
-quantity = 9
+quota = 9
 window = "1d"
 "#;
     assert_eq!(
-        mistakes(text),
+        errors(text),
         [
             r#"5: policy "public-api", field "on_store_failure": unknown value "opened"; did you mean "open"? known are "degrade", "open", "closed""#,
-            r#"9: policy "public-api", limit "burst", field "quantity": must be a whole number from 1 to 9007199254740991"#,
+            r#"9: policy "public-api", limit "burst", field "quota": must be a whole number from 1 to 9007199254740991"#,
             r#"15: policy "public-api", limit "hourly", field "window": "0h" is not within "1ms" to "400d""#,
             r#"20: policy "public-api", field "name": line 3 has this name already: names are unique"#,
             r#"21: policy "public-api", field "key": an alternative names no attribute: write key = [] to count all requests together"#,
@@ -161,11 +161,11 @@ window = "1d"
 
 #[test]
 fn a_syntax_error_is_reported_alone() {
-    let mistakes = mistakes("[[policy]]\nname = 1\nkey = [\n[[x\n");
-    assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-    assert!(mistakes[0].contains(": not TOML: "), "{mistakes:?}");
+    let errors = errors("[[policy]]\nname = 1\nkey = [\n[[x\n");
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].contains(": not TOML: "), "{errors:?}");
     let twice = "a = 1\na = 2\n";
-    assert!(self::mistakes(twice)[0].starts_with("2: not TOML: duplicate key"), "{twice}");
+    assert!(self::errors(twice)[0].starts_with("2: not TOML: duplicate key"), "{twice}");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn decoding_errors_have_a_line_a_location_and_a_suggestion() {
             r#"4: policy "p", field "match", field "tier": invalid type: sequence, expected a pattern"#,
         ),
     ] {
-        let errors = mistakes(text);
+        let errors = errors(text);
         assert!(errors[0].starts_with(expected), "{errors:?}");
     }
 }
@@ -206,7 +206,7 @@ fn decoding_errors_have_a_line_a_location_and_a_suggestion() {
 fn the_schema_has_required_fields_and_defaults() {
     let schema = json_schema();
     let limit = schema.pointer("/properties/policy/items/properties/limit/items").unwrap();
-    assert_eq!(limit["required"].to_string(), r#"["name","quantity","window"]"#);
+    assert_eq!(limit["required"].to_string(), r#"["name","quota","window"]"#);
     assert_eq!(limit["properties"]["algorithm"]["default"], "fixed-window");
     assert_eq!(limit["additionalProperties"], false);
     assert!(!schema.as_value().to_string().contains("null"), "TOML has no null");
@@ -216,7 +216,7 @@ fn the_schema_has_required_fields_and_defaults() {
 fn names_are_fit_for_metrics_and_headers() {
     for bad in ["", "a b", "a\\nb", "ä", &"x".repeat(65)] {
         let text = file("key = []", "window = \"1s\"").replace("\"l\"", &format!("\"{bad}\""));
-        assert!(mistakes(&text)[0].contains("is not a name"), "{bad}");
+        assert!(errors(&text)[0].contains("is not a name"), "{bad}");
     }
     let text =
         file("key = []", "window = \"1s\"").replace("\"l\"", &format!("\"{}\"", "x".repeat(64)));
@@ -225,10 +225,10 @@ fn names_are_fit_for_metrics_and_headers() {
 
 #[test]
 fn a_limit_name_stands_once_in_its_policy() {
-    let limit = "[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"2s\"\n";
+    let limit = "[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"2s\"\n";
     let text = file("key = []", "window = \"1s\"") + limit;
     assert_eq!(
-        mistakes(&text),
+        errors(&text),
         [
             r#"9: policy "p", limit "l", field "name": line 5 has this name already: names are unique"#
         ]
@@ -240,7 +240,7 @@ fn a_limit_name_stands_once_in_its_policy() {
 #[test]
 fn a_policy_without_a_name_is_known_by_its_number() {
     assert_eq!(
-        mistakes("[[policy]]\nkey = []\nlimit = []\n"),
+        errors("[[policy]]\nkey = []\nlimit = []\n"),
         [r#"1: policy 1, field "name": is missing: write name = "my-name""#,]
     );
 }
@@ -248,11 +248,11 @@ fn a_policy_without_a_name_is_known_by_its_number() {
 #[test]
 fn a_policy_states_whom_it_counts_and_limits() {
     assert!(of_policy("").starts_with("1: policy \"p\", field \"key\": is missing: write key = ["));
-    let empty = mistakes("[[policy]]\nname = 'p'\nkey = []\nlimit = []");
+    let empty = errors("[[policy]]\nname = 'p'\nkey = []\nlimit = []");
     assert!(empty[0].starts_with(r#"4: policy "p", field "limit": is empty"#), "{empty:?}");
-    let mistakes = mistakes("[[policy]]\nname = \"p\"\nkey = []\n");
+    let errors = errors("[[policy]]\nname = \"p\"\nkey = []\n");
     assert_eq!(
-        mistakes,
+        errors,
         [r#"1: policy "p": has no limit: write at least one [[policy.limit]] below the policy"#]
     );
 }
@@ -290,8 +290,8 @@ fn attributes_and_globs_are_checked() {
             "4: policy \"p\", field \"shadow\": invalid type: string \"yes\", expected a boolean",
         ),
     ] {
-        let mistake = of_policy(lines);
-        assert!(mistake.starts_with(message), "{mistake}");
+        let error = of_policy(lines);
+        assert!(error.starts_with(message), "{error}");
     }
     let glob = format!("key = []\nmatch = {{ route = \"{}\" }}", "x".repeat(513));
     assert!(of_policy(&glob).contains("513 bytes"));
@@ -307,22 +307,22 @@ fn attributes_and_globs_are_checked() {
 #[test]
 fn every_entry_of_a_table_is_read() {
     let text = file("key = [[], [''], '']\nmatch = { a = {}, b.in = [] }", "window = \"1s\"");
-    assert_eq!(mistakes(&text).len(), 5);
+    assert_eq!(errors(&text).len(), 5);
 }
 
 #[test]
-fn quantities_and_windows_have_ranges() {
-    let quantity = |text: &str| {
+fn quotas_and_windows_have_ranges() {
+    let quota = |text: &str| {
         let file = file("key = []", "window = \"1s\"");
-        PolicySet::parse(&file.replace("quantity = 1", &format!("quantity = {text}")))
+        PolicySet::parse(&file.replace("quota = 1", &format!("quota = {text}")))
     };
     for good in ["1", "9007199254740991", "5_000", "0xff"] {
-        assert!(quantity(good).is_ok(), "{good}");
+        assert!(quota(good).is_ok(), "{good}");
     }
     for bad in
         ["0", "-1", "9007199254740992", "99999999999999999999999", "1.5", "\"9\"", "2026-01-01"]
     {
-        assert_eq!(quantity(bad).expect_err(bad).len(), 1, "{bad}");
+        assert_eq!(quota(bad).expect_err(bad).len(), 1, "{bad}");
     }
     for good in ["1ms", "400d"] {
         assert!(
@@ -336,37 +336,33 @@ fn quantities_and_windows_have_ranges() {
         ("1h30m", "\"1h30m\" is not a duration"),
         ("60", "\"60\" is not a duration"),
     ] {
-        let mistake = of_limit(&format!("window = \"{bad}\""));
-        assert!(
-            mistake.starts_with("7: policy \"p\", limit \"l\", field \"window\": "),
-            "{mistake}"
-        );
-        assert!(mistake.contains(message), "{mistake}");
+        let error = of_limit(&format!("window = \"{bad}\""));
+        assert!(error.starts_with("7: policy \"p\", limit \"l\", field \"window\": "), "{error}");
+        assert!(error.contains(message), "{error}");
     }
 }
 
 #[test]
 fn what_cannot_be_global_gives_the_reason_and_what_to_take_instead() {
-    for (lines, why, instead) in [
+    for (lines, reason, instead) in [
         ("algorithm = 'sliding-log'", "every request", "sliding-window"),
-        ("algorithm = 'concurrency'", "requests end before", "divide the quantity"),
+        ("algorithm = 'concurrency'", "requests end before", "divide the quota"),
         ("algorithm = 'leaky-bucket'\nshaper = true", "one queue", "leave it out"),
     ] {
-        let mistake = of_limit(&format!("window = '1s'\nscope = 'global'\n{lines}"));
-        assert!(mistake.contains(why) && mistake.contains(instead), "{mistake}");
+        let error = of_limit(&format!("window = '1s'\nscope = 'global'\n{lines}"));
+        assert!(error.contains(reason) && error.contains(instead), "{error}");
     }
 }
 
 #[test]
 fn a_reservation_always_holds_its_whole_cost() {
-    assert!(of_policy("key = []\nreserve = 'expected'").contains("\"expected\" was removed"));
-    assert!(PolicySet::parse(&file("key = []\nreserve = 'full'", "window = '1s'")).is_ok());
+    assert!(of_policy("key = []\nreserve = 'full'").contains("was removed: delete it"));
 }
 
 #[test]
 fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
-    let (global, regional) =
-        ((Scope::Global, Consistency::Eventual), (Scope::Region, Consistency::Eventual));
+    let global = (Scope::Global, Consistency::Eventual);
+    let regional = (Scope::Region, Consistency::Eventual);
     for (lines, expected) in [
         ("", global),
         ("algorithm = 'sliding-window'", global),
@@ -378,7 +374,7 @@ fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
     ] {
         let policy = "[[policy]]\nname = 'p'\nkey = []\non_store_failure = 'open'";
         let text =
-            format!("{policy}\n[[policy.limit]]\nname = 'l'\nquantity = 1\nwindow = '1s'\n{lines}");
+            format!("{policy}\n[[policy.limit]]\nname = 'l'\nquota = 1\nwindow = '1s'\n{lines}");
         let set = PolicySet::parse(&text).expect("valid");
         let limit = &set.policies[0].limits[0];
         assert_eq!((limit.scope, limit.consistency), expected, "{lines}");
@@ -387,12 +383,12 @@ fn a_limit_is_global_and_eventual_by_default_if_its_algorithm_can_be() {
 
 #[test]
 fn only_a_global_limit_has_a_consistency() {
-    let mistake = of_limit("window = '1s'\nconsistency = 'eventual'\nscope = 'region'");
+    let error = of_limit("window = '1s'\nconsistency = 'eventual'\nscope = 'region'");
     assert!(
-        mistake.starts_with("8: policy \"p\", limit \"l\", field \"consistency\": is for global")
+        error.starts_with("8: policy \"p\", limit \"l\", field \"consistency\": is for global")
     );
-    let mistake = of_limit("window = '1s'\nconsistency = 'eventual'\nalgorithm = 'sliding-log'");
-    assert!(mistake.contains("a sliding-log cannot be global"), "{mistake}");
+    let error = of_limit("window = '1s'\nconsistency = 'eventual'\nalgorithm = 'sliding-log'");
+    assert!(error.contains("a sliding-log cannot be global"), "{error}");
 }
 
 #[test]
@@ -400,7 +396,7 @@ fn removed_features_name_their_replacement() {
     for (lines, advice) in [
         ("consistency = 'plain'", r#"was removed: write "eventual""#),
         ("consistency = 'bounded'", r#"was removed: write "strict""#),
-        ("overdraft = '2%'", "add the margin to the quantity"),
+        ("overdraft = '2%'", "add the margin to the quota"),
         ("consistency = 'strict'\nalgorithm = 'sliding-window'", "fixed-window"),
         ("consistency = 'strict'\nalgorithm = 'token-bucket'", "fixed-window"),
         ("consistency = 'strict'\nalgorithm = 'leaky-bucket'", "fixed-window"),
@@ -422,34 +418,34 @@ fn percentages_are_parsed_as_millionths() {
 
 #[test]
 fn a_strict_limit_cannot_fail_open() {
-    let text = "[[policy]]\nname = \"p\"\nkey = []\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"l\"\nquantity = 1\nwindow = \"1s\"\nscope = \"global\"\nconsistency = \"strict\"\n";
-    let mistakes = PolicySet::parse(text).expect_err("open");
-    assert!(mistakes[0].to_string().starts_with("4: policy \"p\", field \"on_store_failure\""));
+    let text = "[[policy]]\nname = \"p\"\nkey = []\non_store_failure = \"open\"\n[[policy.limit]]\nname = \"l\"\nquota = 1\nwindow = \"1s\"\nscope = \"global\"\nconsistency = \"strict\"\n";
+    let errors = PolicySet::parse(text).expect_err("open");
+    assert!(errors[0].to_string().starts_with("4: policy \"p\", field \"on_store_failure\""));
     PolicySet::parse(&text.replace("\"open\"", "\"closed\"")).expect("closed is fine");
 }
 
 #[test]
 fn limits_and_policies_are_bounded() {
     let limit =
-        |n: usize| format!("[[policy.limit]]\nname = \"l{n}\"\nquantity = 1\nwindow = \"1s\"\n");
+        |n: usize| format!("[[policy.limit]]\nname = \"l{n}\"\nquota = 1\nwindow = \"1s\"\n");
     let policy = |n: usize| format!("[[policy]]\nname = \"p{n}\"\nkey = []\n{}", limit(0));
     let limits = |count| {
         "[[policy]]\nname = \"p\"\nkey = []\n".to_string()
             + &(0..count).map(limit).collect::<String>()
     };
     let policies = |count| (0..count).map(policy).collect::<String>();
-    assert!(PolicySet::parse(&limits(LIMITS_MAX)).is_ok());
-    assert!(PolicySet::parse(&policies(POLICIES_MAX)).is_ok());
+    assert!(PolicySet::parse(&limits(MAX_LIMITS)).is_ok());
+    assert!(PolicySet::parse(&policies(MAX_POLICIES)).is_ok());
     assert_eq!(
-        mistakes(&limits(LIMITS_MAX + 2)),
+        errors(&limits(MAX_LIMITS + 2)),
         [r#"68: policy "p", limit "l16": the list has more than 16 elements"#]
     );
     assert_eq!(
-        mistakes(&policies(POLICIES_MAX + 2)),
+        errors(&policies(MAX_POLICIES + 2)),
         [r#"7001: policy "p1000": the list has more than 1000 elements"#]
     );
-    let endless = "#".repeat(FILE_BYTES_MAX + 1);
-    assert_eq!(mistakes(&endless), ["1: the file has more than 4194304 bytes"]);
+    let endless = "#".repeat(MAX_FILE_BYTES + 1);
+    assert_eq!(errors(&endless), ["1: the file has more than 4194304 bytes"]);
 }
 
 #[test]
@@ -461,12 +457,12 @@ fn two_limits_with_one_number_are_reported() {
             names.insert(id, n).map(|first| (first, n))
         })
         .expect("32 bits are soon used up");
-    let limit = |n| format!("[[policy.limit]]\nname = \"{n}\"\nquantity = 1\nwindow = \"1s\"\n");
+    let limit = |n| format!("[[policy.limit]]\nname = \"{n}\"\nquota = 1\nwindow = \"1s\"\n");
     let text = format!("[[policy]]\nname = \"p\"\nkey = []\n{}{}", limit(first), limit(second));
     let expected = format!(
         "8: policy \"p\", limit \"{second}\": has by chance the same number as policy \"p\", limit \"{first}\": rename one of them"
     );
-    assert_eq!(mistakes(&text), [expected]);
+    assert_eq!(errors(&text), [expected]);
 }
 
 #[test]
@@ -523,7 +519,7 @@ fn nearly() -> impl Strategy<Value = String> {
         Just("[[policy]]\n".to_string()),
         Just("[[policy.limit]]\n".to_string()),
         Just("[policy.tier.x]\n".to_string()),
-        "(name|match|key|shadow|quantity|window|scope|consistency|[a-z]{0,9}) = (1|0|-9|true|\"[a-z0-9]{0,4}\"|\\[\\]|\\[\\[\"a\"\\], 1\\]|\\{\\}|\\{a = \"\\*\"\\}|1.5)\n",
+        "(name|match|key|shadow|quota|window|scope|consistency|[a-z]{0,9}) = (1|0|-9|true|\"[a-z0-9]{0,4}\"|\\[\\]|\\[\\[\"a\"\\], 1\\]|\\{\\}|\\{a = \"\\*\"\\}|1.5)\n",
     ];
     prop::collection::vec(piece, 0..24).prop_map(|pieces| pieces.concat())
 }
@@ -538,12 +534,12 @@ proptest! {
 
     #[test]
     fn nearly_right_text_is_refused_with_lines_in_it(text in nearly()) {
-        if let Err(mistakes) = PolicySet::parse(&text) {
-            prop_assert!(!mistakes.is_empty());
-            prop_assert!(mistakes.is_sorted_by_key(|mistake| mistake.line));
-            for mistake in &mistakes {
-                prop_assert!((1..=text.lines().count().max(1) + 1).contains(&mistake.line), "{mistake}");
-                prop_assert_eq!(mistake.to_string().lines().count(), 1);
+        if let Err(errors) = PolicySet::parse(&text) {
+            prop_assert!(!errors.is_empty());
+            prop_assert!(errors.is_sorted_by_key(|error| error.line));
+            for error in &errors {
+                prop_assert!((1..=text.lines().count().max(1) + 1).contains(&error.line), "{error}");
+                prop_assert_eq!(error.to_string().lines().count(), 1);
             }
         }
     }
@@ -554,11 +550,11 @@ fn each_algorithm_has_its_fields() {
     let limit = |more: &str| {
         let text =
             format!("[[policy]]\nname = \"p\"\nkey = []\n[[policy.limit]]\nname = \"l\"\n{more}\n");
-        let set = PolicySet::parse(&text).unwrap_or_else(|mistakes| panic!("{mistakes:?}"));
+        let set = PolicySet::parse(&text).unwrap_or_else(|errors| panic!("{errors:?}"));
         set.policies[0].limits[0].clone()
     };
     let of = |algorithm: &str, more: &str| {
-        limit(&format!("quantity = 10\nwindow = \"1s\"\nalgorithm = \"{algorithm}\"\n{more}"))
+        limit(&format!("quota = 10\nwindow = \"1s\"\nalgorithm = \"{algorithm}\"\n{more}"))
     };
     assert_eq!(of("sliding-window", "").algorithm, Algorithm::SlidingWindow);
     assert_eq!(of("sliding-log", "").algorithm, Algorithm::SlidingLog);
@@ -574,18 +570,18 @@ fn each_algorithm_has_its_fields() {
     assert_eq!(bucket.id, of("token-bucket", "").id);
     assert_ne!(bucket.id, of("leaky-bucket", "").id);
 
-    let mistake = of_limit("window = \"1s\"\nburst = 2");
-    assert!(mistake.contains("field \"burst\": is for buckets"), "{mistake}");
-    let mistake = of_limit("window = \"1s\"\nalgorithm = \"token-bucket\"\nshaper = true");
-    assert!(mistake.contains("field \"shaper\": is for leaky buckets"), "{mistake}");
-    let refused =
-        |lines: &str| mistakes(&file("key = []", lines).replace("quantity = 1\n", "")).remove(0);
-    let many = refused("quantity = 1001\nwindow = \"1s\"\nalgorithm = \"sliding-log\"");
+    let error = of_limit("window = \"1s\"\nburst = 2");
+    assert!(error.contains("field \"burst\": is for buckets"), "{error}");
+    let error = of_limit("window = \"1s\"\nalgorithm = \"token-bucket\"\nshaper = true");
+    assert!(error.contains("field \"shaper\": is for leaky buckets"), "{error}");
+    let rejected =
+        |lines: &str| errors(&file("key = []", lines).replace("quota = 1\n", "")).remove(0);
+    let many = rejected("quota = 1001\nwindow = \"1s\"\nalgorithm = \"sliding-log\"");
     assert!(many.contains("more than a sliding-log can store, 1000"), "{many}");
-    let many = refused("quantity = 1001\nwindow = \"1s\"\nalgorithm = \"concurrency\"");
+    let many = rejected("quota = 1001\nwindow = \"1s\"\nalgorithm = \"concurrency\"");
     assert!(many.contains("more requests at a time than a record can store, 1000"), "{many}");
-    let huge = refused(
-        "quantity = 999983\nwindow = \"400d\"\nburst = 9007199254740991\nalgorithm = \"token-bucket\"",
+    let huge = rejected(
+        "quota = 999983\nwindow = \"400d\"\nburst = 9007199254740991\nalgorithm = \"token-bucket\"",
     );
     assert!(huge.contains("cannot be counted exactly"), "{huge}");
 }

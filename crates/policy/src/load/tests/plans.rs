@@ -1,7 +1,7 @@
 //! Tiers, overrides and conditions.
 
 use super::*;
-use crate::{Attributes, QuantitySource};
+use crate::{Attributes, QuotaSource};
 
 const PLANS: &str = r#"
 [[policy]]
@@ -11,70 +11,69 @@ key = ["tenant", "ip"]
 
 [[policy.limit]]
 name = "burst"
-quantity = 10
+quota = 10
 window = "1s"
 algorithm = "token-bucket"
 burst = 20
 
 [[policy.limit]]
 name = "hourly"
-quantity = 100
+quota = 100
 window = "1h"
 
 [policy.tier.premium]
-quantity.hourly = 5_000
-quantity.burst = 50
+quota.hourly = 5_000
+quota.burst = 50
 
 [policy.tier.free]
-quantity = { hourly = 7 }
+quota = { hourly = 7 }
 
 [[policy.override]]
 match = { tenant = "acme" }
-quantity = { hourly = "unlimited" }
+quota = { hourly = "unlimited" }
 
 [[policy.override]]
 match = { ip = { in = ["192.0.2.0/24", "2001:db8::/32"] } }
-quantity = { hourly = 0 }
+quota = { hourly = 0 }
 
 [[policy.override]]
 match = { tenant = { in = ["acme", "beta*"] } }
-quantity = { hourly = 9 }
+quota = { hourly = 9 }
 "#;
 
-/// The names and quantities of the limits that apply to a request.
-fn quantities(attributes: &Attributes<'_>) -> Vec<(String, u64)> {
+/// The names and quotas of the limits that apply to a request.
+fn quotas(attributes: &Attributes<'_>) -> Vec<(String, u64)> {
     let policies = PolicySet::parse(PLANS).expect("right");
     let policy = &policies.policies[0];
     let limits = policy.limits_for(attributes).map(|index| policy.limit(index));
-    limits.map(|limit| (limit.name.to_string(), limit.quantity)).collect()
+    limits.map(|limit| (limit.name.to_string(), limit.quota)).collect()
 }
 
 #[test]
 fn an_override_counts_before_a_tier_and_a_tier_before_the_limit() {
     let both = |burst, hourly| vec![("burst".to_string(), burst), ("hourly".to_string(), hourly)];
-    assert_eq!(quantities(&[]), both(10, 100));
-    assert_eq!(quantities(&[("tier", "unknown")]), both(10, 100));
-    assert_eq!(quantities(&[("tier", "free")]), both(10, 7));
-    assert_eq!(quantities(&[("tier", "premium")]), both(50, 5_000));
-    assert_eq!(quantities(&[("tenant", "acme"), ("tier", "premium")]), both(50, 0)[..1]);
-    assert_eq!(quantities(&[("tenant", "beta-2"), ("tier", "premium")]), both(50, 9));
-    assert_eq!(quantities(&[("tenant", "x"), ("ip", "192.0.2.7")]), both(10, 0));
-    assert_eq!(quantities(&[("ip", "::ffff:192.0.2.7")]), both(10, 0));
-    assert_eq!(quantities(&[("ip", "2001:db8:1::1")]), both(10, 0));
-    assert_eq!(quantities(&[("ip", "198.51.100.1")]), both(10, 100));
+    assert_eq!(quotas(&[]), both(10, 100));
+    assert_eq!(quotas(&[("tier", "unknown")]), both(10, 100));
+    assert_eq!(quotas(&[("tier", "free")]), both(10, 7));
+    assert_eq!(quotas(&[("tier", "premium")]), both(50, 5_000));
+    assert_eq!(quotas(&[("tenant", "acme"), ("tier", "premium")]), both(50, 0)[..1]);
+    assert_eq!(quotas(&[("tenant", "beta-2"), ("tier", "premium")]), both(50, 9));
+    assert_eq!(quotas(&[("tenant", "x"), ("ip", "192.0.2.7")]), both(10, 0));
+    assert_eq!(quotas(&[("ip", "::ffff:192.0.2.7")]), both(10, 0));
+    assert_eq!(quotas(&[("ip", "2001:db8:1::1")]), both(10, 0));
+    assert_eq!(quotas(&[("ip", "198.51.100.1")]), both(10, 100));
 }
 
 #[test]
-fn the_same_limit_has_one_number_with_every_quantity() {
+fn the_same_limit_has_one_number_with_every_quota() {
     let policies = PolicySet::parse(PLANS).expect("right");
     let [burst, hourly] = [0, 1].map(|index| policies.policies[0].limits[index].id);
-    let quantity = |found: Option<(&Policy, &Limit)>| found.map(|(_, limit)| limit.quantity);
-    assert_eq!(quantity(policies.limit(hourly)), Some(100));
-    assert_eq!(quantity(policies.largest_limit(hourly)), Some(5_000));
-    assert_eq!(quantity(policies.limit_with_quantity(hourly, 7)), Some(7));
-    assert_eq!(quantity(policies.limit_with_quantity(hourly, 8)), None);
-    let capacity =
-        |quantity| policies.limit_with_quantity(burst, quantity).map(|(_, l)| l.capacity());
+    let quota = |found: Option<(&Policy, &Limit)>| found.map(|(_, limit)| limit.quota);
+    assert_eq!(quota(policies.limit(hourly)), Some(100));
+    assert_eq!(quota(policies.largest_limit(hourly)), Some(5_000));
+    assert_eq!(quota(policies.limit_with_quota(hourly, 7)), Some(7));
+    assert_eq!(quota(policies.limit_with_quota(hourly, 8)), None);
+    let capacity = |quota| policies.limit_with_quota(burst, quota).map(|(_, l)| l.capacity());
     assert_eq!([capacity(10), capacity(50)], [Some(20), Some(100)], "the burst keeps its ratio");
 }
 
@@ -90,15 +89,15 @@ fn a_request_without_the_attribute_fits_a_negated_condition() {
 }
 
 #[test]
-fn explanations_name_where_a_quantity_comes_from() {
+fn explanations_name_where_a_quota_comes_from() {
     let policies = PolicySet::parse(PLANS).expect("right");
     let explained = policies.explain(&[("tenant", "acme"), ("tier", "premium"), ("route", "/x")]);
     assert_eq!(explained[0].failed.len(), 1);
     assert_eq!(&*explained[0].failed[0].attribute, "route");
     assert_eq!(explained[0].identity, [("tenant", "acme")]);
     let [burst, hourly] = &explained[0].limits[..] else { panic!("two limits") };
-    assert_eq!(burst.source, QuantitySource::Tier("premium"));
-    assert_eq!((hourly.source, hourly.applied), (QuantitySource::Override(1), None));
+    assert_eq!(burst.source, QuotaSource::Tier("premium"));
+    assert_eq!((hourly.source, hourly.applied), (QuotaSource::Override(1), None));
 }
 
 #[test]
@@ -121,21 +120,21 @@ fn mistakes_in_plans_are_named_with_their_place() {
     let found = |old: &str, new: &str| {
         let text = PLANS.replacen(old, new, 1);
         assert_ne!(text, PLANS, "{old}");
-        let mistakes = PolicySet::parse(&text).expect_err(new);
+        let errors = PolicySet::parse(&text).expect_err(new);
         let shown: Vec<_> =
-            mistakes.iter().map(|m| format!("{}: {}", m.location, m.message)).collect();
+            errors.iter().map(|m| format!("{}: {}", m.location, m.message)).collect();
         shown.join("\n")
     };
     for (old, new, expected) in [
         (
-            "quantity.burst = 50",
-            "quantity.bust = 50",
-            "tier \"premium\", field \"quantity\", field \"bust\": is no limit of this policy; did you mean \"burst\"?",
+            "quota.burst = 50",
+            "quota.bust = 50",
+            "tier \"premium\", field \"quota\", field \"bust\": is no limit of this policy; did you mean \"burst\"?",
         ),
         (
             "\"unlimited\"",
             "\"unlimitd\"",
-            "override 1, field \"quantity\", field \"hourly\": unknown value \"unlimitd\"; did you mean \"unlimited\"?",
+            "override 1, field \"quota\", field \"hourly\": unknown value \"unlimitd\"; did you mean \"unlimited\"?",
         ),
         ("match = { tenant = \"acme\" }\n", "", "override 1, field \"match\": is missing"),
         (
@@ -146,9 +145,9 @@ fn mistakes_in_plans_are_named_with_their_place() {
         ("{ not = \"OPTIONS\" }", "{}", "field \"method\": is empty"),
         ("\"192.0.2.0/24\"", "\"192.0.2.1/24\"", "write \"192.0.2.0/24\""),
         (
-            "quantity = { hourly = 7 }",
-            "quantity = 7",
-            "tier \"free\", field \"quantity\": invalid type: integer `7`, expected a map: write",
+            "quota = { hourly = 7 }",
+            "quota = 7",
+            "tier \"free\", field \"quota\": invalid type: integer `7`, expected a map: write",
         ),
     ] {
         let found = found(old, new);
@@ -183,14 +182,14 @@ fn with_limit(lines: &str) -> Result<PolicySet, Vec<PolicyError>> {
 #[test]
 fn limits_that_serve_a_burst_or_a_spray_badly_are_warned_about() {
     for (lines, expected) in [
-        ("quantity = 5, window = '15m'", Some("gets 5 in each")),
-        ("quantity = 60, window = '1m', consistency = 'strict'", Some("write wait")),
-        ("quantity = 5, window = '15m', scope = 'region'", None),
-        ("quantity = 5, window = '15m', consistency = 'strict', wait = '500ms'", None),
-        ("quantity = 60, window = '1m'", None),
-        ("quantity = 10, window = '1s'", None),
-        ("quantity = 1_000_000, window = 'month', consistency = 'strict'", Some("write wait")),
-        ("quantity = 5, window = '15m', algorithm = 'sliding-window'", Some("fixed-window")),
+        ("quota = 5, window = '15m'", Some("gets 5 in each")),
+        ("quota = 60, window = '1m', consistency = 'strict'", Some("write wait")),
+        ("quota = 5, window = '15m', scope = 'region'", None),
+        ("quota = 5, window = '15m', consistency = 'strict', wait = '500ms'", None),
+        ("quota = 60, window = '1m'", None),
+        ("quota = 10, window = '1s'", None),
+        ("quota = 1_000_000, window = 'month', consistency = 'strict'", Some("write wait")),
+        ("quota = 5, window = '15m', algorithm = 'sliding-window'", Some("fixed-window")),
     ] {
         let set = with_limit(lines).expect("right");
         let warning = set.warnings(true).pop();
@@ -207,21 +206,19 @@ fn wait_is_short_and_only_for_strict_limits() {
         ("consistency = 'strict', wait = '6s'", "is longer than \"5s\""),
         ("consistency = 'strict', wait = 'soon'", "\"soon\" is "),
     ] {
-        let mistakes =
-            with_limit(&format!("quantity = 5, window = '1m', {lines}")).expect_err("wrong");
-        assert!(mistakes[0].message.contains(expected), "{mistakes:?}");
+        let errors = with_limit(&format!("quota = 5, window = '1m', {lines}")).expect_err("wrong");
+        assert!(errors[0].message.contains(expected), "{errors:?}");
     }
 }
 
 #[test]
 fn a_long_wait_names_the_client_timeout() {
-    let set =
-        with_limit("quantity = 5, window = '1m', consistency = 'strict', wait = '2s'").unwrap();
+    let set = with_limit("quota = 5, window = '1m', consistency = 'strict', wait = '2s'").unwrap();
     assert!(set.warnings(true)[0].ends_with("clients and gateways to 2500 ms"));
 }
 
 fn with_match(conditions: &str, key: &str) -> PolicySet {
-    let limit = "limit = [{ name = 'l', quantity = 1, window = '1s' }]";
+    let limit = "limit = [{ name = 'l', quota = 1, window = '1s' }]";
     PolicySet::parse(&format!(
         "[[policy]]\nname = 'p'\nmatch = {{ {conditions} }}\nkey = [{key}]\n{limit}"
     ))

@@ -13,7 +13,7 @@ use super::{
     callers::{Caller, Counter},
 };
 use crate::workload::{
-    COST_MAX, Cost, LoadCallers, LoadCosts, RandomTraffic, RecordedRequest, Recording,
+    Cost, LoadCallers, LoadCosts, MAX_COST, RandomTraffic, RecordedRequest, Recording,
     RequestSource, ScenarioLoad, TrafficShape,
 };
 
@@ -64,13 +64,13 @@ pub(super) fn micros(seconds: f64) -> Micros {
 
 /// The time for which a request counts against a limit.
 fn period(limit: &Limit) -> f64 {
-    let window = limit.window.usual_length().0 as f64 / 1e6;
+    let window = limit.window.nominal_length().0 as f64 / 1e6;
     if limit.algorithm == Algorithm::Concurrency { window.min(MEAN_HOLD) } else { window }
 }
 
 /// The units per second that a limit admits in the long run.
 fn sustained_rate(limit: &Limit) -> f64 {
-    limit.quantity as f64 / period(limit)
+    limit.quota as f64 / period(limit)
 }
 
 fn typical_cost(limit: &Limit) -> f64 {
@@ -140,7 +140,7 @@ pub(super) fn honest(
         let charged = counters.iter().filter(|counter| counter.limit.unit.as_deref() == unit);
         // A cost near the quota would not fit in a region's share, unlike the requests that it stands for.
         let costs = charged.map(|one| (budget(one) / count as f64).min(burst(one) / 10.0) as u64);
-        costs.min().unwrap_or(1).clamp(1, COST_MAX)
+        costs.min().unwrap_or(1).clamp(1, MAX_COST)
     };
 
     // Align the requests so that one arrives during every fault, however few there are.

@@ -11,7 +11,7 @@ use crate::{
     scenario::{
         Scenario, ScenarioError, ScenarioLoad, check_loads, parse_policies, settings::error_at,
     },
-    topology::{Topology, usual_round_trip},
+    topology::{Topology, default_round_trip},
 };
 use callers::Caller;
 pub(super) use loads::abuser_cap;
@@ -66,7 +66,7 @@ fn cluster(regions: &[String]) -> Result<Scenario, ScenarioError> {
         policies = """[[policy]]
         name = "placeholder"
         key = []
-        limit = [{{ name = "daily", quantity = 1, window = "day" }}]""""#
+        limit = [{{ name = "daily", quota = 1, window = "day" }}]""""#
     );
     let mut scenario = Scenario::parse(&text, "--regions", Path::new(""))?;
     scenario.schedule.measured_from = scenario.schedule.load_start + micros(WARM_UP);
@@ -87,7 +87,7 @@ fn estimate_round_trips(topology: &mut Topology) {
     for (from, here) in located.clone() {
         for (to, there) in located.clone().filter(|(to, _)| *to != from) {
             // Regions at the same location are neighbors, such as Dublin and Frankfurt.
-            topology.round_trips[from][to] = usual_round_trip(here, there).max(micros(0.025));
+            topology.round_trips[from][to] = default_round_trip(here, there).max(micros(0.025));
         }
     }
 }
@@ -160,7 +160,7 @@ fn attacks(policies: &PolicySet, regions: u32) -> Vec<Attack<'_>> {
                 };
 
                 // Tiers with the same quotas would repeat an attack, and a quota of 0 blocks it.
-                let quotas: Vec<_> = counters.iter().map(|one| one.limit.quantity).collect();
+                let quotas: Vec<_> = counters.iter().map(|one| one.limit.quota).collect();
                 if !quotas.contains(&0) && seen.insert((limit.id, quotas, regions[0])) {
                     attacks.push(Attack { caller, target, regions });
                 }

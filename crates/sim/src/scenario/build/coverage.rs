@@ -41,9 +41,9 @@ pub(crate) enum UnsupportedLimit {
     )]
     UnchargedUnit { unit: String },
     #[error(
-        "has `reserve_max`, which cannot be simulated; remove it, or the load's `reserve` or `leases`"
+        "has `max_reserve`, which cannot be simulated; remove it, or the load's `reserve` or `leases`"
     )]
-    ReserveMax,
+    MaxReserve,
 }
 
 /// Checks every caller of every load. Returns the keys that they are counted under, or the first error.
@@ -69,7 +69,7 @@ pub(crate) fn check_loads(
                 check_limit(load, policy, limit).map_err(error)?;
 
                 // Over-admission is only defined for a counter with a single quota and window.
-                let quota = (limit.quantity, policy.anchor_of(limit, &attributes));
+                let quota = (limit.quota, policy.anchor_of(limit, &attributes));
                 if *quotas.entry(key).or_insert(quota) != quota {
                     return Err(error(UnsupportedLimit::AmbiguousQuota));
                 }
@@ -106,8 +106,8 @@ fn check_limit(
     let reserves = load.reserve > 0.0
         || load.leases.is_some()
         || load.streams.is_some_and(|streams| streams.reserve.is_some());
-    if reserves && policy.reserve_max.is_some() {
-        return Err(UnsupportedLimit::ReserveMax);
+    if reserves && policy.max_reserve.is_some() {
+        return Err(UnsupportedLimit::MaxReserve);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use tidegate_core::{ids::RegionNumber, region_weights::RegionWeights, time::Micros};
 
-use super::ScenarioMistakes;
+use super::ScenarioErrors;
 use crate::{
     duration::DurationText,
     queue::SimTime,
@@ -11,33 +11,33 @@ use crate::{
         StoreLoss,
         file::ScenarioFile,
         file_faults::{
-            ClockFaultTable, CutTable, LieTable, LinkFaultTable, PauseTable, RegionChangeTable,
-            RestartTable, StoreFaultTable, StoreLossTable,
+            ClockFaultTable, LieTable, LinkFaultTable, PartitionTable, PauseTable,
+            RegionChangeTable, RestartTable, StoreFaultTable, StoreLossTable,
         },
     },
-    topology::{LinkCut, LinkFault, NodeSelector, Topology},
+    topology::{LinkFault, LinkPartition, NodeSelector, Topology},
 };
 
 /// How often a flapping link goes down in one table, at most.
-const FLAPS_MAX: u64 = 1_000;
+const MAX_FLAPS: u64 = 1_000;
 /// Faults of one kind, at most.
-const FAULTS_MAX: usize = 1_000;
+const MAX_FAULTS: usize = 1_000;
 /// The largest offset of a clock: a day.
-const OFFSET_MAX: Micros = Micros::from_secs(86_400);
+const MAX_OFFSET: Micros = Micros::from_secs(86_400);
 /// The largest drift of a clock, in millionths: 1 %.
-const DRIFT_MAX: i64 = 10_000;
+const MAX_DRIFT: i64 = 10_000;
 
 /// Validates a scenario's faults; those of links go into the topology.
 pub(super) fn build(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     file: &ScenarioFile,
     topology: &mut Topology,
     schedule: &RunSchedule,
 ) -> ScenarioFaults {
     let names = topology.nodes().iter().map(|(_, id)| id.node.to_string()).collect();
     let faults = ScenarioFaults::default();
-    let mut builder = FaultBuilder { notes, topology, schedule, names, faults };
-    builder.add_each("cut", &file.cut, FaultBuilder::add_cut);
+    let mut builder = FaultBuilder { errors, topology, schedule, names, faults };
+    builder.add_each("partition", &file.partition, FaultBuilder::add_partition);
     builder.add_each("link_fault", &file.link_fault, FaultBuilder::add_link_fault);
     builder.add_each("restart", &file.restart, FaultBuilder::add_restart);
     builder.add_each("pause", &file.pause, FaultBuilder::add_pause);
@@ -50,7 +50,7 @@ pub(super) fn build(
 }
 
 struct FaultBuilder<'a> {
-    notes: &'a mut ScenarioMistakes,
+    errors: &'a mut ScenarioErrors,
     topology: &'a mut Topology,
     schedule: &'a RunSchedule,
     /// Names of nodes, by index.
@@ -62,9 +62,9 @@ impl FaultBuilder<'_> {
     /// Adds all tables of a kind. Mistakes name a table by its kind and its number.
     fn add_each<T>(&mut self, kind: &str, tables: &[T], add: fn(&mut Self, &str, &T)) {
         let length = tables.len();
-        if length > FAULTS_MAX {
-            let message = format!("{length} entries; at most {FAULTS_MAX} are allowed");
-            return self.notes.add(kind, message);
+        if length > MAX_FAULTS {
+            let message = format!("{length} entries; at most {MAX_FAULTS} are allowed");
+            return self.errors.add(kind, message);
         }
 
         for (n, table) in tables.iter().enumerate() {
@@ -78,7 +78,7 @@ impl FaultBuilder<'_> {
         if at > self.schedule.load_end {
             let all = self.schedule.load_end.since(self.schedule.load_start).as_millis();
             let message = format!("{} ms is after the load's end at {all} ms", after.as_millis());
-            self.notes.add(&format!("{location}, {field}"), message);
+            self.errors.add(&format!("{location}, {field}"), message);
         }
         at
     }
@@ -92,7 +92,7 @@ impl FaultBuilder<'_> {
         let start = self.moment(location, "start", start.0);
         let end = self.moment(location, "end", end.0);
         if start >= end {
-            self.notes.add(location, "`end` must be after `start`");
+            self.errors.add(location, "`end` must be after `start`");
         }
         (start, end)
     }
@@ -101,13 +101,14 @@ impl FaultBuilder<'_> {
         let at = self.names.iter().position(|node| node == name);
         if at.is_none() {
             let names = self.names.join(", ");
-            self.notes.add(location, format_args!("no node is called `{name}`; there are {names}"));
+            self.errors
+                .add(location, format_args!("no node is called `{name}`; there are {names}"));
         }
         at
     }
 
     fn region(&mut self, location: &str, name: &str) -> Option<usize> {
-        self.notes.region(location, self.topology, name)
+        self.errors.region(location, self.topology, name)
     }
 
     /// Finds a node of this name, else a region.
@@ -141,7 +142,7 @@ impl FaultBuilder<'_> {
         for to in others {
             if from == to {
                 let kind = if matches!(from, NodeSelector::Node(_)) { "node" } else { "region" };
-                self.notes.add(location, format_args!("`from` and `to` are the same {kind}"));
+                self.errors.add(location, format_args!("`from` and `to` are the same {kind}"));
             }
             pairs.push((from, to));
             if both_ways {
@@ -151,12 +152,14 @@ impl FaultBuilder<'_> {
         pairs
     }
 
-    fn add_cut(&mut self, location: &str, cut: &CutTable) {
-        let (start, end) = self.span(location, cut.start, cut.end);
-        let times = self.flaps(location, cut, start, end);
-        for (from, to) in self.pairs(location, &cut.from, &cut.to, cut.both_ways) {
-            let cuts = times.iter().map(|&(start, end)| LinkCut { from, to, start, end });
-            self.topology.cuts.extend(cuts);
+    fn add_partition(&mut self, location: &str, partition: &PartitionTable) {
+        let (start, end) = self.span(location, partition.start, partition.end);
+        let times = self.flaps(location, partition, start, end);
+        for (from, to) in self.pairs(location, &partition.from, &partition.to, partition.both_ways)
+        {
+            let partitions =
+                times.iter().map(|&(start, end)| LinkPartition { from, to, start, end });
+            self.topology.partitions.extend(partitions);
         }
     }
 
@@ -164,24 +167,24 @@ impl FaultBuilder<'_> {
     fn flaps(
         &mut self,
         location: &str,
-        cut: &CutTable,
+        partition: &PartitionTable,
         start: SimTime,
         end: SimTime,
     ) -> Vec<(SimTime, SimTime)> {
-        let (on, off) = match (cut.on, cut.off) {
+        let (on, off) = match (partition.on, partition.off) {
             (None, None) => return vec![(start, end)],
             (Some(on), Some(off)) if on.0 > Micros::ZERO && off.0 > Micros::ZERO => (on.0, off.0),
             _ => {
-                self.notes.add(location, "a flapping link needs `on` and `off`, both above 0: how long it is cut each time, and how long it works in between");
+                self.errors.add(location, "a flapping link needs `on` and `off`, both above 0: how long it is cut each time, and how long it works in between");
                 return Vec::new();
             }
         };
         let period = on + off;
         let count = end.since(start).0.div_ceil(period.0);
-        if count > FLAPS_MAX {
-            self.notes.add(
+        if count > MAX_FLAPS {
+            self.errors.add(
                 location,
-                format_args!("cut {count} times; at most {FLAPS_MAX}: lengthen `on` and `off`"),
+                format_args!("cut {count} times; at most {MAX_FLAPS}: lengthen `on` and `off`"),
             );
             return Vec::new();
         }
@@ -199,10 +202,10 @@ impl FaultBuilder<'_> {
             ("reorder", fault.reorder),
             ("corrupt", fault.corrupt),
         ] {
-            self.notes.share(&format!("{location}, {field}"), share);
+            self.errors.share(&format!("{location}, {field}"), share);
         }
         if fault.reorder > 0.0 && fault.reorder_by.is_none() {
-            self.notes.add(
+            self.errors.add(
                 location,
                 "`reorder` without `reorder_by`; add the delay, such as `reorder_by = \"200ms\"`",
             );
@@ -226,7 +229,7 @@ impl FaultBuilder<'_> {
     fn add_config(&mut self, location: &str, config: &RegionChangeTable) {
         let at = self.moment(location, "at", config.at.0);
         if self.faults.configs.last().is_some_and(|earlier| earlier.at >= at) {
-            self.notes.add(location, "`at` must be later than in the previous entry");
+            self.errors.add(location, "`at` must be later than in the previous entry");
         }
         let region = |builder: &mut Self, name: &String| {
             let at = builder.region(location, name)?;
@@ -238,7 +241,7 @@ impl FaultBuilder<'_> {
         let gone: Vec<_> = config.gone.iter().filter_map(|name| region(self, name)).collect();
         match split {
             Ok(weights) => self.faults.configs.push(RegionChange { at, weights, gone }),
-            Err(error) => self.notes.add(&format!("{location}, weights"), error),
+            Err(error) => self.errors.add(&format!("{location}, weights"), error),
         }
     }
 
@@ -250,39 +253,40 @@ impl FaultBuilder<'_> {
         }
         let Some(node) = self.node(location, &restart.node) else { return };
         let clock_back = restart.clock_back.unwrap_or_default().0;
-        if clock_back > OFFSET_MAX {
-            self.notes.add(&format!("{location}, clock_back"), "more than a day");
+        if clock_back > MAX_OFFSET {
+            self.errors.add(&format!("{location}, clock_back"), "more than a day");
         }
         if down.is_none() && clock_back > Micros::ZERO {
-            self.notes.add(
+            self.errors.add(
                 &format!("{location}, clock_back"),
                 "the node never restarts, since it has no `down`",
             );
         }
-        let (store, is_orderly) = (restart.store, restart.orderly);
+        let store = restart.store;
+        let is_orderly = restart.orderly;
         let restart = Restart { node, at, down, store, is_orderly, clock_back };
         let end = |restart: &Restart| restart.down.map_or(SimTime(u64::MAX), |d| restart.at + d);
         let overlaps =
             |other: &Restart| other.node == node && at <= end(other) && other.at <= end(&restart);
         if self.faults.restarts.iter().any(overlaps) {
-            self.notes.add(location, "the node is still down from another restart");
+            self.errors.add(location, "the node is still down from another restart");
         }
         self.faults.restarts.push(restart);
     }
 
     fn add_pause(&mut self, location: &str, pause: &PauseTable) {
         let at = self.moment(location, "at", pause.at.0);
-        self.moment(location, "at + lasts", pause.at.0 + pause.lasts.0);
-        if pause.lasts.0 == Micros::ZERO {
-            self.notes.add(location, "`lasts` must be above 0");
+        self.moment(location, "at + duration", pause.at.0 + pause.duration.0);
+        if pause.duration.0 == Micros::ZERO {
+            self.errors.add(location, "`duration` must be above 0");
         }
         let Some(node) = self.node(location, &pause.node) else { return };
-        let pause = NodePause { node, at, lasts: pause.lasts.0 };
+        let pause = NodePause { node, at, duration: pause.duration.0 };
         let overlaps = |other: &NodePause| {
-            other.node == node && at <= other.at + other.lasts && other.at <= at + pause.lasts
+            other.node == node && at <= other.at + other.duration && other.at <= at + pause.duration
         };
         if self.faults.pauses.iter().any(overlaps) {
-            self.notes.add(location, "the node is still stopped by another pause");
+            self.errors.add(location, "the node is still stopped by another pause");
         }
         self.faults.pauses.push(pause);
     }
@@ -301,22 +305,22 @@ impl FaultBuilder<'_> {
             ("never", fault.never),
             ("slow", fault.slow),
             ("gone", fault.gone),
-            ("refuse", fault.refuse),
+            ("reject", fault.reject),
         ];
         for (field, share) in shares {
-            self.notes.share(&format!("{location}, {field}"), share);
+            self.errors.share(&format!("{location}, {field}"), share);
         }
         if shares.iter().map(|(_, share)| share).sum::<f64>() > 1.0 {
-            self.notes.add(
+            self.errors.add(
                 location,
-                "`late`, `twice`, `never`, `slow`, `gone` and `refuse` add up to more than 1",
+                "`late`, `twice`, `never`, `slow`, `gone` and `reject` add up to more than 1",
             );
         }
         for (field, share, by) in
             [("late", fault.late, fault.late_by), ("slow", fault.slow, fault.slow_by)]
         {
             if share > 0.0 && by.is_none() {
-                self.notes.add(location, format_args!(
+                self.errors.add(location, format_args!(
                     "`{field}` without `{field}_by`; add the delay, such as `{field}_by = \"50ms\"`"));
             }
         }
@@ -334,7 +338,7 @@ impl FaultBuilder<'_> {
             slow: fault.slow,
             slow_by: fault.slow_by.unwrap_or_default().0,
             gone: fault.gone,
-            refuse: fault.refuse,
+            reject: fault.reject,
         });
     }
 
@@ -342,7 +346,7 @@ impl FaultBuilder<'_> {
         let at = self.moment(location, "at", loss.at.0);
         let back = loss.back.map(|length| length.0);
         if back.is_some_and(|back| back == Micros::ZERO || back > at.since(SimTime(0))) {
-            self.notes.add(location, "`back` must be above 0 and not before the run began; leave it out for a store that is empty afterwards");
+            self.errors.add(location, "`back` must be above 0 and not before the run began; leave it out for a store that is empty afterwards");
         }
         let lingers = loss.lingers.unwrap_or_default().0;
         self.moment(location, "at + lingers", loss.at.0 + lingers);
@@ -354,24 +358,24 @@ impl FaultBuilder<'_> {
     fn add_clock(&mut self, location: &str, clock: &ClockFaultTable) {
         let [ahead, behind] = [clock.ahead, clock.behind].map(|by| by.unwrap_or_default().0);
         if clock.ahead.is_some() && clock.behind.is_some() {
-            self.notes.add(location, "`ahead` and `behind` contradict each other; give one");
+            self.errors.add(location, "`ahead` and `behind` contradict each other; give one");
         }
-        if ahead.max(behind) > OFFSET_MAX {
-            self.notes.add(location, "must be off by a day at most");
+        if ahead.max(behind) > MAX_OFFSET {
+            self.errors.add(location, "must be off by a day at most");
         }
-        if clock.drift_ppm.abs() > DRIFT_MAX {
-            let message = format!("{}; must be {} to {DRIFT_MAX}", clock.drift_ppm, -DRIFT_MAX);
-            self.notes.add(&format!("{location}, drift_ppm"), message);
+        if clock.drift_ppm.abs() > MAX_DRIFT {
+            let message = format!("{}; must be {} to {MAX_DRIFT}", clock.drift_ppm, -MAX_DRIFT);
+            self.errors.add(&format!("{location}, drift_ppm"), message);
         }
         if ahead == behind && clock.drift_ppm == 0 {
-            self.notes.add(location, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
+            self.errors.add(location, "changes nothing; give `ahead`, `behind` or `drift_ppm`");
         }
         let offset = ahead.0 as i64 - behind.0 as i64;
         let drift_ppm = clock.drift_ppm;
         match (&clock.node, &clock.store) {
             (Some(node), None) => {
                 if clock.at.is_some() {
-                    self.notes.add(&format!("{location}, at"), "a node reads its wall clock once, when it starts: only a store's clock steps");
+                    self.errors.add(&format!("{location}, at"), "a node reads its wall clock once, when it starts: only a store's clock steps");
                 }
                 if let Some(node) = self.node(location, node) {
                     self.faults.clocks.push(ClockFault::Node { node, offset, drift_ppm });
@@ -384,7 +388,7 @@ impl FaultBuilder<'_> {
                     self.faults.clocks.push(ClockFault::Store { region, at, offset, drift_ppm });
                 }
             }
-            _ => self.notes.add(location, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
+            _ => self.errors.add(location, "give either `node` (a node's clocks) or `store` (the clock of a region's store, by the region's name)"),
         }
     }
 }

@@ -3,44 +3,44 @@
 use std::{path::Path, sync::Arc};
 
 use tidegate_core::{
-    policy::{ATTRIBUTES_MAX, Algorithm, Limit, Policy, PolicySet, Scope},
-    store::COUNT_MAX,
+    policy::{Algorithm, Limit, MAX_ATTRIBUTES, Policy, PolicySet, Scope},
+    store::MAX_COUNT,
     time::Micros,
 };
 
-use super::{ScenarioMistakes, coverage, shapes};
+use super::{ScenarioErrors, coverage, shapes};
 use crate::{
     scenario::{
-        CALLERS_MAX, LoadCallers, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad,
+        LoadCallers, MAX_CALLERS, RandomTraffic, RequestSource, RunSchedule, ScenarioLoad,
         file_load::{CostValue, LoadTable},
         read_at_most,
     },
     topology::Topology,
     workload::{
-        BYTES_MAX, COST_MAX, Cost, LeasingClients, LoadCosts, Recording, StreamSettings, borrowed,
+        Cost, LeasingClients, LoadCosts, MAX_BYTES, MAX_COST, Recording, StreamSettings, borrowed,
     },
 };
 
 /// Requests per second, at most: more than can be simulated.
-const PER_SECOND_MAX: f64 = 10_000_000.0;
+const MAX_PER_SECOND: f64 = 10_000_000.0;
 /// The range of a Pareto cost's shape, from the heaviest tail to the lightest.
 const PARETO_SHAPES: std::ops::RangeInclusive<f64> = 0.1..=100.0;
 /// With a larger exponent, the first caller has all requests.
-const ZIPF_MAX: f64 = 10.0;
+const MAX_ZIPF: f64 = 10.0;
 /// Checks in one batch, at most, as on a server.
-const BATCH_MAX: u32 = 1_000;
+const MAX_BATCH: u32 = 1_000;
 /// Costs in one list, at most.
-const LIST_MAX: usize = 1_000;
+const MAX_LIST: usize = 1_000;
 
 pub(super) fn build(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     files: &[LoadTable],
     topology: &Topology,
     policies: &PolicySet,
-    folder: &Path,
+    dir: &Path,
 ) -> Vec<ScenarioLoad> {
     if files.is_empty() {
-        notes.add(
+        errors.add(
             "load",
             "is missing; add a [[load]] with `multiple = 3.0` or `per_second = 3000.0`",
         );
@@ -48,18 +48,18 @@ pub(super) fn build(
     let mut loads = Vec::new();
     for (n, file) in files.iter().enumerate() {
         let location = format!("load {}", n + 1);
-        let recording = read_recording(notes, &location, file, folder, topology);
+        let recording = read_recording(errors, &location, file, dir, topology);
         let callers = match &recording {
             Some(recording) if !recording.callers.is_empty() => {
                 LoadCallers::Named(recording.clone())
             }
             _ => LoadCallers::Numbered(file.callers),
         };
-        check_callers(notes, &location, file, &callers);
+        check_callers(errors, &location, file, &callers);
         let start = file.start.map_or(Micros::ZERO, |start| start.0);
         let end = file.end.map(|end| end.0);
         if end.is_some_and(|end| end <= start) {
-            notes.add(&location, "`end` must be after `start`");
+            errors.add(&location, "`end` must be after `start`");
         }
         let mut load = ScenarioLoad {
             name: file.name.clone().unwrap_or_else(|| location.clone()),
@@ -67,7 +67,7 @@ pub(super) fn build(
             caller: file.caller.clone(),
             callers,
             requests: RequestSource::Recorded(recording.clone().unwrap_or_default()),
-            costs: build_costs(notes, &location, file),
+            costs: build_costs(errors, &location, file),
             start,
             end,
             reserve: file.reserve,
@@ -75,20 +75,20 @@ pub(super) fn build(
             leases: file.leases,
             prior_usage_of: None,
             streams: file.streams.as_ref().map(|streams| StreamSettings {
-                lasts: streams.lasts.0,
+                duration: streams.duration.0,
                 reserve: streams.reserve,
-                update_every: streams.update_every.unwrap_or(streams.lasts).0,
+                update_every: streams.update_every.unwrap_or(streams.duration).0,
             }),
         };
         if files.iter().any(|file| file.streams.is_some()) {
-            check_streams(notes, &location, &load, &matched_limits(&load, policies));
+            check_streams(errors, &location, &load, &matched_limits(&load, policies));
         }
         if let Some(LeasingClients { clients, .. }) = load.leases {
             if !(1..=1_000).contains(&clients) {
-                notes.add(&location, format!("`leases.clients` is {clients}; expected 1 to 1000"));
+                errors.add(&location, format!("`leases.clients` is {clients}; expected 1 to 1000"));
             }
             if file.reserve > 0.0 || file.retries > 0.0 {
-                notes.add(
+                errors.add(
                     &location,
                     "a load with `leases` cannot have `reserve` or `retries`; write a second load",
                 );
@@ -96,7 +96,7 @@ pub(super) fn build(
         }
         for (name, share) in [("reserve", file.reserve), ("retries", file.retries)] {
             if !(0.0..=1.0).contains(&share) {
-                notes.add(
+                errors.add(
                     &location,
                     format_args!("`{name}` is a share of requests; it must be 0 to 1"),
                 );
@@ -104,15 +104,15 @@ pub(super) fn build(
         }
         let is_fixed = |limit: &&Limit| limit.algorithm == Algorithm::FixedWindow;
         if load.leases.is_some() && !matched_limits(&load, policies).iter().all(is_fixed) {
-            notes.add(&location, "clients take leases of fixed windows only; leave out `leases`");
+            errors.add(&location, "clients take leases of fixed windows only; leave out `leases`");
         }
         match subject(&load, policies) {
-            None => notes.add(
+            None => errors.add(
                 &location,
                 "no policy applies to its requests, or all their limits are \"unlimited\"; see `match` in the policies and `attributes` here",
             ),
             Some(limit) if recording.is_none() => {
-                let traffic = traffic(notes, &location, file, &load.costs, limit, topology);
+                let traffic = traffic(errors, &location, file, &load.costs, limit, topology);
                 load.requests = RequestSource::Random(traffic);
             }
             Some(_) => {}
@@ -120,91 +120,93 @@ pub(super) fn build(
         loads.push(load);
     }
     let callers: u64 = loads.iter().fold(0, |sum, load| sum.saturating_add(load.callers.count()));
-    if callers > CALLERS_MAX {
-        notes.add(
+    if callers > MAX_CALLERS {
+        errors.add(
             "load",
-            format_args!("{callers} callers in all; at most {CALLERS_MAX} are simulated"),
+            format_args!("{callers} callers in all; at most {MAX_CALLERS} are simulated"),
         );
     } else {
-        notes.check(coverage::check_loads(&loads, policies));
+        errors.check(coverage::check_loads(&loads, policies));
     }
     loads
 }
 
-fn build_costs(notes: &mut ScenarioMistakes, location: &str, file: &LoadTable) -> LoadCosts {
+fn build_costs(errors: &mut ScenarioErrors, location: &str, file: &LoadTable) -> LoadCosts {
     let costs =
         LoadCosts { unit: file.unit.clone(), fixed: file.costs.clone().into_iter().collect() };
     if file.unit.as_ref().is_some_and(|unit| file.costs.contains_key(unit)) {
-        notes.add(location, "its `unit` is also listed in `costs`; remove one of them");
+        errors.add(location, "its `unit` is also listed in `costs`; remove one of them");
     }
-    if file.costs.values().any(|cost| *cost > COUNT_MAX) {
-        notes.add(location, format_args!("`costs` must be 0 to {COUNT_MAX}"));
+    if file.costs.values().any(|cost| *cost > MAX_COUNT) {
+        errors.add(location, format_args!("`costs` must be 0 to {MAX_COUNT}"));
     }
     if costs.has_units() && file.leases.is_some() {
-        notes.add(location, "clients cannot lease limits with a unit; remove `leases`");
+        errors.add(location, "clients cannot lease limits with a unit; remove `leases`");
     }
     costs
 }
 
 fn check_streams(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     load: &ScenarioLoad,
     limits: &[&Limit],
 ) {
-    let Some(StreamSettings { lasts, reserve, update_every }) = load.streams else {
-        return notes.add(location, "if one load has `streams`, all must have them");
+    let Some(StreamSettings { duration, reserve, update_every }) = load.streams else {
+        return errors.add(location, "if one load has `streams`, all must have them");
     };
-    if lasts > Micros::from_secs(3_600) || !(Micros::from_millis(1)..=lasts).contains(&update_every)
+    if duration > Micros::from_secs(3_600)
+        || !(Micros::from_millis(1)..=duration).contains(&update_every)
     {
-        notes.add(
+        errors.add(
             location,
-            "`streams.lasts` must be 1 ms to 1 h, and `streams.update_every` no longer than that",
+            "`streams.duration` must be 1 ms to 1 h, and `streams.update_every` no longer than that",
         );
     }
-    if reserve.is_some_and(|reserve| reserve > COST_MAX) {
-        notes.add(location, format_args!("`streams.reserve` must be 0 to {COST_MAX}"));
+    if reserve.is_some_and(|reserve| reserve > MAX_COST) {
+        errors.add(location, format_args!("`streams.reserve` must be 0 to {MAX_COST}"));
     }
     if load.reserve > 0.0 || load.retries > 0.0 || load.leases.is_some() {
-        notes.add(location, "a load with `streams` cannot have `reserve`, `retries` or `leases`");
+        errors.add(location, "a load with `streams` cannot have `reserve`, `retries` or `leases`");
     }
     if limits.iter().any(|limit| limit.algorithm == Algorithm::Concurrency) {
-        notes.add(location, "a concurrency limit cannot count the cost of `streams`; leave it out");
+        errors
+            .add(location, "a concurrency limit cannot count the cost of `streams`; leave it out");
     }
 }
 
 fn check_callers(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     file: &LoadTable,
     callers: &LoadCallers,
 ) {
     if let LoadCallers::Named(_) = callers {
         if file.caller.is_none() {
-            notes.add(location, "its trace names callers; say which attribute that is, such as `caller = \"api_key\"`");
+            errors.add(location, "its trace names callers; say which attribute that is, such as `caller = \"api_key\"`");
         }
         if file.callers != 1 {
-            notes.add(location, "`callers` beside a trace that names them; leave it out");
+            errors.add(location, "`callers` beside a trace that names them; leave it out");
         }
     }
     if file.callers == 0 {
-        notes.add(location, "`callers` must be 1 or more");
+        errors.add(location, "`callers` must be 1 or more");
     }
     if file.callers > 1 && file.caller.is_none() {
-        notes.add(location, "`callers` without `caller`; name the attribute that identifies them, such as `caller = \"api_key\"`");
+        errors.add(location, "`callers` without `caller`; name the attribute that identifies them, such as `caller = \"api_key\"`");
     }
     let is_recorded = file.trace.is_some() || file.log.is_some();
     if file.callers > 1 && is_recorded && !matches!(callers, LoadCallers::Named(_)) {
-        notes.add(
+        errors.add(
             location,
             "`callers` beside a trace without a column `caller`; add one to the trace",
         );
     }
     if let Some(name) = file.caller.as_ref().filter(|name| file.attributes.contains_key(*name)) {
-        notes.add(location, format_args!("`{name}` is both `caller` and one of `attributes`"));
+        errors.add(location, format_args!("`{name}` is both `caller` and one of `attributes`"));
     }
-    if file.attributes.len() >= ATTRIBUTES_MAX {
-        notes.add(location, format_args!("too many attributes; at most {}", ATTRIBUTES_MAX - 1));
+    if file.attributes.len() >= MAX_ATTRIBUTES {
+        errors.add(location, format_args!("too many attributes; at most {}", MAX_ATTRIBUTES - 1));
     }
 }
 
@@ -228,12 +230,12 @@ pub(super) fn subject<'a>(load: &ScenarioLoad, policies: &'a PolicySet) -> Optio
 /// The longest window of any limit that applies to a load.
 pub(super) fn longest_window(loads: &[ScenarioLoad], policies: &PolicySet) -> Micros {
     let met = loads.iter().flat_map(|load| matched_limits(load, policies));
-    met.map(|limit| limit.window.usual_length()).max().unwrap_or_default()
+    met.map(|limit| limit.window.nominal_length()).max().unwrap_or_default()
 }
 
 /// Units per second that a limit allows to all callers of a load.
 fn allowed(limit: &Limit, callers: u64) -> f64 {
-    limit.quantity as f64 * 1e6 / limit.window.usual_length().0 as f64 * callers.max(1) as f64
+    limit.quota as f64 * 1e6 / limit.window.nominal_length().0 as f64 * callers.max(1) as f64
 }
 
 /// By how much a load exceeds what one of its limits allows.
@@ -244,7 +246,7 @@ pub(super) fn multiple_of(load: &ScenarioLoad, limit: &Limit) -> f64 {
 
 /// Records loads that reach beyond the end of all load.
 pub(super) fn check_times(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     loads: &[ScenarioLoad],
     schedule: &RunSchedule,
 ) {
@@ -253,14 +255,15 @@ pub(super) fn check_times(
         let location = format!("load {}", n + 1);
         if load.end.unwrap_or(load.start) > all {
             let message = format!("it begins or ends after all load, at {} ms", all.as_millis());
-            notes.add(&location, message);
+            errors.add(&location, message);
         }
         if let (RequestSource::Recorded(recording), None) = (&load.requests, load.end)
             && let Some(last) = recording.requests.last().map(|last| load.start.0 + last.at)
             && last >= all.0
         {
-            let (last, all) = (last / 1_000, all.as_millis());
-            notes.add(&location, format_args!(
+            let last = last / 1_000;
+            let all = all.as_millis();
+            errors.add(&location, format_args!(
                 "its trace goes on to {last} ms, and all load ends at {all} ms; lengthen the load, or cut the trace off with `end`"));
         }
     }
@@ -268,7 +271,7 @@ pub(super) fn check_times(
 
 /// Random requests at a load's rate.
 fn traffic(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     file: &LoadTable,
     costs: &LoadCosts,
@@ -276,114 +279,115 @@ fn traffic(
     topology: &Topology,
 ) -> RandomTraffic {
     let cost =
-        file.cost.as_ref().map_or(Cost::Constant(1), |cost| build_cost(notes, location, cost));
+        file.cost.as_ref().map_or(Cost::Constant(1), |cost| build_cost(errors, location, cost));
     let mean_cost = costs.fixed_cost(limit).map_or(cost.mean(), |fixed| fixed.max(1) as f64);
     let allowed_requests = allowed(limit, file.callers) / mean_cost;
     let added = file.split.as_ref().filter(|split| split.shape == "flash");
     let added = added.and_then(|split| {
-        split.add.map(|add| shapes::mean_of_flash(split, add, limit.window.usual_length()))
+        split.add.map(|add| shapes::mean_of_flash(split, add, limit.window.nominal_length()))
     });
     let per_second = match (file.multiple, file.per_second, added) {
         (Some(multiple), None, None) => multiple * allowed_requests,
         (None, Some(per_second), None) => per_second,
         (None, None, Some(mean)) => mean * allowed_requests,
         (_, _, None) => {
-            notes.add(location, "give either `multiple` (of its limit, for every caller) or `per_second` (for all callers together)");
+            errors.add(location, "give either `multiple` (of its limit, for every caller) or `per_second` (for all callers together)");
             allowed_requests
         }
         (_, _, Some(_)) => {
-            notes.add(location, "`add` of a flash already sets the rate; leave out `multiple` and `per_second`, or `add`");
+            errors.add(location, "`add` of a flash already sets the rate; leave out `multiple` and `per_second`, or `add`");
             allowed_requests
         }
     };
-    if !(per_second > 0.0 && per_second <= PER_SECOND_MAX) {
-        notes.add(
+    if !(per_second > 0.0 && per_second <= MAX_PER_SECOND) {
+        errors.add(
             location,
             format_args!(
-                "{per_second} requests per second; must be above 0 and at most {PER_SECOND_MAX}"
+                "{per_second} requests per second; must be above 0 and at most {MAX_PER_SECOND}"
             ),
         );
     }
-    let window = limit.window.usual_length();
+    let window = limit.window.nominal_length();
     let shape =
-        shapes::build(notes, location, file, topology, window, per_second / allowed_requests);
-    let (zipf, batch) = (file.zipf, file.batch.unwrap_or(1));
-    if zipf.is_some_and(|zipf| !(0.0..=ZIPF_MAX).contains(&zipf)) {
-        notes.add(
+        shapes::build(errors, location, file, topology, window, per_second / allowed_requests);
+    let zipf = file.zipf;
+    let batch = file.batch.unwrap_or(1);
+    if zipf.is_some_and(|zipf| !(0.0..=MAX_ZIPF).contains(&zipf)) {
+        errors.add(
             location,
-            format_args!("`zipf` is an exponent such as 1.0; it must be 0 to {ZIPF_MAX}"),
+            format_args!("`zipf` is an exponent such as 1.0; it must be 0 to {MAX_ZIPF}"),
         );
     }
-    if !(1..=BATCH_MAX).contains(&batch) {
-        notes
-            .add(location, format_args!("`batch` is {batch}; a batch has 1 to {BATCH_MAX} checks"));
+    if !(1..=MAX_BATCH).contains(&batch) {
+        errors
+            .add(location, format_args!("`batch` is {batch}; a batch has 1 to {MAX_BATCH} checks"));
     }
     RandomTraffic { per_second, shape, bursty: file.bursty, cost, zipf, batch }
 }
 
-fn build_cost(notes: &mut ScenarioMistakes, location: &str, file: &CostValue) -> Cost {
-    let mistakes = notes.0.len();
-    let range = |notes: &mut ScenarioMistakes, least: u64, most: u64| {
-        if least < 1 || most > COST_MAX || least > most {
-            notes.add(location, format_args!("`cost` must be 1 to {COST_MAX}, the least first"));
+fn build_cost(errors: &mut ScenarioErrors, location: &str, file: &CostValue) -> Cost {
+    let errors_before = errors.0.len();
+    let range = |errors: &mut ScenarioErrors, min: u64, max: u64| {
+        if min < 1 || max > MAX_COST || min > max {
+            errors.add(location, format_args!("`cost` must be 1 to {MAX_COST}, the least first"));
         }
     };
     let cost = match file {
         CostValue::Constant(cost) => {
-            range(notes, *cost, *cost);
+            range(errors, *cost, *cost);
             Cost::Constant(*cost)
         }
-        CostValue::Uniform([least, most]) => {
-            range(notes, *least, *most);
-            Cost::Uniform { least: *least, most: *most }
+        CostValue::Uniform([min, max]) => {
+            range(errors, *min, *max);
+            Cost::Uniform { min: *min, max: *max }
         }
         CostValue::Pareto(pareto) => {
-            range(notes, pareto.least, pareto.most);
+            range(errors, pareto.min, pareto.max);
             if !PARETO_SHAPES.contains(&pareto.shape) {
                 let (from, to) = PARETO_SHAPES.into_inner();
-                notes.add(location, format_args!("`cost.pareto.shape` must be {from} to {to}"));
+                errors.add(location, format_args!("`cost.pareto.shape` must be {from} to {to}"));
             }
-            Cost::Pareto { shape: pareto.shape, least: pareto.least, most: pareto.most }
+            Cost::Pareto { shape: pareto.shape, min: pareto.min, max: pareto.max }
         }
         CostValue::List(list) => {
-            if list.is_empty() || list.len() > LIST_MAX {
-                notes.add(location, format_args!("`cost.list` must have 1 to {LIST_MAX} costs"));
+            if list.is_empty() || list.len() > MAX_LIST {
+                errors.add(location, format_args!("`cost.list` must have 1 to {MAX_LIST} costs"));
             }
-            list.iter().for_each(|(cost, _)| range(notes, *cost, *cost));
+            list.iter().for_each(|(cost, _)| range(errors, *cost, *cost));
             if !list.iter().all(|(_, weight)| *weight > 0.0 && weight.is_finite()) {
-                notes.add(location, "`cost.list` is pairs of a cost and its weight, such as [[1, 9], [50, 1]]; weights must be above 0");
+                errors.add(location, "`cost.list` is pairs of a cost and its weight, such as [[1, 9], [50, 1]]; weights must be above 0");
             }
             Cost::list(list)
         }
     };
     // The mistake is recorded already; the cost is not used.
-    if notes.0.len() == mistakes { cost } else { Cost::Constant(1) }
+    if errors.0.len() == errors_before { cost } else { Cost::Constant(1) }
 }
 
 /// The requests of a load's `trace` or `log`; `None` if it has neither.
 fn read_recording(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     file: &LoadTable,
-    folder: &Path,
+    dir: &Path,
     topology: &Topology,
 ) -> Option<Arc<Recording>> {
     let regions: Vec<&str> = topology.regions.iter().map(|r| r.name.as_str()).collect();
     let (source, read) = match (&file.trace, &file.log) {
         (None, None) => return None,
         (Some(name), None) => {
-            let path = folder.join(name);
-            let text = read_at_most(&path, BYTES_MAX).map_err(|why| vec![why.to_string()]);
+            let path = dir.join(name);
+            let text = read_at_most(&path, MAX_BYTES).map_err(|reason| vec![reason.to_string()]);
             (path.display().to_string(), text.and_then(|text| Recording::parse(&text, &regions)))
         }
         (None, Some(log)) => {
-            ("log".into(), log.read(folder, &regions).map_err(|why| vec![why.to_string()]))
+            ("log".into(), log.read(dir, &regions).map_err(|reason| vec![reason.to_string()]))
         }
         (Some(_), Some(_)) => ("log".into(), Err(vec!["give `trace` or `log`, not both".into()])),
     };
-    shapes::unfit_beside_trace(notes, location, file);
-    for mistake in read.as_ref().err().into_iter().flatten() {
-        notes.add(location, format_args!("{source}: {mistake}"));
+    shapes::reject_trace_conflicts(errors, location, file);
+    for error in read.as_ref().err().into_iter().flatten() {
+        errors.add(location, format_args!("{source}: {error}"));
     }
     Some(Arc::new(read.unwrap_or_default()))
 }

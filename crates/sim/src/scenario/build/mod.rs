@@ -3,15 +3,15 @@
 use std::{fmt::Display, path::Path};
 
 use tidegate_core::{
-    ids::{NAME_BYTES_MAX, RegionName},
+    ids::{MAX_NAME_BYTES, RegionName},
     policy::{Limit, PolicySet},
     region_weights::RegionWeights,
     time::{ClusterTime, Micros},
 };
 
 use super::{
-    LEAD_IN, NODES_MAX, REGIONS_MAX, Reload, RunSchedule, Scenario, ScenarioError, WINDOWS_MAX,
-    file, parse_policies, policy_text, reloads::differ_in_quantities,
+    LEAD_IN, MAX_NODES, MAX_REGIONS, MAX_WINDOWS, Reload, RunSchedule, Scenario, ScenarioError,
+    file, parse_policies, policy_text, reloads::differ_in_quotas,
 };
 use crate::{
     queue::SimTime,
@@ -29,19 +29,19 @@ const EPOCH: ClusterTime = ClusterTime(1_728_000_000_000_000);
 /// Windows of warm-up, which are not measured, unless the scenario sets another number.
 const WARM_UP: u64 = 2;
 /// The longest simulated time.
-const DURATION_MAX: Micros = Micros::from_secs(400 * 86_400);
+const MAX_DURATION: Micros = Micros::from_secs(400 * 86_400);
 /// Changes of policies, at most.
-const RELOADS_MAX: usize = 16;
+const MAX_RELOADS: usize = 16;
 /// The largest cache or outbox of a node.
-const ENTRIES_MAX: usize = 100_000_000;
+const MAX_ENTRIES: usize = 100_000_000;
 /// The shortest gossip period.
-const GOSSIP_MIN: Micros = Micros::from_millis(1);
+const MIN_GOSSIP: Micros = Micros::from_millis(1);
 
 /// Collects mistakes.
 #[derive(Default)]
-struct ScenarioMistakes(Vec<String>);
+struct ScenarioErrors(Vec<String>);
 
-impl ScenarioMistakes {
+impl ScenarioErrors {
     fn add(&mut self, location: &str, message: impl Display) {
         self.0.push(format!("{location}: {message}"));
     }
@@ -71,89 +71,91 @@ impl ScenarioMistakes {
     }
 }
 
-/// Builds the scenario. `name` is its name in errors, and `folder` is the directory of recorded loads.
+/// Builds the scenario. `name` is its name in errors, and `dir` is the directory of recorded loads.
 pub(super) fn build(
     file: file::ScenarioFile,
     policies: PolicySet,
     name: &str,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Scenario, ScenarioError> {
-    let mut notes = ScenarioMistakes::default();
-    if file.gossip.0 < GOSSIP_MIN {
-        notes.add("gossip", "must be 1ms or longer");
+    let mut errors = ScenarioErrors::default();
+    if file.gossip_interval.0 < MIN_GOSSIP {
+        errors.add("gossip_interval", "must be 1ms or longer");
     }
     if !(Micros::from_secs(1)..=Micros::from_secs(3_600)).contains(&file.reclaim_after.0) {
-        notes.add("reclaim_after", "must be from 1s to 1h");
+        errors.add("reclaim_after", "must be from 1s to 1h");
     }
     if file.retry.is_some() && file.retries == 0 {
-        notes.add("retry", "says when clients retry; also say how often, such as `retries = 3`");
+        errors.add("retry", "says when clients retry; also say how often, such as `retries = 3`");
     }
-    for (location, most) in
-        [("node.cached_max", file.node.cached_max), ("node.outbox_max", file.node.outbox_max)]
+    for (location, max) in
+        [("node.max_cached", file.node.max_cached), ("node.max_outbox", file.node.max_outbox)]
     {
-        if !(1..=ENTRIES_MAX).contains(&most) {
-            notes.add(location, format_args!("must be 1 to {ENTRIES_MAX}"));
+        if !(1..=MAX_ENTRIES).contains(&max) {
+            errors.add(location, format_args!("must be 1 to {MAX_ENTRIES}"));
         }
     }
-    let mut topology = build_topology(&mut notes, &file.topology);
-    store::check(&mut notes, &file.store);
+    let mut topology = build_topology(&mut errors, &file.topology);
+    store::check(&mut errors, &file.store);
     let date = file.date.map_or(EPOCH, |date| date.0);
     policies.set_time(date);
-    let loads = loads::build(&mut notes, &file.load, &topology, &policies, folder);
+    let loads = loads::build(&mut errors, &file.load, &topology, &policies, dir);
     let limit = loads.first().and_then(|load| Some((load, loads::subject(load, &policies)?)));
     let schedule = limit.and_then(|(load, limit)| {
         let longest = loads::longest_window(&loads, &policies);
         let multiple = loads::multiple_of(load, limit);
-        build_schedule(&mut notes, &file, &topology, limit, longest, multiple)
+        build_schedule(&mut errors, &file, &topology, limit, longest, multiple)
     });
     // Without a window no times can be validated.
-    let Some(schedule) = schedule else { return Err(notes.into_error(name)) };
-    loads::check_times(&mut notes, &loads, &schedule);
+    let Some(schedule) = schedule else { return Err(errors.into_error(name)) };
+    loads::check_times(&mut errors, &loads, &schedule);
     if let Some(refunds) = file.refunds {
         if loads.iter().any(|load| load.costs.has_units()) {
-            notes.add("refunds", "limits with a unit cannot be refunded; use the load's `reserve`");
+            errors
+                .add("refunds", "limits with a unit cannot be refunded; use the load's `reserve`");
         }
-        notes.share("refunds.share", refunds.share);
+        errors.share("refunds.share", refunds.share);
         if !(Micros::from_millis(1)..=Micros::from_secs(60)).contains(&refunds.after) {
-            notes.add("refunds.after", "must be from 1ms to 60s");
+            errors.add("refunds.after", "must be from 1ms to 60s");
         }
     }
-    let reloads = build_reloads(&mut notes, &file.reload, &policies, &schedule, folder);
+    let reloads = build_reloads(&mut errors, &file.reload, &policies, &schedule, dir);
     let end = schedule.cluster_time(schedule.load_end);
-    notes.check(coverage::check_overrides(&policies, date, end));
+    errors.check(coverage::check_overrides(&policies, date, end));
     for reload in &reloads {
         reload.policies.set_time(date);
-        notes.check(coverage::check_overrides(&reload.policies, date, end));
-        if notes.0.is_empty() {
-            notes.check(coverage::check_reload(&loads, &policies, &reload.policies));
+        errors.check(coverage::check_overrides(&reload.policies, date, end));
+        if errors.0.is_empty() {
+            errors.check(coverage::check_reload(&loads, &policies, &reload.policies));
         }
     }
     let mut credits = Vec::new();
     for (number, table) in (1..).zip(&file.credit) {
-        let (location, at) = (format!("credit {number}"), schedule.load_start + table.at.0);
-        let Some(region) = notes.region(&location, &topology, &table.region) else { continue };
+        let location = format!("credit {number}");
+        let at = schedule.load_start + table.at.0;
+        let Some(region) = errors.region(&location, &topology, &table.region) else { continue };
         match table.resolve(&policies, at, region) {
             Some(credit) if at < schedule.load_end && credit.amount > 0 => credits.push(credit),
             Some(_) => {
-                notes
+                errors
                     .add(&location, "must have an `amount` above 0, and come before the load ends");
             }
-            None => notes.add(
+            None => errors.add(
                 &location,
                 "no fixed window of this name limits a request with these attributes",
             ),
         }
     }
-    let faults = faults::build(&mut notes, &file, &mut topology, &schedule);
-    if !notes.0.is_empty() {
-        return Err(notes.into_error(name));
+    let faults = faults::build(&mut errors, &file, &mut topology, &schedule);
+    if !errors.0.is_empty() {
+        return Err(errors.into_error(name));
     }
     Ok(Scenario {
         name: file.name,
         seed: file.seed,
         policies,
         topology,
-        gossip: file.gossip.0,
+        gossip_interval: file.gossip_interval.0,
         reclaim_after: file.reclaim_after.0,
         store: file.store,
         node: file.node,
@@ -167,73 +169,72 @@ pub(super) fn build(
         faults,
         schedule,
         expect: file.expect,
-        has_answers: false,
+        records_responses: false,
     })
 }
 
 /// Policies that replace others while they are in use.
 fn build_reloads(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     written: &[file::ReloadTable],
     policies: &PolicySet,
     schedule: &RunSchedule,
-    folder: &Path,
+    dir: &Path,
 ) -> Vec<Reload> {
-    if written.len() > RELOADS_MAX {
-        notes.add(
+    if written.len() > MAX_RELOADS {
+        errors.add(
             "reload",
-            format_args!("{} entries; at most {RELOADS_MAX} are allowed", written.len()),
+            format_args!("{} entries; at most {MAX_RELOADS} are allowed", written.len()),
         );
         return Vec::new();
     }
     let mut reloads: Vec<Reload> = Vec::new();
     for (n, reload) in written.iter().enumerate() {
         let location = format!("reload {}", n + 1);
-        let read = policy_text(&reload.policies, &location, folder);
+        let read = policy_text(&reload.policies, &location, dir);
         let policies_now = match read.and_then(|(text, called)| parse_policies(&text, &called)) {
             Ok(policies) => policies,
-            Err(ScenarioError(mistakes)) => {
-                notes.0.extend(mistakes);
+            Err(ScenarioError(messages)) => {
+                errors.0.extend(messages);
                 continue;
             }
         };
-        if !differ_in_quantities(policies, &policies_now) {
-            notes
-                .add(&location, "the new policies may differ from the old ones in quantities only");
+        if !differ_in_quotas(policies, &policies_now) {
+            errors.add(&location, "the new policies may differ from the old ones in quotas only");
         }
         let at = schedule.load_start + reload.at.0;
         let ends = at + reload.over.0;
         if ends >= schedule.load_end {
-            notes.add(&location, "ends after the load does");
+            errors.add(&location, "ends after the load does");
         }
         if reloads.last().is_some_and(|before| at <= before.at + before.over) {
-            notes.add(&location, "begins before the previous reload has ended");
+            errors.add(&location, "begins before the previous reload has ended");
         }
         reloads.push(Reload { at, over: reload.over.0, policies: policies_now });
     }
     reloads
 }
 
-fn build_topology(notes: &mut ScenarioMistakes, file: &file::TopologyTable) -> Topology {
-    if file.regions.is_empty() || file.regions.len() > REGIONS_MAX {
+fn build_topology(errors: &mut ScenarioErrors, file: &file::TopologyTable) -> Topology {
+    if file.regions.is_empty() || file.regions.len() > MAX_REGIONS {
         let n = file.regions.len();
-        notes
-            .add("topology.regions", format_args!("{n} regions; there must be 1 to {REGIONS_MAX}"));
+        errors
+            .add("topology.regions", format_args!("{n} regions; there must be 1 to {MAX_REGIONS}"));
     }
-    if !(1..=NODES_MAX).contains(&file.nodes_per_region) {
+    if !(1..=MAX_NODES).contains(&file.nodes_per_region) {
         let n = file.nodes_per_region;
-        notes.add("topology.nodes_per_region", format_args!("{n}; must be 1 to {NODES_MAX}"));
+        errors.add("topology.nodes_per_region", format_args!("{n}; must be 1 to {MAX_NODES}"));
     }
     let mut regions: Vec<RegionSpec> = Vec::new();
     for name in &file.regions {
         match RegionName::new(name) {
-            Err(bad) => notes.add("topology.regions", bad),
+            Err(bad) => errors.add("topology.regions", bad),
             // Its nodes are named `<region>-<k>`, which must be a valid name too.
-            Ok(_) if name.len() + 3 > NAME_BYTES_MAX => {
-                notes.add("topology.regions", format_args!("`{name}` is too long"));
+            Ok(_) if name.len() + 3 > MAX_NAME_BYTES => {
+                errors.add("topology.regions", format_args!("`{name}` is too long"));
             }
             Ok(name) if regions.iter().any(|region| region.name == name) => {
-                notes.add("topology.regions", format_args!("`{name}` is listed twice"));
+                errors.add("topology.regions", format_args!("`{name}` is listed twice"));
             }
             Ok(name) => {
                 let weight = file.weights.get(name.as_str()).copied().unwrap_or(1);
@@ -241,9 +242,9 @@ fn build_topology(notes: &mut ScenarioMistakes, file: &file::TopologyTable) -> T
             }
         }
     }
-    notes.share("topology.jitter", file.jitter);
-    notes.share("topology.loss", file.loss);
-    notes.share("topology.duplication", file.duplication);
+    errors.share("topology.jitter", file.jitter);
+    errors.share("topology.loss", file.loss);
+    errors.share("topology.duplication", file.duplication);
     let weather = LinkQuality {
         jitter: file.jitter,
         jitter_tail: file.jitter_tail.0,
@@ -252,17 +253,17 @@ fn build_topology(notes: &mut ScenarioMistakes, file: &file::TopologyTable) -> T
     };
     let mut topology = Topology::usual(regions, weather);
     for name in file.weights.keys().filter(|name| topology.region(name).is_none()) {
-        notes.add("topology.weights", format_args!("`{name}` is not one of the regions"));
+        errors.add("topology.weights", format_args!("`{name}` is not one of the regions"));
     }
     let weights = topology.weights();
     if let (Err(error), false) = (RegionWeights::new(&weights), weights.is_empty()) {
-        notes.add("topology.weights", error);
+        errors.add("topology.weights", error);
     }
     for (a, row) in &file.round_trips {
         for (b, length) in row {
             let location = format!("topology.round_trips.{a}.{b}");
             let (Some(from), Some(to)) =
-                (notes.region(&location, &topology, a), notes.region(&location, &topology, b))
+                (errors.region(&location, &topology, a), errors.region(&location, &topology, b))
             else {
                 continue;
             };
@@ -281,7 +282,7 @@ struct Lengths {
 }
 
 fn build_schedule(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     file: &file::ScenarioFile,
     topology: &Topology,
     limit: &Limit,
@@ -289,28 +290,28 @@ fn build_schedule(
     multiple: f64,
 ) -> Option<RunSchedule> {
     let window = limit.window;
-    let length = window.usual_length();
+    let length = window.nominal_length();
     if let (Some(_), Some((unit, _))) = (file.windows, window.unit()) {
         let unit = unit.as_str();
-        notes.add("windows", format_args!("the limit's window is a calendar {unit}, which has no fixed length: give `duration`"));
+        errors.add("windows", format_args!("the limit's window is a calendar {unit}, which has no fixed length: give `duration`"));
         return None;
     }
     let lengths = match (file.windows, file.duration) {
-        (Some(windows), None) => lengths_in_windows(notes, file, windows, length, multiple),
-        (None, Some(all)) => lengths_in_time(notes, file, all.0, length),
+        (Some(windows), None) => lengths_in_windows(errors, file, windows, length, multiple),
+        (None, Some(all)) => lengths_in_time(errors, file, all.0, length),
         _ => {
-            notes.add("windows", "give either `windows` (full windows of the limit) or `duration` (of the load, such as \"20s\")");
+            errors.add("windows", "give either `windows` (full windows of the limit) or `duration` (of the load, such as \"20s\")");
             None
         }
     }?;
     // Two gossip periods, one and a half round trips, and time to answer.
-    let usual = file.gossip.0.times(2)
+    let usual = file.gossip_interval.0.times(2)
         + topology.longest_round_trip().times(3).divided_by(2)
         + Micros::from_millis(100);
     let within = file.converge_within.map_or(usual, |length| length.0);
     let limit = if file.duration.is_some() { longest } else { length };
     if within == Micros::ZERO || within > limit {
-        notes.add("converge_within", format_args!(
+        errors.add("converge_within", format_args!(
             "{} ms for counts to converge; must be above 0 and at most a window, {} ms: lengthen the window, or give `converge_within`",
             within.as_millis(), limit.as_millis()));
         return None;
@@ -321,7 +322,8 @@ fn build_schedule(
     let window_id = window.id_at(from);
     let first = if window.start(window_id) == from { window_id } else { window_id.next() };
     if begin >= window.length_of(first) {
-        notes.add("begin", "must be shorter than a window: it is how far into one the load begins");
+        errors
+            .add("begin", "must be shorter than a window: it is how far into one the load begins");
         return None;
     }
     let load_start = SimTime(0) + LEAD_IN;
@@ -339,31 +341,32 @@ fn build_schedule(
 
 /// A number of full windows, and a part of one more.
 fn lengths_in_windows(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     file: &file::ScenarioFile,
     windows: u64,
     length: Micros,
     multiple: f64,
 ) -> Option<Lengths> {
-    if !(1..=WINDOWS_MAX).contains(&windows) {
-        notes.add("windows", format_args!("{windows}; must be 1 to {WINDOWS_MAX}"));
+    if !(1..=MAX_WINDOWS).contains(&windows) {
+        errors.add("windows", format_args!("{windows}; must be 1 to {MAX_WINDOWS}"));
         return None;
     }
     let warm_up = file.warm_up.unwrap_or(WARM_UP);
     if warm_up >= windows {
-        notes.add("warm_up", format_args!("{warm_up} of {windows} windows leaves none to measure"));
+        errors
+            .add("warm_up", format_args!("{warm_up} of {windows} windows leaves none to measure"));
         return None;
     }
     let measured = length.times(windows);
-    if measured > DURATION_MAX {
-        notes.add("windows", "more than 400 days; lower `windows`");
+    if measured > MAX_DURATION {
+        errors.add("windows", "more than 400 days; lower `windows`");
         return None;
     }
     // The load ends when half of the limit is spent, so that there are still counts to replicate.
     let usual = Micros((length.0 as f64 / 2.0 / multiple.max(1.0)) as u64);
     let tail = file.tail.map_or(usual, |length| length.0);
     if tail == Micros::ZERO || tail >= length {
-        notes.add("tail", "must be above 0 and shorter than a window: the load ends within a window, while its counts are live");
+        errors.add("tail", "must be above 0 and shorter than a window: the load ends within a window, while its counts are live");
         return None;
     }
     Some(Lengths { warm_up: length.times(warm_up), measured, all: measured + tail })
@@ -371,20 +374,20 @@ fn lengths_in_windows(
 
 /// A duration, however many windows it has.
 fn lengths_in_time(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     file: &file::ScenarioFile,
     all: Micros,
     length: Micros,
 ) -> Option<Lengths> {
     if file.tail.is_some() {
-        notes.add(
+        errors.add(
             "tail",
             "cannot be combined with `duration`, which is the length of the whole load",
         );
     }
     let warm_up = length.times(file.warm_up.unwrap_or(0));
-    if all == Micros::ZERO || all > DURATION_MAX || warm_up >= all {
-        notes.add("duration", "must be above 0, longer than the warm-up, and at most 400 days");
+    if all == Micros::ZERO || all > MAX_DURATION || warm_up >= all {
+        errors.add("duration", "must be above 0, longer than the warm-up, and at most 400 days");
         return None;
     }
     Some(Lengths { warm_up, measured: all, all })

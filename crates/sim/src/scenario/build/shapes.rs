@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidegate_core::time::Micros;
 
-use super::ScenarioMistakes;
+use super::ScenarioErrors;
 use crate::{
     duration::DurationText,
     scenario::file_load::{LoadTable, SplitTable},
@@ -19,7 +19,7 @@ const SETTINGS: [(&str, &[&str]); 4] = [
     ("one", &["region"]),
     ("moving", &["period", "share"]),
     ("sine", &["period"]),
-    ("flash", &["region", "base", "add", "every", "lasts"]),
+    ("flash", &["region", "base", "add", "every", "duration"]),
 ];
 /// How long a moving load stays in one region, and that region's share.
 const HOP: Micros = Micros::from_secs(5);
@@ -29,15 +29,15 @@ const DAY: Micros = Micros::from_secs(20);
 const SWING: f64 = 0.9;
 /// The base load beside flashes, in multiples of the limit; and the interval of flashes, in windows.
 const BASE: f64 = 0.5;
-const FLASH_EVERY: u64 = 7;
-const FLASH_LASTS: u64 = 2;
+const FLASH_INTERVAL: u64 = 7;
+const FLASH_DURATION: u64 = 2;
 /// The longest duration: a year and a bit, so that no sum overflows. The shortest: a millisecond.
-const SPAN_MAX: Micros = Micros::from_secs(400 * 86_400);
-const SPAN_MIN: Micros = Micros::from_millis(1);
+const MAX_SPAN: Micros = Micros::from_secs(400 * 86_400);
+const MIN_SPAN: Micros = Micros::from_millis(1);
 
 /// Builds the shape of a load whose mean is `multiple` times its limit, which has windows of this length.
 pub(super) fn build(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     load: &LoadTable,
     topology: &Topology,
@@ -47,17 +47,17 @@ pub(super) fn build(
     let regions = topology.regions.len();
     let split = match (&load.split, &load.weights) {
         (split, None) => split.as_ref(),
-        (None, Some(table)) => return weights(notes, location, table, topology),
+        (None, Some(table)) => return weights(errors, location, table, topology),
         (Some(_), Some(_)) => {
-            notes.add(location, "`split` and `weights` contradict each other; give one");
+            errors.add(location, "`split` and `weights` contradict each other; give one");
             None
         }
     };
     let even = || TrafficShape::Still(vec![1.0 / regions as f64; regions]);
     let Some(split) = split else { return even() };
-    unfit_settings(notes, location, split);
+    reject_inapplicable_settings(errors, location, split);
     let region =
-        split.region.as_ref().map_or(Some(0), |name| notes.region(location, topology, name));
+        split.region.as_ref().map_or(Some(0), |name| errors.region(location, topology, name));
     let region = region.unwrap_or(0);
     match split.shape.as_str() {
         "uniform" => even(),
@@ -72,19 +72,19 @@ pub(super) fn build(
         }
         "moving" => {
             let share = split.share.unwrap_or(HOP_SHARE);
-            notes.share(&format!("{location}: split.share"), share);
+            errors.share(&format!("{location}: split.share"), share);
             let share = if regions > 1 { share } else { 1.0 };
-            let period = period_or(notes, location, split.period, HOP);
+            let period = period_or(errors, location, split.period, HOP);
             TrafficShape::Moving { regions, period, share }
         }
         "sine" => {
-            let period = period_or(notes, location, split.period, DAY);
+            let period = period_or(errors, location, split.period, DAY);
             TrafficShape::Sine { regions, period, swing: SWING }
         }
-        "flash" => flash(notes, location, split, [regions, region], window, multiple),
+        "flash" => flash(errors, location, split, [regions, region], window, multiple),
         other => {
             let known = SHAPES.map(|name| format!("\"{name}\"")).join(", ");
-            notes.add(
+            errors.add(
                 location,
                 format_args!("`split = \"{other}\"` is unknown; use {known}, or a table `weights`"),
             );
@@ -94,7 +94,7 @@ pub(super) fn build(
 }
 
 /// Records settings that do not belong to a split's shape.
-fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &SplitTable) {
+fn reject_inapplicable_settings(errors: &mut ScenarioErrors, location: &str, split: &SplitTable) {
     let given = [
         ("region", split.region.is_some()),
         ("period", split.period.is_some()),
@@ -102,7 +102,7 @@ fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &SplitTab
         ("base", split.base.is_some()),
         ("add", split.add.is_some()),
         ("every", split.every.is_some()),
-        ("lasts", split.lasts.is_some()),
+        ("duration", split.duration.is_some()),
     ];
     let shape = split.shape.as_str();
     let fits = SETTINGS.iter().find(|(name, _)| *name == shape).map_or(&[] as &[&str], |s| s.1);
@@ -111,66 +111,66 @@ fn unfit_settings(notes: &mut ScenarioMistakes, location: &str, split: &SplitTab
         let owners: Vec<_> = owner.map(|(name, _)| format!("\"{name}\"")).collect();
         let owners = owners.join(" and ");
         let message = format_args!("split.{setting} is for {owners}, not for \"{shape}\"");
-        notes.add(location, message);
+        errors.add(location, message);
     }
 }
 
 fn period_or(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     given: Option<DurationText>,
     usual: Micros,
 ) -> Micros {
     let span = given.map_or(usual, |length| length.0);
-    if (SPAN_MIN..=SPAN_MAX).contains(&span) {
+    if (MIN_SPAN..=MAX_SPAN).contains(&span) {
         return span;
     }
-    notes.add(location, "split.period must be 1ms to 400d");
+    errors.add(location, "split.period must be 1ms to 400d");
     usual
 }
 
 /// The base of a flash in multiples of the limit, and the part of the time that flashes last.
 fn flash_of(split: &SplitTable, window: Micros) -> (f64, Micros, Micros) {
-    let every = split.every.map_or(window.times(FLASH_EVERY), |length| length.0);
-    let lasts = split.lasts.map_or(window.times(FLASH_LASTS), |length| length.0);
-    (split.base.unwrap_or(BASE), every, lasts)
+    let every = split.every.map_or(window.times(FLASH_INTERVAL), |length| length.0);
+    let duration = split.duration.map_or(window.times(FLASH_DURATION), |length| length.0);
+    (split.base.unwrap_or(BASE), every, duration)
 }
 
 /// The mean, in multiples of the limit, of a load with flashes of `add` times the limit beside its base.
 pub(super) fn mean_of_flash(split: &SplitTable, add: f64, window: Micros) -> f64 {
-    let (base, every, lasts) = flash_of(split, window);
-    base + add * lasts.0 as f64 / every.0.max(1) as f64
+    let (base, every, duration) = flash_of(split, window);
+    base + add * duration.0 as f64 / every.0.max(1) as f64
 }
 
 fn flash(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     split: &SplitTable,
     [regions, region]: [usize; 2],
     window: Micros,
     multiple: f64,
 ) -> TrafficShape {
-    let (base, every, lasts) = flash_of(split, window);
-    if lasts < SPAN_MIN || every <= lasts || every > SPAN_MAX {
-        notes.add(
+    let (base, every, duration) = flash_of(split, window);
+    if duration < MIN_SPAN || every <= duration || every > MAX_SPAN {
+        errors.add(
             location,
-            "split.every must be longer than split.lasts, at most 400d, and that 1ms or longer",
+            "split.every must be longer than split.duration, at most 400d, and that 1ms or longer",
         );
         return TrafficShape::Still(vec![1.0; regions]);
     }
     if !(base >= 0.0 && base <= multiple) {
-        notes.add(location, format_args!(
+        errors.add(location, format_args!(
             "split.base is {base} times the limit; must be 0 or more, and not more than the whole load, {multiple}"));
         return TrafficShape::Still(vec![1.0; regions]);
     }
     let base = base / multiple;
-    let more = (1.0 - base) * every.0 as f64 / lasts.0 as f64;
-    TrafficShape::Flash { regions, base, more, region, every, lasts }
+    let more = (1.0 - base) * every.0 as f64 / duration.0 as f64;
+    TrafficShape::Flash { regions, base, more, region, every, duration }
 }
 
 /// Reads the table of weights; they need not add up to 1.
 fn weights(
-    notes: &mut ScenarioMistakes,
+    errors: &mut ScenarioErrors,
     location: &str,
     table: &BTreeMap<String, f64>,
     topology: &Topology,
@@ -178,21 +178,25 @@ fn weights(
     let mut weights = vec![0.0; topology.regions.len()];
     for (name, weight) in table {
         if !(weight.is_finite() && *weight >= 0.0) {
-            notes.add(location, format_args!("weight {weight} of `{name}` must be 0 or more"));
-        } else if let Some(at) = notes.region(location, topology, name) {
+            errors.add(location, format_args!("weight {weight} of `{name}` must be 0 or more"));
+        } else if let Some(at) = errors.region(location, topology, name) {
             weights[at] = *weight;
         }
     }
     let sum: f64 = weights.iter().sum();
     if !(sum.is_finite() && sum > 0.0) {
-        notes.add(location, "`weights` must add up to more than 0");
+        errors.add(location, "`weights` must add up to more than 0");
         return TrafficShape::Still(weights);
     }
     TrafficShape::Still(weights.iter().map(|weight| weight / sum).collect())
 }
 
 /// Records settings that do not apply to a recorded load.
-pub(super) fn unfit_beside_trace(notes: &mut ScenarioMistakes, location: &str, load: &LoadTable) {
+pub(super) fn reject_trace_conflicts(
+    errors: &mut ScenarioErrors,
+    location: &str,
+    load: &LoadTable,
+) {
     let given = [
         ("multiple", load.multiple.is_some()),
         ("per_second", load.per_second.is_some()),
@@ -205,7 +209,7 @@ pub(super) fn unfit_beside_trace(notes: &mut ScenarioMistakes, location: &str, l
     ];
     let recording = if load.trace.is_some() { "trace" } else { "log" };
     for (name, _) in given.into_iter().filter(|(_, given)| *given) {
-        notes.add(
+        errors.add(
             location,
             format_args!(
                 "`{name}` beside `{recording}`, which already contains the requests; leave one out"

@@ -4,50 +4,50 @@ use std::ops::RangeInclusive;
 
 use tidegate_core::{store_guard::breaker::BreakerSettings, time::Micros};
 
-use super::ScenarioMistakes;
+use super::ScenarioErrors;
 use crate::scenario::StoreSettings;
 
 /// Calls per second that a store may carry out, if that is limited: a service time in whole microseconds.
 const CALLS_PER_SECOND: RangeInclusive<u32> = 1..=1_000_000;
 /// Calls of a node that may wait, at most.
-const CALLS_MAX: u32 = 65_536;
+const MAX_CALLS: u32 = 65_536;
 
-pub(super) fn check(notes: &mut ScenarioMistakes, settings: &StoreSettings) {
-    check_breaker(notes, &settings.breaker);
+pub(super) fn check(errors: &mut ScenarioErrors, settings: &StoreSettings) {
+    check_breaker(errors, &settings.breaker);
     if settings.timeout == Micros::ZERO {
-        notes.add("store.timeout", "must be above 0");
+        errors.add("store.timeout", "must be above 0");
     }
     if settings.delay >= settings.timeout {
-        notes.add("store.delay", "must be shorter than store.timeout, or every reply is too late");
+        errors.add("store.delay", "must be shorter than store.timeout, or every reply is too late");
     }
     if settings.records == 0 {
-        notes.add("store.records", "must be 1 or more");
+        errors.add("store.records", "must be 1 or more");
     }
     if settings.per_second.is_some_and(|n| !CALLS_PER_SECOND.contains(&n)) {
-        let (least, most) = CALLS_PER_SECOND.into_inner();
-        notes.add("store.per_second", format_args!("must be {least} to {most}"));
+        let (min, max) = CALLS_PER_SECOND.into_inner();
+        errors.add("store.per_second", format_args!("must be {min} to {max}"));
     }
-    if !(1..=CALLS_MAX).contains(&settings.calls_max) {
-        notes.add("store.calls_max", format_args!("must be 1 to {CALLS_MAX}"));
+    if !(1..=MAX_CALLS).contains(&settings.max_calls) {
+        errors.add("store.max_calls", format_args!("must be 1 to {MAX_CALLS}"));
     }
 }
 
 /// The ranges are those of a server.
-fn check_breaker(notes: &mut ScenarioMistakes, breaker: &BreakerSettings) {
-    let mut count = |field: &str, n: u32, most: u32| {
-        if !(1..=most).contains(&n) {
-            notes.add(&format!("store.breaker.{field}"), format_args!("{n}; must be 1 to {most}"));
+fn check_breaker(errors: &mut ScenarioErrors, breaker: &BreakerSettings) {
+    let mut count = |field: &str, n: u32, max: u32| {
+        if !(1..=max).contains(&n) {
+            errors.add(&format!("store.breaker.{field}"), format_args!("{n}; must be 1 to {max}"));
         }
     };
     count("failures", breaker.failures_percent, 100);
     count("calls_min", breaker.calls_min, 1_000_000);
-    count("in_a_row", breaker.in_a_row, 1_000_000);
+    count("consecutive_failures", breaker.consecutive_failures, 1_000_000);
     count("probes", breaker.probes, 1_000);
-    let mut span = |field: &str, span: Micros, least: Micros, most: Micros| {
-        if span < least || span > most {
-            let [ms, least, most] = [span, least, most].map(Micros::as_millis);
+    let mut span = |field: &str, span: Micros, min: Micros, max: Micros| {
+        if span < min || span > max {
+            let [ms, min, max] = [span, min, max].map(Micros::as_millis);
             let location = format!("store.breaker.{field}");
-            notes.add(&location, format_args!("{ms} ms; must be {least} to {most} ms"));
+            errors.add(&location, format_args!("{ms} ms; must be {min} to {max} ms"));
         }
     };
     if let Some(p95) = breaker.p95 {
@@ -55,5 +55,5 @@ fn check_breaker(notes: &mut ScenarioMistakes, breaker: &BreakerSettings) {
     }
     span("window", breaker.window, Micros::from_secs(1), Micros::from_secs(600));
     span("backoff", breaker.backoff, Micros::from_millis(10), Micros::from_secs(60));
-    span("backoff_max", breaker.backoff_max, breaker.backoff, Micros::from_secs(60));
+    span("max_backoff", breaker.max_backoff, breaker.backoff, Micros::from_secs(60));
 }

@@ -31,10 +31,10 @@ mod slot_map;
 
 /// How often one command is sent at most. Two redirections are usual where a slot moves; each further one follows a
 /// back-off.
-const SENT_MAX: u32 = 16;
+const MAX_SENT: u32 = 16;
 /// The first back-off before a command is resent whose slot is being moved; each is twice as long as the one before.
 const REST: Duration = Duration::from_millis(1);
-const REST_MAX: Duration = Duration::from_millis(16);
+const MAX_REST: Duration = Duration::from_millis(16);
 
 /// The servers of a Redis Cluster, and which has which slot.
 pub(super) struct ClusterRouter {
@@ -56,7 +56,8 @@ struct Routes {
 
 impl ClusterRouter {
     pub(super) fn new(seeds: ClusterSeeds) -> Self {
-        let (routes, last_error) = (ArcSwap::default(), ArcSwapOption::empty());
+        let routes = ArcSwap::default();
+        let last_error = ArcSwapOption::empty();
         Self { seeds, routes, stale: Notify::new(), last_error }
     }
 
@@ -94,10 +95,11 @@ impl ClusterRouter {
         let mut sentences = Vec::new();
         for (index, server) in primaries.iter().enumerate() {
             if !server.is_reachable() && map.has_slots(index) {
-                let why = server.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
+                let reason =
+                    server.last_error().unwrap_or_else(|| StoreFailure::Unreachable.into());
                 let address = &map.primaries[index].address;
                 sentences
-                    .push(format!("the server {address} of the cluster cannot be used: {why}"));
+                    .push(format!("the server {address} of the cluster cannot be used: {reason}"));
             }
         }
         let uncovered = map.uncovered();
@@ -114,9 +116,11 @@ impl ClusterRouter {
         call: &ScriptCall<'_>,
         until: Instant,
     ) -> Result<Value, StoreError> {
-        let (mut named, mut asking, mut rest) = (None::<Address>, false, REST);
+        let mut named = None::<Address>;
+        let mut asking = false;
+        let mut rest = REST;
         let mut reason = "it is being moved from one server to another";
-        for sent in 0..SENT_MAX {
+        for sent in 0..MAX_SENT {
             let routes = self.routes.load_full();
             let found = named.take().and_then(|address| routes.map.at(&address));
             // An unknown server is used once the slot map has it.
@@ -161,7 +165,7 @@ impl ClusterRouter {
             // Two servers that redirect to each other do so for a moment only.
             if named.is_none() || sent >= 2 {
                 time::sleep_until(until.min(Instant::now() + rest)).await;
-                rest = REST_MAX.min(2 * rest);
+                rest = MAX_REST.min(2 * rest);
             }
         }
         Err(StoreError::new(StoreFailure::Unserved, format!("slot {slot}: {reason}")))
@@ -170,12 +174,12 @@ impl ClusterRouter {
 
 /// Checks that a server finds its cluster up.
 pub(super) async fn check_state(connection: &RedisConnection) -> Result<(), StoreError> {
-    let answer = redis::cmd("CLUSTER").arg("INFO").query_async(&mut connection.clone()).await;
-    let info: String = answer.map_err(|error| StoreError::from_redis(&error))?;
+    let response = redis::cmd("CLUSTER").arg("INFO").query_async(&mut connection.clone()).await;
+    let info: String = response.map_err(|error| StoreError::from_redis(&error))?;
     if field(&info, "cluster_state") == Some("ok") {
         return Ok(());
     }
     let reason = "the cluster reports that it is down (CLUSTER INFO): give every slot a server, or set \
                   `cluster-require-full-coverage no` so that the other slots are served";
-    Err(StoreError::refused(reason.into()))
+    Err(StoreError::rejected(reason.into()))
 }

@@ -13,17 +13,17 @@ use tracing::warn;
 use super::{
     super::{RedisStore, address::ServerLocator, probe::PROBE_EVERY},
     Address, ClusterRouter, RedisConnection, Routes, Server, SlotMap, StoreError,
-    slot_map::PRIMARIES_MAX,
+    slot_map::MAX_PRIMARIES,
 };
 
 /// Probes between two queries of the slot map, while all is well: about a second.
-const LOOKS_PER_QUESTION: u32 = 4;
+const POLLS_PER_QUERY: u32 = 4;
 /// The least time between two queries of the slot map.
-const QUESTIONS_APART: Duration = Duration::from_millis(20);
+const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// Servers that are queried at a time. One that was cut off reports an old map; others correct it.
-const QUERIED_MAX: usize = 3;
+const MAX_QUERIED: usize = 3;
 /// How long one server may take to connect, and to answer.
-const QUERY_MAX: Duration = Duration::from_millis(500);
+const MAX_QUERY: Duration = Duration::from_millis(500);
 
 /// A primary that needs probes.
 type NewPrimary = (Address, Arc<Server>);
@@ -31,7 +31,7 @@ type NewPrimary = (Address, Arc<Server>);
 impl ClusterRouter {
     /// Follows the slot map, and probes its primaries. Never returns.
     pub(in crate::redis) async fn keep_connected(&self, store: &RedisStore) {
-        let (begin, mut begun) = mpsc::channel::<NewPrimary>(PRIMARIES_MAX);
+        let (begin, mut begun) = mpsc::channel::<NewPrimary>(MAX_PRIMARIES);
         let probe = async |(address, server): NewPrimary| {
             let locator = ServerLocator::At(self.seeds.server(&address.host, address.port));
             store.keep_probing(&server, &locator, Some(&address.to_string())).await;
@@ -52,14 +52,15 @@ impl ClusterRouter {
     async fn refresh_slot_map(&self, store: &RedisStore, begin: mpsc::Sender<NewPrimary>) {
         let mut every = time::interval(PROBE_EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut looks, mut logged) = (0_u32, None);
+        let mut looks = 0_u32;
+        let mut logged = None;
         loop {
             let is_woken = tokio::select! {
                 () = self.stale.notified() => true,
                 _ = every.tick() => false,
             };
             looks = looks.wrapping_add(1);
-            if !is_woken && self.is_whole() && !looks.is_multiple_of(LOOKS_PER_QUESTION) {
+            if !is_woken && self.is_whole() && !looks.is_multiple_of(POLLS_PER_QUERY) {
                 continue;
             }
             match self.fetch_slot_map(looks as usize).await {
@@ -76,7 +77,7 @@ impl ClusterRouter {
                     self.last_error.store(Some(Arc::new(reason)));
                 }
             }
-            time::sleep(QUESTIONS_APART).await;
+            time::sleep(QUERY_INTERVAL).await;
         }
     }
 
@@ -94,7 +95,7 @@ impl ClusterRouter {
             });
         let links: Vec<_> = links.collect();
         let first = turn.checked_rem(links.len()).unwrap_or(0);
-        let queries = links.iter().cycle().skip(first).take(QUERIED_MAX.min(links.len()));
+        let queries = links.iter().cycle().skip(first).take(MAX_QUERIED.min(links.len()));
         let queries: Vec<_> = queries
             .map(|(address, link)| nodes((*address).clone(), link.connection.clone()))
             .collect();
@@ -115,11 +116,11 @@ impl ClusterRouter {
     /// Queries a server that the URL names, over a connection of its own.
     async fn query_seed(&self, host: &str, port: u16) -> Result<(Address, String), StoreError> {
         let query = async {
-            let connection = self.seeds.server(host, port).connect(0, QUERY_MAX).await?;
+            let connection = self.seeds.server(host, port).connect(0, MAX_QUERY).await?;
             nodes(Address::new(host, port), connection).await
         };
         query.await.map_err(|mut error| {
-            if error.kind == StoreFailure::Refused {
+            if error.kind == StoreFailure::Rejected {
                 let detail = &error.detail;
                 error.detail = format!(
                     "{host}:{port} of `store.url`, queried for the cluster's slots: {detail}"
@@ -164,7 +165,7 @@ async fn nodes(
     mut connection: RedisConnection,
 ) -> Result<(Address, String), StoreError> {
     let mut query = redis::cmd("CLUSTER");
-    let answer = time::timeout(QUERY_MAX, query.arg("NODES").query_async(&mut connection)).await;
-    let answer = answer.map_err(|_| StoreFailure::Timeout)?;
-    Ok((address, answer.map_err(|error| StoreError::from_redis(&error))?))
+    let response = time::timeout(MAX_QUERY, query.arg("NODES").query_async(&mut connection)).await;
+    let response = response.map_err(|_| StoreFailure::Timeout)?;
+    Ok((address, response.map_err(|error| StoreError::from_redis(&error))?))
 }

@@ -7,7 +7,7 @@ use super::super::address::is_host;
 /// Slots of every Redis Cluster.
 pub(in crate::redis) const SLOTS: usize = 16_384;
 /// Primaries at a time, at most: as many as a Redis Cluster should have. Further ones are ignored.
-pub(super) const PRIMARIES_MAX: usize = 1_000;
+pub(super) const MAX_PRIMARIES: usize = 1_000;
 
 /// The address of a server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,7 +90,9 @@ impl<'a> NodeLine<'a> {
     /// name is preferred to its address.
     fn parse(line: &'a str, sent_by: &Address, named: bool) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
-        let (id, endpoint, flags) = (fields.next()?, fields.next()?, fields.next()?);
+        let id = fields.next()?;
+        let endpoint = fields.next()?;
+        let flags = fields.next()?;
         let flags: Vec<_> = flags.split(',').collect();
         if !flags.contains(&"master") || flags.contains(&"noaddr") || flags.contains(&"handshake") {
             return None;
@@ -103,10 +105,10 @@ impl<'a> NodeLine<'a> {
             (from <= to && usize::from(to) < SLOTS).then_some(from..=to)
         });
         // A server has no more ranges than there are slots, and no slot twice.
-        let mut room = SLOTS;
+        let mut headroom = SLOTS;
         let slots = slots.take(SLOTS).take_while(move |range| {
-            let fits = range.len() <= room;
-            room = room.saturating_sub(range.len());
+            let fits = range.len() <= headroom;
+            headroom = headroom.saturating_sub(range.len());
             fits
         });
         let (address, more) = endpoint.split_once(',').unwrap_or((endpoint, ""));
@@ -139,7 +141,7 @@ impl SlotMap {
             let same = map.primaries.iter().position(|known| known.address == server.address);
             let index = match indices.get(id).copied().or(same.map(|at| at as u16 + 1)) {
                 Some(index) => index,
-                None if map.primaries.len() >= PRIMARIES_MAX => continue,
+                None if map.primaries.len() >= MAX_PRIMARIES => continue,
                 None => {
                     map.primaries.push(server);
                     let index = map.primaries.len() as u16;

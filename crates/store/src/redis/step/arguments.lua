@@ -15,7 +15,7 @@
 -- A window ID is the number of a window. Times are microseconds, and yes and no are 1 and 0. All numbers stay below 2^53,
 -- where Lua's doubles count exactly. A command reads everything before its first write, so that an error leaves nothing
 -- half done. Lua creates all functions anew in each call, so rare ones are made on demand.
-local known_run_id, node, newest_epoch, answered_calls, expected_start, claim, may_claim, other_commands =
+local known_run_id, node, newest_epoch, completed_calls, expected_start, claim, may_claim, other_commands =
   cmsgpack.unpack(ARGV[1])
 local min, max, floor, ceil = math.min, math.max, math.floor, math.ceil
 local pack, unpack_bytes, sub = struct.pack, struct.unpack, string.sub

@@ -22,7 +22,7 @@ if has_written and calls == 0 then
   local fields = redis.call('HGETALL', KEYS[1])
   for i = 1, #fields, 2 do
     local is_node = #fields[i] == NODE_BYTES and #fields[i + 1] == CALLS_BYTES
-    if is_node and unpack_bytes('>d', fields[i + 1], 9) + CALLS_KEPT < now then redis.call('HDEL', KEYS[1], fields[i]) end
+    if is_node and unpack_bytes('>d', fields[i + 1], 9) + CALL_RETENTION < now then redis.call('HDEL', KEYS[1], fields[i]) end
   end
 end
 results[1], results[2], results[3] = has_written and calls + 1 or 0, now, epoch

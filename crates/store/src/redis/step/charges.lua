@@ -1,6 +1,6 @@
 -- The usual command: one charge each of some fixed windows, sliding windows or buckets, without holds.
 --
--- A charge is 12 values: how many more its command has, caller, window ID, expiry in seconds, quantity, cost, not_before,
+-- A charge is 12 values: how many more its command has, caller, window ID, expiry in seconds, quota, cost, not_before,
 -- not_after, max_used, enforce, shares_last and basis. The parameters of its basis follow.
 --
 -- The result is whether the command is admitted, and each record as it was found. The node runs the core's step on
@@ -26,8 +26,8 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     local level = ''
     if passes and cost > 0 then
       units = units + cost * unit
-      kind, level = PLAIN_BUCKET, pack(LEVEL_FIELDS, now, unit, units)
-    elseif kind == PLAIN_BUCKET then
+      kind, level = COMPACT_BUCKET, pack(LEVEL_FIELDS, now, unit, units)
+    elseif kind == COMPACT_BUCKET then
       -- Draining alone is not worth a write, so the stored bytes stay as they are.
       level = sub(found, HEAD_BYTES + 1, HEAD_BYTES + LEVEL_BYTES)
     end
@@ -48,24 +48,24 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
     -- A plain record has no transfers, but it may have local usage from earlier epochs.
     for at = first_entry, #found, ENTRY_BYTES do
       local entry_window_id, region, entry_used = unpack_bytes('>I5I4xxxxI3', found, at)
-      if region == OWN_REGION and entry_window_id == window_id then usage = usage + entry_used end
+      if region == LOCAL_REGION and entry_window_id == window_id then usage = usage + entry_used end
     end
     return next_offset, usage <= base and usage <= quota
   end
 
-  -- Decides the charge at an offset of the stream. With `is_refused`, its command charges nothing.
+  -- Decides the charge at an offset of the stream. With `is_denied`, its command charges nothing.
   -- Returns the next offset, how many charges follow, whether it refuses its command, the record as it was found, and
   -- the arguments of `write_record`. Returns nothing if it needs the general step.
-  local function decide(hash, offset, is_refused)
-    local next_offset, more, caller, window_id, needed_expiry, quantity, cost, not_before, not_after, max_used, enforce,
-      shares_last, basis = read(stream, 12, offset)
+  local function decide(hash, offset, is_denied)
+    local next_offset, more, caller, window_id, needed_expiry, quota, cost, not_before, not_after, max_used, enforce,
+      shares_last, limit_kind = read(stream, 12, offset)
     -- The general step builds the reply that makes the node correct its clock.
     if now < not_before or now >= not_after then return end
 
     -- Read the record. A late charge, a changed algorithm and a new epoch are too rare for the fast path.
-    local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
-      read_plain(hash, caller, window_id)
-    if not found or window_id < own_window_id or kind == PLAIN_BUCKET and basis ~= BUCKET then return end
+    local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quota =
+      read_compact(hash, caller, window_id)
+    if not found or window_id < own_window_id or kind == COMPACT_BUCKET and limit_kind ~= BUCKET then return end
     if tag ~= present_tag then return end
 
     -- Advance to the charge's window. Only the window just before it can still count.
@@ -79,14 +79,14 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
 
     -- Apply the admission rule. A cost of 0 still needs capacity for one unit.
     local needed = cost > 0 and cost or 1
-    if is_refused then cost = 0 end
+    if is_denied then cost = 0 end
     if found == '' and cost > 0 and not accepts_caller(hash, caller) then return end
 
     local level = ''
     local passes
-    if basis == BUCKET then
+    if limit_kind == BUCKET then
       next_offset, passes, kind, level, expiry = charge_bucket(next_offset, found, kind, expiry, cost, needed, max_used)
-    elseif basis == STRICT then
+    elseif limit_kind == STRICT then
       next_offset, passes = check_allocation(next_offset, found, first_entry, window_id, used + needed)
     else
       local total, total_before = used, previous
@@ -98,9 +98,9 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
           total_before = total_before + entry_used
         end
       end
-      -- Only the general step knows shares by demand. A plain record has no refusals, so a bucket has no shares.
-      if total_before > quantity and shares_last > 0 then return end
-      if basis == SLIDING_WINDOW then
+      -- Only the general step knows shares by demand. A plain record has no denials, so a bucket has no shares.
+      if total_before > quota and shares_last > 0 then return end
+      if limit_kind == SLIDING_WINDOW then
         local starts, length
         next_offset, starts, length = read(stream, 2, next_offset)
         -- Far below the limit, the weight of the window before does not matter.
@@ -114,11 +114,11 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
 
     -- Encode the new record, unless it has outgrown the fixed-size fields.
     if passes then used = used + cost end
-    if used > PLAIN_COUNT_MAX or expiry > PLAIN_NUMBER_MAX then return end
+    if used > MAX_COMPACT_COUNT or expiry > MAX_COMPACT_NUMBER then return end
     local value = found
     -- A denial advances an existing record but creates none, so denied callers cannot fill the store.
     if found ~= '' or used > 0 and expiry * 1000000 > now then
-      value = pack(HEAD, kind, expiry, window_id, tag, used, previous, quantity > 0 and quantity or own_quantity)
+      value = pack(HEAD, kind, expiry, window_id, tag, used, previous, quota > 0 and quota or own_quota)
       if first_entry < #found then
         value = value .. level .. sub(found, first_entry)
       elseif level ~= '' then
@@ -132,15 +132,15 @@ local charge_all = ARGV[2] ~= '' and function(stream, key)
   -- is the verdict of the earlier ones. Returns the next offset and key, and the command's verdict.
   local function charge(key, offset, index, admitted)
     local hash = KEYS[key]
-    local next_offset, more, refuses, found, caller, value, stored_expiry, expiry, needed_expiry =
+    local next_offset, more, denies, found, caller, value, stored_expiry, expiry, needed_expiry =
       decide(hash, offset, not admitted)
     if not next_offset then return end
-    local next_key, verdict = key + 1, admitted and not refuses
+    local next_key, verdict = key + 1, admitted and not denies
     if more > 0 then
       next_offset, next_key, verdict = charge(next_key, next_offset, index + 1, verdict)
       if not next_offset then return end
-      if admitted and not refuses and not verdict then
-        -- A later charge has refused the command, so this one is taken back before it is written.
+      if admitted and not denies and not verdict then
+        -- A later charge has denied the command, so this one is taken back before it is written.
         local _
         _, _, _, _, _, value, _, expiry = decide(hash, offset, true)
       end

@@ -16,7 +16,7 @@ local new_marker
 
 -- The marker is nearly always what the node expects, and need not be parsed. The functions for the other case are
 -- defined inside the branch, so that the fast path does not pay for creating them.
-if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < answered_calls then
+if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < completed_calls then
   local run_id, stored_epoch, recovery_started, weights =
     string.match(marker or '', '^3 (%x+) (%d+) (%d+) %d+ (%d+ %d+)$')
   epoch = stored_epoch and tonumber(stored_epoch)
@@ -50,13 +50,13 @@ if not marker or sub(marker, 1, #expected_start) ~= expected_start or calls < an
   local function has_lost_writes()
     if not epoch or epoch < newest_epoch then return true end
     -- This reveals a loss where there is no run_id, as behind a proxy. ../ledger.rs has the node's half.
-    return epoch == newest_epoch and calls < answered_calls
+    return epoch == newest_epoch and calls < completed_calls
   end
 
   -- `ShardState::begin_epoch`. This only stages the new marker, which call.lua writes.
   local function begin_epoch(current_run_id, previous_run_id)
     -- A wiped server has forgotten its epochs, and they may be ahead of its clock.
-    epoch = max(max(epoch or 0, newest_epoch) + EPOCHS_APART, now)
+    epoch = max(max(epoch or 0, newest_epoch) + EPOCH_GAP, now)
     calls = 0
 
     -- The weights outlive epochs, and an unfinished recovery leaves gaps before the last write.

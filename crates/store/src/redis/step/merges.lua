@@ -1,6 +1,6 @@
 -- The usual merge: one entry of another region, with nothing but a small count.
 --
--- A merge is 7 values: caller, window ID, expiry in seconds, quantity, the entry's name as a plain record has it, its count,
+-- A merge is 7 values: caller, window ID, expiry in seconds, quota, the entry's name as a plain record has it, its count,
 -- and of a bucket {its parameters, perhaps the sender's level}. Any other merge has 0 for the name, and its operation in
 -- the last value. The result is the record as it was found, as for a usual charge.
 -- A call without merges does not create this function.
@@ -37,10 +37,10 @@ local merge_all = ARGV[3] ~= '' and function(stream, key)
   end
 
   -- Merges an entry. Returns the record as it was found, or nil if the merge needs the general step.
-  local function merge(hash, caller, window_id, needed_expiry, quantity, name, count, of_bucket)
+  local function merge(hash, caller, window_id, needed_expiry, quota, name, count, bucket_args)
     -- Read the record. A new epoch and an outdated window are too rare for the fast path.
-    local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quantity =
-      read_plain(hash, caller, 0)
+    local found, first_entry, kind, stored_expiry, own_window_id, tag, used, previous, own_quota =
+      read_compact(hash, caller, 0)
     if not found or tag ~= present_tag or window_id + 1 < own_window_id then return nil end
     if found == '' and not accepts_caller(hash, caller) then return nil end
     -- Only the general step knows whether a window is full.
@@ -59,21 +59,21 @@ local merge_all = ARGV[3] ~= '' and function(stream, key)
     -- Merge the bucket's level.
     local expiry = needed_expiry > stored_expiry and needed_expiry or stored_expiry
     local level = ''
-    if own_quantity == 0 then own_quantity = quantity end
-    if of_bucket ~= 0 then
+    if own_quota == 0 then own_quota = quota end
+    if bucket_args ~= 0 then
       -- Levels under different quotas are not directly comparable.
-      if quantity ~= own_quantity then return nil end
+      if quota ~= own_quota then return nil end
       local drained_at
-      level, drained_at = raise_level(found, kind, count - known, of_bucket[1], of_bucket[2])
+      level, drained_at = raise_level(found, kind, count - known, bucket_args[1], bucket_args[2])
       if not level then return nil end
-      kind, expiry = PLAIN_BUCKET, max(expiry, ceil(drained_at / 1000000))
-    elseif kind == PLAIN_BUCKET then
+      kind, expiry = COMPACT_BUCKET, max(expiry, ceil(drained_at / 1000000))
+    elseif kind == COMPACT_BUCKET then
       level = sub(found, HEAD_BYTES + 1, HEAD_BYTES + LEVEL_BYTES)
     end
-    if expiry > PLAIN_NUMBER_MAX then return nil end
+    if expiry > MAX_COMPACT_NUMBER then return nil end
 
     -- Splice the entry into the record.
-    local value = pack(HEAD, kind, expiry, own_window_id, tag, used, previous, own_quantity) .. level
+    local value = pack(HEAD, kind, expiry, own_window_id, tag, used, previous, own_quota) .. level
       .. (at > first_entry and sub(found, first_entry, at - 1) or '') .. name .. pack('>I3', count)
       .. (behind < #found and sub(found, behind) or '')
     -- A merge that adds nothing is usually anti-entropy, which also restores an evicted list of hashes (parts.lua).
@@ -86,13 +86,13 @@ local merge_all = ARGV[3] ~= '' and function(stream, key)
 
   local offset = 0
   while offset >= 0 do
-    local next_offset, caller, window_id, expiry, quantity, name, count, rest = read(stream, 7, offset)
-    local result = name ~= 0 and merge(KEYS[key], caller, window_id, expiry, quantity, name, count, rest)
+    local next_offset, caller, window_id, expiry, quota, name, count, rest = read(stream, 7, offset)
+    local result = name ~= 0 and merge(KEYS[key], caller, window_id, expiry, quota, name, count, rest)
     if not result then
       local operation = rest
       if name ~= 0 then
         local _, region, tag = unpack_bytes('>I5I4I4', name)
-        operation = {key, MERGE, window_id, expiry * 1000000, caller, quantity, {{window_id, region, tag, count}}}
+        operation = {key, MERGE, window_id, expiry * 1000000, caller, quota, {{window_id, region, tag, count}}}
         if rest ~= 0 then operation[8], operation[9], operation[10] = BUCKET, rest[1], rest[2] end
       end
       result = run_general({0, operation})

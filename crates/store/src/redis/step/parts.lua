@@ -40,12 +40,12 @@ local function accepts_caller(hash, caller)
   return false
 end
 
--- Keeps a hash until a caller's `expiry`. A usual record of its limit would expire at `usual`. The hash enters `list`,
+-- Keeps a hash until a caller's `expiry`. A usual record of its limit would expire at `base_expiry`. The hash enters `list`,
 -- if given.
-local function keep_part(hash, caller, expiry, usual, list)
+local function keep_part(hash, caller, expiry, base_expiry, list)
   -- The spread keeps all hashes of a window from expiring at once. Two deletions are PURGE_SECONDS apart at least.
   local SPREAD_SECONDS, PURGE_SECONDS, LONG_SECONDS = 60, 30, 600
-  local COMPACT_MAX, STEP = 512, 64
+  local MAX_COMPACT, STEP = 512, 64
   local header, seconds = redis.call('HGET', hash, ''), floor(now / 1000000)
   local is_parsed, lives_until, purge_at, cursor = pcall(cmsgpack.unpack, header)
   if not is_parsed or type(cursor) ~= 'string' then lives_until, purge_at, cursor = 0, nil, '0' end
@@ -56,7 +56,7 @@ local function keep_part(hash, caller, expiry, usual, list)
     -- All hashes of a limit become due when a window ends, and purging them at once would stall the server for seconds.
     -- So a write purges only by chance, and examines four records on average (amortisation). A fingerprint's byte is
     -- random. HSCAN returns a compact hash whole, and any other in steps.
-    local records = math.min(redis.call('HLEN', hash), cursor == '0' and COMPACT_MAX or STEP)
+    local records = math.min(redis.call('HLEN', hash), cursor == '0' and MAX_COMPACT or STEP)
     is_due = (string.byte(caller) + seconds) % ceil(records / 4) == 0
   end
   if expiry <= lives_until and not is_due then return end
@@ -66,7 +66,7 @@ local function keep_part(hash, caller, expiry, usual, list)
     purge(hash, found[2])
   end
   -- A record is examined about once in its life. One that lives unusually long must not delay the others' deletion.
-  if not purge_at or is_due and cursor == '0' then purge_at = max(usual, seconds + PURGE_SECONDS) end
+  if not purge_at or is_due and cursor == '0' then purge_at = max(base_expiry, seconds + PURGE_SECONDS) end
   if expiry > lives_until then
     lives_until = expiry + number_of_part(hash) % SPREAD_SECONDS
     redis.call('EXPIRE', hash, string.format('%d', lives_until - seconds))
@@ -74,14 +74,14 @@ local function keep_part(hash, caller, expiry, usual, list)
   redis.call('HSET', hash, '', cmsgpack.pack(lives_until, purge_at, cursor))
 end
 
--- Writes a record whose expiry was `stored_expiry`, or 0 if it is new. Its operation alone needs it until `usual`.
-local function write_record(hash, caller, value, stored_expiry, expiry, usual)
+-- Writes a record whose expiry was `stored_expiry`, or 0 if it is new. Its operation alone needs it until `base_expiry`.
+local function write_record(hash, caller, value, stored_expiry, expiry, base_expiry)
   redis.call('HSET', hash, caller, value)
   has_written = true
   if expiry == stored_expiry then return end
   local period = ceil(expiry / PERIOD_SECONDS)
   if period > ceil(stored_expiry / PERIOD_SECONDS) then
     -- Ad hoc limits mix windows in one hash, and a long one must not delay the purging of the others.
-    keep_part(hash, caller, period * PERIOD_SECONDS, is_ad_hoc(hash) and 0 or usual, KEYS[2])
+    keep_part(hash, caller, period * PERIOD_SECONDS, is_ad_hoc(hash) and 0 or base_expiry, KEYS[2])
   end
 end

@@ -58,7 +58,7 @@ impl<G: GuardFamily> Transfers<G> {
 
     /// Units to withhold from another region's request, because a local check has priority.
     pub(super) fn claimed_against(&self, now: MonoTime, request: &TransferRequest) -> u64 {
-        if request.from < self.node.own_region {
+        if request.from < self.node.local_region {
             return 0;
         }
         let claim = self.claims.with(|Claims(table)| table.get(&request.key).copied());

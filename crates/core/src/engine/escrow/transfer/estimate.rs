@@ -27,7 +27,7 @@ pub(super) enum Reach {
 impl Ledger<'_> {
     /// The local region's stock. Only hot keys have a `forecast`; without one, all rates are zero.
     pub(super) fn local_stock(&self, forecast: Option<&Forecast>) -> Stock {
-        let region = RegionNumber::OWN;
+        let region = RegionNumber::LOCAL;
         let rate = self.rate(forecast, region, self.peers.cluster);
         Stock { region, left: self.unspent(region) as f64, rate, delay: Micros::ZERO }
     }
@@ -61,7 +61,7 @@ impl Ledger<'_> {
         let entries = self.entries.of(self.record.window_id);
         let stamps = entries.filter(|entry| entry.region == link.region).map(|entry| entry.at);
         // An entry that is older than the replication lag is still accurate: any change would have arrived.
-        self.peers.cluster.since(stamps.max().unwrap_or_default()).min(link.lag_max())
+        self.peers.cluster.since(stamps.max().unwrap_or_default()).min(link.max_lag())
     }
 
     /// A region's demand in units per second.

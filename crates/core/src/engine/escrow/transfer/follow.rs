@@ -19,7 +19,7 @@ const BORROWED_UNITS: f64 = 1_000.0;
 /// For large requests, it holds up to this part.
 const LARGE_PART: u64 = 20;
 /// Units for the next request are fetched only if the limit has room for this many such requests.
-const REQUESTS_MIN: u64 = 5;
+const MIN_REQUESTS: u64 = 5;
 
 /// What a caller needs in the own region, after one of its requests.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -31,7 +31,7 @@ pub(crate) struct CallerNeed {
     /// The cost of a recent large request.
     pub(crate) unit: u64,
     /// Units that this node has refused within the last second, if it has refused this request; else 0.
-    pub(crate) refused: u64,
+    pub(crate) denied: u64,
     /// The nodes of the region.
     pub(crate) nodes: u64,
     /// Units that the caller has requested here within the last seconds.
@@ -59,15 +59,15 @@ impl CallerNeed {
     /// The unused units that the region should hold at least.
     fn least(&self) -> u64 {
         let fits = |times| self.cost == 1 || self.cost <= self.capacity / times;
-        match self.refused {
-            0 if fits(REQUESTS_MIN) => self.cost,
+        match self.denied {
+            0 if fits(MIN_REQUESTS) => self.cost,
             // Siblings refuse as many, and a node requests again only when its own refusals have doubled.
-            refused if fits(BORROWED_PART) => {
+            denied if fits(BORROWED_PART) => {
                 let guessed = (self.capacity / BORROWED_PART).max(BORROWED_UNITS as u64);
-                let most = if self.is_long { guessed.max(refused) } else { u64::MAX };
-                refused.saturating_mul(2 * self.nodes).min(most)
+                let max = if self.is_long { guessed.max(denied) } else { u64::MAX };
+                denied.saturating_mul(2 * self.nodes).min(max)
             }
-            refused => refused,
+            denied => denied,
         }
     }
 
@@ -87,10 +87,10 @@ impl CallerNeed {
     }
 
     fn keep_reserve(&self, amounts: &mut Vec<(RegionNumber, u64)>) {
-        let most = ((self.capacity / BORROWED_PART) as f64).max(self.recent.min(BORROWED_UNITS));
+        let max = ((self.capacity / BORROWED_PART) as f64).max(self.recent.min(BORROWED_UNITS));
         // Costs vary, and a large request may follow a small one.
         let large = self.unit.saturating_mul(2).min(self.capacity / LARGE_PART);
-        let ahead = large.max((RECENT_PER_HORIZON * self.recent).min(most) as u64);
+        let ahead = large.max((RECENT_PER_HORIZON * self.recent).min(max) as u64);
         if !self.is_short() && 2 * self.left > ahead {
             // Otherwise each request would cause a transfer.
             return amounts.clear();
@@ -141,7 +141,7 @@ mod tests {
         left: 0,
         cost: 1,
         unit: 1,
-        refused: 0,
+        denied: 0,
         nodes: 2,
         recent: 1.0,
         capacity: 60,
@@ -191,11 +191,11 @@ mod tests {
     #[test]
     fn a_refused_burst_fetches_for_the_siblings_too() {
         assert_eq!(
-            corrected(CallerNeed { refused: 8, ..EMPTY }, 0, 20, true),
+            corrected(CallerNeed { denied: 8, ..EMPTY }, 0, 20, true),
             [(NEAR, 20), (FAR, 12)]
         );
         assert_eq!(
-            corrected(CallerNeed { refused: 15, cost: 15, ..EMPTY }, 0, 20, true),
+            corrected(CallerNeed { denied: 15, cost: 15, ..EMPTY }, 0, 20, true),
             [(NEAR, 15)]
         );
     }
@@ -208,9 +208,9 @@ mod tests {
         assert_eq!(borrowed(steady), [(NEAR, 1_499)]);
         assert_eq!(borrowed(CallerNeed { left: 800, ..steady }), []);
         assert_eq!(borrowed(CallerNeed { recent: 300_000.0, ..steady }), [(NEAR, 19_999)]);
-        let large = CallerNeed { cost: 100_000, refused: 100_000, ..steady };
+        let large = CallerNeed { cost: 100_000, denied: 100_000, ..steady };
         assert_eq!(borrowed(large), [(NEAR, 99_999)]);
-        let among_siblings = CallerNeed { cost: 20_000, refused: 20_000, nodes: 8, ..steady };
+        let among_siblings = CallerNeed { cost: 20_000, denied: 20_000, nodes: 8, ..steady };
         assert_eq!(borrowed(among_siblings), [(NEAR, 19_999)]);
         assert_eq!(borrowed(CallerNeed { unit: 30_000, ..steady }), [(NEAR, 49_999)]);
     }

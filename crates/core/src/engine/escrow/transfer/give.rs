@@ -21,9 +21,9 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::RegionNumber,
     node_tables::{CallTime, Extent, Observation, RecordWindow, ReplySource, entries_of},
-    policy::{LimitShape, PolicySet},
+    policy::{LimitSpec, PolicySet},
     replication::TransferRequest,
-    store::{Basis, CallerBucket, Operation, OperationReply, StoreCommand, StoreReply, Work},
+    store::{LimitKind, OpKind, Operation, OperationReply, StoreCommand, StoreReply, StoreShard},
     time::MonoTime,
 };
 
@@ -49,18 +49,18 @@ enum Action {
 }
 
 /// Tasks by store shard, since a command addresses only one.
-pub(super) type PendingTasks = BTreeMap<CallerBucket, Vec<Task>>;
+pub(super) type PendingTasks = BTreeMap<StoreShard, Vec<Task>>;
 
 /// The tasks of a command in flight, in the order of its operations.
 #[derive(Debug)]
-pub(crate) struct TransferTicket {
+pub(crate) struct PendingTransfer {
     /// Each with the largest quota that the local policies grant any caller, before credits.
     tasks: Vec<(Task, u64)>,
 }
 
 impl<G: GuardFamily> Transfers<G> {
     /// The next command, if one is due. Pass its result to [`handle`](Self::handle).
-    pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<TransferTicket> {
+    pub(crate) fn poll(&self, policies: &PolicySet, now: MonoTime) -> DueCommand<PendingTransfer> {
         self.enqueue_rechecks(now);
         while self.peers.pacing.take_transfers_wanted() {
             self.enqueue_requests(now);
@@ -91,18 +91,18 @@ impl<G: GuardFamily> Transfers<G> {
 
     fn enqueue_requests(&self, now: MonoTime) {
         for request in self.peers.replication.with(|replication| replication.take_requests()) {
-            if request.from == self.node.own_region {
+            if request.from == self.node.local_region {
                 self.record_claim(now, &request);
             } else {
-                let TransferRequest { key, shape, window_id, .. } = request;
-                self.enqueue(RecordWindow { key, shape, window_id }, Action::Evaluate(request));
+                let TransferRequest { key, spec, window_id, .. } = request;
+                self.enqueue(RecordWindow { key, spec, window_id }, Action::Evaluate(request));
             }
         }
     }
 
     fn enqueue(&self, record: RecordWindow, action: Action) {
         self.pending.with(|pending| {
-            let tasks = pending.entry(self.node.bucket_of(record.key.caller)).or_default();
+            let tasks = pending.entry(self.node.store_shard_of(record.key.caller)).or_default();
             if tasks.len() < MAX_PENDING_PER_SHARD {
                 tasks.push(Task { record, action });
             }
@@ -131,7 +131,7 @@ impl<G: GuardFamily> Transfers<G> {
         policies: &PolicySet,
         now: MonoTime,
         batch: Vec<Task>,
-    ) -> DueCommand<TransferTicket> {
+    ) -> DueCommand<PendingTransfer> {
         if !self.node.regions.is_loaded() || self.escrow.is_suspended(now) {
             return None;
         }
@@ -146,35 +146,35 @@ impl<G: GuardFamily> Transfers<G> {
                 self.rechecks.with(|rechecks| rechecks.finish(now, task.record));
             }
         }
-        (!tasks.is_empty()).then(|| (StoreCommand::new(operations), TransferTicket { tasks }))
+        (!tasks.is_empty()).then(|| (StoreCommand::new(operations), PendingTransfer { tasks }))
     }
 
     /// The largest quota of a record's limit, or `None` unless the record is a current window of a `strict` limit.
     fn max_quota(&self, policies: &PolicySet, now: MonoTime, record: RecordWindow) -> Option<u64> {
         let (_, largest) = policies.largest_limit(record.key.limit)?;
-        let shape = self.node.shape_of(largest)?;
-        let is_valid = shape.is_strict()
-            && record.shape == LimitShape { quantity: record.shape.quantity, ..shape }
-            && is_current(shape.window, record.window_id, self.node.cluster_time(now));
-        is_valid.then_some(shape.quantity)
+        let spec = self.node.spec_of(largest)?;
+        let is_valid = spec.is_strict()
+            && record.spec == LimitSpec { quota: record.spec.quota, ..spec }
+            && is_current(spec.window, record.window_id, self.node.cluster_time(now));
+        is_valid.then_some(spec.quota)
     }
 
     fn operation(&self, now: MonoTime, task: &Task) -> Operation {
-        let RecordWindow { shape, window_id, .. } = task.record;
-        let (work, quantity) = match task.action {
-            Action::Give { to, total } => (Work::Transfer { to, total }, shape.quantity),
+        let RecordWindow { spec, window_id, .. } = task.record;
+        let (op_kind, quota) = match task.action {
+            Action::Give { to, total } => (OpKind::Transfer { to, total }, spec.quota),
             // An empty transfer reads the record after releasing its expired holds, and keeps the stored quota.
             Action::Evaluate(_) | Action::Recheck => {
-                (Work::Transfer { to: self.node.own_region, total: 0 }, 0)
+                (OpKind::Transfer { to: self.node.local_region, total: 0 }, 0)
             }
         };
-        let share = self.escrow.share_of(shape.quantity, shape.window.start(window_id));
-        let operation = self.node.operation_on(task.record, work, now);
+        let share = self.escrow.share_of(spec.quota, spec.window.start(window_id));
+        let operation = self.node.operation_on(task.record, op_kind, now);
 
         // A transfer that timed out must not take effect after its recheck.
         let (_, store_time) = self.node.store_clock(now);
         let not_after = operation.not_after.min(self.node.command_deadline(store_time));
-        Operation { basis: Basis::Strict(share), quantity, not_after, ..operation }
+        Operation { limit_kind: LimitKind::Strict(share), quota, not_after, ..operation }
     }
 
     /// Handles the result of a command. `observe` caches and replicates a reply, and returns false if the reply is from
@@ -182,7 +182,7 @@ impl<G: GuardFamily> Transfers<G> {
     pub(crate) fn handle(
         &self,
         time: CallTime,
-        ticket: &TransferTicket,
+        pending: &PendingTransfer,
         result: &StoreResult,
         observe: impl Fn(&Observation<'_>) -> bool,
     ) {
@@ -196,7 +196,7 @@ impl<G: GuardFamily> Transfers<G> {
             _ => return,
         };
 
-        for (index, (task, max_quota)) in ticket.tasks.iter().enumerate() {
+        for (index, (task, max_quota)) in pending.tasks.iter().enumerate() {
             let is_handled = replies
                 .get(index)
                 .is_some_and(|reply| self.handle_reply(time, task, *max_quota, reply, &observe));
@@ -218,7 +218,7 @@ impl<G: GuardFamily> Transfers<G> {
         // Only the requester knows the caller's tier or override, so trust its quota up to the largest possible one.
         let mut record = task.record;
         let credit = reply.entries.credit(record.window_id);
-        record.shape.quantity = record.shape.quantity.min(max_quota.saturating_add(credit));
+        record.spec.quota = record.spec.quota.min(max_quota.saturating_add(credit));
 
         let source = ReplySource::Change(Extent::Region);
         if !observe(&Observation { record, reply, source, time }) {
@@ -243,10 +243,10 @@ impl<G: GuardFamily> Transfers<G> {
 
     /// The new total of the transfers to the requester, or `None` if there is nothing more to give.
     fn total_to_give(&self, ledger: &Ledger<'_>, request: &TransferRequest) -> Option<u64> {
-        let TransferRequest { from, key, total, unit, refused, .. } = *request;
+        let TransferRequest { from, key, total, unit, denied, .. } = *request;
         let (local, others) = self.node.with_shard(key, |shard| {
             let forecast = shard.hot_keys.get(&key);
-            let others = ledger.remote_stocks(forecast, Reach::Likely, refused && unit > 1);
+            let others = ledger.remote_stocks(forecast, Reach::Likely, denied && unit > 1);
             (ledger.local_stock(forecast), others)
         });
 
@@ -259,9 +259,9 @@ impl<G: GuardFamily> Transfers<G> {
 
         let claimed = self.claimed_against(ledger.peers.now, request);
         let unclaimed = Stock { left: (local.left - claimed as f64).max(0.0), delay, ..local };
-        let given = ledger.given(RegionNumber::OWN, from);
+        let given = ledger.given(RegionNumber::LOCAL, from);
         let wanted = total.saturating_sub(given);
-        let amount = units_to_transfer(unclaimed, &others, time_left, wanted, unit, refused);
+        let amount = units_to_transfer(unclaimed, &others, time_left, wanted, unit, denied);
         (amount > 0).then_some(given + amount)
     }
 }

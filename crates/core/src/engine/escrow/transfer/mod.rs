@@ -10,7 +10,7 @@
 
 use alloc::sync::Arc;
 
-pub(crate) use self::give::TransferTicket;
+pub(crate) use self::give::PendingTransfer;
 use self::{claims::Claims, give::PendingTasks, rechecks::Rechecks};
 use super::Escrow;
 use crate::{

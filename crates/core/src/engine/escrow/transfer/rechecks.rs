@@ -69,7 +69,7 @@ impl Rechecks {
     /// Returns the records to read now, starting with the most overdue.
     pub(super) fn start_round(&mut self, now: MonoTime, cluster: ClusterTime) -> Vec<RecordWindow> {
         self.next_round = now + ROUND_INTERVAL;
-        self.records.retain(|(_, id), open| is_current(open.record.shape.window, *id, cluster));
+        self.records.retain(|(_, id), open| is_current(open.record.spec.window, *id, cluster));
 
         let mut due: Vec<_> = self.records.values_mut().filter(|open| open.due <= now).collect();
         due.sort_by_key(|recheck| recheck.due);

@@ -16,7 +16,7 @@ use crate::{
     ids::RegionNumber,
     node_tables::{RecordWindow, entries_of},
     replication::TransferRequest,
-    store::{COUNT_MAX, Entries, OperationReply},
+    store::{Entries, MAX_COUNT, OperationReply},
     time::Micros,
 };
 
@@ -72,11 +72,11 @@ impl<G: GuardFamily> Transfers<G> {
         }
 
         let denied = if reply.passes { 0 } else { plan.needed() };
-        if ledger.usage(RegionNumber::OWN).saturating_add(denied) > plan.limit().quantity {
+        if ledger.usage(RegionNumber::LOCAL).saturating_add(denied) > plan.limit().quota {
             // No allocation lets a region exceed the quota.
             return None;
         }
-        if denied > 0 && denied <= ledger.unspent(RegionNumber::OWN) {
+        if denied > 0 && denied <= ledger.unspent(RegionNumber::LOCAL) {
             // The units arrived after the store decided.
             return Some(HANDLING_TIME);
         }
@@ -139,7 +139,7 @@ impl<G: GuardFamily> Transfers<G> {
 
     /// Sends the requests and [claims](super::claims) `claim` units, unless the previous requests are too recent.
     fn send_requests(&self, ledger: &Ledger<'_>, wanted: &WantedTransfers, claim: Option<u64>) {
-        let RecordWindow { key, shape, window_id } = ledger.record;
+        let RecordWindow { key, spec, window_id } = ledger.record;
         let now = ledger.peers.now;
 
         let interval =
@@ -152,10 +152,10 @@ impl<G: GuardFamily> Transfers<G> {
             return;
         }
 
-        let from = self.node.own_region;
-        let refused = wanted.is_urgent;
+        let from = self.node.local_region;
+        let denied = wanted.is_urgent;
         let request =
-            |total, unit| TransferRequest { from, key, shape, window_id, total, unit, refused };
+            |total, unit| TransferRequest { from, key, spec, window_id, total, unit, denied };
         if let Some(units) = claim {
             let claim = request(0, units);
             self.record_claim(now, &claim);
@@ -164,8 +164,8 @@ impl<G: GuardFamily> Transfers<G> {
         self.peers.replication.with(|replication| {
             for &(region, amount) in &wanted.amounts {
                 // Requesting a running total makes duplicates harmless, including those from siblings.
-                let received = ledger.given(region, RegionNumber::OWN);
-                let total = received.saturating_add(amount).min(COUNT_MAX);
+                let received = ledger.given(region, RegionNumber::LOCAL);
+                let total = received.saturating_add(amount).min(MAX_COUNT);
                 replication.send_request(now, region, &request(total, wanted.unit));
             }
         });
@@ -177,7 +177,7 @@ impl<G: GuardFamily> Transfers<G> {
 fn can_cover(ledger: &Ledger<'_>, units: u64) -> bool {
     let reachable = ledger.links().filter(|link| link.is_reachable(ledger.peers.now));
     let remote: u64 = reachable.map(|link| ledger.unspent(link.region)).sum();
-    remote + ledger.unspent(RegionNumber::OWN) >= ledger.debt().saturating_add(units)
+    remote + ledger.unspent(RegionNumber::LOCAL) >= ledger.debt().saturating_add(units)
 }
 
 fn furthest_delay(stocks: &[Stock]) -> Micros {
@@ -193,26 +193,26 @@ fn caller_need(
     denying_nodes: Option<u64>,
 ) -> CallerNeed {
     let cost = plan.needed();
-    let refused = match &mut forecast {
+    let denied = match &mut forecast {
         _ if denying_nodes.is_none() => 0,
         Some(forecast) => forecast.handle_lack(ledger.peers.now, cost),
         // A burst spends the local units first, so the usage hints at its size.
-        None => cost.max(ledger.usage(RegionNumber::OWN).min(MAX_UNTRACKED_BURST)),
+        None => cost.max(ledger.usage(RegionNumber::LOCAL).min(MAX_UNTRACKED_BURST)),
     };
 
     let limit = plan.limit();
     let forecast = forecast.as_deref();
-    let demand = forecast.map(|hot| hot.demand_in(RegionNumber::OWN, ledger.peers.cluster));
+    let demand = forecast.map(|hot| hot.demand_in(RegionNumber::LOCAL, ledger.peers.cluster));
     CallerNeed {
-        left: ledger.unspent(RegionNumber::OWN),
+        left: ledger.unspent(RegionNumber::LOCAL),
         cost,
         unit: forecast.map_or(cost, Forecast::unit),
-        refused,
+        denied,
         nodes: denying_nodes.unwrap_or(1),
         recent: demand.unwrap_or_default().recent,
-        capacity: limit.quantity,
+        capacity: limit.quota,
         is_long: limit.refill_time() > HORIZON,
-        is_fast: limit.quantity >= 100 && limit.refill_time() <= Micros::from_secs(1),
+        is_fast: limit.quota >= 100 && limit.refill_time() <= Micros::from_secs(1),
     }
 }
 
@@ -226,7 +226,7 @@ fn choose_transfers(
     let local = ledger.local_stock(forecast);
     let unit = caller.unit.max(denied).max(1);
     let time_left = ledger.time_left();
-    let need = Need { refused: denied, unit, base: ledger.base(RegionNumber::OWN), time_left };
+    let need = Need { denied, unit, base: ledger.base(RegionNumber::LOCAL), time_left };
     if !is_low(local, &need) && !caller.is_short() {
         return None;
     }
@@ -245,7 +245,7 @@ fn choose_transfers(
         Giver { region, left: left as u64, is_idle, delay }
     };
     let givers: Vec<_> = others.iter().map(giver).collect();
-    let is_urgent = caller.refused > 0;
+    let is_urgent = caller.denied > 0;
     let is_for_burst = caller.correct(&mut amounts, &givers) && is_urgent;
 
     let furthest = furthest_delay(&others);

@@ -12,7 +12,7 @@ use crate::{ids::RegionNumber, time::Micros};
 /// A region requests more when its remaining units last for less.
 const LOW: Micros = Micros::from_millis(300);
 /// A region keeps room for one large request if at least this many are expected in the rest of the window.
-const EXPECTED_MIN: f64 = 0.1;
+const MIN_EXPECTED: f64 = 0.1;
 /// For a refused request, a region gives all but what it needs itself within this many one-way delays.
 const KEPT_DELAYS: u64 = 4;
 
@@ -33,10 +33,10 @@ pub(crate) struct Stock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Need {
     /// The cost of a request that was refused for want of units; 0: none was.
-    pub(crate) refused: u64,
+    pub(crate) denied: u64,
     /// The cost of a recent large request, 1 or more.
     pub(crate) unit: u64,
-    /// The region's own part of the quantity.
+    /// The region's own part of the quota.
     pub(crate) base: u64,
     /// How long the window still lasts.
     pub(crate) time_left: Micros,
@@ -50,13 +50,13 @@ pub(super) fn seconds(span: Micros) -> f64 {
 fn runway(stocks: impl Iterator<Item = Stock>, time_left: Micros) -> f64 {
     let (left, rate) =
         stocks.fold((0.0, 0.0), |(left, rate), stock| (left + stock.left, rate + stock.rate));
-    let lasts = if rate > 0.0 { left / rate } else { f64::INFINITY };
-    lasts.min(seconds(time_left))
+    let ttl = if rate > 0.0 { left / rate } else { f64::INFINITY };
+    ttl.min(seconds(time_left))
 }
 
 /// Units that a region can spare for one that has refused a request, or that will run short.
-fn free(stock: Stock, runway: f64, for_refused: bool, unit: u64) -> f64 {
-    if for_refused {
+fn free(stock: Stock, runway: f64, for_denied: bool, unit: u64) -> f64 {
+    if for_denied {
         // A large request may need all that is left, a little from each region.
         let kept = if unit > 1 { 0.0 } else { runway.min(seconds(stock.delay.times(KEPT_DELAYS))) };
         // Half of it is given in any case: another limit may refuse the requests that it is kept for.
@@ -69,35 +69,35 @@ impl Need {
     /// Units that a region keeps for one large request, if one is expected.
     fn kept(&self, rate: f64) -> f64 {
         let unit = self.unit as f64;
-        let is_expected = rate * seconds(self.time_left) >= unit * EXPECTED_MIN;
+        let is_expected = rate * seconds(self.time_left) >= unit * MIN_EXPECTED;
         if self.unit > 1 && self.unit <= self.base && is_expected { unit } else { 0.0 }
     }
 }
 
 /// Whether a region should request more: it has refused a request, or what is left will be used soon.
-pub(crate) fn is_low(own: Stock, need: &Need) -> bool {
-    let soon = own.rate * seconds(need.time_left.min(LOW));
-    need.refused as f64 > own.left || own.left < soon.max(need.kept(own.rate))
+pub(crate) fn is_low(local: Stock, need: &Need) -> bool {
+    let soon = local.rate * seconds(need.time_left.min(LOW));
+    need.denied as f64 > local.left || local.left < soon.max(need.kept(local.rate))
 }
 
-/// Units that the region `own` requests from each of the `others`, never zero. All `others` must be reachable.
+/// Units that the region `local` requests from each of the `others`, never zero. All `others` must be reachable.
 pub(crate) fn units_to_request(
-    own: Stock,
+    local: Stock,
     others: &[Stock],
     need: &Need,
 ) -> Vec<(RegionNumber, u64)> {
-    if !is_low(own, need) {
+    if !is_low(local, need) {
         return Vec::new();
     }
-    let is_short = need.refused as f64 > own.left;
+    let is_short = need.denied as f64 > local.left;
     let unit = need.unit as f64;
-    let runway = runway(others.iter().copied().chain([own]), need.time_left);
-    let least = if is_short { need.refused as f64 } else { need.kept(own.rate) } - own.left;
-    let lasting = own.rate * runway;
+    let runway = runway(others.iter().copied().chain([local]), need.time_left);
+    let least = if is_short { need.denied as f64 } else { need.kept(local.rate) } - local.left;
+    let lasting = local.rate * runway;
     let want = match need.unit {
-        _ if is_short && need.refused > 1 => least,
-        1 => (lasting - own.left).max(least),
-        _ => (libm::floor(lasting / unit) * unit - own.left).max(least),
+        _ if is_short && need.denied > 1 => least,
+        1 => (lasting - local.left).max(least),
+        _ => (libm::floor(lasting / unit) * unit - local.left).max(least),
     };
     let mut givers: Vec<(f64, RegionNumber)> = others
         .iter()
@@ -140,18 +140,18 @@ pub(crate) fn units_for_debt(debt: u64, others: &[Stock]) -> Vec<(RegionNumber, 
     givers.map(|other| (other.region, amount(other))).collect()
 }
 
-/// Units that the region `own` gives to another one that requests `amount` more. `is_refused`: that region has refused
+/// Units that the region `local` gives to another one that requests `amount` more. `is_denied`: that region has refused
 /// a client for lack of them. `unit` is as in [`Need`].
 pub(crate) fn units_to_transfer(
-    own: Stock,
+    local: Stock,
     others: &[Stock],
     time_left: Micros,
     amount: u64,
     unit: u64,
-    is_refused: bool,
+    is_denied: bool,
 ) -> u64 {
-    let runway = runway(others.iter().copied().chain([own]), time_left);
-    let free = free(own, runway, is_refused, unit) as u64;
+    let runway = runway(others.iter().copied().chain([local]), time_left);
+    let free = free(local, runway, is_denied, unit) as u64;
     if unit > 1 && free < amount { 0 } else { free.min(amount) }
 }
 
@@ -167,8 +167,8 @@ mod tests {
         Stock { region, left, rate, delay: Micros::from_millis(40) }
     }
 
-    fn need(refused: u64, unit: u64) -> Need {
-        Need { refused, unit, base: 300, time_left: Micros::from_secs(60) }
+    fn need(denied: u64, unit: u64) -> Need {
+        Need { denied, unit, base: 300, time_left: Micros::from_secs(60) }
     }
 
     #[test]

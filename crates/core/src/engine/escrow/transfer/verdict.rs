@@ -2,7 +2,7 @@
 
 use super::Transfers;
 use crate::{
-    check::{CheckTicket, LimitVerdict, Purpose, Reason, UnitsElsewhere, plan::PlannedLimit},
+    check::{LimitVerdict, PendingCheck, Purpose, Reason, UnitsElsewhere, plan::PlannedLimit},
     engine::{
         escrow::{RETRY_SOON, is_open},
         peers::PeerSnapshot,
@@ -21,12 +21,12 @@ impl<G: GuardFamily> Transfers<G> {
     pub(crate) fn update_verdicts(
         &self,
         now: MonoTime,
-        ticket: &CheckTicket,
+        pending: &PendingCheck,
         replies: &[OperationReply],
         limits: &mut [LimitVerdict],
     ) -> Option<Reason> {
         let is_strict = |plan: &PlannedLimit| plan.suspended || plan.allocation.is_some();
-        if ticket.purpose != Purpose::Charge || !ticket.planned.iter().any(is_strict) {
+        if pending.purpose != Purpose::Charge || !pending.planned.iter().any(is_strict) {
             return None;
         }
         let peers = self.peers.snapshot(now);
@@ -34,15 +34,15 @@ impl<G: GuardFamily> Transfers<G> {
         // Move units only if they could make the check pass. Otherwise a denied client could create records in every
         // region by inventing keys.
         let is_affordable = |plan: &PlannedLimit| plan.needed() <= plan.limit().capacity();
-        let can_pass = ticket.planned.iter().zip(replies).all(|(plan, reply)| {
+        let can_pass = pending.planned.iter().zip(replies).all(|(plan, reply)| {
             plan.policy.shadow || is_affordable(plan) && (reply.passes || plan.allocation.is_some())
         });
         // If local units are all that is missing, every limit requests them now rather than one round trip at a time.
         let denying = || limits.iter().filter(|one| !one.allowed && !one.policy.shadow);
-        let awaits_units = denying().count() > 0 && denying().all(LimitVerdict::has_room);
+        let awaits_units = denying().count() > 0 && denying().all(LimitVerdict::has_capacity);
 
         let mut failure = None;
-        for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(limits) {
+        for ((plan, reply), verdict) in pending.planned.iter().zip(replies).zip(limits) {
             if let Some(reason) = unavailability(plan, reply) {
                 verdict.retry_after = Some(RETRY_SOON);
                 verdict.remaining = 0;
@@ -71,7 +71,7 @@ impl<G: GuardFamily> Transfers<G> {
         verdict: &mut LimitVerdict,
     ) {
         let Some(until_reset) = verdict.retry_after else { return };
-        if !verdict.has_room() {
+        if !verdict.has_capacity() {
             return;
         }
         if arrival.is_some() {

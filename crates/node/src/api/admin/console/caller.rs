@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use axum::{body::Body, extract::State, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
 use tidegate_core::policy::{
-    Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, QuantitySource, ValuePattern,
+    Attributes, Condition, ExplainedLimit, Limit, PolicyExplanation, QuotaSource, ValuePattern,
 };
-use tidegate_limiter::bounds::{ATTRIBUTES_MAX, name_mistake};
+use tidegate_limiter::bounds::{MAX_ATTRIBUTES, name_error};
 use tidegate_listener::{
-    body::{self, BODY_BYTES_MAX},
+    body::{self, MAX_BODY_BYTES},
     problem::HttpProblem,
     response,
 };
@@ -23,9 +23,9 @@ use crate::api::{
 };
 
 /// The most policies that one answer explains. Those that apply come first.
-const EXPLAINED_MAX: usize = 100;
+const MAX_EXPLAINED: usize = 100;
 /// The most patterns of one condition in an answer.
-const PATTERNS_MAX: usize = 8;
+const MAX_PATTERNS: usize = 8;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -59,15 +59,15 @@ struct FailedCondition<'a> {
     patterns: Vec<String>,
 }
 
-/// The quantity of a limit for the request, and where it comes from.
+/// The quota of a limit for the request, and where it comes from.
 #[derive(Serialize)]
 struct LimitSource<'a> {
     name: &'a str,
     /// `None` if the request is unlimited.
-    quantity: Option<u64>,
-    /// The most that may be used at a time: the burst of a bucket, else the quantity.
+    quota: Option<u64>,
+    /// The most that may be used at a time: the burst of a bucket, else the quota.
     capacity: Option<u64>,
-    default_quantity: u64,
+    default_quota: u64,
     calendar: Option<&'static str>,
     tier: Option<&'a str>,
     r#override: Option<usize>,
@@ -78,29 +78,30 @@ struct LimitSource<'a> {
 
 /// Reads the caller's use from the store, and charges nothing.
 pub(super) async fn look_up(State(node): AdminState, body: Body) -> Result<Response, HttpProblem> {
-    let body = body::read(body, BODY_BYTES_MAX).await?;
+    let body = body::read(body, MAX_BODY_BYTES).await?;
     let CallerRequest { attributes } = parse_body(&body)?;
-    if attributes.len() > ATTRIBUTES_MAX {
-        let mistake = format!("a request has at most {ATTRIBUTES_MAX} attributes");
-        return Err(HttpProblem::field("attributes", mistake));
+    if attributes.len() > MAX_ATTRIBUTES {
+        let error = format!("a request has at most {MAX_ATTRIBUTES} attributes");
+        return Err(HttpProblem::field("attributes", error));
     }
-    if let Some(mistake) = attributes.keys().find_map(|name| name_mistake(name)) {
-        return Err(HttpProblem::field("attributes", mistake));
+    if let Some(error) = attributes.keys().find_map(|name| name_error(name)) {
+        return Err(HttpProblem::field("attributes", error));
     }
     let attributes: Vec<_> =
         attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
 
     let decision = node.usage(&attributes).await.map_err(to_problem)?;
-    let (region, policies) = (node.region(), node.policies());
+    let region = node.region();
+    let policies = node.policies();
     let mut explained = policies.explain(&attributes);
     explained.sort_by_key(|policy| !policy.failed.is_empty());
-    explained.truncate(EXPLAINED_MAX);
-    let answer = CallerResponse {
+    explained.truncate(MAX_EXPLAINED);
+    let response = CallerResponse {
         now_ms: clock::unix_millis(),
         usage: Usage::new(&region, &decision, &attributes, |caller| node.recent_checks(caller)),
         explanation: explained.iter().map(|policy| policy_match(policy, &attributes)).collect(),
     };
-    Ok(response::json(StatusCode::OK, &answer))
+    Ok(response::json(StatusCode::OK, &response))
 }
 
 fn policy_match<'a>(
@@ -119,7 +120,7 @@ fn policy_match<'a>(
 }
 
 fn failed_condition(condition: &Condition) -> FailedCondition<'_> {
-    let patterns = condition.patterns.iter().take(PATTERNS_MAX).map(|pattern| match pattern {
+    let patterns = condition.patterns.iter().take(MAX_PATTERNS).map(|pattern| match pattern {
         ValuePattern::Glob(glob) => glob.to_string(),
         ValuePattern::Network(network) => network.to_string(),
     });
@@ -132,18 +133,18 @@ fn failed_condition(condition: &Condition) -> FailedCondition<'_> {
 
 fn limit_source<'a>(explained: &ExplainedLimit<'a>) -> LimitSource<'a> {
     let (tier, r#override) = match explained.source {
-        QuantitySource::Limit | QuantitySource::Row => (None, None),
-        QuantitySource::Tier(tier) => (Some(tier), None),
-        QuantitySource::Override(index) => (None, Some(index)),
+        QuotaSource::Limit | QuotaSource::Row => (None, None),
+        QuotaSource::Tier(tier) => (Some(tier), None),
+        QuotaSource::Override(index) => (None, Some(index)),
     };
     LimitSource {
         name: &explained.limit.name,
-        quantity: explained.applied.map(|limit| limit.quantity),
+        quota: explained.applied.map(|limit| limit.quota),
         capacity: explained.applied.map(Limit::capacity),
-        default_quantity: explained.limit.quantity,
+        default_quota: explained.limit.quota,
         calendar: explained.limit.window.unit().map(|(unit, _)| unit.as_str()),
         tier,
         r#override,
-        row: explained.source == QuantitySource::Row,
+        row: explained.source == QuotaSource::Row,
     }
 }

@@ -13,8 +13,8 @@ use axum::{
 
 use super::Admin;
 
+mod active_policies;
 mod caller;
-mod in_force;
 mod status;
 mod swagger;
 
@@ -50,7 +50,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 pub(super) fn routes() -> Router<Arc<dyn Admin>> {
     let endpoints = Router::new()
         .route("/v1/status", get(status::status))
-        .route("/v1/policies/in-force", get(in_force::in_force))
+        .route("/v1/policies/in-force", get(active_policies::in_force))
         .route("/v1/caller", post(caller::look_up))
         .route("/docs", get(async || Redirect::temporary("docs/")))
         .route("/docs/", get(swagger::file))

@@ -8,11 +8,11 @@ use tidegate_listener::response;
 use crate::api::admin::{AdminState, ClusterView, NodeProblem, PolicyControl, PolicyStatus};
 
 /// The most problems in one answer.
-const PROBLEMS_MAX: usize = 100;
+const MAX_PROBLEMS: usize = 100;
 /// The most names of attributes in one answer.
-const ATTRIBUTE_NAMES_MAX: usize = 8;
+const MAX_ATTRIBUTE_NAMES: usize = 8;
 /// How many overrides of a policy are searched for names of attributes.
-const OVERRIDES_READ_MAX: usize = 100;
+const MAX_OVERRIDES_READ: usize = 100;
 
 #[derive(Serialize)]
 struct NodeStatus<'a> {
@@ -42,7 +42,7 @@ struct ListedLimit<'a> {
 pub(super) async fn status(State(node): AdminState) -> Response {
     let in_force = node.policies();
     let mut policies: Vec<_> =
-        in_force.policies.iter().filter(|one| !one.show.is_empty()).collect();
+        in_force.policies.iter().filter(|one| !one.labels.is_empty()).collect();
     // In a canary, the two versions of a policy follow each other.
     policies.dedup_by_key(|policy| &policy.id);
     let listed = policies.iter().flat_map(|policy| {
@@ -52,12 +52,12 @@ pub(super) async fn status(State(node): AdminState) -> Response {
             shadow: policy.shadow,
             has_ban: limit.ban.is_some(),
             algorithm: limit.algorithm.as_str(),
-            window_ms: limit.window.usual_length().as_millis(),
+            window_ms: limit.window.nominal_length().as_millis(),
         })
     });
     let status = NodeStatus {
         cluster: node.cluster(),
-        problems: node.problems().into_iter().take(PROBLEMS_MAX).collect(),
+        problems: node.problems().into_iter().take(MAX_PROBLEMS).collect(),
         warnings: node.warnings(),
         listed: listed.collect(),
         attributes: attribute_names(&in_force),
@@ -74,7 +74,7 @@ fn attribute_names(set: &PolicySet) -> Vec<&str> {
     let matched = set.policies.iter().flat_map(|policy| matched_names(policy));
     let mut names = Vec::new();
     for name in keys.map(|name| &**name).chain(matched) {
-        if names.len() < ATTRIBUTE_NAMES_MAX && !names.contains(&name) {
+        if names.len() < MAX_ATTRIBUTE_NAMES && !names.contains(&name) {
             names.push(name);
         }
     }
@@ -83,7 +83,7 @@ fn attribute_names(set: &PolicySet) -> Vec<&str> {
 
 /// The attributes that choose a policy, its tier or its override.
 fn matched_names(policy: &Policy) -> impl Iterator<Item = &str> {
-    let overrides = policy.overrides.iter().take(OVERRIDES_READ_MAX);
+    let overrides = policy.overrides.iter().take(MAX_OVERRIDES_READ);
     let conditions = policy.matches.iter().chain(overrides.flat_map(|one| &one.matches));
     let tier = (!policy.tiers.is_empty()).then_some("tier");
     conditions.map(|condition| &*condition.attribute).chain(tier)

@@ -30,7 +30,7 @@ pub struct Gateway {
     tokens: Option<Arc<TokenVerifier>>,
     metrics: Arc<Metrics>,
     clock: SystemClock,
-    refused: LogThrottle,
+    rejected: LogThrottle,
     untrusted: LogThrottle,
     deny_status: LogThrottle,
     invalid_token: LogThrottle,
@@ -50,7 +50,7 @@ impl Gateway {
             tokens,
             metrics,
             clock,
-            refused: LogThrottle::default(),
+            rejected: LogThrottle::default(),
             untrusted: LogThrottle::default(),
             deny_status: LogThrottle::default(),
             unsupported: LogThrottle::default(),
@@ -73,12 +73,12 @@ impl Gateway {
         if let Some(meaning) = headers.ambiguous {
             self.metrics.ambiguous_request(meaning);
         }
-        if let Some(mistake) = headers.mistakes.first()
-            && let Some(times) = self.refused.take_count(self.clock.now())
+        if let Some(error) = headers.errors.first()
+            && let Some(times) = self.rejected.take_count(self.clock.now())
         {
-            warn!(times, "refused a request of a gateway: {mistake}");
+            warn!(times, "refused a request of a gateway: {error}");
         }
-        mem::take(&mut headers.mistakes).or_else_ok(())
+        mem::take(&mut headers.errors).or_else_ok(())
     }
 
     /// The address of the client, as far as trusted proxies report it.

@@ -14,14 +14,14 @@ const JOINED: &str = "has a comma, as if it was given twice, so it is not clear 
 /// Reads the headers of one request, and collects what is wrong with them. No mistake repeats a value.
 pub(super) struct HeaderReader<'a> {
     headers: &'a HeaderList<'a>,
-    pub(super) mistakes: FieldErrors,
+    pub(super) errors: FieldErrors,
     /// What the first ambiguous header says about the request.
     pub(super) ambiguous: Option<HeaderMeaning>,
 }
 
 impl<'a> HeaderReader<'a> {
     pub(super) fn new(headers: &'a HeaderList<'a>) -> Self {
-        Self { headers, mistakes: FieldErrors::default(), ambiguous: None }
+        Self { headers, errors: FieldErrors::default(), ambiguous: None }
     }
 
     /// Whether a header is there and not empty.
@@ -40,7 +40,7 @@ impl<'a> HeaderReader<'a> {
         }
         let text = str::from_utf8(value).ok();
         if text.is_none() {
-            self.mistakes.add(header, "the value is not UTF-8");
+            self.errors.add(header, "the value is not UTF-8");
         }
         text.filter(|text| !text.is_empty())
     }
@@ -54,7 +54,7 @@ impl<'a> HeaderReader<'a> {
     ) -> Option<&'a str> {
         if !self.is_present(header) {
             let message = format!("missing: the gateway must send it, since `{setting}` names it");
-            self.mistakes.add(header, message);
+            self.errors.add(header, message);
             return None;
         }
         self.value(header, meaning)
@@ -137,7 +137,7 @@ impl<'a> HeaderReader<'a> {
         meaning: HeaderMeaning,
         message: impl Into<String>,
     ) {
-        self.mistakes.add(header, message);
+        self.errors.add(header, message);
         self.ambiguous.get_or_insert(meaning);
     }
 }

@@ -12,7 +12,7 @@ use axum::extract::{Request, State};
 use tidegate_core::{check::Decision, policy::MatchBudget};
 use tidegate_limiter::{
     CheckRequest, RateLimiter,
-    bounds::value_mistake,
+    bounds::value_error,
     telemetry::{HeaderMeaning, TraceSpan},
 };
 use tidegate_listener::{
@@ -22,9 +22,9 @@ use tidegate_listener::{
 };
 
 use super::{
-    Api, answer,
+    Api,
     attributes::{AttributePairs, borrowed},
-    query,
+    encode, query,
     response::CheckResponse,
 };
 use crate::{api::http::errors::to_problem, config::AttributeHeader};
@@ -65,7 +65,7 @@ pub(crate) async fn any<L: RateLimiter>(
     request: Request,
 ) -> Result<RawResponse, HttpProblem> {
     let (head, _body) = request.into_parts();
-    answer(&api, &RawRequest::without_body(&head)).await
+    handle(&api, &RawRequest::without_body(&head)).await
 }
 
 /// Whether a request is for this endpoint.
@@ -75,7 +75,7 @@ pub(super) fn accepts(request: &RawRequest<'_>) -> bool {
 }
 
 /// Decides the request that a gateway has received.
-pub(super) async fn answer<L: RateLimiter>(
+pub(super) async fn handle<L: RateLimiter>(
     api: &Api<L>,
     request: &RawRequest<'_>,
 ) -> Result<RawResponse, HttpProblem> {
@@ -108,7 +108,7 @@ pub(crate) struct ClientRequest<'a> {
 }
 
 /// Decides a request that a gateway has described in another protocol.
-pub(crate) async fn answer_client<L: RateLimiter>(
+pub(crate) async fn respond_to_client<L: RateLimiter>(
     api: &Api<L>,
     request: &ClientRequest<'_>,
     deadline: Duration,
@@ -133,7 +133,7 @@ pub(crate) async fn answer_client<L: RateLimiter>(
 fn respond<L: RateLimiter>(api: &Api<L>, decision: &Decision) -> RawResponse {
     api.gateway.report_unsupported(decision);
     // Gateways throw away the body of an admission.
-    let body = if decision.allowed { Vec::new() } else { answer::body(decision, 1) };
+    let body = if decision.allowed { Vec::new() } else { encode::body(decision, 1) };
     api.respond(decision, api.gateway.settings.deny_status, body)
 }
 
@@ -160,8 +160,8 @@ fn read_attributes<'a, L: RateLimiter>(
     pairs.push(("method".into(), method));
     pairs.extend(original.ip.map(|ip| ("ip".into(), client_address::text_of(ip).into())));
     for (name, value) in &pairs {
-        if let Some(message) = value_mistake(value) {
-            headers.mistakes.add(&**name, message);
+        if let Some(message) = value_error(value) {
+            headers.errors.add(&**name, message);
         }
     }
     gateway.check_headers(&mut headers)?;

@@ -21,7 +21,7 @@ const USUAL: [HeaderPair; 3] = [
 ];
 
 /// All headers for methods in [`USUAL`].
-const USUAL_METHODS: [&str; 2] = ["X-Original-Method", "X-Forwarded-Method"];
+const COMMON_METHODS: [&str; 2] = ["X-Original-Method", "X-Forwarded-Method"];
 
 /// The attributes of the original request that each protocol finds in its own way.
 pub(super) struct OriginalRequest<'a> {
@@ -64,7 +64,7 @@ impl<'a> OriginalRequest<'a> {
                 .required(header, HeaderMeaning::Method, "identity.method_header")
                 .map(Cow::Borrowed),
             None => headers.common_value(
-                USUAL_METHODS
+                COMMON_METHODS
                     .into_iter()
                     .filter(|name| used.iter().any(|pair| pair.method == *name)),
                 HeaderMeaning::Method,

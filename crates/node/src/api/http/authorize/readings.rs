@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The longest path that may have several readings, in bytes. It has up to 12, and each is built and matched.
-const AMBIGUOUS_BYTES_MAX: usize = 2 << 10;
+const MAX_AMBIGUOUS_BYTES: usize = 2 << 10;
 
 /// Why no reading of a path can be chosen.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +42,7 @@ pub(crate) fn other_routes(uri: &str, settings: &IdentityConfig) -> Vec<String> 
     if !(path.starts_with('.') || (0..path.len()).any(is_unclear)) {
         return Vec::new();
     }
-    if path.len() > AMBIGUOUS_BYTES_MAX {
+    if path.len() > MAX_AMBIGUOUS_BYTES {
         let has_slash = settings.decode_slashes && (path.contains("%2f") || path.contains("%2F"));
         let is_ambiguous =
             has_slash || path.contains('\\') || has_dot_segment(&path::unresolved(path));
@@ -73,7 +73,7 @@ pub(crate) fn choose_route(
     budget: &mut MatchBudget,
 ) -> Result<(), AmbiguousRoute> {
     let Some(index) = pairs.iter().position(|(name, _)| name == "route") else { return Ok(()) };
-    if other_routes.iter().any(|route| route.len() > AMBIGUOUS_BYTES_MAX) {
+    if other_routes.iter().any(|route| route.len() > MAX_AMBIGUOUS_BYTES) {
         return Err(AmbiguousRoute::TooLong);
     }
     // Each limit is the index of its policy, and its index there. An override has an index of its own.
@@ -134,7 +134,7 @@ mod tests {
         let policy = |(number, pattern)| {
             format!(
                 "[[policy]]\nname = 'p{number}'\nmatch = {{ route = '{pattern}' }}\n{lines}\n\
-                 limit = [{{ name = 'l', quantity = 1, window = '1s' }}]\n"
+                 limit = [{{ name = 'l', quota = 1, window = '1s' }}]\n"
             )
         };
         let file: String = patterns.iter().enumerate().map(policy).collect();
@@ -209,9 +209,9 @@ mod tests {
     #[test]
     fn no_reading_gets_the_override_of_another_route() {
         let uri = "/api/search/x%2F..%2F..%2Fhealth";
-        let with = |quantity| {
+        let with = |quota| {
             let lines = format!(
-                "key = []\noverride = [{{ match = {{ route = '/api/health' }}, quantity.l = {quantity} }}]"
+                "key = []\noverride = [{{ match = {{ route = '/api/health' }}, quota.l = {quota} }}]"
             );
             route(&["/api/**"], &lines, uri)
         };

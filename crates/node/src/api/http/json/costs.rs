@@ -6,8 +6,8 @@ use serde::{
     Deserialize,
     de::{Deserializer, Error as _, MapAccess, Visitor},
 };
-use tidegate_core::policy::NAME_CHARS_MAX;
-use tidegate_limiter::bounds::{COST_EXPECTED, COSTS_MAX, is_cost};
+use tidegate_core::policy::MAX_NAME_CHARS;
+use tidegate_limiter::bounds::{COST_EXPECTED, MAX_COSTS, is_cost};
 use utoipa::ToSchema;
 
 use super::value::Leaf;
@@ -51,10 +51,10 @@ impl<'de> Visitor<'de> for CostsVisitor {
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<UnitCosts, M::Error> {
         let mut costs: Vec<(String, u64)> = Vec::new();
         while let Some((unit, value)) = map.next_entry::<String, Leaf<'de>>()? {
-            let mistake = match value {
-                _ if costs.len() == COSTS_MAX => format!("at most {COSTS_MAX} units are allowed"),
-                _ if unit.len() > NAME_CHARS_MAX => {
-                    format!("the name of a unit has at most {NAME_CHARS_MAX} bytes")
+            let error = match value {
+                _ if costs.len() == MAX_COSTS => format!("at most {MAX_COSTS} units are allowed"),
+                _ if unit.len() > MAX_NAME_CHARS => {
+                    format!("the name of a unit has at most {MAX_NAME_CHARS} bytes")
                 }
                 _ if costs.iter().any(|(known, _)| *known == unit) => {
                     format!("the unit {unit:?} is given twice")
@@ -65,7 +65,7 @@ impl<'de> Visitor<'de> for CostsVisitor {
                 }
                 other => format!("the unit {unit:?}: {COST_EXPECTED}, found {other}"),
             };
-            return Err(M::Error::custom(mistake));
+            return Err(M::Error::custom(error));
         }
         Ok(UnitCosts(costs))
     }

@@ -14,9 +14,9 @@ use serde::de::{
     Visitor,
 };
 use serde_json::error::Category;
-use tidegate_core::{check::LIMITS_MAX, policy::RequestLimit};
+use tidegate_core::{check::MAX_LIMITS, policy::RequestLimit};
 use tidegate_limiter::bounds::{
-    ATTRIBUTES_MAX, CHECKS_MAX, COST_EXPECTED, is_cost, name_mistake, value_mistake,
+    COST_EXPECTED, MAX_ATTRIBUTES, MAX_CHECKS, is_cost, name_error, value_error,
 };
 use tidegate_listener::problem::{FieldErrors, HttpProblem};
 
@@ -182,7 +182,7 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Object<V> {
 struct Reader<'a> {
     pairs: AttributePairs<'a>,
     limits: Option<Vec<RequestLimit>>,
-    mistakes: FieldErrors,
+    errors: FieldErrors,
     /// Which check of a batch is being read.
     index: Option<usize>,
     /// The member of that check that is being read.
@@ -194,18 +194,18 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Records a mistake in a member of the check being read.
     fn wrong(&mut self, member: &str, message: impl Into<String>) {
-        if !self.mistakes.is_full() {
+        if !self.errors.is_full() {
             let field = match self.index {
                 Some(index) => format!("checks[{index}].{member}"),
                 None => member.to_owned(),
             };
-            self.mistakes.add(field, message);
+            self.errors.add(field, message);
         }
     }
 
     /// Records a mistake in an attribute of the check being read.
     fn wrong_attribute(&mut self, name: &str, message: impl Into<String>) {
-        if !self.mistakes.is_full() {
+        if !self.errors.is_full() {
             self.wrong(&format!("attributes.{}", excerpt(name)), message);
         }
     }
@@ -224,7 +224,8 @@ impl<'a> Reader<'a> {
                 format!("no such field; a check has `attributes`, `cost` and `costs`{more}");
             return self.wrong(excerpt(name), message);
         };
-        let (read, expected) = (extra.values.read(found), extra.expected);
+        let read = extra.values.read(found);
+        let expected = extra.expected;
         if value.replace(read.unwrap_or_default()).is_some() {
             self.wrong(name, "given twice");
         }
@@ -237,8 +238,8 @@ impl<'a> Reader<'a> {
     fn set_limits(&mut self, limits: Vec<LimitObject>) {
         if self.index.is_some() {
             self.wrong("limits", "is not supported in batches: send such checks one by one");
-        } else if limits.len() > LIMITS_MAX {
-            let message = format!("{} limits, at most {LIMITS_MAX} are allowed", limits.len());
+        } else if limits.len() > MAX_LIMITS {
+            let message = format!("{} limits, at most {MAX_LIMITS} are allowed", limits.len());
             self.wrong("limits", message);
         } else if self.limits.replace(limits.into_iter().map(Into::into).collect()).is_some() {
             self.wrong("limits", "given twice");
@@ -257,17 +258,17 @@ impl<'a> Reader<'a> {
     /// Returns what was read, or all mistakes.
     fn finish<T>(mut self, read: serde_json::Result<T>) -> Result<T, HttpProblem> {
         match read {
-            Ok(value) => self.mistakes.or_else_ok(value),
+            Ok(value) => self.errors.or_else_ok(value),
             Err(error) => {
                 let misplaced = error.classify() == Category::Data;
                 match (self.index, self.member) {
                     (_, Some(member)) if misplaced => self.wrong(member, error.to_string()),
                     (Some(index), None) if misplaced => {
-                        self.mistakes.add(format!("checks[{index}]"), error.to_string());
+                        self.errors.add(format!("checks[{index}]"), error.to_string());
                     }
-                    _ => self.mistakes.add("body", error.to_string()),
+                    _ => self.errors.add("body", error.to_string()),
                 }
-                Err(self.mistakes.into_problem())
+                Err(self.errors.into_problem())
             }
         }
     }
@@ -355,11 +356,11 @@ impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
         let mut seen = 0_usize;
         while let Some(Text(name)) = map.next_key()? {
             seen += 1;
-            if seen > ATTRIBUTES_MAX {
+            if seen > MAX_ATTRIBUTES {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             }
-            if let Some(message) = name_mistake(&name) {
+            if let Some(message) = name_error(&name) {
                 reader.wrong_attribute(&name, message);
             }
             if reader.pairs[start..].iter().any(|(known, _)| *known == name) {
@@ -367,7 +368,7 @@ impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
             }
             match map.next_value()? {
                 Leaf::Text(value) => {
-                    if let Some(message) = value_mistake(&value) {
+                    if let Some(message) = value_error(&value) {
                         reader.wrong_attribute(&name, message);
                     }
                     reader.pairs.push((name, value));
@@ -375,8 +376,8 @@ impl<'de> Visitor<'de> for AttributesVisitor<'_, 'de> {
                 other => reader.wrong_attribute(&name, format!("expected a string, found {other}")),
             }
         }
-        if seen > ATTRIBUTES_MAX {
-            let message = format!("{seen} attributes, at most {ATTRIBUTES_MAX} are allowed");
+        if seen > MAX_ATTRIBUTES {
+            let message = format!("{seen} attributes, at most {MAX_ATTRIBUTES} are allowed");
             reader.wrong("attributes", message);
         }
         Ok(())
@@ -399,7 +400,7 @@ impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
         while let Some(Text(key)) = map.next_key()? {
             if key == "checks" {
                 if checks.is_some() {
-                    reader.mistakes.add("checks", "given twice");
+                    reader.errors.add("checks", "given twice");
                 }
                 reader.member = Some("checks");
                 checks = Some(map.next_value_seed(ChecksVisitor(reader))?);
@@ -410,9 +411,9 @@ impl<'de> Visitor<'de> for BatchVisitor<'_, 'de> {
             }
         }
         match &checks {
-            None => reader.mistakes.add("checks", "missing; an array of checks is expected"),
+            None => reader.errors.add("checks", "missing; an array of checks is expected"),
             Some(checks) if checks.is_empty() => {
-                reader.mistakes.add("checks", "empty; a batch has 1 to 1000 checks");
+                reader.errors.add("checks", "empty; a batch has 1 to 1000 checks");
             }
             Some(_) => {}
         }
@@ -442,7 +443,7 @@ impl<'de> Visitor<'de> for ChecksVisitor<'_, 'de> {
         let reader = self.0;
         let mut checks = Vec::new();
         loop {
-            if checks.len() == CHECKS_MAX {
+            if checks.len() == MAX_CHECKS {
                 if seq.next_element::<IgnoredAny>()?.is_none() {
                     break;
                 }

@@ -13,13 +13,13 @@ use crate::api::http::schemas::{Algorithm, Scope};
 
 /// A limit that comes with a request.
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, expecting = "an object with `name` and `quantity`")]
+#[serde(deny_unknown_fields, expecting = "an object with `name` and `quota`")]
 #[schema(as = RequestLimit)]
 pub(crate) struct LimitObject {
     /// The name of one of the policy's limits, or a new name.
     name: String,
     /// How much may be used in one window. 0 blocks the caller.
-    quantity: u64,
+    quota: u64,
     /// Such as `1m` or `month`. Required with a new name.
     window: Option<String>,
     #[schema(value_type = Option<Algorithm>)]
@@ -37,7 +37,7 @@ pub(crate) struct LimitObject {
 
 impl From<LimitObject> for RequestLimit {
     fn from(object: LimitObject) -> Self {
-        let mut limit = Self::new(object.name, object.quantity);
+        let mut limit = Self::new(object.name, object.quota);
         limit.policy = object.policy;
         limit.window = object.window;
         limit.algorithm = object.algorithm;

@@ -248,7 +248,7 @@ async fn all_spellings_of_a_path_are_one_route() {
 #[tokio::test]
 async fn a_client_cannot_choose_the_status_of_his_refusal() {
     let log = CapturedLog::start();
-    let node = GatewayTest::new(refused(), "");
+    let node = GatewayTest::new(denied(), "");
     let request = || ask("/v1/authorize/login?a=b&deny_status=418");
     assert_eq!(node.send(PEER, request()).await.status, 429);
     assert_eq!(node.send(PEER, request()).await.status, 429);
@@ -256,7 +256,7 @@ async fn a_client_cannot_choose_the_status_of_his_refusal() {
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(lines[0].contains("set identity.deny_status instead"), "{lines:?}");
 
-    let node = GatewayTest::new(refused(), "deny_status = 403");
+    let node = GatewayTest::new(denied(), "deny_status = 403");
     let reply = node.send(PEER, request()).await;
     assert_eq!((reply.status.as_u16(), reply.header("retry-after")), (403, Some("123")));
 }
@@ -336,7 +336,8 @@ async fn a_header_that_identifies_is_given_once() {
 #[tokio::test]
 async fn long_paths_and_tokens_are_checked_like_others() {
     let node = GatewayTest::new(admitted(), "");
-    let (path, token) = ("/p".repeat(300), "k".repeat(700));
+    let path = "/p".repeat(300);
+    let token = "k".repeat(700);
     let request = ask(&format!("/v1/authorize{path}")).header("X-API-Key", &token);
     let asked = node.attributes(PEER, request).await;
     assert_eq!(asked[..2], pairs(&[("api_key", &token), ("route", &path)]));
@@ -397,11 +398,11 @@ async fn an_admission_has_headers_and_no_body_and_a_refusal_gives_the_reason() {
     assert_eq!(reply.header("x-ratelimit-remaining"), Some("4187"));
     assert_eq!((reply.header("content-type"), reply.header("tidegate-policy")), (None, None));
 
-    let reply = GatewayTest::new(refused(), "").send(PEER, ask("/v1/authorize/x")).await;
+    let reply = GatewayTest::new(denied(), "").send(PEER, ask("/v1/authorize/x")).await;
     assert_eq!((reply.status.as_u16(), &reply.json()["reason"]), (429, &"limit".into()));
-    let why =
+    let reason =
         ["tidegate-policy", "tidegate-limit", "tidegate-reason"].map(|name| reply.header(name));
-    assert_eq!(why, [Some("public-api"), Some("hourly"), Some("limit")]);
+    assert_eq!(reason, [Some("public-api"), Some("hourly"), Some("limit")]);
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use super::*;
 async fn results_come_in_order() {
     let decide = |attributes: &Attributes<'_>, _| match attribute(attributes, "api_key") {
         Some("good") => Ok(admitted()),
-        Some("bad") => Ok(refused()),
+        Some("bad") => Ok(denied()),
         _ => Ok(unmatched()),
     };
     let (limiter, front) = FakeLimiter::new(decide).into_front();

@@ -13,14 +13,14 @@ async fn an_answer_has_exactly_the_fields_of_the_contract_in_their_order() {
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), Some("application/json"));
     let expected = concat!(
-        r#"{"allowed":true,"policy":"public-api","limit":"hourly","quantity":5000,"cost":1,"#,
+        r#"{"allowed":true,"policy":"public-api","limit":"hourly","quota":5000,"cost":1,"#,
         r#""remaining":4187,"reset_after_ms":123000,"retry_after_ms":null,"reason":null,"#,
         r#""shadow":false,"degraded":false,"consistency":"eventual","staleness_ms":140,"limits":["#,
-        r#"{"policy":"public-api","name":"burst","quantity":10,"window_ms":1000,"label":480211,"#,
+        r#"{"policy":"public-api","name":"burst","quota":10,"window_ms":1000,"window_id":480211,"#,
         r#""algorithm":"fixed-window","scope":"region","consistency":null,"allowed":true,"#,
         r#""used":1,"remaining":9,"reset_after_ms":400,"retry_after_ms":null,"staleness_ms":null},"#,
-        r#"{"policy":"public-api","name":"hourly","quantity":5000,"window_ms":3600000,"#,
-        r#""label":480211,"algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
+        r#"{"policy":"public-api","name":"hourly","quota":5000,"window_ms":3600000,"#,
+        r#""window_id":480211,"algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
         r#""allowed":true,"used":813,"remaining":4187,"reset_after_ms":123000,"#,
         r#""retry_after_ms":null,"staleness_ms":140}]}"#
     );
@@ -70,36 +70,36 @@ async fn reset_is_the_second_at_which_the_window_ends() {
 
 #[tokio::test]
 async fn a_refusal_gives_the_reason_and_when_to_come_back() {
-    let (_, front) = FakeLimiter::deciding(refused()).into_front();
+    let (_, front) = FakeLimiter::deciding(denied()).into_front();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 429);
     assert_eq!(reply.header("retry-after"), Some("123"), "122.3 s, rounded up");
     assert_eq!(reply.header("ratelimit"), Some(r#""burst";r=9;t=1, "hourly";r=0;t=123"#));
-    let answer = reply.json();
+    let response = reply.json();
     // Gateways can log headers, and not the body.
     for (header, field) in
         [("tidegate-policy", "policy"), ("tidegate-limit", "limit"), ("tidegate-reason", "reason")]
     {
-        assert_eq!(reply.header(header), answer[field].as_str(), "{header}");
+        assert_eq!(reply.header(header), response[field].as_str(), "{header}");
     }
-    assert_eq!(answer["allowed"], false);
-    assert_eq!(answer["reason"], "limit");
-    assert_eq!(answer["retry_after_ms"], 122_300);
-    assert_eq!(answer["limits"][0]["allowed"], true);
-    assert_eq!(answer["limits"][1]["allowed"], false);
-    assert_eq!(answer["limits"][1]["retry_after_ms"], 122_300);
+    assert_eq!(response["allowed"], false);
+    assert_eq!(response["reason"], "limit");
+    assert_eq!(response["retry_after_ms"], 122_300);
+    assert_eq!(response["limits"][0]["allowed"], true);
+    assert_eq!(response["limits"][1]["allowed"], false);
+    assert_eq!(response["limits"][1]["retry_after_ms"], 122_300);
 }
 
 #[tokio::test]
 async fn retry_after_is_at_least_a_second_and_absent_where_waiting_does_not_help() {
-    let mut soon = refused();
+    let mut soon = denied();
     soon.limits[1].retry_after = Some(Micros::new(1));
     let (_, front) = FakeLimiter::deciding(soon).into_front();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.header("retry-after"), Some("1"));
     assert_eq!(reply.json()["retry_after_ms"], 1, "never told too early");
 
-    let mut never = refused();
+    let mut never = denied();
     never.reason = Some(Reason::CostExceedsLimit);
     never.limits[1].retry_after = None;
     let (_, front) = FakeLimiter::deciding(never).into_front();
@@ -107,9 +107,9 @@ async fn retry_after_is_at_least_a_second_and_absent_where_waiting_does_not_help
     assert_eq!(reply.status, 429);
     assert_eq!(reply.header("retry-after"), None);
     assert!(reply.headers.contains_key("ratelimit"));
-    let answer = reply.json();
-    assert_eq!(answer["reason"], "cost_exceeds_limit");
-    assert_eq!(answer["retry_after_ms"], Value::Null);
+    let response = reply.json();
+    assert_eq!(response["reason"], "cost_exceeds_limit");
+    assert_eq!(response["retry_after_ms"], Value::Null);
 }
 
 #[tokio::test]
@@ -132,15 +132,15 @@ async fn other_reasons_are_named() {
 
 #[tokio::test]
 async fn shadow_and_degraded_are_reported() {
-    let mut decision = refused();
+    let mut decision = denied();
     (decision.allowed, decision.shadow, decision.degraded) = (true, true, true);
     let (_, front) = FakeLimiter::deciding(decision).into_front();
     let reply = post(&front, "/v1/check", ASK).await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("retry-after"), None);
     assert_eq!(reply.header("tidegate-reason"), None);
-    let answer = reply.json();
-    assert_eq!((&answer["shadow"], &answer["degraded"]), (&true.into(), &true.into()));
+    let response = reply.json();
+    assert_eq!((&response["shadow"], &response["degraded"]), (&true.into(), &true.into()));
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn without_a_policy_the_answer_is_yes_and_has_no_rate_limit_headers() {
     let reply = post(&front, "/v1/check", r#"{"attributes":{},"cost":3}"#).await;
     assert_eq!(reply.status, 200);
     let expected = concat!(
-        r#"{"allowed":true,"policy":null,"limit":null,"quantity":null,"cost":3,"#,
+        r#"{"allowed":true,"policy":null,"limit":null,"quota":null,"cost":3,"#,
         r#""remaining":null,"reset_after_ms":null,"retry_after_ms":null,"reason":null,"#,
         r#""shadow":false,"degraded":false,"consistency":null,"staleness_ms":null,"limits":[]}"#
     );
@@ -178,10 +178,10 @@ async fn header_values_are_structured_fields_whatever_the_names_and_sizes() {
         Some(r#""so \"odd\" \\ ?";r=999999999999999;t=0, "long";r=0;t=1"#)
     );
     assert_eq!(reply.header("x-ratelimit-limit"), Some("9007199254740992"));
-    let answer = reply.json();
-    assert_eq!(answer["limit"], "so \"odd\" \\ ü", "JSON holds every name as it is");
-    assert_eq!(answer["limits"][0]["name"], answer["limit"]);
-    assert_eq!(answer["quantity"], 1_u64 << 53);
+    let response = reply.json();
+    assert_eq!(response["limit"], "so \"odd\" \\ ü", "JSON holds every name as it is");
+    assert_eq!(response["limits"][0]["name"], response["limit"]);
+    assert_eq!(response["quota"], 1_u64 << 53);
 }
 
 #[tokio::test]
@@ -247,7 +247,7 @@ async fn a_minimal_answer_has_a_body_only_if_the_client_needs_it() {
     for (decision, preference, has_body) in [
         (admitted(), "wait=1, Return=minimal", false),
         (admitted(), "return=representation", true),
-        (refused(), "return=minimal", true),
+        (denied(), "return=minimal", true),
         (delayed, "return=minimal", true),
     ] {
         let (_, front) = FakeLimiter::deciding(decision).into_front();

@@ -10,30 +10,30 @@ use tokio::{
 };
 
 use super::{
-    serving::{CHECK, QUERY, one_answer, start, start_with, start_within},
+    serving::{CHECK, QUERY, read_one_response, start, start_with, start_within},
     *,
 };
 use crate::api::http::DirectChecks;
 
 /// The answer to a request on a new connection, as its lines without the date.
-async fn answer(node: SocketAddr, request: &str) -> BTreeSet<String> {
+async fn response_lines(node: SocketAddr, request: &str) -> BTreeSet<String> {
     let mut client = TcpStream::connect(node).await.unwrap();
     client.write_all(request.as_bytes()).await.unwrap();
-    let answer = if request.starts_with("HEAD ") {
+    let response = if request.starts_with("HEAD ") {
         let mut head = [0; 4_096];
         let length = client.read(&mut head).await.unwrap();
         str::from_utf8(&head[..length]).unwrap().to_owned()
     } else {
-        one_answer(&mut client).await
+        read_one_response(&mut client).await
     };
-    answer.split("\r\n").filter(|line| !line.starts_with("date: ")).map(str::to_owned).collect()
+    response.split("\r\n").filter(|line| !line.starts_with("date: ")).map(str::to_owned).collect()
 }
 
 #[tokio::test]
 async fn an_answer_is_the_same_with_and_without_hyper() {
     let limiter = FakeLimiter::new(|attributes, _| {
         Ok(match attribute(attributes, "api_key") {
-            Some("refused") => refused(),
+            Some("refused") => denied(),
             Some("free") => unmatched(),
             _ => admitted(),
         })
@@ -62,12 +62,12 @@ async fn an_answer_is_the_same_with_and_without_hyper() {
         "GET /v1/authorize/a|b/\u{fc}?c=[1]|{} HTTP/1.1\r\n\r\n".to_owned(),
     ] {
         let request = request.replacen("\r\n", "\r\nX-Request-ID: 7\r\n", 1);
-        let direct = answer(server.address, &request).await;
+        let direct = response_lines(server.address, &request).await;
         let asked = std::mem::take(&mut *server.limiter.asked.lock());
         let options = std::mem::take(&mut *server.limiter.options.lock());
         // Only hyper reads requests with such a header.
         let by_hyper = request.replacen("\r\n", "\r\nExpect: nothing\r\n", 1);
-        assert_eq!(direct, answer(server.address, &by_hyper).await, "{request}");
+        assert_eq!(direct, response_lines(server.address, &by_hyper).await, "{request}");
         assert_eq!(asked, std::mem::take(&mut *server.limiter.asked.lock()), "{request}");
         assert_eq!(options, std::mem::take(&mut *server.limiter.options.lock()), "{request}");
     }
@@ -91,8 +91,8 @@ async fn checks_of_clients_and_gateways_need_no_hyper() {
         (&long, "200 OK"),
         (QUERY, "404 Not Found"),
     ] {
-        let answer = answer(node, request).await;
-        assert!(answer.contains(&format!("HTTP/1.1 {status}")), "{request}: {answer:?}");
+        let response = response_lines(node, request).await;
+        assert!(response.contains(&format!("HTTP/1.1 {status}")), "{request}: {response:?}");
     }
 }
 
@@ -109,8 +109,8 @@ async fn a_connection_may_send_any_requests_in_any_pieces() {
             client.write_all(piece.as_bytes()).await.unwrap();
             sent += piece;
             if sent.ends_with("\r\n\r\n") && !sent.ends_with(head) || sent.ends_with(body) {
-                let answer = one_answer(&mut client).await;
-                assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+                let response = read_one_response(&mut client).await;
+                assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
             } else {
                 // Lets the node read this piece alone.
                 tokio::task::yield_now().await;
@@ -119,12 +119,12 @@ async fn a_connection_may_send_any_requests_in_any_pieces() {
     }
     let mut client = TcpStream::connect(server.address).await.unwrap();
     client.write_all(CHECK.repeat(2).as_bytes()).await.unwrap();
-    let mut answers = String::new();
-    while answers.matches("HTTP/1.1 200 OK\r\n").count() < 2 {
+    let mut responses = String::new();
+    while responses.matches("HTTP/1.1 200 OK\r\n").count() < 2 {
         client.readable().await.unwrap();
         let mut some = [0; 4_096];
         let length = client.try_read(&mut some).unwrap_or(0);
-        answers += str::from_utf8(&some[..length]).unwrap();
+        responses += str::from_utf8(&some[..length]).unwrap();
     }
 }
 
@@ -134,10 +134,10 @@ async fn a_draining_node_ends_connections_with_their_next_answer() {
     let server = start_within(connections.clone()).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     client.write_all(CHECK.as_bytes()).await.unwrap();
-    assert!(!one_answer(&mut client).await.contains("connection: close"));
+    assert!(!read_one_response(&mut client).await.contains("connection: close"));
     connections.drain();
     client.write_all(CHECK.as_bytes()).await.unwrap();
-    assert!(one_answer(&mut client).await.contains("\r\nconnection: close\r\n"));
+    assert!(read_one_response(&mut client).await.contains("\r\nconnection: close\r\n"));
     client.readable().await.unwrap();
     assert_eq!(client.try_read(&mut [0]).unwrap(), 0, "the connection has ended");
 }

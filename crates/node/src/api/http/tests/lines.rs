@@ -8,7 +8,7 @@ const PATH: &str = "/v1/check/lines";
 async fn each_line_is_answered_as_if_it_came_alone() {
     let decide = |attributes: &Attributes<'_>, _| match attribute(attributes, "api_key") {
         Some("good") => Ok(admitted()),
-        Some("bad") => Ok(refused()),
+        Some("bad") => Ok(denied()),
         _ => Ok(unmatched()),
     };
     let (_, front) = FakeLimiter::new(decide).into_front();

@@ -60,7 +60,8 @@ async fn tls_server(connections: Arc<Connections>, client_ca: Option<&str>) -> T
         fs::write(home.path().join("clients.pem"), pem).unwrap();
         home.path().join("clients.pem")
     });
-    let (cert, key) = (home.path().join("node.pem"), home.path().join("node.key"));
+    let cert = home.path().join("node.pem");
+    let key = home.path().join("node.key");
     let tls = Arc::new(ServerTls::read(&ListenTls::new(cert, key, client_ca)).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -127,7 +128,7 @@ async fn a_handshake_that_never_ends_delays_no_other_and_loses_its_permit() {
 }
 
 /// Answers that are longer than what the system buffers for a connection.
-fn long_answers() -> FakeLimiter {
+fn long_responses() -> FakeLimiter {
     let limits = vec![limit("burst", 10, Micros::from_secs(1), Scope::Region)];
     let policy = policy(&"p".repeat(8 << 20), limits);
     let limits = vec![verdict(&policy, 0, 1, Micros::from_millis(400))];
@@ -154,17 +155,18 @@ async fn a_client_that_reads_no_answer_loses_its_place() {
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    serve_with(long_answers(), listener.into(), Arc::clone(&connections));
+    serve_with(long_responses(), listener.into(), Arc::clone(&connections));
     read_nothing(TcpStream::connect(address).await.unwrap(), &connections).await;
 
     let home = tempfile::tempdir().unwrap();
     let certificate = new_certificate(home.path(), "node");
-    let (cert, key) = (home.path().join("node.pem"), home.path().join("node.key"));
+    let cert = home.path().join("node.pem");
+    let key = home.path().join("node.key");
     let tls = Arc::new(ServerTls::read(&ListenTls::new(cert, key, None)).unwrap());
     let connections = Connections::with(QUICK, u64::MAX, 1);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    serve_with(long_answers(), Listener::tcp(listener, Some(tls)), Arc::clone(&connections));
+    serve_with(long_responses(), Listener::tcp(listener, Some(tls)), Arc::clone(&connections));
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(tidegate_system::certs::crypto_provider())

@@ -5,14 +5,14 @@ use proptest::prelude::*;
 use super::*;
 
 /// Sends a body that must be refused; yields status and fields.
-async fn refused_post(uri: &str, body: impl Into<Body>) -> (u16, Vec<String>) {
+async fn rejected_post(uri: &str, body: impl Into<Body>) -> (u16, Vec<String>) {
     let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
     let problem = post(&front, uri, body).await.problem();
     assert_eq!(*limiter.asked.lock(), [], "nothing is charged");
     problem
 }
 
-async fn refused_get(uri: &str) -> (u16, Vec<String>) {
+async fn rejected_get(uri: &str) -> (u16, Vec<String>) {
     let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
     let problem = get(&front, uri).await.problem();
     assert_eq!(*limiter.asked.lock(), [], "nothing is charged");
@@ -61,14 +61,14 @@ async fn what_is_no_json_or_no_check_is_refused() {
         (r#"{"attributes":{},"ttl_ms":5}"#, "ttl_ms"),
         (r#"{"attributes":{},"reservation":{"a":[1,{}]}}"#, "reservation"),
     ] {
-        assert_eq!(refused_post("/v1/check", body).await, (400, fields(&[field])), "{body}");
+        assert_eq!(rejected_post("/v1/check", body).await, (400, fields(&[field])), "{body}");
     }
     let bytes = &b"{\"attributes\":{\"a\":\"\xff\"}}"[..];
-    assert_eq!(refused_post("/v1/check", bytes).await, (400, fields(&["body"])));
+    assert_eq!(rejected_post("/v1/check", bytes).await, (400, fields(&["body"])));
     let deep = "[".repeat(10_000);
-    assert_eq!(refused_post("/v1/check", deep).await, (400, fields(&["body"])));
+    assert_eq!(rejected_post("/v1/check", deep).await, (400, fields(&["body"])));
     let deep = format!(r#"{{"attributes":{{"a":{}"#, "[".repeat(10_000));
-    assert_eq!(refused_post("/v1/check", deep).await, (400, fields(&["body"])));
+    assert_eq!(rejected_post("/v1/check", deep).await, (400, fields(&["body"])));
 }
 
 #[tokio::test]
@@ -77,22 +77,22 @@ async fn a_cost_is_a_whole_number_that_is_counted_exactly() {
         ["-1", "9007199254740992", "1.0", "1.5", "1e3", r#""1""#, "null", "true", "[1]", "{}"]
     {
         let body = format!(r#"{{"attributes":{{}},"cost":{cost}}}"#);
-        assert_eq!(refused_post("/v1/check", body).await, (400, fields(&["cost"])), "{cost}");
+        assert_eq!(rejected_post("/v1/check", body).await, (400, fields(&["cost"])), "{cost}");
     }
     let huge = r#"{"attributes":{},"cost":18446744073709551616}"#;
-    assert_eq!(refused_post("/v1/check", huge).await, (400, fields(&["cost"])));
+    assert_eq!(rejected_post("/v1/check", huge).await, (400, fields(&["cost"])));
     for cost in ["-1", "+1", "9007199254740992", "1.5", "x", "", "99999999999999999999", "1&cost=1"]
     {
         let uri = format!("/check?api_key=k&cost={cost}");
-        assert_eq!(refused_get(&uri).await, (400, fields(&["cost"])), "{cost}");
+        assert_eq!(rejected_get(&uri).await, (400, fields(&["cost"])), "{cost}");
     }
 }
 
 #[tokio::test]
 async fn attributes_have_bounds() {
     let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
-    let most = format!(r#"{{"attributes":{}}}"#, attributes(32));
-    assert_eq!(post(&front, "/v1/check", most).await.status, 200);
+    let max = format!(r#"{{"attributes":{}}}"#, attributes(32));
+    assert_eq!(post(&front, "/v1/check", max).await.status, 200);
     let (name, value) = ("n".repeat(64), "v".repeat(16_000));
     let longest = format!(r#"{{"attributes":{{"{name}":"{value}"}}}}"#);
     assert_eq!(post(&front, "/v1/check", longest).await.status, 200);
@@ -100,27 +100,27 @@ async fn attributes_have_bounds() {
     assert_eq!(limiter.asked.lock().len(), 3);
 
     let body = format!(r#"{{"attributes":{}}}"#, attributes(33));
-    assert_eq!(refused_post("/v1/check", body).await, (400, fields(&["attributes"])));
+    assert_eq!(rejected_post("/v1/check", body).await, (400, fields(&["attributes"])));
     // Only a batch has room for a longer value.
     let batch = |value: &str| format!(r#"{{"checks":[{{"attributes":{{"a":"{value}"}}}}]}}"#);
     let longest = "ü".repeat(32 << 10);
     assert_eq!(post(&front, "/v1/check/batch", batch(&longest)).await.status, 200);
-    let longer = refused_post("/v1/check/batch", batch(&format!("{longest}v"))).await;
+    let longer = rejected_post("/v1/check/batch", batch(&format!("{longest}v"))).await;
     assert_eq!(longer, (400, fields(&["checks[0].attributes.a"])));
     let long_name = format!(r#"{{"attributes":{{"{name}n":"v"}}}}"#);
     let cut = format!("attributes.{name}");
-    assert_eq!(refused_post("/v1/check", long_name).await, (400, fields(&[&cut])));
+    assert_eq!(rejected_post("/v1/check", long_name).await, (400, fields(&[&cut])));
 
     let many: String = (0..33).map(|i| format!("a{i}=v&")).collect();
-    assert_eq!(refused_get(&format!("/check?{many}")).await, (400, fields(&["attributes"])));
-    assert_eq!(refused_get(&format!("/check?{name}n=v")).await, (400, fields(&[&name])));
+    assert_eq!(rejected_get(&format!("/check?{many}")).await, (400, fields(&["attributes"])));
+    assert_eq!(rejected_get(&format!("/check?{name}n=v")).await, (400, fields(&[&name])));
 }
 
 #[tokio::test]
 async fn several_mistakes_are_reported_at_once() {
     let body = r#"{"attributes":{"":"x","a":5,"b":"1","b":"2","c":null},"cost":-1,"foo":1}"#;
     let all = ["attributes.", "attributes.a", "attributes.b", "attributes.c", "cost", "foo"];
-    assert_eq!(refused_post("/v1/check", body).await, (400, fields(&all)));
+    assert_eq!(rejected_post("/v1/check", body).await, (400, fields(&all)));
     let (_, front) = FakeLimiter::deciding(admitted()).into_front();
     let problem = post(&front, "/v1/check", body).await.json();
     assert_eq!(problem["errors"][1]["message"], "expected a string, found 5");
@@ -128,24 +128,24 @@ async fn several_mistakes_are_reported_at_once() {
     assert_eq!(problem["type"], "about:blank");
 
     let unknown: Vec<_> = (0..100).map(|i| format!(r#""x{i}":1"#)).collect();
-    let (status, listed) = refused_post("/v1/check", format!("{{{}}}", unknown.join(","))).await;
+    let (status, listed) = rejected_post("/v1/check", format!("{{{}}}", unknown.join(","))).await;
     assert_eq!((status, listed.len()), (400, 32), "the list has an end");
 }
 
 #[tokio::test]
 async fn an_attribute_stands_once() {
     let escaped = r#"{"attributes":{"api_key":"a","api\u005fkey":"b"}}"#;
-    assert_eq!(refused_post("/v1/check", escaped).await, (400, fields(&["attributes.api_key"])));
-    assert_eq!(refused_get("/check?api_key=a&api_key=a").await, (400, fields(&["api_key"])));
-    assert_eq!(refused_get("/check?user=a&user_id=a").await, (400, fields(&["user"])));
-    assert_eq!(refused_get("/check?tenant_id=a&ten%61nt=a").await, (400, fields(&["tenant"])));
+    assert_eq!(rejected_post("/v1/check", escaped).await, (400, fields(&["attributes.api_key"])));
+    assert_eq!(rejected_get("/check?api_key=a&api_key=a").await, (400, fields(&["api_key"])));
+    assert_eq!(rejected_get("/check?user=a&user_id=a").await, (400, fields(&["user"])));
+    assert_eq!(rejected_get("/check?tenant_id=a&ten%61nt=a").await, (400, fields(&["tenant"])));
 }
 
 #[tokio::test]
 async fn a_query_is_text() {
-    assert_eq!(refused_get("/check?api_key=%ff").await, (400, fields(&["api_key"])));
-    assert_eq!(refused_get("/check?%c3=1").await, (400, fields(&["%c3"])));
-    assert_eq!(refused_get("/check?=v").await, (400, fields(&[""])));
+    assert_eq!(rejected_get("/check?api_key=%ff").await, (400, fields(&["api_key"])));
+    assert_eq!(rejected_get("/check?%c3=1").await, (400, fields(&["%c3"])));
+    assert_eq!(rejected_get("/check?=v").await, (400, fields(&[""])));
 }
 
 #[tokio::test]
@@ -156,16 +156,16 @@ async fn bodies_have_bounds() {
     };
     let (_, front) = FakeLimiter::deciding(admitted()).into_front();
     assert_eq!(post(&front, "/v1/check", padded(16 << 10)).await.status, 200);
-    assert_eq!(refused_post("/v1/check", padded((16 << 10) + 1)).await, (413, vec![]));
+    assert_eq!(rejected_post("/v1/check", padded((16 << 10) + 1)).await, (413, vec![]));
     let huge = vec![b' '; 20 << 20];
-    assert_eq!(refused_post("/v1/check", huge).await, (413, vec![]));
+    assert_eq!(rejected_post("/v1/check", huge).await, (413, vec![]));
 
     let batch = |bytes: usize| {
         let body = r#"{"checks":[{"attributes":{}}]}"#;
         format!("{body}{}", " ".repeat(bytes - body.len()))
     };
     assert_eq!(post(&front, "/v1/check/batch", batch(1 << 20)).await.status, 200);
-    assert_eq!(refused_post("/v1/check/batch", batch((1 << 20) + 1)).await, (413, vec![]));
+    assert_eq!(rejected_post("/v1/check/batch", batch((1 << 20) + 1)).await, (413, vec![]));
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn one_malformed_check_spoils_its_batch_and_is_named() {
     ] {
         let body = format!(r#"{{"checks":[{good},{good},{good},{bad},{good}]}}"#);
         let expected = (400, fields(&[field]));
-        assert_eq!(refused_post("/v1/check/batch", body).await, expected, "{bad}");
+        assert_eq!(rejected_post("/v1/check/batch", body).await, expected, "{bad}");
     }
     for (body, field) in [
         ("{}".to_owned(), "checks"),
@@ -196,18 +196,18 @@ async fn one_malformed_check_spoils_its_batch_and_is_named() {
         (format!(r#"{{"checks":[{}]}}"#, vec![r#"{"attributes":{}}"#; 1001].join(",")), "checks"),
         ("[]".to_owned(), "body"),
     ] {
-        let (status, listed) = refused_post("/v1/check/batch", body).await;
+        let (status, listed) = rejected_post("/v1/check/batch", body).await;
         assert_eq!((status, &*listed[0]), (400, field));
     }
 }
 
 #[tokio::test]
 async fn unknown_paths_and_methods_are_problems() {
-    assert_eq!(refused_get("/").await, (404, vec![]));
-    assert_eq!(refused_get("/v1/checks").await, (404, vec![]));
-    assert_eq!(refused_post("/check", "{}").await, (405, vec![]));
+    assert_eq!(rejected_get("/").await, (404, vec![]));
+    assert_eq!(rejected_get("/v1/checks").await, (404, vec![]));
+    assert_eq!(rejected_post("/check", "{}").await, (405, vec![]));
     assert_eq!(head_of("/check?api_key=k").await, 405, "a HEAD would charge and tell nothing");
-    assert_eq!(refused_get("/v1/check/batch").await, (405, vec![]));
+    assert_eq!(rejected_get("/v1/check/batch").await, (405, vec![]));
     let (_, front) = FakeLimiter::deciding(admitted()).into_front();
     assert_eq!(get(&front, "/v1/check").await.header("allow"), Some("POST"));
 }

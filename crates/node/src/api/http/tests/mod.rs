@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tidegate_core::{
     check::{
-        Decision, DescriptorAnswer, LimitVerdict, OverrideError, PlanError, Reason, Reservation,
+        Decision, DescriptorDecision, LimitVerdict, OverrideError, PlanError, Reason, Reservation,
     },
     engine::Settlement,
     ids::{Caller, LimitId, RegionName, Secret},
@@ -38,7 +38,7 @@ mod malformed;
 mod reserve;
 mod schemas;
 mod serving;
-mod strangers;
+mod untrusted_clients;
 mod usage;
 
 /// The time at which every test takes place, since 1970.
@@ -64,7 +64,7 @@ impl FakeLimiter {
     fn new(
         decide: impl Fn(&Attributes<'_>, u64) -> Result<Decision, PlanError> + Send + Sync + 'static,
     ) -> Self {
-        let usage = Err(UsageError::StoreUnavailable { store: "test", why: "is not there" });
+        let usage = Err(UsageError::StoreUnavailable { store: "test", reason: "is not there" });
         Self {
             decide: Box::new(decide),
             usage,
@@ -127,7 +127,7 @@ impl RateLimiter for FakeLimiter {
     async fn check_descriptors(
         &self,
         _: DescriptorRequest<'_>,
-    ) -> Result<Option<DescriptorAnswer>, OverrideError> {
+    ) -> Result<Option<DescriptorDecision>, OverrideError> {
         Ok(None)
     }
 
@@ -196,10 +196,10 @@ fn api<L: RateLimiter>(limiter: Arc<L>) -> Api<L> {
     }
 }
 
-fn limit(name: &str, quantity: u64, window: Micros, scope: Scope) -> Limit {
+fn limit(name: &str, quota: u64, window: Micros, scope: Scope) -> Limit {
     Limit {
         name: name.into(),
-        quantity,
+        quota,
         unit: None,
         window: Window::new(window).unwrap(),
         anchor: None,
@@ -228,12 +228,12 @@ fn public_api() -> Arc<Policy> {
 }
 
 fn verdict(policy: &Arc<Policy>, index: usize, used: u64, reset_after: Micros) -> LimitVerdict {
-    let quantity = policy.limits[index].quantity;
+    let quota = policy.limits[index].quota;
     let mut verdict = LimitVerdict::new(policy.clone(), index, Caller([1, 2]));
     verdict.cost = 1;
     verdict.window_id = WindowId(480_211);
     verdict.used = used;
-    verdict.remaining = quantity - used;
+    verdict.remaining = quota - used;
     verdict.reset_after = reset_after;
     verdict.staleness =
         (policy.limits[index].scope == Scope::Global).then(|| Micros::from_millis(140));
@@ -253,7 +253,7 @@ fn admitted() -> Decision {
 }
 
 /// Refused by `hourly`, for another 122.3 seconds.
-fn refused() -> Decision {
+fn denied() -> Decision {
     let mut decision = admitted();
     decision.allowed = false;
     decision.reason = Some(Reason::Limit);

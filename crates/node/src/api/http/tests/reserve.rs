@@ -29,7 +29,7 @@ async fn a_reservation_is_answered_as_a_check_and_with_its_token() {
 
 #[tokio::test]
 async fn what_is_refused_is_not_reserved() {
-    let (_, front) = FakeLimiter::deciding(refused()).into_front();
+    let (_, front) = FakeLimiter::deciding(denied()).into_front();
     let reply = post(&front, "/v1/reserve", r#"{"attributes":{},"ttl_ms":1}"#).await;
     assert_eq!((reply.status.as_u16(), reply.json()["reservation"].is_null()), (429, true));
     assert!(reply.json().as_object().unwrap().contains_key("reservation"));
@@ -44,7 +44,7 @@ async fn a_reservation_states_how_long() {
         (r#"{"attributes":{},"ttl_ms":86400001}"#, "ttl_ms"),
         (r#"{"attributes":{},"ttl_ms":"1s"}"#, "ttl_ms"),
         (r#"{"attributes":{},"ttl_ms":1,"ttl_ms":1}"#, "ttl_ms"),
-        (r#"{"attributes":{},"ttl_ms":1,"label":1}"#, "label"),
+        (r#"{"attributes":{},"ttl_ms":1,"window_id":1}"#, "window_id"),
         (r#"{"attributes":{},"ttl_ms":1,"on_expiry":"keep"}"#, "on_expiry"),
         (r#"{"attributes":{},"ttl_ms":1,"on_expiry":1}"#, "on_expiry"),
     ] {
@@ -67,7 +67,7 @@ async fn settling_states_how_much_stays_charged() {
     assert_eq!((reply.status.as_u16(), reply.header("x-ratelimit-limit")), (200, Some("5000")));
     let reply = post(&front, "/v1/refund", r#"{"reservation":"t"}"#).await;
     assert_eq!(reply.status, 200);
-    let body = r#"{"attributes":{"api_key":"k"},"cost":4,"label":480211}"#;
+    let body = r#"{"attributes":{"api_key":"k"},"cost":4,"window_id":480211}"#;
     assert_eq!(named(&front, "/v1/refund", "n", body).await.status, 200);
     let reported = [("t".to_owned(), 2), ("t".to_owned(), 0), ("480211 Some(\"n\")".to_owned(), 4)];
     assert_eq!(*limiter.settled.lock(), reported);
@@ -112,8 +112,8 @@ async fn what_cannot_be_settled_is_reported_why() {
         ("/v1/settle", r#"{"reservation":"t"}"#, "body"),
         ("/v1/settle", r#"{"reservation":"t","actual":1,"more":1}"#, "body"),
         ("/v1/refund", r#"{"reservation":"t","actual":1}"#, "body"),
-        ("/v1/refund", r#"{"attributes":{},"cost":1}"#, "label"),
-        ("/v1/refund", r#"{"attributes":{},"costs":{"a":1},"label":1}"#, "costs"),
+        ("/v1/refund", r#"{"attributes":{},"cost":1}"#, "window_id"),
+        ("/v1/refund", r#"{"attributes":{},"costs":{"a":1},"window_id":1}"#, "costs"),
         ("/v1/settle", r#"{"reservation":"t","costs":{"a":-1}}"#, "body"),
         ("/v1/check", r#"{"attributes":{},"costs":{"a":1,"a":1}}"#, "costs"),
         ("/v1/check", r#"{"attributes":{},"costs":{},"costs":{}}"#, "costs"),
@@ -154,7 +154,7 @@ async fn a_node_without_a_token_takes_no_reports_and_no_limits() {
     let (limiter, front) = FakeLimiter::deciding(admitted()).into_front();
     for (uri, body) in [
         ("/v1/report", r#"{"attributes":{}}"#),
-        ("/v1/check", r#"{"attributes":{},"limits":[{"name":"l","quantity":9}]}"#),
+        ("/v1/check", r#"{"attributes":{},"limits":[{"name":"l","quota":9}]}"#),
     ] {
         let reply = post(&front, uri, body).await;
         assert!(reply.status == 403 && reply.body.contains("listen.token_file"), "{}", reply.body);

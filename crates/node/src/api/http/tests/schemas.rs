@@ -1,8 +1,8 @@
 //! Ties the fast path's parser and writer to the types that the OpenAPI document is generated from.
 
 use serde_json::json;
-use tidegate_core::{algorithm::Bucket, check::LIMITS_MAX, store::HoldId, time::StoreTime};
-use tidegate_limiter::bounds::{CHECKS_MAX, COST_MAX, RESERVE_MILLIS};
+use tidegate_core::{algorithm::Bucket, check::MAX_LIMITS, store::HoldId, time::StoreTime};
+use tidegate_limiter::bounds::{MAX_CHECKS, MAX_COST, RESERVE_MILLIS};
 
 use super::*;
 use crate::api::http::{response::CheckResponse, schemas::BatchResponse};
@@ -31,8 +31,8 @@ fn with_every_optional_field(mut decision: Decision) -> Decision {
 
 #[tokio::test]
 async fn the_fast_writer_matches_serde_byte_for_byte() {
-    let full = [admitted(), refused()].map(with_every_optional_field);
-    for decision in [admitted(), refused(), unmatched()].into_iter().chain(full) {
+    let full = [admitted(), denied()].map(with_every_optional_field);
+    for decision in [admitted(), denied(), unmatched()].into_iter().chain(full) {
         let (_, front) = FakeLimiter::deciding(decision.clone()).into_front();
         let mut expected = CheckResponse::new(&decision, 3);
         expected.reservation = decision.reservation.is_some().then_some(Some("token-7"));
@@ -55,7 +55,7 @@ async fn the_parser_has_the_documented_fields_and_bounds() {
 
     let values = json!({
         "attributes": {}, "cost": 2, "costs": {"tokens": 1}, "limits": [], "ttl_ms": 1, "on_expiry": "charge",
-        "label": 1, "checks": [{"attributes": {}}],
+        "window_id": 1, "checks": [{"attributes": {}}],
     });
     for (path, name) in [
         ("/v1/check", "Check"),
@@ -70,9 +70,9 @@ async fn the_parser_has_the_documented_fields_and_bounds() {
     }
 
     for (pointer, bound) in [
-        ("/Batch/properties/checks/maxItems", json!(CHECKS_MAX)),
-        ("/Check/properties/cost/maximum", json!(COST_MAX)),
-        ("/Check/properties/limits/maxItems", json!(LIMITS_MAX)),
+        ("/Batch/properties/checks/maxItems", json!(MAX_CHECKS)),
+        ("/Check/properties/cost/maximum", json!(MAX_COST)),
+        ("/Check/properties/limits/maxItems", json!(MAX_LIMITS)),
         ("/Reserve/properties/ttl_ms/maximum", json!(RESERVE_MILLIS.end())),
     ] {
         assert_eq!(schemas.pointer(pointer), Some(&bound));

@@ -133,8 +133,8 @@ async fn serving_ends_on_request_although_a_connection_is_open() {
         let server = start().await;
         let mut idle = TcpStream::connect(server.address).await.unwrap();
         idle.write_all(request.as_bytes()).await.unwrap();
-        let answer = one_answer(&mut idle).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+        let response = read_one_response(&mut idle).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
         server.stop.send(()).unwrap();
         server.served.await.unwrap().unwrap();
         assert!(TcpStream::connect(server.address).await.is_err(), "nobody listens any more");
@@ -146,12 +146,12 @@ async fn a_check_that_arrives_with_the_stop_is_answered() {
     let server = start().await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
     client.write_all(CHECK.as_bytes()).await.unwrap();
-    one_answer(&mut client).await;
+    read_one_response(&mut client).await;
     // The node sees both at once.
     client.write_all(CHECK.as_bytes()).await.unwrap();
     server.stop.send(()).unwrap();
-    let answer = one_answer(&mut client).await;
-    assert!(answer.contains("\r\nconnection: close\r\n"), "{answer}");
+    let response = read_one_response(&mut client).await;
+    assert!(response.contains("\r\nconnection: close\r\n"), "{response}");
     server.served.await.unwrap().unwrap();
 }
 
@@ -173,19 +173,19 @@ async fn a_head_that_never_ends_loses_its_place() {
 }
 
 /// One answer on a connection that stays open.
-pub(super) async fn one_answer(stream: &mut TcpStream) -> String {
-    let mut answer = String::new();
+pub(super) async fn read_one_response(stream: &mut TcpStream) -> String {
+    let mut response = String::new();
     loop {
         let mut some = [0; 4_096];
         let n = stream.read(&mut some).await.unwrap();
-        assert_ne!(n, 0, "cut off after {answer:?}");
-        answer.push_str(std::str::from_utf8(&some[..n]).unwrap());
-        if let Some((head, body)) = answer.split_once("\r\n\r\n") {
+        assert_ne!(n, 0, "cut off after {response:?}");
+        response.push_str(std::str::from_utf8(&some[..n]).unwrap());
+        if let Some((head, body)) = response.split_once("\r\n\r\n") {
             let head = head.to_ascii_lowercase();
             let length = head.split_once("content-length: ").unwrap().1;
             let length: usize = length.split("\r\n").next().unwrap().parse().unwrap();
             if body.len() == length {
-                return answer;
+                return response;
             }
         }
     }
@@ -199,8 +199,11 @@ async fn a_client_that_is_silent_or_trickles_after_an_answer_loses_its_permit_to
         let mut idle = TcpStream::connect(server.address).await.unwrap();
         for _ in 0..3 {
             idle.write_all(request.as_bytes()).await.unwrap();
-            let answer = one_answer(&mut idle).await;
-            assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "a connection is kept: {answer}");
+            let response = read_one_response(&mut idle).await;
+            assert!(
+                response.starts_with("HTTP/1.1 200 OK\r\n"),
+                "a connection is kept: {response}"
+            );
         }
         if trickle {
             idle.write_all(&request.as_bytes()[..1]).await.unwrap();
@@ -228,7 +231,7 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     further.read_to_string(&mut reply).await.unwrap();
     assert!(reply.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{reply}");
     assert!(reply.contains("application/problem+json") && reply.contains("too many"), "{reply}");
-    assert_eq!(connections.stats().refused, 1);
+    assert_eq!(connections.stats().rejected, 1);
 
     // A client that sends before it is accepted receives the answer too, and sees no reset. (Nothing is awaited between
     // connecting and sending, so that the node finds both.)
@@ -239,7 +242,7 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
     let mut reply = String::new();
     asking.read_to_string(&mut reply).await.expect("no reset");
     assert!(reply.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{reply}");
-    assert_eq!(connections.stats().refused, 2);
+    assert_eq!(connections.stats().rejected, 2);
 
     // A connected client is served, and one that leaves makes room.
     held[0]
@@ -260,15 +263,14 @@ async fn beyond_the_bound_a_connection_is_refused_with_the_reason() {
 async fn used_connection(server: &HttpTestServer) -> TcpStream {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(QUERY.as_bytes()).await.unwrap();
-    let answer = one_answer(&mut stream).await;
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+    let response = read_one_response(&mut stream).await;
+    assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
     stream
 }
 
 #[tokio::test]
 async fn among_strangers_the_oldest_connection_without_a_request_makes_room() {
-    let connections =
-        Connections::with(Duration::from_secs(3_600), u64::MAX, 3).open_to_strangers();
+    let connections = Connections::with(Duration::from_secs(3_600), u64::MAX, 3).allow_untrusted();
     let server = start_within(connections.clone()).await;
     // The node asks for the body, so this request is under way.
     let mut busy = TcpStream::connect(server.address).await.unwrap();
@@ -283,10 +285,10 @@ async fn among_strangers_the_oldest_connection_without_a_request_makes_room() {
     assert_eq!(oldest.read_to_end(&mut Vec::new()).await.unwrap(), 0);
     for (stream, rest) in [(&mut busy, r#"{"attributes":{}}"#), (&mut newer, QUERY)] {
         stream.write_all(rest.as_bytes()).await.unwrap();
-        assert!(one_answer(stream).await.starts_with("HTTP/1.1 200 OK\r\n"));
+        assert!(read_one_response(stream).await.starts_with("HTTP/1.1 200 OK\r\n"));
     }
     let stats = connections.stats();
-    assert_eq!((stats.open, stats.refused, stats.stalled), (3, 0, 1));
+    assert_eq!((stats.open, stats.rejected, stats.stalled), (3, 0, 1));
 }
 
 #[tokio::test]
@@ -309,14 +311,14 @@ async fn our_client_reads_what_we_answer() {
         .timeout(Duration::from_secs(10))
         .build()
         .unwrap();
-    let answer = client.send_check(&[("api_key", "k")]).await.unwrap();
-    assert!(answer.allowed);
-    assert_eq!(answer.decision.remaining, Some(4187));
-    assert_eq!(answer.decision.limits[0].consistency, None);
-    let mistake = client
+    let response = client.send_check(&[("api_key", "k")]).await.unwrap();
+    assert!(response.allowed);
+    assert_eq!(response.decision.remaining, Some(4187));
+    assert_eq!(response.decision.limits[0].consistency, None);
+    let error = client
         .send_check(tidegate_client::Charge::new(&[("api_key", "k")]).cost(u64::MAX))
         .await
         .unwrap_err();
-    let tidegate_client::Error::Rejected(problem) = &mistake else { panic!("{mistake:?}") };
+    let tidegate_client::Error::Rejected(problem) = &error else { panic!("{error:?}") };
     assert_eq!((problem.status, &*problem.errors[0].field), (400, "cost"));
 }

@@ -1,22 +1,27 @@
 //! `GET /v1/usage`.
 
-use tidegate_core::{check::RegionUse, store::Counts};
+use tidegate_core::{check::RegionalUsage, store::Counts};
 
 use super::*;
 
-fn region_use(region: &str, used: u64, refunded: u64, staleness: Option<Micros>) -> RegionUse {
+fn region_usage(
+    region: &str,
+    used: u64,
+    refunded: u64,
+    staleness: Option<Micros>,
+) -> RegionalUsage {
     let region = RegionName::new(region).unwrap();
-    RegionUse { region, counts: Counts { used, refunded }, staleness }
+    RegionalUsage { region, counts: Counts { used, refunded }, staleness }
 }
 
 #[tokio::test]
 async fn use_is_reported_by_policy_limit_and_region() {
     let mut decision = admitted();
-    decision.limits[0].regions = vec![region_use("eu", 1, 0, Some(Micros::ZERO))];
+    decision.limits[0].regions = vec![region_usage("eu", 1, 0, Some(Micros::ZERO))];
     decision.limits[1].regions = vec![
-        region_use("eu", 505, 5, Some(Micros::ZERO)),
-        region_use("us", 313, 0, Some(Micros::from_millis(140))),
-        region_use("ap", 0, 0, None),
+        region_usage("eu", 505, 5, Some(Micros::ZERO)),
+        region_usage("us", 313, 0, Some(Micros::from_millis(140))),
+        region_usage("ap", 0, 0, None),
     ];
     decision.limits[1].worst_over_admission = Some(18);
     let other = policy("other", vec![limit("daily", 7, Micros::from_secs(86_400), Scope::Region)]);
@@ -28,13 +33,13 @@ async fn use_is_reported_by_policy_limit_and_region() {
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), Some("application/json"));
     let hourly = concat!(
-        r#"{"name":"hourly","quantity":5000,"window_ms":3600000,"label":480211,"#,
+        r#"{"name":"hourly","quota":5000,"window_ms":3600000,"window_id":480211,"#,
         r#""algorithm":"fixed-window","scope":"global","consistency":"eventual","#,
         r#""used":813,"remaining":4187,"reset_after_ms":123000,"#,
         r#""regions":{"eu":{"used":505,"refunded":5,"staleness_ms":0},"#,
         r#""us":{"used":313,"refunded":0,"staleness_ms":140},"#,
         r#""ap":{"used":0,"refunded":0,"staleness_ms":null}},"#,
-        r#""staleness_ms":140,"worst_over_admission":18,"rights":null}],"recent":[]}"#
+        r#""staleness_ms":140,"worst_over_admission":18,"allocation":null}],"recent":[]}"#
     );
     assert!(reply.body.contains(hourly), "{}", reply.body);
     let start = r#"{"region":"eu","policies":[{"policy":"public-api","key":{"api_key":"k"},"limits":[{"name":"burst","#;
@@ -58,7 +63,7 @@ async fn without_a_policy_there_is_nothing_to_report() {
 async fn what_cannot_be_reported_is_a_problem() {
     let mut fake = FakeLimiter::deciding(unmatched());
     fake.usage =
-        Err(UsageError::StoreUnavailable { store: "redis", why: "did not answer in time" });
+        Err(UsageError::StoreUnavailable { store: "redis", reason: "did not answer in time" });
     let (_, front) = fake.into_front();
     let reply = get(&front, "/v1/usage?api_key=k").await;
     assert_eq!(reply.problem(), (503, vec![]));

@@ -16,15 +16,15 @@ local function make_bucket()
 
   -- Drains for some ticks, and moves as much of the debt into the level as fits.
   local function repay(meter, rule, ticks)
-    local room = max(rule.full - meter.units, 0) + ticks * rule.drain
-    local repaid = min(floor(room / rule.unit), meter.debt)
-    meter.debt, meter.units = meter.debt - repaid, max(rule.full - max(room - repaid * rule.unit, 0), 0)
+    local headroom = max(rule.full - meter.units, 0) + ticks * rule.drain
+    local repaid = min(floor(headroom / rule.unit), meter.debt)
+    meter.debt, meter.units = meter.debt - repaid, max(rule.full - max(headroom - repaid * rule.unit, 0), 0)
   end
 
   -- The time until the debt is repaid and the level has fallen to `units`.
   local function time_until(meter, rule, units)
     local ticks = ceil((max(meter.units - units, 0) + meter.debt * rule.unit) / rule.drain)
-    if meter.debt > 0 then ticks = min(ticks, floor(DRAINS_MAX / rule.tick)) end
+    if meter.debt > 0 then ticks = min(ticks, floor(MAX_DRAINS / rule.tick)) end
     return ticks == 0 and 0 or max(ticks * rule.tick - now % rule.tick, 0)
   end
 
@@ -34,7 +34,7 @@ local function make_bucket()
   end
 
   local function report(meter, rule, cost)
-    meter.debt = min(meter.debt + cost, COUNT_MAX)
+    meter.debt = min(meter.debt + cost, MAX_COUNT)
     repay(meter, rule, 0)
   end
 
@@ -60,7 +60,7 @@ local function make_bucket()
     meter = function(list, rule)
       if not list then return {units = 0, unit = rule.unit, debt = 0} end
       local at, meter = list[READ_AT], {units = list[LEVEL], unit = rule.unit, debt = list[DEBT] or 0}
-      -- The level may be of another quantity, or of a larger burst.
+      -- The level may be of another quota, or of a larger burst.
       if list[UNIT] ~= rule.unit then meter.units = ceil(meter.units * rule.unit / list[UNIT]) end
       meter.units = min(meter.units, rule.full)
       local ticks = ticks_between(rule, min(at, now), max(at, now))
@@ -73,7 +73,7 @@ local function make_bucket()
     used = function(record, rule)
       return ceil(record.meter.units / rule.unit) + record.meter.debt
     end,
-    has_room = function(record, rule, cost, ceiling)
+    has_capacity = function(record, rule, cost, ceiling)
       cost = with_ceiling(rule, cost, ceiling)
       return cost <= rule.capacity and cost * rule.unit <= max(rule.full - record.meter.units, 0)
     end,

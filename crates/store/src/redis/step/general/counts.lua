@@ -17,7 +17,7 @@ end
 -- Charges as much of a cost as can be counted exactly.
 local function charge(record, window_id, cost)
   local used, refunded = counts_of(record, window_id)
-  set_counts(record, window_id, min(used + cost, COUNT_MAX), refunded)
+  set_counts(record, window_id, min(used + cost, MAX_COUNT), refunded)
 end
 
 -- Refunds up to `amount` of the own region's entries in a window, and returns how much.
@@ -25,7 +25,7 @@ local function refund_earlier_epochs(record, window_id, amount)
   local left = amount
   for index, entry in ipairs(record.entries) do
     if left == 0 then break end
-    local part = entry[WINDOW_ID] == window_id and entry[REGION] == OWN_REGION and min(left, net_of(entry)) or 0
+    local part = entry[WINDOW_ID] == window_id and entry[REGION] == LOCAL_REGION and min(left, net_of(entry)) or 0
     if part > 0 then
       local refunded = {unpack(entry)}
       refunded[REFUNDED] = (entry[REFUNDED] or 0) + part

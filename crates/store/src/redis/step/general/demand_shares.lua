@@ -7,22 +7,22 @@ local function share_wait(record, operation, used)
   if operation.shares_last == 0 or operation.window_id ~= record.window_id or has_begun and record.shares_end <= now then
     return nil
   end
-  local all, own, refused, own_use = 0, 0, record.previous_refused, record.used - record.refunded
+  local all, own, denied, local_usage = 0, 0, record.previous_denied, record.used - record.refunded
   for _, entry in ipairs(record.entries) do
-    local is_own = entry[REGION] == OWN_REGION
+    local is_local = entry[REGION] == LOCAL_REGION
     if entry[WINDOW_ID] == record.window_id - 1 then
-      local demand = net_of(entry) + (entry[REFUSED] or 0)
-      all, own, refused = all + demand, is_own and own + demand or own, refused + (entry[REFUSED] or 0)
-    elseif entry[WINDOW_ID] == record.window_id and is_own then
-      own_use = own_use + net_of(entry)
+      local demand = net_of(entry) + (entry[DENIED] or 0)
+      all, own, denied = all + demand, is_local and own + demand or own, denied + (entry[DENIED] or 0)
+    elseif entry[WINDOW_ID] == record.window_id and is_local then
+      local_usage = local_usage + net_of(entry)
     end
   end
-  local demand = record.previous_used - record.previous_refunded + record.previous_refused
+  local demand = record.previous_used - record.previous_refunded + record.previous_denied
   all, own = all + demand, own + demand
-  -- With its burst, a bucket admits more than the quantity to a caller who is within the limit.
-  if all <= operation.quantity or operation.basis == BUCKET and refused == 0 then return nil end
-  local room = max(operation.max_used - used, 0) + total(record, record.window_id)
-  if own_use + max(operation.amount, 1) <= room * own / all + 0.5 then return nil end
+  -- With its burst, a bucket admits more than the quota to a caller who is within the limit.
+  if all <= operation.quota or operation.limit_kind == BUCKET and denied == 0 then return nil end
+  local headroom = max(operation.max_used - used, 0) + total(record, record.window_id)
+  if local_usage + max(operation.amount, 1) <= headroom * own / all + 0.5 then return nil end
   -- A clock that was set back must not prolong them.
   local latest = now + operation.shares_last
   record.shares_end = has_begun and min(record.shares_end, latest) or latest

@@ -4,7 +4,7 @@
 -- An entry is a list with these fields, also without zeros at its end. It needs no conversion but that of its window ID,
 -- which is stored as the difference to the entry before. The first one has the difference to the record's window ID.
 -- Only a transfer has a recipient, and it keeps that field even if it is zero.
-local WINDOW_ID, REGION, EPOCH, USED, REFUNDED, REFUSED, AT, GIVEN, RECIPIENT = 1, 2, 3, 4, 5, 6, 7, 8, 9
+local WINDOW_ID, REGION, EPOCH, USED, REFUNDED, DENIED, AT, GIVEN, RECIPIENT = 1, 2, 3, 4, 5, 6, 7, 8, 9
 
 local function net_of(entry)
   return entry[USED] - (entry[REFUNDED] or 0)
@@ -12,7 +12,7 @@ end
 
 -- Whether an entry has counted anything.
 local function has_counted(entry)
-  return entry[USED] > 0 or max(entry[REFUSED] or 0, entry[GIVEN] or 0) > 0
+  return entry[USED] > 0 or max(entry[DENIED] or 0, entry[GIVEN] or 0) > 0
 end
 
 -- The own counts in a window: used and refunded.
@@ -30,7 +30,7 @@ local function total(record, window_id)
     if entry[WINDOW_ID] == window_id then others = others + entry[USED] - (entry[REFUNDED] or 0) end
   end
   local used, refunded = counts_in(record, window_id)
-  return min(max(used - refunded, 0) + others, COUNT_MAX), min(others, COUNT_MAX)
+  return min(max(used - refunded, 0) + others, MAX_COUNT), min(others, MAX_COUNT)
 end
 
 -- Returns a record's entries for modification. Most commands change none, so the outcomes of a draft share the list
@@ -41,7 +41,7 @@ local function edit_entries(record)
     for i = 1, #entries do copy[i] = entries[i] end
     record.entries, record.shares_entries = copy, false
   end
-  record.plain_entries, record.packed_entries = false, false
+  record.compact_entries, record.packed_entries = false, false
   return record.entries
 end
 
@@ -85,10 +85,10 @@ local function find_entry(entries, wanted, previous)
 end
 
 -- Whether a new entry fits into its window. Local entries, remote entries and credits are limited separately.
-local function has_capacity(entries, new)
+local function can_add_entry(entries, new)
   if not entries[MAX_ENTRIES] then return true end
   local first, last = new[REGION], new[REGION]
-  if first ~= OWN_REGION and first ~= NO_REGION then first, last = OWN_REGION + 1, NO_REGION - 1 end
+  if first ~= LOCAL_REGION and first ~= NO_REGION then first, last = LOCAL_REGION + 1, NO_REGION - 1 end
 
   -- Epoch -1 sorts before every entry of its region.
   local start = find_entry(entries, {new[WINDOW_ID], first, -1})
@@ -102,7 +102,7 @@ local function merge_entry(record, new)
   record.last_merged = index
   if not known then
     -- An entry with nothing but a time may raise a known one, but is not worth adding.
-    if has_counted(new) and has_capacity(record.entries, new) then table.insert(edit_entries(record), index, new) end
+    if has_counted(new) and can_add_entry(record.entries, new) then table.insert(edit_entries(record), index, new) end
     return
   end
 
@@ -120,16 +120,16 @@ end
 -- them, which other regions have. So it must not count on from there.
 local function enter_epoch(record, tag)
   if record.tag == tag then return end
-  local current = {record.window_id, OWN_REGION, record.tag, record.used, record.refunded, record.refused}
+  local current = {record.window_id, LOCAL_REGION, record.tag, record.used, record.refunded, record.denied}
   local previous = {
-    record.window_id - 1, OWN_REGION, record.tag, record.previous_used, record.previous_refunded, record.previous_refused,
+    record.window_id - 1, LOCAL_REGION, record.tag, record.previous_used, record.previous_refunded, record.previous_denied,
   }
   for _, entry in ipairs({current, previous}) do
     while #entry > USED and entry[#entry] == 0 do entry[#entry] = nil end
     merge_entry(record, entry)
   end
-  record.used, record.refunded, record.refused = 0, 0, 0
-  record.previous_used, record.previous_refunded, record.previous_refused = 0, 0, 0
+  record.used, record.refunded, record.denied = 0, 0, 0
+  record.previous_used, record.previous_refunded, record.previous_denied = 0, 0, 0
   record.tag = tag
 end
 
@@ -138,9 +138,9 @@ local function enter_window(record, window_id)
   if window_id <= record.window_id then return window_id + 1 >= record.window_id end
   local follows = window_id == record.window_id + 1
   record.previous_used, record.previous_refunded = follows and record.used or 0, follows and record.refunded or 0
-  record.previous_refused = follows and record.refused or 0
+  record.previous_denied = follows and record.denied or 0
   record.recovered_refunds, record.previous_recovered_refunds = 0, follows and record.recovered_refunds or 0
-  record.window_id, record.used, record.refunded, record.refused, record.shares_end = window_id, 0, 0, 0, 0
+  record.window_id, record.used, record.refunded, record.denied, record.shares_end = window_id, 0, 0, 0, 0
   -- These bytes are relative to the old window ID.
   record.packed_entries = false
   drop_before(record, window_id - 1)

@@ -10,24 +10,24 @@ local function allocation_of(record, operation)
   for i = 1, #entries do
     local entry = entries[i]
     if entry[WINDOW_ID] == window_id then
-      if entry[REGION] == OWN_REGION then
+      if entry[REGION] == LOCAL_REGION then
         usage = usage + net_of(entry)
         given = given + (entry[GIVEN] or 0)
-      elseif entry[RECIPIENT] == OWN_REGION then
+      elseif entry[RECIPIENT] == LOCAL_REGION then
         received = received + entry[GIVEN]
       end
     end
   end
-  local held = max(min(base + received, COUNT_MAX) - given, 0)
-  return min(usage, COUNT_MAX), min(held, quota), held
+  local held = max(min(base + received, MAX_COUNT) - given, 0)
+  return min(usage, MAX_COUNT), min(held, quota), held
 end
 
 -- Gives up to `unspent` units to a region, until it has received `wanted` from this one over all epochs.
 local function transfer(record, window_id, recipient, wanted, unspent)
-  if recipient == OWN_REGION or recipient == NO_REGION then return end
+  if recipient == LOCAL_REGION or recipient == NO_REGION then return end
   local missing, in_this_epoch = wanted, 0
   for _, entry in ipairs(record.entries) do
-    if entry[WINDOW_ID] == window_id and entry[REGION] == OWN_REGION and entry[RECIPIENT] == recipient then
+    if entry[WINDOW_ID] == window_id and entry[REGION] == LOCAL_REGION and entry[RECIPIENT] == recipient then
       missing = missing - entry[GIVEN]
       if entry[EPOCH] == record.tag then in_this_epoch = entry[GIVEN] end
     end
@@ -35,7 +35,7 @@ local function transfer(record, window_id, recipient, wanted, unspent)
 
   local units = min(missing, unspent)
   if units <= 0 then return end
-  merge_entry(record, {window_id, OWN_REGION, record.tag, 0, 0, 0, 0, in_this_epoch + units, recipient})
+  merge_entry(record, {window_id, LOCAL_REGION, record.tag, 0, 0, 0, 0, in_this_epoch + units, recipient})
 end
 
 -- Applies a charge or a transfer. Its results are those of the functions in operations.lua.
@@ -44,7 +44,7 @@ local function by_allocation(record, operation)
   if not can_hold(record, operation) then return false, 0, hold_wait(record, operation) end
 
   local usage, max_usage, held = allocation_of(record, operation)
-  if operation.work == TRANSFER then
+  if operation.op_kind == TRANSFER then
     local recipient = operation.max_used
     transfer(record, operation.window_id, recipient, operation.amount, held - usage)
     return true, 0

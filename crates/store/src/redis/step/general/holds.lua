@@ -61,12 +61,12 @@ local function make_holds()
   end
 
   function Holds.is_full(holds)
-    return holds:total(LENGTH) >= HOLDS_MAX and holds:total(EVICTABLE) == 0
+    return holds:total(LENGTH) >= MAX_HOLDS and holds:total(EVICTABLE) == 0
   end
 
   -- Inserts a hold in order, evicting an empty reservation if necessary. Returns whether it fits.
   function Holds.add(holds, hold)
-    if holds:total(LENGTH) >= HOLDS_MAX then
+    if holds:total(LENGTH) >= MAX_HOLDS then
       local evicted, index = holds:reach(EVICTABLE, 1, evictable_of)
       if not evicted then return false end
       holds:replace(index, 1)
@@ -93,7 +93,7 @@ local function make_holds()
 
   -- The wait until enough holds have ended for a cost, and for one more hold.
   function Holds.wait(holds, cost, ceiling)
-    -- There are never more than HOLDS_MAX, so the end of any hold makes room for another.
+    -- There are never more than MAX_HOLDS, so the end of any hold makes room for another.
     local hold = holds:reach(SUM, holds:total(SUM) - ceiling + cost, amount_of)
     return hold and max(hold.ends - now, 0) or 0
   end
@@ -104,12 +104,12 @@ local function make_holds()
     if amount == 0 then return 0 end
     local hold = holds:reach(RESERVED, missing, reserved_of)
       or holds:reach(RESERVATIONS, holds:total(RESERVATIONS), reservations_of)
-    return min(amount, COUNT_MAX), max(hold.ends - now, 0)
+    return min(amount, MAX_COUNT), max(hold.ends - now, 0)
   end
 
   -- Removes the first expired holds, and passes those to `refund` that do not stay charged. Returns whether there was any.
   function Holds.take_expired(holds, refund)
-    local expired = min(holds:count_while(function(hold) return hold.ends <= now end), ENDED_HOLDS_MAX)
+    local expired = min(holds:count_while(function(hold) return hold.ends <= now end), MAX_ENDED_HOLDS)
     if expired == 0 then return false end
     holds:visit_all(function(page, index) return index <= expired and page[SUM] > page[KEPT] end, function(hold)
       if hold.on_expiry ~= EXPIRY_CHARGE then refund(hold) end

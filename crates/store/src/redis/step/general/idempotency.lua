@@ -1,6 +1,6 @@
--- Idempotency keys. An idempotency record is a list in MessagePack: ANSWER_VERSION, fingerprint, progress (a list,
+-- Idempotency keys. An idempotency record is a list in MessagePack: OUTCOME_VERSION, fingerprint, progress (a list,
 -- perhaps empty), nonce, time of the first run, and the numbers of its answer.
-local ANSWER_VERSION = 4
+local OUTCOME_VERSION = 4
 local VERSION, FINGERPRINT, PROGRESS, NONCE = 1, 2, 3, 4
 
 local function append(list, more, first)
@@ -8,10 +8,10 @@ local function append(list, more, first)
 end
 
 local function idempotency_of(list)
-  local key, millis, fingerprint, nonce, keeps_refusals, answer, progress, expected = unpack(list)
+  local key, millis, fingerprint, nonce, keeps_denials, saved_outcome, progress, expected = unpack(list)
   return {
-    key = key, millis = millis, fingerprint = fingerprint, nonce = nonce, keeps_refusals = keeps_refusals == 1,
-    answer = answer[1] and answer, progress = progress, expected = expected,
+    key = key, millis = millis, fingerprint = fingerprint, nonce = nonce, keeps_denials = keeps_denials == 1,
+    saved_outcome = saved_outcome[1] and saved_outcome, progress = progress, expected = expected,
   }
 end
 
@@ -22,7 +22,7 @@ local function recall(idempotency)
   local value = redis.call('GET', KEYS[idempotency.key])
   if not value then return expected[1] and {{IDEMPOTENCY_MISMATCH}, {}} end
   local is_parsed, stored = pcall(cmsgpack.unpack, value)
-  local is_ours = is_parsed and type(stored) == 'table' and stored[VERSION] == ANSWER_VERSION
+  local is_ours = is_parsed and type(stored) == 'table' and stored[VERSION] == OUTCOME_VERSION
   if not is_ours or type(stored[PROGRESS]) ~= 'table' then
     fail_at(idempotency.key, 'no answer that Tidegate stored')
   end
@@ -41,12 +41,12 @@ local function recall(idempotency)
 end
 
 -- Stores the command's answer, or the one that it brings. A command that changed nothing may be carried out again. If
--- its answer were stored, a refused client could fill the store with idempotency keys.
-local function remember(idempotency, answer, has_changed)
-  local is_admitted = answer[1] == 1
-  if idempotency.millis == 0 or not (is_admitted and (has_changed or idempotency.answer) or idempotency.keeps_refusals) then return end
-  local stored = {ANSWER_VERSION, idempotency.fingerprint, idempotency.progress, idempotency.nonce, now}
-  append(stored, idempotency.answer or answer)
+-- its answer were stored, a denied client could fill the store with idempotency keys.
+local function remember(idempotency, saved_outcome, has_changed)
+  local is_admitted = saved_outcome[1] == 1
+  if idempotency.millis == 0 or not (is_admitted and (has_changed or idempotency.saved_outcome) or idempotency.keeps_denials) then return end
+  local stored = {OUTCOME_VERSION, idempotency.fingerprint, idempotency.progress, idempotency.nonce, now}
+  append(stored, idempotency.saved_outcome or saved_outcome)
   redis.call('SET', KEYS[idempotency.key], cmsgpack.pack(stored), 'PX', string.format('%d', idempotency.millis))
   has_written = true
 end

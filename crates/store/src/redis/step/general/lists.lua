@@ -12,7 +12,7 @@ local function make_lists()
   local List = {}
   List.__index = List
   -- Neighbours are joined well below the size at which a page splits, so that they do not split again at once.
-  local PAGE_MAX, JOINED_MAX = 64, 48
+  local MAX_PAGE, MAX_JOINED = 64, 48
   -- The bytes that were read, by their rows.
   local loaded = {}
 
@@ -39,7 +39,7 @@ local function make_lists()
     local pages = list.pages
     for position = 1, #pages do
       local length = pages[position][LENGTH]
-      local is_here = index <= length or position == #pages and length < PAGE_MAX
+      local is_here = index <= length or position == #pages and length < MAX_PAGE
       if is_here then return position, (index - 1) * list.kind.size + 1 end
       index = index - length
     end
@@ -51,13 +51,13 @@ local function make_lists()
     local pages, kind = list.pages, list.kind
     local length, bytes = pages[position][LENGTH], pages[position][CONTENT]
     if length == 0 then return table.remove(pages, position) end
-    if length > PAGE_MAX then
-      local half = PAGE_MAX / 2 * kind.size
+    if length > MAX_PAGE then
+      local half = MAX_PAGE / 2 * kind.size
       pages[position] = page_of(kind, sub(bytes, 1, half))
       return table.insert(pages, position + 1, page_of(kind, sub(bytes, half + 1)))
     end
     for left = max(position - 1, 1), min(position, #pages - 1) do
-      if pages[left][LENGTH] + pages[left + 1][LENGTH] <= JOINED_MAX then
+      if pages[left][LENGTH] + pages[left + 1][LENGTH] <= MAX_JOINED then
         pages[left] = page_of(kind, bytes_of(list, pages[left]) .. bytes_of(list, pages[left + 1]))
         return table.remove(pages, left + 1)
       end
@@ -119,7 +119,7 @@ local function make_lists()
     local pages, pieces = {}, {}
     for index, entry in ipairs(entries) do
       pieces[#pieces + 1] = self.kind.write(entry)
-      if #pieces == PAGE_MAX or index == #entries then
+      if #pieces == MAX_PAGE or index == #entries then
         pages[#pages + 1] = page_of(self.kind, table.concat(pieces))
         pieces = {}
       end

@@ -3,19 +3,19 @@
 
 -- Remembers the local refunds that merging `entry` is about to restore, if a settlement could repeat them.
 local function track_recovered_refunds(record, entry)
-  if not record.hold_pages or entry[REGION] ~= OWN_REGION or entry[EPOCH] == record.tag then return end
+  if not record.hold_pages or entry[REGION] ~= LOCAL_REGION or entry[EPOCH] == record.tag then return end
   local _, known = find_entry(record.entries, entry, record.last_merged)
   local restored = (entry[REFUNDED] or 0) - (known and known[REFUNDED] or 0)
   local field = recovered_field(record, entry[WINDOW_ID])
   if restored <= 0 or not field then return end
 
   local holds = holds_of(record, record.hold_pages)
-  if Holds.has_older(holds, entry[WINDOW_ID]) then record[field] = min(record[field] + restored, COUNT_MAX) end
+  if Holds.has_older(holds, entry[WINDOW_ID]) then record[field] = min(record[field] + restored, MAX_COUNT) end
 end
 
 -- Empties the reservations that another region's reset has refunded, so that settling them refunds no later usage.
 local function empty_refunded_holds(record, entry)
-  if not record.hold_pages or entry[REGION] ~= OWN_REGION or entry[EPOCH] ~= record.tag then return end
+  if not record.hold_pages or entry[REGION] ~= LOCAL_REGION or entry[EPOCH] ~= record.tag then return end
   local refunded = entry[REFUNDED] or 0
   local _, known = counts_in(record, entry[WINDOW_ID])
   if refunded <= known then return end
@@ -42,37 +42,37 @@ end
 local function merge_into(record, entry)
   local window_id, tag = entry[WINDOW_ID], entry[EPOCH]
   if window_id + 1 < record.window_id then return end
-  local is_present_usage = entry[REGION] == OWN_REGION and tag == record.tag and not entry[RECIPIENT]
+  local is_present_usage = entry[REGION] == LOCAL_REGION and tag == record.tag and not entry[RECIPIENT]
   if not is_present_usage then return merge_entry(record, entry) end
   -- An eviction begins no epoch, so the store's present entry may return too.
   if not has_counted(entry) then return end
-  local used, refunded, refused = entry[USED], entry[REFUNDED] or 0, entry[REFUSED] or 0
+  local used, refunded, denied = entry[USED], entry[REFUNDED] or 0, entry[DENIED] or 0
   enter_window(record, window_id)
   if window_id == record.window_id then
     record.used, record.refunded = max(record.used, used), max(record.refunded, refunded)
-    record.refused = max(record.refused, refused)
+    record.denied = max(record.denied, denied)
   else
     record.previous_used = max(record.previous_used, used)
     record.previous_refunded = max(record.previous_refunded, refunded)
-    record.previous_refused = max(record.previous_refused, refused)
+    record.previous_denied = max(record.previous_denied, denied)
   end
 end
 
--- Whether the meter follows a merge that has changed the total by `growth`. A rule with an outdated quantity would cut
--- the level, or drain it too fast. So another quantity must come with new use, and then becomes the record's.
-local function follows(record, quantity, growth, sent)
-  if quantity == 0 then return true end
-  -- Use of unknown age does not show which quantity is the newer. The larger one cuts nothing.
-  if growth > 0 and (sent and sent[1] == 1 or quantity > record.quantity) then record.quantity = quantity end
-  return growth < 0 or quantity == record.quantity
+-- Whether the meter follows a merge that has changed the total by `growth`. A rule with an outdated quota would cut
+-- the level, or drain it too fast. So another quota must come with new use, and then becomes the record's.
+local function follows(record, quota, growth, sent)
+  if quota == 0 then return true end
+  -- Use of unknown age does not show which quota is the newer. The larger one cuts nothing.
+  if growth > 0 and (sent and sent[1] == 1 or quota > record.quota) then record.quota = quota end
+  return growth < 0 or quota == record.quota
 end
 
 -- Carries out a merge, and returns its result.
 local function merge(operation)
-  local key, _, window_id, expires, caller, quantity, entries, basis, parameters, sent = unpack(operation)
+  local key, _, window_id, expires, caller, quota, entries, limit_kind, parameters, sent = unpack(operation)
   local record, numbers = read(key, caller, 0), {1, 1, NO_DETAIL}
   enter_epoch(record, present_tag)
-  local before = basis and total(record, window_id)
+  local before = limit_kind and total(record, window_id)
   -- A record that only receives keeps three windows: the sender's clock may be ahead.
   drop_before(record, window_id - 2)
   for _, entry in ipairs(entries) do
@@ -81,18 +81,18 @@ local function merge(operation)
     merge_into(record, entry)
   end
   record.expires = max(record.expires, expires)
-  if record.quantity == 0 then record.quantity = quantity end
+  if record.quota == 0 then record.quota = quota end
 
-  local growth = basis and total(record, window_id) - before
-  if basis and follows(record, quantity, growth, sent) then
+  local growth = limit_kind and total(record, window_id) - before
+  if limit_kind and follows(record, quota, growth, sent) then
     -- A bucket or a log follows the change of the total.
-    local rule = rule_of(basis, parameters)
-    local algorithm, meter, used_by = rule.algorithm, meter_of(record, rule), latest_use(rule)
+    local rule = rule_of(limit_kind, parameters)
+    local algorithm, meter, used_by = rule.algorithm, meter_of(record, rule), latest_usage(rule)
     if growth < 0 then algorithm.refund(meter, rule, -growth, used_by) end
     algorithm.merge(meter, rule, max(growth, 0), used_by, sent)
-    if basis == BUCKET then clear_lifted_ban(record, rule, window_id) end
+    if limit_kind == BUCKET then clear_lifted_ban(record, rule, window_id) end
     local reset = algorithm.reset(record, rule)
-    numbers = {1, 1, STATUS, min(algorithm.used(record, rule), COUNT_MAX), 0, reset}
+    numbers = {1, 1, STATUS, min(algorithm.used(record, rule), MAX_COUNT), 0, reset}
     record.expires = max(record.expires, now + reset)
     keep_meter(record)
   end

@@ -8,15 +8,15 @@
 local makers = {[SLIDING_WINDOW] = make_sliding_window, [SLIDING_LOG] = make_sliding_log, [BUCKET] = make_bucket}
 local algorithms = {}
 
-local function algorithm_of(basis)
-  algorithms[basis] = algorithms[basis] or makers[basis]()
-  return algorithms[basis]
+local function algorithm_of(limit_kind)
+  algorithms[limit_kind] = algorithms[limit_kind] or makers[limit_kind]()
+  return algorithms[limit_kind]
 end
 
 -- The rule of an operation, with its algorithm; nil if its basis has none.
-local function rule_of(basis, parameters)
-  if not makers[basis] then return nil end
-  local algorithm = algorithm_of(basis)
+local function rule_of(limit_kind, parameters)
+  if not makers[limit_kind] then return nil end
+  local algorithm = algorithm_of(limit_kind)
   local rule = algorithm.rule(parameters)
   rule.algorithm = algorithm
   return rule
@@ -35,6 +35,6 @@ local function keep_meter(record)
 end
 
 -- When in its window something was used is unknown. The last possible instant counts.
-local function latest_use(rule)
+local function latest_usage(rule)
   return min(rule.starts + rule.length, now)
 end

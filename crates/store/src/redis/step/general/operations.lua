@@ -6,8 +6,8 @@ local function weigh(record, operation)
   local rule = operation.rule
   if rule then
     meter_of(record, rule)
-    return min(rule.algorithm.used(record, rule), COUNT_MAX), rule.algorithm.reset(record, rule)
-  elseif operation.basis == PLACES then
+    return min(rule.algorithm.used(record, rule), MAX_COUNT), rule.algorithm.reset(record, rule)
+  elseif operation.limit_kind == CONCURRENCY then
     local last = record.holds:last()
     return record.holds:total(SUM), last and max(last.ends - now, 0) or 0
   end
@@ -17,29 +17,29 @@ end
 
 -- Carries out an operation on a fixed window.
 local function by_counts(record, operation)
-  local work, window_id = operation.work, operation.window_id
+  local op_kind, window_id = operation.op_kind, operation.window_id
   if not can_hold(record, operation) then return false, 0, hold_wait(record, operation) end
-  if work == REFUND then return true, refund(record, window_id, operation.amount) end
+  if op_kind == REFUND then return true, refund(record, window_id, operation.amount) end
   local used = total(record, window_id)
-  if work == REPORT or work == CHARGE and used + max(operation.amount, 1) <= operation.max_used then
-    local wait = work == CHARGE and share_wait(record, operation, used)
+  if op_kind == REPORT or op_kind == CHARGE and used + max(operation.amount, 1) <= operation.max_used then
+    local wait = op_kind == CHARGE and share_wait(record, operation, used)
     if wait then return false, 0, wait end
     charge(record, window_id, operation.amount)
     return true, 0
   end
-  return work == PEEK, 0
+  return op_kind == PEEK, 0
 end
 
-local function charge_meter(draft, operation)
-  local record, rule, cost, ceiling = draft.charged, operation.rule, operation.amount, operation.max_used
+local function charge_meter(staged, operation)
+  local record, rule, cost, ceiling = staged.charged, operation.rule, operation.amount, operation.max_used
   local algorithm, needed, is_holdable = rule.algorithm, max(cost, 1), can_hold(record, operation)
-  local has_room
-  if algorithm.has_room then
-    has_room = algorithm.has_room(record, rule, needed, ceiling)
+  local has_capacity
+  if algorithm.has_capacity then
+    has_capacity = algorithm.has_capacity(record, rule, needed, ceiling)
   else
-    has_room = algorithm.used(record, rule) + needed <= ceiling
+    has_capacity = algorithm.used(record, rule) + needed <= ceiling
   end
-  if not (is_holdable and has_room) then
+  if not (is_holdable and has_capacity) then
     return false, max(algorithm.wait(record, rule, needed, ceiling), is_holdable and 0 or hold_wait(record, operation))
   end
   local wait = operation.shares_last > 0 and share_wait(record, operation, algorithm.used(record, rule))
@@ -47,45 +47,45 @@ local function charge_meter(draft, operation)
   local delay = rule.shapes and algorithm.reset(record, rule) or 0
   if record.meter then algorithm.charge(record.meter, rule, cost, now) end
   charge(record, operation.window_id, cost)
-  draft.moved = draft.moved or cost > 0
+  staged.moved = staged.moved or cost > 0
   return true, delay
 end
 
 -- Returns the wait for one more unit.
-local function report_to_meter(draft, operation)
-  local record, rule, algorithm = draft.charged, operation.rule, operation.rule.algorithm
-  local countable = COUNT_MAX - max(counts_of(record, operation.window_id), algorithm.used(record, rule))
+local function report_to_meter(staged, operation)
+  local record, rule, algorithm = staged.charged, operation.rule, operation.rule.algorithm
+  local countable = MAX_COUNT - max(counts_of(record, operation.window_id), algorithm.used(record, rule))
   local cost = max(min(operation.amount, countable), 0)
   if record.meter then algorithm.report(record.meter, rule, cost, now) end
   charge(record, operation.window_id, cost)
-  draft.moved = draft.moved or cost > 0
+  staged.moved = staged.moved or cost > 0
   return algorithm.wait(record, rule, 1, operation.max_used)
 end
 
 -- Returns how much was refunded.
-local function refund_to_meter(draft, operation)
-  local record, rule, is_reset = draft.charged, operation.rule, operation.amount == COUNT_MAX
+local function refund_to_meter(staged, operation)
+  local record, rule, is_reset = staged.charged, operation.rule, operation.amount == MAX_COUNT
   -- A caller that is reset starts anew, whatever was used in earlier windows.
   if is_reset and record.meter then record.meter = rule.algorithm.meter(nil, rule, record) end
   local refunded = refund(record, operation.window_id, operation.amount)
-  if refunded > 0 and record.meter then rule.algorithm.refund(record.meter, rule, refunded, latest_use(rule)) end
-  draft.moved = draft.moved or is_reset or refunded > 0
+  if refunded > 0 and record.meter then rule.algorithm.refund(record.meter, rule, refunded, latest_usage(rule)) end
+  staged.moved = staged.moved or is_reset or refunded > 0
   return refunded
 end
 
 -- Carries out an operation on a sliding window, a log or a bucket.
-local function by_meter(draft, operation)
-  local record, rule, work = draft.charged, operation.rule, operation.work
-  local passes, refunded, wait = work ~= TRANSFER, 0, 0
+local function by_meter(staged, operation)
+  local record, rule, op_kind = staged.charged, operation.rule, operation.op_kind
+  local passes, refunded, wait = op_kind ~= TRANSFER, 0, 0
   meter_of(record, rule)
-  if work == CHARGE then
-    passes, wait = charge_meter(draft, operation)
-  elseif work == REPORT then
-    wait = report_to_meter(draft, operation)
-  elseif work == REFUND then
-    refunded = refund_to_meter(draft, operation)
+  if op_kind == CHARGE then
+    passes, wait = charge_meter(staged, operation)
+  elseif op_kind == REPORT then
+    wait = report_to_meter(staged, operation)
+  elseif op_kind == REFUND then
+    refunded = refund_to_meter(staged, operation)
   end
-  if operation.basis == BUCKET then
+  if operation.limit_kind == BUCKET then
     -- A level is stored until it has drained. If the refill was slowed, even a refusal must make the record live
     -- longer: else the bucket is full too early.
     record.expires = max(record.expires, now + rule.algorithm.reset(record, rule))
@@ -94,35 +94,35 @@ local function by_meter(draft, operation)
 end
 
 -- Carries out an operation on a concurrency limit.
-local function by_places(record, operation)
-  local work, cost = operation.work, operation.amount
-  if work ~= CHARGE then return work == PEEK or work == REFUND and cost == COUNT_MAX, 0, 0 end
+local function by_slots(record, operation)
+  local op_kind, cost = operation.op_kind, operation.amount
+  if op_kind ~= CHARGE then return op_kind == PEEK or op_kind == REFUND and cost == MAX_COUNT, 0, 0 end
   local fits = record.holds:total(SUM) + max(cost, 1) <= operation.max_used
   if fits and (operation.terms or cost == 0) and can_hold(record, operation) then return true, 0, 0 end
   return false, 0, Holds.wait(record.holds, max(cost, 1), operation.max_used)
 end
 
-local function carry_out(draft, operation)
-  if operation.work == REFRESH then
-    local holds = draft.charged.holds
+local function execute(staged, operation)
+  if operation.op_kind == REFRESH then
+    local holds = staged.charged.holds
     return not (holds and holds.pages[1]) or holds:get(1).ends > now, 0, operation.rule and 0
   end
-  if operation.changes_hold or operation.work == RESTORE then
-    local passes = change_hold(draft.charged, operation)
-    draft.moved = draft.moved or passes
+  if operation.changes_hold or operation.op_kind == RESTORE then
+    local passes = change_hold(staged.charged, operation)
+    staged.moved = staged.moved or passes
     return passes, 0
   end
-  if operation.rule then return by_meter(draft, operation) end
-  if operation.basis == PLACES then return by_places(draft.charged, operation) end
-  local needs_allocation = operation.request and (operation.work == CHARGE or operation.work == TRANSFER)
-  if needs_allocation then return by_allocation(draft.charged, operation) end
-  return by_counts(draft.charged, operation)
+  if operation.rule then return by_meter(staged, operation) end
+  if operation.limit_kind == CONCURRENCY then return by_slots(staged.charged, operation) end
+  local needs_allocation = operation.request and (operation.op_kind == CHARGE or operation.op_kind == TRANSFER)
+  if needs_allocation then return by_allocation(staged.charged, operation) end
+  return by_counts(staged.charged, operation)
 end
 
--- The amount of the reservations whose end could make room for a refused charge, and the wait for them.
+-- The amount of the reservations whose end could make room for a denied charge, and the wait for them.
 local function holds_in_the_way(record, operation)
   local holds = record.holds
-  if not holds or operation.basis == PLACES then return 0 end
+  if not holds or operation.limit_kind == CONCURRENCY then return 0 end
   local used, ceiling
   if operation.request then
     used, ceiling = allocation_of(record, operation)

@@ -1,9 +1,9 @@
 -- Records: how the general step reads and writes them. ../../record.rs reads the same bytes.
 --
--- A record that is not plain (../plain.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
+-- A record that is not plain (../compact.lua) is a sequence of values in MessagePack. A missing list is a 0, and zeros at
 -- the end are left out:
---   RECORD_VERSION, expiry in seconds, window ID, epoch tag, used, previous used, quantity, entries, refunded,
---   previous refunded, refused, meter, the pages of its holds, previous refused, the end of shares, recovered refunds,
+--   RECORD_VERSION, expiry in seconds, window ID, epoch tag, used, previous used, quota, entries, refunded,
+--   previous refunded, denied, meter, the pages of its holds, previous denied, the end of shares, recovered refunds,
 --   previous recovered refunds
 -- Later fields go to the end, where this script ignores them.
 -- Meter and holds stay lists here, since most commands do not look into them. Their files describe them.
@@ -16,11 +16,11 @@ end
 -- With all its fields, a table need not grow.
 local function empty_record(key, caller, window_id)
   return {
-    key = key, caller = caller, found = false, expires = 0, window_id = window_id, tag = present_tag, quantity = 0,
-    entries = {}, used = 0, refunded = 0, refused = 0, previous_used = 0, previous_refunded = 0, previous_refused = 0,
+    key = key, caller = caller, found = false, expires = 0, window_id = window_id, tag = present_tag, quota = 0,
+    entries = {}, used = 0, refunded = 0, denied = 0, previous_used = 0, previous_refunded = 0, previous_denied = 0,
     shares_end = 0, meter_list = false, meter = false, hold_pages = false, holds = false,
     recovered_refunds = 0, previous_recovered_refunds = 0,
-    shares_entries = false, plain_entries = false, packed_entries = false, last_merged = false,
+    shares_entries = false, compact_entries = false, packed_entries = false, last_merged = false,
   }
 end
 
@@ -28,11 +28,11 @@ end
 local ENTRY = '>I5I4I4I3'
 
 -- Fills a record from a plain one of this kind, and returns its expiry.
-local function parse_plain(record, value, kind)
+local function parse_compact(record, value, kind)
   local _, expiry, first_entry
-  _, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quantity, first_entry =
+  _, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quota, first_entry =
     unpack_bytes(HEAD, value)
-  if kind == PLAIN_BUCKET then
+  if kind == COMPACT_BUCKET then
     record.meter_list = {BUCKET, unpack_bytes(LEVEL_FIELDS, value, first_entry)}
     first_entry = table.remove(record.meter_list)
   end
@@ -50,7 +50,7 @@ local function parse_plain(record, value, kind)
       count, is_sorted = #entries, false
     end
   end
-  record.plain_entries = is_sorted and sub(value, first_entry)
+  record.compact_entries = is_sorted and sub(value, first_entry)
   return expiry
 end
 
@@ -71,17 +71,17 @@ end
 -- Fills a record from its bytes, and returns its expiry; nil if it has another version.
 local function parse(record, value)
   local kind = string.byte(value)
-  if kind == PLAIN or kind == PLAIN_BUCKET then return parse_plain(record, value, kind) end
-  local entries_at, version, expiry, window_id, tag, used, previous_used, quantity = unpack_values(value, HEAD_VALUES, 0)
+  if kind == COMPACT or kind == COMPACT_BUCKET then return parse_compact(record, value, kind) end
+  local entries_at, version, expiry, window_id, tag, used, previous_used, quota = unpack_values(value, HEAD_VALUES, 0)
   if version ~= RECORD_VERSION then return nil end
   local tail_at, entries = unpack_values(value, 1, entries_at)
-  local _, refunded, previous_refunded, refused, meter, holds, previous_refused, shares_end, recovered,
+  local _, refunded, previous_refunded, denied, meter, holds, previous_denied, shares_end, recovered,
     previous_recovered = unpack_values(value, TAIL_VALUES, tail_at)
 
-  record.window_id, record.tag, record.quantity = number_in(window_id), number_in(tag), number_in(quantity)
-  record.used, record.refunded, record.refused = number_in(used), number_in(refunded), number_in(refused)
+  record.window_id, record.tag, record.quota = number_in(window_id), number_in(tag), number_in(quota)
+  record.used, record.refunded, record.denied = number_in(used), number_in(refunded), number_in(denied)
   record.previous_used, record.previous_refunded = number_in(previous_used), number_in(previous_refunded)
-  record.previous_refused, record.shares_end = number_in(previous_refused), number_in(shares_end)
+  record.previous_denied, record.shares_end = number_in(previous_denied), number_in(shares_end)
   record.recovered_refunds, record.previous_recovered_refunds = number_in(recovered), number_in(previous_recovered)
   record.meter_list = meter ~= 0 and meter
   record.hold_pages = holds ~= 0 and holds
@@ -119,12 +119,12 @@ local function seconds_of(micros)
 end
 
 -- The bytes of entries in a plain record; nil if one does not fit that form.
-local function pack_plain_entries(entries)
+local function pack_compact_entries(entries)
   -- Credits never fit, and come last.
   for i = #entries, 1, -1 do
     local entry = entries[i]
     local has_more = entry[REFUNDED] and max(unpack(entry, REFUNDED)) > 0
-    if has_more or entry[USED] > PLAIN_COUNT_MAX or entry[WINDOW_ID] > PLAIN_WINDOW_ID_MAX then return nil end
+    if has_more or entry[USED] > MAX_COMPACT_COUNT or entry[WINDOW_ID] > MAX_COMPACT_WINDOW_ID then return nil end
   end
 
   local pieces = {}
@@ -150,32 +150,32 @@ local function pack_entries(entries, window_id)
 end
 
 -- The bytes of a record as a plain one; nil if it does not fit that form.
-local function packed_plain(record)
+local function packed_compact(record)
   local expiry, meter = seconds_of(record.expires), record.meter_list
   if record.hold_pages or record.refunded + record.previous_refunded > 0 then return nil end
-  if record.refused + record.previous_refused + record.shares_end > 0 then return nil end
-  if record.window_id > PLAIN_WINDOW_ID_MAX or max(record.used, record.previous_used) > PLAIN_COUNT_MAX then return nil end
-  if max(expiry, record.quantity) > PLAIN_NUMBER_MAX then return nil end
+  if record.denied + record.previous_denied + record.shares_end > 0 then return nil end
+  if record.window_id > MAX_COMPACT_WINDOW_ID or max(record.used, record.previous_used) > MAX_COMPACT_COUNT then return nil end
+  if max(expiry, record.quota) > MAX_COMPACT_NUMBER then return nil end
   if meter and (meter[KIND] ~= BUCKET or meter[DEBT]) then return nil end
-  record.plain_entries = record.plain_entries or pack_plain_entries(record.entries)
-  if not record.plain_entries then return nil end
+  record.compact_entries = record.compact_entries or pack_compact_entries(record.entries)
+  if not record.compact_entries then return nil end
 
-  local kind = meter and PLAIN_BUCKET or PLAIN
-  local head = pack(HEAD, kind, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quantity)
+  local kind = meter and COMPACT_BUCKET or COMPACT
+  local head = pack(HEAD, kind, expiry, record.window_id, record.tag, record.used, record.previous_used, record.quota)
   local level = meter and pack(LEVEL_FIELDS, meter[READ_AT], meter[UNIT], meter[LEVEL]) or ''
-  return head .. level .. record.plain_entries
+  return head .. level .. record.compact_entries
 end
 
 -- The bytes of a record with this meter and these holds.
 local function packed(record, meter, holds)
-  local plain = packed_plain(record)
+  local plain = packed_compact(record)
   if plain then return plain end
 
   local entries = record.entries
   local fields = {
     RECORD_VERSION, seconds_of(record.expires), record.window_id, record.tag, record.used, record.previous_used,
-    record.quantity, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.refused,
-    meter or 0, holds or 0, record.previous_refused, record.shares_end,
+    record.quota, entries[1] and entries or 0, record.refunded, record.previous_refunded, record.denied,
+    meter or 0, holds or 0, record.previous_denied, record.shares_end,
     holds and record.recovered_refunds or 0, holds and record.previous_recovered_refunds or 0,
   }
   local count = #fields
@@ -236,8 +236,8 @@ local function require_space(record)
   error('request limits have filled their share of Redis: raise `maxmemory`, or move them to the policy file', 0)
 end
 
--- Writes a record if it has changed. `usual` is the time that its operation alone needs it until.
-local function write(record, form, usual)
+-- Writes a record if it has changed. `base_expiry` is the time that its operation alone needs it until.
+local function write(record, form, base_expiry)
   local found, hash = record.found, KEYS[record.key]
   if found and form.value == found.value and not next(form.fields) then return end
   if not found and (is_empty(record) or record.expires <= now) then return end
@@ -246,7 +246,7 @@ local function write(record, form, usual)
     if bytes then redis.call('HSET', hash, field, bytes) end
   end
   local stored_expiry = found and found.expiry or 0
-  write_record(hash, record.caller, form.value, stored_expiry, seconds_of(record.expires), seconds_of(usual))
+  write_record(hash, record.caller, form.value, stored_expiry, seconds_of(record.expires), seconds_of(base_expiry))
   for field, bytes in pairs(form.fields) do
     if not bytes then redis.call('HDEL', hash, field) end
   end

@@ -12,7 +12,7 @@ end
 local function hold_for(record, operation)
   local terms = operation.terms
   local position = counts_in(record, operation.window_id)
-  return new_hold(now + terms.lasts, terms.id, now, operation.window_id, operation.amount, terms.on_expiry, position)
+  return new_hold(now + terms.ttl, terms.id, now, operation.window_id, operation.amount, terms.on_expiry, position)
 end
 
 -- Refunds a part of a hold, if the record still has its window. A rollback is a refund too: a sibling may have sent
@@ -54,30 +54,30 @@ end
 
 -- Carries out a settlement, an extension, a confirmation or a restoration. Returns whether it passes.
 local function change_hold(record, operation)
-  local work, terms = operation.work, operation.terms
-  local ends, rolls_back = now + terms.lasts, terms.on_expiry == EXPIRY_ROLLBACK
-  local hold, index = Holds.find(record.holds, terms.id, work == CONFIRM or work == SETTLE and rolls_back)
-  if work == RESTORE then return hold ~= nil or add_hold(record, hold_for(record, operation)) end
+  local op_kind, terms = operation.op_kind, operation.terms
+  local ends, rolls_back = now + terms.ttl, terms.on_expiry == EXPIRY_ROLLBACK
+  local hold, index = Holds.find(record.holds, terms.id, op_kind == CONFIRM or op_kind == SETTLE and rolls_back)
+  if op_kind == RESTORE then return hold ~= nil or add_hold(record, hold_for(record, operation)) end
   if not hold then return false end
   record.holds:replace(index, 1)
   local rest = max(hold.amount - operation.amount, 0)
-  if work == SETTLE then
+  if op_kind == SETTLE then
     refund_hold(record, operation.rule, hold, rest)
-  elseif work == EXTEND then
+  elseif op_kind == EXTEND then
     add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, rest, hold.on_expiry, hold.position))
   elseif not rolls_back then
     add_hold(record, new_hold(ends, hold.id, hold.made, hold.window_id, hold.amount, terms.on_expiry, hold.position))
   end
-  if work == SETTLE or not record.holds.pages[1] then prune_recovered_refunds(record) end
+  if op_kind == SETTLE or not record.holds.pages[1] then prune_recovered_refunds(record) end
   return true
 end
 
 -- Whether the record can count a charge exactly, and has room for its hold if it needs one.
 local function can_hold(record, operation)
-  if operation.work ~= CHARGE then return true end
+  if operation.op_kind ~= CHARGE then return true end
   local used, refunded = counts_of(record, operation.window_id)
   -- Without refunds, the limit's own ceiling keeps the count exact.
-  if refunded > 0 and used + operation.amount > COUNT_MAX then return false end
+  if refunded > 0 and used + operation.amount > MAX_COUNT then return false end
   local holds, terms = record.holds, operation.terms
   return not terms or not Holds.is_full(holds) and holds:total(SUM) + operation.amount <= terms.max_held
 end

@@ -2,15 +2,15 @@
 -- Its meter in a record: {SLIDING_LOG, when it was last read, shift, the pages of its uses (lists.lua), oldest first}.
 -- The times of all uses are stored too late by the shift. So a clock that is set back rewrites none of them.
 local function make_sliding_log()
-  local kind = {letter = LOG_LETTER, size = USE_BYTES, empty = {'', 0, 0}}
+  local kind = {letter = LOG_LETTER, size = USAGE_BYTES, empty = {'', 0, 0}}
 
   function kind.read(bytes, at)
-    local time, amount = unpack_bytes(USE_FIELDS, bytes, at)
+    local time, amount = unpack_bytes(USAGE_FIELDS, bytes, at)
     return {time = time, amount = amount}
   end
 
   function kind.write(use)
-    return pack(USE_FIELDS, use.time, use.amount)
+    return pack(USAGE_FIELDS, use.time, use.amount)
   end
 
   function kind.tally(page, use, sign)
@@ -33,7 +33,7 @@ local function make_sliding_log()
   end
 
   local function set_amount(log, index, use, amount)
-    log:replace(index, 1, amount > 0 and {time = use.time, amount = min(amount, COUNT_MAX)})
+    log:replace(index, 1, amount > 0 and {time = use.time, amount = min(amount, MAX_COUNT)})
   end
 
   local function add(log, _, cost, instant)
@@ -47,7 +47,7 @@ local function make_sliding_log()
   -- Adds use beyond the limit. In a full log, the oldest use joins the next: the others fill any limit alone.
   local function report(log, rule, cost, instant)
     add(log, rule, cost, instant)
-    if cost > 0 and log:total(LENGTH) > LOG_ENTRIES_MAX then
+    if cost > 0 and log:total(LENGTH) > MAX_LOG_ENTRIES then
       local oldest, second = log:get(1), log:get(2)
       log:drop_first(1)
       set_amount(log, 1, second, oldest.amount + second.amount)

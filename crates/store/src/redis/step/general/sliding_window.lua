@@ -1,14 +1,14 @@
 -- The sliding window counter: crates/model/src/algorithm/sliding_window.rs. It needs no meter beside the counts.
 -- Parameters: {start of the window, its length}. meters.lua describes the functions of an algorithm.
 local function make_sliding_window()
-  -- The longest remaining time, up to `most`, at which `previous` counts no more than `room`.
-  local function until_left(previous, room, most, length)
-    if weighted(previous, most, length) <= room then return most end
-    local tick = ceil(length / TICKS_MAX)
-    local low, high = 0, ceil(most / tick)
+  -- The longest remaining time, up to `maximum`, at which `previous` counts no more than `headroom`.
+  local function until_left(previous, headroom, maximum, length)
+    if weighted(previous, maximum, length) <= headroom then return maximum end
+    local tick = ceil(length / MAX_TICKS)
+    local low, high = 0, ceil(maximum / tick)
     while high - low > 1 do
       local middle = low + floor((high - low) / 2)
-      if weighted(previous, middle * tick, length) <= room then low = middle else high = middle end
+      if weighted(previous, middle * tick, length) <= headroom then low = middle else high = middle end
     end
     return low * tick
   end

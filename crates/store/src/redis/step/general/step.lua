@@ -5,9 +5,9 @@
 --            0, or {index into KEYS, ms to keep the answer, fingerprint, nonce, whether a refusal is kept, answer to
 --            keep, new progress, the progress that must be stored}
 -- progress   {} or {used, kept, whether final, writer}, and perhaps used and kept of each unit
--- operation  {index into KEYS, work, window ID, expires, caller, quantity, amount, not_before, not_after, max_used, enforce,
---            refused, shares_last}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
--- merge      {index into KEYS, MERGE, window ID, expires, caller, quantity, entries}, and of a bucket or a log: basis, its
+-- operation  {index into KEYS, work, window ID, expires, caller, quota, amount, not_before, not_after, max_used, enforce,
+--            denied, shares_last}, and unless it is a COUNT without a hold: basis, its parameters, perhaps hold terms
+-- merge      {index into KEYS, MERGE, window ID, expires, caller, quota, entries}, and of a bucket or a log: basis, its
 --            parameters, perhaps the sender's level
 --
 -- The amount is a cost, the part of a hold to keep, or a transfer's new total. A transfer has its region in the place of
@@ -24,20 +24,20 @@
 -- The second list has each operation's record after the step, or an empty string. The node reads all counts there.
 
 -- Carries out an operation on its draft, and keeps the result in it. Returns whether it has changed anything.
-local function decide(draft, operation)
-  local record, work, amount = draft.charged, operation.work, operation.amount
-  local passes, refunded, wait = carry_out(draft, operation)
-  local may_do_nothing = work == REFUND or work == CHARGE and amount == 0 and not operation.terms
+local function decide(staged, operation)
+  local record, op_kind, amount = staged.charged, operation.op_kind, operation.amount
+  local passes, refunded, wait = execute(staged, operation)
+  local may_do_nothing = op_kind == REFUND or op_kind == CHARGE and amount == 0 and not operation.terms
   local has_changed = passes and (refunded > 0 or not may_do_nothing)
-  if work == CHARGE and passes and operation.terms then
+  if op_kind == CHARGE and passes and operation.terms then
     add_hold(record, hold_for(record, operation))
-  elseif work == CHARGE and not passes then
+  elseif op_kind == CHARGE and not passes then
     operation.held, operation.held_for = holds_in_the_way(record, operation)
     operation.too_many = operation.terms and Holds.is_full(record.holds) and 1 or 0
-  elseif work == PEEK and record.holds and operation.basis ~= PLACES then
+  elseif op_kind == PEEK and record.holds and operation.limit_kind ~= CONCURRENCY then
     operation.held, operation.held_for = Holds.status(record.holds, 1)
     operation.too_many = 0
-  elseif work == REFUND and passes and amount == COUNT_MAX then
+  elseif op_kind == REFUND and passes and amount == MAX_COUNT then
     -- A reset has refunded what is held. The end of a hold must not refund later use.
     local used, given_back = counts_of(record, operation.window_id)
     local has_emptied = record.holds and used <= given_back
@@ -46,25 +46,25 @@ local function decide(draft, operation)
   end
   -- The next operation on this record may have another rule.
   keep_meter(record)
-  operation.draft, operation.passes, operation.wait = draft, passes and 1 + refunded or 0, wait
+  operation.staged, operation.passes, operation.wait = staged, passes and 1 + refunded or 0, wait
   return has_changed
 end
 
 -- Decides a command. Returns its drafts, whether it is admitted, and whether it has changed anything; or nil if a
 -- window does not fit.
 local function decide_all(operations)
-  local drafts, admitted, has_changed = {}, true, false
+  local staged_writes, admitted, has_changed = {}, true, false
   for _, operation in ipairs(operations) do
-    local draft, work = draft_for(drafts, operation), operation.work
-    if draft then
-      has_changed = decide(draft, operation) or has_changed
+    local staged, op_kind = staged_write_for(staged_writes, operation), operation.op_kind
+    if staged then
+      has_changed = decide(staged, operation) or has_changed
       admitted = admitted and (operation.passes > 0 or not operation.enforce)
-    elseif work ~= REFUND and work ~= RESTORE then
+    elseif op_kind ~= REFUND and op_kind ~= RESTORE then
       -- Those two are left out instead: a window that takes no more requests needs no healing.
       return nil
     end
   end
-  return drafts, admitted, has_changed
+  return staged_writes, admitted, has_changed
 end
 
 -- The reply to windows that do not fit. It has the newest window of each record, so that one retry is enough.
@@ -77,34 +77,34 @@ end
 -- An operation's detail once its command is decided.
 local function status_of(operation)
   if not operation.wait then return {NO_DETAIL} end
-  local record = operation.draft.outcome
+  local record = operation.staged.outcome
   local used, reset = weigh(record, operation)
   -- As in the core, a further operation on a bucket finds the level that this one's rule has left.
-  if operation.basis == BUCKET then keep_meter(record) end
+  if operation.limit_kind == BUCKET then keep_meter(record) end
   return {STATUS, used, operation.wait, reset}
 end
 
 -- Adds an operation's part to the answer that an idempotency record keeps.
-local function add_to_answer(answer, operation, status)
+local function add_to_outcome(saved_outcome, operation, status)
   local used, refunded, tag, others = 0, 0, 0, 0
-  if operation.draft then
+  if operation.staged then
     tag = present_tag
-    used, refunded = counts_in(operation.draft.outcome, operation.window_id)
-    others = select(2, total(operation.draft.outcome, operation.window_id))
+    used, refunded = counts_in(operation.staged.outcome, operation.window_id)
+    others = select(2, total(operation.staged.outcome, operation.window_id))
   end
-  append(answer, {operation.window_id, operation.passes or 0, used, refunded, tag, others, unpack(status)})
+  append(saved_outcome, {operation.window_id, operation.passes or 0, used, refunded, tag, others, unpack(status)})
 end
 
--- The result of a decided command. If there is an `answer`, each operation is added to it.
-local function result_of(operations, admitted, answer)
+-- The result of a decided command. If there is a `saved_outcome`, each operation is added to it.
+local function result_of(operations, admitted, saved_outcome)
   local numbers, records = {admitted and 1 or 0}, {}
   for i, operation in ipairs(operations) do
     local status = status_of(operation)
     numbers[#numbers + 1] = operation.passes or 0
     append(numbers, status)
-    if operation.access and operation.draft then numbers[#numbers + 1] = operation.access end
-    records[i] = operation.draft and operation.draft.form.reply or ''
-    if answer then add_to_answer(answer, operation, status) end
+    if operation.access and operation.staged then numbers[#numbers + 1] = operation.access end
+    records[i] = operation.staged and operation.staged.form.reply or ''
+    if saved_outcome then add_to_outcome(saved_outcome, operation, status) end
   end
   for i, operation in ipairs(operations) do
     if (operation.held or 0) > 0 then append(numbers, {i - 1, operation.held, operation.held_for, operation.too_many}) end
@@ -117,28 +117,28 @@ local function step(command)
   local idempotency, operations, only_peeks = command[1] ~= 0 and idempotency_of(command[1]), {}, true
   for i = 1, #command - 1 do
     operations[i] = operation_of(command[i + 1])
-    only_peeks = only_peeks and operations[i].work == PEEK
+    only_peeks = only_peeks and operations[i].op_kind == PEEK
   end
   local repeated = idempotency and recall(idempotency)
   if repeated then return repeated end
 
-  local drafts, admitted, has_changed = decide_all(operations)
-  if not drafts then return wrong_window(operations) end
-  for _, draft in pairs(drafts) do
-    draft.outcome = outcome_of(draft, admitted)
-    draft.form = stored_form(draft.outcome)
-    require_space(draft.outcome)
+  local staged_writes, admitted, has_changed = decide_all(operations)
+  if not staged_writes then return wrong_window(operations) end
+  for _, staged in pairs(staged_writes) do
+    staged.outcome = outcome_of(staged, admitted)
+    staged.form = stored_form(staged.outcome)
+    require_space(staged.outcome)
   end
-  local answer = idempotency and {admitted and 1 or 0}
-  local result = result_of(operations, admitted, answer)
+  local saved_outcome = idempotency and {admitted and 1 or 0}
+  local result = result_of(operations, admitted, saved_outcome)
 
   -- Nothing is read from here on.
-  for _, draft in pairs(drafts) do
+  for _, staged in pairs(staged_writes) do
     -- A peek that has ended holds is written, or each further peek would end them again.
-    local is_written = not only_peeks or draft.moved
-    if is_written then write(draft.outcome, draft.form, draft.usual) end
+    local is_written = not only_peeks or staged.moved
+    if is_written then write(staged.outcome, staged.form, staged.base_expiry) end
   end
-  if idempotency then remember(idempotency, answer, has_changed) end
+  if idempotency then remember(idempotency, saved_outcome, has_changed) end
   return result
 end
 

@@ -1,4 +1,4 @@
-// The look-up of a caller by attributes: use by region, refusals, a request without a charge, and a reset.
+// The look-up of a caller by attributes: use by region, denials, a request without a charge, and a reset.
 
 import { ask, operatorRequest, request } from "./api.js";
 import {
@@ -19,28 +19,28 @@ import {
   showLead,
   sign,
 } from "./dom.js";
-import { isCut } from "./map.js";
+import { isPartitioned } from "./map.js";
 
 /** Counts of another region are stale from this age on. Peers send every second. */
 const STALE_MS = 3_000;
 /** For how long the view mentions a reset. */
 const FREED_MS = 15_000;
-/** For how long the answer mentions a refusal. */
+/** For how long the answer mentions a denial. */
 const LATELY_MS = 60_000;
-const REFUSAL_ROWS_MAX = 5;
-const UNMATCHED_ROWS_MAX = 8;
+const MAX_DENIAL_ROWS = 5;
+const MAX_UNMATCHED_ROWS = 8;
 
 const REASONS = {
   limit: "had no room",
   quota_elsewhere: "had units left, but other regions held them",
   cost_exceeds_limit: "is smaller than the cost",
   too_many_reservations: "had too many open reservations",
-  reserve_max: "was held by open reservations",
+  max_reserve: "was held by open reservations",
   banned: "was exceeded, and bans this caller",
   blocked: "blocks this caller",
   store_recovering: "denied while the store was recovering",
-  store_unavailable: "refused while the store did not answer",
-  overload: "refused while the store was overloaded",
+  store_unavailable: "denied while the store did not answer",
+  overload: "denied while the store was overloaded",
 };
 
 /** The last answer of `/v1/status`. */
@@ -53,7 +53,7 @@ export function refreshCaller(newStatus) {
   status = newStatus;
   drawFields();
   draw();
-  // After a refusal, another request would be refused too.
+  // After a denial, another request would be denied too.
   if (current?.answer && !current.isReading && !(current.error?.status < 500)) read(current, request);
 }
 
@@ -102,7 +102,7 @@ byId("free").onclick = async () => {
   const caller = current;
   const policies = policiesOf(caller.answer);
   const own = await ownPolicies(caller);
-  const cut = status.cluster.regions.filter(isCut).map((region) => region.region);
+  const cut = status.cluster.regions.filter(isPartitioned).map((region) => region.region);
   show(byId("confirm-title"), `Free ${nameOf(policies)}?`);
   const choices = resetChoices(
     policies.filter((policy) => !policy.anonymous),
@@ -212,21 +212,21 @@ function judge({ use, capacity }, cost) {
     const why = use.remaining ? `has only ${number(use.remaining)} left` : "is used up";
     if (use.algorithm === "fixed-window") return { why, wait: use.reset_after_ms, when: "in" };
     if (!use.algorithm.endsWith("bucket")) return { why, wait: use.reset_after_ms, when: "within" };
-    return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quantity, when: "in about" };
+    return { why, wait: ((use.used + needed - capacity) * use.window_ms) / use.quota, when: "in about" };
   }
-  if (use.rights?.held === 0 && status.problems.some(({ kind }) => ["limits_closed", "recovering"].includes(kind)))
+  if (use.allocation?.held === 0 && status.problems.some(({ kind }) => ["limits_closed", "recovering"].includes(kind)))
     return { why: "refuses all requests in this region as a precaution (see the overview)" };
-  if (use.rights && needed > use.remaining - use.rights.stranded)
+  if (use.allocation && needed > use.remaining - use.allocation.stranded)
     return { why: `${left}, but in regions that cannot transfer them` };
   return { hasRoom: true, why: left };
 }
 
-/** Judges all limits. `refusal` is the one that refuses for longest. */
+/** Judges all limits. `denial` is the one that refuses for longest. */
 function judgeAll(policies, cost) {
   const all = policies.flatMap((policy) => policy.limits).map((limit) => ({ limit, ...judge(limit, cost) }));
   const wait = (verdict) => Math.min(verdict.wait ?? Infinity, Number.MAX_VALUE);
-  const refusals = all.filter(({ hasRoom, limit }) => !hasRoom && !limit.policy.shadow);
-  return { all, refusal: refusals.sort((a, b) => wait(b) - wait(a))[0] };
+  const denials = all.filter(({ hasRoom, limit }) => !hasRoom && !limit.policy.shadow);
+  return { all, denial: denials.sort((a, b) => wait(b) - wait(a))[0] };
 }
 
 const limitName = (limit) => [html("b", limit.name), ` of ${limit.policy.policy}`];
@@ -245,7 +245,7 @@ function draw() {
   const unmatched = unmatchedPolicies(answer.explanation);
   show(byId("limits"), policies.length ? policies.map(policySection) : html("section", unmatched));
   show(byId("unmatched"), policies.length > 0 && unmatched);
-  show(byId("refusals"), refusals(policies, answer.now_ms));
+  show(byId("denials"), denials(policies, answer.now_ms));
   drawTry(policies);
 }
 
@@ -264,9 +264,9 @@ function verdict(policies) {
     };
   }
   const name = nameOf(policies).replace(/^this caller$/, "This caller");
-  const { all, refusal } = judgeAll(policies, 1);
-  if (refusal) {
-    const { limit, why, wait, when } = refusal;
+  const { all, denial } = judgeAll(policies, 1);
+  if (denial) {
+    const { limit, why, wait, when } = denial;
     const isBlocked = limit.capacity === 0;
     const next = isBlocked
       ? ` To admit it, change ${sourceOf(limit)}.`
@@ -274,8 +274,8 @@ function verdict(policies) {
     return {
       state: "bad",
       isBlocked,
-      title: `${name} is ${isBlocked ? "blocked" : "refused"}`,
-      unsureTitle: !sourceOf(limit) && `${name} may be refused`,
+      title: `${name} is ${isBlocked ? "blocked" : "denied"}`,
+      unsureTitle: !sourceOf(limit) && `${name} may be denied`,
       text: ["Limit ", limitName(limit), ` ${why}.`, next],
     };
   }
@@ -284,10 +284,10 @@ function verdict(policies) {
   const text = fullest
     ? ["Its fullest limit, ", limitName(fullest.limit), `, ${fullest.why}.`]
     : "No limit can refuse it.";
-  // A larger cost, or a forecast, may be refused although a unit is left.
-  const refused = policies.flatMap((policy) => policy.recent).filter((check) => !check.allowed);
-  const age = current.answer.now_ms - Math.max(0, ...refused.map((check) => check.at_ms));
-  const lately = age < LATELY_MS && ` This node last refused it ${duration(age)} ago.`;
+  // A larger cost, or a forecast, may be denied although a unit is left.
+  const denied = policies.flatMap((policy) => policy.recent).filter((check) => !check.allowed);
+  const age = current.answer.now_ms - Math.max(0, ...denied.map((check) => check.at_ms));
+  const lately = age < LATELY_MS && ` This node last denied it ${duration(age)} ago.`;
   return { state: "ok", title: `${name} passes`, unsureTitle: `${name} may pass`, text: [text, lately] };
 }
 
@@ -314,13 +314,13 @@ function sourceOf({ tier, override, row }) {
 
 function policySection(policy) {
   const isDefault = status.attributes.includes("tier") && !policy.limits.some(sourceOf);
-  const note = html("span.small", policy.shadow && "shadow mode, ", isDefault && "default quantities, ", "counts ", whom(policy));
+  const note = html("span.small", policy.shadow && "shadow mode, ", isDefault && "default quotas, ", "counts ", whom(policy));
   return html("section", html("header", html("h2", policy.policy), note), policy.limits.map(limitRow));
 }
 
 function limitRow(limit) {
   const { use, name, capacity } = limit;
-  const source = sourceOf(limit) && `by ${sourceOf(limit)}, instead of ${number(limit.default_quantity)}`;
+  const source = sourceOf(limit) && `by ${sourceOf(limit)}, instead of ${number(limit.default_quota)}`;
   if (!use || capacity === 0) {
     return html(
       "div.limit",
@@ -362,7 +362,7 @@ function limitRow(limit) {
     "div.limit",
     html(
       "header",
-      html("h3", name, html("span", `${number(use.quantity)} ${periodOf(limit)} ${where}`, isBucket && `, burst ${number(capacity)}`)),
+      html("h3", name, html("span", `${number(use.quota)} ${periodOf(limit)} ${where}`, isBucket && `, burst ${number(capacity)}`)),
       html("span", amounts),
     ),
     bar(isDivided ? parts : [{ colour: "near", amount: use.used }], Math.max(capacity, use.used), 16),
@@ -372,7 +372,7 @@ function limitRow(limit) {
       isBucket && html("span", html("b", number(use.remaining)), " of the burst left"),
       resets && html("span.small", resets),
     ),
-    source && html("p.small.note", `The quantity is set ${source}.`),
+    source && html("p.small.note", `The quota is set ${source}.`),
     stale.length > 0 &&
       html(
         "p.small.note",
@@ -395,11 +395,11 @@ function drawTry(policies) {
     show(byId("try-limits"));
     return;
   }
-  const { all, refusal } = judgeAll(policies, Number(text));
-  const wait = refusal?.when
-    ? ` It passes ${refusal.when} ${duration(refusal.wait)}.`
-    : refusal?.wait === Infinity && " Waiting does not help.";
-  show(byId("try-verdict"), refusal ? [html("b.bad", "Would be refused."), wait] : html("b.ok", "Would pass."));
+  const { all, denial } = judgeAll(policies, Number(text));
+  const wait = denial?.when
+    ? ` It passes ${denial.when} ${duration(denial.wait)}.`
+    : denial?.wait === Infinity && " Waiting does not help.";
+  show(byId("try-verdict"), denial ? [html("b.bad", "Would be denied."), wait] : html("b.ok", "Would pass."));
   const row = ({ limit, hasRoom, why }) =>
     html(
       "li",
@@ -410,16 +410,16 @@ function drawTry(policies) {
   show(byId("try-assumes"), leftOut().length > 0 && `It assumes a request without ${list(leftOut())}.`);
 }
 
-function refusals(policies, now) {
-  const refused = policies.flatMap(({ policy, recent }) =>
+function denials(policies, now) {
+  const denied = policies.flatMap(({ policy, recent }) =>
     recent.filter((check) => !check.allowed || check.shadow).map((check) => ({ ...check, policy })),
   );
-  if (!refused.length) return html("p.empty", "This node remembers no refusal of this caller.");
+  if (!denied.length) return html("p.empty", "This node remembers no denial of this caller.");
   const row = ({ policy, limit, reason, shadow, at_ms, cost, times }) =>
     html(
       "li",
       html("b", limit),
-      ` of ${policy} ${shadow ? "would have refused, but is in shadow mode" : (REASONS[reason] ?? reason)}`,
+      ` of ${policy} ${shadow ? "would have denied, but is in shadow mode" : (REASONS[reason] ?? reason)}`,
       html(
         "span.small",
         `${duration(Math.max(0, now - at_ms))} ago · ${count(times, "request")} · last cost ${number(cost)}`,
@@ -427,9 +427,9 @@ function refusals(policies, now) {
     );
   return html(
     "ul.rows",
-    refused
+    denied
       .sort((a, b) => b.at_ms - a.at_ms)
-      .slice(0, REFUSAL_ROWS_MAX)
+      .slice(0, MAX_DENIAL_ROWS)
       .map(row),
   );
 }
@@ -446,8 +446,8 @@ function unmatchedPolicies(explanation) {
   const row = ({ policy, failed }) => html("li", html("b", policy), " needs ", failed.map(condition));
   return [
     html("header", html("h2", "Policies that do not apply")),
-    html("ul.rows", unmatched.slice(0, UNMATCHED_ROWS_MAX).map(row)),
-    unmatched.length > UNMATCHED_ROWS_MAX &&
+    html("ul.rows", unmatched.slice(0, MAX_UNMATCHED_ROWS).map(row)),
+    unmatched.length > MAX_UNMATCHED_ROWS &&
       html("p.small.note", html("code", "tidegate policy explain"), " lists the others."),
   ];
 }

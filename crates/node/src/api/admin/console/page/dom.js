@@ -114,7 +114,7 @@ const UNITS = [
 
 const PERIODS = { 1000: "a second", 60000: "a minute", 3600000: "an hour", 86400000: "a day" };
 
-/** A window after a quantity: "a minute", "per 15 min". */
+/** A window after a quota: "a minute", "per 15 min". */
 export const period = (millis) => PERIODS[millis] ?? `per ${duration(millis)}`;
 
 /** A time in its two largest units: "2 h 5 min", "12 s", "0.3 s". */

@@ -3,17 +3,17 @@
 
 import { count, duration, html, regionColour, sign, svg } from "./dom.js";
 
-const REGIONS_MAX = 16;
+const MAX_REGIONS = 16;
 const BOX_HEIGHT = 60;
 
-export const isCut = (region) => region.state !== "connected";
+export const isPartitioned = (region) => region.state !== "connected";
 /** Whether a node's counts arrive: from itself, or through another node of its region. */
 export const isReached = (node) => node.state === "connected" || node.state === "indirect";
 
 /** Draws `cluster`. With too many regions, those that are cut off come first. */
 export function regionMap(cluster, width) {
   const all = cluster.regions;
-  const regions = all.length > REGIONS_MAX ? all.toSorted((a, b) => isCut(b) - isCut(a)).slice(0, REGIONS_MAX) : all;
+  const regions = all.length > MAX_REGIONS ? all.toSorted((a, b) => isPartitioned(b) - isPartitioned(a)).slice(0, MAX_REGIONS) : all;
   const layout = (width < 520 ? tree : fan)(regions.length, width);
   const own = { region: cluster.region, nodes: [{ state: "connected" }, ...cluster.nodes] };
   const description = regions.map((region) => `${region.region}: ${linkText(region).join(", ")}.`).join(" ");
@@ -24,7 +24,7 @@ export function regionMap(cluster, width) {
     [true, false].map((cut) =>
       regions.map(
         (region, place) =>
-          isCut(region) === cut && svg("path", { class: cut ? "link cut" : "link", d: layout.other(place).path }),
+          isPartitioned(region) === cut && svg("path", { class: cut ? "link cut" : "link", d: layout.other(place).path }),
       ),
     ),
     regions.map((region, place) => [
@@ -35,7 +35,7 @@ export function regionMap(cluster, width) {
   );
   return [
     picture,
-    all.length > REGIONS_MAX && html("p.small.note", `And ${count(all.length - REGIONS_MAX, "more region")}.`),
+    all.length > MAX_REGIONS && html("p.small.note", `And ${count(all.length - MAX_REGIONS, "more region")}.`),
   ];
 }
 
@@ -72,14 +72,14 @@ function tree(others, width) {
 
 function linkText(region) {
   const age = region.staleness_ms === null ? null : duration(region.staleness_ms);
-  if (isCut(region)) return ["cut off", age ? `for ${age}` : "no counts yet"];
+  if (isPartitioned(region)) return ["cut off", age ? `for ${age}` : "no counts yet"];
   const trip = region.rtt_ms === null ? "connected" : `${region.rtt_ms || "< 1"} ms`;
   return [trip, age ? `counts ${age} old` : "no counts yet"];
 }
 
 function linkLabel(region, { label: x, y }) {
   const [above, below] = linkText(region);
-  const cut = isCut(region);
+  const cut = isPartitioned(region);
   return [
     cut && sign("bad", 14, { x: x - 33, y: y - 22 }),
     svg("text", { class: cut ? "name bad" : "name", x: cut ? x + 9 : x, y: y - 10, "text-anchor": "middle" }, above),
@@ -89,7 +89,7 @@ function linkLabel(region, { label: x, y }) {
 
 function box(cluster, region, { x, y }, width) {
   const isOwn = region.region === cluster.region;
-  const cut = !isOwn && isCut(region);
+  const cut = !isOwn && isPartitioned(region);
   const [all, up] = [region.nodes.length, region.nodes.filter(isReached).length];
   const nodes = up === all ? count(all, "node") : `${up} of ${count(all, "node")}`;
   const letters = Math.floor((width - 40) / 8);

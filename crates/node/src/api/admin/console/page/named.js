@@ -1,4 +1,4 @@
-// A caller from a list or a search: its use in all regions, under its own quantities.
+// A caller from a list or a search: its use in all regions, under its own quotas.
 
 import { operatorRequest, request } from "./api.js";
 import { offerCredit } from "./credit.js";
@@ -35,19 +35,19 @@ export const callerUrl = (policy, id) => `#caller/${encodeURIComponent(policy)}/
 /** The policy and the id in the page's URL, as a path. */
 export const callerInUrl = () => location.hash.match(/^#caller\/([^/?#\\]+\/[0-9a-f]+)$/)?.[1];
 
-export const tierOf = ({ show }) => show?.tier;
+export const tierOf = ({ labels }) => labels?.tier;
 
-/** The values of `show` without the tier, or the start of the id. */
-export function nameOf({ show, id }) {
-  const values = Object.entries(show ?? {}).filter(([name, value]) => name !== "tier" && value);
+/** The values of `labels` without the tier, or the start of the id. */
+export function nameOf({ labels, id }) {
+  const values = Object.entries(labels ?? {}).filter(([name, value]) => name !== "tier" && value);
   return values.map(([, value]) => value).join(", ") || `Unnamed ${id.slice(0, 8)}`;
 }
 
-/** The use that counts against the quantity. Under a regional limit, it is that of the fullest region. */
-export const fullest = ({ used, share, quantity }) => (share === null ? used : Math.min(used, Math.round(share * quantity)));
+/** The use that counts against the quota. Under a regional limit, it is that of the fullest region. */
+export const fullest = ({ used, share, quota }) => (share === null ? used : Math.min(used, Math.round(share * quota)));
 /** Rounded down, so that only a limit that is used up has 100 %. */
 export const shareText = ({ share }) => `${share < 0.01 ? "< 1" : number(Math.floor(100 * share + 1e-9))}\u00a0%`;
-export const colourOf = ({ share }) => (share >= NEAR ? "refused" : "near");
+export const colourOf = ({ share }) => (share >= NEAR ? "denied" : "near");
 
 /** Reads the caller in the URL if that is due. `main.js` calls it every second. */
 export async function refreshNamed(newStatus) {
@@ -67,7 +67,7 @@ export async function refreshNamed(newStatus) {
   }
   caller.dueAt = performance.now() + PAUSE_MS;
   draw();
-  if (!caller.error && caller.answer.show && performance.now() >= caller.relatedDueAt) readRelated(caller);
+  if (!caller.error && caller.answer.labels && performance.now() >= caller.relatedDueAt) readRelated(caller);
 }
 
 async function readRelated(caller) {
@@ -89,11 +89,11 @@ const limitsOf = ({ limits, shadow }) => limits.map((limit) => ({ ...limit, shad
 
 function creditTargets() {
   return usages().flatMap(({ policy, id, limits }, _, all) => {
-    // A policy without `show` stores no profile that an id could refer to.
-    const selector = status.listed.some((listed) => listed.policy === policy) ? { id } : { attributes: current.answer.show };
+    // A policy without `labels` stores no profile that an id could refer to.
+    const selector = status.listed.some((listed) => listed.policy === policy) ? { id } : { attributes: current.answer.labels };
     const suffix = all.some((other) => other.policy === policy && other.id !== id) ? ` (${id.slice(0, 8)})` : "";
     return limits
-      .filter(({ algorithm, quantity }) => algorithm === "fixed-window" && quantity > 0)
+      .filter(({ algorithm, quota }) => algorithm === "fixed-window" && quota > 0)
       .map(({ limit }) => ({ ...selector, policy, limit, label: `${limit} of ${policy}${suffix}` }));
   });
 }
@@ -111,7 +111,7 @@ byId("grant").onclick = async () => {
 function draw() {
   const { answer, error } = current;
   showLead(byId("named-verdict"), verdict(usages().flatMap(limitsOf)));
-  byId("grant").hidden = Boolean(error) || !answer?.show || !creditTargets().length;
+  byId("grant").hidden = Boolean(error) || !answer?.labels || !creditTargets().length;
   byId("named-data").classList.toggle("outdated", Boolean(error));
   show(byId("named-data"), answer && [html("div.stack", usages().map(limitsSection)), identitySection(answer)]);
 }
@@ -122,7 +122,7 @@ function verdict(limits) {
   if (!answer) return { state: "wait", title: "Reading the caller…", text: "" };
   const { state, title, text } = judge(limits);
   const missing = answer.missing_regions;
-  const lacks = missing.length > 0 && [" ", html("b.warn", `No answer from ${list(missing)}.`), " Its use and refusals may be higher."];
+  const lacks = missing.length > 0 && [" ", html("b.warn", `No answer from ${list(missing)}.`), " Its use and denials may be higher."];
   const name = shorten(nameOf(answer));
   return { state: lacks && state === "ok" ? "warn" : state, title: `${name} ${title}`, text: [text, lacks, current.warnings?.map((warning) => [" ", html("b.warn", sentence(warning))])] };
 }
@@ -131,26 +131,26 @@ function verdict(limits) {
 function judge(limits) {
   const enforced = limits.filter((limit) => !limit.shadow);
   const [full] = enforced.filter(({ share }) => share !== null).sort((a, b) => b.share - a.share);
-  const [refusing] = enforced.filter(({ refused }) => refused > 0).sort((a, b) => b.refused - a.refused);
-  const blocking = enforced.find(({ quantity }) => quantity === 0);
+  const [denying] = enforced.filter(({ denied }) => denied > 0).sort((a, b) => b.denied - a.denied);
+  const blocking = enforced.find(({ quota }) => quota === 0);
   const about = ({ limit }, text) => ["Limit ", html("b", limit), text];
-  if (blocking) return { state: "bad", title: "is blocked", text: about(blocking, " has a quantity of 0 for it.") };
+  if (blocking) return { state: "bad", title: "is blocked", text: about(blocking, " has a quota of 0 for it.") };
   if (full?.share >= 1) {
-    return { state: "bad", title: "is refused", text: about(full, [" is used up.", full.refused > 0 && [" It has", refusalsText(full)]]) };
+    return { state: "bad", title: "is denied", text: about(full, [" is used up.", full.denied > 0 && [" It has", denialsText(full)]]) };
   }
-  if (refusing) return { state: "warn", title: "was refused recently", text: about(refusing, [" has", refusalsText(refusing)]) };
-  if (!current.answer.show && limits.every(({ used }) => used === 0)) {
-    return { state: "warn", title: "has no counts", text: "Its name has expired with them, so its own quantities are unknown." };
+  if (denying) return { state: "warn", title: "was denied recently", text: about(denying, [" has", denialsText(denying)]) };
+  if (!current.answer.labels && limits.every(({ used }) => used === 0)) {
+    return { state: "warn", title: "has no counts", text: "Its name has expired with them, so its own quotas are unknown." };
   }
   if (!full) return { state: "ok", title: "passes", text: "None of these limits can deny it." };
-  const text = about(full, ` is its fullest, with ${number(full.quantity - fullest(full))} of ${number(full.quantity)} left.`);
+  const text = about(full, ` is its fullest, with ${number(full.quota - fullest(full))} of ${number(full.quota)} left.`);
   return full.share >= NEAR ? { state: "warn", title: "is near its quota", text } : { state: "ok", title: "passes", text };
 }
 
-function refusalsText({ refused, regions }) {
-  const refusing = Object.entries(regions).filter(([, part]) => part.refused > 0);
-  const where = refusing.map(([region, part]) => `${refusing.length > 1 ? `${number(part.refused)} ` : "all "}in ${region}`);
-  return ` refused ${count(refused, "request")} in the last 10 to 15 min, ${list(where)}.`;
+function denialsText({ denied, regions }) {
+  const denying = Object.entries(regions).filter(([, part]) => part.denied > 0);
+  const where = denying.map(([region, part]) => `${denying.length > 1 ? `${number(part.denied)} ` : "all "}in ${region}`);
+  return ` denied ${count(denied, "request")} in the last 10 to 15 min, ${list(where)}.`;
 }
 
 function limitsSection(usage) {
@@ -159,17 +159,17 @@ function limitsSection(usage) {
 }
 
 function limitRow(limit) {
-  const { used, quantity, share, algorithm } = limit;
+  const { used, quota, share, algorithm } = limit;
   const parts = Object.entries(limit.regions)
     .filter(([, part]) => part.used > 0)
     .map(([region, part]) => ({ region, colour: regionColour(status.cluster, region), amount: part.used }));
-  const isBucket = algorithm?.endsWith("bucket") && quantity !== null;
-  // Under a regional limit, each region has the whole quantity, and so its own bar.
+  const isBucket = algorithm?.endsWith("bucket") && quota !== null;
+  // Under a regional limit, each region has the whole quota, and so its own bar.
   const isRegional = fullest(limit) < used;
   const bars = isRegional ? parts.map((part) => [part]) : [parts.length ? parts : [{ colour: "near", amount: used }]];
   const amounts = [
     html("b", number(fullest(limit))),
-    quantity === null ? ", unlimited" : ` of ${isBucket ? "a burst of " : ""}${number(quantity)}`,
+    quota === null ? ", unlimited" : ` of ${isBucket ? "a burst of " : ""}${number(quota)}`,
     isRegional && " in the fullest region",
     share >= 1 && [", ", html("b.bad", "used up")],
   ];
@@ -177,18 +177,18 @@ function limitRow(limit) {
   return html(
     "div.limit",
     html("header", html("h3", limit.limit, html("span", algorithm?.replace("-", " "))), html("span", amounts)),
-    quantity > 0 && bars.map((pieces) => bar(pieces, Math.max(quantity, fullest(limit)), isRegional ? 8 : 16)),
+    quota > 0 && bars.map((pieces) => bar(pieces, Math.max(quota, fullest(limit)), isRegional ? 8 : 16)),
     html(
       "div.legend",
       parts.map(({ region, colour, amount }) => html("span", key(colour), `${region} `, html("b", number(amount)))),
       used > 0 && !parts.length && html("span", key("near"), "one level for all regions"),
       used > 0 && html("span.small", resets),
     ),
-    limit.refused > 0 && html("p.small.note", html("b.warn", limit.shadow ? "It would have" : "It has", refusalsText(limit))),
+    limit.denied > 0 && html("p.small.note", html("b.warn", limit.shadow ? "It would have" : "It has", denialsText(limit))),
   );
 }
 
-function identitySection({ show: attributes, id }) {
+function identitySection({ labels: attributes, id }) {
   const pair = ([name, value]) => html("div", html("dt", name), html("dd", html("bdi", value)));
   return html(
     "section",

@@ -7,7 +7,7 @@ import { drawTop } from "./top.js";
 import { drawTraffic, trafficFacts } from "./traffic.js";
 import { webhooksSection } from "./webhooks.js";
 
-const PROBLEM_ROWS_MAX = 8;
+const MAX_PROBLEM_ROWS = 8;
 
 // How each `kind` is presented. The order, the details and the action come from the node.
 const PROBLEMS = {
@@ -179,13 +179,13 @@ function health({ regions, warnings }, problems) {
       html(`h3.${state}`, title),
       html("p", html("b", sentence(action)), " ", sentence(text), nodes.length > 0 && ` Affects ${list(nodes)}.`),
     );
-  const more = problems.length - PROBLEM_ROWS_MAX;
+  const more = problems.length - MAX_PROBLEM_ROWS;
   return [
     html("header", html("h2", problems.length ? "Needs attention" : "Nothing needs attention")),
     problems.length > 0 &&
       html(
         "ul.signs.problems",
-        problems.slice(0, PROBLEM_ROWS_MAX).map(row),
+        problems.slice(0, MAX_PROBLEM_ROWS).map(row),
         more > 0 && html("li", html("p", `And ${more} more.`)),
       ),
     html(

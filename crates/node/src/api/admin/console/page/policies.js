@@ -28,8 +28,8 @@ function policySection({ name, in_canary, settings, overrides_left_out }, place,
   const hasOther = (step) => all[place + step]?.name === name;
   const version = hasOther(1) ? "old version, " : hasOther(-1) && "new version, ";
   // Limits, tiers and overrides have a name in quotes or a condition. The other settings are one word.
-  const isQuantity = ([setting]) => setting.includes(" ");
-  const isMain = (pair) => isQuantity(pair) || ["match", "key", "show"].includes(pair[0]);
+  const isQuota = ([setting]) => setting.includes(" ");
+  const isMain = (pair) => isQuota(pair) || ["match", "key", "labels"].includes(pair[0]);
   const row = ([setting, text]) => html("div", html("dt", setting), html("dd", text));
   const isShadow = settings.some(([setting, text]) => setting === "shadow" && text === "true");
   const others = settings.filter((pair) => !isMain(pair)).map((pair) => pair.join(": "));

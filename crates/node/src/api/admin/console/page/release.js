@@ -28,14 +28,14 @@ function version({ hash, policies, clients, loaded_at_ms }) {
 }
 
 function comparison({ counts, new: tried }, current) {
-  const row = (name, { hash }, verb, refused) =>
+  const row = (name, { hash }, verb, denied) =>
     html(
       "tr",
       html("td", html("b", name), html("div.small", `hash ${hash}`)),
       html(
         "td",
-        bar([{ colour: "refused", amount: refused }], counts.requests, 8),
-        html("div.legend", html("span", `${verb} `, html("b", percent(refused, counts.requests)))),
+        bar([{ colour: "denied", amount: denied }], counts.requests, 8),
+        html("div.legend", html("span", `${verb} `, html("b", percent(denied, counts.requests)))),
       ),
     );
   return html(
@@ -43,8 +43,8 @@ function comparison({ counts, new: tried }, current) {
     html("thead", html("tr", html("th", "Policies"), html("th", `Of the same ${count(counts.requests, "request")}, on all nodes`))),
     html(
       "tbody",
-      row("Old", current, "would have refused", counts.refused_old),
-      row("New", tried, "refused", counts.refused_new),
+      row("Old", current, "would have denied", counts.denied_old),
+      row("New", tried, "denied", counts.denied_new),
     ),
   );
 }

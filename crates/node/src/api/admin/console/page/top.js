@@ -1,15 +1,15 @@
-// The top callers of all regions, by refusals, by share and by use, their bans, and the search by name.
+// The top callers of all regions, by denials, by share and by use, their bans, and the search by name.
 
 import { getToken, request, takeToken } from "./api.js";
 import { bar, byId, count, duration, html, link, list, number, sentence, show } from "./dom.js";
 import { callerUrl, colourOf, fullest, nameOf, shareText, tierOf } from "./named.js";
-import { refusalsOf } from "./traffic.js";
+import { denialsOf } from "./traffic.js";
 
 /** The pause between two refreshes. Each query costs every region's store some 100 reads. */
 const PAUSE_MS = 5_000;
-/** The most limits whose refusals one refresh reads. */
-const REFUSAL_QUERIES_MAX = 4;
-const ROWS_MAX = 7;
+/** The most limits whose denials one refresh reads. */
+const MAX_DENIAL_QUERIES = 4;
+const MAX_ROWS = 7;
 /** The node searches twice, for up to 15 s each. */
 const SEARCH_TIMEOUT_MS = 32_000;
 
@@ -24,7 +24,7 @@ let [isReading, dueAt] = [false, 0];
 let choice;
 
 const limitName = ({ policy, limit }) => `${limit} of ${policy}`;
-const pathOf = ({ policy, limit }, by) => `v1/top?${new URLSearchParams({ policy, limit, by, count: ROWS_MAX })}`;
+const pathOf = ({ policy, limit }, by) => `v1/top?${new URLSearchParams({ policy, limit, by, count: MAX_ROWS })}`;
 const resultOf = (limit, by) => results.get(pathOf(limit, by));
 
 /** The limit of the lists by share and by use. By default, it is the enforced one with the longest window. */
@@ -33,18 +33,18 @@ function chosenLimit() {
   return status.listed.find((limit) => limitName(limit) === choice) ?? longest;
 }
 
-/** The limits whose refusals are read next. Half are those that refuse most now, and the others take turns. */
-function refusingLimits() {
-  const all = status.listed.map((limit) => ({ ...limit, ...refusalsOf(limit), at: resultOf(limit, "refused")?.at ?? 0 }));
+/** The limits whose denials are read next. Half are those that refuse most now, and the others take turns. */
+function denyingLimits() {
+  const all = status.listed.map((limit) => ({ ...limit, ...denialsOf(limit), at: resultOf(limit, "denied")?.at ?? 0 }));
   all.sort((a, b) => b.recent - a.recent || b.total - a.total);
-  const first = all.slice(0, REFUSAL_QUERIES_MAX / 2).filter((limit) => limit.recent > 0);
-  return [...first, ...all.slice(first.length).sort((a, b) => a.at - b.at)].slice(0, REFUSAL_QUERIES_MAX);
+  const first = all.slice(0, MAX_DENIAL_QUERIES / 2).filter((limit) => limit.recent > 0);
+  return [...first, ...all.slice(first.length).sort((a, b) => a.at - b.at)].slice(0, MAX_DENIAL_QUERIES);
 }
 
 /** The limits with `ban` that are read next. They take turns. */
 function banningLimits() {
   const readAt = (limit) => resultOf(limit, "banned")?.at ?? 0;
-  return status.listed.filter((limit) => limit.has_ban).sort((a, b) => readAt(a) - readAt(b)).slice(0, REFUSAL_QUERIES_MAX);
+  return status.listed.filter((limit) => limit.has_ban).sort((a, b) => readAt(a) - readAt(b)).slice(0, MAX_DENIAL_QUERIES);
 }
 
 /** Reads the lists if they are due, one after the other. `main.js` calls it every second. */
@@ -54,7 +54,7 @@ export async function refreshTop(newStatus) {
   if (isReading || performance.now() < dueAt || !status.listed.length || denial?.token === getToken()) return;
   [isReading, dueAt] = [true, Infinity];
   const paths = ["share", "used"].map((by) => pathOf(chosenLimit(), by));
-  const [first, ...others] = refusingLimits().map((limit) => pathOf(limit, "refused"));
+  const [first, ...others] = denyingLimits().map((limit) => pathOf(limit, "denied"));
   const bans = banningLimits().map((limit) => pathOf(limit, "banned"));
   for (const path of [first, ...paths, ...bans, ...others]) {
     await read(path);
@@ -100,7 +100,7 @@ export function drawTop(newStatus) {
   const limit = chosenLimit();
   show(byId("top-limit"), status.listed.map((one) => html("option", limitName(one))));
   if (byId("top-limit").value !== limitName(limit)) byId("top-limit").value = limitName(limit);
-  show(byId("top-refused"), byRefusals());
+  show(byId("top-denied"), byDenials());
   show(byId("top-share"), byShare(limit));
   show(byId("top-used"), byUse(limit));
   byId("top-banned").hidden = !status.listed.some((one) => one.has_ban);
@@ -110,35 +110,35 @@ export function drawTop(newStatus) {
 function notice() {
   if (!status.listed.length) {
     return [
-      html("b", "To list who is refused, who is near the quota and who uses most,"),
-      sentence(' add `show` to a policy. It has the attributes that name a caller, such as `show = ["customer", "tier"]`'),
+      html("b", "To list who is denied, who is near the quota and who uses most,"),
+      sentence(' add `labels` to a policy. It has the attributes that name a caller, such as `labels = ["customer", "tier"]`'),
     ];
   }
   if (!denial) return !results.size && "Reading the callers…";
   if (denial.error.status === 403) return [html("b", "Only operators can list callers. "), sentence(denial.error.message)];
   return [
-    denial.token ? html("b.bad", "The node has refused this token.") : html("b", "Enter the admin token to list and find callers."),
+    denial.token ? html("b.bad", "The node has rejected this token.") : html("b", "Enter the admin token to list and find callers."),
     sentence(" It is in the file of `listen.admin_token_file`. This page keeps it until you reload"),
   ];
 }
 
-function byRefusals() {
-  const all = status.listed.map((limit) => ({ limit, ...resultOf(limit, "refused") }));
+function byDenials() {
+  const all = status.listed.map((limit) => ({ limit, ...resultOf(limit, "denied") }));
   const read = all.filter(({ at }) => at);
   const callers = read.flatMap(({ limit, answer }) => answer?.callers.map((caller, place) => ({ caller, limit, place })) ?? []);
-  const byCount = (a, b) => b.caller.refused - a.caller.refused;
+  const byCount = (a, b) => b.caller.denied - a.caller.denied;
   // The first caller of each limit comes before any second one. So a flood under one limit hides no other limit.
-  const shown = callers.sort((a, b) => a.place - b.place || byCount(a, b)).slice(0, ROWS_MAX);
+  const shown = callers.sort((a, b) => a.place - b.place || byCount(a, b)).slice(0, MAX_ROWS);
   const row = ({ caller, limit }) => {
-    const regions = Object.keys(caller.regions).filter((region) => caller.regions[region].refused > 0);
+    const regions = Object.keys(caller.regions).filter((region) => caller.regions[region].denied > 0);
     const where = regions.length > 3 ? `in ${regions.length} regions` : `in ${regions.join(", ")}`;
     const note = html("span.small", limitName(limit), limit.shadow && ", shadow mode");
-    return callerRow(limit.policy, caller, html("b", number(caller.refused)), note, html("span.small", where));
+    return callerRow(limit.policy, caller, html("b", number(caller.denied)), note, html("span.small", where));
   };
   const unread = all.length - read.length;
   return [
-    html("header", html("h2", "Refused"), html("span.small", "requests, last 10 to 15 min")),
-    callerList(read, shown.sort(byCount).map(row), "No caller with a name was refused."),
+    html("header", html("h2", "Denied"), html("span.small", "requests, last 10 to 15 min")),
+    callerList(read, shown.sort(byCount).map(row), "No caller with a name was denied."),
     unread > 0 && read.length > 0 && html("p.small.note", `Reading ${count(unread, "more limit")}…`),
   ];
 }
@@ -153,7 +153,7 @@ function byBans() {
   return [
     html("header", html("h2", "Banned"), html("span.small", "time left")),
     callerList(read, rows, "No caller with a name is banned."),
-    read.some(({ answer }) => answer?.callers.length === ROWS_MAX) && html("p.small.note", "List more:", html("code.command", "tidegate top --by banned --count 100")),
+    read.some(({ answer }) => answer?.callers.length === MAX_ROWS) && html("p.small.note", "List more:", html("code.command", "tidegate top --by banned --count 100")),
   ];
 }
 
@@ -161,7 +161,7 @@ function byShare(limit) {
   const result = resultOf(limit, "share");
   const row = (caller) => {
     const meter = html("span.meter", bar([{ colour: colourOf(caller), amount: Math.min(1, caller.share) }], 1, 4));
-    const amounts = html("span.small", `${number(fullest(caller))} of ${number(caller.quantity)}`);
+    const amounts = html("span.small", `${number(fullest(caller))} of ${number(caller.quota)}`);
     return callerRow(limit.policy, caller, html("b", shareText(caller)), meter, amounts);
   };
   return [
@@ -174,10 +174,10 @@ function byUse(limit) {
   const result = resultOf(limit, "used");
   const row = (caller) => {
     const regions = Object.keys(caller.regions).filter((region) => caller.regions[region].used > 0);
-    const each = caller.quantity && fullest(caller) < caller.used ? " in each region" : "";
-    const quantity = caller.quantity === null ? "unlimited" : `of ${number(caller.quantity)}${each}`;
+    const each = caller.quota && fullest(caller) < caller.used ? " in each region" : "";
+    const quota = caller.quota === null ? "unlimited" : `of ${number(caller.quota)}${each}`;
     const where = html("span.small", regions.length > 0 && `in ${regions.join(", ")}`);
-    return callerRow(limit.policy, caller, html("b", number(caller.used)), where, html("span.small", quantity));
+    return callerRow(limit.policy, caller, html("b", number(caller.used)), where, html("span.small", quota));
   };
   const command = ["tidegate export", `--policy ${limit.policy}`, `--limit ${limit.limit}`, "--out use.csv"];
   const hint = html("code.command", command.map((part, place) => [place > 0 && " ", html("span", part)]));
@@ -234,7 +234,7 @@ byId("search").onsubmit = async (event) => {
 function foundCallers({ callers, more, missing_regions }) {
   const text = callers.length
     ? `Found ${count(callers.length, "caller")}.`
-    : sentence("found no caller with this name. Only callers with counts under a policy with `show` have names");
+    : sentence("found no caller with this name. Only callers with counts under a policy with `labels` have names");
   return [
     html("p", text, more && " There may be more: enter more of the name."),
     html("ul.callers", callers.map((caller) => callerRow(caller.policy, caller, html("span.small", caller.policy)))),

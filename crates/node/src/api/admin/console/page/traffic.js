@@ -6,13 +6,13 @@ import { bar, byId, html, key, list, number, percent, regionColour, sentence, sh
 /** How far back the charts go. */
 const HISTORY_MS = 120_000;
 /** The shortest time that the charts span, while the page is new. */
-const CHART_MIN_MS = 15_000;
+const MIN_CHART_MS = 15_000;
 /** Rates are means over this time. */
 const RATE_MS = 5_000;
 /** The time that "nearly used up" describes. */
 const NEAR_MS = 60_000;
-const POLICY_ROWS_MAX = 12;
-const LIMIT_ROWS_MAX = 6;
+const MAX_POLICY_ROWS = 12;
+const MAX_LIMIT_ROWS = 6;
 
 /** The answers of the last `HISTORY_MS`, the oldest first. Each has its `nodes` by region, name and boot. */
 let history = [];
@@ -72,28 +72,28 @@ function rate(pick, span = RATE_MS, end = history.at(-1)) {
 }
 
 /** What a limit refuses: `recent` a second in the last minute, and `total` since the nodes have started. */
-export function refusalsOf({ policy, limit }) {
+export function denialsOf({ policy, limit }) {
   const pick = ofLimit(policy, limit);
   const total = newestNodes().reduce((sum, node) => sum + (pick(node)?.exceeded ?? 0), 0);
   return { recent: rate(pick, NEAR_MS)?.exceeded ?? 0, total };
 }
 
 const regions = () => [...new Set(newestNodes().map((node) => node.region))];
-const refusedText = ({ allowed, refused }) => percent(refused, allowed + refused);
+const deniedText = ({ allowed, denied }) => percent(denied, allowed + denied);
 
 /** The traffic in three figures, each as name, value and unit. */
 export function trafficFacts() {
   const [now, missing] = [rate(ofCluster), history.at(-1)?.missing ?? []];
   const where = missing.length ? `without ${list(missing)}` : "in all regions";
-  const share = ({ allowed, refused }) => refused / (allowed + refused);
+  const share = ({ allowed, denied }) => denied / (allowed + denied);
   const [worst] = regions()
     .map((region) => ({ region, ...rate(ofRegion(region)) }))
-    .filter(({ refused }) => refused > 0)
+    .filter(({ denied }) => denied > 0)
     .sort((a, b) => share(b) - share(a));
   return [
     [`Allowed ${where}`, now ? number(now.allowed) : "–", "a second"],
-    [`Refused ${where}`, now ? number(now.refused) : "–", now?.refused ? `a second, ${refusedText(now)}` : "a second"],
-    ["Region that refuses most", worst?.region ?? (now ? "none" : "–"), worst ? `refuses ${refusedText(worst)}` : ""],
+    [`Denied ${where}`, now ? number(now.denied) : "–", now?.denied ? `a second, ${deniedText(now)}` : "a second"],
+    ["Region that refuses most", worst?.region ?? (now ? "none" : "–"), worst ? `refuses ${deniedText(worst)}` : ""],
   ];
 }
 
@@ -119,7 +119,7 @@ function regionTraffic(cluster) {
 function policies() {
   const all = new Map();
   for (const policy of newestNodes().flatMap((node) => [...node.policies.values()])) {
-    const total = (all.get(policy.name)?.total ?? 0) + policy.requests.allowed + policy.requests.refused;
+    const total = (all.get(policy.name)?.total ?? 0) + policy.requests.allowed + policy.requests.denied;
     all.set(policy.name, { ...policy, total });
   }
   return [...all.values()].sort((a, b) => b.total - a.total);
@@ -129,14 +129,14 @@ function policyTraffic() {
   const all = policies();
   if (!all.length) return html("p.empty", "No policy is in force, so the nodes admit every request.");
   // Rows by name do not jump.
-  const shown = all.slice(0, POLICY_ROWS_MAX).sort((a, b) => a.name.localeCompare(b.name));
+  const shown = all.slice(0, MAX_POLICY_ROWS).sort((a, b) => a.name.localeCompare(b.name));
   const row = ({ name, shadow }) => ({ label: html("b", name), note: shadow && "shadow mode", pick: ofPolicy(name) });
   const more = all.length - shown.length;
   return [
     trafficTable("policy-traffic", "Policy", shown.map(row)),
     html(
       "p.small.note",
-      `Means over ${RATE_MS / 1000} s. Refused counts all limits of the policy. Each chart has its own scale.`,
+      `Means over ${RATE_MS / 1000} s. Denied counts all limits of the policy. Each chart has its own scale.`,
       more > 0 && ` ${number(more)} more with fewer requests are not shown.`,
     ),
   ];
@@ -147,7 +147,7 @@ function trafficTable(id, title, rows, { sharesScale } = {}) {
   // The first drawing has no table to measure, and no rates to draw.
   const width = Math.max(40, byId(id).querySelector("th:nth-child(2)")?.clientWidth ?? 0);
   const series = rows.map(({ pick }) => pointsOf(pick));
-  const highest = (points) => Math.max(1, ...points.map((point) => point.allowed + point.refused));
+  const highest = (points) => Math.max(1, ...points.map((point) => point.allowed + point.denied));
   const row = ({ label, note, pick }, place) => {
     const now = rate(pick);
     return html(
@@ -155,7 +155,7 @@ function trafficTable(id, title, rows, { sharesScale } = {}) {
       html("td", label, note && html("div.small", note)),
       html("td", chart(series[place], highest(sharesScale ? series.flat() : series[place]), width)),
       html("td.number", now ? number(now.allowed) : "–"),
-      html("td.number", now ? number(now.refused) : "–", now?.refused > 0 && html("div.small", refusedText(now))),
+      html("td.number", now ? number(now.denied) : "–", now?.denied > 0 && html("div.small", deniedText(now))),
     );
   };
   const head = html(
@@ -163,18 +163,18 @@ function trafficTable(id, title, rows, { sharesScale } = {}) {
     html("th", title),
     html("th", `Last ${number(Math.round(chartSpan() / 1000))} s`),
     html("th.number", key("allowed"), "Allowed"),
-    html("th.number", key("refused"), "Refused"),
+    html("th.number", key("denied"), "Denied"),
   );
   return html("table.traffic", html("thead", head), html("tbody", rows.map(row)));
 }
 
 /** The time that the charts span. The first sample has no rate. */
-const chartSpan = () => Math.max(CHART_MIN_MS, history.at(-1).at - (history[1] ?? history[0]).at);
+const chartSpan = () => Math.max(MIN_CHART_MS, history.at(-1).at - (history[1] ?? history[0]).at);
 
 const pointsOf = (pick) =>
   history.map((sample) => ({ at: sample.at, ...rate(pick, RATE_MS, sample) })).filter((point) => "allowed" in point);
 
-/** Refused requests on top of allowed ones, from 0 to `top`. */
+/** Denied requests on top of allowed ones, from 0 to `top`. */
 function chart(points, top, width) {
   const [height, now] = [36, history.at(-1).at];
   const line = (value) =>
@@ -185,7 +185,7 @@ function chart(points, top, width) {
   const [ground, allowed, all] = [
     line(() => 0),
     line((point) => point.allowed),
-    line((point) => point.allowed + point.refused),
+    line((point) => point.allowed + point.denied),
   ];
   const area = (colour, upper, lower) =>
     svg("path", { class: colour, d: `M${[...upper, ...lower.toReversed()].join("L")}z` });
@@ -195,7 +195,7 @@ function chart(points, top, width) {
     svg("line", { class: "axis", x2: width, y1: height + 0.5, y2: height + 0.5 }),
     points.length > 1 && [
       area("allowed", allowed, ground),
-      area("refused", all, allowed),
+      area("denied", all, allowed),
       svg("path", { class: "curve", d: `M${allowed.join("L")}` }),
     ],
   );
@@ -217,7 +217,7 @@ function nearlyUsedUp() {
         "td",
         bar(
           [
-            { colour: "refused", amount: exceeded },
+            { colour: "denied", amount: exceeded },
             { colour: "near", amount: near },
           ],
           checks,
@@ -225,17 +225,17 @@ function nearlyUsedUp() {
         ),
         html(
           "div.legend",
-          exceeded > 0 && html("span", key("refused"), html("b", percent(exceeded, checks)), policy.shadow ? " would be refused" : " refused by this limit"),
+          exceeded > 0 && html("span", key("denied"), html("b", percent(exceeded, checks)), policy.shadow ? " would be denied" : " denied by this limit"),
           near > 0 && html("span", key("near"), html("b", percent(near, checks)), " allowed, but near it"),
         ),
       ),
     );
-  const more = full.length - LIMIT_ROWS_MAX;
+  const more = full.length - MAX_LIMIT_ROWS;
   return [
     html(
       "table.fullness",
       html("thead", html("tr", html("th", "Limit"), html("th", "Share of its requests"))),
-      html("tbody", full.slice(0, LIMIT_ROWS_MAX).map(row)),
+      html("tbody", full.slice(0, MAX_LIMIT_ROWS).map(row)),
     ),
     html("p.small.note", "Near: the caller had used 80 % or more.", more > 0 && ` ${number(more)} more are not shown.`),
   ];

@@ -2,7 +2,7 @@
 
 import { duration, html, number, percent, sentence, sign } from "./dom.js";
 
-const FAILURES_MAX = 5;
+const MAX_FAILURES = 5;
 
 /** The section for `webhooks` of `/v1/status`. */
 export function webhooksSection(senders) {
@@ -21,7 +21,7 @@ export function webhooksSection(senders) {
       html("p", html("code", id), ` of ${sender} failed ${duration(Math.max(0, Date.now() - at_ms))} ago. `, sentence(reason)),
     );
   const failures = senders.flatMap(({ sender, queue }) => (queue?.failures ?? []).map((one) => ({ ...one, sender })));
-  const newest = failures.sort((a, b) => b.at_ms - a.at_ms).slice(0, FAILURES_MAX);
+  const newest = failures.sort((a, b) => b.at_ms - a.at_ms).slice(0, MAX_FAILURES);
   const head = ["Waiting", "Oldest", "Failed"].map((name) => html("th.number", name));
   return [
     html("header", html("h2", "Webhooks"), html("span.small", "in this region")),

@@ -29,7 +29,7 @@ fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     out.raw(r#"{"allowed":"#).flag(decision.allowed);
     out.raw(r#","policy":"#).text(binding.map(|verdict| &*verdict.policy.name));
     out.raw(r#","limit":"#).text(binding.map(|verdict| &*verdict.limit().name));
-    out.raw(r#","quantity":"#).number(binding.map(|verdict| verdict.limit().quantity));
+    out.raw(r#","quota":"#).number(binding.map(|verdict| verdict.limit().quota));
     out.raw(r#","cost":"#).number(Some(cost));
     out.raw(r#","remaining":"#).number(binding.map(|verdict| verdict.remaining));
     let reset_after = binding.map(|verdict| verdict.reset_after.as_millis_ceil());
@@ -38,8 +38,8 @@ fn write(buffer: &mut Vec<u8>, decision: &Decision, cost: u64) {
     out.raw(r#","retry_after_ms":"#).number(retry_after);
     out.raw(r#","reason":"#).word(decision.reason.map(Reason::as_str));
     out.raw(r#","shadow":"#).flag(decision.shadow);
-    if let Some(verdict) = decision.shadow_refusal() {
-        out.raw(r#","would_refuse":{"policy":"#).text(Some(&verdict.policy.name));
+    if let Some(verdict) = decision.shadow_denial() {
+        out.raw(r#","would_deny":{"policy":"#).text(Some(&verdict.policy.name));
         out.raw(r#","limit":"#).text(Some(&verdict.limit().name));
         out.raw("}");
     }
@@ -68,9 +68,9 @@ fn write_verdict(out: &mut JsonWriter<'_>, verdict: &LimitVerdict, allowed: bool
     let limit = verdict.limit();
     out.raw(r#"{"policy":"#).text(Some(&verdict.policy.name));
     out.raw(r#","name":"#).text(Some(&limit.name));
-    out.raw(r#","quantity":"#).number(Some(limit.quantity));
+    out.raw(r#","quota":"#).number(Some(limit.quota));
     out.raw(r#","window_ms":"#).number(Some(verdict.window_length().as_millis()));
-    out.raw(r#","label":"#).number(Some(verdict.window_id.0));
+    out.raw(r#","window_id":"#).number(Some(verdict.window_id.0));
     out.raw(r#","algorithm":"#).word(Some(limit.algorithm.as_str()));
     out.raw(r#","scope":"#).word(Some(limit.scope.as_str()));
     out.raw(r#","consistency":"#).word(consistency(limit));
@@ -142,13 +142,13 @@ impl JsonWriter<'_> {
 }
 
 /// About how many bytes an answer has: a buffer of this size seldom has to grow.
-pub(crate) fn usual_bytes(decision: &Decision) -> usize {
+pub(crate) fn estimated_bytes(decision: &Decision) -> usize {
     TOP_BYTES + LIMIT_BYTES * decision.limits.len()
 }
 
 /// The JSON of an answer.
 pub(crate) fn body(decision: &Decision, cost: u64) -> Vec<u8> {
-    let mut buffer = Vec::with_capacity(usual_bytes(decision));
+    let mut buffer = Vec::with_capacity(estimated_bytes(decision));
     write(&mut buffer, decision, cost);
     buffer
 }
@@ -170,8 +170,8 @@ pub(crate) fn write_check(
 }
 
 /// The JSON response to a check.
-pub(crate) fn of_check(decision: &Decision, cost: u64, limiter: &impl RateLimiter) -> Vec<u8> {
-    let mut buffer = Vec::with_capacity(usual_bytes(decision));
+pub(crate) fn check_body(decision: &Decision, cost: u64, limiter: &impl RateLimiter) -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(estimated_bytes(decision));
     write_check(&mut buffer, decision, cost, limiter);
     buffer
 }

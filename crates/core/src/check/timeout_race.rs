@@ -16,13 +16,13 @@ const DENIED: u8 = 3;
 ///
 /// The check's ticket shares it with the task that waits on behalf of the client.
 #[derive(Debug, Clone, Default)]
-pub struct EarlyAnswer(Arc<AtomicU8>);
+pub struct TimeoutRace(Arc<AtomicU8>);
 
-impl EarlyAnswer {
+impl TimeoutRace {
     /// Claims the right to respond with a decision that the store did not make. Returns false if the store's reply is
     /// being evaluated: wait for its result, and try again if none comes.
     ///
-    /// [`Engine::answer_early`](crate::engine::Engine::answer_early) calls this for the decisions that it makes.
+    /// [`Engine::decide_early`](crate::engine::Engine::answer_early) calls this for the decisions that it makes.
     pub fn claim(&self, allowed: bool) -> bool {
         self.replace(WAITING, if allowed { ADMITTED } else { DENIED }).is_ok()
     }
@@ -41,7 +41,7 @@ impl EarlyAnswer {
     pub(crate) fn handle_reply(&self) -> Option<bool> {
         match self.replace(WAITING, REPLIED) {
             Ok(_) | Err(REPLIED) => None,
-            Err(answer) => Some(answer == ADMITTED),
+            Err(response) => Some(response == ADMITTED),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::{AFTERWARDS, FaultKind, Mode, SwarmRanges, faults};
+use super::{FaultKind, Mode, OBSERVATION_TIME, SwarmRanges, faults};
 use crate::rng::RandomStream;
 
 /// Regions at their usual distances, and one that is at the same distance from all.
@@ -20,18 +20,18 @@ struct RandomLimit {
 
 /// A seed's world with faults of these kinds, as a scenario file.
 pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKind]) -> String {
-    let duration = (swarm.safety + swarm.recover_within + AFTERWARDS).as_millis();
+    let duration = (swarm.safety + swarm.recover_within + OBSERVATION_TIME).as_millis();
     let mut random = RandomStream::new(seed, "swarm-world", 0);
     let mut pick = |n: u64| random.below(n);
-    let mut between = |[least, most]: [u64; 2]| least + pick(most - least + 1);
+    let mut between = |[min, max]: [u64; 2]| min + pick(max - min + 1);
     let count = between(swarm.regions);
     // Mistakes show at bounds, so a quarter of large worlds have the most regions.
     let is_largest =
         count > REGIONS.len() as u64 && RandomStream::new(seed, "swarm-largest", 0).below(4) == 0;
     let count = if is_largest { swarm.regions[1] } else { count };
     // Large worlds are slow: few regions have many nodes each, and many have few.
-    let most = swarm.nodes_per_region[1].min(8 / count).max(swarm.nodes_per_region[0]);
-    let nodes = between([swarm.nodes_per_region[0], most]);
+    let max = swarm.nodes_per_region[1].min(8 / count).max(swarm.nodes_per_region[0]);
+    let nodes = between([swarm.nodes_per_region[0], max]);
     let per_second = between(swarm.per_second);
     let first = pick(REGIONS.len() as u64) as usize;
     let usual = (0..REGIONS.len()).map(|n| REGIONS[(first + n) % REGIONS.len()].to_owned());
@@ -69,7 +69,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let mut policies = String::new();
     // From a stream of its own: modes change nothing else of a seed's world.
     let mut modes = RandomStream::new(seed, "swarm-modes", 0);
-    // In half of the worlds the first caller has another quantity, in percent of the usual one.
+    // In half of the worlds the first caller has another quota, in percent of the usual one.
     let mut overrides = RandomStream::new(seed, "swarm-overrides", 0);
     let percent = [20, 50, 150, 300][overrides.below(4) as usize];
     let special = (overrides.below(2) == 1).then_some(percent);
@@ -90,7 +90,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         let failure = if has_strict && failure == "open" { "closed" } else { failure };
         write!(policies, "[[policy]]\nname = \"{name}\"\nkey = {key}\non_store_failure = \"{failure}\"\nshadow = {shadow}\n")
             .expect("text takes all");
-        for ((quantity, RandomLimit { name, scope, seconds }), mode) in limits.iter().zip(with) {
+        for ((quota, RandomLimit { name, scope, seconds }), mode) in limits.iter().zip(with) {
             let mut consistency = match mode {
                 None => String::new(),
                 Some(mode) => format!("consistency = \"{}\"\n", mode.name()),
@@ -102,13 +102,11 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
                 writeln!(consistency, "wait = \"{ms}ms\"").expect("text takes all");
             }
             let size = if swarm.meters {
-                draw_meter(&mut meters, *quantity, *seconds, mode.is_some() || swarm.streams)
+                draw_meter(&mut meters, *quota, *seconds, mode.is_some() || swarm.streams)
             } else if is_prepaid && *name == "all" {
-                format!("quantity = {quantity}\nwindow = \"month\"\nanchor = \"since\"")
+                format!("quota = {quota}\nwindow = \"month\"\nanchor = \"since\"")
             } else {
-                format!(
-                    "quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\""
-                )
+                format!("quota = {quota}\nwindow = \"{seconds}s\"\nalgorithm = \"fixed-window\"")
             };
             write!(
                 policies,
@@ -117,23 +115,23 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
             .expect("text takes all");
         }
         if let Some(percent) = special.filter(|_| name == "api")
-            && let Some((quantity, RandomLimit { name, .. })) = limits.first()
+            && let Some((quota, RandomLimit { name, .. })) = limits.first()
         {
-            let quantity = (quantity * percent / 100).max(1);
-            write!(policies, "[[policy.override]]\nmatch = {{ user = \"caller-0\" }}\nquantity = {{ {name} = {quantity} }}\n")
+            let quota = (quota * percent / 100).max(1);
+            write!(policies, "[[policy.override]]\nmatch = {{ user = \"caller-0\" }}\nquota = {{ {name} = {quota} }}\n")
                 .expect("text takes all");
         }
     };
     let load = duration / 1_000;
     let cost = [1, 1, 1 + pick(3), 7][pick(4) as usize];
     // From a fifth of the demand in a window, or in all of the load, to somewhat more than that.
-    let mut quantity = |limit: &RandomLimit, sharers: u64| {
+    let mut quota = |limit: &RandomLimit, sharers: u64| {
         let wanted = per_second * cost * limit.seconds.min(load) / sharers;
         (wanted * (20 + pick(110)) / 100).max(2 * cost)
     };
-    let with: Vec<_> = limits.iter().map(|l| (quantity(l, callers), l)).collect();
+    let with: Vec<_> = limits.iter().map(|l| (quota(l, callers), l)).collect();
     let total = RandomLimit { name: "total", scope: "global", seconds: 30 };
-    let with_total = (quantity(&total, 1), &total);
+    let with_total = (quota(&total, 1), &total);
     policy("api", if by_caller { "[\"user\"]" } else { "[]" }, false, &with);
     if pick(3) == 0 {
         policy("everyone", "[]", shadow, &[with_total]);
@@ -155,7 +153,8 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
             format!(", reserve = {}", 3 * cost),
         ];
         let reserved = &reserved[using.below(3) as usize];
-        streams = format!("streams = {{ lasts = \"1s\", update_every = \"400ms\"{reserved} }}\n");
+        streams =
+            format!("streams = {{ duration = \"1s\", update_every = \"400ms\"{reserved} }}\n");
     }
     let mut loads = String::new();
     let mut load = |callers: u64, per_second: u64, split: &str| {
@@ -182,7 +181,7 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     };
 
     let begin = pick(limits[0].seconds * 1_000);
-    let gossip = [10, 30, 50, 50, 100, 150][pick(6) as usize];
+    let gossip_interval = [10, 30, 50, 50, 100, 150][pick(6) as usize];
     let duplication = ["0.0", "0.0", "0.05"][pick(3) as usize];
     let delay = [0, 0, 1, 3, 8][pick(5) as usize];
     let timeout = [20, 30, 50][pick(3) as usize];
@@ -197,7 +196,8 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
         String::new()
     };
     let name = format!("{name}, world {seed}");
-    let (recover, converge) = (swarm.recover_within.as_millis(), swarm.converge_within.as_millis());
+    let recover = swarm.recover_within.as_millis();
+    let converge = swarm.converge_within.as_millis();
     // A change that was dropped waits for the sweep under way, and then for its own. With an outbox of one change,
     // each of their pages takes a round trip. The longest window is the most allowed.
     let factor = if kinds.contains(&FaultKind::SmallTables) { 3 } else { 1 };
@@ -206,23 +206,23 @@ pub(super) fn draw(name: &str, swarm: &SwarmRanges, seed: u64, kinds: &[FaultKin
     let faults = faults::draw(swarm.safety, seed, &regions, nodes, kinds);
     format!(
         "name = {name:?}\nseed = {seed}\nduration = \"{duration}ms\"\nrecover_within = \"{recover}ms\"\nconverge_within = \"{converge}ms\"\n\
-         begin = \"{begin}ms\"\ngossip = \"{gossip}ms\"\n{refunds}policies = \"\"\"\n{policies}\"\"\"\n\
+         begin = \"{begin}ms\"\ngossip_interval = \"{gossip_interval}ms\"\n{refunds}policies = \"\"\"\n{policies}\"\"\"\n\
          [topology]\nregions = {regions:?}\nnodes_per_region = {nodes}\nduplication = {duplication}\n\
          [store]\ndelay = \"{delay}ms\"\ntimeout = \"{timeout}ms\"\nrecords = {records}\n{loads}{credit}{faults}"
     )
 }
 
-/// Quantity, window and algorithm of a limit with a meter, as in a policy file.
-fn draw_meter(random: &mut RandomStream, quantity: u64, seconds: u64, is_global: bool) -> String {
-    let burst = (quantity * [30, 100, 200][random.below(3) as usize] / 100).max(2);
+/// Quota, window and algorithm of a limit with a meter, as in a policy file.
+fn draw_meter(random: &mut RandomStream, quota: u64, seconds: u64, is_global: bool) -> String {
+    let burst = (quota * [30, 100, 200][random.below(3) as usize] / 100).max(2);
     let algorithm = match random.below(if is_global { 4 } else { 6 }) {
         0 => format!("\"token-bucket\"\nburst = {burst}"),
         1 => format!("\"leaky-bucket\"\nburst = {burst}"),
-        4 if quantity <= 300 => "\"sliding-log\"".to_owned(),
-        5 if quantity <= 300 => "\"concurrency\"".to_owned(),
+        4 if quota <= 300 => "\"sliding-log\"".to_owned(),
+        5 if quota <= 300 => "\"concurrency\"".to_owned(),
         _ => "\"sliding-window\"".to_owned(),
     };
-    format!("quantity = {quantity}\nwindow = \"{seconds}s\"\nalgorithm = {algorithm}")
+    format!("quota = {quota}\nwindow = \"{seconds}s\"\nalgorithm = {algorithm}")
 }
 
 /// A credit of up to `quota` units for the first caller, as a table of a scenario file.

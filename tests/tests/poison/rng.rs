@@ -1,12 +1,12 @@
 //! Seeded random choices that favour extremes.
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use tidegate_core::store::COUNT_MAX;
+use tidegate_core::store::MAX_COUNT;
 
 /// A source of random choices.
-pub(super) struct Dice(StdRng);
+pub(super) struct FuzzRng(StdRng);
 
-impl Dice {
+impl FuzzRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(StdRng::seed_from_u64(seed))
     }
@@ -23,24 +23,24 @@ impl Dice {
         choices[self.below(choices.len())].clone()
     }
 
-    /// A list of up to `most` items.
-    pub(super) fn list<T>(&mut self, most: usize, mut item: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        (0..self.below(most + 1)).map(|_| item(self)).collect()
+    /// A list of up to `max` items.
+    pub(super) fn list<T>(&mut self, max: usize, mut item: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        (0..self.below(max + 1)).map(|_| item(self)).collect()
     }
 
     /// A number up to 2^53 - 1: a small one, one at the edge of a format, or one of any magnitude.
     pub(super) fn count(&mut self) -> u64 {
         match self.below(4) {
             0 => self.pick(&[0, 1, 2, 3, 10, 1_000]),
-            1 => self.pick(&[1, COUNT_MAX / 2, COUNT_MAX - 1, COUNT_MAX]),
+            1 => self.pick(&[1, MAX_COUNT / 2, MAX_COUNT - 1, MAX_COUNT]),
             2 => (1 << self.pick(&[8, 16, 24, 31, 32, 52])) - self.pick(&[0, 1]),
-            _ => self.0.random_range(0..=COUNT_MAX) >> self.below(53),
+            _ => self.0.random_range(0..=MAX_COUNT) >> self.below(53),
         }
     }
 
     /// A number of 64 bits.
     pub(super) fn wide(&mut self) -> u64 {
-        let choices = [self.count(), COUNT_MAX + 1, (1 << 63) - 1, 1 << 63, u64::MAX];
+        let choices = [self.count(), MAX_COUNT + 1, (1 << 63) - 1, 1 << 63, u64::MAX];
         if self.one_in(2) { choices[0] } else { self.pick(&choices) }
     }
 
@@ -52,7 +52,7 @@ impl Dice {
     /// A number up to 2^53 - 1, often one that matters to a limit of this size.
     pub(super) fn around(&mut self, size: u64) -> u64 {
         let any = self.count();
-        self.pick(&[1, 1, size / 7, size / 2, size, size + 1, any, any]).min(COUNT_MAX)
+        self.pick(&[1, 1, size / 7, size / 2, size, size + 1, any, any]).min(MAX_COUNT)
     }
 
     /// These bytes, cut short or with a few of them replaced.
@@ -62,7 +62,8 @@ impl Dice {
             return bytes;
         }
         for _ in 0..=self.below(3) {
-            let (at, any) = (self.below(bytes.len()), self.0.random());
+            let at = self.below(bytes.len());
+            let any = self.0.random();
             bytes[at] = self.pick(&[0, 0x7f, 0xff, any]);
         }
         bytes

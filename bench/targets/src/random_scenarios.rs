@@ -23,23 +23,23 @@ const REGIONS: [&str; 10] = [
     "me-south",
 ];
 /// The longest gossip interval and the largest clock offset: beyond a minute no window is left.
-const LENGTH_MAX: Micros = Micros::from_secs(60);
-/// The largest quantity and multiple that a run can simulate in seconds.
-const QUANTITY_MAX: u64 = 100_000;
-const MULTIPLE_MAX: f64 = 100.0;
+const MAX_LENGTH: Micros = Micros::from_secs(60);
+/// The largest quota and multiple that a run can simulate in seconds.
+const MAX_QUOTA: u64 = 100_000;
+const MAX_MULTIPLE: f64 = 100.0;
 
 /// The ranges from which worlds are drawn: least and most.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct WorldRanges {
+pub(crate) struct ScenarioRanges {
     /// How many regions.
     regions: [u64; 2],
     /// How many nodes in each.
     nodes_per_region: [u64; 2],
-    /// The limit's quantity.
-    quantity: [u64; 2],
+    /// The limit's quota.
+    quota: [u64; 2],
     /// The gossip interval.
-    gossip: [DurationText; 2],
+    gossip_interval: [DurationText; 2],
     /// The load of all regions together, in multiples of the limit.
     multiple: [f64; 2],
     /// Share of frames lost, at most.
@@ -47,26 +47,26 @@ pub(crate) struct WorldRanges {
     /// By how much clocks of nodes and of stores are off, at most.
     clocks: DurationText,
     /// The time in which cuts begin and end.
-    cuts_within: DurationText,
+    partitions_within: DurationText,
 }
 
 /// Draws one world.
-struct WorldDice {
+struct ScenarioRng {
     random: RandomStream,
 }
 
-impl WorldDice {
+impl ScenarioRng {
     fn pick(&mut self, n: u64) -> u64 {
         self.random.below(n)
     }
 
-    fn between(&mut self, [least, most]: [u64; 2]) -> u64 {
-        least + self.pick(most - least + 1)
+    fn between(&mut self, [min, max]: [u64; 2]) -> u64 {
+        min + self.pick(max - min + 1)
     }
 
     /// A random number on a logarithmic scale: small ones are as likely as large ones.
-    fn spread(&mut self, [least, most]: [f64; 2]) -> f64 {
-        least * libm::exp(libm::log(most / least) * self.random.fraction())
+    fn spread(&mut self, [min, max]: [f64; 2]) -> f64 {
+        min * libm::exp(libm::log(max / min) * self.random.fraction())
     }
 }
 
@@ -86,81 +86,80 @@ fn whole(number: u64) -> Value {
     Value::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-impl WorldRanges {
+impl ScenarioRanges {
     /// The mistakes in these ranges.
-    pub(crate) fn mistakes(&self) -> Vec<String> {
-        let mut mistakes = Vec::new();
+    pub(crate) fn errors(&self) -> Vec<String> {
+        let mut errors = Vec::new();
         let mut check = |name: &str, good: bool, range: &str| {
             if !good {
-                mistakes.push(format!("worlds.{name}: must be the least and the most, {range}"));
+                errors.push(format!("worlds.{name}: must be the least and the most, {range}"));
             }
         };
-        let within = |[least, most]: [u64; 2], from: u64, to: u64| {
-            from <= least && least <= most && most <= to
-        };
+        let within =
+            |[min, max]: [u64; 2], from: u64, to: u64| from <= min && min <= max && max <= to;
         let regions = REGIONS.len() as u64;
         check("regions", within(self.regions, 1, regions), &format!("from 1 to {regions}"));
         check("nodes_per_region", within(self.nodes_per_region, 1, 4), "from 1 to 4");
-        let most = format!("from 1 to {QUANTITY_MAX}");
-        check("quantity", within(self.quantity, 1, QUANTITY_MAX), &most);
-        let gossip = self.gossip.map(|length| length.0.as_millis());
-        let longest = LENGTH_MAX.as_millis();
-        check("gossip", within(gossip, 1, longest), "from 1ms to 60s");
-        let [least, most] = self.multiple;
-        let good = 0.0 < least && least <= most && most <= MULTIPLE_MAX;
-        check("multiple", good, &format!("above 0 and to {MULTIPLE_MAX}"));
+        let max = format!("from 1 to {MAX_QUOTA}");
+        check("quota", within(self.quota, 1, MAX_QUOTA), &max);
+        let gossip_interval = self.gossip_interval.map(|length| length.0.as_millis());
+        let longest = MAX_LENGTH.as_millis();
+        check("gossip_interval", within(gossip_interval, 1, longest), "from 1ms to 60s");
+        let [min, max] = self.multiple;
+        let good = 0.0 < min && min <= max && max <= MAX_MULTIPLE;
+        check("multiple", good, &format!("above 0 and to {MAX_MULTIPLE}"));
         if !(0.0..=1.0).contains(&self.loss) {
-            mistakes.push("worlds.loss: must be a share, 0 to 1".into());
+            errors.push("worlds.loss: must be a share, 0 to 1".into());
         }
-        for (name, length) in [("clocks", self.clocks), ("cuts_within", self.cuts_within)] {
-            if length.0 > LENGTH_MAX {
-                mistakes.push(format!("worlds.{name}: must be 60s at most"));
+        for (name, length) in
+            [("clocks", self.clocks), ("partitions_within", self.partitions_within)]
+        {
+            if length.0 > MAX_LENGTH {
+                errors.push(format!("worlds.{name}: must be 60s at most"));
             }
         }
-        if self.cuts_within.0 < Micros::from_millis(10) {
-            mistakes.push("worlds.cuts_within: must be 10ms or longer".into());
+        if self.partitions_within.0 < Micros::from_millis(10) {
+            errors.push("worlds.partitions_within: must be 10ms or longer".into());
         }
-        mistakes
+        errors
     }
 
     /// The settings of a seed's world.
     pub(crate) fn draw(&self, seed: u64) -> Table {
-        let mut dice = WorldDice { random: RandomStream::new(seed, "target-world", 0) };
-        let count = dice.between(self.regions);
-        let first = dice.pick(REGIONS.len() as u64) as usize;
+        let mut rng = ScenarioRng { random: RandomStream::new(seed, "target-world", 0) };
+        let count = rng.between(self.regions);
+        let first = rng.pick(REGIONS.len() as u64) as usize;
         let regions: Vec<&str> =
             (0..count as usize).map(|n| REGIONS[(first + n) % REGIONS.len()]).collect();
         // Many regions have few nodes each: the number of links grows with the square.
-        let [least, most] = self.nodes_per_region;
-        let nodes = dice.between([least, most.min((8 / count).max(least))]);
-        let quantity = dice.spread(self.quantity.map(|n| n as f64));
-        let gossip = dice.spread(self.gossip.map(|length| length.0.as_millis() as f64));
-        let loss = [0.0, self.loss, self.loss * dice.random.fraction()][dice.pick(3) as usize];
+        let [min, max] = self.nodes_per_region;
+        let nodes = rng.between([min, max.min((8 / count).max(min))]);
+        let quota = rng.spread(self.quota.map(|n| n as f64));
+        let gossip_interval =
+            rng.spread(self.gossip_interval.map(|length| length.0.as_millis() as f64));
+        let loss = [0.0, self.loss, self.loss * rng.random.fraction()][rng.pick(3) as usize];
         let topology = table([
             ("regions", Value::Array(regions.iter().map(|name| text(name)).collect())),
             ("nodes_per_region", whole(nodes)),
             ("loss", Value::Float(loss)),
-            ("duplication", Value::Float([0.0, 0.0, 0.1][dice.pick(3) as usize])),
+            ("duplication", Value::Float([0.0, 0.0, 0.1][rng.pick(3) as usize])),
         ]);
         let mut world = table([
             ("topology", Value::Table(topology)),
-            ("limit", Value::Table(table([("quantity", whole(quantity as u64))]))),
-            ("gossip", millis(gossip as u64)),
-            ("load", Value::Table(self.load(&mut dice, &regions))),
-            (
-                "store",
-                Value::Table(table([("delay", millis([0, 0, 2, 8][dice.pick(4) as usize]))])),
-            ),
+            ("limit", Value::Table(table([("quota", whole(quota as u64))]))),
+            ("gossip_interval", millis(gossip_interval as u64)),
+            ("load", Value::Table(self.load(&mut rng, &regions))),
+            ("store", Value::Table(table([("delay", millis([0, 0, 2, 8][rng.pick(4) as usize]))]))),
         ]);
-        world.insert("cut".into(), Value::Array(self.cuts(&mut dice, &regions)));
-        world.insert("clock".into(), Value::Array(self.clocks(&mut dice, &regions, nodes)));
+        world.insert("partition".into(), Value::Array(self.partitions(&mut rng, &regions)));
+        world.insert("clock".into(), Value::Array(self.clocks(&mut rng, &regions, nodes)));
         world
     }
 
-    fn load(&self, dice: &mut WorldDice, regions: &[&str]) -> Table {
-        let region = text(regions[dice.pick(regions.len() as u64) as usize]);
-        let multiple = Value::Float(dice.spread(self.multiple));
-        let shape = ["uniform", "80/20", "one", "moving", "sine", "flash"][dice.pick(6) as usize];
+    fn load(&self, rng: &mut ScenarioRng, regions: &[&str]) -> Table {
+        let region = text(regions[rng.pick(regions.len() as u64) as usize]);
+        let multiple = Value::Float(rng.spread(self.multiple));
+        let shape = ["uniform", "80/20", "one", "moving", "sine", "flash"][rng.pick(6) as usize];
         let mut split = table([("shape", text(shape))]);
         let mut load = table([]);
         match shape {
@@ -168,7 +167,7 @@ impl WorldRanges {
                 split.insert("region".into(), region);
             }
             "moving" | "sine" => {
-                split.insert("period".into(), millis(200 + dice.pick(5_000)));
+                split.insert("period".into(), millis(200 + rng.pick(5_000)));
             }
             "flash" => {
                 split.insert("region".into(), region);
@@ -180,12 +179,12 @@ impl WorldRanges {
             load.insert("multiple".into(), multiple);
         }
         load.insert("split".into(), Value::Table(split));
-        let cost = dice.pick(4);
+        let cost = rng.pick(4);
         if cost == 0 {
-            let most = Value::Array(vec![whole(1), whole(2 + dice.pick(6))]);
-            load.insert("cost".into(), Value::Table(table([("uniform", most)])));
+            let max = Value::Array(vec![whole(1), whole(2 + rng.pick(6))]);
+            load.insert("cost".into(), Value::Table(table([("uniform", max)])));
         }
-        if dice.pick(4) == 0 {
+        if rng.pick(4) == 0 {
             load.insert("bursty".into(), Value::Boolean(true));
         }
         load
@@ -193,14 +192,14 @@ impl WorldRanges {
 
     /// None, or up to three periods in which regions are cut off: one, one of them in one direction only, or each of
     /// them from all others.
-    fn cuts(&self, dice: &mut WorldDice, regions: &[&str]) -> Vec<Value> {
-        let all = self.cuts_within.0.as_millis();
-        let mut cuts = Vec::new();
-        for _ in 0..dice.pick(4) {
-            let start = dice.pick(all - 1);
-            let end = start + 1 + dice.pick(all - start);
-            let mut cut = |from: &str, to: &str, both_ways: bool| {
-                cuts.push(Value::Table(table([
+    fn partitions(&self, rng: &mut ScenarioRng, regions: &[&str]) -> Vec<Value> {
+        let all = self.partitions_within.0.as_millis();
+        let mut partitions = Vec::new();
+        for _ in 0..rng.pick(4) {
+            let start = rng.pick(all - 1);
+            let end = start + 1 + rng.pick(all - start);
+            let mut partition = |from: &str, to: &str, both_ways: bool| {
+                partitions.push(Value::Table(table([
                     ("from", text(from)),
                     ("to", text(to)),
                     ("both_ways", Value::Boolean(both_ways)),
@@ -208,37 +207,37 @@ impl WorldRanges {
                     ("end", millis(end)),
                 ])));
             };
-            let region = regions[dice.pick(regions.len() as u64) as usize];
-            match dice.pick(4) {
-                0 => cut(region, "*", true),
-                1 => cut(region, "*", false),
+            let region = regions[rng.pick(regions.len() as u64) as usize];
+            match rng.pick(4) {
+                0 => partition(region, "*", true),
+                1 => partition(region, "*", false),
                 // It receives nothing, and all others receive its frames.
                 2 => {
                     regions.iter().filter(|other| **other != region).for_each(|other| {
-                        cut(other, region, false);
+                        partition(other, region, false);
                     });
                 }
-                _ => regions.iter().for_each(|other| cut(other, "*", false)),
+                _ => regions.iter().for_each(|other| partition(other, "*", false)),
             }
         }
-        cuts
+        partitions
     }
 
     /// Half of the clocks of nodes and stores are off.
-    fn clocks(&self, dice: &mut WorldDice, regions: &[&str], nodes: u64) -> Vec<Value> {
-        let most = self.clocks.0.as_millis();
+    fn clocks(&self, rng: &mut ScenarioRng, regions: &[&str], nodes: u64) -> Vec<Value> {
+        let max = self.clocks.0.as_millis();
         let mut clocks = Vec::new();
         let whose = regions.iter().flat_map(|region| {
             let nodes = (0..nodes).map(move |k| ("node", format!("{region}-{k}")));
             [("store", (*region).to_owned())].into_iter().chain(nodes)
         });
         for (kind, name) in whose {
-            let off = dice.pick(2) == 1;
-            let side = ["ahead", "behind"][dice.pick(2) as usize];
-            let by = 1 + dice.pick(most.max(1));
-            if off && most > 0 {
+            let off = rng.pick(2) == 1;
+            let side = ["ahead", "behind"][rng.pick(2) as usize];
+            let by = 1 + rng.pick(max.max(1));
+            if off && max > 0 {
                 clocks
-                    .push(Value::Table(table([(kind, text(&name)), (side, millis(by.min(most)))])));
+                    .push(Value::Table(table([(kind, text(&name)), (side, millis(by.min(max)))])));
             }
         }
         clocks
@@ -249,10 +248,10 @@ impl WorldRanges {
 mod tests {
     use super::*;
 
-    fn worlds(settings: &str) -> WorldRanges {
-        let usual = "regions = [2, 10]\nnodes_per_region = [1, 2]\nquantity = [7, 1000]\n\
-            gossip = [\"10ms\", \"1s\"]\nmultiple = [0.5, 10.0]\nloss = 0.3\nclocks = \"400ms\"\n\
-            cuts_within = \"6s\"\n";
+    fn worlds(settings: &str) -> ScenarioRanges {
+        let usual = "regions = [2, 10]\nnodes_per_region = [1, 2]\nquota = [7, 1000]\n\
+            gossip_interval = [\"10ms\", \"1s\"]\nmultiple = [0.5, 10.0]\nloss = 0.3\nclocks = \"400ms\"\n\
+            partitions_within = \"6s\"\n";
         let mut table: Table = usual.parse().expect("a table");
         table.extend(settings.parse::<Table>().expect("a table"));
         table.try_into().expect("the right keys")
@@ -261,15 +260,15 @@ mod tests {
     #[test]
     fn one_seed_is_one_world_within_what_was_asked() {
         let worlds = worlds("");
-        assert_eq!(worlds.mistakes(), [""; 0]);
+        assert_eq!(worlds.errors(), [""; 0]);
         assert_eq!(worlds.draw(3), worlds.draw(3));
         let mut counts = std::collections::BTreeSet::new();
         for seed in 0..300 {
             let world = worlds.draw(seed);
             let regions = world["topology"]["regions"].as_array().expect("a list").len();
-            let quantity = world["limit"]["quantity"].as_integer().expect("a number");
+            let quota = world["limit"]["quota"].as_integer().expect("a number");
             let loss = world["topology"]["loss"].as_float().expect("a number");
-            assert!((7..=1_000).contains(&quantity) && (0.0..=0.3).contains(&loss), "{world}");
+            assert!((7..=1_000).contains(&quota) && (0.0..=0.3).contains(&loss), "{world}");
             counts.insert(regions);
         }
         assert_eq!(counts.into_iter().collect::<Vec<_>>(), (2..=10).collect::<Vec<_>>());
@@ -277,16 +276,16 @@ mod tests {
 
     #[test]
     fn what_cannot_be_drawn_from_is_reported() {
-        let reported = |settings: &str| worlds(settings).mistakes().join("\n");
+        let reported = |settings: &str| worlds(settings).errors().join("\n");
         for (settings, part) in [
             ("regions = [3, 2]", "worlds.regions"),
             ("nodes_per_region = [0, 1]", "worlds.nodes_per_region"),
-            ("quantity = [0, 1]", "worlds.quantity"),
+            ("quota = [0, 1]", "worlds.quota"),
             ("multiple = [0.0, 1.0]", "worlds.multiple"),
             ("loss = 1.5", "worlds.loss"),
             ("clocks = \"2m\"", "worlds.clocks"),
-            ("cuts_within = \"1ms\"", "worlds.cuts_within"),
-            ("gossip = [\"2s\", \"1s\"]", "worlds.gossip"),
+            ("partitions_within = \"1ms\"", "worlds.partitions_within"),
+            ("gossip_interval = [\"2s\", \"1s\"]", "worlds.gossip_interval"),
         ] {
             assert!(reported(settings).contains(part), "{settings}: {}", reported(settings));
         }

@@ -76,9 +76,9 @@ fn batch(checks: usize) -> Vec<u8> {
 async fn honest_requests_pass(server: &HttpTestServer) {
     let check = send_and_read(server, "POST /v1/check HTTP/1.1", br#"{"attributes":{}}"#).await;
     assert!(check.starts_with("HTTP/1.1 200 OK\r\n"), "{check}");
-    let answer = send_and_read(server, "POST /v1/check/batch HTTP/1.1", &batch(1_000)).await;
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-    assert!(answer.ends_with("]}]}"), "it is whole");
+    let response = send_and_read(server, "POST /v1/check/batch HTTP/1.1", &batch(1_000)).await;
+    assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
+    assert!(response.ends_with("]}]}"), "it is whole");
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use tidegate_core::Hello;
 use tidegate_system::certs::SERVER_NAME;
 
 use super::*;
-use crate::transport::{credentials::Credentials, hello, refusal::Refusal, tls};
+use crate::transport::{credentials::Credentials, hello, rejection::Rejection, tls};
 
 /// A QUIC client without our transport around it, which can misbehave.
 pub(super) struct RawQuicClient {
@@ -31,17 +31,15 @@ impl RawQuicClient {
     }
 
     /// With the certificate of a node.
-    pub(super) fn with_certificate(authority: &Authority, region: &str) -> Self {
-        let config = config(authority, region, 1);
+    pub(super) fn with_certificate(ca: &CertificateAuthority, region: &str) -> Self {
+        let config = config(ca, region, 1);
         let built = tls::build(&id(region), &config.ca_pem, &config.cert_pem, &config.key_pem);
         Self::new(built.unwrap().client)
     }
 
-    fn without_certificate(authority: &Authority) -> Self {
+    fn without_certificate(ca: &CertificateAuthority) -> Self {
         let mut roots = RootCertStore::empty();
-        roots
-            .add(CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap())
-            .unwrap();
+        roots.add(CertificateDer::from_pem_slice(ca.cert_pem().as_bytes()).unwrap()).unwrap();
         let provider = tidegate_system::certs::crypto_provider();
         let mut crypto = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -85,38 +83,39 @@ async fn closed(connection: &Connection) -> ConnectionError {
 }
 
 fn hello_of(region: &str, boot: u64) -> Hello {
-    let session = Session { id: id(region), boot: Boot(boot) };
-    Hello::new(session, "127.0.0.1:1".parse().unwrap(), &SECRET)
+    let incarnation = Incarnation { id: id(region), boot: Boot(boot) };
+    Hello::new(incarnation, "127.0.0.1:1".parse().unwrap(), &SECRET)
 }
 
-fn assert_refused(end: &ConnectionError, reason: Refusal) {
+fn assert_rejected(end: &ConnectionError, reason: Rejection) {
     let ConnectionError::ApplicationClosed(close) = end else { panic!("{end:?}") };
     assert_eq!(close.error_code.into_inner(), u64::from(reason.code()), "{end}");
 }
 
 #[tokio::test]
 async fn a_client_without_certificate_is_refused() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
     // It sees a good handshake at first, and is closed afterwards.
-    let end = RawQuicClient::without_certificate(&authority).introduce(&eu, &[]).await;
+    let end = RawQuicClient::without_certificate(&ca).introduce(&eu, &[]).await;
     assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end:?}");
-    assert_eq!(eu.refused("no_certificate"), 1);
+    assert_eq!(eu.rejected("no_certificate"), 1);
     assert!(eu.events.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn nodes_of_two_authorities_refuse_each_other() {
-    let (ours, theirs) = (Authority::generate().unwrap(), Authority::generate().unwrap());
+    let (ours, theirs) =
+        (CertificateAuthority::generate().unwrap(), CertificateAuthority::generate().unwrap());
     let mut eu = TransportNode::start(config(&ours, "eu", 1));
     let us = TransportNode::start(config(&theirs, "us", 1));
     us.keep(&[&eu]);
-    let refused = async {
-        while us.refused("foreign_certificate") == 0 {
+    let rejected = async {
+        while us.rejected("foreign_certificate") == 0 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(TIMEOUT, refused).await.unwrap();
+    tokio::time::timeout(TIMEOUT, rejected).await.unwrap();
 
     // A client that trusts our authority but is not from it.
     let foreign = config(&theirs, "us", 1);
@@ -136,82 +135,81 @@ async fn nodes_of_two_authorities_refuse_each_other() {
     let raw = RawQuicClient::new(crypto.try_into().unwrap());
     let end = raw.introduce(&eu, &hello::packed(&hello_of("us", 1))).await;
     assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end:?}");
-    assert_eq!(eu.refused("foreign_certificate"), 1);
+    assert_eq!(eu.rejected("foreign_certificate"), 1);
     assert!(eu.events.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn a_node_with_another_secret_is_refused_whichever_dials_and_whatever_its_name() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     for (region, is_dialled) in [("staging", true), ("staging", false), ("eu", true)] {
-        let mut eu = TransportNode::start(config(&authority, "eu", 1));
-        let settings =
-            TransportSettings { secret: Secret([2; 16]), ..config(&authority, region, 2) };
+        let mut eu = TransportNode::start(config(&ca, "eu", 1));
+        let settings = TransportSettings { secret: Secret([2; 16]), ..config(&ca, region, 2) };
         let mut outsider = TransportNode::start(settings);
         let (dialler, acceptor) = if is_dialled { (&eu, &outsider) } else { (&outsider, &eu) };
         dialler.keep(&[acceptor]);
-        let refused = async {
+        let rejected = async {
             while [dialler, acceptor].iter().any(|node| node.transport.other_secret_at().is_none())
             {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(TIMEOUT, refused).await.unwrap();
-        assert_ne!(acceptor.refused("other_secret"), 0);
-        assert_eq!(eu.transport.refused_as_duplicate(), None);
+        tokio::time::timeout(TIMEOUT, rejected).await.unwrap();
+        assert_ne!(acceptor.rejected("other_secret"), 0);
+        assert_eq!(eu.transport.rejected_as_duplicate(), None);
         assert!(eu.events.try_recv().is_err() && outsider.events.try_recv().is_err());
     }
 }
 
 #[tokio::test]
 async fn a_name_that_is_not_the_certificates_is_refused() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let raw = RawQuicClient::with_certificate(&authority, "ap");
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let raw = RawQuicClient::with_certificate(&ca, "ap");
     for claimed in ["us", "eu"] {
         let end = raw.introduce(&eu, &hello::packed(&hello_of(claimed, 1))).await;
-        assert_refused(&end, Refusal::IdentityMismatch);
+        assert_rejected(&end, Rejection::IdentityMismatch);
     }
-    assert_eq!(eu.refused("identity_mismatch"), 2);
+    assert_eq!(eu.rejected("identity_mismatch"), 2);
     assert!(eu.events.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn our_own_name_is_refused() {
-    let authority = Authority::generate().unwrap();
-    let eu = TransportNode::start(config(&authority, "eu", 1));
-    let raw = RawQuicClient::with_certificate(&authority, "eu");
-    assert_refused(&raw.introduce(&eu, &hello::packed(&hello_of("eu", 1))).await, Refusal::Own);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = TransportNode::start(config(&ca, "eu", 1));
+    let raw = RawQuicClient::with_certificate(&ca, "eu");
+    assert_rejected(&raw.introduce(&eu, &hello::packed(&hello_of("eu", 1))).await, Rejection::Own);
     let other_run = raw.introduce(&eu, &hello::packed(&hello_of("eu", 2))).await;
-    assert_refused(&other_run, Refusal::DuplicateName);
-    assert_eq!((eu.refused("self"), eu.refused("duplicate_name")), (1, 1));
+    assert_rejected(&other_run, Rejection::DuplicateName);
+    assert_eq!((eu.rejected("self"), eu.rejected("duplicate_name")), (1, 1));
 }
 
 #[tokio::test]
 async fn a_live_name_at_another_address_is_refused() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let mut us = TransportNode::start(config(&authority, "us", 5));
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let mut us = TransportNode::start(config(&ca, "us", 5));
     connect(&mut eu, &mut us).await;
-    let raw = RawQuicClient::with_certificate(&authority, "us");
+    let raw = RawQuicClient::with_certificate(&ca, "us");
     // A copy that was started later is no better than one that was started before.
     for boot in [4, 6] {
         let end = raw.introduce(&eu, &hello::packed(&hello_of("us", boot))).await;
-        assert_refused(&end, Refusal::DuplicateName);
+        assert_rejected(&end, Rejection::DuplicateName);
         // The refusal names the running node.
-        let live = format!("{} is connected from {}", us.session(), us.address());
+        let live = format!("{} is connected from {}", us.incarnation(), us.address());
         assert!(end.to_string().contains(&live), "{end}");
     }
-    assert_eq!(eu.refused("duplicate_name"), 2);
+    assert_eq!(eu.rejected("duplicate_name"), 2);
     us.send(&eu, "undisturbed").await;
     assert_eq!(eu.next_frame().await, "undisturbed");
 }
 
 #[tokio::test]
 async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
-    let authority = Authority::generate().unwrap();
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
-    let raw = RawQuicClient::with_certificate(&authority, "us");
+    let ca = CertificateAuthority::generate().unwrap();
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
+    let raw = RawQuicClient::with_certificate(&ca, "us");
     let connection = raw.connect(&eu).await;
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     hello::write_hello(&mut send, &hello_of("us", 1)).await.unwrap();
@@ -219,40 +217,40 @@ async fn a_node_that_is_quarantined_while_introducing_itself_is_not_let_in() {
     hello::read_hello(&mut recv).await.unwrap();
     eu.transport.quarantine(&id("us"), TIMEOUT);
     hello::write(&mut send, &[hello::CONFIRM]).await.unwrap();
-    assert_refused(&closed(&connection).await, Refusal::Quarantined);
-    assert_eq!(eu.refused("quarantined"), 1);
+    assert_rejected(&closed(&connection).await, Rejection::Quarantined);
+    assert_eq!(eu.rejected("quarantined"), 1);
     assert_eq!(eu.transport.connections(), []);
     assert!(eu.events.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn another_protocol_is_refused() {
-    let authority = Authority::generate().unwrap();
-    let eu = TransportNode::start(config(&authority, "eu", 1));
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = TransportNode::start(config(&ca, "eu", 1));
     let mut bytes = hello::packed(&hello_of("us", 1));
     bytes[2] = 2;
-    let end = RawQuicClient::with_certificate(&authority, "us").introduce(&eu, &bytes).await;
-    assert_refused(&end, Refusal::Version);
-    assert_eq!(eu.refused("version"), 1);
+    let end = RawQuicClient::with_certificate(&ca, "us").introduce(&eu, &bytes).await;
+    assert_rejected(&end, Rejection::Version);
+    assert_eq!(eu.rejected("version"), 1);
 }
 
 #[tokio::test]
 async fn a_peer_that_is_silent_is_given_up() {
-    let authority = Authority::generate().unwrap();
-    let eu = TransportNode::start(config(&authority, "eu", 1));
-    let end = RawQuicClient::with_certificate(&authority, "us").introduce(&eu, &[]).await;
-    assert_refused(&end, Refusal::Timeout);
-    assert_eq!(eu.refused("timeout"), 1);
+    let ca = CertificateAuthority::generate().unwrap();
+    let eu = TransportNode::start(config(&ca, "eu", 1));
+    let end = RawQuicClient::with_certificate(&ca, "us").introduce(&eu, &[]).await;
+    assert_rejected(&end, Rejection::Timeout);
+    assert_eq!(eu.rejected("timeout"), 1);
 }
 
 #[tokio::test]
 async fn a_peer_that_answers_too_slowly_gets_one_attempt_at_a_time() {
-    let authority = Authority::generate().unwrap();
-    let us = config(&authority, "us", 1);
+    let ca = CertificateAuthority::generate().unwrap();
+    let us = config(&ca, "us", 1);
     let credentials = Credentials::new(&us.identity, &us.ca_pem, &us.cert_pem, &us.key_pem);
     let slow = Endpoint::server(credentials.unwrap().server, (Ipv4Addr::LOCALHOST, 0).into());
     let slow = slow.unwrap();
-    let eu = TransportNode::start(config(&authority, "eu", 1));
+    let eu = TransportNode::start(config(&ca, "eu", 1));
     eu.transport.keep_dialled([slow.local_addr().unwrap()]);
 
     // It finishes QUIC's handshake, and sends no hello. An attempt then lasts 3 s.
@@ -266,20 +264,20 @@ async fn a_peer_that_answers_too_slowly_gets_one_attempt_at_a_time() {
 
 #[tokio::test]
 async fn random_bytes_do_no_harm() {
-    let authority = Authority::generate().unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(3);
     let mut bytes = |max: usize| {
         let mut bytes = vec![0; rng.random_range(0..max)];
         rng.fill_bytes(&mut bytes);
         bytes
     };
-    let mut eu = TransportNode::start(config(&authority, "eu", 1));
+    let mut eu = TransportNode::start(config(&ca, "eu", 1));
     let socket = free_socket();
     for _ in 0..500 {
         socket.send_to(&bytes(1400), eu.address()).unwrap();
     }
 
-    let raw = RawQuicClient::with_certificate(&authority, "us");
+    let raw = RawQuicClient::with_certificate(&ca, "us");
     for _ in 0..20 {
         // A length that will come, then nonsense.
         let mut hello = vec![100, 0];
@@ -287,11 +285,11 @@ async fn random_bytes_do_no_harm() {
         hello.resize(102, 0);
         let _ = raw.introduce(&eu, &hello).await;
     }
-    assert_eq!(eu.refused("version"), 20);
+    assert_eq!(eu.rejected("version"), 20);
 
     // A peer that is admitted and then sends nonsense.
     let (connection, _hello) = raw.introduced(&eu, "us").await;
-    let mad = hello_of("us", 1).session;
+    let mad = hello_of("us", 1).incarnation;
     assert_eq!(eu.next().await, TransportEvent::Connected(mad.clone()));
     for n in 0..200 {
         let mut stream = connection.open_uni().await.unwrap();
@@ -320,6 +318,6 @@ async fn random_bytes_do_no_harm() {
         last = eu.next().await;
     }
     assert_eq!(last, TransportEvent::Disconnected(mad));
-    let mut us = TransportNode::start(config(&authority, "us", 2));
+    let mut us = TransportNode::start(config(&ca, "us", 2));
     connect(&mut eu, &mut us).await;
 }

@@ -27,20 +27,20 @@ pub enum Counting {
 
 /// A limit as it applies to one caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LimitShape {
+pub struct LimitSpec {
     /// The limit's ID.
     pub limit: LimitId,
     /// Its window, without the caller's anchor.
     pub window: Window,
     /// Where counts add up.
     pub scope: Scope,
-    /// The caller's quantity, which a tier or an override may have changed.
-    pub quantity: u64,
+    /// The caller's quota, which a tier or an override may have changed.
+    pub quota: u64,
     /// How usage is counted.
     pub counting: Counting,
 }
 
-impl LimitShape {
+impl LimitSpec {
     /// The shape of a limit; `None` for a concurrency limit, which has no counts. `has_regions`: several regions share
     /// `strict` limits.
     pub fn of(limit: &Limit, has_regions: bool) -> Option<Self> {
@@ -54,8 +54,8 @@ impl LimitShape {
                 Counting::Bucket { burst: bucket.capacity }
             }
         };
-        let Limit { id, scope, quantity, .. } = *limit;
-        Some(Self { limit: id, window: limit.window.for_any_anchor(), scope, quantity, counting })
+        let Limit { id, scope, quota, .. } = *limit;
+        Some(Self { limit: id, window: limit.window.for_any_anchor(), scope, quota, counting })
     }
 
     /// Whether counts add up over all regions.
@@ -71,12 +71,12 @@ impl LimitShape {
     /// Its bucket, if it has one with a rate.
     pub fn bucket(&self) -> Option<Bucket> {
         let Counting::Bucket { burst } = self.counting else { return None };
-        Bucket::new((self.quantity > 0).then_some(self.quantity)?, self.window, burst)
+        Bucket::new((self.quota > 0).then_some(self.quota)?, self.window, burst)
     }
 
     /// The rule of its meter in a window that starts at `starts`; `None` if counts are all that a record keeps.
     pub fn meter_rule(&self, starts: StoreTime) -> Option<Rule> {
-        let window = WindowBounds { starts, length: self.window.usual_length() };
+        let window = WindowBounds { starts, length: self.window.nominal_length() };
         match self.counting {
             Counting::SlidingLog => Some(Rule::SlidingLog(window)),
             Counting::Bucket { .. } => Some(Rule::Bucket(window, self.bucket()?)),

@@ -3,18 +3,18 @@
 use alloc::vec::Vec;
 
 use super::{
-    CheckTicket, Decision, LimitVerdict, Reason,
+    Decision, LimitVerdict, PendingCheck, Reason,
     plan::{self, PlannedLimit},
 };
 use crate::store::OperationReply;
 
 /// The decision on a check that the store has refused. Its waits end with the holds that are in the way.
 pub(crate) fn with_holds(
-    ticket: &CheckTicket,
+    pending: &PendingCheck,
     replies: &[OperationReply],
     mut limits: Vec<LimitVerdict>,
 ) -> Decision {
-    for ((plan, reply), verdict) in ticket.planned.iter().zip(replies).zip(&mut limits) {
+    for ((plan, reply), verdict) in pending.planned.iter().zip(replies).zip(&mut limits) {
         let Some(usual) = verdict.retry_after else { continue };
         let cap = exceeded_cap(plan, reply, verdict);
         if cap.is_some() {
@@ -24,20 +24,20 @@ pub(crate) fn with_holds(
             verdict.used.saturating_sub(held) + plan.needed() <= plan.limit().capacity()
         };
         let holds = reply.holds.as_ref().filter(|holds| fits_without(holds.amount));
-        verdict.retry_after = match (cap, holds, ticket.reserve) {
+        verdict.retry_after = match (cap, holds, pending.reserve) {
             (Some(Reason::CostExceedsLimit), ..) => None,
             (Some(_), Some(holds), _) => Some(holds.wait),
             (None, Some(holds), _) => Some(usual.min(holds.wait)),
             // The holds of other regions are unknown here. They probably last as long as this one would.
             (_, None, Some(terms)) if reply.others > 0 && fits_without(reply.others) => {
-                Some(usual.min(terms.lasts))
+                Some(usual.min(terms.ttl))
             }
             _ => Some(usual),
         };
     }
     let mut decision = plan::decision(false, limits, None);
     if let (Some(at), Some(Reason::Limit)) = (decision.binding, decision.reason) {
-        let cap = exceeded_cap(&ticket.planned[at], &replies[at], &decision.limits[at]);
+        let cap = exceeded_cap(&pending.planned[at], &replies[at], &decision.limits[at]);
         decision.reason = cap.or(decision.reason);
     }
 
@@ -62,15 +62,15 @@ fn exceeded_cap(
 }
 
 fn has_too_many_reservations(reply: &OperationReply, verdict: &LimitVerdict) -> bool {
-    verdict.has_room() && reply.holds.as_ref().is_some_and(|holds| holds.too_many)
+    verdict.has_capacity() && reply.holds.as_ref().is_some_and(|holds| holds.too_many)
 }
 
-/// The reason for a refusal by the policy's `reserve_max`, if it is one.
+/// The reason for a refusal by the policy's `max_reserve`, if it is one.
 fn over_cap(plan: &PlannedLimit, reply: &OperationReply) -> Option<Reason> {
-    plan.hold.and(plan.policy.reserve_max)?;
+    plan.hold.and(plan.policy.max_reserve)?;
     let held = reply.holds.as_ref().map_or(0, |holds| holds.amount);
     if plan.cost > plan.max_held() {
         return Some(Reason::CostExceedsLimit);
     }
-    (held + plan.cost > plan.max_held()).then_some(Reason::ReserveMax)
+    (held + plan.cost > plan.max_held()).then_some(Reason::MaxReserve)
 }

@@ -5,17 +5,17 @@ use alloc::vec::Vec;
 use super::StoreSync;
 use crate::{
     algorithm::MeterReading,
-    engine::reservations::LOOK_AFTER,
+    engine::reservations::RECHECK_DELAY,
     guard::{Guard, GuardFamily},
     ids::Key,
     node_tables::{Change, QuietRule, RecordWindow},
-    policy::{LimitShape, PolicySet},
+    policy::{LimitSpec, PolicySet},
     store::{Entries, Entry, OnExpiry, Record, RecordPage},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
 /// Use that counts for less time than this is over before a sweep could bring it.
-const LASTS_MIN: Micros = Micros::from_secs(5);
+const MIN_DURATION: Micros = Micros::from_secs(5);
 /// Windows of at least this length are also swept after they end, because exports still read them.
 const MIN_BILLING_WINDOW: Micros = Micros::from_secs(3_600);
 
@@ -32,7 +32,7 @@ impl<G: GuardFamily> StoreSync<G> {
         let has_changes = changes.as_ref().is_some_and(|(changes, _)| !changes.is_empty());
         self.peers.replication.with(|replication| replication.handle_page(now, pass, changes));
         if has_changes {
-            self.peers.note_change(now);
+            self.peers.track_change(now);
         }
     }
 
@@ -49,20 +49,20 @@ impl<G: GuardFamily> StoreSync<G> {
 
         let mut changes = Vec::new();
         for (key, record) in records {
-            let policies = policies.for_key(key, Some(record.quantity));
+            let policies = policies.for_key(key, Some(record.quota));
             let Some((policy, usual)) = policies.limit(key.limit) else { continue };
-            let Ok(limit) = usual.with_quantity(record.quantity) else { continue };
-            let lasts = limit.refill_time().max(limit.window.usual_length());
+            let Ok(limit) = usual.with_quota(record.quota) else { continue };
+            let ttl = limit.refill_time().max(limit.window.nominal_length());
             // A recovering region waits for all `strict` records, however short their windows.
-            if (lasts >= LASTS_MIN || limit.is_strict())
-                && let Some(shape) = self.node.shape_of(&limit).filter(LimitShape::is_global)
+            if (ttl >= MIN_DURATION || limit.is_strict())
+                && let Some(spec) = self.node.spec_of(&limit).filter(LimitSpec::is_global)
             {
                 if policy.is_ban() {
-                    self.renew_tombstones(key, shape, &record.entries, cluster);
+                    self.renew_tombstones(key, spec, &record.entries, cluster);
                 }
                 let shows = clock.store_time_of(cluster);
                 let entries = all_entries(&record);
-                let copies = self.sweep_record(key, &shape, record, now, cluster, shows);
+                let copies = self.repair_record(key, &spec, record, now, cluster, shows);
                 let is_held = QuietRule::applies_to(policy, &limit)
                     && copies.iter().all(|copy| rule.skips(copy, &entries, cluster));
                 if !is_held {
@@ -74,8 +74,8 @@ impl<G: GuardFamily> StoreSync<G> {
     }
 
     /// Copies the tombstones of long bans into the current window, since a record drops the entries of old ones.
-    fn renew_tombstones(&self, key: Key, shape: LimitShape, entries: &Entries, now: ClusterTime) {
-        let window_id = shape.window.id_at(now);
+    fn renew_tombstones(&self, key: Key, spec: LimitSpec, entries: &Entries, now: ClusterTime) {
+        let window_id = spec.window.id_at(now);
         let renewed: Entries = entries
             .of(window_id.previous())
             .filter(|entry| entry.lifted_ban_ends().is_some_and(|ends| ends.end > now))
@@ -83,48 +83,46 @@ impl<G: GuardFamily> StoreSync<G> {
             .filter(|entry| entries.find(entry).is_none())
             .collect();
         if !renewed.is_empty() {
-            self.queue_for_all(Change::copy(key.caller, shape, window_id, &renewed));
+            self.queue_for_all(Change::copy(key.caller, spec, window_id, &renewed));
         }
     }
 
-    fn sweep_record(
+    fn repair_record(
         &self,
         key: Key,
-        shape: &LimitShape,
+        spec: &LimitSpec,
         mut record: Record,
         now: MonoTime,
         cluster: ClusterTime,
         shows: StoreTime,
     ) -> Vec<Change> {
-        let in_window = |window_id| RecordWindow { key, shape: *shape, window_id };
+        let in_window = |window_id| RecordWindow { key, spec: *spec, window_id };
         // A caller that is quiet has no step that ends its holds, and the node that made them may be gone.
         let holds = record.holds.iter().flat_map(|holds| holds.all());
         for hold in holds.filter(|hold| hold.ends <= shows || hold.on_expiry != OnExpiry::Charge) {
             let at =
-                if hold.ends <= shows { now } else { now + hold.ends.since(shows) + LOOK_AFTER };
+                if hold.ends <= shows { now } else { now + hold.ends.since(shows) + RECHECK_DELAY };
             self.refresh_at(at, in_window(hold.window_id));
         }
         // Entries of all regions are sent, so that counts survive a region that is gone for good.
         let entries = all_entries(&record);
-        let rule = shape.meter_rule(StoreTime(0)).filter(|_| record.meter.is_some());
+        let rule = spec.meter_rule(StoreTime(0)).filter(|_| record.meter.is_some());
         let empty_at = rule.map_or(ClusterTime(0), |rule| {
             let at = record.meter.as_ref().map_or(shows, |meter| shows.max(meter.at));
             cluster + MeterReading::new(&rule, at, record.meter.as_deref_mut(), [0; 2]).reset()
         });
         // The region's clock may have been ahead. Other regions take the next window, but no later one.
         // The copies of a `strict` record already include it.
-        let ahead = Change::copy(key.caller, *shape, shape.window.id_at(cluster).next(), &entries);
-        let ahead = Some(ahead).filter(|change| !change.entries.is_empty() && !shape.is_strict());
-        let ended = (shape.window.usual_length() >= MIN_BILLING_WINDOW)
-            .then(|| {
-                Change::copy(key.caller, *shape, shape.oldest_at(cluster).previous(), &entries)
-            })
-            .filter(|change| change.is_of_use(cluster));
-        let live = Change::copies(key.caller, *shape, &entries, empty_at, cluster);
+        let ahead = Change::copy(key.caller, *spec, spec.window.id_at(cluster).next(), &entries);
+        let ahead = Some(ahead).filter(|change| !change.entries.is_empty() && !spec.is_strict());
+        let ended = (spec.window.nominal_length() >= MIN_BILLING_WINDOW)
+            .then(|| Change::copy(key.caller, *spec, spec.oldest_at(cluster).previous(), &entries))
+            .filter(|change| change.is_relevant(cluster));
+        let live = Change::copies(key.caller, *spec, &entries, empty_at, cluster);
         ended.into_iter().chain(live).chain(ahead).collect()
     }
 }
 
 fn all_entries(record: &Record) -> Entries {
-    record.entries.all().iter().copied().chain(record.own_entries()).collect()
+    record.entries.all().iter().copied().chain(record.local_entries()).collect()
 }

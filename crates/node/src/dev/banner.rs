@@ -17,7 +17,7 @@ key = ["api_key"]
 
 [[policy.limit]]
 name = "minute"
-quantity = 5
+quota = 5
 window = "1m"
 "#;
 

@@ -24,22 +24,22 @@ use crate::{
 
 /// A window stays open until every node's clock is this many windows further: all of its counts should have arrived by
 /// then.
-const OPEN_MAX: u64 = 3;
+const MAX_OPEN: u64 = 3;
 /// The shortest window that the sweep reads.
-const SWEPT_MIN: Micros = Micros::from_secs(5);
+const MIN_SWEPT: Micros = Micros::from_secs(5);
 /// Open windows per key, at most, whatever the clocks show.
-const WINDOWS_MAX: usize = 256;
+const MAX_WINDOWS: usize = 256;
 
 /// One life: one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LifeFacts {
+pub(crate) struct IncarnationMetadata {
     pub node: usize,
     pub region: usize,
 }
 
 /// Facts about a run that are known beforehand.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RunFacts {
+pub(crate) struct RunMetadata {
     /// The times of the run.
     pub schedule: RunSchedule,
     /// Times in which counts may not be replicated as usual, with the time to recover from that.
@@ -72,7 +72,7 @@ pub(crate) struct RunFacts {
     pub has_wrong_clocks: bool,
 }
 
-impl RunFacts {
+impl RunMetadata {
     /// Whether a region has a share of `strict` limits in every configuration.
     pub(crate) fn is_permanent(&self, region: usize) -> bool {
         self.weights.iter().all(|weights| weights[region] > 0)
@@ -86,7 +86,7 @@ impl RunFacts {
 
 /// The book of one entry: the counts of one region's store in one epoch.
 #[derive(Debug, Clone)]
-pub(crate) struct EntryBook {
+pub(crate) struct EntryHistory {
     pub id: EntryId,
     /// Units that the store has charged to it.
     pub charged: u64,
@@ -98,7 +98,7 @@ pub(crate) struct EntryBook {
 
 /// What one life has of a window.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LifeBook {
+pub(crate) struct IncarnationHistory {
     /// The largest total in a reply that admitted a request.
     pub total: u64,
     /// Units that it has admitted without its store.
@@ -115,7 +115,7 @@ pub(crate) struct LifeBook {
     pub unanswered: u64,
 }
 
-impl LifeBook {
+impl IncarnationHistory {
     /// Units that it has admitted and that its store certainly lacks.
     pub(crate) const fn unwritten(&self) -> u64 {
         self.without_store.saturating_sub(self.named + self.charged_late + self.written)
@@ -133,13 +133,13 @@ pub(crate) struct FallenEntry {
 
 /// The book of one window of one key.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WindowBook {
+pub(crate) struct WindowHistory {
     pub key: usize,
     pub window_id: WindowId,
     /// The entries of all regions and epochs.
-    pub entries: Vec<EntryBook>,
+    pub entries: Vec<EntryHistory>,
     /// By life.
-    pub lives: Vec<LifeBook>,
+    pub incarnations: Vec<IncarnationHistory>,
     /// When something was first and last charged, admitted or carried into it.
     pub used: Option<(SimTime, SimTime)>,
     /// Whether any unit was refunded.
@@ -154,17 +154,17 @@ pub(crate) struct WindowBook {
     pub net_admitted: u64,
 }
 
-pub(super) fn at_least<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
+pub(super) fn get_or_grow<T: Default + Clone>(list: &mut Vec<T>, index: usize) -> &mut T {
     if list.len() <= index {
         list.resize(index + 1, T::default());
     }
     &mut list[index]
 }
 
-impl WindowBook {
+impl WindowHistory {
     /// Units that all lives have admitted without their stores.
     pub(crate) fn without_store(&self) -> u64 {
-        self.lives.iter().map(|life| life.without_store).sum()
+        self.incarnations.iter().map(|incarnation| incarnation.without_store).sum()
     }
 
     /// The sum of the entries in a region's store.
@@ -173,23 +173,23 @@ impl WindowBook {
     }
 
     /// The book of an entry.
-    pub(crate) fn entry(&self, id: EntryId) -> Option<&EntryBook> {
+    pub(crate) fn entry(&self, id: EntryId) -> Option<&EntryHistory> {
         self.entries.iter().find(|entry| entry.id == id)
     }
 
-    fn entry_mut(&mut self, id: EntryId, regions: usize) -> &mut EntryBook {
+    fn entry_mut(&mut self, id: EntryId, regions: usize) -> &mut EntryHistory {
         let known = self.entries.iter().position(|entry| entry.id == id);
         let at = known.unwrap_or_else(|| {
             let stored = vec![Counts::default(); regions];
-            self.entries.push(EntryBook { id, charged: 0, stored, cached: Vec::new() });
+            self.entries.push(EntryHistory { id, charged: 0, stored, cached: Vec::new() });
             self.entries.len() - 1
         });
         &mut self.entries[at]
     }
 
-    fn record_late_charge(&mut self, at: SimTime, life: usize, allowed: bool, cost: u64) {
+    fn record_late_charge(&mut self, at: SimTime, incarnation: usize, allowed: bool, cost: u64) {
         self.use_at(at);
-        let known = at_least(&mut self.lives, life);
+        let known = get_or_grow(&mut self.incarnations, incarnation);
         if allowed {
             known.charged_late += cost;
         } else {
@@ -206,15 +206,15 @@ impl WindowBook {
 
 /// The record that all checkers share.
 #[derive(Debug, Default)]
-pub(crate) struct Book {
+pub(crate) struct History {
     /// The keys that are counted.
     pub keys: Vec<CountedKey>,
     /// How many regions there are.
     pub regions: usize,
     /// Facts that are known beforehand.
-    pub facts: RunFacts,
+    pub metadata: RunMetadata,
     /// Every life so far.
-    pub lives: Vec<LifeFacts>,
+    pub incarnations: Vec<IncarnationMetadata>,
     /// Whether it is running, by life.
     pub alive: Vec<bool>,
     /// The loss history of each region.
@@ -229,20 +229,20 @@ pub(crate) struct Book {
     /// The clocks of the nodes.
     pub clocks: ObservedClocks,
     /// Open windows by key, oldest first.
-    open: Vec<Vec<WindowBook>>,
+    open: Vec<Vec<WindowHistory>>,
     /// Windows before this one are closed for good, by key. Counts in them, of a node whose clock is further behind,
     /// are not judged.
     closed_below: Vec<WindowId>,
 }
 
-impl Book {
+impl History {
     /// An empty book.
-    pub(crate) fn new(keys: Vec<CountedKey>, regions: usize, facts: RunFacts) -> Self {
-        let followed = keys.len().min(facts.followed);
+    pub(crate) fn new(keys: Vec<CountedKey>, regions: usize, metadata: RunMetadata) -> Self {
+        let followed = keys.len().min(metadata.followed);
         Self {
             keys,
             regions,
-            facts,
+            metadata,
             losses: vec![RegionLosses::default(); regions],
             open: vec![Vec::new(); followed],
             closed_below: vec![WindowId(0); followed],
@@ -256,18 +256,22 @@ impl Book {
     }
 
     /// An open window.
-    pub(crate) fn window(&self, key: usize, window_id: WindowId) -> Option<&WindowBook> {
+    pub(crate) fn window(&self, key: usize, window_id: WindowId) -> Option<&WindowHistory> {
         self.open.get(key)?.iter().rev().find(|window| window.window_id == window_id)
     }
 
     /// All open windows.
-    pub(crate) fn windows(&self) -> impl Iterator<Item = &WindowBook> {
+    pub(crate) fn windows(&self) -> impl Iterator<Item = &WindowHistory> {
         self.open.iter().flatten()
     }
 
     /// The region of each living node.
     pub(super) fn living_regions(&self) -> impl Iterator<Item = usize> {
-        self.lives.iter().zip(&self.alive).filter(|(_, alive)| **alive).map(|(life, _)| life.region)
+        self.incarnations
+            .iter()
+            .zip(&self.alive)
+            .filter(|(_, alive)| **alive)
+            .map(|(incarnation, _)| incarnation.region)
     }
 
     /// The regions whose stores must have the counts of a key: those that share it, and have a living node.
@@ -280,32 +284,32 @@ impl Book {
 
     /// Whether no fault of a link or a node was active from a window's first use until its counts had to have arrived,
     /// and nodes' clocks agreed on windows.
-    pub(crate) fn undisturbed(&self, window: &WindowBook) -> bool {
+    pub(crate) fn undisturbed(&self, window: &WindowHistory) -> bool {
         let Some((start, last)) = window.used else { return true };
-        let end = last + self.facts.schedule.converge_within();
-        self.is_outside(window, &self.facts.disturbed)
+        let end = last + self.metadata.schedule.converge_within();
+        self.is_outside(window, &self.metadata.disturbed)
             && self.clocks.agree(self.keys[window.key].window, start, end)
     }
 
     /// Whether none of some times falls between a window's first use and when its counts had to have arrived.
-    pub(crate) fn is_outside(&self, window: &WindowBook, times: &[(SimTime, SimTime)]) -> bool {
+    pub(crate) fn is_outside(&self, window: &WindowHistory, times: &[(SimTime, SimTime)]) -> bool {
         let Some((start, last)) = window.used else { return true };
-        let end = last + self.facts.schedule.converge_within();
+        let end = last + self.metadata.schedule.converge_within();
         times.iter().all(|(from, to)| *to <= start || end <= *from)
     }
 
     /// Whether stores must have the counts of a window at a time. It has not ended by any node's clock, the clocks have
     /// agreed since its first use, and stores have had no reason to drop it.
-    pub(crate) fn is_live(&self, window: &WindowBook, at: SimTime) -> bool {
-        self.lasts(window, window.window_id, at)
+    pub(crate) fn is_live(&self, window: &WindowHistory, at: SimTime) -> bool {
+        self.outlasts(window, window.window_id, at)
     }
 
     /// Like [`is_live`](Self::is_live), for counts that last until the window `last` ends.
-    fn lasts(&self, window: &WindowBook, last: WindowId, at: SimTime) -> bool {
+    fn outlasts(&self, window: &WindowHistory, last: WindowId, at: SimTime) -> bool {
         let windows = self.keys[window.key].window;
-        let latest = self.clocks.latest(&self.alive, &self.facts.schedule, at);
+        let latest = self.clocks.latest(&self.alive, &self.metadata.schedule, at);
         let first = window.used.map_or(at, |(first, _)| first);
-        self.facts.roomy
+        self.metadata.roomy
             && !window.may_expire
             && first >= self.expires_until
             && windows.id_at(latest) <= last
@@ -314,13 +318,13 @@ impl Book {
 
     /// Whether stores must receive all counts of a live window. What a node drops of a short one is not swept, and false
     /// counts reach only some stores.
-    pub(crate) fn must_converge(&self, window: &WindowBook, at: SimTime) -> bool {
-        let is_swept = self.keys[window.key].window.usual_length() >= SWEPT_MIN;
-        (is_swept || !self.facts.may_overflow) && !window.has_lies && self.is_live(window, at)
+    pub(crate) fn must_converge(&self, window: &WindowHistory, at: SimTime) -> bool {
+        let is_swept = self.keys[window.key].window.nominal_length() >= MIN_SWEPT;
+        (is_swept || !self.metadata.may_overflow) && !window.has_lies && self.is_live(window, at)
     }
 
     /// Whether a step of a store's clock may have expired a window's records early.
-    pub(super) fn may_expire_early(&self, window: &WindowBook) -> bool {
+    pub(super) fn may_expire_early(&self, window: &WindowHistory) -> bool {
         window.may_expire || window.used.is_some_and(|(first, _)| first < self.expires_until)
     }
 
@@ -332,10 +336,10 @@ impl Book {
     /// How long the cluster has been free of faults, with a running node in every region.
     pub(super) fn healthy_for(&self, at: SimTime) -> Micros {
         let has_node = |region| self.living_regions().any(|other| other == region);
-        if !(self.facts.roomy && (0..self.regions).all(has_node)) {
+        if !(self.metadata.roomy && (0..self.regions).all(has_node)) {
             return Micros::ZERO;
         }
-        let started = self.facts.fault_periods.iter().filter(|(start, _)| *start <= at);
+        let started = self.metadata.fault_periods.iter().filter(|(start, _)| *start <= at);
         let healed = started.map(|(_, end)| *end).fold(self.last_store_failure, SimTime::max);
         at.since(healed.min(at))
     }
@@ -345,19 +349,19 @@ impl Book {
         let open = &self.open[key];
         let newest = open.last().map_or(window_id, |window| window.window_id.max(window_id));
         // Where clocks differ, a window is over when it is over by the slowest one.
-        let behind = self.clocks.earliest(&self.alive, &self.facts.schedule);
+        let behind = self.clocks.earliest(&self.alive, &self.metadata.schedule);
         let behind = behind.map_or(newest, |time| self.keys[key].window.id_at(time).min(newest));
         let too_many =
-            open.len().checked_sub(WINDOWS_MAX).map_or(WindowId(0), |n| open[n].window_id);
-        WindowId(behind.0.saturating_sub(OPEN_MAX)).max(too_many).max(self.closed_below[key])
+            open.len().checked_sub(MAX_WINDOWS).map_or(WindowId(0), |n| open[n].window_id);
+        WindowId(behind.0.saturating_sub(MAX_OPEN)).max(too_many).max(self.closed_below[key])
     }
 
     fn window_mut(
         &mut self,
         key: usize,
         window_id: WindowId,
-        closed: &mut Vec<WindowBook>,
-    ) -> Option<&mut WindowBook> {
+        closed: &mut Vec<WindowHistory>,
+    ) -> Option<&mut WindowHistory> {
         // The newest window is never closed; almost everything is about it.
         if self.open.get(key)?.last().is_some_and(|newest| newest.window_id == window_id) {
             return self.open[key].last_mut();
@@ -379,27 +383,28 @@ impl Book {
             return None;
         }
         let index = open.partition_point(|window| window.window_id < window_id);
-        open.insert(index, WindowBook { key, window_id, ..WindowBook::default() });
+        open.insert(index, WindowHistory { key, window_id, ..WindowHistory::default() });
         open.get_mut(index)
     }
 
     /// Records an observation. Returns the windows that it closes.
-    pub(super) fn record(&mut self, at: SimTime, seen: &Observation<'_>) -> Vec<WindowBook> {
-        losses::track(&mut self.losses, &self.lives, &self.facts, at, seen);
+    pub(super) fn record(&mut self, at: SimTime, seen: &Observation<'_>) -> Vec<WindowHistory> {
+        losses::track(&mut self.losses, &self.incarnations, &self.metadata, at, seen);
         if let Observation::BreakerChanged { .. } | Observation::Answered { store: None, .. } = seen
         {
             self.last_store_failure = at;
         }
 
-        let (mut closed, regions) = (Vec::new(), self.regions);
+        let mut closed = Vec::new();
+        let regions = self.regions;
         match *seen {
-            Observation::Started(life) => {
-                self.lives.push(life);
+            Observation::Started(incarnation) => {
+                self.incarnations.push(incarnation);
                 self.alive.push(true);
             }
-            Observation::Stopped { life } => self.alive[life] = false,
-            Observation::Clock { life, shows } => {
-                self.clocks.note(life, &self.facts.schedule, at, shows);
+            Observation::Stopped { incarnation } => self.alive[incarnation] = false,
+            Observation::Clock { incarnation, shows } => {
+                self.clocks.note(incarnation, &self.metadata.schedule, at, shows);
             }
             Observation::Sampled { .. } => self.clocks.compare(&self.alive, at),
             Observation::StoreExecuted { steps, .. } => {
@@ -415,18 +420,18 @@ impl Book {
             Observation::Stored { region, server: ServerChoice::Current, key, entries, .. } => {
                 self.read_record(at, region, key, entries, &mut closed);
             }
-            Observation::Cached { life, key, entry, total } => {
+            Observation::Cached { incarnation, key, entry, total } => {
                 if let Some(window) = self.window_mut(key, entry.window_id, &mut closed) {
                     let known = window.entry_mut(entry.id, regions);
-                    let cached = at_least(&mut known.cached, life);
+                    let cached = get_or_grow(&mut known.cached, incarnation);
                     *cached = entry.counts.used.max(*cached);
-                    let known = at_least(&mut window.lives, life);
+                    let known = get_or_grow(&mut window.incarnations, incarnation);
                     known.total = known.total.max(total);
                 }
             }
-            Observation::Answered { life, store, allowed: true, is_named, charges } => {
+            Observation::Answered { incarnation, store, allowed: true, is_named, charges } => {
                 for charge in charges {
-                    self.busy.record_charge(at, life, self.lives[life].region);
+                    self.busy.record_charge(at, incarnation, self.incarnations[incarnation].region);
                     let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed)
                     else {
                         continue;
@@ -434,20 +439,20 @@ impl Book {
                     window.use_at(at);
                     window.net_admitted += charge.cost;
                     if store.is_none() {
-                        let known = at_least(&mut window.lives, life);
+                        let known = get_or_grow(&mut window.incarnations, incarnation);
                         known.without_store += charge.cost;
                         known.named += if is_named { charge.cost } else { 0 };
                     }
                 }
             }
-            Observation::ChargedLate { life, allowed, charge } => {
+            Observation::ChargedLate { incarnation, allowed, charge } => {
                 if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
-                    window.record_late_charge(at, life, allowed, charge.cost);
+                    window.record_late_charge(at, incarnation, allowed, charge.cost);
                 }
             }
-            Observation::SumWritten { life, charge, is_answered } => {
+            Observation::SumWritten { incarnation, charge, is_answered } => {
                 if let Some(window) = self.window_mut(charge.key, charge.window_id, &mut closed) {
-                    let known = at_least(&mut window.lives, life);
+                    let known = get_or_grow(&mut window.incarnations, incarnation);
                     known.written += charge.cost;
                     known.unanswered += if is_answered { 0 } else { charge.cost };
                 }
@@ -494,11 +499,12 @@ impl Book {
         store: usize,
         key: usize,
         entries: &[StoredEntry],
-        closed: &mut Vec<WindowBook>,
+        closed: &mut Vec<WindowHistory>,
     ) {
-        let (regions, facts) = (self.regions, &self.keys[key]);
+        let regions = self.regions;
+        let metadata = &self.keys[key];
         let is_sliding =
-            facts.meters.first().is_some_and(|meter| meter.kind == MeterKind::SlidingWindow);
+            metadata.meters.first().is_some_and(|meter| meter.kind == MeterKind::SlidingWindow);
         for entry in entries {
             if let Some(window) = self.window_mut(key, entry.window_id, closed) {
                 let stored = &mut window.entry_mut(entry.id, regions).stored[store];
@@ -512,12 +518,12 @@ impl Book {
             let last = if is_sliding { window_id.next() } else { window_id };
             for n in 0..self.open[key][index].entries.len() {
                 let window = &self.open[key][index];
-                let EntryBook { id, .. } = window.entries[n];
+                let EntryHistory { id, .. } = window.entries[n];
                 let is_it = |entry: &&StoredEntry| entry.window_id == window_id && entry.id == id;
                 let counts =
                     entries.iter().find(is_it).map_or_else(Counts::default, |entry| entry.counts);
                 let before = window.entries[n].stored[store];
-                if counts != before && self.lasts(window, last, at) {
+                if counts != before && self.outlasts(window, last, at) {
                     self.fallen
                         .push(FallenEntry { entry: StoredEntry { window_id, id, counts }, before });
                     self.open[key][index].entries[n].stored[store] = counts;
@@ -527,7 +533,7 @@ impl Book {
     }
 
     /// Closes every window.
-    pub(super) fn close_all(&mut self) -> Vec<WindowBook> {
+    pub(super) fn close_all(&mut self) -> Vec<WindowHistory> {
         self.open.iter_mut().flat_map(std::mem::take).collect()
     }
 }

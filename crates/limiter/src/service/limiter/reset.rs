@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidegate_core::{
     check::{CheckLimits, MatchedLimit},
-    engine::{CallerReset, Credit, CreditAnswer, CreditError, CreditStep, ResetStep},
+    engine::{CallerReset, Credit, CreditError, CreditOutcome, CreditStep, ResetStep},
     ids::CallerHasher,
     policy::Limit,
     store_guard::CallPriority,
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The most resets that wait to be sent to other regions.
-const UNSENT_MAX: usize = 8_192;
+const MAX_UNSENT: usize = 8_192;
 
 /// The resets that this node has carried out, until they are sent to the other regions.
 pub(crate) struct UnsentResets {
@@ -28,13 +28,13 @@ pub(crate) struct UnsentResets {
 
 impl Default for UnsentResets {
     fn default() -> Self {
-        let (sender, receiver) = mpsc::channel(UNSENT_MAX);
+        let (sender, receiver) = mpsc::channel(MAX_UNSENT);
         Self { sender, receiver: Mutex::new(receiver) }
     }
 }
 
 impl Limiter {
-    /// Adds units to a caller's quantity until its window ends. Under a global limit they hold in all regions.
+    /// Adds units to a caller's quota until its window ends. Under a global limit they hold in all regions.
     ///
     /// Credits with the same idempotency key count once in a window.
     ///
@@ -48,7 +48,7 @@ impl Limiter {
         limit: &Limit,
         amount: u64,
         idempotency_key: Option<&str>,
-    ) -> Result<CreditAnswer, AdjustmentError> {
+    ) -> Result<CreditOutcome, AdjustmentError> {
         let quota = caller.quota(limit).ok_or(CreditError::Unlimited)?;
         let policy = Arc::new(caller.policy.only(limit, Some(quota)));
         let matched = MatchedLimit { policy, caller: caller.id, cost: 1 };
@@ -61,16 +61,17 @@ impl Limiter {
         let credit = Credit { limit: limit.id, amount, number };
         // The task owns the ticket.
         let task = tokio::spawn(async move {
-            let (inner, credits) = (&limiter.0, limiter.0.engine.credits());
+            let inner = &limiter.0;
+            let credits = limiter.0.engine.credits();
             let mut step = credits.add(inner.clock.now(), &limits, credit);
             loop {
-                let (command, ticket) = match step {
-                    CreditStep::Send(command, ticket) => (command, ticket),
-                    CreditStep::Done(answer) => return answer,
+                let (command, pending) = match step {
+                    CreditStep::Send(command, pending) => (command, pending),
+                    CreditStep::Done(response) => return response,
                 };
                 let result =
                     limiter.call_if_started("merge", CallPriority::FailsClosed, &command).await;
-                step = credits.handle(inner.clock.now(), ticket, &result);
+                step = credits.handle(inner.clock.now(), pending, &result);
                 inner.wake_tasks();
             }
         });
@@ -83,8 +84,8 @@ impl Limiter {
         of: ResetTarget<'_>,
     ) -> Result<(), AdjustmentError> {
         let ResetTarget { attributes, policy, limit } = of;
-        let (caller, anchor) =
-            (policy.caller(&self.secret(), attributes), policy.anchor_of(limit, attributes));
+        let caller = policy.caller(&self.secret(), attributes);
+        let anchor = policy.anchor_of(limit, attributes);
         let reset = CallerReset { at: self.cluster_time(), caller, limit: limit.id, anchor };
         if reset.needs_message(&self.policies()) {
             // Queued first, so that a full queue rejects the whole reset.
@@ -115,13 +116,13 @@ impl Limiter {
         let resets = self.0.engine.resets();
         let mut step = resets.begin(&self.policies(), self.0.clock.now(), reset, is_origin);
         loop {
-            let (command, ticket) = match step {
-                ResetStep::Send(command, ticket) => (command, ticket),
+            let (command, pending) = match step {
+                ResetStep::Send(command, pending) => (command, pending),
                 ResetStep::Done => return Ok(()),
                 ResetStep::Failed => return Err(AdjustmentError::NotReset),
             };
             let result = self.call_if_started("refund", CallPriority::FailsClosed, &command).await;
-            step = resets.handle(self.0.clock.now(), ticket, &result);
+            step = resets.handle(self.0.clock.now(), pending, &result);
             self.0.wake_tasks();
         }
     }

@@ -1,4 +1,4 @@
-//! Policies with `show`: the names of their callers, and the counts of those who are unlimited.
+//! Policies with `labels`: the names of their callers, and the counts of those who are unlimited.
 //!
 //! Operators list such callers and export their use, so a caller needs a count even where it has no limit. A second
 //! policy in shadow mode keeps these counts. Its verdicts are in no answer.
@@ -11,21 +11,21 @@ use super::{
 };
 use tidegate_model::time::Micros;
 
-/// The most attributes in `show`.
-pub const SHOW_MAX: usize = 8;
-/// A longer value of an attribute in `show` is cut off, in bytes.
-pub const SHOWN_BYTES_MAX: usize = 256;
+/// The most attributes in `labels`.
+pub const MAX_LABELS: usize = 8;
+/// A longer value of an attribute in `labels` is cut off, in bytes.
+pub const MAX_LABEL_BYTES: usize = 256;
 
 impl Policy {
-    /// The attributes of [`show`](Self::show) that a request has, with their values.
+    /// The attributes of [`labels`](Self::show) that a request has, with their values.
     pub fn shown<'a>(
         &'a self,
         attributes: &'a Attributes<'a>,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.show.iter().filter_map(|name| {
+        self.labels.iter().filter_map(|name| {
             let value = attribute(attributes, name)?;
-            let end = (0..=SHOWN_BYTES_MAX).rev().find(|end| value.is_char_boundary(*end));
-            Some((&**name, if value.len() > SHOWN_BYTES_MAX { &value[..end?] } else { value }))
+            let end = (0..=MAX_LABEL_BYTES).rev().find(|end| value.is_char_boundary(*end));
+            Some((&**name, if value.len() > MAX_LABEL_BYTES { &value[..end?] } else { value }))
         })
     }
 
@@ -34,15 +34,15 @@ impl Policy {
         self.counts_unlimited
     }
 
-    /// Whether the limit at an index has a quantity from a tier, an override or a request.
+    /// Whether the limit at an index has a quota from a tier, an override or a request.
     pub fn is_adjusted(&self, index: usize) -> bool {
         index >= self.limits.len() || self.of_request.is_some()
     }
 
-    /// A policy with only one limit, as it applies to a caller with this quantity. `None` means unlimited.
-    pub fn only(&self, limit: &Limit, quantity: Option<u64>) -> Self {
-        let own = match quantity {
-            Some(quantity) => limit.with_quantity(quantity).unwrap_or_else(|_| limit.clone()),
+    /// A policy with only one limit, as it applies to a caller with this quota. `None` means unlimited.
+    pub fn only(&self, limit: &Limit, quota: Option<u64>) -> Self {
+        let own = match quota {
+            Some(quota) => limit.with_quota(quota).unwrap_or_else(|_| limit.clone()),
             None => limit.counter(),
         };
         self.derive([own].into())
@@ -50,13 +50,13 @@ impl Policy {
 
     /// Adds the policy that counts unlimited callers, if there can be any.
     pub(super) fn with_unlimited_counts(self) -> Self {
-        let lifts = |quantities: &Adjustments| self.lifted(quantities).next().is_some();
-        let is_needed = !self.show.is_empty()
-            && (self.tiers.iter().any(|tier| lifts(&tier.quantities))
-                || self.overrides.iter().any(|one| lifts(&one.quantities))
-                || self.rows.iter().any(|rows| rows.quantities.values().any(lifts)));
+        let lifts = |quotas: &Adjustments| self.lifted(quotas).next().is_some();
+        let is_needed = !self.labels.is_empty()
+            && (self.tiers.iter().any(|tier| lifts(&tier.quotas))
+                || self.overrides.iter().any(|one| lifts(&one.quotas))
+                || self.rows.iter().any(|rows| rows.quotas.values().any(lifts)));
         let counting = || Self {
-            show: self.show.clone(),
+            labels: self.labels.clone(),
             shadow: true,
             on_store_failure: OnStoreFailure::Open,
             counts_unlimited: true,
@@ -65,8 +65,8 @@ impl Policy {
         Self { unlimited: is_needed.then(|| Arc::new(counting())), ..self }
     }
 
-    fn lifted<'a>(&self, quantities: &'a Adjustments) -> impl Iterator<Item = usize> + use<'a> {
-        (0..self.limits.len()).filter(|index| quantities.of(*index) == Some(Adjustment::Unlimited))
+    fn lifted<'a>(&self, quotas: &'a Adjustments) -> impl Iterator<Item = usize> + use<'a> {
+        (0..self.limits.len()).filter(|index| quotas.of(*index) == Some(Adjustment::Unlimited))
     }
 
     /// The counts of a request in place of the limits that do not apply to it: their policy, and an index there.
@@ -88,7 +88,7 @@ impl Limit {
     fn counter(&self) -> Self {
         Self {
             // A larger one would keep its records from the short path of the script. Checks ignore it.
-            quantity: u32::MAX.into(),
+            quota: u32::MAX.into(),
             algorithm: Algorithm::FixedWindow,
             consistency: Consistency::Eventual,
             wait: Micros::ZERO,

@@ -3,7 +3,7 @@
 use alloc::collections::BTreeSet;
 
 use super::*;
-use crate::store::BUCKETS;
+use crate::store::STORE_SHARDS;
 
 const SERVERS: usize = 4;
 
@@ -17,13 +17,13 @@ struct ClusterStore {
 }
 
 impl ClusterStore {
-    fn new(buckets: usize) -> Self {
-        let session = session(EU, 0, 1);
+    fn new(store_shards: usize) -> Self {
+        let incarnation = incarnation(EU, 0, 1);
         let settings = EngineSettings {
             shards: 4,
-            buckets,
-            call_max: Some(Micros::from_millis(30)),
-            ..EngineSettings::new(session)
+            store_shards,
+            max_call_time: Some(Micros::from_millis(30)),
+            ..EngineSettings::new(incarnation)
         };
         let server = |at| (RecordTable::new(4_000, StoreEpoch(at + 1)), Micros::ZERO);
         let servers = (0..SERVERS as u64).map(server).collect();
@@ -38,15 +38,16 @@ impl ClusterStore {
     }
 
     /// Which bucket all callers of a command are in.
-    fn bucket_of(&self, command: &StoreCommand) -> CallerBucket {
-        let buckets = command.operations.iter().map(|o| self.engine.node.bucket_of(o.key.caller));
-        let buckets: BTreeSet<_> = buckets.collect();
-        assert_eq!(buckets.len(), 1, "a command is of one bucket");
-        *buckets.first().expect("one")
+    fn store_shard_of(&self, command: &StoreCommand) -> StoreShard {
+        let store_shards =
+            command.operations.iter().map(|o| self.engine.node.store_shard_of(o.key.caller));
+        let store_shards: BTreeSet<_> = store_shards.collect();
+        assert_eq!(store_shards.len(), 1, "a command is of one bucket");
+        *store_shards.first().expect("one")
     }
 
     fn apply(&mut self, command: &StoreCommand) -> StoreReply {
-        let at = self.bucket_of(command).index() % SERVERS;
+        let at = self.store_shard_of(command).index() % SERVERS;
         let (table, ahead) = &mut self.servers[at];
         table.apply(command, wall(self.now) + *ahead).expect("room")
     }
@@ -56,14 +57,14 @@ impl ClusterStore {
         let attributes = &[("api_key", name)];
         let subject = [CheckSubject { attributes, cost }];
         let plan = self.engine.plan(&self.policies, &SECRET, self.now, &subject, Purpose::Charge);
-        let CheckPlan::Send(mut command, mut ticket) = plan.expect("planned") else {
+        let CheckPlan::Send(mut command, mut pending) = plan.expect("planned") else {
             panic!("no room")
         };
         for asked in 1.. {
             let outcome = Ok(self.apply(&command));
-            match self.engine.complete(self.now, ticket, outcome) {
+            match self.engine.complete(self.now, pending, outcome) {
                 Completion::Decided(decision) => return (decision, asked),
-                Completion::Retry(again, same) => (command, ticket) = (again, same),
+                Completion::Retry(again, same) => (command, pending) = (again, same),
                 Completion::IdempotencyMismatch => panic!("it has no name"),
             }
         }
@@ -78,30 +79,31 @@ impl ClusterStore {
     }
 
     fn look(&self, at: usize) {
-        for bucket in self.buckets_of(at) {
-            self.engine.handle_epoch(self.now, bucket, self.servers[at].0.epoch());
+        for store_shard in self.store_shards_of(at) {
+            self.engine.handle_epoch(self.now, store_shard, self.servers[at].0.epoch());
         }
     }
 
-    fn buckets_of(&self, at: usize) -> impl Iterator<Item = CallerBucket> {
-        let all = 0..self.engine.node.settings.buckets;
-        all.filter(move |bucket| bucket % SERVERS == at).map(|bucket| CallerBucket(bucket as u16))
+    fn store_shards_of(&self, at: usize) -> impl Iterator<Item = StoreShard> {
+        let all = 0..self.engine.node.settings.store_shards;
+        all.filter(move |store_shard| store_shard % SERVERS == at)
+            .map(|store_shard| StoreShard(store_shard as u16))
     }
 
     /// Carries out healing commands for a while; `fate` decides for each by its server.
     fn heal(&mut self, steps: u64, mut fate: impl FnMut(usize) -> Fate) {
         for _ in 0..steps {
-            while let Some(StoreCall { request, ticket }) =
+            while let Some(StoreCall { request, pending }) =
                 self.engine.poll_store(&self.policies, self.now)
             {
                 let StoreRequest::Command(command) = request else { panic!("{request:?}") };
-                let result =
-                    fate(self.bucket_of(&command).index() % SERVERS).of(|| self.apply(&command));
+                let result = fate(self.store_shard_of(&command).index() % SERVERS)
+                    .of(|| self.apply(&command));
                 self.engine.handle_store(
                     &self.policies,
                     self.now,
-                    ticket,
-                    result.map(StoreAnswer::Command),
+                    pending,
+                    result.map(StoreResponse::Command),
                 );
             }
             self.now += Micros::from_millis(5);
@@ -111,19 +113,19 @@ impl ClusterStore {
     fn stored(&self, name: &str) -> u64 {
         let key = self.key(name, 0);
         let (table, ahead) =
-            &self.servers[self.engine.node.bucket_of(key.caller).index() % SERVERS];
+            &self.servers[self.engine.node.store_shard_of(key.caller).index() % SERVERS];
         table.get(&key, wall(self.now) + *ahead).map_or(0, |record| record.total(HOUR))
     }
 
     fn is_at(&self, name: &str, at: usize) -> bool {
-        self.engine.node.bucket_of(self.key(name, 0).caller).index() % SERVERS == at
+        self.engine.node.store_shard_of(self.key(name, 0).caller).index() % SERVERS == at
     }
 }
 
 #[test]
 fn only_buckets_that_begin_a_new_epoch_are_healed() {
-    for buckets in [4, 64, BUCKETS] {
-        let mut spread = ClusterStore::new(buckets);
+    for store_shards in [4, 64, STORE_SHARDS] {
+        let mut spread = ClusterStore::new(store_shards);
         let names = names(200);
         (0..SERVERS).for_each(|at| spread.look(at));
         for name in &names {
@@ -134,14 +136,14 @@ fn only_buckets_that_begin_a_new_epoch_are_healed() {
         let lost = names.iter().filter(|name| spread.is_at(name, 1)).count();
         assert!((20..90).contains(&lost), "{lost}");
         let status = spread.engine.healing.status();
-        assert_eq!((status.epochs as usize, status.scans), (buckets / 4, buckets / 4));
+        assert_eq!((status.epochs as usize, status.scans), (store_shards / 4, store_shards / 4));
         let mut commands = [0; SERVERS];
         spread.heal(600, |at| {
             commands[at] += 1;
             Fate::Done
         });
         let status = spread.engine.healing.status();
-        assert!(!status.running, "{buckets}: {status:?}");
+        assert!(!status.running, "{store_shards}: {status:?}");
         assert_eq!(status.healed as usize, 2 * lost, "two limits");
         assert!(commands[1] > 0 && commands.iter().sum::<u32>() == commands[1], "{commands:?}");
         assert!(names.iter().all(|name| spread.stored(name) == 3));
@@ -158,10 +160,12 @@ fn buckets_that_cannot_be_healed_hold_up_no_others() {
     }
     spread.wipe(0);
     spread.wipe(1);
-    spread.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Refused) } else { Fate::Done });
+    spread.heal(500, |at| if at == 0 { Fate::Failed(StoreFailure::Rejected) } else { Fate::Done });
     let status = spread.engine.healing.status();
-    let left = spread.buckets_of(0).filter(|bucket| {
-        names.iter().any(|name| spread.engine.node.bucket_of(spread.key(name, 0).caller) == *bucket)
+    let left = spread.store_shards_of(0).filter(|store_shard| {
+        names.iter().any(|name| {
+            spread.engine.node.store_shard_of(spread.key(name, 0).caller) == *store_shard
+        })
     });
     assert_eq!((status.scans, status.left_out), (left.count(), 0), "{status:?}");
     for name in &names {
@@ -179,15 +183,16 @@ fn servers_whose_clocks_differ_are_asked_twice_at_most_and_decide_all_checks() {
     for ahead in [0, 20, 45, 200, 400] {
         let mut spread = ClusterStore::new(64);
         spread.servers[2].1 = Micros::from_millis(ahead);
-        let (mut most, mut again) = (0, 0);
+        let mut max = 0;
+        let mut again = 0;
         for round in 0..400_u64 {
             spread.now += Micros::from_millis(7);
             let (decision, asked) = spread.ask(&format!("key-{}", round % 40), 1);
             assert!(decision.allowed && !decision.degraded, "{ahead} ms: {decision:?}");
-            most = most.max(asked);
+            max = max.max(asked);
             again += u64::from(asked > 1);
         }
-        assert!(most <= 2, "{ahead} ms: {most}");
+        assert!(max <= 2, "{ahead} ms: {max}");
         assert_eq!(again > 0, ahead > 30, "{ahead} ms: {again} asked again");
         for name in names(40) {
             assert_eq!(spread.stored(&name), 10, "{ahead} ms");
@@ -202,11 +207,12 @@ proptest! {
     #[test]
     fn whichever_servers_forget_all_is_brought(
         steps in prop::collection::vec((0_usize..60, 1_u64..3, 0_u8..12), 1..60),
-        buckets in 0_u32..=10,
+        store_shards in 0_u32..=10,
         mut luck in any::<u32>(),
     ) {
-        let mut spread = ClusterStore::new(1 << buckets);
-        let (names, mut admitted) = (names(60), [0; 60]);
+        let mut spread = ClusterStore::new(1 << store_shards);
+        let names = names(60);
+        let mut admitted = [0; 60];
         (0..SERVERS).for_each(|at| spread.look(at));
         for (key, cost, what) in steps {
             match what {
@@ -227,36 +233,37 @@ proptest! {
 /// A `strict` limit, and a store on several servers of which one starts a new epoch.
 #[test]
 fn only_the_shard_with_a_new_epoch_recovers() {
-    let mut spread = ClusterStore::new(BUCKETS);
+    let mut spread = ClusterStore::new(STORE_SHARDS);
     let settings = EngineSettings { regions: sharing(1), ..spread.engine.node.settings.clone() };
     spread.engine = engine(settings, MonoTime(0));
     spread.policies = parse(&global(1_000, "strict", "window = '10m'"));
     // Returns the shards that were called, and the most that were recovering at a time.
     let run = |spread: &mut ClusterStore, tables: &mut Vec<RecordTable>| {
         spread.now += Micros::from_millis(300);
-        let (mut called, mut closed) = (BTreeSet::new(), 0);
+        let mut called = BTreeSet::new();
+        let mut closed = 0;
         while let Some(call) = spread.engine.poll_store(&spread.policies, spread.now) {
-            let StoreRequest::Shard(bucket, request) = call.request else {
+            let StoreRequest::Shard(store_shard, request) = call.request else {
                 panic!("there are no records")
             };
-            let answer = Ok(StoreAnswer::Shard(
-                tables[bucket.index()].call_shard(&request, wall(spread.now)),
+            let response = Ok(StoreResponse::Shard(
+                tables[store_shard.index()].call_shard(&request, wall(spread.now)),
             ));
-            spread.engine.handle_store(&spread.policies, spread.now, call.ticket, answer);
-            called.insert(bucket);
+            spread.engine.handle_store(&spread.policies, spread.now, call.pending, response);
+            called.insert(store_shard);
             closed = closed.max(spread.engine.recovery.status().recovering);
         }
         (called, closed)
     };
-    let mut tables = vec![RecordTable::new(10, StoreEpoch(1)); BUCKETS];
+    let mut tables = vec![RecordTable::new(10, StoreEpoch(1)); STORE_SHARDS];
     spread.engine.handle_store_clock(MonoTime(0), MonoTime(0), wall(MonoTime(0)));
     for _ in 0..20 {
         run(&mut spread, &mut tables);
     }
     assert!(spread.engine.recovery.status().is_serving());
     tables[7].begin_epoch(StoreEpoch(2), wall(spread.now));
-    spread.engine.handle_epoch(spread.now, CallerBucket(7), StoreEpoch(2));
-    assert_eq!(run(&mut spread, &mut tables), ([CallerBucket(7)].into(), 1));
+    spread.engine.handle_epoch(spread.now, StoreShard(7), StoreEpoch(2));
+    assert_eq!(run(&mut spread, &mut tables), ([StoreShard(7)].into(), 1));
     for _ in 0..3 {
         run(&mut spread, &mut tables);
     }

@@ -18,13 +18,13 @@ const POLICIES: &str = r#"
 name = "narrow"
 match = { route = "/narrow" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 10, window = "400d", scope = "region" }]
+limit = [{ name = "quota", quota = 10, window = "400d", scope = "region" }]
 
 [[policy]]
 name = "wide"
 match = { route = "/wide" }
 key = ["api_key"]
-limit = [{ name = "quota", quantity = 100_000_000, window = "400d", scope = "global" }]
+limit = [{ name = "quota", quota = 100_000_000, window = "400d", scope = "global" }]
 "#;
 const NODES: [&str; 2] = ["eu-0", "eu-1"];
 /// Enough callers that each of three servers has some.
@@ -39,7 +39,7 @@ async fn region_on(url: &str) -> Cluster {
     region
 }
 
-/// Checks that the nodes together admit exactly the quantity of each caller, and that the store decides every check.
+/// Checks that the nodes together admit exactly the quota of each caller, and that the store decides every check.
 async fn share_one_limit(region: &Cluster) {
     for number in 0..CALLERS {
         let key = format!("c{number}");
@@ -73,7 +73,8 @@ async fn two_nodes_that_take_a_proxy_for_a_server_share_one_limit() {
 async fn share_one_limit_and_lose_a_server(program: ProxyProgram) {
     let mut proxy = RedisProxy::start(program).await;
     let region = region_on(&proxy.url()).await;
-    let (node, callers) = (region.node("eu-0"), Callers::new("/wide", 0..CALLERS));
+    let node = region.node("eu-0");
+    let callers = Callers::new("/wide", 0..CALLERS);
     assert_eq!(callers.charge(node, 1).await, CALLERS);
     let on_dead_server = proxy.servers[1].records().await.len();
     assert!((1..CALLERS).contains(&on_dead_server), "{on_dead_server}");
@@ -93,7 +94,7 @@ async fn share_one_limit_and_lose_a_server(program: ProxyProgram) {
 
     proxy.servers[1].restart().await.expect("it works");
     region.wait_for_stores().await;
-    Callers::new("/narrow", 0..CALLERS).wait_for_use(node, 10, SOON).await;
+    Callers::new("/narrow", 0..CALLERS).wait_for_usage(node, 10, SOON).await;
     region.stop().await;
 }
 
@@ -125,7 +126,8 @@ async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_not
     let load = CheckLoad::closed(region.nodes(), &clients);
     load.wait_until_normal().await;
     replica.wait_for_replication_info("master_link_status:up").await;
-    let (records, mut epochs) = (primary.records().await, primary.epochs().await);
+    let records = primary.records().await;
+    let mut epochs = primary.epochs().await;
     // Only buckets with callers lose anything.
     epochs.retain(|marker, _| {
         records.iter().any(|record| record.hash.starts_with(marker.trim_end_matches("epoch")))
@@ -150,19 +152,20 @@ async fn a_failover_behind_a_proxy_loses_only_what_was_admitted_until_a_node_not
     let results = load.stop().await;
     assert_eq!(results.errors + results.interrupted, 0, "{:?}", results.first_error);
 
-    let (under_way, mut differences) = (NODES.len() as i64, Vec::new());
+    let in_flight = NODES.len() as i64;
+    let mut differences = Vec::new();
     for key in &keys {
         let admitted = results.admitted_of("/wide", key) as i64;
         let difference = eventually(SOON, "the sum is restored", async || {
             let used = region.node("eu-0").used(&[("api_key", key), ("route", "/wide")]).await?;
             let difference = used as i64 - admitted;
-            ensure(difference >= -under_way, || format!("{used} of {admitted}"))?;
+            ensure(difference >= -in_flight, || format!("{used} of {admitted}"))?;
             Ok(difference)
         });
         differences.push(difference.await);
     }
     // A check whose answer was lost is charged again.
-    assert!(differences.iter().all(|more| *more <= under_way), "{differences:?}");
+    assert!(differences.iter().all(|more| *more <= in_flight), "{differences:?}");
     eprintln!(
         "the nodes noticed the loss after {noticed_after:?}; {} admitted, {} without the store; sums are off by {differences:?}",
         results.admitted(),
@@ -179,7 +182,8 @@ async fn thirty_restarts_behind_a_proxy_begin_no_epoch_and_add_no_entry() {
     let callers = Callers::new("/wide", 0..CALLERS);
     // The epoch of each bucket, and the length of each record. Counts below 128 take one byte.
     let state = async || {
-        let (mut epochs, mut lengths) = (Vec::new(), Vec::new());
+        let mut epochs = Vec::new();
+        let mut lengths = Vec::new();
         for server in &proxy.servers {
             epochs.extend(server.epochs().await);
             lengths.extend(server.records().await.iter().map(|record| record.value.len()));
@@ -196,7 +200,7 @@ async fn thirty_restarts_behind_a_proxy_begin_no_epoch_and_add_no_entry() {
     }
     assert_eq!(state().await, before);
     for node in region.nodes() {
-        callers.wait_for_use(node, 31, SOON).await;
+        callers.wait_for_usage(node, 31, SOON).await;
         assert_eq!(node.metric(NEW_EPOCHS).await, Ok(0.0));
     }
     region.stop().await;

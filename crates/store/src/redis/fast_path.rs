@@ -7,17 +7,17 @@ use tidegate_core::{
     algorithm::Rule,
     ids::{Key, StoreEpoch},
     store::{
-        self, Basis, Entry, IdempotencyRecord, Operation, Record, Records, RequestId, ShardState,
-        StoreCommand, StoreReply, Work,
+        self, Entry, IdempotencyRecord, LimitKind, OpKind, Operation, Record, Records, RequestId,
+        ShardState, StoreCommand, StoreReply,
     },
     time::StoreTime,
 };
 
 use super::{
     pack::Packer,
-    protocol::{basis_of, level_numbers, pack_merge},
-    record::plain_entry,
-    scripts::{NAME_BYTES, PLAIN_NUMBER_MAX, PLAIN_WINDOW_ID_MAX},
+    protocol::{level_numbers, limit_kind_of, pack_merge},
+    record::compact_entry,
+    scripts::{MAX_COMPACT_NUMBER, MAX_COMPACT_WINDOW_ID, NAME_BYTES},
 };
 
 /// An expiry as a record has it.
@@ -25,52 +25,52 @@ const fn seconds(time: StoreTime) -> u64 {
     time.0.div_ceil(1_000_000)
 }
 
-/// Whether a plain record can have an operation's window and quantity.
-const fn fits_plain_record(operation: &Operation) -> bool {
-    operation.window_id.0 <= PLAIN_WINDOW_ID_MAX && operation.quantity <= PLAIN_NUMBER_MAX
+/// Whether a plain record can have an operation's window and quota.
+const fn fits_compact_record(operation: &Operation) -> bool {
+    operation.window_id.0 <= MAX_COMPACT_WINDOW_ID && operation.quota <= MAX_COMPACT_NUMBER
 }
 
 /// Whether a command has only usual charges, each of another record.
-pub(super) fn has_usual_charges(command: &StoreCommand) -> bool {
+pub(super) fn has_fast_path_charges(command: &StoreCommand) -> bool {
     let operations = &command.operations;
-    let is_usual = |(at, operation): (usize, &Operation)| {
-        let has_usual_basis = match &operation.basis {
-            Basis::Count
-            | Basis::Strict(_)
-            | Basis::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
-            Basis::Meter(Rule::SlidingLog(_)) | Basis::Places => false,
+    let is_fast_path = |(at, operation): (usize, &Operation)| {
+        let is_fast_path_kind = match &operation.limit_kind {
+            LimitKind::Count
+            | LimitKind::Strict(_)
+            | LimitKind::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
+            LimitKind::Meter(Rule::SlidingLog(_)) | LimitKind::Concurrency => false,
         };
-        has_usual_basis
-            && matches!(operation.work, Work::Charge { hold: None, .. })
-            && operation.refused == 0
-            && fits_plain_record(operation)
+        is_fast_path_kind
+            && matches!(operation.op_kind, OpKind::Charge { hold: None, .. })
+            && operation.denied == 0
+            && fits_compact_record(operation)
             && operations[..at].iter().all(|earlier| earlier.key != operation.key)
     };
     command.idempotency.is_none()
         && !operations.is_empty()
-        && operations.iter().enumerate().all(is_usual)
+        && operations.iter().enumerate().all(is_fast_path)
 }
 
 /// Writes the charges of a command that [has only usual ones](has_usual_charges).
 pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
     for (more, operation) in (0..operations.len() as u64).rev().zip(operations) {
-        let Operation { window_id, expires, quantity, not_before, not_after, max_used, .. } =
+        let Operation { window_id, expires, quota, not_before, not_after, max_used, .. } =
             *operation;
-        let Work::Charge { cost, .. } = operation.work else { continue };
+        let OpKind::Charge { cost, .. } = operation.op_kind else { continue };
         stream.numbers(&[more]);
         stream.bytes(&operation.key.caller.to_bytes());
         stream.numbers(&[
             window_id.0,
             seconds(expires),
-            quantity,
+            quota,
             cost,
             not_before.0,
             not_after.0,
             max_used,
         ]);
-        basis_of(operation, |basis, parameters| {
+        limit_kind_of(operation, |limit_kind, parameters| {
             // Lua takes long to build a list, so the parameters are in none.
-            stream.numbers(&[operation.enforce.into(), operation.shares_last.0, basis]);
+            stream.numbers(&[operation.enforce.into(), operation.shares_last.0, limit_kind]);
             stream.numbers(parameters);
         });
     }
@@ -79,40 +79,40 @@ pub(super) fn pack_charges(stream: &mut Packer, operations: &[Operation]) {
 /// Writes any merge, whose hash is at `index` in the script's keys.
 pub(super) fn pack_any_merge(stream: &mut Packer, index: u64, operation: &Operation) {
     stream.bytes(&operation.key.caller.to_bytes());
-    stream.numbers(&[operation.window_id.0, seconds(operation.expires), operation.quantity]);
-    let Some((entry, bytes)) = usual_entry(operation) else {
+    stream.numbers(&[operation.window_id.0, seconds(operation.expires), operation.quota]);
+    let Some((entry, bytes)) = fast_path_entry(operation) else {
         stream.numbers(&[0, 0]);
         return pack_merge(stream, index, operation);
     };
     stream.bytes(&bytes[..NAME_BYTES as usize]);
     stream.numbers(&[entry.counts.used]);
-    if !matches!(operation.basis, Basis::Meter(Rule::Bucket(..))) {
+    if !matches!(operation.limit_kind, LimitKind::Meter(Rule::Bucket(..))) {
         return stream.numbers(&[0]);
     }
     let level = level_numbers(operation);
     stream.list(1 + usize::from(level.is_some()));
-    basis_of(operation, |_, parameters| stream.list_of(parameters));
+    limit_kind_of(operation, |_, parameters| stream.list_of(parameters));
     if let Some(level) = level {
         stream.list_of(&level);
     }
 }
 
 /// The entry of a usual merge, and its bytes in a plain record.
-fn usual_entry(operation: &Operation) -> Option<(&Entry, [u8; 16])> {
+fn fast_path_entry(operation: &Operation) -> Option<(&Entry, [u8; 16])> {
     let [entry] = &*operation.merge.as_ref()?.entries else { return None };
-    let has_fast_path = match operation.basis {
-        Basis::Count
-        | Basis::Places
-        | Basis::Strict(_)
-        | Basis::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
-        Basis::Meter(Rule::SlidingLog(_)) => false,
+    let has_fast_path = match operation.limit_kind {
+        LimitKind::Count
+        | LimitKind::Concurrency
+        | LimitKind::Strict(_)
+        | LimitKind::Meter(Rule::SlidingWindow(_) | Rule::Bucket(..)) => true,
+        LimitKind::Meter(Rule::SlidingLog(_)) => false,
     };
-    let is_usual = fits_plain_record(operation)
+    let is_fast_path = fits_compact_record(operation)
         && has_fast_path
         && entry.window_id == operation.window_id
-        && !entry.is_own()
+        && !entry.is_local()
         && !entry.is_empty();
-    Some((entry, plain_entry(entry).filter(|_| is_usual)?))
+    Some((entry, compact_entry(entry).filter(|_| is_fast_path)?))
 }
 
 /// Runs the core's step on the records that the script has found for a command's operations.
@@ -147,7 +147,7 @@ impl Records for FoundRecords {
         &self.state
     }
 
-    fn make_room(&mut self, _: usize, _: StoreTime) -> bool {
+    fn ensure_capacity(&mut self, _: usize, _: StoreTime) -> bool {
         true
     }
 

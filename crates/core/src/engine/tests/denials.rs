@@ -4,7 +4,7 @@ use super::*;
 const HOURLY: &str = "window = '1h'";
 
 fn world(policies: &str, homes: &[usize]) -> World {
-    World::tuned(policies, homes, |settings| settings.refusals_max = 64)
+    World::tuned(policies, homes, |settings| settings.max_denials = 64)
 }
 
 /// A region with two nodes, in which `k` has used 9 of 10 units, and floods the first node with a cost of 2.
@@ -32,7 +32,7 @@ impl World {
 }
 
 fn reserving() -> CheckOptions<'static> {
-    let terms = ReservationTerms { id: HoldId(7), lasts: TTL, charge_on_expiry: false };
+    let terms = ReservationTerms { id: HoldId(7), ttl: TTL, charge_on_expiry: false };
     CheckOptions { reserve: Some(terms), ..CheckOptions::default() }
 }
 
@@ -63,7 +63,7 @@ fn one_call_renews_a_refusal_until_the_flood_ends() {
 
 #[test]
 fn a_refusal_ends_with_its_wait() {
-    let bucket = policy("", "quantity = 10\nwindow = '1s'\nalgorithm = 'token-bucket'");
+    let bucket = policy("", "quota = 10\nwindow = '1s'\nalgorithm = 'token-bucket'");
     let mut world = world(&bucket, &[EU]);
     assert!(world.ask(0, "k", 10) && world.flood(1));
     let wait = world.check(0, 1).limits[0].retry_after.expect("a token will come");
@@ -88,14 +88,14 @@ fn a_refund_through_the_node_ends_a_refusal_also_one_that_is_on_its_way() {
     world.refund(0, 1);
     assert!(world.ask(0, "k", 2));
     world.now += Micros(10);
-    let CheckPlan::Send(command, ticket) =
+    let CheckPlan::Send(command, pending) =
         world.try_plan(0, "k", 2, Purpose::Charge, &CheckOptions::default())
     else {
         panic!("the old refusal has ended")
     };
-    let refusal = world.apply(0, &command);
+    let denial = world.apply(0, &command);
     world.refund(0, 2);
-    assert!(!world.complete(0, ticket, refusal).allowed);
+    assert!(!world.complete(0, pending, denial).allowed);
     assert!(world.ask(0, "k", 2));
 }
 
@@ -104,14 +104,14 @@ fn none_is_remembered_while_units_may_return() {
     let mut reserved = world(&global(10, "eventual", HOURLY), &[EU]);
     assert!(reserved.check_with(0, 10, &reserving()).allowed && !reserved.flood(1));
 
-    let places = policy("", "quantity = 1\nwindow = '1m'\nalgorithm = 'concurrency'");
-    let mut occupied = world(&places, &[EU]);
+    let slots = policy("", "quota = 1\nwindow = '1m'\nalgorithm = 'concurrency'");
+    let mut occupied = world(&slots, &[EU]);
     assert!(occupied.ask(0, "k", 1) && !occupied.flood(1));
 
     for (regions, is_remembered) in [(1, true), (2, false)] {
         let mut strict =
             World::tuned(&global(10, "strict", HOURLY), &[EU, US][..regions], |settings| {
-                (settings.refusals_max, settings.regions) = (64, sharing(regions));
+                (settings.max_denials, settings.regions) = (64, sharing(regions));
             });
         strict.run(5_000);
         assert!(strict.ask(0, "k", 10 / regions as u64));
@@ -135,14 +135,14 @@ fn refusals_from_memory_reach_the_store_as_demand() {
         panic!("the refusal has ended")
     };
     // With the store's last refusal, and the check by which `flood` ends.
-    assert_eq!(command.operations[0].refused, 52);
+    assert_eq!(command.operations[0].denied, 52);
 }
 
 #[test]
 fn invented_keys_neither_grow_the_table_nor_evict_a_flood() {
     let mut world = flooded();
     names(1_000).iter().for_each(|key| assert!(!world.ask(0, key, 11)));
-    let tables = world.nodes[0].refusals.tables.iter();
+    let tables = world.nodes[0].denials.tables.iter();
     assert_eq!(tables.map(|table| table.with(|table| table.len())).sum::<usize>(), 64);
     assert!(world.remembers(2, &CheckOptions::default()));
 }

@@ -27,40 +27,43 @@ const HEALED_AFTER: Micros = Micros::from_secs(4);
 
 /// The time without a refused merge after which a store may have room again. It doubles with each pass that the store
 /// refuses, from the first value up to the second.
-const ROOM_AFTER_MIN: Micros = Micros::from_secs(5);
-const ROOM_AFTER_MAX: Micros = Micros::from_secs(320);
+const MIN_CAPACITY_BACKOFF: Micros = Micros::from_secs(5);
+const MAX_CAPACITY_BACKOFF: Micros = Micros::from_secs(320);
 /// A store that is still full refuses a requested pass within this time. A later refusal is of a new fault.
-const REFUSES_WITHIN: Micros = Micros::from_secs(15);
+const REJECTS_WITHIN: Micros = Micros::from_secs(15);
 
 /// A node's requests to other regions for a fast pass, after its store has refused their changes.
 #[derive(Debug, Default)]
-pub(super) struct SweepRequests {
+pub(super) struct AntiEntropyRequests {
     count: u32,
     /// The last refusal, until a request follows it.
-    refused_at: Option<MonoTime>,
+    rejected_at: Option<MonoTime>,
     requested_at: Option<MonoTime>,
     pause: Micros,
 }
 
-impl SweepRequests {
+impl AntiEntropyRequests {
     /// How many there were.
     pub(super) const fn count(&self) -> u32 {
         self.count
     }
 
     /// Notes that the store has refused a merge.
-    pub(super) fn handle_refusal(&mut self, now: MonoTime) {
-        if self.refused_at.replace(now).is_none() {
+    pub(super) fn handle_denial(&mut self, now: MonoTime) {
+        if self.rejected_at.replace(now).is_none() {
             // A store that is still full refuses the pass too, and must not cause one after another.
-            let is_same = self.requested_at.is_some_and(|at| now.since(at) <= REFUSES_WITHIN);
-            self.pause =
-                if is_same { self.pause.times(2).min(ROOM_AFTER_MAX) } else { ROOM_AFTER_MIN };
+            let is_same = self.requested_at.is_some_and(|at| now.since(at) <= REJECTS_WITHIN);
+            self.pause = if is_same {
+                self.pause.times(2).min(MAX_CAPACITY_BACKOFF)
+            } else {
+                MIN_CAPACITY_BACKOFF
+            };
         }
     }
 
     /// Makes a request, if one is due. Returns whether it has.
     pub(super) fn poll(&mut self, now: MonoTime) -> bool {
-        let is_due = self.refused_at.take_if(|at| now.since(*at) >= self.pause).is_some();
+        let is_due = self.rejected_at.take_if(|at| now.since(*at) >= self.pause).is_some();
         if is_due {
             (self.count, self.requested_at) = (self.count.saturating_add(1), Some(now));
         }
@@ -78,7 +81,7 @@ pub(super) enum Intake {
 }
 
 #[derive(Debug)]
-struct SweepPass {
+struct AntiEntropyPass {
     regions: Vec<RegionNumber>,
     is_fast: bool,
     /// Whether its regions are only [presumed](Sweeps::presume) to lack something.
@@ -88,12 +91,12 @@ struct SweepPass {
 
 /// The sweeps that are due, and the pass under way.
 #[derive(Debug, Default)]
-pub(super) struct Sweeps {
+pub(super) struct AntiEntropy {
     /// The regions that need a fast pass which has not begun, and since when; `None` if that is only presumed.
     wanted: BTreeMap<RegionNumber, Option<MonoTime>>,
     /// Whether one was added that the task which reads the store has not been woken for.
     pub(super) has_news: bool,
-    pass: Option<SweepPass>,
+    pass: Option<AntiEntropyPass>,
     /// When the first fast pass began since one has ended.
     fast_since: Option<MonoTime>,
     /// When each region was last found to lack something.
@@ -109,10 +112,10 @@ pub(super) struct Sweeps {
     pub(super) slow_cursor: u64,
 }
 
-impl Sweeps {
+impl AntiEntropy {
     /// Whether a region still needs a fast pass, or the rest of one.
     pub(super) fn is_needed(&self, region: RegionNumber) -> bool {
-        let is_in = |pass: &SweepPass| pass.is_fast && pass.regions.contains(&region);
+        let is_in = |pass: &AntiEntropyPass| pass.is_fast && pass.regions.contains(&region);
         self.wanted.contains_key(&region) || self.pass.as_ref().is_some_and(is_in)
     }
 
@@ -162,7 +165,7 @@ impl Sweeps {
     }
 
     /// Notes that the own store has lost its memory, or some of it.
-    pub(super) fn handle_own_loss(&mut self, now: MonoTime) {
+    pub(super) fn handle_local_loss(&mut self, now: MonoTime) {
         // An old dump may have counts that the last pass could not read, and that its regions have lost.
         self.repeat_recent(now, None);
         // So may the nodes' caches, which are written back behind this pass.
@@ -204,10 +207,12 @@ impl Sweeps {
             let is_presumed = regions.iter().all(|region| self.wanted[region].is_none());
             self.wanted.retain(|region, _| !regions.contains(region));
             self.fast_since.get_or_insert(now);
-            self.pass = Some(SweepPass { regions, is_fast: true, is_presumed, cursor: 0 });
+            self.pass = Some(AntiEntropyPass { regions, is_fast: true, is_presumed, cursor: 0 });
         } else if self.pass.is_none() && self.slow_from <= now {
-            let (regions, cursor) = (regions.keys().copied().collect(), self.slow_cursor);
-            self.pass = Some(SweepPass { regions, is_fast: false, is_presumed: false, cursor });
+            let regions = regions.keys().copied().collect();
+            let cursor = self.slow_cursor;
+            self.pass =
+                Some(AntiEntropyPass { regions, is_fast: false, is_presumed: false, cursor });
         }
         let pass = self.pass.as_mut()?;
         // A region that is cut off holds up no other. It gets a pass of its own afterwards.
@@ -271,11 +276,12 @@ mod tests {
 
     #[test]
     fn only_a_store_that_refuses_the_sweep_too_waits_longer_for_the_next() {
-        let (mut requests, mut now) = (SweepRequests::default(), MonoTime(0));
+        let mut requests = AntiEntropyRequests::default();
+        let mut now = MonoTime(0);
         let pauses = [0, 1, 1, 60, 60, 1].map(|seconds_later| {
-            let refused_at = now + Micros::from_secs(seconds_later);
-            requests.handle_refusal(refused_at);
-            let after = |seconds| refused_at + Micros::from_secs(seconds);
+            let rejected_at = now + Micros::from_secs(seconds_later);
+            requests.handle_denial(rejected_at);
+            let after = |seconds| rejected_at + Micros::from_secs(seconds);
             let pause = (0..=320).find(|seconds| requests.poll(after(*seconds))).expect("one");
             now = after(pause);
             pause
@@ -286,19 +292,20 @@ mod tests {
     #[test]
     fn a_fast_pass_reaches_its_end_although_losses_go_on() {
         const PAGES: u64 = 1_000;
-        let (mut sweeps, us) = (Sweeps::default(), RegionNumber(1));
+        let mut anti_entropy = AntiEntropy::default();
+        let us = RegionNumber(1);
         let regions = BTreeMap::from([(us, Intake::Ready)]);
         let has_ended = (0..3 * PAGES).any(|step| {
             let now = MonoTime(0) + FAST_PAGE.times(step);
             if step % 250 == 0 {
-                sweeps.want(us, now);
+                anti_entropy.want(us, now);
             }
-            sweeps.poll(now, &regions).is_some_and(|(pass, cursor)| {
-                sweeps.handle_page(now, pass, (cursor < PAGES).then_some(cursor + 1));
+            anti_entropy.poll(now, &regions).is_some_and(|(pass, cursor)| {
+                anti_entropy.handle_page(now, pass, (cursor < PAGES).then_some(cursor + 1));
                 cursor == PAGES
             })
         });
         assert!(has_ended);
-        assert!(sweeps.is_needed(us), "the later losses need another pass");
+        assert!(anti_entropy.is_needed(us), "the later losses need another pass");
     }
 }

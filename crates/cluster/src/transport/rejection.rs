@@ -20,21 +20,21 @@ pub(super) const CODE_SUPERSEDED: u32 = 1;
 /// The application code of a peer that broke the protocol after it was admitted.
 pub(super) const CODE_PROTOCOL: u32 = 2;
 /// The application codes of refusals begin here.
-const CODE_REFUSALS: u32 = 16;
+const CODE_REJECTIONS: u32 = 16;
 
 /// TLS alerts (RFC 8446) that tell the reasons apart.
 const ALERT_CERTIFICATE_REQUIRED: u64 = 116;
 const ALERT_NO_APPLICATION_PROTOCOL: u64 = 120;
 
 /// The same line is logged about the same peer at most this often.
-const LOG_EVERY: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How many (address, reason) pairs the log remembers, and so how many lines there are in that time. A stranger may
 /// have many addresses.
-const LOGGED_MAX: usize = 64;
+const MAX_LOGGED: usize = 64;
 
 /// Why a peer was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Refusal {
+pub enum Rejection {
     /// It presented no certificate.
     NoCertificate,
     /// Its certificate is not from our authority, or not valid now.
@@ -57,7 +57,7 @@ pub enum Refusal {
     OtherSecret,
 }
 
-impl Refusal {
+impl Rejection {
     /// All reasons.
     pub const ALL: [Self; 10] = [
         Self::NoCertificate,
@@ -124,11 +124,11 @@ impl Refusal {
 
     /// The application code that reports it to the peer.
     pub(super) fn code(self) -> u32 {
-        CODE_REFUSALS + self as u32
+        CODE_REJECTIONS + self as u32
     }
 
     fn from_code(code: u64) -> Option<Self> {
-        Self::ALL.into_iter().find(|refusal| u64::from(refusal.code()) == code)
+        Self::ALL.into_iter().find(|rejection| u64::from(rejection.code()) == code)
     }
 }
 
@@ -137,10 +137,10 @@ impl Refusal {
 pub(super) enum ConnectError {
     /// This node refused the peer.
     #[error("{detail}")]
-    Refused { reason: Refusal, detail: String },
+    Rejected { reason: Rejection, detail: String },
     /// The peer refused this node.
     #[error("the peer refused this node: {detail}")]
-    Rejected { reason: Refusal, detail: String },
+    RejectedByPeer { reason: Rejection, detail: String },
     /// There is a good connection to that node already.
     #[error("connected already")]
     Duplicate,
@@ -150,16 +150,16 @@ pub(super) enum ConnectError {
 }
 
 impl ConnectError {
-    pub(super) fn refused(reason: Refusal, detail: impl Into<String>) -> Self {
-        Self::Refused { reason, detail: detail.into() }
+    pub(super) fn rejected(reason: Rejection, detail: impl Into<String>) -> Self {
+        Self::Rejected { reason, detail: detail.into() }
     }
 
     /// Whether only an operator can fix it, so that trying again soon is useless.
     pub(super) fn needs_operator(&self) -> bool {
-        let (Self::Refused { reason, .. } | Self::Rejected { reason, .. }) = self else {
+        let (Self::Rejected { reason, .. } | Self::RejectedByPeer { reason, .. }) = self else {
             return false;
         };
-        !matches!(reason, Refusal::Timeout | Refusal::Limit)
+        !matches!(reason, Rejection::Timeout | Rejection::Limit)
     }
 }
 
@@ -170,28 +170,30 @@ impl From<ConnectionError> for ConnectError {
             // Detected here: the peer's half of the TLS handshake was not acceptable.
             ConnectionError::TransportError(e) => match alert(u64::from(e.code)) {
                 Some(ALERT_CERTIFICATE_REQUIRED) => {
-                    Self::refused(Refusal::NoCertificate, "it showed no certificate")
+                    Self::rejected(Rejection::NoCertificate, "it showed no certificate")
                 }
                 Some(ALERT_NO_APPLICATION_PROTOCOL) => {
-                    Self::refused(Refusal::Version, "it speaks another protocol")
+                    Self::rejected(Rejection::Version, "it speaks another protocol")
                 }
-                Some(_) => Self::refused(Refusal::ForeignCertificate, sanitize(&e.reason)),
+                Some(_) => Self::rejected(Rejection::ForeignCertificate, sanitize(&e.reason)),
                 None => Self::Unreachable(message),
             },
             // Detected by the peer.
             ConnectionError::ConnectionClosed(e) => match alert(u64::from(e.error_code)) {
                 Some(ALERT_CERTIFICATE_REQUIRED) => {
-                    Self::Rejected { reason: Refusal::NoCertificate, detail: message }
+                    Self::RejectedByPeer { reason: Rejection::NoCertificate, detail: message }
                 }
                 Some(ALERT_NO_APPLICATION_PROTOCOL) => {
-                    Self::Rejected { reason: Refusal::Version, detail: message }
+                    Self::RejectedByPeer { reason: Rejection::Version, detail: message }
                 }
-                Some(_) => Self::Rejected { reason: Refusal::ForeignCertificate, detail: message },
+                Some(_) => {
+                    Self::RejectedByPeer { reason: Rejection::ForeignCertificate, detail: message }
+                }
                 None => Self::Unreachable(message),
             },
             ConnectionError::ApplicationClosed(e) => {
-                match Refusal::from_code(e.error_code.into_inner()) {
-                    Some(reason) => Self::Rejected {
+                match Rejection::from_code(e.error_code.into_inner()) {
+                    Some(reason) => Self::RejectedByPeer {
                         reason,
                         detail: sanitize(&String::from_utf8_lossy(&e.reason)),
                     },
@@ -199,7 +201,7 @@ impl From<ConnectionError> for ConnectError {
                 }
             }
             ConnectionError::VersionMismatch => {
-                Self::refused(Refusal::Version, "it speaks another version of QUIC")
+                Self::rejected(Rejection::Version, "it speaks another version of QUIC")
             }
             _ => Self::Unreachable(error.to_string()),
         }
@@ -214,12 +216,12 @@ fn alert(code: u64) -> Option<u64> {
 /// Logs failures, each at most once in a while, so that a peer that retries does not fill the log.
 #[derive(Default)]
 pub(super) struct FailureLog {
-    last: Mutex<HashMap<(IpAddr, Refusal), Instant>>,
+    last: Mutex<HashMap<(IpAddr, Rejection), Instant>>,
 }
 
 impl FailureLog {
     pub(super) fn log(&self, peer: SocketAddr, failure: &ConnectError) {
-        let (ConnectError::Refused { reason, .. } | ConnectError::Rejected { reason, .. }) =
+        let (ConnectError::Rejected { reason, .. } | ConnectError::RejectedByPeer { reason, .. }) =
             failure
         else {
             return tracing::debug!(%peer, "no connection: {failure}");
@@ -227,26 +229,27 @@ impl FailureLog {
         let remedy = reason.remedy();
         match (failure, reason) {
             _ if !self.is_due(peer, *reason) => {}
-            (_, Refusal::Own) => tracing::info!(%peer, "this is our own address; {remedy}"),
-            (ConnectError::Refused { .. }, _) => {
+            (_, Rejection::Own) => tracing::info!(%peer, "this is our own address; {remedy}"),
+            (ConnectError::Rejected { .. }, _) => {
                 tracing::warn!(%peer, reason = reason.name(), "refused a peer: {failure}; {remedy}");
             }
             _ => tracing::warn!(%peer, "{failure}; {remedy}"),
         }
     }
 
-    fn is_due(&self, peer: SocketAddr, reason: Refusal) -> bool {
+    fn is_due(&self, peer: SocketAddr, reason: Rejection) -> bool {
         // A stranger can use another port each time, and another address of its IPv6 network.
         let peer = source(peer.ip());
         let (mut last, now) = (self.last.lock(), Instant::now());
-        if last.len() >= LOGGED_MAX {
-            last.retain(|_, at| now.duration_since(*at) < LOG_EVERY);
+        if last.len() >= MAX_LOGGED {
+            last.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
         }
         // Many addresses must not make the memory grow, nor flood the log.
-        if last.len() >= LOGGED_MAX {
+        if last.len() >= MAX_LOGGED {
             return false;
         }
-        let due = last.get(&(peer, reason)).is_none_or(|at| now.duration_since(*at) >= LOG_EVERY);
+        let due =
+            last.get(&(peer, reason)).is_none_or(|at| now.duration_since(*at) >= LOG_INTERVAL);
         if due {
             last.insert((peer, reason), now);
         }
@@ -260,12 +263,12 @@ mod tests {
 
     #[test]
     fn codes_and_names_are_distinct() {
-        for refusal in Refusal::ALL {
-            assert_eq!(Refusal::from_code(u64::from(refusal.code())), Some(refusal));
-            assert_eq!(Refusal::ALL.iter().filter(|r| r.name() == refusal.name()).count(), 1);
+        for rejection in Rejection::ALL {
+            assert_eq!(Rejection::from_code(u64::from(rejection.code())), Some(rejection));
+            assert_eq!(Rejection::ALL.iter().filter(|r| r.name() == rejection.name()).count(), 1);
         }
         for code in [CODE_GOODBYE, CODE_SUPERSEDED, CODE_PROTOCOL] {
-            assert_eq!(Refusal::from_code(u64::from(code)), None);
+            assert_eq!(Rejection::from_code(u64::from(code)), None);
         }
     }
 
@@ -273,18 +276,18 @@ mod tests {
     fn the_log_states_a_thing_once_in_a_while_and_is_bounded() {
         let log = FailureLog::default();
         let peer = |n: u32| SocketAddr::from((n.to_be_bytes(), 1));
-        assert!(log.is_due(peer(1), Refusal::Version));
-        assert!(!log.is_due(peer(1), Refusal::Version));
-        assert!(log.is_due(peer(1), Refusal::Limit));
-        let message = (2..10_000).filter(|n| log.is_due(peer(*n), Refusal::Timeout)).count();
-        assert_eq!(message, LOGGED_MAX - 2);
+        assert!(log.is_due(peer(1), Rejection::Version));
+        assert!(!log.is_due(peer(1), Rejection::Version));
+        assert!(log.is_due(peer(1), Rejection::Limit));
+        let message = (2..10_000).filter(|n| log.is_due(peer(*n), Rejection::Timeout)).count();
+        assert_eq!(message, MAX_LOGGED - 2);
     }
 
     #[test]
     fn an_outsider_is_logged_once_whatever_its_ports() {
         let log = FailureLog::default();
         let peers = (1..1_000).map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
-        let lines = peers.filter(|peer| log.is_due(*peer, Refusal::NoCertificate)).count();
+        let lines = peers.filter(|peer| log.is_due(*peer, Rejection::NoCertificate)).count();
         assert_eq!(lines, 1);
     }
 }

@@ -4,19 +4,19 @@ use axum::{extract::State, http::StatusCode, response::Response};
 use serde::Serialize;
 use tidegate_listener::response;
 
-use crate::{api::admin::AdminState, policy_words};
+use crate::{api::admin::AdminState, policy_summary};
 
 /// The most overrides of one policy in an answer.
-const OVERRIDES_MAX: usize = 100;
+const MAX_OVERRIDES: usize = 100;
 
 #[derive(Serialize)]
-struct PoliciesInForce<'a> {
+struct ActivePolicies<'a> {
     hash: &'a str,
-    policies: Vec<PolicyInWords<'a>>,
+    policies: Vec<PolicySummary<'a>>,
 }
 
 #[derive(Serialize)]
-struct PolicyInWords<'a> {
+struct PolicySummary<'a> {
     name: &'a str,
     /// In a canary, the old version comes before the new one.
     in_canary: bool,
@@ -27,14 +27,14 @@ struct PolicyInWords<'a> {
 
 pub(super) async fn in_force(State(node): AdminState) -> Response {
     let set = node.policies();
-    let policies = set.policies.iter().map(|policy| PolicyInWords {
+    let policies = set.policies.iter().map(|policy| PolicySummary {
         name: &policy.name,
         in_canary: policy.is_in_canary(),
-        settings: policy_words::in_order(policy, OVERRIDES_MAX),
-        overrides_left_out: policy.overrides.iter().len().saturating_sub(OVERRIDES_MAX),
+        settings: policy_summary::in_order(policy, MAX_OVERRIDES),
+        overrides_left_out: policy.overrides.iter().len().saturating_sub(MAX_OVERRIDES),
     });
     response::json(
         StatusCode::OK,
-        &PoliciesInForce { hash: &set.hash, policies: policies.collect() },
+        &ActivePolicies { hash: &set.hash, policies: policies.collect() },
     )
 }

@@ -11,7 +11,7 @@ use tidegate_core::{
 };
 
 /// The most lines of [`outline`].
-const OUTLINE_LINES_MAX: usize = 10;
+const MAX_OUTLINE_LINES: usize = 10;
 
 /// Named settings, each with its value in words.
 type SettingTexts = BTreeMap<String, String>;
@@ -56,8 +56,8 @@ pub(crate) fn outline(old: &PolicySet, new: &PolicySet) -> Vec<String> {
     };
     let mut lines: Vec<_> = changes(old, new).into_iter().map(without_callers).collect();
     lines.dedup();
-    if lines.len() > OUTLINE_LINES_MAX {
-        lines.truncate(OUTLINE_LINES_MAX - 1);
+    if lines.len() > MAX_OUTLINE_LINES {
+        lines.truncate(MAX_OUTLINE_LINES - 1);
         lines.push("and more".into());
     }
     lines
@@ -112,17 +112,20 @@ fn settings(policy: &Policy) -> SettingTexts {
 }
 
 /// The names and texts of a policy's settings, limits, tiers and first overrides.
-pub(crate) fn in_order(policy: &Policy, overrides_max: usize) -> Vec<(String, String)> {
+pub(crate) fn in_order(policy: &Policy, max_overrides: usize) -> Vec<(String, String)> {
     let key =
         policy.key.iter().map(|names| names.join(" and ")).collect::<Vec<_>>().join(", else ");
-    let reserve_max = policy.reserve_max.map(percent_text);
+    let max_reserve = policy.max_reserve.map(percent_text);
     let own = [
         ("match", conditions_text(&policy.matches)),
         ("key", if key.is_empty() { "all requests together".into() } else { key }),
-        ("show", if policy.show.is_empty() { "no names".into() } else { policy.show.join(", ") }),
+        (
+            "labels",
+            if policy.labels.is_empty() { "no names".into() } else { policy.labels.join(", ") },
+        ),
         ("on_store_failure", policy.on_store_failure.as_str().into()),
         ("shadow", policy.shadow.to_string()),
-        ("reserve_max", reserve_max.unwrap_or_else(|| "none".into())),
+        ("max_reserve", max_reserve.unwrap_or_else(|| "none".into())),
         ("request_limits", policy.request_limits.to_string()),
     ];
     let mut all: Vec<_> = own.into_iter().map(|(name, value)| (name.into(), value)).collect();
@@ -130,10 +133,10 @@ pub(crate) fn in_order(policy: &Policy, overrides_max: usize) -> Vec<(String, St
         policy.limits.iter().map(|limit| (format!("limit \"{}\"", limit.name), limit_text(limit))),
     );
     for tier in &policy.tiers {
-        all.push((format!("tier \"{}\"", tier.name), quantities_text(policy, &tier.quantities)));
+        all.push((format!("tier \"{}\"", tier.name), quotas_text(policy, &tier.quotas)));
     }
-    for one in policy.overrides.iter().take(overrides_max) {
-        all.push((override_name(one), quantities_text(policy, &one.quantities)));
+    for one in policy.overrides.iter().take(max_overrides) {
+        all.push((override_name(one), quotas_text(policy, &one.quotas)));
     }
     all
 }
@@ -174,20 +177,20 @@ fn limit_text(limit: &Limit) -> String {
     let details =
         if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) };
     let unit = limit.unit.as_ref().map_or_else(String::new, |unit| format!(" {unit}"));
-    format!("{}{unit} in {}{details}", limit.quantity, window_text(limit.window))
+    format!("{}{unit} in {}{details}", limit.quota, window_text(limit.window))
 }
 
-fn quantities_text(policy: &Policy, quantities: &Adjustments) -> String {
+fn quotas_text(policy: &Policy, quotas: &Adjustments) -> String {
     let text = |(index, limit): (usize, &Limit)| {
-        Some(match quantities.of(index)? {
+        Some(match quotas.of(index)? {
             Adjustment::Unlimited => format!("{} unlimited", limit.name),
-            Adjustment::Quantity(own) => {
-                format!("{} {}", limit.name, policy.limit(own as usize).quantity)
+            Adjustment::Quota(own) => {
+                format!("{} {}", limit.name, policy.limit(own as usize).quota)
             }
         })
     };
     let texts: Vec<_> = policy.limits.iter().enumerate().filter_map(text).collect();
-    if texts.is_empty() { "the limits' own quantities".into() } else { texts.join(", ") }
+    if texts.is_empty() { "the limits' own quotas".into() } else { texts.join(", ") }
 }
 
 /// `"/a" or "/b/**"`.
@@ -204,7 +207,7 @@ pub fn window_text(window: Window) -> String {
     if let Some((unit, zone)) = window.unit() {
         return format!("a {} ({})", unit.as_str(), zone.name());
     }
-    let millis = window.usual_length().as_millis();
+    let millis = window.nominal_length().as_millis();
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
     let whole = units.into_iter().find(|(_, length)| millis.is_multiple_of(*length));
     let (unit, length) = whole.unwrap_or(("ms", 1));
@@ -218,13 +221,14 @@ mod tests {
     #[test]
     fn each_difference_has_a_line() {
         let old = "[[policy]]\nname = 'api'\nkey = ['user']\n\
-            limit = [{ name = 'a', quantity = 100, window = '1m' }, { name = 'b', quantity = 5, window = '1s' }]\n\
-            tier.gold.quantity.a = 500\noverride = [{ match = { user = 'ann' }, quantity = { b = 0 } }]\n\
-            [[policy]]\nname = 'login'\nkey = []\nlimit = [{ name = 'a', quantity = 1, window = 'day' }]";
+            limit = [{ name = 'a', quota = 100, window = '1m' }, { name = 'b', quota = 5, window = '1s' }]\n\
+            tier.gold.quota.a = 500\noverride = [{ match = { user = 'ann' }, quota = { b = 0 } }]\n\
+            [[policy]]\nname = 'login'\nkey = []\nlimit = [{ name = 'a', quota = 1, window = 'day' }]";
         let new = old.replace("100", "10").replace("'1s'", "'1s', algorithm = 'token-bucket'");
         let new =
             new.replace("500", "'unlimited'").replace("ann", "bob").replace("login", "sign-in");
-        let (old, new) = (PolicySet::parse(old).unwrap(), PolicySet::parse(&new).unwrap());
+        let old = PolicySet::parse(old).unwrap();
+        let new = PolicySet::parse(&new).unwrap();
         let expected = [
             "policy \"login\" is removed",
             "policy \"api\" changes",

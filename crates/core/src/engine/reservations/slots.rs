@@ -11,7 +11,7 @@ use crate::{
     guard::{Guard, GuardFamily},
     ids::StoreEpoch,
     policy::{Algorithm, PolicySet},
-    store::{Basis, HoldId, HoldTerms, OnExpiry, Operation, StoreCommand, StoreReply, Work},
+    store::{HoldId, HoldTerms, LimitKind, OnExpiry, OpKind, Operation, StoreCommand, StoreReply},
     time::{ClusterTime, Micros, MonoTime, StoreTime},
 };
 
@@ -20,7 +20,7 @@ const LOOKED_AT_ONCE: usize = 4_096;
 
 /// The reservation whose places a command restores.
 #[derive(Debug)]
-pub(crate) struct PlacesTicket {
+pub(crate) struct PendingSlotRestore {
     id: HoldId,
     /// The epochs of the places before.
     before: Vec<Option<StoreEpoch>>,
@@ -28,14 +28,15 @@ pub(crate) struct PlacesTicket {
 
 impl<G: GuardFamily> Reservations<G> {
     /// The next command that restores held places in a store with a new epoch, if one is due.
-    pub(super) fn poll_places(
+    pub(super) fn poll_slot_restore(
         &self,
         policies: &PolicySet,
         now: MonoTime,
-    ) -> DueCommand<PlacesTicket> {
+    ) -> DueCommand<PendingSlotRestore> {
         let begun = self.healing.status().epochs;
         let (clock, shows) = self.node.store_clock(now);
-        let (shows, cluster) = (shows?, self.node.cluster_time(now));
+        let shows = shows?;
+        let cluster = self.node.cluster_time(now);
         self.open.with(|reserved| {
             if reserved.looked != begun {
                 (reserved.looked, reserved.another) = (begun, Some(now));
@@ -51,8 +52,10 @@ impl<G: GuardFamily> Reservations<G> {
                     return None;
                 };
                 reserved.looking_at = Some(*id);
-                let (id, in_force) = (*id, self.epochs_of(&open.reservation));
-                let (before, mut operations) = (open.epochs.clone(), Vec::new());
+                let id = *id;
+                let in_force = self.epochs_of(&open.reservation);
+                let before = open.epochs.clone();
+                let mut operations = Vec::new();
                 for (at, epoch) in in_force.into_iter().enumerate() {
                     // Only places are restored here. Counts return as entries, and can no longer be settled.
                     if open.epochs[at] < epoch
@@ -67,7 +70,7 @@ impl<G: GuardFamily> Reservations<G> {
                     // A place that another node has released is not held again.
                     let idempotency = open.reservation.idempotency(Micros::ZERO);
                     let command = StoreCommand::idempotent(idempotency, operations);
-                    return Some((command, PlacesTicket { id, before }));
+                    return Some((command, PendingSlotRestore { id, before }));
                 }
             }
             None
@@ -75,8 +78,13 @@ impl<G: GuardFamily> Reservations<G> {
     }
 
     /// Handles the result of a command that restores places. A failed one is retried.
-    pub(crate) fn handle_places(&self, now: MonoTime, ticket: PlacesTicket, result: &StoreResult) {
-        self.open.with(|reserved| (reserved.is_restoring, reserved.next_look) = (false, now));
+    pub(crate) fn handle_slot_restore(
+        &self,
+        now: MonoTime,
+        pending: PendingSlotRestore,
+        result: &StoreResult,
+    ) {
+        self.open.with(|reserved| (reserved.is_restoring, reserved.next_poll) = (false, now));
         let is_restored = match result {
             Ok(StoreReply::Done { operations, .. }) => operations.iter().all(|op| op.passes),
             // Another node has released it.
@@ -87,8 +95,8 @@ impl<G: GuardFamily> Reservations<G> {
             return;
         }
         self.open.with(|reserved| {
-            if let Some(open) = reserved.by_id.get_mut(&ticket.id) {
-                open.epochs = ticket.before;
+            if let Some(open) = reserved.by_id.get_mut(&pending.id) {
+                open.epochs = pending.before;
                 // Retried in another scan, so that other places do not wait for this one.
                 reserved.another = Some(reserved.another.unwrap_or(now + RETRY_AFTER));
             }
@@ -110,14 +118,14 @@ fn restore_operation(
     let (_, limit) = policies.limit(charged.key.limit)?;
     let id = open.reservation.id;
     // A place lasts at most as long as its limit allows.
-    let ends = open.reservation.ends.min(open.reservation.made() + limit.window.usual_length());
+    let ends = open.reservation.ends.min(open.reservation.made() + limit.window.nominal_length());
     if limit.algorithm != Algorithm::Concurrency || ends <= shows {
         return None;
     }
     // The record's newest window is the current one.
     let window_id = limit.window.id_at(cluster);
     let bounds = WindowValidity::of(limit.window, window_id, clock);
-    let hold = HoldTerms { id, lasts: ends.since(shows), on_expiry: OnExpiry::Refund };
-    let work = Work::Restore { hold, amount: charged.cost };
-    Some(bounds.operation(charged.key, Basis::Places, work))
+    let hold = HoldTerms { id, ttl: ends.since(shows), on_expiry: OnExpiry::Refund };
+    let op_kind = OpKind::Restore { hold, amount: charged.cost };
+    Some(bounds.operation(charged.key, LimitKind::Concurrency, op_kind))
 }

@@ -1,18 +1,18 @@
-//! Quantities that a tier or an override changes.
+//! Quotas that a tier or an override changes.
 
 use alloc::{boxed::Box, vec::Vec};
 
 use super::{Algorithm, Limit};
 use tidegate_model::{
-    algorithm::{Bucket, sliding_log::QUANTITY_MAX as LOG_QUANTITY_MAX},
-    amount::HOLDS_MAX,
+    algorithm::{Bucket, sliding_log::MAX_QUOTA as MAX_LOG_QUOTA},
+    amount::MAX_HOLDS,
 };
 
 /// How a tier or an override changes one of its policy's limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Adjustment {
-    /// The limit has another quantity: the one at this position among all limits of the policy.
-    Quantity(u32),
+    /// The limit has another quota: the one at this position among all limits of the policy.
+    Quota(u32),
     /// The limit does not apply.
     Unlimited,
 }
@@ -33,16 +33,16 @@ impl Adjustments {
     }
 }
 
-/// A tier: other quantities for requests whose attribute `tier` has this value.
+/// A tier: other quotas for requests whose attribute `tier` has this value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tier {
     /// The value of the attribute.
     pub name: Box<str>,
-    /// The quantities that it changes.
-    pub quantities: Adjustments,
+    /// The quotas that it changes.
+    pub quotas: Adjustments,
 }
 
-/// A limit with the quantity of a tier or an override.
+/// A limit with the quota of a tier or an override.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AdjustedLimit {
     pub(super) limit: Limit,
@@ -50,35 +50,35 @@ pub(super) struct AdjustedLimit {
     pub(super) tier: Box<str>,
 }
 
-/// A quantity that a limit's algorithm cannot count.
+/// A quota that a limit's algorithm cannot count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum QuantityError {
+pub enum QuotaError {
     /// Too many log entries.
     #[error(
-        "is more than a sliding-log can store, {LOG_QUANTITY_MAX}: write algorithm = \"sliding-window\", which has no such bound"
+        "is more than a sliding-log can store, {MAX_LOG_QUOTA}: write algorithm = \"sliding-window\", which has no such bound"
     )]
     SlidingLog,
     /// Too many concurrent requests.
     #[error(
-        "is more requests at a time than a record can store, {HOLDS_MAX}: use a key with more attributes"
+        "is more requests at a time than a record can store, {MAX_HOLDS}: use a key with more attributes"
     )]
     Concurrency,
     /// The bucket's level would exceed the integers that every store represents exactly.
     #[error(
-        "a bucket of {burst} cannot be counted exactly with this quantity: make it smaller or rounder"
+        "a bucket of {burst} cannot be counted exactly with this quota: make it smaller or rounder"
     )]
     InexactBucket {
-        /// The capacity, scaled to the quantity.
+        /// The capacity, scaled to the quota.
         burst: u64,
     },
 }
 
 impl Algorithm {
-    /// Checks a quantity against what the algorithm can count. Returns what is wrong, and what to write instead.
-    pub(super) fn check_quantity(self, quantity: u64) -> Result<(), QuantityError> {
+    /// Checks a quota against what the algorithm can count. Returns what is wrong, and what to write instead.
+    pub(super) fn check_quota(self, quota: u64) -> Result<(), QuotaError> {
         match self {
-            Self::SlidingLog if quantity > LOG_QUANTITY_MAX => Err(QuantityError::SlidingLog),
-            Self::Concurrency if quantity > HOLDS_MAX as u64 => Err(QuantityError::Concurrency),
+            Self::SlidingLog if quota > MAX_LOG_QUOTA => Err(QuotaError::SlidingLog),
+            Self::Concurrency if quota > MAX_HOLDS as u64 => Err(QuotaError::Concurrency),
             Self::FixedWindow
             | Self::SlidingWindow
             | Self::SlidingLog
@@ -90,21 +90,20 @@ impl Algorithm {
 }
 
 impl Limit {
-    /// This limit with another quantity; 0 refuses every request. The burst of a bucket keeps its ratio to the quantity.
-    /// Returns what is wrong if the algorithm cannot count this quantity.
-    pub fn with_quantity(&self, quantity: u64) -> Result<Self, QuantityError> {
-        self.algorithm.check_quantity(quantity)?;
+    /// This limit with another quota; 0 refuses every request. The burst of a bucket keeps its ratio to the quota.
+    /// Returns what is wrong if the algorithm cannot count this quota.
+    pub fn with_quota(&self, quota: u64) -> Result<Self, QuotaError> {
+        self.algorithm.check_quota(quota)?;
         let adjusted = |bucket: Bucket| {
-            if quantity == 0 {
+            if quota == 0 {
                 // Nothing fits. The rate stays, so that what was used goes on draining.
                 return Ok(Bucket { capacity: 0, ..bucket });
             }
-            let burst =
-                u128::from(bucket.capacity) * u128::from(quantity) / u128::from(self.quantity);
+            let burst = u128::from(bucket.capacity) * u128::from(quota) / u128::from(self.quota);
             let burst = u64::try_from(burst).unwrap_or(u64::MAX).max(1);
-            let new = Bucket::new(quantity, self.window, burst);
+            let new = Bucket::new(quota, self.window, burst);
             let new = new.map(|new| Bucket { shapes: bucket.shapes, ..new });
-            new.ok_or(QuantityError::InexactBucket { burst })
+            new.ok_or(QuotaError::InexactBucket { burst })
         };
         let algorithm = match self.algorithm {
             Algorithm::TokenBucket(bucket) => Algorithm::TokenBucket(adjusted(bucket)?),
@@ -114,6 +113,6 @@ impl Limit {
             | Algorithm::SlidingLog
             | Algorithm::Concurrency => self.algorithm,
         };
-        Ok(Self { quantity, algorithm, ..self.clone() })
+        Ok(Self { quota, algorithm, ..self.clone() })
     }
 }

@@ -7,56 +7,57 @@ const ROUNDS: u64 = 1_200;
 
 /// Runs the contracts of every store. Each has a bucket of its own, since their callers are the same.
 async fn behind(program: ProxyProgram) {
-    let mut s = StoreFixture::proxy(program).await.in_bucket(9);
+    let mut s = StoreFixture::proxy(program).await.in_shard(9);
     escrow::contract(&s).await;
     s = merges::contract_of_pages(s).await;
     for server in &s.proxy.as_ref().expect("a proxy").servers {
         let markers: Vec<String> = server.command(&["KEYS", "*epoch"]).await.expect("answered");
         assert!(markers.len() >= 5, "the buckets are not spread evenly: {markers:?}");
     }
-    s = s.in_bucket(14);
+    s = s.in_shard(14);
     contract(&s).await;
-    s = s.in_bucket(11);
+    s = s.in_shard(11);
     holds::contract(&s).await;
-    s = s.in_bucket(12);
+    s = s.in_shard(12);
     merges::contract(&s).await;
-    s = s.in_bucket(13);
+    s = s.in_shard(13);
     meters::contract(&s).await;
 }
 
 /// Runs the differential test in the bucket of a proxy's store.
-async fn answers_as_memory_does_behind(program: ProxyProgram) {
-    let s = StoreFixture::proxy(program).await.in_bucket(7);
+async fn matches_memory_store_behind(program: ProxyProgram) {
+    let s = StoreFixture::proxy(program).await.in_shard(7);
     let proxy = s.proxy.as_ref().expect("a proxy");
     let server = &proxy.servers[proxy.owner(&s.marker()).await];
-    model::answers_as_memory_does(&s, server, ROUNDS).await;
+    model::matches_memory_store(&s, server, ROUNDS).await;
 }
 
 #[tokio::test]
 async fn twemproxy_keeps_the_contract() {
     behind(ProxyProgram::Twemproxy).await;
-    answers_as_memory_does_behind(ProxyProgram::Twemproxy).await;
+    matches_memory_store_behind(ProxyProgram::Twemproxy).await;
     directory::contract(&StoreFixture::proxy(ProxyProgram::Twemproxy).await).await;
 }
 
 #[tokio::test]
 async fn envoy_keeps_the_contract() {
     behind(ProxyProgram::Envoy).await;
-    answers_as_memory_does_behind(ProxyProgram::Envoy).await;
+    matches_memory_store_behind(ProxyProgram::Envoy).await;
 }
 
 /// [`StoreFixture::all`] has this server for the other contracts.
 #[tokio::test]
 async fn a_restricted_server_answers_as_memory_does() {
     let s = StoreFixture::restricted().await;
-    model::answers_as_memory_does(&s, s.redis.as_ref().expect("a server"), ROUNDS).await;
+    model::matches_memory_store(&s, s.redis.as_ref().expect("a server"), ROUNDS).await;
 }
 
 /// The server goes back to an earlier state, and neither a `run_id` nor a broken connection shows it.
 #[tokio::test]
 async fn lost_calls_begin_a_new_epoch_without_any_check() {
     let s = StoreFixture::restricted().await;
-    let (server, marker) = (s.redis.as_ref().expect("a server"), s.marker());
+    let server = s.redis.as_ref().expect("a server");
+    let marker = s.marker();
     let before = s.epoch().await;
     let earlier: Vec<u8> = server.command(&["DUMP", &marker]).await.expect("dumped");
     assert_eq!(s.epoch().await, before);

@@ -19,14 +19,14 @@ use super::socket::{AcceptedStream, ByteStream};
 
 /// How many refused clients of one listener are read from at a time. Further ones are closed at once, and may see a
 /// reset instead of the answer.
-pub const TURNED_AWAY_MAX: usize = 64;
+pub const MAX_TURNED_AWAY: usize = 64;
 /// How long a refused client is read from.
-const LISTEN_MAX: Duration = Duration::from_secs(2);
+const MAX_LISTEN: Duration = Duration::from_secs(2);
 /// How many bytes of it are read: a head, and a body as long as a check may have.
-const BYTES_MAX: usize = 64 << 10;
+const MAX_BYTES: usize = 64 << 10;
 
 /// The answer to a client beyond the connection limit.
-static ANSWER: LazyLock<String> = LazyLock::new(|| {
+static RESPONSE: LazyLock<String> = LazyLock::new(|| {
     const BODY: &str = "{\"type\":\"about:blank\",\"title\":\"Service Unavailable\",\"status\":503,\
          \"detail\":\"too many connections are open already\",\"errors\":[]}";
     format!(
@@ -40,26 +40,26 @@ static ANSWER: LazyLock<String> = LazyLock::new(|| {
 #[derive(Debug, Clone)]
 pub(super) struct OverflowResponder {
     permits: Arc<Semaphore>,
-    listen_max: Duration,
+    max_linger: Duration,
 }
 
 impl OverflowResponder {
     pub(super) fn new() -> Self {
-        Self::listening_for(LISTEN_MAX)
+        Self::listening_for(MAX_LISTEN)
     }
 
-    fn listening_for(listen_max: Duration) -> Self {
-        Self { permits: Arc::new(Semaphore::new(TURNED_AWAY_MAX)), listen_max }
+    fn listening_for(max_linger: Duration) -> Self {
+        Self { permits: Arc::new(Semaphore::new(MAX_TURNED_AWAY)), max_linger }
     }
 
     /// Sends the reason, and closes the connection; never waits.
-    pub(super) fn refuse(&self, stream: AcceptedStream) {
+    pub(super) fn reject(&self, stream: AcceptedStream) {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             // A fresh socket takes a short answer at once; if not, the client only sees the end.
-            let _ = stream.write_at_once(ANSWER.as_bytes());
+            let _ = stream.write_at_once(RESPONSE.as_bytes());
             return;
         };
-        let parting = time::timeout(self.listen_max, part(stream.into_bytes()));
+        let parting = time::timeout(self.max_linger, part(stream.into_bytes()));
         tokio::spawn(async move {
             // Errors are ignored: only the client could explain them.
             let _ = parting.await;
@@ -70,9 +70,9 @@ impl OverflowResponder {
 
 /// Answers, and reads on until the client has closed too or has sent too much.
 async fn part(mut stream: Box<dyn ByteStream>) -> io::Result<()> {
-    stream.write_all(ANSWER.as_bytes()).await?;
+    stream.write_all(RESPONSE.as_bytes()).await?;
     stream.shutdown().await?;
-    copy(&mut stream.take(BYTES_MAX as u64), &mut sink()).await.map(drop)
+    copy(&mut stream.take(MAX_BYTES as u64), &mut sink()).await.map(drop)
 }
 
 #[cfg(test)]
@@ -93,9 +93,9 @@ mod tests {
         (client, listener.accept().await.unwrap().0)
     }
 
-    async fn until_all_left(refusals: &OverflowResponder) {
+    async fn until_all_left(rejections: &OverflowResponder) {
         let left = async {
-            while refusals.permits.available_permits() < TURNED_AWAY_MAX {
+            while rejections.permits.available_permits() < MAX_TURNED_AWAY {
                 yield_now().await;
             }
         };
@@ -104,57 +104,57 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_has_asked_reads_the_answer_and_an_orderly_end() {
-        let refusals = OverflowResponder::new();
+        let rejections = OverflowResponder::new();
         let (mut client, ours) = pair().await;
         // It arrives before the answer, and is never read.
         client.write_all(&[b'x'; 20_000]).await.unwrap();
         ours.readable().await.unwrap();
-        refusals.refuse(AcceptedStream::Tcp(ours));
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.expect("no reset");
-        assert_eq!(answer, *ANSWER);
+        rejections.reject(AcceptedStream::Tcp(ours));
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.expect("no reset");
+        assert_eq!(response, *RESPONSE);
         drop(client);
-        until_all_left(&refusals).await;
+        until_all_left(&rejections).await;
     }
 
     #[tokio::test]
     async fn a_client_that_stays_is_left_after_a_while() {
-        let refusals = OverflowResponder::listening_for(Duration::from_millis(50));
+        let rejections = OverflowResponder::listening_for(Duration::from_millis(50));
         let (mut client, ours) = pair().await;
-        refusals.refuse(AcceptedStream::Tcp(ours));
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert_eq!(answer, *ANSWER);
-        until_all_left(&refusals).await;
+        rejections.reject(AcceptedStream::Tcp(ours));
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert_eq!(response, *RESPONSE);
+        until_all_left(&rejections).await;
     }
 
     #[tokio::test]
     async fn a_client_that_does_not_stop_is_cut_off() {
         // Longer than the test may take: what ends it is the number of bytes.
-        let refusals = OverflowResponder::listening_for(10 * TIMEOUT);
+        let rejections = OverflowResponder::listening_for(10 * TIMEOUT);
         let (mut client, ours) = pair().await;
-        refusals.refuse(AcceptedStream::Tcp(ours));
+        rejections.reject(AcceptedStream::Tcp(ours));
         let talk = async { while client.write_all(&[b'x'; 4_096]).await.is_ok() {} };
         time::timeout(TIMEOUT, talk).await.expect("it is cut off");
-        until_all_left(&refusals).await;
+        until_all_left(&rejections).await;
     }
 
     #[tokio::test]
     async fn beyond_the_bound_they_are_answered_and_not_listened_to() {
-        let refusals = OverflowResponder::listening_for(10 * TIMEOUT);
+        let rejections = OverflowResponder::listening_for(10 * TIMEOUT);
         let mut stay = Vec::new();
-        for _ in 0..TURNED_AWAY_MAX {
+        for _ in 0..MAX_TURNED_AWAY {
             let (client, ours) = pair().await;
-            refusals.refuse(AcceptedStream::Tcp(ours));
+            rejections.reject(AcceptedStream::Tcp(ours));
             stay.push(client);
         }
-        assert_eq!(refusals.permits.available_permits(), 0);
+        assert_eq!(rejections.permits.available_permits(), 0);
         let (mut further, ours) = pair().await;
-        refusals.refuse(AcceptedStream::Tcp(ours));
-        let mut answer = String::new();
-        further.read_to_string(&mut answer).await.unwrap();
-        assert_eq!(answer, *ANSWER);
+        rejections.reject(AcceptedStream::Tcp(ours));
+        let mut response = String::new();
+        further.read_to_string(&mut response).await.unwrap();
+        assert_eq!(response, *RESPONSE);
         drop(stay);
-        until_all_left(&refusals).await;
+        until_all_left(&rejections).await;
     }
 }
